@@ -30,12 +30,12 @@ const HEAD_BYTES_MAX: usize = 8 * 1024;
 const PENDING_BYTES_MAX: usize = 16 * 1024;
 
 /// Idle timeout.
-const IDLE_MAX: Duration = Duration::from_secs(75);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Drain timeout and idle timeout during shutdown. A client with a request under way may be briefly
 /// starved of CPU.
-const ENDING_MAX: Duration = Duration::from_secs(5);
-const ENDING_IDLE_MAX: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[must_use]
 pub fn run() -> ExitCode {
@@ -80,16 +80,17 @@ pub fn serve(listener: &TcpListener, name: &str, stop: BorrowedFd<'_>) -> io::Re
     listener.set_nonblocking(true)?;
     let body = format!("Hello from {name}\n");
     let mut connections: Vec<Connection> = Vec::new();
-    let mut ends: Option<Instant> = None;
+    let mut drain_deadline: Option<Instant> = None;
     loop {
         let mut fds = Vec::with_capacity(connections.len() + 2);
-        let asked = if ends.is_none() { PollFlags::POLLIN } else { PollFlags::empty() };
-        fds.push(PollFd::new(stop, asked));
+        let stop_interest =
+            if drain_deadline.is_none() { PollFlags::POLLIN } else { PollFlags::empty() };
+        fds.push(PollFd::new(stop, stop_interest));
         fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
         fds.extend(connections.iter().map(|c| PollFd::new(c.stream.as_fd(), c.interest())));
         let oldest = connections.iter().map(|c| c.last_use).min();
-        let idle_max = if ends.is_none() { IDLE_MAX } else { ENDING_IDLE_MAX };
-        let wait = oldest.map(|at| (at + idle_max).saturating_duration_since(Instant::now()));
+        let idle_timeout = if drain_deadline.is_none() { IDLE_TIMEOUT } else { DRAIN_IDLE_TIMEOUT };
+        let wait = oldest.map(|at| (at + idle_timeout).saturating_duration_since(Instant::now()));
         let timeout = wait.map_or(PollTimeout::NONE, |wait| {
             PollTimeout::try_from(wait + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
         });
@@ -100,23 +101,25 @@ pub fn serve(listener: &TcpListener, name: &str, stop: BorrowedFd<'_>) -> io::Re
         let ready: Vec<bool> = fds.iter().map(|fd| fd.any().unwrap_or(false)).collect();
         drop(fds);
         let now = Instant::now();
-        if ready[0] && ends.is_none() {
-            ends = Some(now + ENDING_MAX);
+        if ready[0] && drain_deadline.is_none() {
+            drain_deadline = Some(now + DRAIN_TIMEOUT);
             for connection in &mut connections {
                 // Idle connections get a grace period too.
-                (connection.is_ending, connection.last_use) = (true, now);
+                (connection.is_draining, connection.last_use) = (true, now);
             }
         }
         let mut index = 0;
         connections.retain_mut(|connection| {
             index += 1;
-            let is_alive = !ready[index + 1] || connection.turn(&body, now);
-            is_alive && now.saturating_duration_since(connection.last_use) < idle_max
+            let is_alive = !ready[index + 1] || connection.process_io(&body, now);
+            is_alive && now.saturating_duration_since(connection.last_use) < idle_timeout
         });
         if ready[1] {
-            accept(listener, &mut connections, &body, now, ends.is_some());
+            accept(listener, &mut connections, &body, now, drain_deadline.is_some());
         }
-        if ends.is_some_and(|ends| connections.is_empty() || now >= ends) {
+        if drain_deadline
+            .is_some_and(|drain_deadline| connections.is_empty() || now >= drain_deadline)
+        {
             return Ok(());
         }
     }
@@ -128,7 +131,7 @@ fn accept(
     connections: &mut Vec<Connection>,
     body: &str,
     now: Instant,
-    is_ending: bool,
+    is_draining: bool,
 ) {
     for _ in 0..CONNECTIONS_MAX {
         let Ok((stream, _)) = listener.accept() else { return };
@@ -144,12 +147,12 @@ fn accept(
             stream,
             input: Vec::new(),
             output: Vec::new(),
-            body_left: 0,
-            is_last: false,
-            is_ending,
+            body_remaining: 0,
+            close_after_write: false,
+            is_draining,
             last_use: now,
         };
-        if connection.turn(body, now) {
+        if connection.process_io(body, now) {
             connections.push(connection);
         }
     }
@@ -161,11 +164,11 @@ struct Connection {
     input: Vec<u8>,
     output: Vec<u8>,
     /// Bytes of a request's body that are still to be skipped.
-    body_left: u64,
+    body_remaining: u64,
     /// Nothing more is read; closed once everything is written.
-    is_last: bool,
+    close_after_write: bool,
     /// The next response is the last one.
-    is_ending: bool,
+    is_draining: bool,
     last_use: Instant,
 }
 
@@ -178,20 +181,20 @@ impl Connection {
     }
 
     fn wants_input(&self) -> bool {
-        !self.is_last && self.output.len() < PENDING_BYTES_MAX
+        !self.close_after_write && self.output.len() < PENDING_BYTES_MAX
     }
 
     /// Does all I/O possible without blocking. Returns false when the connection is finished.
-    fn turn(&mut self, body: &str, now: Instant) -> bool {
+    fn process_io(&mut self, body: &str, now: Instant) -> bool {
         let mut buffer = [0u8; 4096];
         while self.wants_input() {
             match self.stream.read(&mut buffer) {
                 // The client has half-closed, but may still read.
-                Ok(0) => self.is_last = true,
+                Ok(0) => self.close_after_write = true,
                 Ok(count) => {
                     self.last_use = now;
                     self.input.extend_from_slice(&buffer[..count]);
-                    self.answer(body);
+                    self.respond(body);
                 }
                 Err(e) if e.kind() == ErrorKind::WouldBlock => break,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
@@ -209,30 +212,30 @@ impl Connection {
                 Err(_gone) => return false,
             }
         }
-        !self.is_last
+        !self.close_after_write
     }
 
     /// Responds to every complete request in the input.
-    fn answer(&mut self, body: &str) {
-        while !self.is_last {
+    fn respond(&mut self, body: &str) {
+        while !self.close_after_write {
             let skipped =
-                self.input.len().min(usize::try_from(self.body_left).unwrap_or(usize::MAX));
+                self.input.len().min(usize::try_from(self.body_remaining).unwrap_or(usize::MAX));
             self.input.drain(..skipped);
-            self.body_left -= skipped as u64;
+            self.body_remaining -= skipped as u64;
             let Some(end) = head_end(&self.input) else {
                 if self.input.len() > HEAD_BYTES_MAX {
-                    self.refuse("431 Request Header Fields Too Large");
+                    self.reject("431 Request Header Fields Too Large");
                 }
                 return;
             };
             let head: Vec<u8> = self.input.drain(..end).collect();
-            let Some(request) = Request::read(&head) else {
-                self.refuse("400 Bad Request");
+            let Some(request) = Request::parse(&head) else {
+                self.reject("400 Bad Request");
                 return;
             };
-            self.body_left = request.body_bytes;
-            self.is_last = self.is_ending || !request.keeps_alive;
-            let connection = if self.is_last { "close" } else { "keep-alive" };
+            self.body_remaining = request.body_bytes;
+            self.close_after_write = self.is_draining || !request.is_keep_alive;
+            let connection = if self.close_after_write { "close" } else { "keep-alive" };
             let content = if request.is_head { "" } else { body };
             self.output.extend_from_slice(
                 format!(
@@ -245,45 +248,45 @@ impl Connection {
         }
     }
 
-    fn refuse(&mut self, status: &str) {
+    fn reject(&mut self, status: &str) {
         let text = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         self.output.extend_from_slice(text.as_bytes());
-        self.is_last = true;
+        self.close_after_write = true;
     }
 }
 
 /// The parts of a request that this server uses.
 struct Request {
     is_head: bool,
-    keeps_alive: bool,
+    is_keep_alive: bool,
     body_bytes: u64,
 }
 
 impl Request {
-    fn read(head: &[u8]) -> Option<Self> {
+    fn parse(head: &[u8]) -> Option<Self> {
         let mut lines = head.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
         let mut first = lines.next()?.split(|byte| *byte == b' ');
         let (method, _target, version) = (first.next()?, first.next()?, first.next()?);
         if first.next().is_some() || method.is_empty() || !version.starts_with(b"HTTP/1.") {
             return None;
         }
-        let mut keeps_alive = version != b"HTTP/1.0";
+        let mut is_keep_alive = version != b"HTTP/1.0";
         let (mut body_bytes, mut is_chunked) = (0, false);
         for line in lines.filter(|line| !line.is_empty()) {
             let colon = line.iter().position(|byte| *byte == b':')?;
             let name = line[..colon].to_ascii_lowercase();
             let value = line[colon + 1..].trim_ascii().to_ascii_lowercase();
             match &name[..] {
-                b"connection" if contains(&value, b"close") => keeps_alive = false,
-                b"connection" if contains(&value, b"keep-alive") => keeps_alive = true,
+                b"connection" if contains(&value, b"close") => is_keep_alive = false,
+                b"connection" if contains(&value, b"keep-alive") => is_keep_alive = true,
                 b"content-length" => body_bytes = std::str::from_utf8(&value).ok()?.parse().ok()?,
                 b"transfer-encoding" => is_chunked = true,
                 _ => {}
             }
         }
         // Chunked bodies are not read, so close after the response.
-        keeps_alive &= !is_chunked;
-        Some(Self { is_head: method == b"HEAD", keeps_alive, body_bytes })
+        is_keep_alive &= !is_chunked;
+        Some(Self { is_head: method == b"HEAD", is_keep_alive, body_bytes })
     }
 }
 
@@ -317,36 +320,35 @@ mod tests {
         (address, writer, handle)
     }
 
-    fn ask(address: SocketAddr, text: &str) -> String {
+    fn send_request(address: SocketAddr, text: &str) -> String {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         stream.write_all(text.as_bytes()).unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     }
 
     #[test]
-    fn answers_all_kinds_of_clients_and_stops() {
+    fn serves_all_request_kinds_and_stops() {
         let (address, stop, handle) = server();
-        let whole = ask(address, "GET / HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(whole.starts_with("HTTP/1.1 200 OK\r\n"), "{whole}");
+        let full = send_request(address, "GET / HTTP/1.1\r\nHost: x\r\n\r\n");
+        assert!(full.starts_with("HTTP/1.1 200 OK\r\n"), "{full}");
         assert!(
-            whole
-                .ends_with("Content-Length: 16\r\nConnection: keep-alive\r\n\r\nHello from pi-1\n")
+            full.ends_with("Content-Length: 16\r\nConnection: keep-alive\r\n\r\nHello from pi-1\n")
         );
-        let head = ask(address, "HEAD / HTTP/1.1\r\nConnection: close\r\n\r\n");
+        let head = send_request(address, "HEAD / HTTP/1.1\r\nConnection: close\r\n\r\n");
         assert!(head.contains("Content-Length: 16") && head.ends_with("\r\n\r\n"), "{head}");
-        let two = ask(
+        let two = send_request(
             address,
             "POST /a HTTP/1.1\r\nContent-Length: 5\r\n\r\nhelloGET /b HTTP/1.0\r\n\r\nGET /c HTTP/1.0\r\n\r\n",
         );
         assert_eq!(two.matches("Hello from pi-1").count(), 2, "the 1.0 request is the last: {two}");
-        let kept = ask(address, "GET / HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\n");
-        assert!(kept.contains("Connection: keep-alive"), "{kept}");
-        assert!(ask(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400"));
-        assert!(ask(address, &"x".repeat(HEAD_BYTES_MAX + 1)).starts_with("HTTP/1.1 431"));
+        let keep_alive = send_request(address, "GET / HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\n");
+        assert!(keep_alive.contains("Connection: keep-alive"), "{keep_alive}");
+        assert!(send_request(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400"));
+        assert!(send_request(address, &"x".repeat(HEAD_BYTES_MAX + 1)).starts_with("HTTP/1.1 431"));
         drop(stop);
         handle.join().unwrap().unwrap();
     }
@@ -354,16 +356,16 @@ mod tests {
     #[test]
     fn shutdown_drains_open_connections() {
         let (address, stop, handle) = server();
-        let mut kept = TcpStream::connect(address).unwrap();
-        kept.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+        let mut keep_alive = TcpStream::connect(address).unwrap();
+        keep_alive.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
         let mut buffer = [0; 512];
-        let length = kept.read(&mut buffer).unwrap();
+        let length = keep_alive.read(&mut buffer).unwrap();
         assert!(contains(&buffer[..length], b"Connection: keep-alive"));
         let quiet = TcpStream::connect(address).unwrap();
         drop(stop);
-        kept.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+        keep_alive.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
         let mut last = String::new();
-        kept.read_to_string(&mut last).unwrap();
+        keep_alive.read_to_string(&mut last).unwrap();
         assert!(
             last.contains("Connection: close") && last.ends_with("Hello from pi-1\n"),
             "{last}"
@@ -379,7 +381,7 @@ mod tests {
         slow.write_all(b"GET / HT").unwrap();
         let idle: Vec<_> =
             (0..CONNECTIONS_MAX * 2).map(|_| TcpStream::connect(address).unwrap()).collect();
-        assert!(ask(address, "GET / HTTP/1.1\r\n\r\n").contains("Hello from pi-1"));
+        assert!(send_request(address, "GET / HTTP/1.1\r\n\r\n").contains("Hello from pi-1"));
         drop(idle);
         let mut greedy = TcpStream::connect(address).unwrap();
         greedy.set_nonblocking(true).unwrap();
@@ -392,7 +394,7 @@ mod tests {
                 Err(_full) => break,
             }
         }
-        assert!(ask(address, "GET / HTTP/1.1\r\n\r\n").contains("Hello from pi-1"));
+        assert!(send_request(address, "GET / HTTP/1.1\r\n\r\n").contains("Hello from pi-1"));
         drop(stop);
         handle.join().unwrap().unwrap();
     }

@@ -5,15 +5,15 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use skep::base::chain;
-use skep::cli::{self, Hooks, Needed, StartOptions};
+use skep::base::error_chain;
+use skep::cli::{self, CheckResult, Hooks, StartOptions};
 use skep::daemon::handle::Handle;
 use skep::daemon::options::{EXEC_ROOT_DEFAULT, Options};
 use skep::daemon::{Fatal, StopApi};
-use skep::host::install::installed::{Running, has_left_something, is_packaged};
+use skep::host::install::installed::{RunningDaemon, has_leftover_processes, is_packaged};
 use skep::host::install::start::{self, DaemonOptions};
 use skep::host::install::systemd;
-use skep::host::install::uninstall::Binary;
+use skep::host::install::uninstall::BinaryOutcome;
 use skep::host::install::upgrade::Upgraded;
 use skep::host::os::heap::Heap;
 use skep::host::prerequisites::{self, Verdict};
@@ -38,35 +38,38 @@ fn main() -> ExitCode {
         return skep::shim::init::run(raw);
     }
     let raw: Vec<OsString> = raw.collect();
-    if let [face, flag, ..] = raw.as_slice()
+    if let [subcommand, flag, ..] = raw.as_slice()
         && (flag == "--help" || flag == "-h")
-        && let Some(usage) = usage(face)
+        && let Some(usage) = usage(subcommand)
     {
-        return printed(usage);
+        return print_and_exit(usage);
     }
-    if raw.first().is_some_and(|face| face == "shim") {
+    if raw.first().is_some_and(|subcommand| subcommand == "shim") {
         return skep::shim::run(raw.into_iter().skip(1));
     }
     let mut args = Vec::new();
     for arg in raw {
         match arg.into_string() {
             Ok(arg) => args.push(arg),
-            Err(arg) => return cli::refuse_argument(&arg),
+            Err(arg) => return cli::reject_non_utf8_argument(&arg),
         }
     }
-    let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    match words.split_first() {
+    let arguments: Vec<&str> = args.iter().map(String::as_str).collect();
+    match arguments.split_first() {
         Some((&"proxy", rest)) => skep::proxy::run(rest),
         Some((&"hello", _)) => skep::hello::run(),
-        Some((&host::install::upgrade::LEVEL_FLAG, [])) => printed(&format!("{FEATURE_LEVEL}\n")),
-        Some((&host::install::upgrade::LEVEL_FLAG, [data_root])) => {
-            printed(&format!("{}\n", host::install::stored_level::required(Path::new(data_root))))
+        Some((&host::install::upgrade::LEVEL_FLAG, [])) => {
+            print_and_exit(&format!("{FEATURE_LEVEL}\n"))
         }
+        Some((&host::install::upgrade::LEVEL_FLAG, [data_root])) => print_and_exit(&format!(
+            "{}\n",
+            host::install::stored_level::required(Path::new(data_root))
+        )),
         Some(_) | None => {
             let hooks = Hooks {
                 start_daemon,
                 check_addresses,
-                look_at_machine,
+                check_host,
                 upgrade,
                 check_uninstall,
                 uninstall,
@@ -80,8 +83,8 @@ fn main() -> ExitCode {
 }
 
 /// Help text for the internal subcommands.
-fn usage(face: &OsStr) -> Option<&'static str> {
-    match face.to_str()? {
+fn usage(subcommand: &OsStr) -> Option<&'static str> {
+    match subcommand.to_str()? {
         "shim" => Some(
             "Usage:  skep shim DIRECTORY
 
@@ -101,7 +104,7 @@ Environment:
     }
 }
 
-fn printed(text: &str) -> ExitCode {
+fn print_and_exit(text: &str) -> ExitCode {
     match std::io::stdout().write_all(text.as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
@@ -121,39 +124,40 @@ fn start_daemon(options: &StartOptions) -> Result<(), String> {
         data_root: options.data_root.clone(),
         exec_root: options.exec_root.clone(),
     };
-    start::start_daemon(&options).map_err(|err| chain::text(&err))
+    start::start_daemon(&options).map_err(|err| error_chain::format(&err))
 }
 
 /// `advertise` is `None` for a join, where the addresses may only become available later.
 fn check_addresses(advertise: Option<&str>, listen: &str) -> Result<(), String> {
-    if advertise.is_none() && address::without_address(listen).is_some() {
+    if advertise.is_none() && address::interface_without_address(listen).is_some() {
         return Ok(());
     }
     let (_, listen) = address::choose(advertise.unwrap_or("127.0.0.1"), listen)?;
     address::check_free(&listen)
 }
 
-fn look_at_machine(data_root: &Path, with_ports: bool) -> Result<Vec<Needed>, String> {
-    must_be_root()?;
-    let found = prerequisites::look(data_root, with_ports).into_iter().map(|it| Needed {
-        what: it.what,
-        verdict: match it.verdict {
-            Verdict::Good => Needed::OK,
-            Verdict::Poor => Needed::POOR,
-            Verdict::Missing => Needed::MISSING,
-        },
-        detail: it.detail,
-    });
-    Ok(found.collect())
+fn check_host(data_root: &Path, with_ports: bool) -> Result<Vec<CheckResult>, String> {
+    require_root()?;
+    let results =
+        prerequisites::run_checks(data_root, with_ports).into_iter().map(|it| CheckResult {
+            name: it.name,
+            verdict: match it.verdict {
+                Verdict::Passed => CheckResult::OK,
+                Verdict::Warning => CheckResult::WARNING,
+                Verdict::Failed => CheckResult::MISSING,
+            },
+            detail: it.detail,
+        });
+    Ok(results.collect())
 }
 
 fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
-    must_be_root()?;
-    let (daemon, program) = installed(data_root)?;
+    require_root()?;
+    let (daemon, program) = find_installation(data_root)?;
     let level = host::install::stored_level::required(data_root);
-    let done = host::install::upgrade::upgrade(file, &program, daemon.as_ref(), level)
-        .map_err(|err| chain::text(&err))?;
-    let Upgraded { old, new } = done;
+    let upgraded = host::install::upgrade::upgrade(file, &program, daemon.as_ref(), level)
+        .map_err(|err| error_chain::format(&err))?;
+    let Upgraded { old, new } = upgraded;
     let mut message = match daemon {
         Some(_) => {
             format!("skep {new} replaced {old}; containers and connections kept running.")
@@ -172,37 +176,38 @@ fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
 }
 
 fn check_uninstall(data_root: &Path) -> Result<bool, String> {
-    must_be_root()?;
-    let (daemon, _program) = installed(data_root)?;
-    Ok(daemon.is_some() || has_left_something(data_root))
+    require_root()?;
+    let (daemon, _program) = find_installation(data_root)?;
+    Ok(daemon.is_some() || has_leftover_processes(data_root))
 }
 
 fn uninstall(data_root: &Path) -> Result<String, String> {
-    must_be_root()?;
-    let (daemon, program) = installed(data_root)?;
-    let exec_root = daemon.as_ref().map_or(Path::new(EXEC_ROOT_DEFAULT), Running::exec_root);
+    require_root()?;
+    let (daemon, program) = find_installation(data_root)?;
+    let exec_root = daemon.as_ref().map_or(Path::new(EXEC_ROOT_DEFAULT), RunningDaemon::exec_root);
     let binary =
         host::install::uninstall::uninstall(data_root, exec_root, &program, daemon.as_ref())
-            .map_err(|err| chain::text(&err))?;
+            .map_err(|err| error_chain::format(&err))?;
     let program = program.display();
     Ok(match binary {
-        Binary::Removed => "skep is removed from this machine.".to_owned(),
-        Binary::InUse => format!(
-            "This daemon is removed; {program} is kept because another daemon uses it."
-        ),
-        Binary::Packaged => format!(
+        BinaryOutcome::Removed => "skep is removed from this machine.".to_owned(),
+        BinaryOutcome::InUse => {
+            format!("This daemon is removed; {program} is kept because another daemon uses it.")
+        }
+        BinaryOutcome::Packaged => format!(
             "The daemon and its data are removed. To remove {program}, run: apt remove skep"
         ),
     })
 }
 
 /// Returns the running daemon with this data root, if any, and the path of the installed binary.
-fn installed(data_root: &Path) -> Result<(Option<Running>, PathBuf), String> {
-    let exec_root = |words: &[String]| {
-        let options = Options::parse(words.get(1..).unwrap_or_default());
+fn find_installation(data_root: &Path) -> Result<(Option<RunningDaemon>, PathBuf), String> {
+    let exec_root = |arguments: &[String]| {
+        let options = Options::parse(arguments.get(1..).unwrap_or_default());
         options.map_or_else(|_| EXEC_ROOT_DEFAULT.into(), |options| options.exec_root)
     };
-    let daemon = Running::find(data_root, exec_root).map_err(|err| chain::text(&err))?;
+    let daemon =
+        RunningDaemon::find(data_root, exec_root).map_err(|err| error_chain::format(&err))?;
     let program = match &daemon {
         Some(daemon) => daemon.program.clone(),
         None => std::env::current_exe()
@@ -211,7 +216,7 @@ fn installed(data_root: &Path) -> Result<(Option<Running>, PathBuf), String> {
     Ok((daemon, program))
 }
 
-fn must_be_root() -> Result<(), String> {
+fn require_root() -> Result<(), String> {
     if nix::unistd::geteuid().is_root() {
         Ok(())
     } else {

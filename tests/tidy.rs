@@ -18,7 +18,7 @@ use std::path::Path;
 mod rust;
 
 /// Allowed dependencies between top-level modules. `main.rs` and `lib.rs` may use any module.
-const EDGES: &[(&str, &[&str])] = &[
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("model", &["base"]),
     ("compose", &["base", "model"]),
@@ -36,7 +36,7 @@ const EDGES: &[(&str, &[&str])] = &[
 /// The facade crates (`src/compat/`) and the only paths that may use them. All other async code
 /// uses smol directly.
 const FACADES: &[&str] = &["tokio", "tokio_stream"];
-const FACADES_IN: &[&str] = &["src/compat/", "src/host/gossip/", "tests/tidy"];
+const FACADE_USERS: &[&str] = &["src/compat/", "src/host/gossip/", "tests/tidy"];
 
 /// Modules that use no clock, file, socket, thread, environment or randomness.
 const PURE: &[&str] = &["base", "model", "compose", "logic"];
@@ -54,7 +54,7 @@ const PURE_BANS: &[(&str, &[&str])] = &[
 ];
 
 /// Allowed top-level entries. Dotfiles are ignored.
-const TOP: &[&str] = &[
+const TOP_LEVEL_ENTRIES: &[&str] = &[
     "Cargo.toml",
     "Cargo.lock",
     "LICENSE",
@@ -126,15 +126,15 @@ fn module(path: &str) -> Option<&str> {
 /// Finds forbidden `crate::`, `skep::` or `super::` dependencies between top-level modules, and
 /// unlisted modules.
 fn edges(tree: &Tree) -> Vec<String> {
-    let mut wrong = Vec::new();
-    let known = |name: &str| EDGES.iter().find(|(module, _)| *module == name);
+    let mut violations = Vec::new();
+    let lookup = |name: &str| ALLOWED_DEPENDENCIES.iter().find(|(module, _)| *module == name);
     for (path, text) in rust_files(tree) {
         let Some(from) = module(path) else { continue };
-        let Some((_, allowed)) = known(from) else {
-            wrong.push(format!("{path}: module {from} is not in the dependency table"));
+        let Some((_, allowed)) = lookup(from) else {
+            violations.push(format!("{path}: module {from} is not in the dependency table"));
             continue;
         };
-        let code = rust::code_of(text);
+        let code = rust::strip_comments_and_literals(text);
         let is_root = path == format!("src/{from}/mod.rs") || path == format!("src/{from}.rs");
         let mut named = rust::names_after(&code, "crate");
         named.extend(rust::names_after(&code, "skep"));
@@ -143,22 +143,22 @@ fn edges(tree: &Tree) -> Vec<String> {
         }
         for (line, name) in named {
             let top = name.split("::").next().unwrap_or("");
-            if top != from && known(top).is_some() && !allowed.contains(&top) {
-                wrong.push(format!("{path}:{line}: {from} must not use {top}"));
+            if top != from && lookup(top).is_some() && !allowed.contains(&top) {
+                violations.push(format!("{path}:{line}: {from} must not use {top}"));
             }
         }
     }
-    wrong
+    violations
 }
 
 /// Finds I/O and other side effects in pure modules.
 fn purity(tree: &Tree) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in rust_files(tree) {
         if !module(path).is_some_and(|name| PURE.contains(&name)) {
             continue;
         }
-        let code = rust::code_of(text);
+        let code = rust::strip_comments_and_literals(text);
         for (line, name) in rust::names_after(&code, "std") {
             let name = format!("std::{name}");
             for (ban, allowed) in PURE_BANS {
@@ -166,17 +166,17 @@ fn purity(tree: &Tree) -> Vec<String> {
                 let Some(rest) = rest else { continue };
                 let first = rest.trim_start_matches("::").split("::").next().unwrap_or("");
                 if !allowed.contains(&first) {
-                    wrong.push(format!("{path}:{line}: {name} in a pure module"));
+                    violations.push(format!("{path}:{line}: {name} in a pure module"));
                 }
             }
         }
         for (line, word) in rust::words(&code) {
             if ["Instant", "SystemTime", "nix", "smol", "getrandom"].contains(&word) {
-                wrong.push(format!("{path}:{line}: {word} in a pure module"));
+                violations.push(format!("{path}:{line}: {word} in a pure module"));
             }
         }
     }
-    wrong
+    violations
 }
 
 /// Finds Rust files that do not start with a module doc comment.
@@ -194,71 +194,71 @@ fn module_docs(tree: &Tree) -> Vec<String> {
 fn unfinished(tree: &Tree) -> Vec<String> {
     const WORDS: &[&str] = &[concat!("FIX", "ME"), concat!("X", "XX")];
     const MACROS: &[&str] = &["todo!", "unimplemented!", "dbg!"];
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in rust_files(tree) {
         for (line, word) in rust::words(text) {
             if WORDS.contains(&word) {
-                wrong.push(format!("{path}:{line}: {word}"));
+                violations.push(format!("{path}:{line}: {word}"));
             }
         }
-        let code = rust::code_of(text);
+        let code = rust::strip_comments_and_literals(text);
         for (number, line) in code.lines().enumerate() {
             let number = number + 1;
             for name in MACROS.iter().filter(|name| line.contains(*name)) {
-                wrong.push(format!("{path}:{number}: {name}"));
+                violations.push(format!("{path}:{number}: {name}"));
             }
             if line.contains("super::super") {
-                wrong.push(format!("{path}:{number}: nested super; use a crate:: path"));
+                violations.push(format!("{path}:{number}: nested super; use a crate:: path"));
             }
         }
         for (number, line) in text.lines().enumerate() {
             let word = concat!("TO", "DO");
             if line.contains(&format!("{word}:")) || line.contains(&format!("{word} ")) {
-                wrong.push(format!("{path}:{}: {word} without (#issue)", number + 1));
+                violations.push(format!("{path}:{}: {word} without (#issue)", number + 1));
             }
         }
     }
-    wrong
+    violations
 }
 
 /// Finds facade crates (`src/compat/`) that are used outside gossip, depend on skep, or do not
 /// forbid `unsafe`.
 fn facades(tree: &Tree) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in rust_files(tree) {
-        let code = rust::code_of(text);
-        let own = path.starts_with("src/compat/");
+        let code = rust::strip_comments_and_literals(text);
+        let is_facade = path.starts_with("src/compat/");
         for (line, word) in rust::words(&code) {
-            let inside = FACADES_IN.iter().any(|place| path.starts_with(place));
-            if FACADES.contains(&word) && !inside {
-                wrong.push(format!("{path}:{line}: {word} outside host/gossip"));
+            let is_allowed = FACADE_USERS.iter().any(|prefix| path.starts_with(prefix));
+            if FACADES.contains(&word) && !is_allowed {
+                violations.push(format!("{path}:{line}: {word} outside host/gossip"));
             }
-            if own && word == "skep" {
-                wrong.push(format!("{path}:{line}: a facade must not use {word}"));
+            if is_facade && word == "skep" {
+                violations.push(format!("{path}:{line}: a facade must not use {word}"));
             }
         }
-        if own && path.ends_with("/lib.rs") && !code.contains("#![forbid(unsafe_code)]") {
-            wrong.push(format!("{path}: does not forbid unsafe code"));
+        if is_facade && path.ends_with("/lib.rs") && !code.contains("#![forbid(unsafe_code)]") {
+            violations.push(format!("{path}: does not forbid unsafe code"));
         }
     }
-    wrong
+    violations
 }
 
 /// Finds unexpected top-level entries.
 fn top_level(tree: &Tree) -> Vec<String> {
     let tops: BTreeSet<&str> = tree.keys().filter_map(|path| path.split('/').next()).collect();
     tops.into_iter()
-        .filter(|name| !name.starts_with('.') && !TOP.contains(name))
+        .filter(|name| !name.starts_with('.') && !TOP_LEVEL_ENTRIES.contains(name))
         .map(|name| format!("{name}: unexpected top-level entry"))
         .collect()
 }
 
 /// Finds banned crates in `Cargo.lock`.
 fn lock_file(tree: &Tree) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let lock = tree.get("Cargo.lock").map_or("", String::as_str);
     if !lock.contains("[[package]]") {
-        wrong.push("Cargo.lock: is missing".to_owned());
+        violations.push("Cargo.lock: is missing".to_owned());
     }
     for package in lock.split("[[package]]").skip(1) {
         let value = |key: &str| {
@@ -267,13 +267,13 @@ fn lock_file(tree: &Tree) -> Vec<String> {
         };
         let name = value("name").unwrap_or("");
         if BANNED_CRATES.contains(&name) {
-            wrong.push(format!("Cargo.lock: {name} is banned"));
+            violations.push(format!("Cargo.lock: {name} is banned"));
         }
         if name.starts_with("tokio") && value("source").is_some() {
-            wrong.push(format!("Cargo.lock: {name} comes from a registry"));
+            violations.push(format!("Cargo.lock: {name} comes from a registry"));
         }
     }
-    wrong
+    violations
 }
 
 /// Finds unused test data: no source mentions the file or a parent directory.
@@ -285,30 +285,30 @@ fn test_data(tree: &Tree) -> Vec<String> {
         .map(|(_, text)| text.as_str())
         .collect();
     let named = |needle: &str| sources.iter().any(|text| text.contains(needle));
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for path in tree.keys().filter_map(|path| path.strip_prefix("tests/data/")) {
         let mut dirs = path.match_indices('/').map(|(end, _)| &path[..end]);
         let by_dir =
             dirs.any(|dir| named(&format!("data/{dir}\"")) || named(&format!("data/{dir}/\"")));
         if !by_dir && !named(&format!("data/{path}")) {
-            wrong.push(format!("tests/data/{path}: no test reads it"));
+            violations.push(format!("tests/data/{path}: no test reads it"));
         }
     }
-    wrong
+    violations
 }
 
 /// Finds platform-dependent integer types in serialized types.
 fn wire_sizes(tree: &Tree) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in rust_files(tree).filter(|(path, _)| path.starts_with("src/model/")) {
-        let code = rust::code_of(text);
+        let code = rust::strip_comments_and_literals(text);
         for (line, item) in rust::items_deriving(&code, "Serialize") {
             if rust::words(item).iter().any(|(_, word)| ["usize", "isize"].contains(word)) {
-                wrong.push(format!("{path}:{line}: usize in a type that is stored or sent"));
+                violations.push(format!("{path}:{line}: usize in a type that is stored or sent"));
             }
         }
     }
-    wrong
+    violations
 }
 
 type Rule = fn(&Tree) -> Vec<String>;
@@ -328,11 +328,11 @@ const RULES: &[(&str, Rule)] = &[
 #[test]
 fn the_tree_is_tidy() {
     let tree = real_tree();
-    let wrong: Vec<String> = RULES
+    let violations: Vec<String> = RULES
         .iter()
         .flat_map(|(name, rule)| rule(&tree).into_iter().map(move |it| format!("[{name}] {it}")))
         .collect();
-    assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
+    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
 #[path = "tidy/manual.rs"]

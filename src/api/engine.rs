@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use super::errors::ApiError;
 use crate::base::id::{NodeId, TaskId};
-use crate::daemon::executor::execs::ExecLine;
+use crate::daemon::executor::execs::ExecClient;
 use crate::daemon::executor::logs::LinesNext;
 use crate::daemon::exports::{DataplaneStats, ImageStore, InUse, Volume};
 use crate::daemon::handle::{
-    Command, Facts, Failure, Handle, InitRequest, JoinRequest, Lines, LockChange, Reply,
-    SwarmState, Tokens, TrustChange, View,
+    Command, Handle, HostInfo, InitRequest, JoinRequest, LockChange, LogStream, Reply,
+    RequestError, SwarmState, Tokens, TrustChange, View,
 };
 use crate::daemon::sessions::addresses::Whereabouts;
 use crate::model::engine::Labels;
 use crate::model::node::Role;
-use crate::model::peer::{AskedExec, AskedLogs};
+use crate::model::peer::{ExecRequest, LogsRequest};
 use crate::model::task::Task;
 use crate::model::unlock_key::UnlockKey;
 
@@ -26,26 +26,26 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// If the manager rejects the command or no manager is available.
-    fn command(&self, command: Command) -> Result<Reply, Failure>;
+    fn command(&self, command: Command) -> Result<Reply, RequestError>;
 
     /// A current snapshot of the cluster's objects.
     ///
     /// # Errors
     /// As [`command`](Self::command).
-    fn view(&self) -> Result<Arc<View>, Failure>;
+    fn view(&self) -> Result<Arc<View>, RequestError>;
 
     /// As [`view`](Self::view), but `None` without a quorum. Does not wait for an election if the
     /// quorum has been lost for a while.
     ///
     /// # Errors
     /// As [`view`](Self::view).
-    fn view_if_quorum(&self) -> Result<Option<Arc<View>>, Failure>;
+    fn view_if_quorum(&self) -> Result<Option<Arc<View>>, RequestError>;
 
     /// This node's tasks with their current status. Needs no manager.
     ///
     /// # Errors
     /// When this node is in no swarm, or is locked.
-    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, Failure>;
+    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError>;
 
     /// Whether this node is in a swarm.
     fn swarm(&self) -> SwarmState;
@@ -54,58 +54,58 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// If the node is already in a cluster, or the addresses are unusable.
-    fn init(&self, request: InitRequest) -> Result<NodeId, Failure>;
+    fn init(&self, request: InitRequest) -> Result<NodeId, RequestError>;
 
     /// Joins a cluster.
     ///
     /// # Errors
     /// If the node is already in a cluster, or no manager admits it.
-    fn join(&self, request: JoinRequest) -> Result<Role, Failure>;
+    fn join(&self, request: JoinRequest) -> Result<Role, RequestError>;
 
     /// The join tokens and the root CA certificate.
     ///
     /// # Errors
     /// If this node is not a manager.
-    fn tokens(&self) -> Result<Tokens, Failure>;
+    fn tokens(&self) -> Result<Tokens, RequestError>;
 
     /// Rotates join tokens or changes the CA settings.
     ///
     /// # Errors
     /// As [`command`](Self::command), or if the certificate lifetime is too short.
-    fn change_trust(&self, change: TrustChange) -> Result<(), Failure>;
+    fn change_trust(&self, change: TrustChange) -> Result<(), RequestError>;
 
     /// The managers' unlock key, if autolock is on.
     ///
     /// # Errors
     /// As [`tokens`](Self::tokens).
-    fn unlock_key(&self) -> Result<Option<UnlockKey>, Failure>;
+    fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError>;
 
     /// Turns autolock on or off, or rotates the unlock key.
     ///
     /// # Errors
     /// As [`command`](Self::command), or if there is no key to rotate.
-    fn change_lock(&self, change: LockChange) -> Result<(), Failure>;
+    fn change_lock(&self, change: LockChange) -> Result<(), RequestError>;
 
     /// Unlocks this manager.
     ///
     /// # Errors
     /// If the manager is not locked, or the key is wrong.
-    fn unlock(&self, key: UnlockKey) -> Result<(), Failure>;
+    fn unlock(&self, key: UnlockKey) -> Result<(), RequestError>;
 
     /// Leaves the cluster.
     ///
     /// # Errors
     /// If the node is not in a cluster, or is the last manager and `force` is false.
-    fn leave(&self, force: bool) -> Result<(), Failure>;
+    fn leave(&self, force: bool) -> Result<(), RequestError>;
 
     /// Stops this node's tasks because the host is shutting down.
     ///
     /// # Errors
     /// If the daemon is already stopping.
-    fn go_down(&self) -> Result<(), Failure>;
+    fn prepare_for_shutdown(&self) -> Result<(), RequestError>;
 
     /// Information about this host and daemon.
-    fn facts(&self) -> &Facts;
+    fn host_info(&self) -> &HostInfo;
 
     /// Current warnings about this node.
     fn warnings(&self) -> Vec<String>;
@@ -114,7 +114,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// If the proxy does not respond.
-    fn counters(&self) -> Result<Option<DataplaneStats>, Failure>;
+    fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError>;
 
     /// The images of this node.
     fn images(&self) -> &ImageStore;
@@ -123,7 +123,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// If usage cannot be determined. No image may be removed in that case.
-    fn images_in_use(&self) -> Result<InUse, Failure>;
+    fn images_in_use(&self) -> Result<InUse, RequestError>;
 
     /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
     /// The result omits nodes that could not be asked; an engine without nodes asks none.
@@ -141,7 +141,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// When no manager responds, or it runs an older release.
-    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure>;
+    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError>;
 
     /// Creates a volume, or returns the existing one with that name.
     ///
@@ -161,16 +161,16 @@ pub trait Engine: Send + Sync {
     fn volume_remove(&self, name: &str) -> Result<u64, ApiError>;
 
     /// Opens the logs of tasks of one node.
-    fn logs(&self, node: NodeId, asked: AskedLogs) -> Result<Box<dyn LogSource>, ApiError>;
+    fn logs(&self, node: NodeId, request: LogsRequest) -> Result<Box<dyn LogSource>, ApiError>;
 
     /// Starts an exec in a container on `node`. Does not block.
-    fn exec(&self, node: NodeId, asked: AskedExec) -> ExecLine;
+    fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient;
 
     /// A worker's own address and the addresses of its managers.
-    fn whereabouts(&self) -> Result<Whereabouts, Failure>;
+    fn worker_addresses(&self) -> Result<Whereabouts, RequestError>;
 
     /// The tasks recorded on this node, without their status. Also works on a worker.
-    fn own_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError>;
+    fn stored_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError>;
 }
 
 /// The logs of one node's tasks, line by line, the oldest first.
@@ -179,7 +179,7 @@ pub trait LogSource: Send {
     fn next(&mut self, wait: Duration) -> Result<LinesNext, ApiError>;
 }
 
-impl LogSource for Lines {
+impl LogSource for LogStream {
     fn next(&mut self, wait: Duration) -> Result<LinesNext, ApiError> {
         let next = match self {
             Self::Local(logs) => logs.next(wait),
@@ -190,25 +190,25 @@ impl LogSource for Lines {
 }
 
 impl Engine for Handle {
-    fn command(&self, command: Command) -> Result<Reply, Failure> {
+    fn command(&self, command: Command) -> Result<Reply, RequestError> {
         Self::command(self, command)
     }
 
-    fn view(&self) -> Result<Arc<View>, Failure> {
+    fn view(&self) -> Result<Arc<View>, RequestError> {
         Self::view(self)
     }
 
-    fn view_if_quorum(&self) -> Result<Option<Arc<View>>, Failure> {
+    fn view_if_quorum(&self) -> Result<Option<Arc<View>>, RequestError> {
         if self.lacks_quorum() {
             return Ok(None);
         }
         match Self::view(self) {
-            Err(Failure::NoQuorum(_)) => Ok(None),
+            Err(RequestError::NoQuorum(_)) => Ok(None),
             view => view.map(Some),
         }
     }
 
-    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, Failure> {
+    fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
         Self::local_tasks(self)
     }
 
@@ -216,51 +216,51 @@ impl Engine for Handle {
         Self::swarm(self)
     }
 
-    fn init(&self, request: InitRequest) -> Result<NodeId, Failure> {
+    fn init(&self, request: InitRequest) -> Result<NodeId, RequestError> {
         Self::init(self, request)
     }
 
-    fn join(&self, request: JoinRequest) -> Result<Role, Failure> {
+    fn join(&self, request: JoinRequest) -> Result<Role, RequestError> {
         Self::join(self, request)
     }
 
-    fn tokens(&self) -> Result<Tokens, Failure> {
+    fn tokens(&self) -> Result<Tokens, RequestError> {
         Self::tokens(self)
     }
 
-    fn change_trust(&self, change: TrustChange) -> Result<(), Failure> {
+    fn change_trust(&self, change: TrustChange) -> Result<(), RequestError> {
         Self::change_trust(self, change)
     }
 
-    fn unlock_key(&self) -> Result<Option<UnlockKey>, Failure> {
+    fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {
         Self::unlock_key(self)
     }
 
-    fn change_lock(&self, change: LockChange) -> Result<(), Failure> {
+    fn change_lock(&self, change: LockChange) -> Result<(), RequestError> {
         Self::change_lock(self, change)
     }
 
-    fn unlock(&self, key: UnlockKey) -> Result<(), Failure> {
+    fn unlock(&self, key: UnlockKey) -> Result<(), RequestError> {
         Self::unlock(self, key)
     }
 
-    fn leave(&self, force: bool) -> Result<(), Failure> {
+    fn leave(&self, force: bool) -> Result<(), RequestError> {
         Self::leave(self, force)
     }
 
-    fn go_down(&self) -> Result<(), Failure> {
-        Self::go_down(self)
+    fn prepare_for_shutdown(&self) -> Result<(), RequestError> {
+        Self::shut_down_host(self)
     }
 
-    fn facts(&self) -> &Facts {
-        Self::facts(self)
+    fn host_info(&self) -> &HostInfo {
+        Self::host_info(self)
     }
 
     fn warnings(&self) -> Vec<String> {
         Self::warnings(self)
     }
 
-    fn counters(&self) -> Result<Option<DataplaneStats>, Failure> {
+    fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError> {
         Self::counters(self)
     }
 
@@ -268,7 +268,7 @@ impl Engine for Handle {
         Self::images(self)
     }
 
-    fn images_in_use(&self) -> Result<InUse, Failure> {
+    fn images_in_use(&self) -> Result<InUse, RequestError> {
         Self::images_in_use(self)
     }
 
@@ -280,7 +280,7 @@ impl Engine for Handle {
         Ok(self.runtime().unused_volumes()?)
     }
 
-    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
+    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError> {
         Self::query_volumes(self, names)
     }
 
@@ -297,23 +297,23 @@ impl Engine for Handle {
         Ok(self.runtime().remove_volume(name)?)
     }
 
-    fn logs(&self, node: NodeId, asked: AskedLogs) -> Result<Box<dyn LogSource>, ApiError> {
-        Ok(Box::new(Self::logs(self, node, asked)?))
+    fn logs(&self, node: NodeId, request: LogsRequest) -> Result<Box<dyn LogSource>, ApiError> {
+        Ok(Box::new(Self::logs(self, node, request)?))
     }
 
     fn stale_images(&self, tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
         Self::stale_images(self, tasks)
     }
 
-    fn exec(&self, node: NodeId, asked: AskedExec) -> ExecLine {
-        Self::exec(self, node, asked)
+    fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient {
+        Self::exec(self, node, request)
     }
 
-    fn whereabouts(&self) -> Result<Whereabouts, Failure> {
+    fn worker_addresses(&self) -> Result<Whereabouts, RequestError> {
         Self::whereabouts(self)
     }
 
-    fn own_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError> {
-        Ok(Self::own_tasks(self)?)
+    fn stored_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError> {
+        Ok(Self::recorded_tasks(self)?)
     }
 }

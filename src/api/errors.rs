@@ -1,9 +1,9 @@
 //! Maps internal errors to Docker's HTTP status codes and messages.
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::daemon::executor::logs::LogsError;
 use crate::daemon::exports::{ErrorKind, ImageError, RuntimeError};
-use crate::daemon::handle::{CommandError, Failure};
+use crate::daemon::handle::{CommandError, RequestError};
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,27 +46,27 @@ impl ApiError {
     }
 }
 
-impl From<Failure> for ApiError {
-    fn from(failure: Failure) -> Self {
+impl From<RequestError> for ApiError {
+    fn from(failure: RequestError) -> Self {
         let status = match &failure {
-            Failure::Refused(error) => return refused(error),
-            Failure::NoSwarm
-            | Failure::NoQuorum(_)
-            | Failure::AlreadySwarm
-            | Failure::Joining
-            | Failure::NotInSwarm
-            | Failure::NotManager
-            | Failure::Manager(_)
-            | Failure::LastManager
-            | Failure::Join(_)
-            | Failure::Locked
-            | Failure::LockedLeave
-            | Failure::Stopping => 503,
-            Failure::WrongKey => 401,
-            Failure::NotLocked => 409,
-            Failure::JoinRefused(_) | Failure::Invalid(_) => 400,
-            Failure::Host(_) => 500,
-            Failure::Late => 504,
+            RequestError::Refused(error) => return from_command_error(error),
+            RequestError::NoSwarm
+            | RequestError::NoQuorum(_)
+            | RequestError::AlreadySwarm
+            | RequestError::Joining
+            | RequestError::NotInSwarm
+            | RequestError::NotManager
+            | RequestError::Manager(_)
+            | RequestError::LastManager
+            | RequestError::Join(_)
+            | RequestError::Locked
+            | RequestError::LockedLeave
+            | RequestError::Stopping => 503,
+            RequestError::WrongKey => 401,
+            RequestError::NotLocked => 409,
+            RequestError::JoinRefused(_) | RequestError::Invalid(_) => 400,
+            RequestError::Host(_) => 500,
+            RequestError::Timeout => 504,
         };
         Self::new(status, failure.to_string())
     }
@@ -82,13 +82,13 @@ impl From<ImageError> for ApiError {
             ErrorKind::NoSpace => 507,
             ErrorKind::Unavailable | ErrorKind::Damaged | ErrorKind::Internal => 500,
         };
-        Self::new(status, chain::text(&error))
+        Self::new(status, error_chain::format(&error))
     }
 }
 
 impl From<RuntimeError> for ApiError {
     fn from(error: RuntimeError) -> Self {
-        let text = chain::text(&error);
+        let text = error_chain::format(&error);
         let status = match &error {
             RuntimeError::Volume(_) if text.contains("no such volume") => 404,
             RuntimeError::Volume(_) if text.contains("volume is in use") => 409,
@@ -114,7 +114,7 @@ impl From<LogsError> for ApiError {
 }
 
 /// Converts a rejected command, adding the gRPC error prefix that Docker prints.
-fn refused(error: &CommandError) -> ApiError {
+fn from_command_error(error: &CommandError) -> ApiError {
     let (status, code) = match error {
         CommandError::NotFound(_) => (404, Some("NotFound")),
         CommandError::Conflict(_) => (409, Some("AlreadyExists")),
@@ -141,23 +141,23 @@ mod tests {
     #[test]
     fn statuses_and_texts_are_dockers() {
         let taken = CommandError::Conflict("name conflicts with an existing object".to_owned());
-        let error = ApiError::from(Failure::Refused(taken));
+        let error = ApiError::from(RequestError::Refused(taken));
         assert_eq!(error.status, 409);
         assert_eq!(
             error.message,
             "rpc error: code = AlreadyExists desc = name conflicts with an existing object"
         );
-        let error = ApiError::from(Failure::Refused(CommandError::OutOfSequence));
+        let error = ApiError::from(RequestError::Refused(CommandError::OutOfSequence));
         assert_eq!(
             error,
             ApiError::new(500, "rpc error: code = Unknown desc = update out of sequence")
         );
         for (failure, status) in [
-            (Failure::NoSwarm, 503),
-            (Failure::LastManager, 503),
-            (Failure::Manager(String::new()), 503),
-            (Failure::Join(String::new()), 503),
-            (Failure::JoinRefused(String::new()), 400),
+            (RequestError::NoSwarm, 503),
+            (RequestError::LastManager, 503),
+            (RequestError::Manager(String::new()), 503),
+            (RequestError::Join(String::new()), 503),
+            (RequestError::JoinRefused(String::new()), 400),
         ] {
             assert_eq!(ApiError::from(failure).status, status);
         }

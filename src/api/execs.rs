@@ -10,9 +10,9 @@ use super::detach_keys::DetachKeys;
 use super::engine::Engine;
 use super::errors::ApiError;
 use crate::base::id::NodeId;
-use crate::daemon::executor::execs::ExecLine;
+use crate::daemon::executor::execs::ExecClient;
 use crate::model::engine::exec as json;
-use crate::model::peer::{AskedExec, ExecFailure, ExecWord, Window};
+use crate::model::peer::{ExecFailure, ExecMessage, ExecRequest, WindowSize};
 
 /// Maximum number of exec instances. At the limit, the oldest one that is not running is evicted;
 /// if all are running, creation fails.
@@ -20,18 +20,18 @@ const EXECS_MAX: usize = 256;
 
 /// All exec instances, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Execs {
-    known: Mutex<VecDeque<Exec>>,
+pub(crate) struct ExecRegistry {
+    lock: Mutex<VecDeque<Exec>>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Exec {
     id: String,
     node: NodeId,
-    asked: AskedExec,
+    request: ExecRequest,
     streams: Streams,
     detach_keys: String,
-    stage: Stage,
+    state: ExecState,
 }
 
 /// The output streams that the client attached to.
@@ -42,24 +42,24 @@ pub(crate) struct Streams {
 }
 
 #[derive(Debug)]
-enum Stage {
-    Made,
+enum ExecState {
+    Created,
     /// Running with a client attached.
-    Runs {
-        control: WeakSender<ExecWord>,
+    Attached {
+        control: WeakSender<ExecMessage>,
     },
-    /// Detached. The exit message may already be queued in `said`.
-    Kept {
-        control: Sender<ExecWord>,
-        said: Receiver<ExecWord>,
+    /// Detached. The exit message may already be queued in `output`.
+    Detached {
+        control: Sender<ExecMessage>,
+        output: Receiver<ExecMessage>,
     },
     /// Exited, with the exit code if known.
-    Ended(Option<i32>),
+    Exited(Option<i32>),
 }
 
 /// A newly started exec.
-pub(crate) struct Begun {
-    pub(crate) line: ExecLine,
+pub(crate) struct StartedExec {
+    pub(crate) channels: ExecClient,
     pub(crate) tty: bool,
     pub(crate) stdin: bool,
     pub(crate) streams: Streams,
@@ -67,134 +67,142 @@ pub(crate) struct Begun {
 }
 
 /// Parses Docker's `[rows, columns]` pair; `None` if it is empty or zero.
-pub(crate) fn window(size: &[u16]) -> Option<Window> {
+pub(crate) fn window(size: &[u16]) -> Option<WindowSize> {
     match size {
-        [rows, cols] if *rows > 0 && *cols > 0 => Some(Window { rows: *rows, cols: *cols }),
+        [rows, cols] if *rows > 0 && *cols > 0 => Some(WindowSize { rows: *rows, cols: *cols }),
         _ => None,
     }
 }
 
-fn missing(id: &str) -> ApiError {
+fn not_found(id: &str) -> ApiError {
     ApiError::not_found(format!("No such exec instance: {id}"))
 }
 
-impl Execs {
-    fn known(&self) -> MutexGuard<'_, VecDeque<Exec>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+impl ExecRegistry {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Exec>> {
+        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers an exec to run on `node` and returns its ID.
     pub(crate) fn add(
         &self,
         node: NodeId,
-        asked: AskedExec,
-        wanted: &json::ExecCreate,
+        request: ExecRequest,
+        options: &json::ExecCreate,
     ) -> Result<String, ApiError> {
-        DetachKeys::parse(&wanted.detach_keys)?;
+        DetachKeys::parse(&options.detach_keys)?;
         let mut bytes = [0; 32];
         getrandom::fill(&mut bytes)
             .map_err(|error| ApiError::new(500, format!("cannot generate an exec ID: {error}")))?;
         let id: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let mut known = self.known();
-        if known.len() >= EXECS_MAX {
-            known.iter_mut().for_each(Exec::look);
-            let idle =
-                known.iter().position(|exec| matches!(exec.stage, Stage::Made | Stage::Ended(_)));
+        let mut execs = self.lock();
+        if execs.len() >= EXECS_MAX {
+            execs.iter_mut().for_each(Exec::refresh_state);
+            let idle = execs
+                .iter()
+                .position(|exec| matches!(exec.state, ExecState::Created | ExecState::Exited(_)));
             let full = || ApiError::new(503, format!("too many running execs (max {EXECS_MAX})"));
-            known.remove(idle.ok_or_else(full)?);
+            execs.remove(idle.ok_or_else(full)?);
         }
-        known.push_back(Exec {
+        execs.push_back(Exec {
             id: id.clone(),
             node,
-            asked,
-            streams: Streams { stdout: wanted.attach_stdout, stderr: wanted.attach_stderr },
-            detach_keys: wanted.detach_keys.clone(),
-            stage: Stage::Made,
+            request,
+            streams: Streams { stdout: options.attach_stdout, stderr: options.attach_stderr },
+            detach_keys: options.detach_keys.clone(),
+            state: ExecState::Created,
         });
         Ok(id)
     }
 
     /// Starts an exec. Does not block.
-    pub(crate) fn begin(
+    pub(crate) fn start_exec(
         &self,
         id: &str,
         engine: &dyn Engine,
         start: &json::ExecStart,
-    ) -> Result<Begun, ApiError> {
-        let mut known = self.known();
-        let exec = known.iter_mut().find(|exec| exec.id == id).ok_or_else(|| missing(id))?;
-        let again = |what| ApiError::new(409, format!("Error: Exec command {id} {what}"));
-        match exec.stage {
-            Stage::Made => {}
-            Stage::Runs { .. } | Stage::Kept { .. } => return Err(again("is already running")),
-            Stage::Ended(_) => return Err(again("has already run")),
+    ) -> Result<StartedExec, ApiError> {
+        let mut execs = self.lock();
+        let exec = execs.iter_mut().find(|exec| exec.id == id).ok_or_else(|| not_found(id))?;
+        let conflict = |what| ApiError::new(409, format!("Error: Exec command {id} {what}"));
+        match exec.state {
+            ExecState::Created => {}
+            ExecState::Attached { .. } | ExecState::Detached { .. } => {
+                return Err(conflict("is already running"));
+            }
+            ExecState::Exited(_) => return Err(conflict("has already run")),
         }
-        let mut asked = exec.asked.clone();
-        asked.detached = start.detach;
-        asked.stdin &= !start.detach;
-        asked.window = window(&start.console_size).or(asked.window);
-        let (tty, stdin) = (asked.tty, asked.stdin);
-        let line = engine.exec(exec.node, asked);
-        exec.stage = Stage::Runs { control: line.control.downgrade() };
+        let mut request = exec.request.clone();
+        request.detached = start.detach;
+        request.stdin &= !start.detach;
+        request.window = window(&start.console_size).or(request.window);
+        let (tty, stdin) = (request.tty, request.stdin);
+        let channels = engine.exec(exec.node, request);
+        exec.state = ExecState::Attached { control: channels.control.downgrade() };
         let keys = DetachKeys::parse(&exec.detach_keys)?;
-        Ok(Begun { line, tty, stdin, streams: exec.streams, keys })
+        Ok(StartedExec { channels, tty, stdin, streams: exec.streams, keys })
     }
 
     /// Records that an exec exited, or that its state was lost.
-    pub(crate) fn ended(&self, id: &str, status: Option<i32>) {
-        self.set(id, Stage::Ended(status));
+    pub(crate) fn set_exited(&self, id: &str, status: Option<i32>) {
+        self.set_state(id, ExecState::Exited(status));
     }
 
     /// Records that an exec continues detached.
-    pub(crate) fn kept(&self, id: &str, control: Sender<ExecWord>, said: Receiver<ExecWord>) {
-        self.set(id, Stage::Kept { control, said });
+    pub(crate) fn set_detached(
+        &self,
+        id: &str,
+        control: Sender<ExecMessage>,
+        output: Receiver<ExecMessage>,
+    ) {
+        self.set_state(id, ExecState::Detached { control, output });
     }
 
-    fn set(&self, id: &str, stage: Stage) {
-        if let Some(exec) = self.known().iter_mut().find(|exec| exec.id == id) {
-            exec.stage = stage;
+    fn set_state(&self, id: &str, state: ExecState) {
+        if let Some(exec) = self.lock().iter_mut().find(|exec| exec.id == id) {
+            exec.state = state;
         }
     }
 
     /// Resizes an exec's terminal.
     pub(crate) fn resize(&self, id: &str, rows: u16, cols: u16) -> Result<(), ApiError> {
-        let known = self.known();
-        let exec = known.iter().find(|exec| exec.id == id).ok_or_else(|| missing(id))?;
-        let control = match &exec.stage {
-            Stage::Runs { control } => control.upgrade(),
-            Stage::Kept { control, .. } => Some(control.clone()),
-            Stage::Made | Stage::Ended(_) => None,
+        let execs = self.lock();
+        let exec = execs.iter().find(|exec| exec.id == id).ok_or_else(|| not_found(id))?;
+        let control = match &exec.state {
+            ExecState::Attached { control } => control.upgrade(),
+            ExecState::Detached { control, .. } => Some(control.clone()),
+            ExecState::Created | ExecState::Exited(_) => None,
         };
         let control =
             control.ok_or_else(|| ApiError::new(409, format!("exec {id} is not running")))?;
-        drop(known);
-        if control.try_send(ExecWord::Resize(Window { rows, cols })).is_err() {
+        drop(execs);
+        if control.try_send(ExecMessage::Resize(WindowSize { rows, cols })).is_err() {
             log::debug!("exec {id}: resize dropped, the control channel is full or closed");
         }
         Ok(())
     }
 
     pub(crate) fn inspect(&self, id: &str) -> Result<json::ExecInspect, ApiError> {
-        let mut known = self.known();
-        let exec = known.iter_mut().find(|exec| exec.id == id).ok_or_else(|| missing(id))?;
-        exec.look();
-        let asked = &exec.asked;
+        let mut execs = self.lock();
+        let exec = execs.iter_mut().find(|exec| exec.id == id).ok_or_else(|| not_found(id))?;
+        exec.refresh_state();
+        let request = &exec.request;
         Ok(json::ExecInspect {
             id: exec.id.clone(),
-            running: matches!(exec.stage, Stage::Runs { .. } | Stage::Kept { .. }),
-            exit_code: if let Stage::Ended(status) = exec.stage { status } else { None },
+            running: matches!(exec.state, ExecState::Attached { .. } | ExecState::Detached { .. }),
+            exit_code: if let ExecState::Exited(status) = exec.state { status } else { None },
             process_config: json::ExecProcess {
-                tty: asked.tty,
-                entrypoint: asked.argv.first().cloned().unwrap_or_default(),
-                arguments: asked.argv.iter().skip(1).cloned().collect(),
-                privileged: asked.privileged,
-                user: asked.user.clone(),
+                tty: request.tty,
+                entrypoint: request.argv.first().cloned().unwrap_or_default(),
+                arguments: request.argv.iter().skip(1).cloned().collect(),
+                privileged: request.privileged,
+                user: request.user.clone(),
             },
-            open_stdin: asked.stdin,
+            open_stdin: request.stdin,
             open_stderr: exec.streams.stderr,
             open_stdout: exec.streams.stdout,
-            can_remove: matches!(exec.stage, Stage::Ended(_)),
-            container_id: asked.task.to_string(),
+            can_remove: matches!(exec.state, ExecState::Exited(_)),
+            container_id: request.task.to_string(),
             detach_keys: exec.detach_keys.clone(),
             pid: 0,
         })
@@ -203,28 +211,28 @@ impl Execs {
 
 impl Exec {
     /// Updates the state if the process has exited.
-    fn look(&mut self) {
-        let status = match &self.stage {
+    fn refresh_state(&mut self) {
+        let status = match &self.state {
             // The client's connection closed before an exit code arrived.
-            Stage::Runs { control } if control.upgrade().is_none() => None,
-            Stage::Kept { said, .. } => match last_word(said) {
+            ExecState::Attached { control } if control.upgrade().is_none() => None,
+            ExecState::Detached { output, .. } => match poll_exit(output) {
                 Some(status) => status,
                 None => return,
             },
-            Stage::Made | Stage::Runs { .. } | Stage::Ended(_) => return,
+            ExecState::Created | ExecState::Attached { .. } | ExecState::Exited(_) => return,
         };
-        self.stage = Stage::Ended(status);
+        self.state = ExecState::Exited(status);
     }
 }
 
 /// Polls a detached exec: `None` while it runs, otherwise its exit code, if known.
-fn last_word(said: &Receiver<ExecWord>) -> Option<Option<i32>> {
+fn poll_exit(output: &Receiver<ExecMessage>) -> Option<Option<i32>> {
     loop {
-        return match said.try_recv() {
-            Ok(ExecWord::Exited(status)) => Some(Some(status)),
+        return match output.try_recv() {
+            Ok(ExecMessage::Exited(status)) => Some(Some(status)),
             // The connection to the node broke, so the process may still be running.
-            Ok(ExecWord::Failed(ExecFailure::Node(_))) | Err(TryRecvError::Closed) => Some(None),
-            Ok(ExecWord::Failed(why)) => Some(Some(why.exit_code())),
+            Ok(ExecMessage::Failed(ExecFailure::Node(_))) | Err(TryRecvError::Closed) => Some(None),
+            Ok(ExecMessage::Failed(failure)) => Some(Some(failure.exit_code())),
             Ok(_) => continue,
             Err(TryRecvError::Empty) => None,
         };
@@ -236,9 +244,9 @@ mod tests {
     use super::*;
     use crate::base::id::TaskId;
 
-    /// Returns `(running, exit code)` as inspect reports them for `stage`.
-    fn shown(stage: Stage) -> (bool, Option<i32>) {
-        let asked = AskedExec {
+    /// Returns `(running, exit code)` as inspect reports them for `state`.
+    fn inspect_state(state: ExecState) -> (bool, Option<i32>) {
+        let request = ExecRequest {
             task: TaskId::new(1),
             argv: vec!["sh".to_owned()],
             env: Vec::new(),
@@ -250,40 +258,43 @@ mod tests {
             stdin: false,
             detached: false,
         };
-        let execs = Execs::default();
-        let id = execs.add(NodeId::new(1), asked, &json::ExecCreate::default()).unwrap();
-        execs.set(&id, stage);
-        let shown = execs.inspect(&id).unwrap();
-        (shown.running, shown.exit_code)
+        let execs = ExecRegistry::default();
+        let id = execs.add(NodeId::new(1), request, &json::ExecCreate::default()).unwrap();
+        execs.set_state(&id, state);
+        let response = execs.inspect(&id).unwrap();
+        (response.running, response.exit_code)
     }
 
     #[test]
     fn attached_exec_runs_while_its_control_channel_is_held() {
         let (control, _controls) = async_channel::bounded(1);
-        assert_eq!(shown(Stage::Runs { control: control.downgrade() }), (true, None));
-        let gone = control.downgrade();
+        assert_eq!(
+            inspect_state(ExecState::Attached { control: control.downgrade() }),
+            (true, None)
+        );
+        let weak = control.downgrade();
         drop(control);
-        assert_eq!(shown(Stage::Runs { control: gone }), (false, None));
+        assert_eq!(inspect_state(ExecState::Attached { control: weak }), (false, None));
     }
 
     #[test]
     fn detached_exec_ends_with_its_final_message() {
-        let kept = |word| {
+        let inspect_detached = |message| {
             let (control, _controls) = async_channel::bounded(1);
-            let (says, said) = async_channel::bounded(2);
-            says.try_send(ExecWord::Bytes(vec![1])).unwrap();
-            says.try_send(word).unwrap();
-            shown(Stage::Kept { control, said })
+            let (sender, output) = async_channel::bounded(2);
+            sender.try_send(ExecMessage::Data(vec![1])).unwrap();
+            sender.try_send(message).unwrap();
+            inspect_state(ExecState::Detached { control, output })
         };
-        assert_eq!(kept(ExecWord::Exited(7)), (false, Some(7)));
-        assert!(!kept(ExecWord::Failed(ExecFailure::Runtime("no".to_owned()))).0);
-        let broken = ExecWord::Failed(ExecFailure::Node("is not available".to_owned()));
-        assert_eq!(kept(broken), (false, None), "the exit code is unknown");
+        assert_eq!(inspect_detached(ExecMessage::Exited(7)), (false, Some(7)));
+        assert!(!inspect_detached(ExecMessage::Failed(ExecFailure::Runtime("no".to_owned()))).0);
+        let broken = ExecMessage::Failed(ExecFailure::Node("is not available".to_owned()));
+        assert_eq!(inspect_detached(broken), (false, None), "the exit code is unknown");
     }
 
     #[test]
     fn a_window_needs_both_sizes() {
-        assert_eq!(window(&[24, 80]), Some(Window { rows: 24, cols: 80 }));
+        assert_eq!(window(&[24, 80]), Some(WindowSize { rows: 24, cols: 80 }));
         for none in [&[][..], &[24], &[0, 80], &[24, 0], &[1, 2, 3]] {
             assert_eq!(window(none), None);
         }

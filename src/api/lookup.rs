@@ -11,7 +11,7 @@ pub struct Candidate<'a, T> {
     pub object: &'a T,
 }
 
-/// Resolves `typed` by full ID, then by exact name, then by unique ID prefix. `kind` is used in
+/// Resolves `name_or_id` by full ID, then by exact name, then by unique ID prefix. `kind` is used in
 /// error messages.
 ///
 /// # Errors
@@ -19,10 +19,10 @@ pub struct Candidate<'a, T> {
 /// matches.
 pub fn find<'a, T>(
     kind: &str,
-    typed: &str,
+    name_or_id: &str,
     candidates: impl Iterator<Item = Candidate<'a, T>>,
 ) -> Result<&'a T, ApiError> {
-    find_described(kind, typed, candidates, |candidate| candidate.name.clone())
+    find_described(kind, name_or_id, candidates, |candidate| candidate.name.clone())
 }
 
 /// Like [`find`], but `describe` distinguishes the candidates of an ambiguous name.
@@ -31,32 +31,32 @@ pub fn find<'a, T>(
 /// As [`find`].
 pub fn find_described<'a, T>(
     kind: &str,
-    typed: &str,
+    name_or_id: &str,
     candidates: impl Iterator<Item = Candidate<'a, T>>,
     describe: impl Fn(&Candidate<'a, T>) -> String,
 ) -> Result<&'a T, ApiError> {
-    let (mut named, mut begun) = (Vec::new(), Vec::new());
+    let (mut by_name, mut by_prefix) = (Vec::new(), Vec::new());
     for candidate in candidates {
-        if candidate.id == typed {
+        if candidate.id == name_or_id {
             return Ok(candidate.object);
         }
-        if candidate.name == typed {
-            named.push(candidate);
-        } else if !typed.is_empty() && candidate.id.starts_with(typed) {
-            begun.push(candidate);
+        if candidate.name == name_or_id {
+            by_name.push(candidate);
+        } else if !name_or_id.is_empty() && candidate.id.starts_with(name_or_id) {
+            by_prefix.push(candidate);
         }
     }
-    let found = if named.is_empty() { begun } else { named };
+    let found = if by_name.is_empty() { by_prefix } else { by_name };
     match found.as_slice() {
-        [] => Err(ApiError::not_found(format!("{kind} {typed} not found"))),
+        [] => Err(ApiError::not_found(format!("{kind} {name_or_id} not found"))),
         [one] => Ok(one.object),
         several => {
-            let which: Vec<_> =
+            let descriptions: Vec<_> =
                 several.iter().map(|one| format!("{} ({})", one.id, describe(one))).collect();
             Err(ApiError::invalid(format!(
-                "{kind} {typed} is ambiguous ({} matches found): {}",
+                "{kind} {name_or_id} is ambiguous ({} matches found): {}",
                 several.len(),
-                which.join(", ")
+                descriptions.join(", ")
             )))
         }
     }
@@ -76,7 +76,8 @@ mod tests {
                 object,
             })
         };
-        let id = |typed: &str| find("service", typed, candidates()).map(|object| object.0);
+        let id =
+            |name_or_id: &str| find("service", name_or_id, candidates()).map(|object| object.0);
         assert_eq!(id("abc1"), Ok("abc1"));
         assert_eq!(id("abc"), Ok("abd2"), "an exact name wins over an ID prefix");
         assert_eq!(id("abd"), Ok("abd2"));

@@ -8,7 +8,6 @@
 //! **Threads.** One for the front end, tiny_http's own, and at most [`server::WORKERS_MAX`] handler
 //! threads.
 
-pub mod call;
 pub mod convert;
 mod detach_keys;
 pub mod engine;
@@ -20,6 +19,7 @@ mod handlers;
 pub mod lookup;
 pub mod query;
 mod random_name;
+pub mod request;
 pub mod respond;
 pub mod router;
 pub mod server;
@@ -34,7 +34,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 
 use engine::Engine;
-use execs::Execs;
+use execs::ExecRegistry;
 use failed_lookups::FailedLookups;
 use front::{Clients, Limits};
 
@@ -55,7 +55,7 @@ pub struct Config {
 pub(crate) struct Api {
     pub(crate) engine: Box<dyn Engine>,
     pub(crate) clients: Clients,
-    pub(crate) execs: Execs,
+    pub(crate) execs: ExecRegistry,
     pub(crate) failed_lookups: FailedLookups,
     pub(crate) stopping: AtomicBool,
     server: Mutex<Weak<server::Server>>,
@@ -75,9 +75,9 @@ pub enum StartError {
     Thread(#[source] io::Error),
 }
 
-/// Handle to the running API. Dropping it does not stop the API; call [`Running::stop`].
+/// Handle to the running API. Dropping it does not stop the API; call [`ApiHandle::stop`].
 #[derive(Debug)]
-pub struct Running {
+pub struct ApiHandle {
     stop: async_channel::Sender<()>,
     api: Arc<Api>,
     front: JoinHandle<()>,
@@ -88,38 +88,41 @@ pub struct Running {
 ///
 /// # Errors
 /// If a socket cannot be bound or a thread cannot be spawned.
-pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<Running, StartError> {
+pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, StartError> {
     let api = Arc::new(Api {
         engine,
         clients: Clients::default(),
-        execs: Execs::default(),
+        execs: ExecRegistry::default(),
         failed_lookups: FailedLookups::default(),
         stopping: AtomicBool::new(false),
         server: Mutex::default(),
     });
     let (ready, is_ready) = sync_channel(1);
-    let (behind, path) = (Arc::clone(&api), config.internal.clone());
-    thread("api-server", move || server::run(&path, &behind, &ready))?;
+    let (thread_api, path) = (Arc::clone(&api), config.internal.clone());
+    spawn_thread("api-server", move || server::run(&path, &thread_api, &ready))?;
     let internal = |source| StartError::Internal { path: config.internal.clone(), source };
-    is_ready.recv().map_err(|gone| internal(io::Error::other(gone)))?.map_err(internal)?;
+    is_ready.recv().map_err(|error| internal(io::Error::other(error)))?.map_err(internal)?;
 
     let listener = socket::listen_for_clients(&config.socket, SOCKET_GROUP)
         .map_err(|source| StartError::Listen { path: config.socket.clone(), source })?;
     let (stop, stopped) = async_channel::bounded(1);
-    let (behind, limits, path) = (Arc::clone(&api), config.limits, config.internal);
-    let front = thread("api-front", move || {
-        if let Err(error) = front::run(listener, path, limits, behind, &stopped) {
+    let (thread_api, limits, path) = (Arc::clone(&api), config.limits, config.internal);
+    let front = spawn_thread("api-front", move || {
+        if let Err(error) = front::run(listener, path, limits, thread_api, &stopped) {
             log::error!("the API listener exited: {error}");
         }
     })?;
-    Ok(Running { stop, api, front, socket: config.socket })
+    Ok(ApiHandle { stop, api, front, socket: config.socket })
 }
 
-fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, StartError> {
+fn spawn_thread(
+    name: &str,
+    work: impl FnOnce() + Send + 'static,
+) -> Result<JoinHandle<()>, StartError> {
     std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(StartError::Thread)
 }
 
-impl Running {
+impl ApiHandle {
     /// Stops accepting requests, ends streams and joins the front end. A handler that is still
     /// busy, such as a pull from a dead registry, continues on its own thread and does not delay
     /// shutdown.
@@ -131,7 +134,7 @@ impl Running {
         }
         let server = self.api.server.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
         if let Some(server) = server {
-            server.end();
+            server.stop();
         }
         if self.front.join().is_err() {
             log::error!("the API listener panicked");
@@ -140,7 +143,7 @@ impl Running {
 }
 
 impl Api {
-    fn serving(&self, server: &Arc<server::Server>) {
+    fn set_server(&self, server: &Arc<server::Server>) {
         *self.server.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(server);
     }
 }

@@ -44,12 +44,12 @@ impl Query {
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
 
-    /// Parses the `filters` parameter, accepting only the names in `known`.
+    /// Parses the `filters` parameter, accepting only the names in `allowed`.
     ///
     /// # Errors
     /// If the JSON is invalid or a filter is unknown.
-    pub fn filters(&self, known: &[&str]) -> Result<Filters, ApiError> {
-        Filters::parse(self.text("filters"), known)
+    pub fn filters(&self, allowed: &[&str]) -> Result<Filters, ApiError> {
+        Filters::parse(self.text("filters"), allowed)
     }
 }
 
@@ -83,13 +83,13 @@ pub struct Filters {
 
 #[derive(serde::Deserialize)]
 #[serde(untagged)]
-enum Wire {
+enum FiltersJson {
     Sets(BTreeMap<String, BTreeMap<String, bool>>),
     Lists(BTreeMap<String, Vec<String>>),
 }
 
 impl Filters {
-    fn parse(text: &str, known: &[&str]) -> Result<Self, ApiError> {
+    fn parse(text: &str, allowed: &[&str]) -> Result<Self, ApiError> {
         if text.is_empty() {
             return Ok(Self::default());
         }
@@ -97,15 +97,15 @@ impl Filters {
             ApiError::invalid("invalid filter: not a JSON map of filters")
         })?;
         let values: BTreeMap<String, Vec<String>> = match wire {
-            Wire::Lists(lists) => lists,
-            Wire::Sets(sets) => sets
+            FiltersJson::Lists(lists) => lists,
+            FiltersJson::Sets(sets) => sets
                 .into_iter()
                 .map(|(name, set)| {
                     (name, set.into_iter().filter(|(_, on)| *on).map(|(value, _)| value).collect())
                 })
                 .collect(),
         };
-        if let Some(name) = values.keys().find(|name| !known.contains(&name.as_str())) {
+        if let Some(name) = values.keys().find(|name| !allowed.contains(&name.as_str())) {
             return Err(ApiError::invalid(format!("invalid filter '{name}'")));
         }
         Ok(Self { values })
@@ -126,22 +126,22 @@ impl Filters {
     /// Like [`any`](Self::any), with an exact match.
     #[must_use]
     pub fn exact(&self, name: &str, value: &str) -> bool {
-        self.any(name, |wanted| wanted == value)
+        self.any(name, |filter| filter == value)
     }
 
     /// Like [`any`](Self::any), with a prefix match.
     #[must_use]
     pub fn prefix(&self, name: &str, value: &str) -> bool {
-        self.any(name, |wanted| value.starts_with(wanted))
+        self.any(name, |filter| value.starts_with(filter))
     }
 
     /// Like [`any`](Self::any), with a substring match. Docker accepts regular expressions; only a
     /// leading `^` and a trailing `$` are supported here.
     #[must_use]
     pub fn pattern(&self, name: &str, value: &str) -> bool {
-        self.any(name, |wanted| {
-            let start = wanted.strip_prefix('^');
-            let part = start.unwrap_or(wanted);
+        self.any(name, |filter| {
+            let start = filter.strip_prefix('^');
+            let part = start.unwrap_or(filter);
             match (start, part.strip_suffix('$')) {
                 (Some(_), Some(whole)) => value == whole,
                 (Some(start), None) => value.starts_with(start),
@@ -154,9 +154,9 @@ impl Filters {
     /// True when all of `label=KEY` and `label=KEY=VALUE` hold.
     #[must_use]
     pub fn labels(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
-        self.values(name).iter().all(|wanted| match wanted.split_once('=') {
-            Some((key, value)) => labels.get(key).is_some_and(|is| is == value),
-            None => labels.contains_key(wanted),
+        self.values(name).iter().all(|filter| match filter.split_once('=') {
+            Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
+            None => labels.contains_key(filter),
         })
     }
 

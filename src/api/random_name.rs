@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-const FIRST: [&str; 24] = [
+const ADJECTIVES: [&str; 24] = [
     "amber", "bold", "brave", "bright", "busy", "calm", "clever", "cosy", "eager", "early",
     "gentle", "golden", "happy", "humble", "keen", "kind", "lively", "merry", "nimble", "quiet",
     "sunny", "swift", "warm", "wise",
 ];
 
-const SECOND: [&str; 24] = [
+const NOUNS: [&str; 24] = [
     "acacia", "aster", "bee", "borage", "clover", "comb", "dahlia", "drone", "heather", "hive",
     "honey", "lavender", "linden", "meadow", "mint", "nectar", "orchard", "pollen", "poppy",
     "sage", "skep", "thyme", "wax", "willow",
@@ -21,7 +21,7 @@ pub(crate) fn pick(bits: u64, taken: &BTreeSet<&str>) -> String {
         let len = u64::try_from(list.len()).unwrap_or(1);
         list[usize::try_from(bits % len).unwrap_or(0)]
     };
-    let base = format!("{}_{}", word(&FIRST, bits), word(&SECOND, bits >> 32));
+    let base = format!("{}_{}", word(&ADJECTIVES, bits), word(&NOUNS, bits >> 32));
     let numbered = |n: u64| if n == 0 { base.clone() } else { format!("{base}{n}") };
     (0..=u64::MAX).map(numbered).find(|name| !taken.contains(name.as_str())).unwrap_or(base.clone())
 }

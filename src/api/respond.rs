@@ -11,7 +11,7 @@ use crate::model::engine::ErrorBody;
 /// A handler's response.
 pub enum Reply {
     /// A fully buffered response.
-    Whole {
+    Buffered {
         status: u16,
         /// `Content-Type`; empty when there is no body.
         content_type: &'static str,
@@ -44,9 +44,11 @@ impl Reply {
         match serde_json::to_vec(value) {
             Ok(mut body) => {
                 body.push(b'\n');
-                Self::Whole { status, content_type: JSON, headers: Vec::new(), body }
+                Self::Buffered { status, content_type: JSON, headers: Vec::new(), body }
             }
-            Err(error) => Self::error(&ApiError::new(500, format!("encoding the response: {error}"))),
+            Err(error) => {
+                Self::error(&ApiError::new(500, format!("encoding the response: {error}")))
+            }
         }
     }
 
@@ -54,13 +56,13 @@ impl Reply {
     #[must_use]
     pub fn error(error: &ApiError) -> Self {
         let body = error_body(&error.message).into_bytes();
-        Self::Whole { status: error.status, content_type: JSON, headers: Vec::new(), body }
+        Self::Buffered { status: error.status, content_type: JSON, headers: Vec::new(), body }
     }
 
     /// A response without a body.
     #[must_use]
     pub const fn empty(status: u16) -> Self {
-        Self::Whole { status, content_type: "", headers: Vec::new(), body: Vec::new() }
+        Self::Buffered { status, content_type: "", headers: Vec::new(), body: Vec::new() }
     }
 
     /// A stream of JSON values, one per line.
@@ -141,7 +143,7 @@ impl StreamWriter {
     ///
     /// # Errors
     /// If the client disconnected.
-    pub fn begin(
+    pub fn start(
         mut inner: Box<dyn Write + Send>,
         content_type: &str,
         chunked: bool,
@@ -210,7 +212,7 @@ impl std::fmt::Debug for StreamWriter {
 impl std::fmt::Debug for Reply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Whole { status, body, .. } => {
+            Self::Buffered { status, body, .. } => {
                 write!(f, "Buffered({status}, {:?})", String::from_utf8_lossy(body))
             }
             Self::Stream { content_type, .. } => write!(f, "Stream({content_type})"),

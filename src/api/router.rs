@@ -138,7 +138,7 @@ pub enum Route<'a> {
 }
 
 /// First path segments under which Docker has more endpoints than [`Route`] covers.
-const DOCKERS: [&str; 16] = [
+const DOCKER_PREFIXES: [&str; 16] = [
     "auth",
     "build",
     "commit",
@@ -169,7 +169,7 @@ pub fn route<'a>(method: &str, path: &'a str) -> Route<'a> {
         _ => None,
     };
     found.unwrap_or(
-        if DOCKERS.contains(&first) && path.len() > first.len() + 1
+        if DOCKER_PREFIXES.contains(&first) && path.len() > first.len() + 1
             || matches!(first, "build" | "commit" | "session" | "grpc")
         {
             Route::Unimplemented
@@ -206,12 +206,14 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("nodes", id) => Route::Node(id),
         ("networks", id) => Route::Network(id),
         ("volumes", name) => Route::Volume(name),
-        ("services", rest) => inner(rest, "logs").map_or(Route::Service(rest), Route::ServiceLogs),
-        ("tasks", rest) => inner(rest, "logs").map_or(Route::Task(rest), Route::TaskLogs),
-        ("images", rest) => Route::Image(inner(rest, "json")?),
-        ("containers", rest) => Route::Container(inner(rest, "json")?),
-        ("exec", rest) => Route::Exec(inner(rest, "json")?),
-        ("distribution", rest) => Route::Distribution(inner(rest, "json")?),
+        ("services", rest) => {
+            name_before(rest, "logs").map_or(Route::Service(rest), Route::ServiceLogs)
+        }
+        ("tasks", rest) => name_before(rest, "logs").map_or(Route::Task(rest), Route::TaskLogs),
+        ("images", rest) => Route::Image(name_before(rest, "json")?),
+        ("containers", rest) => Route::Container(name_before(rest, "json")?),
+        ("exec", rest) => Route::Exec(name_before(rest, "json")?),
+        ("distribution", rest) => Route::Distribution(name_before(rest, "json")?),
         _ => return None,
     };
     Some(route)
@@ -238,17 +240,19 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("volumes", "prune") => Route::VolumesPrune,
         ("secrets", "create") => Route::PayloadCreate(Secret),
         ("configs", "create") => Route::PayloadCreate(Config),
-        ("secrets", rest) => Route::PayloadUpdate(Secret, inner(rest, "update")?),
-        ("configs", rest) => Route::PayloadUpdate(Config, inner(rest, "update")?),
+        ("secrets", rest) => Route::PayloadUpdate(Secret, name_before(rest, "update")?),
+        ("configs", rest) => Route::PayloadUpdate(Config, name_before(rest, "update")?),
         ("skep", "registry-auth") => Route::RegistryAuthUpdate,
         ("skep", rest) if rest.starts_with("secrets/") => {
-            Route::SecretCompare(inner(rest.strip_prefix("secrets/")?, "compare")?)
+            Route::SecretCompare(name_before(rest.strip_prefix("secrets/")?, "compare")?)
         }
-        ("skep", rest) => Route::VolumeRelease(inner(rest.strip_prefix("volumes/")?, "release")?),
-        ("services", rest) => Route::ServiceUpdate(inner(rest, "update")?),
-        ("nodes", rest) => Route::NodeUpdate(inner(rest, "update")?),
-        ("containers", rest) => Route::ExecCreate(inner(rest, "exec")?),
-        ("exec", rest) => Route::ExecResize(inner(rest, "resize")?),
+        ("skep", rest) => {
+            Route::VolumeRelease(name_before(rest.strip_prefix("volumes/")?, "release")?)
+        }
+        ("services", rest) => Route::ServiceUpdate(name_before(rest, "update")?),
+        ("nodes", rest) => Route::NodeUpdate(name_before(rest, "update")?),
+        ("containers", rest) => Route::ExecCreate(name_before(rest, "exec")?),
+        ("exec", rest) => Route::ExecResize(name_before(rest, "resize")?),
         _ => return None,
     };
     Some(route)
@@ -272,7 +276,7 @@ fn delete<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
 
 /// The part before `/LAST`. It may contain slashes, as image names do; for other objects such a
 /// name produces a "not found" error.
-fn inner<'a>(rest: &'a str, last: &str) -> Option<&'a str> {
+fn name_before<'a>(rest: &'a str, last: &str) -> Option<&'a str> {
     rest.strip_suffix(last)?.strip_suffix('/').filter(|name| !name.is_empty())
 }
 
@@ -283,7 +287,7 @@ mod tests {
 
     #[test]
     fn routes() {
-        for (method, path, wanted) in [
+        for (method, path, expected) in [
             ("HEAD", "/_ping", Route::Ping),
             ("GET", "/_ping", Route::Ping),
             ("HEAD", "/info", Route::NotFound),
@@ -327,7 +331,7 @@ mod tests {
             ("GET", "", Route::NotFound),
             ("GET", "//", Route::NotFound),
         ] {
-            assert_eq!(route(method, path), wanted, "{method} {path}");
+            assert_eq!(route(method, path), expected, "{method} {path}");
         }
     }
 

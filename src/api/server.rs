@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use tiny_http::{Header, Request, Response, StatusCode};
 
-use super::call::Call;
 use super::front::CONNECTION_HEADER;
+use super::request::ApiRequest;
 use super::respond::{Reply, StreamWriter, common_headers};
 use super::{Api, handlers};
 
@@ -27,7 +27,7 @@ pub const WORKERS_MAX: usize = 64;
 const SPARE_WORKERS: usize = 2;
 
 /// Pause before the server is set up again after its listener broke.
-const REBUILD_PAUSE: Duration = Duration::from_millis(200);
+const RESTART_DELAY: Duration = Duration::from_millis(200);
 
 /// What the threads share.
 pub(super) struct Server {
@@ -36,7 +36,7 @@ pub(super) struct Server {
     waiting: AtomicUsize,
     total: AtomicUsize,
     /// The listener broke, or the API stops.
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
 /// Serves requests at `path` until `stopping` is set and [`Server`] is unblocked. Recreates the
@@ -55,14 +55,14 @@ pub(super) fn run(path: &Path, api: &Arc<Api>, ready: &SyncSender<io::Result<()>
                 http
             }
             (Err(error), Some(ready)) => {
-                if let Err(unheard) = ready.send(Err(error)) {
-                    log::error!("starting the API server: {unheard}");
+                if let Err(send_error) = ready.send(Err(error)) {
+                    log::error!("starting the API server: {send_error}");
                 }
                 return;
             }
             (Err(error), None) => {
                 log::error!("restarting the API server: {error}");
-                std::thread::sleep(REBUILD_PAUSE);
+                std::thread::sleep(RESTART_DELAY);
                 continue;
             }
         };
@@ -71,10 +71,10 @@ pub(super) fn run(path: &Path, api: &Arc<Api>, ready: &SyncSender<io::Result<()>
             api: Arc::clone(api),
             waiting: AtomicUsize::new(0),
             total: AtomicUsize::new(1),
-            over: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
         });
-        api.serving(&server);
-        work(&server, true);
+        api.set_server(&server);
+        run_worker(&server, true);
     }
 }
 
@@ -86,8 +86,8 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
 
 impl Server {
     /// Marks the server as stopped and wakes all waiting threads.
-    pub(super) fn end(&self) {
-        self.over.store(true, Ordering::Release);
+    pub(super) fn stop(&self) {
+        self.stopped.store(true, Ordering::Release);
         for _ in 0..self.total.load(Ordering::Acquire) {
             self.http.unblock();
         }
@@ -96,7 +96,7 @@ impl Server {
 
 /// Handles requests until the server stops or enough other threads are idle. The first thread only
 /// exits when the server stops.
-fn work(server: &Arc<Server>, first: bool) {
+fn run_worker(server: &Arc<Server>, first: bool) {
     loop {
         server.waiting.fetch_add(1, Ordering::AcqRel);
         let received = server.http.recv();
@@ -104,9 +104,9 @@ fn work(server: &Arc<Server>, first: bool) {
         let request = match received {
             Ok(request) => request,
             Err(error) => {
-                if !server.over.load(Ordering::Acquire) {
+                if !server.stopped.load(Ordering::Acquire) {
                     log::error!("the API server's listener: {error}");
-                    server.end();
+                    server.stop();
                 }
                 break;
             }
@@ -115,7 +115,7 @@ fn work(server: &Arc<Server>, first: bool) {
             spawn(server);
         }
         serve(&server.api, request);
-        if server.over.load(Ordering::Acquire) {
+        if server.stopped.load(Ordering::Acquire) {
             break;
         }
         if !first && server.waiting.load(Ordering::Acquire) >= SPARE_WORKERS {
@@ -128,9 +128,9 @@ fn work(server: &Arc<Server>, first: bool) {
 /// Spawns another handler thread unless the pool is full.
 fn spawn(server: &Arc<Server>) {
     if server.total.fetch_add(1, Ordering::AcqRel) < WORKERS_MAX {
-        let theirs = Arc::clone(server);
+        let worker_server = Arc::clone(server);
         let thread = std::thread::Builder::new().name("api".to_owned());
-        match thread.spawn(move || work(&theirs, false)) {
+        match thread.spawn(move || run_worker(&worker_server, false)) {
             Ok(_detached) => return,
             Err(error) => log::warn!("starting another API thread: {error}"),
         }
@@ -148,10 +148,10 @@ fn serve(api: &Arc<Api>, mut request: Request) {
     let reply = {
         // tiny_http sends `100 Continue` when the reader is taken, so defer that until the first
         // read.
-        let mut body = Lazy { request: &mut request };
-        let mut call = Call::new(method.clone(), headers, &mut body);
-        call.connection = call.header(CONNECTION_HEADER).parse().unwrap_or(0);
-        call.set_target(&url).and_then(|()| handlers::handle(api, &mut call))
+        let mut body = LazyBody { request: &mut request };
+        let mut api_request = ApiRequest::new(method.clone(), headers, &mut body);
+        api_request.connection = api_request.header(CONNECTION_HEADER).parse().unwrap_or(0);
+        api_request.set_target(&url).and_then(|()| handlers::handle(api, &mut api_request))
     };
     let reply = reply.unwrap_or_else(|error| {
         log::debug!("API: {method} {url}: {} {error}", error.status);
@@ -163,11 +163,11 @@ fn serve(api: &Arc<Api>, mut request: Request) {
 }
 
 /// Takes the request's body reader on the first read.
-struct Lazy<'a> {
+struct LazyBody<'a> {
     request: &'a mut Request,
 }
 
-impl Read for Lazy<'_> {
+impl Read for LazyBody<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         self.request.as_reader().read(bytes)
     }
@@ -175,12 +175,12 @@ impl Read for Lazy<'_> {
 
 fn send(request: Request, reply: Reply, chunked: bool) -> io::Result<()> {
     match reply {
-        Reply::Whole { status, content_type, headers, body } => {
+        Reply::Buffered { status, content_type, headers, body } => {
             let mut response = Response::from_data(body).with_status_code(StatusCode(status));
             let common = common_headers().into_iter().chain(headers);
-            let typed =
+            let content_type_header =
                 (!content_type.is_empty()).then(|| ("Content-Type", content_type.to_owned()));
-            for (name, value) in common.chain(typed) {
+            for (name, value) in common.chain(content_type_header) {
                 match Header::from_bytes(name, value) {
                     Ok(header) => response.add_header(header),
                     Err(()) => log::warn!("cannot send invalid header {name}"),
@@ -189,7 +189,7 @@ fn send(request: Request, reply: Reply, chunked: bool) -> io::Result<()> {
             request.respond(response)
         }
         Reply::Stream { content_type, write } => {
-            let mut writer = StreamWriter::begin(request.into_writer(), content_type, chunked)?;
+            let mut writer = StreamWriter::start(request.into_writer(), content_type, chunked)?;
             write(&mut writer)?;
             writer.finish()
         }

@@ -39,7 +39,7 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 /// On an I/O error, or if another daemon is listening at `path`.
 pub(super) fn listen_for_clients(path: &Path, group: &str) -> io::Result<UnixListener> {
     match UnixStream::connect(path) {
-        Ok(_answered) => {
+        Ok(_stream) => {
             let text = "another daemon is listening there; stop it or choose another --host";
             return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
         }
@@ -47,8 +47,8 @@ pub(super) fn listen_for_clients(path: &Path, group: &str) -> io::Result<UnixLis
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => remove(path)?,
         Err(error) => return Err(error),
     }
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder)?;
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir)?;
     }
     let listener = bind(path, 0o600)?;
     if let Some(gid) = group_id(&std::fs::read_to_string("/etc/group").unwrap_or_default(), group) {
@@ -79,15 +79,15 @@ mod tests {
 
     #[test]
     fn live_socket_is_kept_and_stale_socket_is_replaced() {
-        let folder = std::env::temp_dir().join(format!("skep-socket-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let path = folder.join("api.sock");
+        let dir = std::env::temp_dir().join(format!("skep-socket-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let path = dir.join("api.sock");
         let listener = listen_for_clients(&path, "no-such-group").unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         let error = listen_for_clients(&path, "no-such-group").unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         drop(listener);
         assert!(listen_for_clients(&path, "no-such-group").is_ok());
-        std::fs::remove_dir_all(&folder).unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

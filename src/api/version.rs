@@ -37,23 +37,23 @@ pub fn split(path: &str) -> Result<(ApiVersion, &str), ApiError> {
     if !digits(major) || !digits(minor) {
         return newest;
     }
-    let asked = match (major, minor.parse::<u16>()) {
+    let requested = match (major, minor.parse::<u16>()) {
         ("1", Ok(minor)) => ApiVersion(minor),
         ("0", _) => ApiVersion(0),
         (_, Ok(_) | Err(_)) => ApiVersion(u16::MAX),
     };
-    if asked < API_VERSION_MIN {
+    if requested < API_VERSION_MIN {
         return Err(ApiError::invalid(format!(
             "client version {version} is too old. Minimum supported API version is \
              {API_VERSION_MIN}, please upgrade your client to a newer version"
         )));
     }
-    if asked > API_VERSION {
+    if requested > API_VERSION {
         return Err(ApiError::invalid(format!(
             "client version {version} is too new. Maximum supported API version is {API_VERSION}"
         )));
     }
-    Ok((asked, &path[version.len() + 2..]))
+    Ok((requested, &path[version.len() + 2..]))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Parses and formats Go durations (`1h2m3.5s`) as nanoseconds, and formats human-readable ages (`2
 //! minutes`).
 
-use super::units::BadUnit;
+use super::units::UnitError;
 
 const UNITS: [(&str, i128); 8] = [
     ("ns", 1),
@@ -15,8 +15,8 @@ const UNITS: [(&str, i128); 8] = [
 ];
 
 /// Parses a Go duration into nanoseconds.
-pub fn parse_duration(text: &str) -> Result<i64, BadUnit> {
-    let bad = || BadUnit::Duration(text.to_owned());
+pub fn parse_duration(text: &str) -> Result<i64, UnitError> {
+    let invalid = || UnitError::Duration(text.to_owned());
     let (negative, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -26,39 +26,40 @@ pub fn parse_duration(text: &str) -> Result<i64, BadUnit> {
         return Ok(0);
     }
     if rest.is_empty() {
-        return Err(bad());
+        return Err(invalid());
     }
     let mut total = 0i128;
     while !rest.is_empty() {
-        let (nanos, after) = one_part(text, rest)?;
-        total = total.checked_add(nanos).ok_or_else(bad)?;
+        let (nanos, after) = parse_component(text, rest)?;
+        total = total.checked_add(nanos).ok_or_else(invalid)?;
         rest = after;
     }
     let signed = if negative { -total } else { total };
-    i64::try_from(signed).map_err(|_why| bad())
+    i64::try_from(signed).map_err(|_error| invalid())
 }
 
 /// Parses the first number and unit. Returns its nanoseconds and the remaining input.
-fn one_part<'a>(text: &str, rest: &'a str) -> Result<(i128, &'a str), BadUnit> {
-    let bad = || BadUnit::Duration(text.to_owned());
+fn parse_component<'a>(text: &str, rest: &'a str) -> Result<(i128, &'a str), UnitError> {
+    let invalid = || UnitError::Duration(text.to_owned());
     let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-    let (whole, part) = rest[..number_end].split_once('.').unwrap_or((&rest[..number_end], ""));
-    if (whole.is_empty() && part.is_empty()) || part.contains('.') {
-        return Err(bad());
+    let (whole, fraction) = rest[..number_end].split_once('.').unwrap_or((&rest[..number_end], ""));
+    if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
+        return Err(invalid());
     }
     let after = &rest[number_end..];
     let unit_end = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
     let unit = &after[..unit_end];
     if unit.is_empty() {
-        return Err(BadUnit::MissingUnit(text.to_owned()));
+        return Err(UnitError::MissingUnit(text.to_owned()));
     }
     let Some((_, size)) = UNITS.iter().find(|(name, _)| *name == unit) else {
-        return Err(BadUnit::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() });
+        return Err(UnitError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() });
     };
-    let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_why| bad())? };
-    let mut nanos = whole.checked_mul(*size).ok_or_else(bad)?;
+    let whole: i128 =
+        if whole.is_empty() { 0 } else { whole.parse().map_err(|_error| invalid())? };
+    let mut nanos = whole.checked_mul(*size).ok_or_else(invalid)?;
     let mut scale = *size;
-    for digit in part.bytes() {
+    for digit in fraction.bytes() {
         scale /= 10;
         nanos += i128::from(digit - b'0') * scale;
     }
@@ -66,9 +67,9 @@ fn one_part<'a>(text: &str, rest: &'a str) -> Result<(i128, &'a str), BadUnit> {
 }
 
 /// Parses a non-negative duration.
-pub fn parse_positive_duration(text: &str) -> Result<i64, BadUnit> {
+pub fn parse_positive_duration(text: &str) -> Result<i64, UnitError> {
     let nanos = parse_duration(text)?;
-    if nanos < 0 { Err(BadUnit::NegativeDuration) } else { Ok(nanos) }
+    if nanos < 0 { Err(UnitError::NegativeDuration) } else { Ok(nanos) }
 }
 
 /// Prints nanoseconds as Go's `Duration.String` does: `1m30s`, `1.5s`, `200ms`, `0s`.
@@ -102,11 +103,11 @@ pub fn format_duration(nanos: i64) -> String {
 }
 
 /// `whole.part` with the part's trailing zeros cut.
-fn decimal(whole: u64, part: u64, places: usize) -> String {
-    if part == 0 {
+fn decimal(whole: u64, fraction: u64, places: usize) -> String {
+    if fraction == 0 {
         return whole.to_string();
     }
-    let digits = format!("{part:0places$}");
+    let digits = format!("{fraction:0places$}");
     format!("{whole}.{}", digits.trim_end_matches('0'))
 }
 
@@ -136,7 +137,7 @@ mod tests {
 
     #[test]
     fn durations_round_trip_through_go_syntax() {
-        for (text, nanos, shown) in [
+        for (text, nanos, formatted) in [
             ("0", 0, "0s"),
             ("5s", 5_000_000_000, "5s"),
             ("1m30s", 90_000_000_000, "1m30s"),
@@ -149,13 +150,13 @@ mod tests {
             (".5m", 30_000_000_000, "30s"),
         ] {
             assert_eq!(parse_duration(text), Ok(nanos), "{text}");
-            assert_eq!(format_duration(nanos), shown, "{text}");
+            assert_eq!(format_duration(nanos), formatted, "{text}");
         }
     }
 
     #[test]
     fn invalid_durations_get_go_error_messages() {
-        for (text, why) in [
+        for (text, expected) in [
             ("", "time: invalid duration \"\""),
             ("abc", "time: invalid duration \"abc\""),
             ("5", "time: missing unit in duration \"5\""),
@@ -164,14 +165,14 @@ mod tests {
             ("9999999999h", "time: invalid duration \"9999999999h\""),
             ("1.2.3s", "time: invalid duration \"1.2.3s\""),
         ] {
-            assert_eq!(parse_duration(text).unwrap_err().to_string(), why, "{text}");
+            assert_eq!(parse_duration(text).unwrap_err().to_string(), expected, "{text}");
         }
-        assert_eq!(parse_positive_duration("-1s"), Err(BadUnit::NegativeDuration));
+        assert_eq!(parse_positive_duration("-1s"), Err(UnitError::NegativeDuration));
     }
 
     #[test]
     fn ages_match_dockers_wording() {
-        for (seconds, words) in [
+        for (seconds, expected) in [
             (0, "Less than a second"),
             (1, "1 second"),
             (59, "59 seconds"),
@@ -189,7 +190,7 @@ mod tests {
             (90 * 86_400, "3 months"),
             (731 * 86_400, "2 years"),
         ] {
-            assert_eq!(human_duration(seconds), words, "{seconds}");
+            assert_eq!(human_duration(seconds), expected, "{seconds}");
         }
     }
 }

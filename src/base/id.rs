@@ -26,8 +26,8 @@ impl Id {
         const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
         let mut rest = self.0;
         let mut out = [b'0'; ID_CHARS];
-        for place in out.iter_mut().rev() {
-            *place = DIGITS[usize::try_from(rest % 36).unwrap_or(0)];
+        for digit in out.iter_mut().rev() {
+            *digit = DIGITS[usize::try_from(rest % 36).unwrap_or(0)];
             rest /= 36;
         }
         out

@@ -1,10 +1,10 @@
 //! Leaf utilities with no I/O and no domain logic.
 
 pub mod base64;
-pub mod chain;
 pub mod duration;
+pub mod error_chain;
 pub mod escape;
-pub mod exec_words;
+pub mod exec_protocol;
 pub mod id;
 pub mod nearest;
 pub mod rng;

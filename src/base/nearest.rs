@@ -5,24 +5,27 @@ const EDITS_MAX: usize = 2;
 
 /// The known name with the smallest edit distance, or else the shortest that starts with `typed`. A
 /// name ending in `-rm` is the last resort.
-pub fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str> + Clone) -> Option<&'a str> {
+pub fn nearest<'a>(
+    typed: &str,
+    candidates: impl Iterator<Item = &'a str> + Clone,
+) -> Option<&'a str> {
     let limit = EDITS_MAX.min(typed.chars().count().div_ceil(3));
-    let close = known
+    let close = candidates
         .clone()
-        .map(|name| (edits(typed, name), name))
-        .filter(|(edits, _)| *edits <= limit)
+        .map(|name| (edit_distance(typed, name), name))
+        .filter(|(distance, _)| *distance <= limit)
         .min();
-    let longer = || {
-        let begins = known.filter(|name| typed.len() > 2 && name.starts_with(typed));
+    let by_prefix = || {
+        let prefixed = candidates.filter(|name| typed.len() > 2 && name.starts_with(typed));
         // A user who passes `--env` to `update` wants to add a value, not remove one.
-        begins.min_by_key(|name| (name.ends_with("-rm"), name.len()))
+        prefixed.min_by_key(|name| (name.ends_with("-rm"), name.len()))
     };
-    close.map(|(_, name)| name).or_else(longer)
+    close.map(|(_, name)| name).or_else(by_prefix)
 }
 
 /// Edit distance from `a` to `b`, counting insertions, deletions, substitutions and adjacent
 /// transpositions.
-fn edits(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut before: Vec<usize> = Vec::new();
     let mut last: Vec<usize> = (0..=b.len()).collect();
@@ -46,7 +49,7 @@ mod tests {
 
     #[test]
     fn typos_suggest_the_intended_name() {
-        let known = ["replicas", "publish", "env", "env-file", "limit-memory"];
+        let candidates = ["replicas", "publish", "env", "env-file", "limit-memory"];
         for (typed, expected) in [
             ("replica", Some("replicas")),
             ("relpicas", Some("replicas")),
@@ -55,13 +58,13 @@ mod tests {
             ("bogus-flag", None),
             ("x", None),
         ] {
-            assert_eq!(nearest(typed, known.iter().copied()), expected, "{typed}");
+            assert_eq!(nearest(typed, candidates.iter().copied()), expected, "{typed}");
         }
-        let known = ["env-rm", "env-add", "publish-add", "publish-rm", "secret-rm"];
+        let candidates = ["env-rm", "env-add", "publish-add", "publish-rm", "secret-rm"];
         for (typed, expected) in
             [("env", "env-add"), ("publish", "publish-add"), ("secret", "secret-rm")]
         {
-            assert_eq!(nearest(typed, known.iter().copied()), Some(expected), "{typed}");
+            assert_eq!(nearest(typed, candidates.iter().copied()), Some(expected), "{typed}");
         }
     }
 }

@@ -56,7 +56,7 @@ pub struct Exit {
     pub oom_killed: bool,
     /// The shim stopped the container because the node's lease expired. Always false for shims
     /// without a lease.
-    pub cut_off: bool,
+    pub lease_expired: bool,
     /// When it started: microseconds since 1970, 0 when it never did.
     pub started_us: u64,
     /// When it ended: microseconds since 1970.
@@ -118,7 +118,7 @@ pub enum Reply {
 
 /// The bytes are not a message or record of this version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadBytes {
+pub enum DecodeError {
     /// Too short, wrong magic, inconsistent length or unknown kind.
     #[error("malformed shim protocol message")]
     Packet,
@@ -161,7 +161,7 @@ pub const LEASE_BYTES: usize = 16;
 /// A lease that never expires.
 pub const LEASE_ENDLESS: u64 = u64::MAX;
 
-const RECORD_MARK: &[u8; 8] = b"SKEPEXIT";
+const RECORD_MAGIC: &[u8; 8] = b"SKEPEXIT";
 
 impl Text {
     /// No text.
@@ -215,17 +215,17 @@ impl Packet {
         (Self { len: HEAD_BYTES + body, bytes }, HEAD_BYTES)
     }
 
-    fn put(&mut self, at: &mut usize, bytes: &[u8]) {
-        self.bytes[*at..*at + bytes.len()].copy_from_slice(bytes);
-        *at += bytes.len();
+    fn put(&mut self, offset: &mut usize, bytes: &[u8]) {
+        self.bytes[*offset..*offset + bytes.len()].copy_from_slice(bytes);
+        *offset += bytes.len();
     }
 }
 
 /// Reads fixed-size fields in sequence. Missing bytes read as zero, since callers check lengths
 /// first.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     fn take<const N: usize>(&mut self) -> [u8; N] {
         let mut out = [0; N];
         let n = N.min(self.0.len());
@@ -250,24 +250,24 @@ impl<'a> Fields<'a> {
         u64::from_le_bytes(self.take())
     }
 
-    fn text(&mut self) -> Result<Text, BadBytes> {
+    fn text(&mut self) -> Result<Text, DecodeError> {
         let len = self.u16();
         let bytes = self.take::<TEXT_BYTES_MAX>();
-        let used = bytes.get(..usize::from(len)).ok_or(BadBytes::Packet)?;
-        std::str::from_utf8(used).map(Text::new).or(Err(BadBytes::Packet))
+        let used = bytes.get(..usize::from(len)).ok_or(DecodeError::Packet)?;
+        std::str::from_utf8(used).map(Text::new).or(Err(DecodeError::Packet))
     }
 }
 
 /// Splits a packet into its kind and body after checking the head.
-fn open(packet: &[u8]) -> Result<(u8, Fields<'_>), BadBytes> {
-    let (head, body) = packet.split_at_checked(HEAD_BYTES).ok_or(BadBytes::Packet)?;
+fn split_packet(packet: &[u8]) -> Result<(u8, FieldReader<'_>), DecodeError> {
+    let (head, body) = packet.split_at_checked(HEAD_BYTES).ok_or(DecodeError::Packet)?;
     if head[..2] != *b"SK" || usize::from(u16::from_le_bytes([head[4], head[5]])) != body.len() {
-        return Err(BadBytes::Packet);
+        return Err(DecodeError::Packet);
     }
     if head[2] != VERSION {
-        return Err(BadBytes::Version(head[2]));
+        return Err(DecodeError::Version(head[2]));
     }
-    Ok((head[3], Fields(body)))
+    Ok((head[3], FieldReader(body)))
 }
 
 impl Request {
@@ -283,15 +283,15 @@ impl Request {
             }
             Self::Bye => (KIND_BYE, [0; 4]),
         };
-        let (mut packet, mut at) = Packet::new(kind, body.len());
-        packet.put(&mut at, &body);
+        let (mut packet, mut offset) = Packet::new(kind, body.len());
+        packet.put(&mut offset, &body);
         packet
     }
 
-    pub fn decode(packet: &[u8]) -> Result<Self, BadBytes> {
-        let (kind, mut body) = open(packet)?;
+    pub fn decode(packet: &[u8]) -> Result<Self, DecodeError> {
+        let (kind, mut body) = split_packet(packet)?;
         if body.0.len() != 4 {
-            return Err(BadBytes::Packet);
+            return Err(DecodeError::Packet);
         }
         Ok(match kind {
             KIND_HELLO => Self::Hello { version: body.u8() },
@@ -299,7 +299,7 @@ impl Request {
             KIND_SIGNAL => Self::Signal { number: i32::from_le_bytes(body.take()) },
             KIND_RESIZE => Self::Resize { rows: body.u16(), cols: body.u16() },
             KIND_BYE => Self::Bye,
-            _ => return Err(BadBytes::Packet),
+            _ => return Err(DecodeError::Packet),
         })
     }
 }
@@ -309,40 +309,40 @@ impl Reply {
     pub fn encode(&self) -> Packet {
         match self {
             Self::State(state) => {
-                let (mut packet, mut at) = Packet::new(KIND_STATE, STATE_BYTES);
+                let (mut packet, mut offset) = Packet::new(KIND_STATE, STATE_BYTES);
                 let exit = &state.exit;
-                packet.put(&mut at, &[state.phase as u8, u8::from(state.record_saved)]);
-                packet.put(&mut at, &exit.flags());
-                packet.put(&mut at, &[0; 2]);
-                packet.put(&mut at, &state.pid.to_le_bytes());
-                packet.put(&mut at, &[0; 4]);
-                packet.put(&mut at, &state.started_us.to_le_bytes());
-                packet.put(&mut at, &exit.started_us.to_le_bytes());
-                packet.put(&mut at, &exit.finished_us.to_le_bytes());
-                packet.put(&mut at, &state.log_written.to_le_bytes());
-                packet.put(&mut at, &state.log_dropped.to_le_bytes());
-                packet.put(&mut at, &state.text.len.to_le_bytes());
-                packet.put(&mut at, &state.text.bytes);
+                packet.put(&mut offset, &[state.phase as u8, u8::from(state.record_saved)]);
+                packet.put(&mut offset, &exit.flags());
+                packet.put(&mut offset, &[0; 2]);
+                packet.put(&mut offset, &state.pid.to_le_bytes());
+                packet.put(&mut offset, &[0; 4]);
+                packet.put(&mut offset, &state.started_us.to_le_bytes());
+                packet.put(&mut offset, &exit.started_us.to_le_bytes());
+                packet.put(&mut offset, &exit.finished_us.to_le_bytes());
+                packet.put(&mut offset, &state.log_written.to_le_bytes());
+                packet.put(&mut offset, &state.log_dropped.to_le_bytes());
+                packet.put(&mut offset, &state.text.len.to_le_bytes());
+                packet.put(&mut offset, &state.text.bytes);
                 packet
             }
             Self::Done { request, errno, text } => {
-                let (mut packet, mut at) = Packet::new(KIND_DONE, DONE_BYTES);
-                packet.put(&mut at, &[*request, 0]);
-                packet.put(&mut at, &errno.to_le_bytes());
-                packet.put(&mut at, &text.len.to_le_bytes());
-                packet.put(&mut at, &text.bytes);
+                let (mut packet, mut offset) = Packet::new(KIND_DONE, DONE_BYTES);
+                packet.put(&mut offset, &[*request, 0]);
+                packet.put(&mut offset, &errno.to_le_bytes());
+                packet.put(&mut offset, &text.len.to_le_bytes());
+                packet.put(&mut offset, &text.bytes);
                 packet
             }
         }
     }
 
-    pub fn decode(packet: &[u8]) -> Result<Self, BadBytes> {
-        let (kind, mut body) = open(packet)?;
+    pub fn decode(packet: &[u8]) -> Result<Self, DecodeError> {
+        let (kind, mut body) = split_packet(packet)?;
         match kind {
             KIND_STATE if body.0.len() == STATE_BYTES => {
-                let phase = Phase::from_byte(body.u8()).ok_or(BadBytes::Packet)?;
+                let phase = Phase::from_byte(body.u8()).ok_or(DecodeError::Packet)?;
                 let record_saved = body.u8() != 0;
-                let [code, signal, oom, cut_off, ..] = body.take::<6>();
+                let [code, signal, oom, lease_expired, ..] = body.take::<6>();
                 let pid = body.u32();
                 body.u32();
                 let started_us = body.u64();
@@ -356,7 +356,7 @@ impl Reply {
                         code,
                         signal,
                         oom_killed: oom != 0,
-                        cut_off: cut_off != 0,
+                        lease_expired: lease_expired != 0,
                         started_us: exit_started_us,
                         finished_us,
                     },
@@ -369,28 +369,28 @@ impl Reply {
                 let [request, _] = body.take();
                 Ok(Self::Done { request, errno: body.u16(), text: body.text()? })
             }
-            _ => Err(BadBytes::Packet),
+            _ => Err(DecodeError::Packet),
         }
     }
 }
 
 impl Exit {
     fn flags(&self) -> [u8; 4] {
-        [self.code, self.signal, u8::from(self.oom_killed), u8::from(self.cut_off)]
+        [self.code, self.signal, u8::from(self.oom_killed), u8::from(self.lease_expired)]
     }
 
     /// Encodes the on-disk exit record. `task` is the task ID's 128 bits.
     #[must_use]
     pub fn encode_record(&self, task: u128) -> [u8; RECORD_BYTES] {
         let mut out = [0; RECORD_BYTES];
-        out[..8].copy_from_slice(RECORD_MARK);
+        out[..8].copy_from_slice(RECORD_MAGIC);
         out[8..12].copy_from_slice(&[VERSION, 0, 0, 0]);
         out[12..16].copy_from_slice(&self.flags());
         out[16..32].copy_from_slice(&task.to_le_bytes());
         out[32..40].copy_from_slice(&self.started_us.to_le_bytes());
         out[40..48].copy_from_slice(&self.finished_us.to_le_bytes());
-        let sum = crc32fast::hash(&out[..RECORD_BYTES - 4]);
-        out[RECORD_BYTES - 4..].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32fast::hash(&out[..RECORD_BYTES - 4]);
+        out[RECORD_BYTES - 4..].copy_from_slice(&checksum.to_le_bytes());
         out
     }
 
@@ -398,23 +398,23 @@ impl Exit {
     ///
     /// # Errors
     /// If the record is corrupt, has an unknown version, or belongs to another task.
-    pub fn decode_record(bytes: &[u8], task: u128) -> Result<Self, BadBytes> {
-        let record: &[u8; RECORD_BYTES] = bytes.try_into().or(Err(BadBytes::Record))?;
-        let (body, sum) = record.split_at(RECORD_BYTES - 4);
-        if body[..8] != *RECORD_MARK || crc32fast::hash(body).to_le_bytes() != *sum {
-            return Err(BadBytes::Record);
+    pub fn decode_record(bytes: &[u8], task: u128) -> Result<Self, DecodeError> {
+        let record: &[u8; RECORD_BYTES] = bytes.try_into().or(Err(DecodeError::Record))?;
+        let (body, checksum) = record.split_at(RECORD_BYTES - 4);
+        if body[..8] != *RECORD_MAGIC || crc32fast::hash(body).to_le_bytes() != *checksum {
+            return Err(DecodeError::Record);
         }
         if body[8] != VERSION {
-            return Err(BadBytes::Version(body[8]));
+            return Err(DecodeError::Version(body[8]));
         }
-        let mut fields = Fields(&body[12..]);
-        let [code, signal, oom, cut_off] = fields.take();
+        let mut fields = FieldReader(&body[12..]);
+        let [code, signal, oom, lease_expired] = fields.take();
         if u128::from_le_bytes(fields.take()) != task {
-            return Err(BadBytes::OtherTask);
+            return Err(DecodeError::OtherTask);
         }
         let (started_us, finished_us) = (fields.u64(), fields.u64());
-        let (oom_killed, cut_off) = (oom != 0, cut_off != 0);
-        Ok(Self { code, signal, oom_killed, cut_off, started_us, finished_us })
+        let (oom_killed, lease_expired) = (oom != 0, lease_expired != 0);
+        Ok(Self { code, signal, oom_killed, lease_expired, started_us, finished_us })
     }
 }
 
@@ -431,7 +431,7 @@ pub fn encode_lease(until_us: u64) -> [u8; LEASE_BYTES] {
 /// Decodes the lease file; `None` if the write is torn or never happened.
 #[must_use]
 pub fn decode_lease(bytes: &[u8; LEASE_BYTES]) -> Option<u64> {
-    let mut fields = Fields(bytes);
+    let mut fields = FieldReader(bytes);
     let (until, inverse) = (fields.u64(), fields.u64());
     (until == !inverse).then_some(until)
 }

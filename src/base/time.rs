@@ -102,7 +102,7 @@ impl fmt::Display for Wall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (secs, micros) = (self.0 / 1_000_000, self.0 % 1_000_000);
         let (days, rest) = (secs / 86_400, secs % 86_400);
-        let (year, month, day) = civil(days);
+        let (year, month, day) = civil_from_days(days);
         let (h, m, s) = (rest / 3_600, rest / 60 % 60, rest % 60);
         write!(f, "{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}")?;
         let (mut digits, mut width) = (micros, 6);
@@ -115,7 +115,7 @@ impl fmt::Display for Wall {
 
 /// Year, month and day of a count of days since 1970-01-01 (Hinnant, "chrono-Compatible
 /// Low-Level Date Algorithms", `civil_from_days`).
-const fn civil(days: u64) -> (u64, u64, u64) {
+const fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let z = days + 719_468;
     let (era, doe) = (z / 146_097, z % 146_097);
     let yoe = (doe - doe / 1_460 + doe / 36_524 - doe / 146_096) / 365;

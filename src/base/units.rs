@@ -5,7 +5,7 @@
 
 /// An invalid number, size, CPU count or duration, with Docker's error message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadUnit {
+pub enum UnitError {
     /// No digit at all, or a negative size.
     #[error("invalid size: '{0}'")]
     Size(String),
@@ -16,13 +16,13 @@ pub enum BadUnit {
     #[error("size out of range: '{0}'")]
     SizeRange(String),
     /// Not a number; names Go's function as Docker does.
-    #[error("strconv.{function}: parsing \"{text}\": {why}")]
+    #[error("strconv.{function}: parsing \"{text}\": {reason}")]
     Number {
         /// Go's name of the conversion.
         function: &'static str,
         text: String,
         /// `invalid syntax` or `value out of range`.
-        why: &'static str,
+        reason: &'static str,
     },
     /// Not a count of CPUs.
     #[error("failed to parse {0} as a rational number")]
@@ -72,12 +72,12 @@ fn scaled(bytes: u64, base: f64, units: &[&str; 7]) -> String {
 #[allow(clippy::cast_precision_loss, reason = "shown with at most four digits")]
 fn scaled_digits(bytes: u64, base: f64, units: &[&str; 7], digits: usize) -> String {
     let mut value = bytes as f64;
-    let mut at = 0;
-    while value >= base && at + 1 < units.len() {
+    let mut index = 0;
+    while value >= base && index + 1 < units.len() {
         value /= base;
-        at += 1;
+        index += 1;
     }
-    format!("{}{}", significant(value, digits), units[at])
+    format!("{}{}", significant(value, digits), units[index])
 }
 
 /// Go's `%.Ng` for numbers from 0 up to 9999.
@@ -97,60 +97,60 @@ fn trim_zeros(text: &str) -> &str {
 }
 
 /// Reads `512m`, `1.5g`, `64KiB`, `4096`: powers of 1024, as `--limit-memory` does.
-pub fn parse_ram(text: &str) -> Result<i64, BadUnit> {
+pub fn parse_ram(text: &str) -> Result<i64, UnitError> {
     parse_size(text, 1024.0)
 }
 
 #[allow(clippy::cast_possible_truncation, reason = "the range is checked just before")]
-fn parse_size(text: &str, base: f64) -> Result<i64, BadUnit> {
+fn parse_size(text: &str, base: f64) -> Result<i64, UnitError> {
     let numeric = |c: char| c.is_ascii_digit() || c == '.' || c == ' ';
     let Some(sep) = text.rfind(numeric) else {
-        return Err(BadUnit::Size(text.to_owned()));
+        return Err(UnitError::Size(text.to_owned()));
     };
     let suffix = text[sep + 1..].to_ascii_lowercase();
     let number = if text.as_bytes()[sep] == b' ' { &text[..sep] } else { &text[..=sep] };
     let value = parse_float(number)?;
     if value < 0.0 {
-        return Err(BadUnit::Size(text.to_owned()));
+        return Err(UnitError::Size(text.to_owned()));
     }
     let power = match suffix.chars().next() {
         None | Some('b') if suffix.len() <= 1 => 0,
         Some(unit) => match "kmgtp".find(unit) {
-            Some(at) if matches!(&suffix[1..], "" | "b" | "ib") => at + 1,
-            _ => return Err(BadUnit::Suffix(suffix)),
+            Some(index) if matches!(&suffix[1..], "" | "b" | "ib") => index + 1,
+            _ => return Err(UnitError::Suffix(suffix)),
         },
         None => 0,
     };
     let bytes = (0..power).fold(value, |value, _| value * base);
     if bytes >= 9.223_372_036_854_775e18 {
-        return Err(BadUnit::SizeRange(text.to_owned()));
+        return Err(UnitError::SizeRange(text.to_owned()));
     }
     Ok(bytes as i64)
 }
 
 /// Reads a floating point number with Go's error text.
-pub fn parse_float(text: &str) -> Result<f64, BadUnit> {
-    let plain = text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b));
+pub fn parse_float(text: &str) -> Result<f64, UnitError> {
+    let is_decimal = text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b));
     match text.parse::<f64>() {
-        Ok(value) if plain && value.is_finite() => Ok(value),
-        Ok(value) if plain && value.is_infinite() => {
+        Ok(value) if is_decimal && value.is_finite() => Ok(value),
+        Ok(value) if is_decimal && value.is_infinite() => {
             Err(number_error("ParseFloat", text, "value out of range"))
         }
         _ => Err(number_error("ParseFloat", text, "invalid syntax")),
     }
 }
 
-fn number_error(function: &'static str, text: &str, why: &'static str) -> BadUnit {
-    BadUnit::Number { function, text: text.to_owned(), why }
+fn number_error(function: &'static str, text: &str, reason: &'static str) -> UnitError {
+    UnitError::Number { function, text: text.to_owned(), reason }
 }
 
 /// Reads an unsigned number as Go's `ParseUint(text, 0, 64)`: also `0x1f`, `0o17`, `017`, `0b1`.
-pub fn parse_uint(text: &str) -> Result<u64, BadUnit> {
+pub fn parse_uint(text: &str) -> Result<u64, UnitError> {
     parse_radix(text, text, "ParseUint")
 }
 
 /// Reads a signed number as Go's `ParseInt(text, 0, 64)`.
-pub fn parse_int(text: &str) -> Result<i64, BadUnit> {
+pub fn parse_int(text: &str) -> Result<i64, UnitError> {
     let (negative, digits) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -158,10 +158,10 @@ pub fn parse_int(text: &str) -> Result<i64, BadUnit> {
     };
     let size = parse_radix(digits, text, "ParseInt")?;
     let value = if negative { -i128::from(size) } else { i128::from(size) };
-    i64::try_from(value).map_err(|_why| number_error("ParseInt", text, "value out of range"))
+    i64::try_from(value).map_err(|_error| number_error("ParseInt", text, "value out of range"))
 }
 
-fn parse_radix(digits: &str, text: &str, function: &'static str) -> Result<u64, BadUnit> {
+fn parse_radix(digits: &str, text: &str, function: &'static str) -> Result<u64, UnitError> {
     use std::num::IntErrorKind;
     let lower = digits.to_ascii_lowercase();
     let (radix, rest) = if let Some(rest) = lower.strip_prefix("0x") {
@@ -179,9 +179,9 @@ fn parse_radix(digits: &str, text: &str, function: &'static str) -> Result<u64, 
         return Err(number_error(function, text, "invalid syntax"));
     }
     u64::from_str_radix(rest, radix).map_err(|error| {
-        let range = *error.kind() == IntErrorKind::PosOverflow;
-        let why = if range { "value out of range" } else { "invalid syntax" };
-        number_error(function, text, why)
+        let is_overflow = *error.kind() == IntErrorKind::PosOverflow;
+        let reason = if is_overflow { "value out of range" } else { "invalid syntax" };
+        number_error(function, text, reason)
     })
 }
 
@@ -189,31 +189,33 @@ fn parse_radix(digits: &str, text: &str, function: &'static str) -> Result<u64, 
 pub const NANO_CPUS: i64 = 1_000_000_000;
 
 /// Reads a decimal or fraction of CPUs, `0.5`, `1e-1` or `1/4`, into nano-CPUs, exactly.
-pub fn parse_cpus(text: &str) -> Result<i64, BadUnit> {
-    let bad = || BadUnit::Cpus(text.to_owned());
+pub fn parse_cpus(text: &str) -> Result<i64, UnitError> {
+    let invalid = || UnitError::Cpus(text.to_owned());
     let (numerator, denominator) = match text.split_once('/') {
-        Some((above, below)) => (rational(above).ok_or_else(bad)?, plain(below).ok_or_else(bad)?),
-        None => (rational(text).ok_or_else(bad)?, 1),
+        Some((dividend, divisor)) => {
+            (rational(dividend).ok_or_else(invalid)?, parse_digits(divisor).ok_or_else(invalid)?)
+        }
+        None => (rational(text).ok_or_else(invalid)?, 1),
     };
     let (digits, places) = numerator;
-    let mut above = digits.checked_mul(i128::from(NANO_CPUS)).ok_or_else(bad)?;
-    let mut below = denominator;
-    let scale = 10i128.checked_pow(places.unsigned_abs()).ok_or_else(bad)?;
+    let mut dividend = digits.checked_mul(i128::from(NANO_CPUS)).ok_or_else(invalid)?;
+    let mut divisor = denominator;
+    let scale = 10i128.checked_pow(places.unsigned_abs()).ok_or_else(invalid)?;
     if places > 0 {
-        below = below.checked_mul(scale).ok_or_else(bad)?;
+        divisor = divisor.checked_mul(scale).ok_or_else(invalid)?;
     } else {
-        above = above.checked_mul(scale).ok_or_else(bad)?;
+        dividend = dividend.checked_mul(scale).ok_or_else(invalid)?;
     }
-    if below == 0 {
-        return Err(bad());
+    if divisor == 0 {
+        return Err(invalid());
     }
-    if above % below != 0 {
-        return Err(BadUnit::TooPrecise);
+    if dividend % divisor != 0 {
+        return Err(UnitError::TooPrecise);
     }
-    i64::try_from(above / below).map_err(|_why| bad())
+    i64::try_from(dividend / divisor).map_err(|_error| invalid())
 }
 
-fn plain(text: &str) -> Option<i128> {
+fn parse_digits(text: &str) -> Option<i128> {
     let digits = text.bytes().all(|b| b.is_ascii_digit());
     if digits { text.parse().ok() } else { None }
 }
@@ -226,21 +228,21 @@ fn rational(text: &str) -> Option<(i128, i32)> {
         None => (lower, 0),
     };
     let unsigned = mantissa.strip_prefix(['+', '-']).unwrap_or(&mantissa);
-    let (whole, part) = unsigned.split_once('.').unwrap_or((unsigned, ""));
-    if whole.is_empty() && part.is_empty() {
+    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+    if whole.is_empty() && fraction.is_empty() {
         return None;
     }
-    let value = plain(&format!("{whole}{part}"))?;
+    let value = parse_digits(&format!("{whole}{fraction}"))?;
     let signed = if mantissa.starts_with('-') { -value } else { value };
-    let places = i32::try_from(part.len()).ok()?.checked_sub(exponent)?;
+    let places = i32::try_from(fraction.len()).ok()?.checked_sub(exponent)?;
     Some((signed, places))
 }
 
 /// Nano-CPUs as a decimal without needless zeros: `0.5`.
 #[must_use]
 pub fn format_cpus(nanos: i64) -> String {
-    let (whole, part) = (nanos / NANO_CPUS, nanos % NANO_CPUS);
-    trim_zeros(&format!("{whole}.{:09}", part.abs())).to_owned()
+    let (whole, fraction) = (nanos / NANO_CPUS, nanos % NANO_CPUS);
+    trim_zeros(&format!("{whole}.{:09}", fraction.abs())).to_owned()
 }
 
 #[cfg(test)]

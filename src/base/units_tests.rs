@@ -39,7 +39,7 @@ fn memory_is_read_as_docker_reads_it() {
     ] {
         assert_eq!(parse_ram(text), Ok(bytes), "{text}");
     }
-    for (text, why) in [
+    for (text, expected) in [
         ("", "invalid size: ''"),
         ("hello", "invalid size: 'hello'"),
         ("-5k", "invalid size: '-5k'"),
@@ -50,13 +50,13 @@ fn memory_is_read_as_docker_reads_it() {
         ("1.2.3k", "strconv.ParseFloat: parsing \"1.2.3\": invalid syntax"),
         ("99999999999g", "size out of range: '99999999999g'"),
     ] {
-        assert_eq!(parse_ram(text).unwrap_err().to_string(), why, "{text}");
+        assert_eq!(parse_ram(text).unwrap_err().to_string(), expected, "{text}");
     }
 }
 
 #[test]
 fn cpus_are_exact() {
-    for (text, nanos, shown) in [
+    for (text, nanos, formatted) in [
         ("0", 0, "0"),
         ("0.5", 500_000_000, "0.5"),
         ("2", 2_000_000_000, "2"),
@@ -67,14 +67,14 @@ fn cpus_are_exact() {
         ("0.000000001", 1, "0.000000001"),
     ] {
         assert_eq!(parse_cpus(text), Ok(nanos), "{text}");
-        assert_eq!(format_cpus(nanos), shown, "{text}");
+        assert_eq!(format_cpus(nanos), formatted, "{text}");
     }
     for text in ["", "abc", "1..2", "1/0", "1/", "-", "1e99999999999", "1e400", "٣"] {
-        let why = format!("failed to parse {text} as a rational number");
-        assert_eq!(parse_cpus(text).unwrap_err().to_string(), why, "{text}");
+        let expected = format!("failed to parse {text} as a rational number");
+        assert_eq!(parse_cpus(text).unwrap_err().to_string(), expected, "{text}");
     }
-    assert_eq!(parse_cpus("0.0000000001"), Err(BadUnit::TooPrecise));
-    assert_eq!(parse_cpus("1/3"), Err(BadUnit::TooPrecise));
+    assert_eq!(parse_cpus("0.0000000001"), Err(UnitError::TooPrecise));
+    assert_eq!(parse_cpus("1/3"), Err(UnitError::TooPrecise));
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn invalid_numbers_get_go_error_messages() {
     assert_eq!(parse_uint("0x10"), Ok(16));
     assert_eq!(parse_int("-7"), Ok(-7));
     for text in ["-1", "abc", "", "+1", "1.5"] {
-        let why = format!("strconv.ParseUint: parsing \"{text}\": invalid syntax");
-        assert_eq!(parse_uint(text).unwrap_err().to_string(), why);
+        let expected = format!("strconv.ParseUint: parsing \"{text}\": invalid syntax");
+        assert_eq!(parse_uint(text).unwrap_err().to_string(), expected);
     }
     assert_eq!(
         parse_uint("99999999999999999999").unwrap_err().to_string(),

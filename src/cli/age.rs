@@ -9,7 +9,7 @@ use crate::base::duration::human_duration;
 
 /// Parses an RFC 3339 time into Unix microseconds; `None` if it is unset or invalid.
 #[must_use]
-pub fn micros(time: &str) -> Option<i64> {
+pub fn parse_micros(time: &str) -> Option<i64> {
     time.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_microsecond)
 }
 
@@ -30,9 +30,9 @@ pub fn now_micros() -> i64 {
 /// would give ages up to a second older than Docker's.
 #[must_use]
 pub fn ago(time: &str, now: i64) -> String {
-    match micros(time).filter(|micros| *micros >= 0) {
-        Some(micros) => {
-            let seconds = now.saturating_sub(micros).max(0).unsigned_abs() / 1_000_000;
+    match parse_micros(time).filter(|timestamp| *timestamp >= 0) {
+        Some(timestamp) => {
+            let seconds = now.saturating_sub(timestamp).max(0).unsigned_abs() / 1_000_000;
             format!("{} ago", human_duration(seconds))
         }
         None => String::new(),
@@ -41,16 +41,16 @@ pub fn ago(time: &str, now: i64) -> String {
 
 /// `2026-11-22 10:21:42.297617547 +0000 utc`, as `node inspect --pretty` prints it.
 #[must_use]
-pub fn date(time: &str) -> String {
+pub fn format_date(time: &str) -> String {
     time.trim_end_matches('Z').replacen('T', " ", 1) + " +0000 utc"
 }
 
 /// The user's time zone: `TZ`, else the system's, else UTC.
 #[must_use]
-pub fn zone() -> TimeZone {
+pub fn local_zone() -> TimeZone {
     let path = match std::env::var("TZ") {
         Ok(name) => match TimeZone::posix(&name) {
-            Ok(zone) => return zone,
+            Ok(parsed) => return parsed,
             // `join` keeps an absolute path unchanged.
             Err(_) => Path::new("/usr/share/zoneinfo").join(name.trim_start_matches(':')),
         },
@@ -70,6 +70,6 @@ mod tests {
         assert_eq!(ago("1970-01-01T00:01:00Z", 0), "Less than a second ago");
         assert_eq!(ago("1970-01-01T00:00:01.9Z", 11_800_000), "9 seconds ago");
         assert_eq!(ago("", 5), "");
-        assert_eq!(date("2026-11-22T10:21:42.29Z"), "2026-11-22 10:21:42.29 +0000 utc");
+        assert_eq!(format_date("2026-11-22T10:21:42.29Z"), "2026-11-22 10:21:42.29 +0000 utc");
     }
 }

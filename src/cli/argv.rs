@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind, Optionality};
 
-use super::{absent, manual, parse};
+use super::{manual, parse, unsupported};
 use crate::base::nearest;
 
 /// A command line that argh understands.
@@ -23,11 +23,11 @@ pub struct Invocation {
 
 /// Why parsing ended without a command to run.
 #[derive(Debug)]
-pub enum Stop {
+pub enum EarlyExit {
     /// `--help` was requested.
     Help(Box<CommandContext>),
     /// A command group without a subcommand. Its help goes to stderr; exit code 0.
-    Group(Box<CommandContext>),
+    MissingSubcommand(Box<CommandContext>),
     /// `help TOPIC`; exit code 0.
     Topic(&'static manual::Page),
     /// `help` with a word that is neither command nor topic, and the nearest one; exit code 1.
@@ -35,15 +35,15 @@ pub enum Stop {
     /// `--version`.
     Version,
     /// An invalid flag; exit code 125.
-    Flag(Box<CommandContext>, String, Option<String>),
+    InvalidFlag(Box<CommandContext>, String, Option<String>),
     /// Conflicting flags or an empty name; exit code 1.
-    Rule(String),
+    InvalidUsage(String),
     /// Too few or too many arguments; exit code 1.
-    Count(Box<CommandContext>, String),
+    WrongArgCount(Box<CommandContext>, String),
     /// A Docker command that skep lacks; exit code 1.
-    Absent(String),
+    Unsupported(String),
     /// No such command.
-    Unknown(Box<CommandContext>, String, Option<String>),
+    UnknownCommand(Box<CommandContext>, String, Option<String>),
 }
 
 /// The position in the command tree at which parsing stopped.
@@ -82,86 +82,88 @@ pub const ALIASES: [(&str, &str, &[&str]); 23] = [
 ];
 
 /// Rewrites `args`, which exclude the program name.
-pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocation, Stop> {
-    let mut place = CommandContext { path: String::new(), info: tree };
+pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocation, EarlyExit> {
+    let mut command = CommandContext { path: String::new(), info: tree };
     let mut path = Vec::new();
     let mut out = Vec::new();
     let mut rest = args;
-    while !place.info.commands.is_empty() {
+    while !command.info.commands.is_empty() {
         let mut flags = Flags::default();
-        let (words, after) = flags.read(&place, rest, true)?;
-        let Some(word) = words.first() else { return Err(Stop::Group(Box::new(place))) };
-        if word == "help" {
-            return Err(help_of(place, after));
+        let (positionals, after) = flags.parse(&command, rest, true)?;
+        let Some(arg) = positionals.first() else {
+            return Err(EarlyExit::MissingSubcommand(Box::new(command)));
+        };
+        if arg == "help" {
+            return Err(resolve_help(command, after));
         }
-        out.extend(flags.rewritten());
+        out.extend(flags.into_args());
         rest = after;
-        let alias = ALIASES.iter().find(|(at, name, _)| *at == place.path && name == word);
+        let alias = ALIASES.iter().find(|(group, name, _)| *group == command.path && name == arg);
         let names =
-            alias.map_or(std::slice::from_ref(&word.as_str()), |(.., names)| *names).to_vec();
+            alias.map_or(std::slice::from_ref(&arg.as_str()), |(.., names)| *names).to_vec();
         for name in names {
-            place = descend(place, name)?;
-            path.push(place.info.name);
-            out.push(place.info.name.to_owned());
+            command = descend(command, name)?;
+            path.push(command.info.name);
+            out.push(command.info.name.to_owned());
         }
     }
-    let synopsis = synopsis(&place.info);
-    if place.path == "daemon" {
+    let synopsis = synopsis(&command.info);
+    if command.path == "daemon" {
         out.push("--".to_owned());
         out.extend_from_slice(rest);
         return Ok(Invocation { path, args: out });
     }
     let mut flags = Flags::default();
-    let stops = synopsis.contains("COMMAND");
-    let (mut words, after) = flags.read(&place, rest, stops)?;
-    words.extend_from_slice(after);
-    if let Err(why) = check_count(&place, synopsis, words.len()) {
-        return Err(Stop::Count(Box::new(place), why));
+    let stop_at_positional = synopsis.contains("COMMAND");
+    let (mut positionals, after) = flags.parse(&command, rest, stop_at_positional)?;
+    positionals.extend_from_slice(after);
+    if let Err(reason) = check_count(&command, synopsis, positionals.len()) {
+        return Err(EarlyExit::WrongArgCount(Box::new(command), reason));
     }
-    check_rollback(&place, &flags)?;
-    check_names(synopsis, &words)?;
-    out.extend(flags.rewritten());
+    check_rollback(&command, &flags)?;
+    check_names(synopsis, &positionals)?;
+    out.extend(flags.into_args());
     out.push("--".to_owned());
-    out.extend(words);
+    out.extend(positionals);
     Ok(Invocation { path, args: out })
 }
 
 /// `help service create`, or `help TOPIC` at the top level.
-fn help_of(place: CommandContext, words: &[String]) -> Stop {
-    let word = words.first().filter(|_| place.path.is_empty());
-    let page = word.and_then(|word| manual::PAGES.iter().find(|page| page.topic == word));
-    match (words.iter().try_fold(place, |place, name| descend(place, name)), page) {
-        (Ok(place), _) => Stop::Help(Box::new(place)),
+fn resolve_help(command: CommandContext, positionals: &[String]) -> EarlyExit {
+    let arg = positionals.first().filter(|_| command.path.is_empty());
+    let page = arg.and_then(|arg| manual::PAGES.iter().find(|page| page.topic == arg));
+    match (positionals.iter().try_fold(command, |command, name| descend(command, name)), page) {
+        (Ok(command), _) => EarlyExit::Help(Box::new(command)),
         // A topic may have the name of a command that only Docker has, such as `compose`.
-        (Err(_), Some(page)) if words.len() == 1 => Stop::Topic(page),
-        (Err(Stop::Unknown(top, word, _)), Some(_)) if top.path.is_empty() => {
-            Stop::Rule(format!("\"skep help {word}\" accepts no arguments."))
+        (Err(_), Some(page)) if positionals.len() == 1 => EarlyExit::Topic(page),
+        (Err(EarlyExit::UnknownCommand(top, arg, _)), Some(_)) if top.path.is_empty() => {
+            EarlyExit::InvalidUsage(format!("\"skep help {arg}\" accepts no arguments."))
         }
-        (Err(Stop::Unknown(top, word, _)), None) if top.path.is_empty() => {
+        (Err(EarlyExit::UnknownCommand(top, arg, _)), None) if top.path.is_empty() => {
             let topics = manual::PAGES.iter().map(|page| page.topic);
             let commands = top.info.commands.iter().map(|sub| sub.name);
-            let near = nearest::nearest(&word, topics.chain(commands));
-            Stop::UnknownTopic(word, near)
+            let suggestion = nearest::nearest(&arg, topics.chain(commands));
+            EarlyExit::UnknownTopic(arg, suggestion)
         }
         (Err(stop), _) => stop,
     }
 }
 
-fn descend(place: CommandContext, name: &str) -> Result<CommandContext, Stop> {
-    match place.info.commands.iter().position(|sub| sub.name == name) {
-        Some(at) => {
-            let mut info = place.info;
-            let info = info.commands.swap_remove(at).command;
-            let path = format!("{} {}", place.path, info.name).trim_start().to_owned();
+fn descend(command: CommandContext, name: &str) -> Result<CommandContext, EarlyExit> {
+    match command.info.commands.iter().position(|sub| sub.name == name) {
+        Some(index) => {
+            let mut info = command.info;
+            let info = info.commands.swap_remove(index).command;
+            let path = format!("{} {}", command.path, info.name).trim_start().to_owned();
             Ok(CommandContext { path, info })
         }
-        None if absent::is_absent(&place.path, name) => {
-            Err(Stop::Absent(format!("{} {name}", super::help::command(&place))))
+        None if unsupported::is_unsupported_command(&command.path, name) => {
+            Err(EarlyExit::Unsupported(format!("{} {name}", super::help::full_command(&command))))
         }
         None => {
-            let known = place.info.commands.iter().map(|sub| sub.name);
-            let near = nearest::nearest(name, known).map(str::to_owned);
-            Err(Stop::Unknown(Box::new(place), name.to_owned(), near))
+            let candidates = command.info.commands.iter().map(|sub| sub.name);
+            let suggestion = nearest::nearest(name, candidates).map(str::to_owned);
+            Err(EarlyExit::UnknownCommand(Box::new(command), name.to_owned(), suggestion))
         }
     }
 }
@@ -170,7 +172,7 @@ fn descend(place: CommandContext, name: &str) -> Result<CommandContext, Stop> {
 pub fn flags(
     info: &CommandInfoWithArgs,
 ) -> impl Iterator<Item = &'static FlagInfo<'static>> + Clone + use<> {
-    info.flags.iter().filter(|flag| bare(flag) != "help")
+    info.flags.iter().filter(|flag| long_name(flag) != "help")
 }
 
 /// The form of a command's arguments, as its usage line shows it.
@@ -179,33 +181,36 @@ pub fn synopsis(info: &CommandInfoWithArgs) -> &'static str {
 }
 
 /// Checks the argument count against the synopsis, with Docker's error messages.
-fn check_count(place: &CommandContext, synopsis: &str, count: usize) -> Result<(), String> {
-    let needed = synopsis.split(' ').filter(|w| !w.is_empty() && !w.starts_with('[')).count();
+fn check_count(command: &CommandContext, synopsis: &str, count: usize) -> Result<(), String> {
+    let required = synopsis.split(' ').filter(|w| !w.is_empty() && !w.starts_with('[')).count();
     let optional = synopsis.split(' ').filter(|w| w.starts_with('[')).count();
-    let many = synopsis.contains("...");
+    let is_variadic = synopsis.contains("...");
     let arguments = |count: usize| match count {
         1 => "1 argument.".to_owned(),
         _ => format!("{count} arguments."),
     };
-    let rule = if needed + optional == 0 && count > 0 {
+    let requirement = if required + optional == 0 && count > 0 {
         "accepts no arguments.".to_owned()
-    } else if !many && needed > 0 && optional > 0 && !(needed..=needed + optional).contains(&count)
+    } else if !is_variadic
+        && required > 0
+        && optional > 0
+        && !(required..=required + optional).contains(&count)
     {
-        format!("requires at least {needed} and at most {}", arguments(needed + optional))
-    } else if count < needed && (many || optional > 0) {
-        format!("requires at least {}", arguments(needed))
-    } else if !many && needed == 0 && count > optional {
+        format!("requires at least {required} and at most {}", arguments(required + optional))
+    } else if count < required && (is_variadic || optional > 0) {
+        format!("requires at least {}", arguments(required))
+    } else if !is_variadic && required == 0 && count > optional {
         format!("requires at most {}", arguments(optional))
-    } else if !many && optional == 0 && count != needed {
-        format!("requires exactly {}", arguments(needed))
+    } else if !is_variadic && optional == 0 && count != required {
+        format!("requires exactly {}", arguments(required))
     } else {
         return Ok(());
     };
-    Err(format!("\"skep {}\" {rule}", place.path))
+    Err(format!("\"skep {}\" {requirement}", command.path))
 }
 
 /// Rejects empty names, which would turn the request path into that of the list endpoint.
-fn check_names(synopsis: &str, words: &[String]) -> Result<(), Stop> {
+fn check_names(synopsis: &str, positionals: &[String]) -> Result<(), EarlyExit> {
     let kind = match synopsis.split(' ').next().unwrap_or("").trim_matches(['[', ']', '.']) {
         "SERVICE" | "SERVICE|TASK" => "service",
         "SECRET" => "secret",
@@ -216,20 +221,26 @@ fn check_names(synopsis: &str, words: &[String]) -> Result<(), Stop> {
         "IMAGE" if !synopsis.contains("[COMMAND]") => "image",
         _ => return Ok(()),
     };
-    if words.iter().all(|word| !word.trim().is_empty()) {
+    if positionals.iter().all(|arg| !arg.trim().is_empty()) {
         return Ok(());
     }
-    Err(Stop::Rule(format!("invalid {kind} name or ID: value is empty")))
+    Err(EarlyExit::InvalidUsage(format!("invalid {kind} name or ID: value is empty")))
 }
 
 /// Rejects other flags with `--rollback`, which restores a whole spec and would discard them.
-fn check_rollback(place: &CommandContext, flags: &Flags) -> Result<(), Stop> {
-    let rollback = flags.given.get("--rollback").and_then(|(_, values)| values.last());
+fn check_rollback(command: &CommandContext, flags: &Flags) -> Result<(), EarlyExit> {
+    let rollback = flags.values_by_flag.get("--rollback").and_then(|(_, values)| values.last());
     let rollback = rollback.is_some_and(|value| parse::value::boolean(value) == Ok(true));
-    let alone =
-        || flags.given.keys().all(|name| matches!(*name, "--rollback" | "--detach" | "--quiet"));
-    if place.path == "service update" && rollback && !alone() {
-        return Err(Stop::Rule("other flags may not be combined with --rollback".to_owned()));
+    let has_no_other_flags = || {
+        flags
+            .values_by_flag
+            .keys()
+            .all(|name| matches!(*name, "--rollback" | "--detach" | "--quiet"))
+    };
+    if command.path == "service update" && rollback && !has_no_other_flags() {
+        return Err(EarlyExit::InvalidUsage(
+            "other flags may not be combined with --rollback".to_owned(),
+        ));
     }
     Ok(())
 }
@@ -237,115 +248,120 @@ fn check_rollback(place: &CommandContext, flags: &Flags) -> Result<(), Stop> {
 /// The flags parsed so far for one command. For a non-repeating flag, the last value wins.
 #[derive(Default)]
 struct Flags {
-    given: BTreeMap<&'static str, (bool, Vec<String>)>,
+    values_by_flag: BTreeMap<&'static str, (bool, Vec<String>)>,
 }
 
 impl Flags {
-    /// Parses flags up to the first positional (if `stops`) or to the end. Returns the positionals
+    /// Parses flags up to the first positional (if `stop_at_positional`) or to the end. Returns the positionals
     /// found and the unparsed rest.
-    fn read<'a>(
+    fn parse<'a>(
         &mut self,
-        place: &CommandContext,
+        command: &CommandContext,
         args: &'a [String],
-        stops: bool,
-    ) -> Result<(Vec<String>, &'a [String]), Stop> {
-        let mut words = Vec::new();
+        stop_at_positional: bool,
+    ) -> Result<(Vec<String>, &'a [String]), EarlyExit> {
+        let mut positionals = Vec::new();
         let mut rest = args;
         while let Some((arg, after)) = rest.split_first() {
             rest = after;
             if arg == "--" {
-                words.extend_from_slice(rest);
-                return Ok((words, &[]));
+                positionals.extend_from_slice(rest);
+                return Ok((positionals, &[]));
             } else if let Some(long) = arg.strip_prefix("--") {
-                rest = self.long(place, long, rest)?;
+                rest = self.parse_long(command, long, rest)?;
             } else if let Some(shorts) = arg.strip_prefix('-').filter(|s| !s.is_empty()) {
-                rest = self.shorts(place, shorts, rest)?;
+                rest = self.parse_shorts(command, shorts, rest)?;
             } else {
-                words.push(arg.clone());
-                if stops {
+                positionals.push(arg.clone());
+                if stop_at_positional {
                     break;
                 }
             }
         }
-        Ok((words, rest))
+        Ok((positionals, rest))
     }
 
-    fn long<'a>(
+    fn parse_long<'a>(
         &mut self,
-        place: &CommandContext,
+        command: &CommandContext,
         text: &str,
         rest: &'a [String],
-    ) -> Result<&'a [String], Stop> {
+    ) -> Result<&'a [String], EarlyExit> {
         let (name, value) = match text.split_once('=') {
             Some((name, value)) => (name, Some(value)),
             None => (text, None),
         };
-        let flags = || flags(&place.info);
-        let Some(flag) = flags().find(|flag| bare(flag) == name) else {
+        let flags = || flags(&command.info);
+        let Some(flag) = flags().find(|flag| long_name(flag) == name) else {
             if name == "help" {
-                return Err(Stop::Help(clone(place)));
+                return Err(EarlyExit::Help(boxed_context(command)));
             }
-            if name == "version" && place.path.is_empty() {
-                return Err(Stop::Version);
+            if name == "version" && command.path.is_empty() {
+                return Err(EarlyExit::Version);
             }
-            if absent::is_absent_flag(&place.path, name) {
-                let why = format!("--{name} is a Docker flag that skep does not support yet");
-                return Err(Stop::Flag(clone(place), why, None));
+            if unsupported::is_unsupported_flag(&command.path, name) {
+                let reason = format!("--{name} is a Docker flag that skep does not support yet");
+                return Err(EarlyExit::InvalidFlag(boxed_context(command), reason, None));
             }
-            let near = nearest::nearest(name, flags().map(bare));
-            let near = near.map(|name| format!("--{name}"));
-            return Err(Stop::Flag(clone(place), format!("unknown flag: --{name}"), near));
+            let suggestion = nearest::nearest(name, flags().map(long_name));
+            let suggestion = suggestion.map(|name| format!("--{name}"));
+            return Err(EarlyExit::InvalidFlag(
+                boxed_context(command),
+                format!("unknown flag: --{name}"),
+                suggestion,
+            ));
         };
         match (value, is_boolean(flag), rest.split_first()) {
-            (Some(value), ..) => self.set(place, flag, value)?,
-            (None, true, _) => self.set(place, flag, "true")?,
+            (Some(value), ..) => self.set(command, flag, value)?,
+            (None, true, _) => self.set(command, flag, "true")?,
             (None, false, Some((value, after))) => {
-                self.set(place, flag, value)?;
+                self.set(command, flag, value)?;
                 return Ok(after);
             }
             (None, false, None) => {
-                let why = format!("flag needs an argument: --{name}");
-                return Err(Stop::Flag(clone(place), why, None));
+                let reason = format!("flag needs an argument: --{name}");
+                return Err(EarlyExit::InvalidFlag(boxed_context(command), reason, None));
             }
         }
         Ok(rest)
     }
 
-    fn shorts<'a>(
+    fn parse_shorts<'a>(
         &mut self,
-        place: &CommandContext,
+        command: &CommandContext,
         cluster: &str,
         rest: &'a [String],
-    ) -> Result<&'a [String], Stop> {
-        for (at, short) in cluster.char_indices() {
-            let tail = &cluster[at + short.len_utf8()..];
-            let Some(flag) = place.info.flags.iter().find(|flag| flag.short == Some(short)) else {
+    ) -> Result<&'a [String], EarlyExit> {
+        for (offset, short) in cluster.char_indices() {
+            let tail = &cluster[offset + short.len_utf8()..];
+            let Some(flag) = command.info.flags.iter().find(|flag| flag.short == Some(short))
+            else {
                 if short == 'h' {
-                    return Err(Stop::Help(clone(place)));
+                    return Err(EarlyExit::Help(boxed_context(command)));
                 }
-                if short == 'v' && place.path.is_empty() {
-                    return Err(Stop::Version);
+                if short == 'v' && command.path.is_empty() {
+                    return Err(EarlyExit::Version);
                 }
-                let why = format!("unknown shorthand flag: '{short}' in -{cluster}");
-                return Err(Stop::Flag(clone(place), why, None));
+                let reason = format!("unknown shorthand flag: '{short}' in -{cluster}");
+                return Err(EarlyExit::InvalidFlag(boxed_context(command), reason, None));
             };
             if is_boolean(flag) {
                 if let Some(value) = tail.strip_prefix('=') {
-                    self.set(place, flag, value)?;
+                    self.set(command, flag, value)?;
                     return Ok(rest);
                 }
-                self.set(place, flag, "true")?;
+                self.set(command, flag, "true")?;
                 continue;
             }
             if !tail.is_empty() {
-                self.set(place, flag, tail.strip_prefix('=').unwrap_or(tail))?;
+                self.set(command, flag, tail.strip_prefix('=').unwrap_or(tail))?;
                 return Ok(rest);
             }
             let Some((value, after)) = rest.split_first() else {
-                let why = format!("flag needs an argument: '{short}' in -{cluster}");
-                return Err(Stop::Flag(clone(place), why, None));
+                let reason = format!("flag needs an argument: '{short}' in -{cluster}");
+                return Err(EarlyExit::InvalidFlag(boxed_context(command), reason, None));
             };
-            self.set(place, flag, value)?;
+            self.set(command, flag, value)?;
             return Ok(after);
         }
         Ok(rest)
@@ -353,16 +369,17 @@ impl Flags {
 
     fn set(
         &mut self,
-        place: &CommandContext,
+        command: &CommandContext,
         flag: &FlagInfo<'static>,
         value: &str,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), EarlyExit> {
         if let Err(error) = parse::check(flag, value) {
-            let why = format!("invalid argument {value:?} for \"{}\" flag: {error}", shown(flag));
-            return Err(Stop::Flag(clone(place), why, None));
+            let reason =
+                format!("invalid argument {value:?} for \"{}\" flag: {error}", display_name(flag));
+            return Err(EarlyExit::InvalidFlag(boxed_context(command), reason, None));
         }
         let switch = flag.kind == FlagInfoKind::Switch;
-        let (_, values) = self.given.entry(flag.long).or_insert((switch, Vec::new()));
+        let (_, values) = self.values_by_flag.entry(flag.long).or_insert((switch, Vec::new()));
         if flag.optionality != Optionality::Repeating {
             values.clear();
         }
@@ -371,9 +388,9 @@ impl Flags {
     }
 
     /// The flags as argh reads them.
-    fn rewritten(self) -> Vec<String> {
+    fn into_args(self) -> Vec<String> {
         let mut out = Vec::new();
-        for (long, (switch, values)) in self.given {
+        for (long, (switch, values)) in self.values_by_flag {
             for value in values {
                 if switch {
                     if parse::value::boolean(&value) == Ok(true) {
@@ -390,7 +407,7 @@ impl Flags {
 }
 
 /// A flag's long name without its dashes.
-pub fn bare(flag: &FlagInfo<'static>) -> &'static str {
+pub fn long_name(flag: &FlagInfo<'static>) -> &'static str {
     flag.long.trim_start_matches('-')
 }
 
@@ -400,11 +417,11 @@ pub fn is_boolean(flag: &FlagInfo<'_>) -> bool {
 }
 
 /// `-p, --publish`, as errors name it.
-fn shown(flag: &FlagInfo<'static>) -> String {
-    let long = bare(flag);
+fn display_name(flag: &FlagInfo<'static>) -> String {
+    let long = long_name(flag);
     flag.short.map_or_else(|| format!("--{long}"), |short| format!("-{short}, --{long}"))
 }
 
-fn clone(place: &CommandContext) -> Box<CommandContext> {
-    Box::new(CommandContext { path: place.path.clone(), info: place.info.clone() })
+fn boxed_context(command: &CommandContext) -> Box<CommandContext> {
+    Box::new(CommandContext { path: command.path.clone(), info: command.info.clone() })
 }

@@ -8,7 +8,7 @@ const SIZE_LINE_MAX: u64 = 256;
 /// A body that is read as it arrives.
 #[derive(Debug)]
 pub struct Body<R: Read> {
-    from: BufReader<Chain<Cursor<Vec<u8>>, R>>,
+    reader: BufReader<Chain<Cursor<Vec<u8>>, R>>,
     framing: Framing,
 }
 
@@ -17,67 +17,71 @@ enum Framing {
     /// Remaining bytes.
     Length(u64),
     /// Remaining bytes of the current chunk. `first` is true before the first chunk.
-    Chunked { left: u64, first: bool },
+    Chunked { remaining: u64, first: bool },
     /// All chunks were read.
     Done,
     /// Up to the end of the connection.
-    ToEnd,
+    UntilClose,
 }
 
 impl<R: Read> Body<R> {
-    /// `early` holds the body bytes that were read together with the head.
-    pub fn new(from: R, early: Vec<u8>, chunked: bool, length: Option<u64>) -> Self {
+    /// `prefetched` holds the body bytes that were read together with the head.
+    pub fn new(reader: R, prefetched: Vec<u8>, chunked: bool, length: Option<u64>) -> Self {
         let framing = match (chunked, length) {
-            (true, _) => Framing::Chunked { left: 0, first: true },
+            (true, _) => Framing::Chunked { remaining: 0, first: true },
             (false, Some(length)) => Framing::Length(length),
-            (false, None) => Framing::ToEnd,
+            (false, None) => Framing::UntilClose,
         };
-        Self { from: BufReader::new(Cursor::new(early).chain(from)), framing }
+        Self { reader: BufReader::new(Cursor::new(prefetched).chain(reader)), framing }
     }
 
     /// Consumes the previous chunk's line ending and reads the next chunk's size.
     fn next_chunk(&mut self, first: bool) -> io::Result<u64> {
-        let bad = || io::Error::new(io::ErrorKind::InvalidData, "invalid chunk in the response");
+        let invalid_chunk =
+            || io::Error::new(io::ErrorKind::InvalidData, "invalid chunk in the response");
         let mut line = String::new();
         if !first {
-            self.line(&mut line)?;
+            self.read_line(&mut line)?;
             if !line.trim().is_empty() {
-                return Err(bad());
+                return Err(invalid_chunk());
             }
             line.clear();
         }
-        self.line(&mut line)?;
+        self.read_line(&mut line)?;
         let size = line.split(';').next().unwrap_or("").trim();
-        u64::from_str_radix(size, 16).map_err(|_why| bad())
+        u64::from_str_radix(size, 16).map_err(|_error| invalid_chunk())
     }
 
-    fn line(&mut self, line: &mut String) -> io::Result<()> {
-        (&mut self.from).take(SIZE_LINE_MAX).read_line(line)?;
+    fn read_line(&mut self, line: &mut String) -> io::Result<()> {
+        (&mut self.reader).take(SIZE_LINE_MAX).read_line(line)?;
         if line.ends_with('\n') { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 }
 
 impl<R: Read> Read for Body<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if let Framing::Chunked { left: 0, first } = self.framing {
-            let left = self.next_chunk(first)?;
-            self.framing =
-                if left == 0 { Framing::Done } else { Framing::Chunked { left, first: false } };
+        if let Framing::Chunked { remaining: 0, first } = self.framing {
+            let remaining = self.next_chunk(first)?;
+            self.framing = if remaining == 0 {
+                Framing::Done
+            } else {
+                Framing::Chunked { remaining, first: false }
+            };
         }
-        let left = match &mut self.framing {
+        let remaining = match &mut self.framing {
             Framing::Done => return Ok(0),
-            Framing::ToEnd => return self.from.read(buffer),
-            Framing::Length(left) | Framing::Chunked { left, .. } => left,
+            Framing::UntilClose => return self.reader.read(buffer),
+            Framing::Length(remaining) | Framing::Chunked { remaining, .. } => remaining,
         };
-        if *left == 0 || buffer.is_empty() {
+        if *remaining == 0 || buffer.is_empty() {
             return Ok(0);
         }
-        let wanted = buffer.len().min(usize::try_from(*left).unwrap_or(usize::MAX));
-        let read = self.from.read(&mut buffer[..wanted])?;
+        let limit = buffer.len().min(usize::try_from(*remaining).unwrap_or(usize::MAX));
+        let read = self.reader.read(&mut buffer[..limit])?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        *left -= read as u64;
+        *remaining -= read as u64;
         Ok(read)
     }
 }
@@ -86,10 +90,15 @@ impl<R: Read> Read for Body<R> {
 mod tests {
     use super::*;
 
-    fn read(early: &str, late: &str, chunked: bool, length: Option<u64>) -> io::Result<String> {
+    fn read(
+        prefetched: &str,
+        unread: &str,
+        chunked: bool,
+        length: Option<u64>,
+    ) -> io::Result<String> {
         let mut text = String::new();
-        let early = early.as_bytes().to_vec();
-        Body::new(late.as_bytes(), early, chunked, length).read_to_string(&mut text)?;
+        let prefetched = prefetched.as_bytes().to_vec();
+        Body::new(unread.as_bytes(), prefetched, chunked, length).read_to_string(&mut text)?;
         Ok(text)
     }
 

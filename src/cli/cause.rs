@@ -29,25 +29,25 @@ const NETWORK_ERRORS: [&str; 5] =
 
 /// `error` with its cause in front; unchanged if it starts with the cause or has no known one.
 #[must_use]
-pub(super) fn first(error: &str) -> String {
+pub(super) fn lead_with_cause(error: &str) -> String {
     // The output of a health check may contain any of the other fragments.
-    if let Some((_, why)) = error.split_once("dockerexec: unhealthy container (") {
-        let why = why.strip_suffix(')').unwrap_or(why);
-        return format!("unhealthy: {}", why.strip_prefix("its health ").unwrap_or(why));
+    if let Some((_, reason)) = error.split_once("dockerexec: unhealthy container (") {
+        let reason = reason.strip_suffix(')').unwrap_or(reason);
+        return format!("unhealthy: {}", reason.strip_prefix("its health ").unwrap_or(reason));
     }
     if let Some(exit) = error.strip_suffix(": OOM killed") {
         return format!("OOM killed: {}", exit.strip_prefix("task: ").unwrap_or(exit));
     }
     if let Some(rest) = error.strip_prefix("invalid mount config for type ")
-        && let Some((_, why)) = rest.split_once(": ")
+        && let Some((_, reason)) = rest.split_once(": ")
     {
-        return why.to_owned();
+        return reason.to_owned();
     }
     let pull = error.strip_prefix("No such image: ");
     let lower = error.to_lowercase();
-    let known = CAUSES.iter().find(|(fragment, _)| lower.contains(fragment)).map(|it| it.1);
+    let matched = CAUSES.iter().find(|(fragment, _)| lower.contains(fragment)).map(|it| it.1);
     let is_network = pull.is_some() && NETWORK_ERRORS.iter().any(|it| lower.contains(it));
-    match known.or(is_network.then_some("registry unreachable")) {
+    match matched.or(is_network.then_some("registry unreachable")) {
         Some(cause) if !lower.starts_with(cause) => format!("{cause}: {}", pull.unwrap_or(error)),
         Some(_) | None => error.to_owned(),
     }
@@ -60,9 +60,10 @@ mod tests {
 
     #[test]
     fn the_cause_fits_the_truncated_column() {
-        let pull = |why: &str| format!("No such image: hub.lan/db:2: {why}");
-        let get = |why: &str| pull(&format!("cannot get https://hub.lan/v2/db/manifests/2: {why}"));
-        for (error, shown) in [
+        let pull = |reason: &str| format!("No such image: hub.lan/db:2: {reason}");
+        let get =
+            |reason: &str| pull(&format!("cannot get https://hub.lan/v2/db/manifests/2: {reason}"));
+        for (error, expected) in [
             ("task: non-zero exit (137): OOM killed".to_owned(), "OOM killed: non-zero exit (13…"),
             (
                 "task: non-zero exit (143): dockerexec: unhealthy container (its health check \
@@ -93,7 +94,7 @@ mod tests {
             ),
             ("task: non-zero exit (3)".to_owned(), "task: non-zero exit (3)"),
         ] {
-            assert_eq!(ellipsis(&first(&error), 30), shown);
+            assert_eq!(ellipsis(&lead_with_cause(&error), 30), expected);
         }
     }
 }

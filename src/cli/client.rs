@@ -1,7 +1,7 @@
 //! A small blocking HTTP/1.1 client over the daemon's unix socket: one connection per request.
 //!
 //! Not a general client: no redirects, keep-alive or TLS. Buffered responses are bounded by
-//! [`BODY_BYTES_MAX`] and [`ANSWER_SECS_MAX`]; streams have no timeout.
+//! [`BODY_BYTES_MAX`] and [`RESPONSE_TIMEOUT_SECS`]; streams have no timeout.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -28,7 +28,7 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 64;
 
 /// Read timeout for buffered responses, in seconds.
-const ANSWER_SECS_MAX: u64 = 300;
+const RESPONSE_TIMEOUT_SECS: u64 = 300;
 
 /// A client for one daemon socket.
 #[derive(Clone)]
@@ -52,15 +52,15 @@ pub enum Payload<'a> {
     Json(Vec<u8>),
     /// A tar archive of unknown length, in chunks.
     Tar {
-        from: &'a mut dyn Read,
+        reader: &'a mut dyn Read,
         /// The source's name, for error messages.
-        what: &'a str,
+        source_name: &'a str,
     },
 }
 
 /// A response whose body has not been read yet.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub body: Body<UnixStream>,
     request: String,
@@ -101,7 +101,7 @@ impl Client {
 
     /// Checks that the daemon responds.
     pub fn ping(&self) -> Result<(), CliError> {
-        self.send("GET", "/_ping", Payload::None, Some(ANSWER_SECS_MAX))?.text().map(drop)
+        self.send("GET", "/_ping", Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text().map(drop)
     }
 
     /// Gets and decodes the JSON at `path`, which has no version prefix.
@@ -112,18 +112,18 @@ impl Client {
 
     /// The JSON text at a path, as the daemon sent it.
     pub fn get_text(&self, path: &str) -> Result<String, CliError> {
-        self.send("GET", &versioned(path), Payload::None, Some(ANSWER_SECS_MAX))?.text()
+        self.send("GET", &versioned(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Posts JSON and returns the response text.
     pub fn post(&self, path: &str, body: &impl Serialize) -> Result<String, CliError> {
         let json = serde_json::to_vec(body).map_err(CliError::BadJson)?;
         let payload = Payload::Json(json);
-        self.send("POST", &versioned(path), payload, Some(ANSWER_SECS_MAX))?.text()
+        self.send("POST", &versioned(path), payload, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Posts JSON and decodes the response.
-    pub fn post_for<T: DeserializeOwned>(
+    pub fn post_json<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
@@ -133,12 +133,12 @@ impl Client {
 
     /// Posts an empty body and returns the response text.
     pub fn post_empty(&self, path: &str) -> Result<String, CliError> {
-        self.send("POST", &versioned(path), Payload::None, Some(ANSWER_SECS_MAX))?.text()
+        self.send("POST", &versioned(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Sends a `DELETE` and returns the response text.
     pub fn delete(&self, path: &str) -> Result<String, CliError> {
-        self.send("DELETE", &versioned(path), Payload::None, Some(ANSWER_SECS_MAX))?.text()
+        self.send("DELETE", &versioned(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Sends a request and returns the response for streaming.
@@ -147,8 +147,8 @@ impl Client {
         method: &str,
         path: &str,
         payload: Payload<'_>,
-    ) -> Result<Answer, CliError> {
-        self.send(method, &versioned(path), payload, None)?.checked()
+    ) -> Result<Response, CliError> {
+        self.send(method, &versioned(path), payload, None)?.error_for_status()
     }
 
     /// Posts JSON and hijacks the connection. Returns its write and read sides.
@@ -161,7 +161,7 @@ impl Client {
         let target = versioned(path);
         let request = format!("POST {target}");
         let mut socket = self.connect()?;
-        let broken = |source| CliError::Connection { request: request.clone(), source };
+        let connection_error = |source| CliError::Connection { request: request.clone(), source };
         let mut text = format!(
             "{request} HTTP/1.1\r\nHost: skep\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\
              Content-Type: application/json\r\nContent-Length: {}\r\n\r\n",
@@ -169,9 +169,9 @@ impl Client {
         )
         .into_bytes();
         text.extend(json);
-        socket.write_all(&text).map_err(broken)?;
-        let own = socket.try_clone().map_err(broken)?;
-        Ok((own, read_answer(socket, &request)?.checked()?.body))
+        socket.write_all(&text).map_err(connection_error)?;
+        let writer = socket.try_clone().map_err(connection_error)?;
+        Ok((writer, read_response(socket, &request)?.error_for_status()?.body))
     }
 
     fn send(
@@ -179,24 +179,24 @@ impl Client {
         method: &str,
         target: &str,
         payload: Payload<'_>,
-        secs: Option<u64>,
-    ) -> Result<Answer, CliError> {
+        timeout_secs: Option<u64>,
+    ) -> Result<Response, CliError> {
         let request = format!("{method} {target}");
         let mut socket = self.connect()?;
-        let broken = |source| CliError::Connection { request: request.clone(), source };
-        socket.set_read_timeout(secs.map(Duration::from_secs)).map_err(broken)?;
+        let connection_error = |source| CliError::Connection { request: request.clone(), source };
+        socket.set_read_timeout(timeout_secs.map(Duration::from_secs)).map_err(connection_error)?;
         let auth = self.registry_auth.as_deref();
         let sent = match write_request(&mut socket, method, target, auth, payload) {
             // The daemon is still waiting for the rest of the body, so no response would arrive.
-            Err(Unsent::Source(error)) => return Err(error),
-            Err(Unsent::Socket(source)) => Err(source),
+            Err(SendError::Source(error)) => return Err(error),
+            Err(SendError::Socket(source)) => Err(source),
             Ok(()) => Ok(()),
         };
         // The daemon may reject a request before it has read the whole body.
-        let answer = read_answer(socket, &request);
-        match (sent, answer) {
-            (_, Ok(answer)) => Ok(answer),
-            (Err(source), Err(_)) => Err(broken(source)),
+        let response = read_response(socket, &request);
+        match (sent, response) {
+            (_, Ok(response)) => Ok(response),
+            (Err(source), Err(_)) => Err(connection_error(source)),
             (Ok(()), Err(error)) => Err(error),
         }
     }
@@ -217,14 +217,14 @@ fn versioned(path: &str) -> String {
 }
 
 /// Why a request was not sent completely.
-enum Unsent {
+enum SendError {
     /// Reading the body's source failed.
     Source(CliError),
     /// Writing to the daemon failed.
     Socket(io::Error),
 }
 
-impl From<io::Error> for Unsent {
+impl From<io::Error> for SendError {
     fn from(source: io::Error) -> Self {
         Self::Socket(source)
     }
@@ -236,7 +236,7 @@ fn write_request(
     target: &str,
     registry_auth: Option<&str>,
     payload: Payload<'_>,
-) -> Result<(), Unsent> {
+) -> Result<(), SendError> {
     let agent = env!("CARGO_PKG_VERSION");
     let mut head = format!(
         "{method} {target} HTTP/1.1\r\nHost: skep\r\nUser-Agent: skep/{agent}\r\n\
@@ -263,21 +263,25 @@ fn write_request(
             all.extend(json);
             Ok(socket.write_all(&all)?)
         }
-        Payload::Tar { from, what } => {
+        Payload::Tar { reader, source_name } => {
             head.push_str("Content-Type: application/x-tar\r\nTransfer-Encoding: chunked\r\n\r\n");
             socket.write_all(head.as_bytes())?;
-            write_chunks(socket, from, what)
+            write_chunks(socket, reader, source_name)
         }
     }
 }
 
-fn write_chunks(socket: &mut UnixStream, from: &mut dyn Read, what: &str) -> Result<(), Unsent> {
+fn write_chunks(
+    socket: &mut UnixStream,
+    reader: &mut dyn Read,
+    source_name: &str,
+) -> Result<(), SendError> {
     let mut buffer = vec![0; 64 << 10];
     loop {
-        let read = match from.read(&mut buffer) {
+        let read = match reader.read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             read => read.map_err(|source| {
-                Unsent::Source(CliError::Source { what: what.to_owned(), source })
+                SendError::Source(CliError::Source { source_name: source_name.to_owned(), source })
             })?,
         };
         if read == 0 {
@@ -290,8 +294,11 @@ fn write_chunks(socket: &mut UnixStream, from: &mut dyn Read, what: &str) -> Res
 }
 
 /// Reads the response head and determines the body's framing.
-fn read_answer(mut socket: UnixStream, request: &str) -> Result<Answer, CliError> {
-    let bad = |why: &str| CliError::BadAnswer { request: request.to_owned(), why: why.to_owned() };
+fn read_response(mut socket: UnixStream, request: &str) -> Result<Response, CliError> {
+    let bad_response = |reason: &str| CliError::BadResponse {
+        request: request.to_owned(),
+        reason: reason.to_owned(),
+    };
     let mut head = Vec::new();
     loop {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
@@ -308,33 +315,33 @@ fn read_answer(mut socket: UnixStream, request: &str) -> Result<Answer, CliError
                     continue;
                 }
                 let chunked = header("transfer-encoding").is_some_and(|v| v.contains("chunked"));
-                let length_given = header("content-length").and_then(|v| v.trim().parse().ok());
+                let content_length = header("content-length").and_then(|v| v.trim().parse().ok());
                 let empty = status == 204 || status == 304;
                 let rest = head.split_off(length);
-                let length_given = if empty { Some(0) } else { length_given };
-                let body = Body::new(socket, rest, chunked, length_given);
-                return Ok(Answer { status, body, request: request.to_owned() });
+                let content_length = if empty { Some(0) } else { content_length };
+                let body = Body::new(socket, rest, chunked, content_length);
+                return Ok(Response { status, body, request: request.to_owned() });
             }
             Ok(httparse::Status::Partial) if head.len() > HEAD_BYTES_MAX => {
-                return Err(bad("the headers are too large"));
+                return Err(bad_response("the headers are too large"));
             }
             Ok(httparse::Status::Partial) => {}
-            Err(error) => return Err(bad(&error.to_string())),
+            Err(error) => return Err(bad_response(&error.to_string())),
         }
         let mut buffer = [0; 4096];
         let read = socket
             .read(&mut buffer)
             .map_err(|source| CliError::Connection { request: request.to_owned(), source })?;
         if read == 0 {
-            return Err(bad("the connection was closed; see the daemon's log"));
+            return Err(bad_response("the connection was closed; see the daemon's log"));
         }
         head.extend_from_slice(&buffer[..read]);
     }
 }
 
-impl Answer {
+impl Response {
     /// Turns an error status into an error.
-    pub fn checked(mut self) -> Result<Self, CliError> {
+    pub fn error_for_status(mut self) -> Result<Self, CliError> {
         if self.status < 400 {
             return Ok(self);
         }
@@ -345,7 +352,7 @@ impl Answer {
     }
 
     fn text(self) -> Result<String, CliError> {
-        self.checked()?.read_text()
+        self.error_for_status()?.read_text()
     }
 
     fn read_text(&mut self) -> Result<String, CliError> {
@@ -355,8 +362,8 @@ impl Answer {
             .read_to_string(&mut text)
             .map_err(|source| CliError::Connection { request: self.request.clone(), source })?;
         if read as u64 > BODY_BYTES_MAX {
-            let why = format!("the body exceeds {BODY_BYTES_MAX} bytes");
-            return Err(CliError::BadAnswer { request: self.request.clone(), why });
+            let reason = format!("the body exceeds {BODY_BYTES_MAX} bytes");
+            return Err(CliError::BadResponse { request: self.request.clone(), reason });
         }
         Ok(text)
     }
@@ -376,20 +383,22 @@ pub fn encode(text: &str) -> String {
     out
 }
 /// Maximum attempts at an update that keeps hitting version conflicts.
-const TRIES_MAX: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 
 /// Retries a read-modify-write on a version conflict. Managers write concurrently, for example
 /// update progress and node addresses.
-pub fn on_the_newest<T>(mut change: impl FnMut() -> Result<T, CliError>) -> Result<T, CliError> {
-    let mut tries = 1;
+pub fn retry_on_conflict<T>(
+    mut change: impl FnMut() -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let mut attempts = 1;
     loop {
         match change() {
             Err(CliError::Daemon { message, .. })
-                if message.contains("update out of sequence") && tries < TRIES_MAX =>
+                if message.contains("update out of sequence") && attempts < ATTEMPTS_MAX =>
             {
-                tries += 1;
+                attempts += 1;
             }
-            done => return done,
+            result => return result,
         }
     }
 }

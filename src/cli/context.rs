@@ -1,7 +1,7 @@
 //! The context shared by all commands: the API client, stdout, stderr and the terminal.
 //!
 //! **Invariant:** control characters in text are escaped here. Only [`Rendered`] text and
-//! [`Context::bytes`] bypass that.
+//! [`Context::write_bytes`] bypass that.
 
 use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
@@ -11,7 +11,7 @@ use super::error::CliError;
 use crate::base::escape;
 
 /// Default width when there is no terminal.
-const COLUMNS: usize = 80;
+const DEFAULT_COLUMNS: usize = 80;
 
 /// Text that [`Context::print`] accepts.
 pub trait Printable {
@@ -48,30 +48,30 @@ pub struct Context {
     pub client: Client,
     out: BufWriter<Stdout>,
     /// Whether standard output is a terminal.
-    pub terminal: bool,
+    pub is_terminal: bool,
 }
 
 impl Context {
     /// For the daemon at `host`.
     pub fn new(host: &str) -> Result<Self, CliError> {
         let out = io::stdout();
-        let terminal = out.is_terminal();
-        Ok(Self { client: Client::new(host)?, out: BufWriter::new(out), terminal })
+        let is_terminal = out.is_terminal();
+        Ok(Self { client: Client::new(host)?, out: BufWriter::new(out), is_terminal })
     }
 
     /// Writes text to standard output.
     pub fn print(&mut self, text: &(impl Printable + ?Sized)) -> Result<(), CliError> {
-        self.bytes(text.safe_text().as_bytes())
+        self.write_bytes(text.safe_text().as_bytes())
     }
 
     /// Writes a line to standard output.
-    pub fn line(&mut self, text: &str) -> Result<(), CliError> {
+    pub fn print_line(&mut self, text: &str) -> Result<(), CliError> {
         self.print(text)?;
         self.print("\n")
     }
 
     /// Writes bytes to standard output unchanged: container output, or cursor movements.
-    pub fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.out.write_all(bytes).map_err(CliError::Output)
     }
 
@@ -80,7 +80,7 @@ impl Context {
     }
 
     /// Flushes standard output, then writes a line to standard error.
-    pub fn error(&mut self, text: &str) -> Result<(), CliError> {
+    pub fn print_error(&mut self, text: &str) -> Result<(), CliError> {
         self.flush()?;
         error_line(text)
     }
@@ -95,11 +95,13 @@ pub fn error_line(text: &str) -> Result<(), CliError> {
 #[must_use]
 pub fn columns() -> usize {
     let size = rustix::termios::tcgetwinsize(io::stdout());
-    size.map_or(COLUMNS, |size| if size.ws_col == 0 { COLUMNS } else { usize::from(size.ws_col) })
+    size.map_or(DEFAULT_COLUMNS, |size| {
+        if size.ws_col == 0 { DEFAULT_COLUMNS } else { usize::from(size.ws_col) }
+    })
 }
 
 /// Prompts for confirmation of a removal. Only `y` confirms.
-pub fn confirmed(ctx: &mut Context, warning: &str) -> Result<bool, CliError> {
+pub fn confirm(ctx: &mut Context, warning: &str) -> Result<bool, CliError> {
     ctx.print(&format!("{warning}\nAre you sure you want to continue? [y/N] "))?;
     ctx.flush()?;
     let mut answer = String::new();

@@ -46,7 +46,7 @@ impl DockerConfig {
     }
 
     fn parse(path: PathBuf, bytes: &[u8]) -> Result<Self, CliError> {
-        let invalid = |why: String| plain(format!("{}: {why}", path.display()));
+        let invalid = |reason: String| plain(format!("{}: {reason}", path.display()));
         if bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(invalid("the file is larger than 1 MiB".to_owned()));
         }
@@ -197,9 +197,9 @@ mod tests {
             if let Some(helper) = config.helper(registry) {
                 return Ok(helper.to_string());
             }
-            let show =
+            let format_login =
                 |it: AuthConfig| format!("{}:{}:{}", it.username, it.password, it.identitytoken);
-            Ok(config.login(registry)?.map_or("none".to_owned(), show))
+            Ok(config.login(registry)?.map_or("none".to_owned(), format_login))
         });
         found.unwrap_or_else(|error| error.to_string())
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use super::DEFAULT_HOST;
-use super::machine::DATA_ROOT_DEFAULT;
+use super::host::DATA_ROOT_DEFAULT;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +16,7 @@ pub enum CliError {
     #[error(
         "Cannot connect to the skep daemon at {host}. Is the daemon running?\n\
          {}, or name another socket with -H or SKEP_HOST.",
-        how_to_start(.host)
+        start_hint(.host)
     )]
     NotRunning { host: String },
     /// The socket may not be opened by this user.
@@ -36,11 +36,11 @@ pub enum CliError {
         source: io::Error,
     },
     /// The response is not valid HTTP or has unexpected content.
-    #[error("invalid response from the daemon to {request}: {why}")]
-    BadAnswer {
+    #[error("invalid response from the daemon to {request}: {reason}")]
+    BadResponse {
         /// Method and path.
         request: String,
-        why: String,
+        reason: String,
     },
     /// The response is not valid JSON.
     #[error("the daemon's response is not valid JSON: {0}")]
@@ -49,7 +49,7 @@ pub enum CliError {
     #[error(transparent)]
     Template(#[from] super::template::TemplateError),
     /// Opening a local file failed.
-    #[error("open {path}: {}", words(.source))]
+    #[error("open {path}: {}", go_style_message(.source))]
     File { path: String, source: io::Error },
     /// Writing to standard output or error failed.
     #[error("write to standard output: {0}")]
@@ -58,10 +58,10 @@ pub enum CliError {
     #[error("read standard input: {0}")]
     Input(#[source] io::Error),
     /// Reading the source of an upload failed.
-    #[error("read {what}: {}", words(.source))]
+    #[error("read {source_name}: {}", go_style_message(.source))]
     Source {
         /// The file, or standard input.
-        what: String,
+        source_name: String,
         source: io::Error,
     },
     /// An error detected by the CLI itself, printed as is.
@@ -84,7 +84,7 @@ impl CliError {
 }
 
 /// Recommends `init` only where no daemon has been set up yet.
-fn how_to_start(host: &str) -> &'static str {
+fn start_hint(host: &str) -> &'static str {
     let is_set_up = if host == DEFAULT_HOST {
         // Only root can look into an existing data root.
         Path::new(DATA_ROOT_DEFAULT).join("node/identity").try_exists().unwrap_or(true)
@@ -100,7 +100,7 @@ fn how_to_start(host: &str) -> &'static str {
 }
 
 /// Formats an OS error as Go does: lowercase, without the error number.
-fn words(error: &io::Error) -> String {
+fn go_style_message(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
 }

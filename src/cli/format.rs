@@ -8,7 +8,7 @@ use super::context::{Context, Rendered};
 use super::error::plain;
 use super::table;
 use super::template::Template;
-use super::template::types::{HEADING, LINE};
+use super::template::types::{HEADING, ROW};
 use crate::base::escape;
 use crate::model::engine::Labels;
 
@@ -45,12 +45,12 @@ impl Listing<'_> {
         };
         let format = if format == "json" { "{{json .}}" } else { format };
         let Some(columns) = format.strip_prefix("table") else {
-            return lines(&Template::parse(&unescape(format))?, rows)
-                .map(|lines| lines.into_iter().map(|line| line + "\n").collect());
+            return render_lines(&Template::parse(&unescape(format))?, rows)
+                .map(|lines_text| lines_text.into_iter().map(|line| line + "\n").collect());
         };
         if quiet {
             let quiet = Template::parse(self.quiet)?;
-            return Ok(lines(&quiet, rows)?.into_iter().map(|line| line + "\n").collect());
+            return Ok(render_lines(&quiet, rows)?.into_iter().map(|line| line + "\n").collect());
         }
         let columns = match columns.trim() {
             "" => self.table.to_owned(),
@@ -62,16 +62,16 @@ impl Listing<'_> {
             .iter()
             .map(|(name, heading)| ((*name).to_owned(), Value::from(*heading)))
             .collect();
-        let mut all = vec![template.fill(Value::Object(heading), HEADING)?];
+        let mut all = vec![template.execute(Value::Object(heading), HEADING)?];
         for row in rows {
-            all.push(template.fill(escape_strings(Value::Object(row.clone())), LINE)?);
+            all.push(template.execute(escape_strings(Value::Object(row.clone())), ROW)?);
         }
         Ok(table::align(&all))
     }
 }
 
-fn lines(template: &Template, rows: &[Row]) -> Result<Vec<String>, CliError> {
-    rows.iter().map(|row| Ok(template.fill(Value::Object(row.clone()), LINE)?)).collect()
+fn render_lines(template: &Template, rows: &[Row]) -> Result<Vec<String>, CliError> {
+    rows.iter().map(|row| Ok(template.execute(Value::Object(row.clone()), ROW)?)).collect()
 }
 
 /// API fields whose text has several lines.
@@ -169,7 +169,7 @@ pub fn inspect(
     let mut out = String::new();
     for object in objects {
         let value: Value = serde_json::from_str(object).map_err(CliError::BadJson)?;
-        out.push_str(&template.fill(value, kind)?);
+        out.push_str(&template.execute(value, kind)?);
         out.push('\n');
     }
     Ok(Rendered(out))
@@ -195,8 +195,8 @@ pub fn inspect_all(
 }
 
 /// Prints the errors after the output, and fails if there are any.
-pub fn told(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
-    errors.iter().try_for_each(|error| ctx.error(error))?;
+pub fn report_errors(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
+    errors.iter().try_for_each(|error| ctx.print_error(error))?;
     if errors.is_empty() { Ok(()) } else { Err(CliError::Reported) }
 }
 
@@ -261,7 +261,7 @@ mod tests {
         headings: &[("ID", "ID"), ("Name", "NAME"), ("Label", "")],
     };
 
-    fn shown(format: Option<&str>, quiet: bool) -> String {
+    fn render(format: Option<&str>, quiet: bool) -> String {
         let labels = Labels::from([("com.a.my-tier".to_owned(), "x,y=z".to_owned())]);
         let line = row([("ID", "1".to_owned()), ("Name", "web".to_owned())]);
         let rows = [with_labels(line, &labels)];
@@ -270,22 +270,22 @@ mod tests {
 
     #[test]
     fn renders_every_list_format() {
-        assert_eq!(shown(None, false), "ID        NAME\n1         web\n");
-        assert_eq!(shown(None, true), "1\n");
+        assert_eq!(render(None, false), "ID        NAME\n1         web\n");
+        assert_eq!(render(None, true), "1\n");
         let json = "{\"ID\":\"1\",\"Labels\":\"com.a.my-tier=x,y=z\",\"Name\":\"web\"}\n";
-        assert_eq!(shown(Some("json"), false), json);
-        assert_eq!(shown(Some("{{.Name}}\\t{{.ID}}"), false), "web\t1\n");
-        assert_eq!(shown(Some("{{.ID}}\\n{{print \"a\\tb\\n\"}}"), false), "1\na\tb\n\n");
+        assert_eq!(render(Some("json"), false), json);
+        assert_eq!(render(Some("{{.Name}}\\t{{.ID}}"), false), "web\t1\n");
+        assert_eq!(render(Some("{{.ID}}\\n{{print \"a\\tb\\n\"}}"), false), "1\na\tb\n\n");
         let label = "{{.Label \"com.a.my-tier\"}}|{{.Label \"no\"}}|";
-        assert_eq!(shown(Some(label), false), "x,y=z||\n");
+        assert_eq!(render(Some(label), false), "x,y=z||\n");
         let label = "table {{.ID}}\\t{{.Label \"com.a.my-tier\"}}";
-        assert_eq!(shown(Some(label), false), "ID        my tier\n1         x,y=z\n");
-        assert_eq!(shown(Some("table {{.Name}}\\t{{.ID}}"), false), "NAME      ID\nweb       1\n");
+        assert_eq!(render(Some(label), false), "ID        my tier\n1         x,y=z\n");
+        assert_eq!(render(Some("table {{.Name}}\\t{{.ID}}"), false), "NAME      ID\nweb       1\n");
         let changed = "table {{json .Name}}\\t{{.ID | lower}}";
-        assert_eq!(shown(Some(changed), false), "NAME      ID\n\"web\"     1\n");
+        assert_eq!(render(Some(changed), false), "NAME      ID\n\"web\"     1\n");
         let label = "{{with .Name}}{{$.Label \"com.a.my-tier\"}}{{end}}";
-        assert_eq!(shown(Some(label), false), "x,y=z\n");
-        assert!(shown(Some("{{.X}}"), false).contains("can't evaluate field X"));
+        assert_eq!(render(Some(label), false), "x,y=z\n");
+        assert!(render(Some("{{.X}}"), false).contains("can't evaluate field X"));
     }
 
     #[test]
@@ -299,13 +299,17 @@ mod tests {
         assert_eq!(inspect("", &[], None).unwrap().0, "[]\n");
         let object = r#"{"A":{"B":3}}"#.to_owned();
         assert_eq!(inspect("", std::slice::from_ref(&object), Some("{{.A.B}}")).unwrap().0, "3\n");
-        let lines = "{{range $k, $v := .A}}{{$k}}={{$v}}{{\"\\n\"}}{{end}}\\n";
-        assert_eq!(inspect("", &[object], Some(lines)).unwrap().0, "B=3\n\\n\n", "as Docker does");
+        let lines_text = "{{range $k, $v := .A}}{{$k}}={{$v}}{{\"\\n\"}}{{end}}\\n";
+        assert_eq!(
+            inspect("", &[object], Some(lines_text)).unwrap().0,
+            "B=3\n\\n\n",
+            "as Docker does"
+        );
     }
 
     #[test]
     fn format_pretty_selects_human_readable_output() {
-        let asked = |pretty, format| is_pretty(pretty, format).map_err(|error| error.to_string());
+        let check = |pretty, format| is_pretty(pretty, format).map_err(|error| error.to_string());
         for (pretty, format, expected) in [
             (true, None, true),
             (true, Some(""), true),
@@ -313,9 +317,9 @@ mod tests {
             (false, Some("{{.ID}}"), false),
             (false, None, false),
         ] {
-            assert_eq!(asked(pretty, format), Ok(expected), "{format:?}");
+            assert_eq!(check(pretty, format), Ok(expected), "{format:?}");
         }
-        assert!(asked(true, Some("pretty")).unwrap_err().contains("incompatible"));
-        assert!(asked(false, Some("pretty {{.ID}}")).unwrap_err().contains("extra formatting"));
+        assert!(check(true, Some("pretty")).unwrap_err().contains("incompatible"));
+        assert!(check(false, Some("pretty {{.ID}}")).unwrap_err().contains("extra formatting"));
     }
 }

@@ -6,30 +6,33 @@ use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind};
 
 use super::argv::{self, CommandContext};
 use super::manual::PAGES;
-use super::query::title;
+use super::query::capitalize;
 
 /// The help of one command, wrapped for a terminal of `columns`.
-pub fn text(place: &CommandContext, columns: usize) -> String {
-    let info = &place.info;
-    let mut out = format!("{}\n\n{}\n", usage(place), info.description);
-    let aliases = aliases(place);
+pub fn render(context: &CommandContext, columns: usize) -> String {
+    let info = &context.info;
+    let mut out = format!("{}\n\n{}\n", usage(context), info.description);
+    let aliases = aliases(context);
     if !aliases.is_empty() {
         push(&mut out, format_args!("\nAliases:\n  {aliases}\n"));
     }
     if !info.commands.is_empty() {
         push(&mut out, format_args!("\nCommands:\n"));
-        let wide = info.commands.iter().map(|sub| sub.name.len()).max().unwrap_or(0).max(11);
+        let name_width = info.commands.iter().map(|sub| sub.name.len()).max().unwrap_or(0).max(11);
         let mut commands: Vec<_> = info.commands.iter().collect();
         commands.sort_by_key(|sub| sub.name);
         for sub in commands {
-            push(&mut out, format_args!("  {:wide$} {}\n", sub.name, sub.command.description));
+            push(
+                &mut out,
+                format_args!("  {:name_width$} {}\n", sub.name, sub.command.description),
+            );
         }
     }
-    if place.path.is_empty() {
+    if context.path.is_empty() {
         out.push_str("\nManual topics:\n");
-        let wide = PAGES.iter().map(|page| page.topic.len()).max().unwrap_or(0);
+        let name_width = PAGES.iter().map(|page| page.topic.len()).max().unwrap_or(0);
         for page in PAGES {
-            push(&mut out, format_args!("  {:wide$}  {}\n", page.topic, page.title()));
+            push(&mut out, format_args!("  {:name_width$}  {}\n", page.topic, page.title()));
         }
     }
     let options = options(info, columns);
@@ -37,40 +40,40 @@ pub fn text(place: &CommandContext, columns: usize) -> String {
         push(&mut out, format_args!("\nOptions:\n{options}"));
     }
     if !info.commands.is_empty() {
-        let name = command(place);
+        let name = full_command(context);
         push(
             &mut out,
             format_args!("\nRun '{name} COMMAND --help' for more information on a command.\n"),
         );
     }
-    if place.path.is_empty() {
+    if context.path.is_empty() {
         out.push_str("Run 'skep help TOPIC' to read a page of the manual.\n");
     }
     out
 }
 
-fn push(out: &mut String, text: std::fmt::Arguments<'_>) {
+fn push(out: &mut String, content: std::fmt::Arguments<'_>) {
     // Writing to a `String` cannot fail.
-    if out.write_fmt(text).is_err() {
+    if out.write_fmt(content).is_err() {
         out.push_str("<format error>");
     }
 }
 
 /// `skep service create`.
-pub fn command(place: &CommandContext) -> String {
-    format!("skep {}", place.path).trim_end().to_owned()
+pub fn full_command(context: &CommandContext) -> String {
+    format!("skep {}", context.path).trim_end().to_owned()
 }
 
 /// `Usage:  skep service create [OPTIONS] IMAGE [COMMAND] [ARG...]`.
-pub fn usage(place: &CommandContext) -> String {
-    let mut line = format!("Usage:  {}", command(place));
-    if argv::flags(&place.info).next().is_some() {
+pub fn usage(context: &CommandContext) -> String {
+    let mut line = format!("Usage:  {}", full_command(context));
+    if argv::flags(&context.info).next().is_some() {
         line.push_str(" [OPTIONS]");
     }
-    if !place.info.commands.is_empty() {
+    if !context.info.commands.is_empty() {
         line.push_str(" COMMAND");
     }
-    let synopsis = argv::synopsis(&place.info);
+    let synopsis = argv::synopsis(&context.info);
     if !synopsis.is_empty() {
         line.push(' ');
         line.push_str(synopsis);
@@ -79,12 +82,12 @@ pub fn usage(place: &CommandContext) -> String {
 }
 
 /// Every spelling of a command that has more than one.
-fn aliases(place: &CommandContext) -> String {
-    let mut names = vec![command(place)];
-    for (at, alias, target) in argv::ALIASES {
-        let full = format!("{at} {}", target.join(" "));
-        if full.trim_start() == place.path {
-            names.push(format!("skep {at} {alias}").replace("  ", " "));
+fn aliases(context: &CommandContext) -> String {
+    let mut names = vec![full_command(context)];
+    for (group, alias, target) in argv::ALIASES {
+        let full = format!("{group} {}", target.join(" "));
+        if full.trim_start() == context.path {
+            names.push(format!("skep {group} {alias}").replace("  ", " "));
         }
     }
     for (short, long) in [
@@ -94,7 +97,7 @@ fn aliases(place: &CommandContext) -> String {
         ("pull", "image pull"),
         ("load", "image load"),
     ] {
-        if place.path == short || place.path == long {
+        if context.path == short || context.path == long {
             names = vec![format!("skep {long}"), format!("skep {short}")];
         }
     }
@@ -104,17 +107,18 @@ fn aliases(place: &CommandContext) -> String {
 fn options(info: &CommandInfoWithArgs, columns: usize) -> String {
     let mut flags: Vec<&FlagInfo<'_>> = argv::flags(info).filter(|flag| !flag.hidden).collect();
     flags.sort_by_key(|flag| flag.long);
-    let left: Vec<String> = flags.iter().map(|flag| left(flag)).collect();
-    let wide = left.iter().map(String::len).max().unwrap_or(0);
+    let names: Vec<String> = flags.iter().map(|flag| flag_column(flag)).collect();
+    let name_width = names.iter().map(String::len).max().unwrap_or(0);
     let mut out = String::new();
-    for (flag, left) in flags.iter().zip(&left) {
-        let right = wrap(wide + 3, columns.saturating_sub(1), &title(flag.description));
-        push(&mut out, format_args!("{left:wide$}   {right}\n"));
+    for (flag, names) in flags.iter().zip(&names) {
+        let description =
+            wrap(name_width + 3, columns.saturating_sub(1), &capitalize(flag.description));
+        push(&mut out, format_args!("{names:name_width$}   {description}\n"));
     }
     out
 }
 
-fn left(flag: &FlagInfo<'_>) -> String {
+fn flag_column(flag: &FlagInfo<'_>) -> String {
     let short = flag.short.map_or_else(|| "    ".to_owned(), |short| format!("-{short}, "));
     match flag.kind {
         FlagInfoKind::Option { arg_name } if arg_name != "bool" => {
@@ -131,19 +135,19 @@ const WRAP_MIN: usize = 24;
 const SLOP: usize = 5;
 
 /// Wraps to `width` columns as pflag does, indenting every line after the first.
-fn wrap(indent: usize, width: usize, text: &str) -> String {
+fn wrap(indent: usize, width: usize, content: &str) -> String {
     let (indent, mut out) = if width < indent + WRAP_MIN {
         (16, format!("\n{}", " ".repeat(16)))
     } else {
         (indent, String::new())
     };
     if width < indent + WRAP_MIN {
-        return text.to_owned();
+        return content.to_owned();
     }
-    let room = width - indent - SLOP;
-    let mut rest = text;
+    let available = width - indent - SLOP;
+    let mut rest = content;
     loop {
-        let (line, after) = cut(room, rest);
+        let (line, after) = split_line(available, rest);
         out.push_str(line);
         if after.is_empty() {
             return out;
@@ -153,13 +157,13 @@ fn wrap(indent: usize, width: usize, text: &str) -> String {
     }
 }
 
-fn cut(room: usize, text: &str) -> (&str, &str) {
-    if room + SLOP > text.len() {
-        return (text, "");
+fn split_line(available: usize, content: &str) -> (&str, &str) {
+    if available + SLOP > content.len() {
+        return (content, "");
     }
-    let end = (0..=room).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
-    match text[..end].rfind(' ') {
-        Some(at) if at > 0 => (&text[..at], &text[at + 1..]),
-        _ => (text, ""),
+    let end = (0..=available).rev().find(|index| content.is_char_boundary(*index)).unwrap_or(0);
+    match content[..end].rfind(' ') {
+        Some(index) if index > 0 => (&content[..index], &content[index + 1..]),
+        _ => (content, ""),
     }
 }

@@ -5,13 +5,13 @@ use std::io::{self, IsTerminal, Read};
 
 use super::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Pull, Rm};
 use super::client::{Payload, encode};
-use super::context::{Context, confirmed};
+use super::context::{Context, confirm};
 use super::error::{CliError, plain};
 use super::format::{self, Listing, Row, row};
 use super::pull_progress;
-use super::query::{Filters, has_tag, short};
+use super::query::{Filters, has_tag, short_id};
 use super::registry_auth;
-use super::sending::Sending;
+use super::upload_progress::UploadProgress;
 use crate::base::duration::human_duration;
 use crate::base::units::{human_size, human_size_3};
 use crate::cli::age;
@@ -52,7 +52,7 @@ pub fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
         }
         None => {
             if !args.quiet {
-                ctx.line("Using default tag: latest")?;
+                ctx.print_line("Using default tag: latest")?;
                 ctx.flush()?;
             }
             (image.clone(), "latest".to_owned())
@@ -64,24 +64,24 @@ pub fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
     }
     let login = registry_auth::header_or_warn(ctx, image)?;
     let client = ctx.client.with_registry_auth(login.as_deref());
-    let answer = client.stream("POST", &path, Payload::None)?;
-    pull_progress::show(answer.body, ctx, args.quiet).map_err(|error| match login {
+    let response = client.stream("POST", &path, Payload::None)?;
+    pull_progress::render(response.body, ctx, args.quiet).map_err(|error| match login {
         Some(_) => error,
         None => registry_auth::with_advice(error, image),
     })?;
-    let mark = if tag.contains(':') { '@' } else { ':' };
-    ctx.line(&pull_progress::canonical(&format!("{name}{mark}{tag}")))
+    let separator = if tag.contains(':') { '@' } else { ':' };
+    ctx.print_line(&pull_progress::canonical(&format!("{name}{separator}{tag}")))
 }
 
 /// Loads images from a tar archive.
 pub fn load(args: &Load, ctx: &mut Context) -> Result<(), CliError> {
-    let (mut what, mut total) = ("standard input", None);
-    let mut from: Box<dyn Read> = match args.input.as_deref() {
+    let (mut source_name, mut total) = ("standard input", None);
+    let mut reader: Box<dyn Read> = match args.input.as_deref() {
         Some(path) if !path.is_empty() => {
-            what = path;
-            let failed = |source| CliError::File { path: path.to_owned(), source };
-            let file = File::open(path).map_err(failed)?;
-            total = Some(file.metadata().map_err(failed)?).filter(Metadata::is_file);
+            source_name = path;
+            let file_error = |source| CliError::File { path: path.to_owned(), source };
+            let file = File::open(path).map_err(file_error)?;
+            total = Some(file.metadata().map_err(file_error)?).filter(Metadata::is_file);
             Box::new(file)
         }
         _ if io::stdin().is_terminal() => {
@@ -89,13 +89,14 @@ pub fn load(args: &Load, ctx: &mut Context) -> Result<(), CliError> {
         }
         _ => Box::new(io::stdin().lock()),
     };
-    let quiet = args.quiet || !ctx.terminal;
+    let quiet = args.quiet || !ctx.is_terminal;
     if !quiet {
-        from = Box::new(Sending::new(from, io::stdout(), total.map(|file| file.len())));
+        reader = Box::new(UploadProgress::new(reader, io::stdout(), total.map(|file| file.len())));
     }
     let path = format!("/images/load?quiet={}", u8::from(quiet));
-    let answer = ctx.client.stream("POST", &path, Payload::Tar { from: &mut from, what })?;
-    pull_progress::show(answer.body, ctx, false)
+    let response =
+        ctx.client.stream("POST", &path, Payload::Tar { reader: &mut reader, source_name })?;
+    pull_progress::render(response.body, ctx, false)
 }
 
 fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
@@ -104,11 +105,13 @@ fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
         filters = filters.with("reference", reference);
     }
     let path = if args.all { "/images/json?all=1" } else { "/images/json" };
-    let mut images: Vec<ImageSummary> = ctx.client.get(&filters.on(path)?)?;
+    let mut images: Vec<ImageSummary> = ctx.client.get(&filters.append_to(path)?)?;
     images.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
     let now = age::now();
-    let rows: Vec<Row> =
-        images.iter().flat_map(|image| lines(image, args.no_trunc, args.digests, now)).collect();
+    let rows: Vec<Row> = images
+        .iter()
+        .flat_map(|image| image_rows(image, args.no_trunc, args.digests, now))
+        .collect();
     let table = if args.digests {
         "{{.Repository}}\t{{.Tag}}\t{{.Digest}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}"
     } else {
@@ -119,23 +122,23 @@ fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// One line per tag; an image without one has `<none>`.
-fn lines(image: &ImageSummary, no_trunc: bool, digests: bool, now: u64) -> Vec<Row> {
+fn image_rows(image: &ImageSummary, no_trunc: bool, digests: bool, now: u64) -> Vec<Row> {
     let id = image.id.as_str();
-    let id = if no_trunc { id.to_owned() } else { short(id.trim_start_matches("sha256:")) };
+    let id = if no_trunc { id.to_owned() } else { short_id(id.trim_start_matches("sha256:")) };
     let created = u64::try_from(image.created).unwrap_or(0);
     let digest_of = |repository: &str| {
         let digests = image.repo_digests.iter().filter_map(|digest| digest.split_once('@'));
-        let mut own = digests.filter(|(name, _)| *name == repository);
-        own.next().map_or(NONE, |(_, digest)| digest).to_owned()
+        let mut matching = digests.filter(|(name, _)| *name == repository);
+        matching.next().map_or(NONE, |(_, digest)| digest).to_owned()
     };
-    let line = |repository: &str, tag: &str, digest: String| {
+    let build_row = |repository: &str, tag: &str, digest: String| {
         row([
             ("ID", id.clone()),
             ("Repository", repository.to_owned()),
             ("Tag", tag.to_owned()),
             ("Digest", digest),
             ("CreatedSince", human_duration(now.saturating_sub(created)) + " ago"),
-            ("CreatedAt", pull_progress::date(image.created)),
+            ("CreatedAt", pull_progress::format_date(image.created)),
             ("Size", human_size_3(image.size.unsigned_abs())),
         ])
     };
@@ -143,7 +146,7 @@ fn lines(image: &ImageSummary, no_trunc: bool, digests: bool, now: u64) -> Vec<R
     let mut out: Vec<Row> = tags
         .map(|tag| {
             let (repository, tag) = tag.rsplit_once(':').unwrap_or((tag, NONE));
-            line(repository, tag, digest_of(repository))
+            build_row(repository, tag, digest_of(repository))
         })
         .collect();
     if out.is_empty() {
@@ -152,22 +155,22 @@ fn lines(image: &ImageSummary, no_trunc: bool, digests: bool, now: u64) -> Vec<R
             digests
                 .iter()
                 .filter_map(|digest| digest.split_once('@'))
-                .map(|(repository, digest)| line(repository, NONE, digest.to_owned())),
+                .map(|(repository, digest)| build_row(repository, NONE, digest.to_owned())),
         );
     }
     if out.is_empty() {
         let digest = image.repo_digests.first().and_then(|digest| digest.split_once('@'));
-        out.push(line(digest.map_or(NONE, |(name, _)| name), NONE, NONE.to_owned()));
+        out.push(build_row(digest.map_or(NONE, |(name, _)| name), NONE, NONE.to_owned()));
     }
     out
 }
 
 fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     let get = |name: &str| ctx.client.get_text(&format!("/images/{}/json", encode(name)));
-    let (text, failed) =
+    let (text, errors) =
         format::inspect_all("ImageInspect", &args.images, args.format.as_deref(), get)?;
     ctx.print(&text)?;
-    format::told(ctx, &failed)
+    format::report_errors(ctx, &errors)
 }
 
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
@@ -179,9 +182,9 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
         }
         match ctx.client.delete(&path) {
             Ok(text) => {
-                let steps: Vec<ImageDelete> =
+                let deletions: Vec<ImageDelete> =
                     serde_json::from_str(&text).map_err(CliError::BadJson)?;
-                tell(ctx, &steps)?;
+                print_deletions(ctx, &deletions)?;
             }
             Err(error) => errors.push(error.to_string()),
         }
@@ -189,42 +192,42 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
 }
 
-fn tell(ctx: &mut Context, steps: &[ImageDelete]) -> Result<(), CliError> {
-    for step in steps {
-        if !step.deleted.is_empty() {
-            ctx.line(&format!("Deleted: {}", step.deleted))?;
+fn print_deletions(ctx: &mut Context, deletions: &[ImageDelete]) -> Result<(), CliError> {
+    for deletion in deletions {
+        if !deletion.deleted.is_empty() {
+            ctx.print_line(&format!("Deleted: {}", deletion.deleted))?;
         }
-        if !step.untagged.is_empty() {
-            ctx.line(&format!("Untagged: {}", step.untagged))?;
+        if !deletion.untagged.is_empty() {
+            ctx.print_line(&format!("Untagged: {}", deletion.untagged))?;
         }
     }
     Ok(())
 }
 
 fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
-    let what = if args.all {
+    let description = if args.all {
         "all images without at least one container associated to them."
     } else {
         "all dangling images."
     };
-    if !args.force && !confirmed(ctx, &format!("WARNING! This will remove {what}"))? {
+    if !args.force && !confirm(ctx, &format!("WARNING! This will remove {description}"))? {
         return Ok(());
     }
     let dangling = if args.all { "false" } else { "true" };
-    let path = Filters::new(&args.filter).with("dangling", dangling).on("/images/prune")?;
+    let path = Filters::new(&args.filter).with("dangling", dangling).append_to("/images/prune")?;
     let report: ImagesPruneReport =
         serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
     if !report.images_deleted.is_empty() {
-        ctx.line("Deleted Images:")?;
-        for step in &report.images_deleted {
-            let (what, name) = if step.untagged.is_empty() {
-                ("deleted", &step.deleted)
+        ctx.print_line("Deleted Images:")?;
+        for deletion in &report.images_deleted {
+            let (description, name) = if deletion.untagged.is_empty() {
+                ("deleted", &deletion.deleted)
             } else {
-                ("untagged", &step.untagged)
+                ("untagged", &deletion.untagged)
             };
-            ctx.line(&format!("{what}: {name}"))?;
+            ctx.print_line(&format!("{description}: {name}"))?;
         }
-        ctx.line("")?;
+        ctx.print_line("")?;
     }
-    ctx.line(&format!("Total reclaimed space: {}", human_size(report.space_reclaimed)))
+    ctx.print_line(&format!("Total reclaimed space: {}", human_size(report.space_reclaimed)))
 }

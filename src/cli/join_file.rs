@@ -8,16 +8,16 @@ use argh::{ArgsInfo, FromArgs};
 
 use super::args::swarm::{Join, Swarm, SwarmCommand};
 use super::args::{Command, Skep};
-use super::argv::Stop;
+use super::argv::EarlyExit;
 use super::error::{CliError, plain};
-use super::text_input::{self, Problem, is_blank};
+use super::text_input::{self, ContentError, is_blank};
 use super::{argv, explain, parse};
 
 /// Wrap width for error messages.
-const COLUMNS: usize = 80;
+const WRAP_COLUMNS: usize = 80;
 
 /// Maximum file size.
-const BYTES_MAX: u64 = 64 << 10;
+const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The start of every join token.
 const TOKEN_PREFIX: &str = "SWMTKN-";
@@ -29,33 +29,33 @@ const REMEDY: &str = "save the output of 'skep join-token worker' in the file";
 
 /// If the manager argument is `@FILE`, fills in the arguments from that file. Command-line flags
 /// take precedence.
-pub(super) fn complete(command: &mut Command) -> Result<(), CliError> {
+pub(super) fn expand(command: &mut Command) -> Result<(), CliError> {
     let (Command::Join(join) | Command::Swarm(Swarm { command: SwarmCommand::Join(join) })) =
         command
     else {
         return Ok(());
     };
     let Some(path) = join.manager.strip_prefix('@') else { return Ok(()) };
-    let text = text_input::read(path, BYTES_MAX, in_comment)?;
-    let kept = read(&text).map_err(|problem| problem.in_file(path))?;
+    let text = text_input::read(path, FILE_BYTES_MAX, is_in_comment)?;
+    let from_file = parse_join(&text).map_err(|problem| problem.in_file(path))?;
     // `--token` or `--token-file` on the command line overrides both in the file.
     if join.token.is_none() && join.token_file.is_none() {
-        if kept.token.is_none() && kept.token_file.is_none() {
+        if from_file.token.is_none() && from_file.token_file.is_none() {
             return Err(plain(format!("{path}: no token; pass --token, or {REMEDY}")));
         }
-        (join.token, join.token_file) = (kept.token, kept.token_file);
+        (join.token, join.token_file) = (from_file.token, from_file.token_file);
     }
-    join.advertise_addr = join.advertise_addr.take().or(kept.advertise_addr);
-    join.availability = join.availability.take().or(kept.availability);
-    join.data_root = join.data_root.take().or(kept.data_root);
-    join.exec_root = join.exec_root.take().or(kept.exec_root);
-    join.listen_addr = join.listen_addr.take().or(kept.listen_addr);
-    join.retry |= kept.retry;
-    join.manager = kept.manager;
+    join.advertise_addr = join.advertise_addr.take().or(from_file.advertise_addr);
+    join.availability = join.availability.take().or(from_file.availability);
+    join.data_root = join.data_root.take().or(from_file.data_root);
+    join.exec_root = join.exec_root.take().or(from_file.exec_root);
+    join.listen_addr = join.listen_addr.take().or(from_file.listen_addr);
+    join.retry |= from_file.retry;
+    join.manager = from_file.manager;
     Ok(())
 }
 
-fn in_comment(line_start: &str) -> bool {
+fn is_in_comment(line_start: &str) -> bool {
     line_start.split(is_blank).any(|word| word.starts_with('#'))
 }
 
@@ -76,33 +76,34 @@ fn after_command(line: &str) -> Option<&str> {
 
 /// The arguments with their line numbers. If the file has a `skep join` command, the text around
 /// the command is ignored, but lines with further flags or a single word continue it.
-fn arguments(text: &str) -> Result<Vec<(usize, String)>, Problem> {
+fn arguments(text: &str) -> Result<Vec<(usize, String)>, ContentError> {
     let text = text.replace(|c| is_blank(c) && c != '\n', " ");
     let mut lines: Vec<(usize, &str)> = (1..).zip(text.lines()).collect();
-    let command = lines.iter().enumerate().find_map(|(at, it)| Some((at, after_command(it.1)?)));
-    if let Some((at, rest)) = command {
+    let command =
+        lines.iter().enumerate().find_map(|(index, it)| Some((index, after_command(it.1)?)));
+    if let Some((index, rest)) = command {
         let continues = |(_, line): &&(usize, &str)| {
             let mut words =
                 line.split_whitespace().take_while(|word| !word.starts_with(['#', '\\']));
             words.next().is_none_or(|first| first.starts_with('-')) || words.next().is_none()
         };
-        let following = lines[at + 1..].iter().take_while(continues).copied();
-        lines = std::iter::once((at + 1, rest)).chain(following).collect();
+        let following = lines[index + 1..].iter().take_while(continues).copied();
+        lines = std::iter::once((index + 1, rest)).chain(following).collect();
     }
     let mut all = Vec::new();
     for (number, line) in lines {
         let line = line.trim_end().trim_end_matches('\\');
-        let words = parse::words::parse(line).map_err(|why| Problem::at(number, why))?;
+        let words = parse::words::parse(line).map_err(|reason| ContentError::at(number, reason))?;
         if words.iter().any(|word| word.starts_with(TYPOGRAPHIC) || word.ends_with(TYPOGRAPHIC)) {
             let cause = "a typographic dash or quote; replace it with -- or \"";
-            return Err(Problem::at(number, cause));
+            return Err(ContentError::at(number, cause));
         }
         all.extend(words.into_iter().map(|word| (number, word)));
     }
     Ok(all)
 }
 
-fn read(text: &str) -> Result<Join, Problem> {
+fn parse_join(text: &str) -> Result<Join, ContentError> {
     let arguments = arguments(text)?;
     let mut words = vec!["join".to_owned()];
     for (_, word) in &arguments {
@@ -111,18 +112,21 @@ fn read(text: &str) -> Result<Join, Problem> {
         }
         words.push(word.clone());
     }
-    let whole_file = |cause: &str| Problem { line: None, cause: format!("{cause}; {REMEDY}") };
+    let whole_file = |cause: &str| ContentError { line: None, cause: format!("{cause}; {REMEDY}") };
     let invocation = match argv::normalise(Skep::get_args_info(), &words) {
         Ok(invocation) => invocation,
         Err(_) if arguments.is_empty() => {
             return Err(whole_file("no token and no manager address"));
         }
-        Err(Stop::Count(..)) => return Err(whole_file("expected exactly one manager address")),
+        Err(EarlyExit::WrongArgCount(..)) => {
+            return Err(whole_file("expected exactly one manager address"));
+        }
         Err(stop) => {
-            let cause = explain(&stop, COLUMNS).0;
-            let names = |word: &str| cause.lines().take(1).any(|it| it.contains(word));
-            let flag = arguments.iter().find(|(_, word)| word.starts_with('-') && names(word));
-            return Err(Problem { line: flag.map(|(line, _)| *line), cause });
+            let cause = explain(&stop, WRAP_COLUMNS).0;
+            let is_mentioned = |word: &str| cause.lines().take(1).any(|it| it.contains(word));
+            let flag =
+                arguments.iter().find(|(_, word)| word.starts_with('-') && is_mentioned(word));
+            return Err(ContentError { line: flag.map(|(line, _)| *line), cause });
         }
     };
     let words: Vec<&str> = invocation.args.iter().map(String::as_str).collect();
@@ -152,7 +156,7 @@ mod tests {
             "# Bob's board\n--retry # for now\n--token\n'SWMTKN-1'\npi:2377\n",
             "SWMTKN-1\npi:2377\n--retry",
         ] {
-            let join = read(text).unwrap_or_else(|problem| panic!("{text:?}: {problem:?}"));
+            let join = parse_join(text).unwrap_or_else(|problem| panic!("{text:?}: {problem:?}"));
             let found = (join.token.as_deref(), join.manager.as_str(), join.retry);
             assert_eq!(found, (Some("SWMTKN-1"), "pi:2377", true), "{text:?}");
         }
@@ -171,7 +175,7 @@ mod tests {
             ("#\nskep join –token t pi", Some(2), "typographic dash"),
             ("pi\n--token 't", Some(2), "closing quote"),
         ] {
-            let problem = read(text).unwrap_err();
+            let problem = parse_join(text).unwrap_err();
             assert!(problem.line == line && problem.cause.contains(cause), "{text:?}: {problem:?}");
         }
     }

@@ -19,23 +19,23 @@ const PASSWORD_BYTES_MAX: u64 = 32 << 10;
 pub(super) fn login(args: &Login, ctx: &mut Context) -> Result<(), CliError> {
     let registry = registry(args.server.as_deref())?;
     let config = DockerConfig::load()?;
-    let password = given_password(args, ctx)?;
-    let reuses = args.username.is_none() && password.is_none();
-    let existing = if reuses { verified_existing(ctx, &config, registry)? } else { None };
+    let password = password_from_flags(args, ctx)?;
+    let reuse_saved = args.username.is_none() && password.is_none();
+    let existing = if reuse_saved { verify_saved_login(ctx, &config, registry)? } else { None };
     let login = if let Some(login) = existing {
         login
     } else {
-        let login = complete(ctx, registry, args.username.clone(), password)?;
+        let login = prompt_for_missing(ctx, registry, args.username.clone(), password)?;
         ctx.client.post("/auth", &login)?;
         // The file may have changed during the prompt.
         DockerConfig::load()?.save_login(registry, &login)?;
-        ctx.error(&match config.helper(registry) {
+        ctx.print_error(&match config.helper(registry) {
             Some(helper) => format!("Your login is stored by {helper}."),
             None => format!("WARNING! Your password is stored unencrypted in {config}."),
         })?;
         login
     };
-    ctx.line("Login Succeeded")?;
+    ctx.print_line("Login Succeeded")?;
     if args.cluster {
         let client = ctx.client.with_registry_auth(Some(&registry_auth::encode(&login)?));
         report(ctx, "Replaced", registry, &client.post_empty(&cluster_path(registry))?)?;
@@ -53,9 +53,9 @@ pub(super) fn logout(args: &Logout, ctx: &mut Context) -> Result<(), CliError> {
     let mut config = DockerConfig::load()?;
     let server = key(registry);
     if config.remove_login(registry)? {
-        ctx.line(&format!("Removing login credentials for {server} from {config}"))
+        ctx.print_line(&format!("Removing login credentials for {server} from {config}"))
     } else {
-        ctx.line(&format!("Not logged in to {server} in {config}"))
+        ctx.print_line(&format!("Not logged in to {server} in {config}"))
     }
 }
 
@@ -72,10 +72,12 @@ fn registry(server: Option<&str>) -> Result<&str, CliError> {
 }
 
 /// The password from `--password` or `--password-stdin`.
-fn given_password(args: &Login, ctx: &mut Context) -> Result<Option<String>, CliError> {
+fn password_from_flags(args: &Login, ctx: &mut Context) -> Result<Option<String>, CliError> {
     if !args.password_stdin {
         if args.password.is_some() {
-            ctx.error("WARNING! Using --password via the CLI is insecure. Use --password-stdin.")?;
+            ctx.print_error(
+                "WARNING! Using --password via the CLI is insecure. Use --password-stdin.",
+            )?;
         }
         return Ok(args.password.clone());
     }
@@ -90,30 +92,32 @@ fn given_password(args: &Login, ctx: &mut Context) -> Result<Option<String>, Cli
     if bytes.len() as u64 > PASSWORD_BYTES_MAX {
         return Err(plain("the password on standard input is longer than 32 KiB"));
     }
-    let text = text_file::decode(&bytes).map_err(|why| plain(format!("standard input: {why}")))?;
+    let text =
+        text_file::decode(&bytes).map_err(|error| plain(format!("standard input: {error}")))?;
     Ok(Some(text.trim_end_matches('\n').to_owned()))
 }
 
 /// The saved login, if there is one and the registry accepts it.
-fn verified_existing(
+fn verify_saved_login(
     ctx: &mut Context,
     config: &DockerConfig,
     registry: &str,
 ) -> Result<Option<AuthConfig>, CliError> {
     // A new login replaces an unreadable one.
-    let existing = config.login(registry).or_else(|it| ctx.error(&it.to_string()).map(|()| None));
+    let existing =
+        config.login(registry).or_else(|it| ctx.print_error(&it.to_string()).map(|()| None));
     let Some(login) = existing? else { return Ok(None) };
-    ctx.line(&format!("Authenticating with existing credentials from {config}..."))?;
+    ctx.print_line(&format!("Authenticating with existing credentials from {config}..."))?;
     match ctx.client.post("/auth", &login) {
         Err(CliError::Daemon { status: 401, .. }) => {
-            ctx.error("Stored credentials invalid or expired").map(|()| None)
+            ctx.print_error("Stored credentials invalid or expired").map(|()| None)
         }
         result => result.map(|_status| Some(login)),
     }
 }
 
 /// Prompts for what the flags did not give.
-fn complete(
+fn prompt_for_missing(
     ctx: &mut Context,
     registry: &str,
     username: Option<String>,
@@ -125,11 +129,11 @@ fn complete(
              and --password-stdin",
         ));
     }
-    let username = username.map_or_else(|| prompt::line(ctx, "Username: "), Ok)?;
+    let username = username.map_or_else(|| prompt::read_line(ctx, "Username: "), Ok)?;
     if username.is_empty() || username.contains(':') {
         return Err(plain("Error: the username must not be empty or contain ':'"));
     }
-    let password = password.map_or_else(|| prompt::hidden_line(ctx, "Password: "), Ok)?;
+    let password = password.map_or_else(|| prompt::read_hidden_line(ctx, "Password: "), Ok)?;
     if password.is_empty() {
         return Err(plain("Error: Password Required"));
     }
@@ -147,12 +151,14 @@ fn report(ctx: &mut Context, verb: &str, registry: &str, response: &str) -> Resu
         serde_json::from_str(response).map_err(CliError::BadJson)?;
     let count = response.repositories.len();
     if count == 0 {
-        return ctx.line(&format!(
+        return ctx.print_line(&format!(
             "The cluster stores no credentials for {registry}. They are stored when a service is \
              created or updated with --with-registry-auth."
         ));
     }
     let plural = if count == 1 { "" } else { "s" };
     let repositories = response.repositories.join(", ");
-    ctx.line(&format!("{verb} {count} stored credential{plural} in the cluster: {repositories}"))
+    ctx.print_line(&format!(
+        "{verb} {count} stored credential{plural} in the cluster: {repositories}"
+    ))
 }

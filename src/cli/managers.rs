@@ -12,13 +12,13 @@ const WARNING: &str = "WARNING: the swarm now has two managers, and loses its qu
 
 /// Prints the warning if `managers` is two.
 pub(super) fn warn_if_two(ctx: &mut Context, managers: usize) -> Result<(), CliError> {
-    if managers == 2 { ctx.error(WARNING) } else { Ok(()) }
+    if managers == 2 { ctx.print_error(WARNING) } else { Ok(()) }
 }
 
 /// Tracks a command that gives nodes a role.
 #[derive(Debug)]
 pub(super) struct RoleChange {
-    promotes: bool,
+    is_promotion: bool,
     /// The managers before a demotion. A manager that demotes itself cannot list them afterwards.
     before: Option<BTreeSet<String>>,
     changed: BTreeSet<String>,
@@ -27,9 +27,9 @@ pub(super) struct RoleChange {
 impl RoleChange {
     /// Call this before the first node changes.
     pub(super) fn start(client: &Client, role: &str) -> Self {
-        let promotes = role.eq_ignore_ascii_case("manager");
-        let before = if promotes { None } else { list(client) };
-        Self { promotes, before, changed: BTreeSet::new() }
+        let is_promotion = role.eq_ignore_ascii_case("manager");
+        let before = if is_promotion { None } else { list_managers(client) };
+        Self { is_promotion, before, changed: BTreeSet::new() }
     }
 
     /// Records that the node `id` was updated.
@@ -42,15 +42,17 @@ impl RoleChange {
         if self.changed.is_empty() {
             return Ok(());
         }
-        let Some(listed) = self.before.or_else(|| list(&ctx.client)) else { return Ok(()) };
+        let Some(listed) = self.before.or_else(|| list_managers(&ctx.client)) else {
+            return Ok(());
+        };
         let managers =
-            if self.promotes { &listed | &self.changed } else { &listed - &self.changed };
+            if self.is_promotion { &listed | &self.changed } else { &listed - &self.changed };
         warn_if_two(ctx, managers.len())
     }
 }
 
 /// The IDs of the managers. A failure only costs the warning, so it does not fail the command.
-fn list(client: &Client) -> Option<BTreeSet<String>> {
+fn list_managers(client: &Client) -> Option<BTreeSet<String>> {
     let nodes = client.get::<Vec<Node>>("/nodes").ok()?.into_iter();
     Some(nodes.filter(|node| node.spec.role == "manager").map(|node| node.id).collect())
 }

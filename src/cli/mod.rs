@@ -3,7 +3,6 @@
 //! It only uses the Engine API and keeps no state of its own. It runs on one thread, plus one for
 //! `exec`. Operations beyond that, such as starting or running a daemon, are injected as [`Hooks`].
 
-pub mod absent;
 pub mod age;
 pub mod args;
 pub mod argv;
@@ -18,10 +17,10 @@ pub mod error;
 pub mod exec;
 pub mod format;
 pub mod help;
+pub mod host;
 pub mod image;
 mod join_file;
 mod login;
-pub mod machine;
 mod managers;
 pub mod manual;
 pub mod network;
@@ -32,7 +31,6 @@ mod prompt;
 pub mod pull_progress;
 pub mod query;
 pub mod registry_auth;
-mod sending;
 pub mod service;
 pub mod stack;
 pub mod swarm;
@@ -42,6 +40,8 @@ pub mod tasks;
 pub mod template;
 mod text_input;
 pub mod unlock;
+pub mod unsupported;
+mod upload_progress;
 pub mod volume;
 
 use std::io::{self, Write};
@@ -51,7 +51,7 @@ use std::process::ExitCode;
 use argh::{ArgsInfo, FromArgs};
 
 use args::{Command, Skep};
-use argv::Stop;
+use argv::EarlyExit;
 use context::{Context, columns, error_line};
 pub use error::CliError;
 
@@ -73,7 +73,7 @@ pub struct Hooks {
     /// not given.
     pub check_addresses: fn(Option<&str>, &str) -> Result<(), String>,
     /// Checks the host's requirements for a daemon with this data root, optionally including ports.
-    pub look_at_machine: fn(&Path, bool) -> Result<Vec<Needed>, String>,
+    pub check_host: fn(&Path, bool) -> Result<Vec<CheckResult>, String>,
     /// Replaces the binary of the daemon with this data root. Returns a summary for the user.
     pub upgrade: fn(&Path, &Path) -> Result<String, String>,
     /// Whether any process of the daemon with this data root is running. Fails if
@@ -92,20 +92,20 @@ pub struct Hooks {
 
 /// The result of one host requirement check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Needed {
+pub struct CheckResult {
     /// The requirement's name.
-    pub what: String,
-    /// [`Self::OK`], [`Self::POOR`] or [`Self::MISSING`].
+    pub name: String,
+    /// [`Self::OK`], [`Self::WARNING`] or [`Self::MISSING`].
     pub verdict: &'static str,
     /// What was found, or how to fix it.
     pub detail: String,
 }
 
-impl Needed {
+impl CheckResult {
     /// The requirement is met.
     pub const OK: &'static str = "ok";
     /// Some features will not work.
-    pub const POOR: &'static str = "warning";
+    pub const WARNING: &'static str = "warning";
     /// The daemon cannot run.
     pub const MISSING: &'static str = "missing";
 }
@@ -123,30 +123,30 @@ pub struct StartOptions {
 
 /// Refuses an argument that is not UTF-8: Docker's API is JSON and could not carry it.
 #[must_use]
-pub fn refuse_argument(arg: &std::ffi::OsStr) -> ExitCode {
+pub fn reject_non_utf8_argument(arg: &std::ffi::OsStr) -> ExitCode {
     eprintln!("skep: the argument {arg:?} is not UTF-8 text");
     ExitCode::from(125)
 }
 
 /// Runs one command. `args` excludes the program name.
 pub fn run(args: Vec<String>, hooks: Hooks) -> ExitCode {
-    if let [request, words @ ..] = args.as_slice()
-        && request == completion::REQUEST
+    if let [request, arguments @ ..] = args.as_slice()
+        && request == completion::COMPLETE_COMMAND
     {
-        return printed(&completion::complete(&Skep::get_args_info(), words));
+        return print_and_exit(&completion::complete(&Skep::get_args_info(), arguments));
     }
     let invocation = match argv::normalise(Skep::get_args_info(), &args) {
         Ok(invocation) => invocation,
-        Err(stop) => return tell(stop),
+        Err(early_exit) => return report_early_exit(early_exit),
     };
-    let words: Vec<&str> = invocation.args.iter().map(String::as_str).collect();
-    let skep = match Skep::from_args(&["skep"], &words) {
+    let arguments: Vec<&str> = invocation.args.iter().map(String::as_str).collect();
+    let skep = match Skep::from_args(&["skep"], &arguments) {
         Ok(skep) => skep,
         Err(exit) => return fail(&CliError::Plain(exit.output.trim_end().to_owned())),
     };
     if let Command::Daemon(daemon) = skep.command {
-        let given = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
-        return (hooks.run_daemon)(daemon_args(daemon.args, given));
+        let host_option = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
+        return (hooks.run_daemon)(daemon_args(daemon.args, host_option));
     }
     if let Command::Demo(demo) = skep.command {
         return (hooks.run_demo)(demo.name.as_deref().unwrap_or(DEMO_NAME), demo.clean);
@@ -159,32 +159,32 @@ pub fn run(args: Vec<String>, hooks: Hooks) -> ExitCode {
 }
 
 /// Passes the CLI's host to the daemon, unless the daemon's own arguments set one.
-fn daemon_args(own: Vec<String>, given: Option<String>) -> Vec<String> {
-    let says =
+fn daemon_args(args: Vec<String>, host_option: Option<String>) -> Vec<String> {
+    let sets_host =
         |arg: &String| arg.starts_with("-H") || arg == "--host" || arg.starts_with("--host=");
-    match given.filter(|host| !host.is_empty()) {
-        Some(host) if !own.iter().any(says) => {
-            ["--host".to_owned(), host].into_iter().chain(own).collect()
+    match host_option.filter(|host| !host.is_empty()) {
+        Some(host) if !args.iter().any(sets_host) => {
+            ["--host".to_owned(), host].into_iter().chain(args).collect()
         }
-        Some(_) | None => own,
+        Some(_) | None => args,
     }
 }
 
 fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
-    join_file::complete(&mut skep.command)?;
-    let given = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
-    let host = match given.filter(|host| !host.is_empty()) {
+    join_file::expand(&mut skep.command)?;
+    let host_option = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
+    let host = match host_option.filter(|host| !host.is_empty()) {
         Some(host) => host,
         None => swarm::default_host(&skep.command)?,
     };
     let mut context = Context::new(&host)?;
     let ctx = &mut context;
-    let done = match skep.command {
+    let result = match skep.command {
         Command::Ca(ca)
         | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Ca(ca) }) => {
             swarm::ca(&ca, ctx)
         }
-        Command::Check(check) => machine::check(&check, ctx, hooks),
+        Command::Check(check) => host::check(&check, ctx, hooks),
         Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
         Command::Config(config) => payload::config(config.command, ctx),
         Command::Daemon(_) | Command::Demo(_) => Ok(()),
@@ -234,21 +234,21 @@ fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
         Command::Secret(secret) => payload::secret(secret.command, ctx),
         Command::Service(service) => service::run(service.command, ctx),
         Command::Stack(stack) => stack::run(stack.command, ctx),
-        Command::Uninstall(uninstall) => machine::uninstall(&uninstall, ctx, hooks),
-        Command::Upgrade(upgrade) => machine::upgrade(&upgrade, ctx, hooks),
+        Command::Uninstall(uninstall) => host::uninstall(&uninstall, ctx, hooks),
+        Command::Upgrade(upgrade) => host::upgrade(&upgrade, ctx, hooks),
         Command::Version(version) => system::version(&version, ctx),
         Command::Volume(volume) => volume::run(volume.command, ctx),
     };
     // What a failed command printed is shown before its error.
     let flushed = context.flush();
-    done.and(flushed)
+    result.and(flushed)
 }
 
 /// Prints help or a usage error in Docker's layout and returns Docker's exit code.
-fn tell(stop: Stop) -> ExitCode {
-    let (text, code) = explain(&stop, columns());
-    if code == 0 && !matches!(stop, Stop::Group(_)) {
-        return printed(&text);
+fn report_early_exit(early_exit: EarlyExit) -> ExitCode {
+    let (text, code) = explain(&early_exit, columns());
+    if code == 0 && !matches!(early_exit, EarlyExit::MissingSubcommand(_)) {
+        return print_and_exit(&text);
     }
     match error_line(text.trim_end()) {
         Ok(()) => ExitCode::from(code),
@@ -256,40 +256,51 @@ fn tell(stop: Stop) -> ExitCode {
     }
 }
 
-/// The text and exit code for `stop`. With code 0, the text is the requested output.
-fn explain(stop: &Stop, columns: usize) -> (String, u8) {
-    match stop {
-        Stop::Help(place) | Stop::Group(place) => (help::text(place, columns), 0),
-        Stop::Topic(page) => (page.text.to_owned(), 0),
-        Stop::UnknownTopic(word, near) => {
-            let near = near.map(|near| format!("Did you mean '{near}'?\n")).unwrap_or_default();
-            (format!("skep: unknown command or topic: {word}\n{near}See 'skep --help'."), 1)
+/// The text and exit code for `early_exit`. With code 0, the text is the requested output.
+fn explain(early_exit: &EarlyExit, columns: usize) -> (String, u8) {
+    match early_exit {
+        EarlyExit::Help(context) | EarlyExit::MissingSubcommand(context) => {
+            (help::render(context, columns), 0)
         }
-        Stop::Version => (format!("skep version {}\n", env!("CARGO_PKG_VERSION")), 0),
-        Stop::Flag(place, why, near) => {
-            let near = near.as_ref().map(|near| format!("Did you mean {near}?\n"));
-            let near = near.unwrap_or_default();
-            (format!("{why}\n{near}See '{} --help'.", help::command(place)), 125)
+        EarlyExit::Topic(page) => (page.text.to_owned(), 0),
+        EarlyExit::UnknownTopic(name, suggestion) => {
+            let suggestion = suggestion
+                .map(|suggestion| format!("Did you mean '{suggestion}'?\n"))
+                .unwrap_or_default();
+            (format!("skep: unknown command or topic: {name}\n{suggestion}See 'skep --help'."), 1)
         }
-        Stop::Rule(why) => (why.clone(), 1),
-        Stop::Absent(command) => {
+        EarlyExit::Version => (format!("skep version {}\n", env!("CARGO_PKG_VERSION")), 0),
+        EarlyExit::InvalidFlag(context, reason, suggestion) => {
+            let suggestion =
+                suggestion.as_ref().map(|suggestion| format!("Did you mean {suggestion}?\n"));
+            let suggestion = suggestion.unwrap_or_default();
+            (format!("{reason}\n{suggestion}See '{} --help'.", help::full_command(context)), 125)
+        }
+        EarlyExit::InvalidUsage(reason) => (reason.clone(), 1),
+        EarlyExit::Unsupported(command) => {
             (format!("skep: '{command}' is a Docker command that skep does not support yet"), 1)
         }
-        Stop::Count(place, why) => {
-            let (command, usage) = (help::command(place), help::usage(place));
-            let what = place.info.description;
-            (format!("{why}\nSee '{command} --help'.\n\n{usage}\n\n{what}"), 1)
+        EarlyExit::WrongArgCount(context, reason) => {
+            let (command, usage) = (help::full_command(context), help::usage(context));
+            let description = context.info.description;
+            (format!("{reason}\nSee '{command} --help'.\n\n{usage}\n\n{description}"), 1)
         }
-        Stop::Unknown(place, word, near) => {
-            let command = help::command(place);
-            let near = near.as_ref().map(|near| format!("Did you mean '{near}'?\n"));
-            let near = near.unwrap_or_default();
-            (format!("skep: unknown command: {command} {word}\n{near}See '{command} --help'."), 1)
+        EarlyExit::UnknownCommand(context, name, suggestion) => {
+            let command = help::full_command(context);
+            let suggestion =
+                suggestion.as_ref().map(|suggestion| format!("Did you mean '{suggestion}'?\n"));
+            let suggestion = suggestion.unwrap_or_default();
+            (
+                format!(
+                    "skep: unknown command: {command} {name}\n{suggestion}See '{command} --help'."
+                ),
+                1,
+            )
         }
     }
 }
 
-fn printed(text: &str) -> ExitCode {
+fn print_and_exit(text: &str) -> ExitCode {
     match io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&CliError::Output(error)),
@@ -303,11 +314,11 @@ fn fail(error: &CliError) -> ExitCode {
     {
         return ExitCode::SUCCESS;
     }
-    let told = match error {
+    let printed = match error {
         CliError::Reported => Ok(()),
         error => error_line(&error.to_string()),
     };
-    match told {
+    match printed {
         Ok(()) | Err(_) => ExitCode::FAILURE,
     }
 }

@@ -2,12 +2,12 @@
 
 use super::args::network::{Create, Inspect, Ls, NetworkCommand, Prune, Rm};
 use super::client::encode;
-use super::context::{Context, confirmed};
+use super::context::{Context, confirm};
 use super::error::{CliError, plain};
 use super::format::{self, Listing, Row, row, with_labels};
 use super::query::Filters;
 use super::service::create::labels;
-use super::table::natural;
+use super::table::natural_cmp;
 use crate::model::engine::network::{
     Ipam, IpamConfig, NetworkCreate, NetworkCreated, NetworkResource, NetworksPruneReport,
 };
@@ -74,11 +74,11 @@ fn create(args: Create, ctx: &mut Context) -> Result<(), CliError> {
         labels: labels(&args.label),
         ..NetworkCreate::default()
     };
-    let made: NetworkCreated = ctx.client.post_for("/networks/create", &request)?;
-    if !made.warning.is_empty() {
-        ctx.error(&format!("WARNING: {}", made.warning))?;
+    let created: NetworkCreated = ctx.client.post_json("/networks/create", &request)?;
+    if !created.warning.is_empty() {
+        ctx.print_error(&format!("WARNING: {}", created.warning))?;
     }
-    ctx.line(&made.id)
+    ctx.print_line(&created.id)
 }
 
 fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
@@ -88,15 +88,15 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     for name in &args.networks {
         match get(name) {
             Ok(text) => found.push(text.trim().to_owned()),
-            Err(error) => missing.push(not_found(error, name)?),
+            Err(error) => missing.push(error_message(error, name)?),
         }
     }
     ctx.print(&format::inspect("NetworkResource", &found, args.format.as_deref())?)?;
-    format::told(ctx, &missing)
+    format::report_errors(ctx, &missing)
 }
 
 /// The message for a daemon error about a network. Other errors are propagated.
-fn not_found(error: CliError, name: &str) -> Result<String, CliError> {
+fn error_message(error: CliError, name: &str) -> Result<String, CliError> {
     match error {
         error if error.is_not_found() => Ok(format!("Error: No such network: {name}")),
         error @ CliError::Daemon { .. } => Ok(error.to_string()),
@@ -105,16 +105,17 @@ fn not_found(error: CliError, name: &str) -> Result<String, CliError> {
 }
 
 fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
-    let filters = Filters::new(&args.filter).on("/networks")?;
+    let filters = Filters::new(&args.filter).append_to("/networks")?;
     let mut networks: Vec<NetworkResource> = ctx.client.get(&filters)?;
-    networks.sort_by(|a, b| natural(&a.name, &b.name));
-    let rows: Vec<Row> = networks.iter().map(|network| line(network, args.no_trunc)).collect();
+    networks.sort_by(|a, b| natural_cmp(&a.name, &b.name));
+    let rows: Vec<Row> =
+        networks.iter().map(|network| network_row(network, args.no_trunc)).collect();
     ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
 }
 
-fn line(network: &NetworkResource, whole: bool) -> Row {
-    let length = if whole { usize::MAX } else { ID_CHARS };
-    let line = row([
+fn network_row(network: &NetworkResource, no_trunc: bool) -> Row {
+    let length = if no_trunc { usize::MAX } else { ID_CHARS };
+    let cells = row([
         ("ID", network.id.chars().take(length).collect()),
         ("Name", network.name.clone()),
         ("Driver", network.driver.clone()),
@@ -124,37 +125,37 @@ fn line(network: &NetworkResource, whole: bool) -> Row {
         ("Internal", network.internal.to_string()),
         ("CreatedAt", network.created.clone()),
     ]);
-    with_labels(line, &network.labels)
+    with_labels(cells, &network.labels)
 }
 
 fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
     let warning =
         "WARNING! This will remove all custom networks not used by at least one container.";
-    if !args.force && !confirmed(ctx, warning)? {
+    if !args.force && !confirm(ctx, warning)? {
         return Ok(());
     }
-    let path = Filters::new(&args.filter).on("/networks/prune")?;
+    let path = Filters::new(&args.filter).append_to("/networks/prune")?;
     let report: NetworksPruneReport =
         serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
     if report.networks_deleted.is_empty() {
         return Ok(());
     }
-    ctx.line("Deleted Networks:")?;
-    report.networks_deleted.iter().try_for_each(|name| ctx.line(name))?;
-    ctx.line("")
+    ctx.print_line("Deleted Networks:")?;
+    report.networks_deleted.iter().try_for_each(|name| ctx.print_line(name))?;
+    ctx.print_line("")
 }
 
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for name in &args.networks {
         let found = ctx.client.get::<NetworkResource>(&path(name));
-        if found.is_ok_and(|network| network.ingress) && !confirmed(ctx, INGRESS_WARNING)? {
+        if found.is_ok_and(|network| network.ingress) && !confirm(ctx, INGRESS_WARNING)? {
             continue;
         }
         match ctx.client.delete(&path(name)) {
-            Ok(_) => ctx.line(name)?,
+            Ok(_) => ctx.print_line(name)?,
             Err(error) if args.force && error.is_not_found() => {}
-            Err(error) => errors.push(not_found(error, name)?),
+            Err(error) => errors.push(error_message(error, name)?),
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }

@@ -3,14 +3,14 @@
 use std::fmt::{self, Write};
 
 use super::args::node::{Inspect, Ls, NodeCommand, Ps, Rm, Update};
-use super::client::{encode, on_the_newest};
+use super::client::{encode, retry_on_conflict};
 use super::context::{Context, error_line};
 use super::error::{CliError, plain};
 use super::format::{self, Listing, Row, row};
 use super::managers::RoleChange;
-use super::query::{Filters, node_reference, title};
-use super::table::natural;
-use super::tasks::{self, Names};
+use super::query::{Filters, capitalize, resolve_node};
+use super::table::natural_cmp;
+use super::tasks::{self, NameResolver};
 use crate::base::units::{bytes_size, format_cpus};
 use crate::cli::age;
 use crate::model::engine::node::{Node, NodeSpec, NodeWarnings};
@@ -47,17 +47,17 @@ pub fn run(command: NodeCommand, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Changes a node's spec. Returns the node's id and whether the spec changed.
-fn change(
+fn update_spec(
     name: &str,
     ctx: &Context,
-    change: impl Fn(&mut NodeSpec) -> Result<(), CliError>,
+    edit: impl Fn(&mut NodeSpec) -> Result<(), CliError>,
 ) -> Result<(String, bool), CliError> {
-    let id = node_reference(&ctx.client, name)?;
-    on_the_newest(|| {
+    let id = resolve_node(&ctx.client, name)?;
+    retry_on_conflict(|| {
         let node: Node = ctx.client.get(&format!("/nodes/{}", encode(&id)))?;
         let before = serde_json::to_value(&node.spec).map_err(CliError::BadJson)?;
         let mut spec = node.spec;
-        change(&mut spec)?;
+        edit(&mut spec)?;
         if serde_json::to_value(&spec).map_err(CliError::BadJson)? == before {
             return Ok((node.id, false));
         }
@@ -76,14 +76,14 @@ fn print_warnings(response: &str) -> Result<(), CliError> {
 fn set_role(nodes: &[String], role: &str, ctx: &mut Context) -> Result<(), CliError> {
     let mut role_change = RoleChange::start(&ctx.client, role);
     let result = nodes.iter().try_for_each(|name| {
-        let (id, changed) = change(name, ctx, |spec| {
+        let (id, changed) = update_spec(name, ctx, |spec| {
             role.clone_into(&mut spec.role);
             Ok(())
         })?;
         if changed {
             role_change.record(&id);
         }
-        ctx.line(&match (role, changed) {
+        ctx.print_line(&match (role, changed) {
             ("manager", true) => format!("Node {name} promoted to a manager in the swarm."),
             (_, true) => format!("Manager {name} demoted in the swarm."),
             (_, false) => format!("Node {id} is already a {role}."),
@@ -96,11 +96,11 @@ fn set_role(nodes: &[String], role: &str, ctx: &mut Context) -> Result<(), CliEr
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for name in &args.nodes {
-        let id = node_reference(&ctx.client, name)?;
+        let id = resolve_node(&ctx.client, name)?;
         match ctx.client.delete(&format!("/nodes/{}?force={}", encode(&id), u8::from(args.force))) {
             Ok(response) => {
                 print_warnings(&response)?;
-                ctx.line(name)?;
+                ctx.print_line(name)?;
             }
             Err(error @ CliError::Daemon { .. }) => errors.push(error.to_string()),
             Err(error) => return Err(error),
@@ -111,7 +111,7 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
 
 fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     let role_change = args.role.as_ref().map(|role| RoleChange::start(&ctx.client, role));
-    let (id, changed) = change(&args.node, ctx, |spec| {
+    let (id, changed) = update_spec(&args.node, ctx, |spec| {
         if let Some(role) = &args.role {
             role.clone_into(&mut spec.role);
         }
@@ -129,39 +129,39 @@ fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         }
         Ok(())
     })?;
-    ctx.line(&args.node)?;
+    ctx.print_line(&args.node)?;
     let Some(mut role_change) = role_change.filter(|_| changed) else { return Ok(()) };
     role_change.record(&id);
     role_change.finish(ctx)
 }
 
 fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
-    let mut nodes: Vec<Node> = ctx.client.get(&Filters::new(&args.filter).on("/nodes")?)?;
+    let mut nodes: Vec<Node> = ctx.client.get(&Filters::new(&args.filter).append_to("/nodes")?)?;
     let swarm = if nodes.is_empty() || args.quiet {
         SwarmInfo::default()
     } else {
         ctx.client.get::<Info>("/info")?.swarm
     };
-    nodes.sort_by(|a, b| natural(&a.description.hostname, &b.description.hostname));
-    let rows: Vec<Row> = nodes.iter().map(|node| line(node, &swarm)).collect();
+    nodes.sort_by(|a, b| natural_cmp(&a.description.hostname, &b.description.hostname));
+    let rows: Vec<Row> = nodes.iter().map(|node| node_row(node, &swarm)).collect();
     ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
 }
 
-fn line(node: &Node, swarm: &SwarmInfo) -> Row {
+fn node_row(node: &Node, swarm: &SwarmInfo) -> Row {
     let manager = node.manager_status.as_ref().map_or(String::new(), |status| {
-        if status.leader { "Leader".to_owned() } else { title(&status.reachability) }
+        if status.leader { "Leader".to_owned() } else { capitalize(&status.reachability) }
     });
-    let mut line = row([
+    let mut cells = row([
         ("ID", node.id.clone()),
         ("Hostname", node.description.hostname.clone()),
-        ("Status", title(&node.status.state)),
-        ("Availability", title(&node.spec.availability)),
+        ("Status", capitalize(&node.status.state)),
+        ("Availability", capitalize(&node.spec.availability)),
         ("ManagerStatus", manager),
         ("EngineVersion", node.description.engine.engine_version.clone()),
         ("TLSStatus", tls_status(&node.description.tls_info, swarm).to_owned()),
     ]);
-    line.insert("Self".to_owned(), (node.id == swarm.node_id).into());
-    line
+    cells.insert("Self".to_owned(), (node.id == swarm.node_id).into());
+    cells
 }
 
 /// Whether a node's certificate was issued by the swarm's current root CA.
@@ -178,7 +178,7 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     let is_pretty = format::is_pretty(args.pretty, args.format.as_deref())?;
     let (mut found, mut missing) = (Vec::new(), Vec::new());
     for name in &args.nodes {
-        let id = node_reference(&ctx.client, name)?;
+        let id = resolve_node(&ctx.client, name)?;
         match ctx.client.get_text(&format!("/nodes/{}", encode(&id))) {
             Ok(text) => found.push(text.trim().to_owned()),
             Err(error) if error.is_not_found() => missing.push(format!("No such node: {name}")),
@@ -189,11 +189,11 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
         if let Some(first) = missing.first() {
             return Err(plain(format!("Error: {first}")));
         }
-        for (at, text) in found.iter().enumerate() {
+        for (index, text) in found.iter().enumerate() {
             let node: Node = format::decode_for_display(text)?;
-            let mut out = if at == 0 { String::new() } else { "\n".to_owned() };
+            let mut out = if index == 0 { String::new() } else { "\n".to_owned() };
             // Writing to a `String` cannot fail.
-            if pretty(&mut out, &node).is_ok() {
+            if write_pretty(&mut out, &node).is_ok() {
                 ctx.print(&out)?;
             }
         }
@@ -206,7 +206,7 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     Err(plain(format!("Status: Error: {}, Code: 1", missing.join("\nError: "))))
 }
 
-fn pretty(out: &mut String, node: &Node) -> fmt::Result {
+fn write_pretty(out: &mut String, node: &Node) -> fmt::Result {
     let description = &node.description;
     writeln!(out, "ID:\t\t\t{}", node.id)?;
     if !node.spec.name.is_empty() {
@@ -219,18 +219,18 @@ fn pretty(out: &mut String, node: &Node) -> fmt::Result {
         }
     }
     writeln!(out, "Hostname:              \t{}", description.hostname)?;
-    writeln!(out, "Joined at:             \t{}", age::date(&node.created_at))?;
-    writeln!(out, "Status:\n State:\t\t\t{}", title(&node.status.state))?;
+    writeln!(out, "Joined at:             \t{}", age::format_date(&node.created_at))?;
+    writeln!(out, "Status:\n State:\t\t\t{}", capitalize(&node.status.state))?;
     if !node.status.message.is_empty() {
-        writeln!(out, " Message:\t\t{}", title(&node.status.message))?;
+        writeln!(out, " Message:\t\t{}", capitalize(&node.status.message))?;
     }
-    writeln!(out, " Availability:         \t{}", title(&node.spec.availability))?;
+    writeln!(out, " Availability:         \t{}", capitalize(&node.spec.availability))?;
     if !node.status.addr.is_empty() {
         writeln!(out, " Address:\t\t{}", node.status.addr)?;
     }
     if let Some(status) = &node.manager_status {
         writeln!(out, "Manager Status:\n Address:\t\t{}", status.addr)?;
-        writeln!(out, " Raft Status:\t\t{}", title(&status.reachability))?;
+        writeln!(out, " Raft Status:\t\t{}", capitalize(&status.reachability))?;
         writeln!(out, " Leader:\t\t{}", if status.leader { "Yes" } else { "No" })?;
     }
     let platform = &description.platform;
@@ -239,7 +239,7 @@ fn pretty(out: &mut String, node: &Node) -> fmt::Result {
     let resources = &description.resources;
     writeln!(out, "Resources:\n CPUs:\t\t\t{}", format_cpus(resources.nano_cpus))?;
     writeln!(out, " Memory:\t\t{}", bytes_size(resources.memory_bytes.unsigned_abs()))?;
-    plugins(out, node)?;
+    write_plugins(out, node)?;
     writeln!(out, "Engine Version:\t\t{}", description.engine.engine_version)?;
     if !description.engine.labels.is_empty() {
         writeln!(out, "Engine Labels:")?;
@@ -256,15 +256,15 @@ fn pretty(out: &mut String, node: &Node) -> fmt::Result {
     Ok(())
 }
 
-fn plugins(out: &mut String, node: &Node) -> fmt::Result {
-    let plugins = &node.description.engine.plugins;
-    if plugins.is_empty() {
+fn write_plugins(out: &mut String, node: &Node) -> fmt::Result {
+    let installed = &node.description.engine.plugins;
+    if installed.is_empty() {
         return Ok(());
     }
     writeln!(out, "Plugins:")?;
     for kind in ["Log", "Network", "Volume"] {
         let names: Vec<&str> =
-            plugins.iter().filter(|p| p.r#type == kind).map(|p| p.name.as_str()).collect();
+            installed.iter().filter(|p| p.r#type == kind).map(|p| p.name.as_str()).collect();
         if !names.is_empty() {
             writeln!(out, " {kind}:\t\t{}", names.join(", "))?;
         }
@@ -279,10 +279,10 @@ fn local_ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     }
     let client = ctx.client.clone();
     let local: LocalTasks = client.get(tasks::LOCAL_PATH)?;
-    let mut names = Names::new(&client, !args.no_resolve);
+    let mut names = NameResolver::new(&client, !args.no_resolve);
     names.add_local(&local);
-    let plain = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
-    let rows = tasks::rows(local.tasks, &mut names, !args.no_trunc, !args.no_trunc, plain);
+    let is_table = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
+    let rows = tasks::rows(local.tasks, &mut names, !args.no_trunc, !args.no_trunc, is_table);
     ctx.print(&tasks::LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
 }
 
@@ -290,16 +290,16 @@ fn ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     if args.local {
         return local_ps(args, ctx);
     }
-    let own = ["self".to_owned()];
-    let wanted = if args.nodes.is_empty() { &own[..] } else { &args.nodes };
+    let local_node = ["self".to_owned()];
+    let node_names = if args.nodes.is_empty() { &local_node[..] } else { &args.nodes };
     let mut errors = Vec::new();
     let mut found: Vec<Task> = Vec::new();
-    for name in wanted {
-        let id = node_reference(&ctx.client, name)?;
+    for name in node_names {
+        let id = resolve_node(&ctx.client, name)?;
         match ctx.client.get::<Node>(&format!("/nodes/{}", encode(&id))) {
             Ok(node) => {
                 let filters = Filters::new(&args.filter).with("node", &node.id);
-                found.extend(ctx.client.get::<Vec<Task>>(&filters.on("/tasks")?)?);
+                found.extend(ctx.client.get::<Vec<Task>>(&filters.append_to("/tasks")?)?);
             }
             Err(error) if error.is_not_found() => {
                 errors.push(format!("Error: No such node: {name}"));
@@ -307,11 +307,11 @@ fn ps(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
             Err(error) => return Err(error),
         }
     }
-    if errors.len() < wanted.len() {
+    if errors.len() < node_names.len() {
         let client = ctx.client.clone();
-        let mut names = Names::new(&client, !args.no_resolve);
-        let plain = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
-        let rows = tasks::rows(found, &mut names, !args.no_trunc, !args.no_trunc, plain);
+        let mut names = NameResolver::new(&client, !args.no_resolve);
+        let is_table = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
+        let rows = tasks::rows(found, &mut names, !args.no_trunc, !args.no_trunc, is_table);
         ctx.print(&tasks::LISTING.text(&rows, args.format.as_deref(), args.quiet)?)?;
     }
     if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }

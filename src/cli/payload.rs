@@ -11,8 +11,8 @@ use super::error::{CliError, plain};
 use super::format::{self, Listing, Row, row, with_labels};
 use super::parse::value::Filter;
 use super::query::Filters;
-use super::service::create::{labels, refuse};
-use super::table::natural;
+use super::service::create::{labels, reject_unsupported};
+use super::table::natural_cmp;
 use crate::base::base64;
 use crate::model::engine::payload::{Payload, PayloadSpec};
 use crate::model::engine::{Created, Driver};
@@ -39,7 +39,7 @@ const CONFIGS: Listing<'_> =
 pub fn secret(command: SecretCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         SecretCommand::Create(args) => {
-            refuse(&[("--driver", args.driver.is_some())])?;
+            reject_unsupported(&[("--driver", args.driver.is_some())])?;
             let no_file = || plain("name the file that holds the secret, or - for standard input");
             let file = args.file.ok_or_else(no_file)?;
             create(ctx, Secret, spec(args.name, &args.label, args.template_driver), &file)
@@ -76,21 +76,26 @@ fn create(
     let data = if file == "-" {
         read_data(kind, "standard input", io::stdin())?
     } else {
-        let failed = |source| CliError::File { path: file.to_owned(), source };
-        read_data(kind, file, File::open(file).map_err(failed)?)?
+        let file_error = |source| CliError::File { path: file.to_owned(), source };
+        read_data(kind, file, File::open(file).map_err(file_error)?)?
     };
     spec.data = base64::encode(&data);
-    let created: Created = ctx.client.post_for(&format!("/{kind}s/create"), &spec)?;
-    ctx.line(&created.id)
+    let created: Created = ctx.client.post_json(&format!("/{kind}s/create"), &spec)?;
+    ctx.print_line(&created.id)
 }
 
 /// Reads the content of a secret or config unchanged. Stops at the size limit.
-pub fn read_data(kind: PayloadKind, what: &str, from: impl Read) -> Result<Vec<u8>, CliError> {
+pub fn read_data(
+    kind: PayloadKind,
+    source_name: &str,
+    reader: impl Read,
+) -> Result<Vec<u8>, CliError> {
     let mut data = Vec::new();
-    let read = from.take(kind.size_limit() as u64).read_to_end(&mut data);
-    read.map_err(|source| CliError::Source { what: what.to_owned(), source })?;
+    let read = reader.take(kind.size_limit() as u64).read_to_end(&mut data);
+    read.map_err(|source| CliError::Source { source_name: source_name.to_owned(), source })?;
     let problem = if data.is_empty() { "empty" } else { "too large" };
-    kind.check_size(data.len()).map_err(|rule| plain(format!("{what} is {problem}: {rule}")))?;
+    kind.check_size(data.len())
+        .map_err(|rule| plain(format!("{source_name} is {problem}: {rule}")))?;
     Ok(data)
 }
 
@@ -101,8 +106,9 @@ fn list(
     format: Option<String>,
     quiet: bool,
 ) -> Result<(), CliError> {
-    let mut all: Vec<Payload> = ctx.client.get(&Filters::new(filters).on(&format!("/{kind}s"))?)?;
-    all.sort_by(|a, b| natural(&a.spec.name, &b.spec.name));
+    let mut all: Vec<Payload> =
+        ctx.client.get(&Filters::new(filters).append_to(&format!("/{kind}s"))?)?;
+    all.sort_by(|a, b| natural_cmp(&a.spec.name, &b.spec.name));
     let now = age::now_micros();
     let to_row = |it: &Payload| {
         let mut line = row([
@@ -133,7 +139,7 @@ fn inspect(
     for name in names {
         match ctx.client.get_text(&path(kind, name)) {
             Ok(text) => found.push(text.trim().to_owned()),
-            Err(error) if error.is_not_found() => missing.push(no_such(kind, name)),
+            Err(error) if error.is_not_found() => missing.push(not_found_message(kind, name)),
             Err(error) => return Err(error),
         }
     }
@@ -153,7 +159,7 @@ fn inspect(
 /// Docker's layouts, with their irregular spacing.
 fn pretty(kind: PayloadKind, it: &Payload) -> String {
     let (id, name) = (&it.id, &it.spec.name);
-    let (created, updated) = (age::date(&it.created_at), age::date(&it.updated_at));
+    let (created, updated) = (age::format_date(&it.created_at), age::format_date(&it.updated_at));
     let mut labels = String::from(if it.spec.labels.is_empty() { "" } else { "Labels:\n" });
     for (key, value) in &it.spec.labels {
         let separator = if value.is_empty() { "" } else { "=" };
@@ -176,20 +182,20 @@ fn remove(ctx: &mut Context, kind: PayloadKind, names: &[String]) -> Result<(), 
     let mut errors = Vec::new();
     for name in names {
         match ctx.client.delete(&path(kind, name)) {
-            Ok(_) => ctx.line(name)?,
-            Err(error) if error.is_not_found() => errors.push(no_such(kind, name)),
+            Ok(_) => ctx.print_line(name)?,
+            Err(error) if error.is_not_found() => errors.push(not_found_message(kind, name)),
             Err(error @ CliError::Daemon { .. }) => errors.push(error.to_string()),
             Err(error) => return Err(error),
         }
     }
-    format::told(ctx, &errors)
+    format::report_errors(ctx, &errors)
 }
 
 fn path(kind: PayloadKind, name: &str) -> String {
     format!("/{kind}s/{}", encode(name))
 }
 
-fn no_such(kind: PayloadKind, name: &str) -> String {
+fn not_found_message(kind: PayloadKind, name: &str) -> String {
     format!("Error: No such {kind}: {name}")
 }
 

@@ -11,29 +11,29 @@ use super::error::CliError;
 const LINE_BYTES_MAX: u64 = 4 << 10;
 
 /// Reads a line, without surrounding white space.
-pub(super) fn line(ctx: &mut Context, prompt: &str) -> Result<String, CliError> {
+pub(super) fn read_line(ctx: &mut Context, prompt: &str) -> Result<String, CliError> {
     if io::stdin().is_terminal() {
         ctx.print(prompt)?;
         ctx.flush()?;
     }
-    let mut line = String::new();
-    io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut line).map_err(CliError::Input)?;
-    Ok(line.trim().to_owned())
+    let mut input = String::new();
+    io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut input).map_err(CliError::Input)?;
+    Ok(input.trim().to_owned())
 }
 
 /// As [`line`], but a terminal does not echo the input.
-pub(super) fn hidden_line(ctx: &mut Context, prompt: &str) -> Result<String, CliError> {
+pub(super) fn read_hidden_line(ctx: &mut Context, prompt: &str) -> Result<String, CliError> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        return line(ctx, prompt);
+        return read_line(ctx, prompt);
     }
-    let failed = |errno: rustix::io::Errno| CliError::Input(errno.into());
-    let before = tcgetattr(&stdin).map_err(failed)?;
-    let mut silent = before.clone();
-    silent.local_modes.remove(LocalModes::ECHO);
-    tcsetattr(&stdin, OptionalActions::Flush, &silent).map_err(failed)?;
-    let line = line(ctx, prompt);
-    tcsetattr(&stdin, OptionalActions::Now, &before).map_err(failed)?;
-    ctx.line("")?;
-    line
+    let input_error = |errno: rustix::io::Errno| CliError::Input(errno.into());
+    let original = tcgetattr(&stdin).map_err(input_error)?;
+    let mut no_echo = original.clone();
+    no_echo.local_modes.remove(LocalModes::ECHO);
+    tcsetattr(&stdin, OptionalActions::Flush, &no_echo).map_err(input_error)?;
+    let input = read_line(ctx, prompt);
+    tcsetattr(&stdin, OptionalActions::Now, &original).map_err(input_error)?;
+    ctx.print_line("")?;
+    input
 }

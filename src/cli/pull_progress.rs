@@ -19,7 +19,7 @@ const LINE_BYTES_MAX: u64 = 1 << 20;
 const BAR_COLUMNS: usize = 110;
 
 /// Renders the stream until it ends. An error message in the stream fails the command.
-pub fn show(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<(), CliError> {
+pub fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<(), CliError> {
     let mut body = BufReader::new(body);
     let mut lines: Vec<(String, String)> = Vec::new();
     loop {
@@ -45,12 +45,12 @@ pub fn show(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<(), CliEr
             return Err(plain(message.error));
         }
         if !quiet {
-            one(ctx, &mut lines, &message)?;
+            render_message(ctx, &mut lines, &message)?;
         }
     }
 }
 
-fn one(
+fn render_message(
     ctx: &mut Context,
     lines: &mut Vec<(String, String)>,
     message: &ProgressMessage,
@@ -58,42 +58,42 @@ fn one(
     if message.id.is_empty() {
         lines.clear();
         match message.stream.as_str() {
-            "" => ctx.line(&message.status)?,
+            "" => ctx.print_line(&message.status)?,
             text => ctx.print(text)?,
         }
         return ctx.flush();
     }
-    if !ctx.terminal {
-        let known = lines.iter_mut().find(|(id, _)| *id == message.id);
-        let same = known.as_ref().is_some_and(|(_, status)| *status == message.status);
-        match known {
+    if !ctx.is_terminal {
+        let previous = lines.iter_mut().find(|(id, _)| *id == message.id);
+        let is_unchanged = previous.as_ref().is_some_and(|(_, status)| *status == message.status);
+        match previous {
             Some((_, status)) => message.status.clone_into(status),
             None => lines.push((message.id.clone(), message.status.clone())),
         }
-        if same {
+        if is_unchanged {
             return Ok(());
         }
-        ctx.line(&format!("{}: {}", message.id, message.status))?;
+        ctx.print_line(&format!("{}: {}", message.id, message.status))?;
         return ctx.flush();
     }
     let columns = columns();
-    let text = format!("{}: {} {}", message.id, message.status, bar(message, columns));
+    let text = format!("{}: {} {}", message.id, message.status, progress_bar(message, columns));
     let text = ellipsis(&escape::single_line(text.trim_end()), columns.max(2) - 1);
-    let at = lines.iter().position(|(id, _)| *id == message.id).unwrap_or_else(|| {
+    let index = lines.iter().position(|(id, _)| *id == message.id).unwrap_or_else(|| {
         lines.push((message.id.clone(), String::new()));
         lines.len()
     });
-    if at < lines.len() {
-        let up = lines.len() - at;
-        ctx.bytes(format!("\x1b[{up}A\x1b[2K\r{text}\x1b[{up}B\r").as_bytes())?;
+    if index < lines.len() {
+        let up = lines.len() - index;
+        ctx.write_bytes(format!("\x1b[{up}A\x1b[2K\r{text}\x1b[{up}B\r").as_bytes())?;
     } else {
-        ctx.line(&text)?;
+        ctx.print_line(&text)?;
     }
     ctx.flush()
 }
 
 /// `[====>     ]  1.2MB/3.4MB`.
-fn bar(message: &ProgressMessage, columns: usize) -> String {
+fn progress_bar(message: &ProgressMessage, columns: usize) -> String {
     let Some(detail) = &message.progress_detail else { return String::new() };
     let current = detail.current.unsigned_abs();
     let total = detail.total.unsigned_abs();
@@ -107,8 +107,8 @@ fn bar(message: &ProgressMessage, columns: usize) -> String {
     if columns < BAR_COLUMNS {
         return sizes;
     }
-    let full = usize::try_from(u128::from(current) * 100 / u128::from(total) / 2).unwrap_or(50);
-    format!("[{}>{}] {sizes}", "=".repeat(full), " ".repeat(50 - full.min(50)))
+    let filled = usize::try_from(u128::from(current) * 100 / u128::from(total) / 2).unwrap_or(50);
+    format!("[{}>{}] {sizes}", "=".repeat(filled), " ".repeat(50 - filled.min(50)))
 }
 
 /// The fully qualified reference: `nginx:1` becomes `docker.io/library/nginx:1`.
@@ -123,7 +123,7 @@ pub fn canonical(image: &str) -> String {
 
 /// `2026-11-22 10:21:42 +0000 UTC`.
 #[must_use]
-pub fn date(seconds: i64) -> String {
+pub fn format_date(seconds: i64) -> String {
     let time = jiff::Timestamp::from_second(seconds).map(|time| time.to_string());
     time.map_or_else(
         |_| String::new(),
@@ -140,7 +140,7 @@ mod tests {
         assert_eq!(canonical("nginx:1"), "docker.io/library/nginx:1");
         assert_eq!(canonical("me/nginx:1"), "docker.io/me/nginx:1");
         assert_eq!(canonical("h:5000/nginx:1"), "h:5000/nginx:1");
-        assert_eq!(date(0), "1970-01-01 00:00:00 +0000 UTC");
+        assert_eq!(format_date(0), "1970-01-01 00:00:00 +0000 UTC");
     }
 
     #[test]
@@ -148,8 +148,8 @@ mod tests {
         let json =
             r#"{"id":"a","status":"Downloading","progressDetail":{"current":500,"total":1000}}"#;
         let message: ProgressMessage = serde_json::from_str(json).unwrap();
-        assert_eq!(bar(&message, 80), "    500B/1kB");
-        let wide = bar(&message, 120);
+        assert_eq!(progress_bar(&message, 80), "    500B/1kB");
+        let wide = progress_bar(&message, 120);
         assert!(wide.starts_with("[=========================>  "), "{wide}");
     }
 }

@@ -14,8 +14,8 @@ pub struct Filters(BTreeMap<String, BTreeMap<String, bool>>);
 impl Filters {
     /// Builds filters from repeated `-f key=value` flags.
     #[must_use]
-    pub fn new(given: &[Filter]) -> Self {
-        given.iter().fold(Self::default(), |filters, (key, value)| filters.with(key, value))
+    pub fn new(flags: &[Filter]) -> Self {
+        flags.iter().fold(Self::default(), |filters, (key, value)| filters.with(key, value))
     }
 
     /// Adds a filter.
@@ -31,18 +31,18 @@ impl Filters {
     }
 
     /// Appends the `filters` query parameter to `path`.
-    pub fn on(&self, path: &str) -> Result<String, CliError> {
+    pub fn append_to(&self, path: &str) -> Result<String, CliError> {
         if self.0.is_empty() {
             return Ok(path.to_owned());
         }
         let json = serde_json::to_string(&self.0).map_err(CliError::BadJson)?;
-        let mark = if path.contains('?') { '&' } else { '?' };
-        Ok(format!("{path}{mark}filters={}", encode(&json)))
+        let separator = if path.contains('?') { '&' } else { '?' };
+        Ok(format!("{path}{separator}filters={}", encode(&json)))
     }
 }
 
 /// Resolves `self` to the local node's ID. Other names are returned unchanged.
-pub fn node_reference(client: &Client, name: &str) -> Result<String, CliError> {
+pub fn resolve_node(client: &Client, name: &str) -> Result<String, CliError> {
     if name != "self" {
         return Ok(name.to_owned());
     }
@@ -56,7 +56,7 @@ pub fn node_reference(client: &Client, name: &str) -> Result<String, CliError> {
 
 /// Strips the digest from a tagged image, for tables.
 #[must_use]
-pub fn tagged(image: &str) -> &str {
+pub fn strip_digest(image: &str) -> &str {
     match image.split_once('@') {
         Some((name, _)) if has_tag(name) => name,
         _ => image,
@@ -80,14 +80,14 @@ pub fn ellipsis(text: &str, length: usize) -> String {
 
 /// The first letter in upper case.
 #[must_use]
-pub fn title(text: &str) -> String {
+pub fn capitalize(text: &str) -> String {
     let mut chars = text.chars();
     chars.next().map_or_else(String::new, |first| first.to_uppercase().chain(chars).collect())
 }
 
 /// The first 12 characters of an id.
 #[must_use]
-pub fn short(id: &str) -> String {
+pub fn short_id(id: &str) -> String {
     id.chars().take(12).collect()
 }
 
@@ -99,17 +99,17 @@ mod tests {
     fn filters_are_dockers_json() {
         let filters = Filters::new(&[("name".into(), "a".into()), ("name".into(), "b".into())]);
         assert_eq!(
-            filters.on("/tasks").unwrap(),
+            filters.append_to("/tasks").unwrap(),
             "/tasks?filters=%7B%22name%22%3A%7B%22a%22%3Atrue%2C%22b%22%3Atrue%7D%7D"
         );
-        assert!(filters.on("/services?status=true").unwrap().contains("true&filters="));
-        assert_eq!(Filters::default().on("/tasks").unwrap(), "/tasks");
+        assert!(filters.append_to("/services?status=true").unwrap().contains("true&filters="));
+        assert_eq!(Filters::default().append_to("/tasks").unwrap(), "/tasks");
     }
 
     #[test]
     fn digest_is_hidden_only_if_there_is_a_tag() {
-        assert_eq!(tagged("h:5000/web:1@sha256:ab"), "h:5000/web:1");
-        assert_eq!(tagged("h:5000/web@sha256:ab"), "h:5000/web@sha256:ab");
+        assert_eq!(strip_digest("h:5000/web:1@sha256:ab"), "h:5000/web:1");
+        assert_eq!(strip_digest("h:5000/web@sha256:ab"), "h:5000/web@sha256:ab");
         assert_eq!(
             ellipsis("No such image: 10.77.0.1:5000/bb", 30),
             "No such image: 10.77.0.1:5000…"

@@ -18,7 +18,7 @@ pub fn header(image: &str) -> Result<Option<String>, CliError> {
 /// As [`header`], but an unreadable login is only a warning, because the image may be public.
 pub fn header_or_warn(ctx: &mut Context, image: &str) -> Result<Option<String>, CliError> {
     header(image).or_else(|error| {
-        ctx.error(&format!("warning: continuing without a login: {error}")).map(|()| None)
+        ctx.print_error(&format!("warning: continuing without a login: {error}")).map(|()| None)
     })
 }
 
@@ -28,7 +28,7 @@ pub fn requested_header(ctx: &mut Context, image: &str) -> Result<Option<String>
     if header.is_none()
         && let Some(advice) = missing_login(image)
     {
-        ctx.error(&format!("warning: --with-registry-auth has no effect: {advice}"))?;
+        ctx.print_error(&format!("warning: --with-registry-auth has no effect: {advice}"))?;
     }
     Ok(header)
 }

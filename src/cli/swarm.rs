@@ -9,7 +9,7 @@ use super::args::swarm::{Swarm, SwarmCommand};
 use super::context::Context;
 use super::error::{CliError, plain};
 use super::parse::value;
-use super::{DEFAULT_HOST, Hooks, StartOptions, machine, managers};
+use super::{DEFAULT_HOST, Hooks, StartOptions, host, managers};
 use crate::model::engine::node::Node;
 use crate::model::engine::swarm::{
     CaConfig, DispatcherConfig, InitRequest, JoinRequest, OrchestrationConfig, Swarm as SwarmJson,
@@ -18,7 +18,7 @@ use crate::model::engine::swarm::{
 use crate::model::engine::system::Info;
 
 /// Delay between attempts of `join --retry`.
-const RETRY_WAIT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The default daemon socket. With `--exec-root`, `init` and `join` use the socket in that
 /// directory.
@@ -74,16 +74,19 @@ pub fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
     check_availability(args.availability.as_deref())?;
     let text = |address: &Option<String>| address.clone().unwrap_or_default();
     let (advertise, listen) = (text(&args.advertise_addr), text(&args.listen_addr));
-    let check =
-        || (hooks.check_addresses)(Some(&advertise), &listen).map_err(|why| plain(advised(why)));
+    let check = || {
+        (hooks.check_addresses)(Some(&advertise), &listen)
+            .map_err(|reason| plain(with_address_hint(reason)))
+    };
     ensure_daemon(ctx, hooks, args.data_root.as_ref(), args.exec_root.as_ref(), check)?;
     let pools = args.default_addr_pool.iter().map(|text| value::pools(text));
     let default_addr_pool = pools.collect::<Result<Vec<_>, _>>().map_err(plain)?.concat();
     let history = args.task_history_limit;
-    let named = args.advertise_addr.is_some() || args.listen_addr.is_some();
+    let has_explicit_address = args.advertise_addr.is_some() || args.listen_addr.is_some();
     let mask_length = args.default_addr_pool_mask_length.unwrap_or_default();
-    let mask_length = u32::try_from(mask_length)
-        .map_err(|_large| plain(format!("invalid default-addr-pool-mask-length {mask_length}")))?;
+    let mask_length = u32::try_from(mask_length).map_err(|_overflow| {
+        plain(format!("invalid default-addr-pool-mask-length {mask_length}"))
+    })?;
     let request = InitRequest {
         listen_addr: args.listen_addr.unwrap_or_else(|| "0.0.0.0:2377".to_owned()),
         advertise_addr: args.advertise_addr.unwrap_or_default(),
@@ -108,16 +111,16 @@ pub fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
         },
         ..InitRequest::default()
     };
-    let made = ctx.client.post_for("/swarm/init", &request);
-    let id: String = made.map_err(|error| match error {
+    let response = ctx.client.post_json("/swarm/init", &request);
+    let id: String = response.map_err(|error| match error {
         CliError::Daemon { status, message } => {
-            CliError::Daemon { status, message: advised(message) }
+            CliError::Daemon { status, message: with_address_hint(message) }
         }
         error => error,
     })?;
-    ctx.line(&format!("Swarm initialized: current node ({id}) is now a manager."))?;
-    let line = join_line(ctx, "worker")?;
-    if !named && line.as_ref().is_some_and(|line| line.contains(" 127.0.0.1:")) {
+    ctx.print_line(&format!("Swarm initialized: current node ({id}) is now a manager."))?;
+    let line = join_command(ctx, "worker")?;
+    if !has_explicit_address && line.as_ref().is_some_and(|line| line.contains(" 127.0.0.1:")) {
         ctx.print(
             "\nThis host has no network address yet. Once it has one, run \
              `skep join-token worker` to add more nodes.\n",
@@ -129,8 +132,8 @@ pub fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
         ))?;
     }
     if args.autolock {
-        ctx.line("")?;
-        super::unlock::show_key(ctx)?;
+        ctx.print_line("")?;
+        super::unlock::print_key(ctx)?;
     }
     ctx.print(
         "\nTo run a first service, published on port 80 of this host:\n\n    \
@@ -158,11 +161,11 @@ fn ensure_daemon(
     match ctx.client.ping() {
         Err(CliError::NotRunning { host }) => {
             check()?;
-            machine::check_before_start(ctx, hooks, data_root)?;
+            host::check_before_start(ctx, hooks, data_root)?;
             let (data_root, exec_root) =
                 (data_root.map(PathBuf::from), exec_root.map(PathBuf::from));
             (hooks.start_daemon)(&StartOptions { host, data_root, exec_root })
-                .map_err(|why| plain(format!("cannot start the skep daemon: {why}")))
+                .map_err(|reason| plain(format!("cannot start the skep daemon: {reason}")))
         }
         other => other,
     }
@@ -200,7 +203,7 @@ pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
         availability: args.availability.unwrap_or_default(),
         ..JoinRequest::default()
     };
-    let mut told = None;
+    let mut last_error = None;
     loop {
         match ctx.client.post("/swarm/join", &request) {
             Ok(_) => break,
@@ -209,18 +212,18 @@ pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
                 if args.retry && !error.to_string().contains("already part of a swarm") =>
             {
                 let text = error.to_string();
-                if told.as_ref() != Some(&text) {
-                    ctx.error(&format!("{text}\nRetrying until the join succeeds."))?;
-                    told = Some(text);
+                if last_error.as_ref() != Some(&text) {
+                    ctx.print_error(&format!("{text}\nRetrying until the join succeeds."))?;
+                    last_error = Some(text);
                 }
-                std::thread::sleep(RETRY_WAIT);
+                std::thread::sleep(RETRY_INTERVAL);
             }
             Err(error) => return Err(error),
         }
     }
     let info: Info = ctx.client.get("/info")?;
     let role = if info.swarm.control_available { "manager" } else { "worker" };
-    ctx.line(&format!("This node joined a swarm as a {role}."))?;
+    ctx.print_line(&format!("This node joined a swarm as a {role}."))?;
     if info.swarm.control_available {
         managers::warn_if_two(ctx, info.swarm.remote_managers.len())?;
     }
@@ -240,14 +243,14 @@ pub fn join_token(args: &JoinToken, ctx: &mut Context) -> Result<(), CliError> {
         let path = format!("/swarm/update?version={}&{rotate}=true", swarm.version.index);
         ctx.client.post(&path, &swarm.spec)?;
         if !args.quiet {
-            ctx.line(&format!("Successfully rotated {role} join token.\n"))?;
+            ctx.print_line(&format!("Successfully rotated {role} join token.\n"))?;
         }
     }
     if args.quiet {
         let token = token(ctx, role)?;
-        return ctx.line(&token);
+        return ctx.print_line(&token);
     }
-    match join_line(ctx, role)? {
+    match join_command(ctx, role)? {
         Some(line) => ctx.print(&format!(
             "To add a {role} to this swarm, run the following command:\n\n    {line}\n\n"
         )),
@@ -262,7 +265,7 @@ fn token(ctx: &Context, role: &str) -> Result<String, CliError> {
 }
 
 /// The command that joins another host, or `None` if this node is not a manager.
-fn join_line(ctx: &Context, role: &str) -> Result<Option<String>, CliError> {
+fn join_command(ctx: &Context, role: &str) -> Result<Option<String>, CliError> {
     let info: Info = ctx.client.get("/info")?;
     let node: Node = ctx.client.get(&format!("/nodes/{}", info.swarm.node_id))?;
     let Some(status) = node.manager_status else { return Ok(None) };
@@ -270,7 +273,7 @@ fn join_line(ctx: &Context, role: &str) -> Result<Option<String>, CliError> {
 }
 
 /// Poll interval while waiting for a root rotation.
-const ROTATION_POLL: Duration = Duration::from_millis(200);
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shows the root certificate, or rotates it and waits until every node has a certificate from the
 /// new root.
@@ -292,39 +295,39 @@ pub fn ca(args: &Ca, ctx: &mut Context) -> Result<(), CliError> {
     if args.detach {
         return Ok(());
     }
-    let mut told = args.quiet;
+    let mut announced = args.quiet;
     loop {
         let swarm: SwarmJson = ctx.client.get("/swarm")?;
         if !swarm.root_rotation_in_progress {
             return show_root(&swarm, ctx);
         }
-        if !std::mem::replace(&mut told, true) {
-            ctx.line("Waiting until every node has a certificate of the new root.")?;
+        if !std::mem::replace(&mut announced, true) {
+            ctx.print_line("Waiting until every node has a certificate of the new root.")?;
             ctx.flush()?;
         }
-        std::thread::sleep(ROTATION_POLL);
+        std::thread::sleep(ROTATION_POLL_INTERVAL);
     }
 }
 
 fn show_root(swarm: &SwarmJson, ctx: &mut Context) -> Result<(), CliError> {
     match swarm.tls_info.trust_root.as_str() {
-        "" => ctx.line("No CA information available"),
+        "" => ctx.print_line("No CA information available"),
         root => ctx.print(root),
     }
 }
 
 /// Adds a hint about `--advertise-addr` to errors about choosing an address.
-fn advised(why: String) -> String {
-    let known =
+fn with_address_hint(reason: String) -> String {
+    let address_errors =
         ["could not choose an IP address to advertise", "could not find the system's IP address"];
-    if known.iter().any(|known| why.starts_with(known)) {
-        format!("{why} - specify one with --advertise-addr")
+    if address_errors.iter().any(|address_errors| reason.starts_with(address_errors)) {
+        format!("{reason} - specify one with --advertise-addr")
     } else {
-        why
+        reason
     }
 }
 
 pub fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
     ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(args.force)))?;
-    ctx.line("Node left the swarm.")
+    ctx.print_line("Node left the swarm.")
 }

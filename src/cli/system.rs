@@ -19,27 +19,27 @@ use crate::model::engine::system::{Info, SwarmInfo, SystemVersion};
 
 /// Prints the versions of this program and of the daemon.
 pub fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError> {
-    let own = env!("CARGO_PKG_VERSION");
+    let client_version = env!("CARGO_PKG_VERSION");
     let (os, arch) = (std::env::consts::OS, arch());
     let server = ctx.client.get_text("/version");
     if let Some(format) = args.format.as_deref() {
         let server_json = server.as_ref().ok().map(|text| serde_json::from_str::<Value>(text));
         let value = json!({
-            "Client": { "Version": own, "ApiVersion": API_VERSION, "Os": os, "Arch": arch },
+            "Client": { "Version": client_version, "ApiVersion": API_VERSION, "Os": os, "Arch": arch },
             "Server": server_json.transpose().map_err(CliError::BadJson)?,
         });
-        let printed = filled(ctx, format, value, "Versions");
+        let printed = print_template(ctx, format, value, "Versions");
         // A connection error takes precedence, since it is the cause of any missing server field.
         return server.and(printed);
     }
     ctx.print(&format!(
-        "Client:\n Version:           {own}\n API version:       {API_VERSION}\n \
+        "Client:\n Version:           {client_version}\n API version:       {API_VERSION}\n \
          OS/Arch:           {os}/{arch}\n"
     ))?;
     let server: SystemVersion = serde_json::from_str(&server?).map_err(CliError::BadJson)?;
     let mut out = String::new();
     // Writing to a `String` cannot fail.
-    if server_version(&mut out, &server).is_ok() {
+    if write_server_version(&mut out, &server).is_ok() {
         ctx.print(&out)?;
     }
     Ok(())
@@ -67,23 +67,23 @@ fn arch() -> &'static str {
     }
 }
 
-fn filled(
+fn print_template(
     ctx: &mut Context,
     format: &str,
     value: Value,
     kind: &'static str,
 ) -> Result<(), CliError> {
     let format = if format == "json" { "{{json .}}" } else { format };
-    let text = Template::parse(format)?.fill(value, kind)?;
+    let text = Template::parse(format)?.execute(value, kind)?;
     ctx.print(&Rendered(text + "\n"))
 }
 
-fn server_version(out: &mut String, server: &SystemVersion) -> fmt::Result {
+fn write_server_version(out: &mut String, server: &SystemVersion) -> fmt::Result {
     let platform = &server.platform.name;
     let title = if platform.is_empty() { String::new() } else { format!(" {platform}") };
     writeln!(out, "\nServer:{title}\n Engine:\n  Version:          {}", server.version)?;
-    let least = &server.min_api_version;
-    writeln!(out, "  API version:      {} (minimum version {least})", server.api_version)?;
+    let min_version = &server.min_api_version;
+    writeln!(out, "  API version:      {} (minimum version {min_version})", server.api_version)?;
     if !server.git_commit.is_empty() {
         writeln!(out, "  Git commit:       {}", server.git_commit)?;
     }
@@ -105,21 +105,21 @@ pub fn info(args: &InfoArgs, ctx: &mut Context) -> Result<(), CliError> {
     let text = ctx.client.get_text("/info")?;
     if let Some(format) = args.format.as_deref() {
         let value: Value = serde_json::from_str(&text).map_err(CliError::BadJson)?;
-        return filled(ctx, format, value, "Info");
+        return print_template(ctx, format, value, "Info");
     }
     let info: Info = super::format::decode_for_display(&text)?;
     let mut out = String::new();
     // Writing to a `String` cannot fail.
-    if whole(&mut out, &info).is_ok() {
+    if write_info(&mut out, &info).is_ok() {
         ctx.print(&out)?;
     }
     for warning in &info.warnings {
-        ctx.error(warning)?;
+        ctx.print_error(warning)?;
     }
     Ok(())
 }
 
-fn whole(out: &mut String, info: &Info) -> fmt::Result {
+fn write_info(out: &mut String, info: &Info) -> fmt::Result {
     writeln!(out, "Client:\n Version:    {}\n\nServer:", env!("CARGO_PKG_VERSION"))?;
     writeln!(out, " Containers: {}\n  Running: {}", info.containers, info.containers_running)?;
     writeln!(out, "  Paused: {}\n  Stopped: {}", info.containers_paused, info.containers_stopped)?;
@@ -151,7 +151,7 @@ fn whole(out: &mut String, info: &Info) -> fmt::Result {
     writeln!(out, " Init Binary: {}\n runc version: {}", info.init_binary, info.runc_commit.id)?;
     writeln!(out, " Security Options:")?;
     for option in &info.security_options {
-        security(out, option)?;
+        write_security_option(out, option)?;
     }
     writeln!(out, " Kernel Version: {}", info.kernel_version)?;
     writeln!(out, " Operating System: {}\n OSType: {}", info.operating_system, info.os_type)?;
@@ -178,14 +178,14 @@ fn whole(out: &mut String, info: &Info) -> fmt::Result {
 }
 
 /// Prints a security option such as `name=seccomp,profile=default`.
-fn security(out: &mut String, option: &str) -> fmt::Result {
+fn write_security_option(out: &mut String, option: &str) -> fmt::Result {
     for pair in option.split(',') {
         match pair.split_once('=') {
             Some(("name", name)) => writeln!(out, "  {name}")?,
             Some((key, value)) => {
-                let mut letters = key.chars();
-                let first = letters.next().map(|c| c.to_ascii_uppercase());
-                let key: String = first.into_iter().chain(letters).collect();
+                let mut chars = key.chars();
+                let first = chars.next().map(|c| c.to_ascii_uppercase());
+                let key: String = first.into_iter().chain(chars).collect();
                 writeln!(out, "   {key}: {value}")?;
             }
             None => writeln!(out, "  {pair}")?,
@@ -232,28 +232,34 @@ fn cluster(out: &mut String, swarm: &SwarmInfo, cluster: &Swarm) -> fmt::Result 
         writeln!(out, "  Data Path Port: {}", cluster.data_path_port)?;
     }
     let spec = &cluster.spec;
-    let kept = spec.orchestration.task_history_retention_limit.unwrap_or(0);
-    writeln!(out, "  Orchestration:\n   Task History Retention Limit: {kept}\n  Raft:")?;
+    let retained = spec.orchestration.task_history_retention_limit.unwrap_or(0);
+    writeln!(out, "  Orchestration:\n   Task History Retention Limit: {retained}\n  Raft:")?;
     writeln!(out, "   Snapshot Interval: {}", spec.raft.snapshot_interval)?;
-    if let Some(kept) = spec.raft.keep_old_snapshots {
-        writeln!(out, "   Number of Old Snapshots to Retain: {kept}")?;
+    if let Some(retained) = spec.raft.keep_old_snapshots {
+        writeln!(out, "   Number of Old Snapshots to Retain: {retained}")?;
     }
     writeln!(out, "   Heartbeat Tick: {}", spec.raft.heartbeat_tick)?;
     writeln!(out, "   Election Tick: {}\n  Dispatcher:", spec.raft.election_tick)?;
-    let beat = spec.dispatcher.heartbeat_period;
-    let period = Span::from_nanos(beat.unsigned_abs());
-    let [unrouted, replaced] =
+    let heartbeat = spec.dispatcher.heartbeat_period;
+    let period = Span::from_nanos(heartbeat.unsigned_abs());
+    let [stop_routing_after, replace_after] =
         [Dispatcher::default(), Dispatcher { heartbeat: period }].map(|it| {
             format_duration(i64::try_from(it.replace_after().as_nanos()).unwrap_or(i64::MAX))
         });
     let seconds = |nanos: i64| nanos.unsigned_abs() / 1_000_000_000;
-    let beat =
-        if beat < 1_000_000_000 { format_duration(beat) } else { human_duration(seconds(beat)) };
+    let heartbeat = if heartbeat < 1_000_000_000 {
+        format_duration(heartbeat)
+    } else {
+        human_duration(seconds(heartbeat))
+    };
     let expiry = human_duration(seconds(spec.ca_config.node_cert_expiry));
-    writeln!(out, "   Heartbeat Period: {beat}")?;
+    writeln!(out, "   Heartbeat Period: {heartbeat}")?;
     // Docker's daemon reports no feature level, and has other timeouts.
     if cluster.feature_level > 0 {
-        writeln!(out, "   Stop Routing After: {unrouted}\n   Replace Tasks After: {replaced}")?;
+        writeln!(
+            out,
+            "   Stop Routing After: {stop_routing_after}\n   Replace Tasks After: {replace_after}"
+        )?;
     }
     writeln!(out, "  CA Configuration:\n   Expiry Duration: {expiry}")?;
     writeln!(out, "   Force Rotate: {}", spec.ca_config.force_rotate)?;

@@ -12,17 +12,21 @@ pub fn align(lines: &[String]) -> String {
     let rows: Vec<Vec<&str>> = lines.iter().map(|line| line.split('\t').collect()).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns)
-        .map(|at| {
-            let padded = rows.iter().filter(|row| at + 1 < row.len());
-            padded.map(|row| row[at].chars().count() + PADDING).max().unwrap_or(0).max(WIDTH_MIN)
+        .map(|column| {
+            let padded = rows.iter().filter(|row| column + 1 < row.len());
+            padded
+                .map(|row| row[column].chars().count() + PADDING)
+                .max()
+                .unwrap_or(0)
+                .max(WIDTH_MIN)
         })
         .collect();
     let mut out = String::new();
     for row in rows {
-        for (at, cell) in row.iter().enumerate() {
+        for (column, cell) in row.iter().enumerate() {
             out.push_str(cell);
-            if at + 1 < row.len() {
-                let blanks = widths[at] - cell.chars().count();
+            if column + 1 < row.len() {
+                let blanks = widths[column] - cell.chars().count();
                 out.extend(std::iter::repeat_n(' ', blanks));
             }
         }
@@ -33,7 +37,7 @@ pub fn align(lines: &[String]) -> String {
 
 /// Compares names so that numbers inside them count as numbers: `web.2` before `web.10`.
 #[must_use]
-pub fn natural(a: &str, b: &str) -> Ordering {
+pub fn natural_cmp(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a, b);
     loop {
         match (left.chars().next(), right.chars().next()) {
@@ -41,8 +45,8 @@ pub fn natural(a: &str, b: &str) -> Ordering {
             (None, Some(_)) => return Ordering::Less,
             (Some(_), None) => return Ordering::Greater,
             (Some(x), Some(y)) if x.is_ascii_digit() && y.is_ascii_digit() => {
-                let (x, after_x) = number(left);
-                let (y, after_y) = number(right);
+                let (x, after_x) = split_number(left);
+                let (y, after_y) = split_number(right);
                 let order = x.len().cmp(&y.len()).then_with(|| x.cmp(y));
                 if order != Ordering::Equal {
                     return order;
@@ -58,7 +62,7 @@ pub fn natural(a: &str, b: &str) -> Ordering {
 }
 
 /// Splits off the leading digits and strips their leading zeros.
-fn number(text: &str) -> (&str, &str) {
+fn split_number(text: &str) -> (&str, &str) {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     (text[..end].trim_start_matches('0'), &text[end..])
 }
@@ -78,7 +82,7 @@ mod tests {
     #[test]
     fn names_sort_in_natural_order() {
         let mut names = ["web.10", "web.2", "web.02", "a", "web", "node-3", "node-12"];
-        names.sort_by(|a, b| natural(a, b));
+        names.sort_by(|a, b| natural_cmp(a, b));
         assert_eq!(names, ["a", "node-3", "node-12", "web", "web.02", "web.2", "web.10"]);
     }
 }

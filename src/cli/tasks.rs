@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::client::{Client, encode};
 use super::format::{Listing, Row, row};
-use super::query::{ellipsis, short, tagged, title};
-use super::table::natural;
+use super::query::{capitalize, ellipsis, short_id, strip_digest};
+use super::table::natural_cmp;
 use super::{age, cause};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
@@ -37,14 +37,14 @@ pub const LISTING: Listing<'_> = Listing {
 
 /// Resolves service and node ids to names, with one request per id.
 #[derive(Debug)]
-pub struct Names<'a> {
+pub struct NameResolver<'a> {
     client: &'a Client,
     resolve: bool,
     services: BTreeMap<String, String>,
     nodes: BTreeMap<String, String>,
 }
 
-impl<'a> Names<'a> {
+impl<'a> NameResolver<'a> {
     /// If `resolve` is false, ids are returned unchanged.
     #[must_use]
     pub fn new(client: &'a Client, resolve: bool) -> Self {
@@ -64,8 +64,8 @@ impl<'a> Names<'a> {
             return id.to_owned();
         }
         let client = self.client;
-        let found = || client.get::<Service>(&format!("/services/{}", encode(id)));
-        let name = || found().map_or_else(|_| id.to_owned(), |service| service.spec.name);
+        let fetch = || client.get::<Service>(&format!("/services/{}", encode(id)));
+        let name = || fetch().map_or_else(|_| id.to_owned(), |service| service.spec.name);
         self.services.entry(id.to_owned()).or_insert_with(name).clone()
     }
 
@@ -105,7 +105,7 @@ impl<'a> Names<'a> {
 /// waits to run, then the history, newest first. `indent` marks all but the first of a name.
 pub fn rows(
     tasks: Vec<Task>,
-    names: &mut Names<'_>,
+    names: &mut NameResolver<'_>,
     trunc: bool,
     short_ids: bool,
     indent: bool,
@@ -114,8 +114,8 @@ pub fn rows(
     let mut named: Vec<(String, Task)> =
         tasks.into_iter().map(|task| (names.task(&task), task)).collect();
     named.sort_by(|(a, x), (b, y)| {
-        let newest = age::micros(&y.created_at).cmp(&age::micros(&x.created_at));
-        natural(a, b)
+        let newest = age::parse_micros(&y.created_at).cmp(&age::parse_micros(&x.created_at));
+        natural_cmp(a, b)
             .then(precedence(x).cmp(&precedence(y)))
             .then(newest)
             .then_with(|| x.id.cmp(&y.id))
@@ -123,18 +123,19 @@ pub fn rows(
     let mut last = String::new();
     let mut out = Vec::new();
     for (name, task) in named {
-        let shown = if indent && name == last { format!(" \\_ {name}") } else { name.clone() };
+        let display_name =
+            if indent && name == last { format!(" \\_ {name}") } else { name.clone() };
         last = name;
-        out.push(line(&task, shown, names, trunc, short_ids, now));
+        out.push(task_row(&task, display_name, names, trunc, short_ids, now));
     }
     out
 }
 
 fn precedence(task: &Task) -> u8 {
-    let is_wanted = matches!(task.desired_state.as_str(), "running" | "ready" | "complete");
+    let should_run = matches!(task.desired_state.as_str(), "running" | "ready" | "complete");
     match task.status.state.as_str() {
-        "running" if is_wanted => 0,
-        _ if is_wanted && !has_ended(task) => 1,
+        "running" if should_run => 0,
+        _ if should_run && !has_ended(task) => 1,
         _ => 2,
     }
 }
@@ -145,17 +146,19 @@ fn has_ended(task: &Task) -> bool {
 }
 
 /// ` (next try in 6 s)` while the task waits for its restart delay.
-fn next_try(task: &Task, now: i64) -> String {
-    match age::micros(&task.not_before).map(|due| due.saturating_sub(now)) {
-        Some(left @ 1..) => format!(" (next try in {} s)", left.unsigned_abs().div_ceil(1_000_000)),
+fn retry_suffix(task: &Task, now: i64) -> String {
+    match age::parse_micros(&task.not_before).map(|due| due.saturating_sub(now)) {
+        Some(remaining @ 1..) => {
+            format!(" (next try in {} s)", remaining.unsigned_abs().div_ceil(1_000_000))
+        }
         Some(_) | None => String::new(),
     }
 }
 
-fn line(
+fn task_row(
     task: &Task,
     name: String,
-    names: &mut Names<'_>,
+    names: &mut NameResolver<'_>,
     trunc: bool,
     short_ids: bool,
     now: i64,
@@ -165,17 +168,20 @@ fn line(
     let limit = if is_history { ERROR_CHARS_MAX } else { WAITING_ERROR_CHARS_MAX };
     let error = match task.status.err.as_str() {
         "" => String::new(),
-        text if trunc => format!("\"{}\"", ellipsis(&cause::first(text), limit)),
+        text if trunc => format!("\"{}\"", ellipsis(&cause::lead_with_cause(text), limit)),
         text => format!("\"{text}\""),
     };
     let age = age::ago(&task.status.timestamp, now).to_lowercase();
     row([
-        ("ID", if short_ids { short(&task.id) } else { task.id.clone() }),
+        ("ID", if short_ids { short_id(&task.id) } else { task.id.clone() }),
         ("Name", name),
-        ("Image", if trunc { tagged(image).to_owned() } else { image.to_owned() }),
+        ("Image", if trunc { strip_digest(image).to_owned() } else { image.to_owned() }),
         ("Node", names.node(&task.node_id)),
-        ("DesiredState", title(&task.desired_state)),
-        ("CurrentState", format!("{} {age}{}", title(&task.status.state), next_try(task, now))),
+        ("DesiredState", capitalize(&task.desired_state)),
+        (
+            "CurrentState",
+            format!("{} {age}{}", capitalize(&task.status.state), retry_suffix(task, now)),
+        ),
         ("Error", error),
         ("Ports", ports(&task.status.port_status.ports)),
     ])

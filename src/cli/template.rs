@@ -13,7 +13,7 @@ use std::io::{self, IsTerminal};
 use serde_json::Value;
 
 use self::run::Scope;
-use self::types::{HEADING, LINE, Typed};
+use self::types::{HEADING, ROW, TypedValue};
 
 /// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
@@ -48,15 +48,15 @@ pub(super) enum Node {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Pipe {
     pub(super) text: String,
-    pub(super) sets: Sets,
+    pub(super) bindings: Bindings,
     pub(super) calls: Vec<Vec<Term>>,
 }
 
 /// The variables that receive a pipeline's result: `$x :=` declares, `$x =` assigns.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Sets {
+pub(super) struct Bindings {
     pub(super) names: Vec<String>,
-    pub(super) are_new: bool,
+    pub(super) is_declaration: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -73,8 +73,8 @@ pub(super) enum Term {
 
 impl Template {
     pub fn parse(text: &str) -> Result<Self, TemplateError> {
-        let mut parts = pieces(text)?.into_iter();
-        let (nodes, end) = block(&mut parts, 0)?;
+        let mut parts = tokenize(text)?.into_iter();
+        let (nodes, end) = parse_block(&mut parts, 0)?;
         match end {
             None => Ok(Self(nodes)),
             Some(word) => Err(TemplateError::Parse(format!("unexpected {{{{{word}}}}}"))),
@@ -83,36 +83,36 @@ impl Template {
 
     /// Evaluates the template. `kind` names the value's type in `types`. For an unknown
     /// type, a missing field prints Go's `<no value>`.
-    pub fn fill(&self, value: Value, kind: &'static str) -> Result<String, TemplateError> {
-        self.fill_for(io::stdout().is_terminal(), value, kind)
+    pub fn execute(&self, value: Value, kind: &'static str) -> Result<String, TemplateError> {
+        self.execute_for(io::stdout().is_terminal(), value, kind)
     }
 
     /// On a terminal, control characters in values are escaped. A script receives exact values.
-    fn fill_for(
+    fn execute_for(
         &self,
         terminal: bool,
         value: Value,
         kind: &'static str,
     ) -> Result<String, TemplateError> {
-        let whole = Typed { value, kind };
+        let root = TypedValue { value, kind };
         let mut out = String::new();
-        let done = Scope::new(&whole, terminal).run(&self.0, &whole, &mut out);
-        match done {
-            Err(TemplateError::Execute(at, why)) if ![LINE, HEADING].contains(&kind) => {
-                Err(TemplateError::Inspect(at, why))
+        let result = Scope::new(&root, terminal).run(&self.0, &root, &mut out);
+        match result {
+            Err(TemplateError::Execute(position, reason)) if ![ROW, HEADING].contains(&kind) => {
+                Err(TemplateError::Inspect(position, reason))
             }
-            done => done.map(|()| out),
+            result => result.map(|()| out),
         }
     }
 }
 
-enum Piece {
+enum Token {
     Text(String),
     Action(String),
 }
 
 /// Splits the source into text and actions. `{{-` and `-}}` trim adjacent whitespace.
-fn pieces(text: &str) -> Result<Vec<Piece>, TemplateError> {
+fn tokenize(text: &str) -> Result<Vec<Token>, TemplateError> {
     let mut out = Vec::new();
     let mut rest = text;
     let mut trim = false;
@@ -132,19 +132,19 @@ fn pieces(text: &str) -> Result<Vec<Piece>, TemplateError> {
         }
         trim = action.ends_with(" -");
         let action = action.strip_suffix(" -").unwrap_or(action).trim();
-        out.push(Piece::Text(before.to_owned()));
+        out.push(Token::Text(before.to_owned()));
         if !(action.starts_with("/*") && action.ends_with("*/")) {
-            out.push(Piece::Action(action.to_owned()));
+            out.push(Token::Action(action.to_owned()));
         }
         rest = &after[end + 2..];
     }
-    out.push(Piece::Text(if trim { rest.trim_start() } else { rest }.to_owned()));
+    out.push(Token::Text(if trim { rest.trim_start() } else { rest }.to_owned()));
     Ok(out)
 }
 
 /// Parses up to `end`, `else` or the end of input, and also returns the terminating action.
-fn block(
-    parts: &mut impl Iterator<Item = Piece>,
+fn parse_block(
+    parts: &mut impl Iterator<Item = Token>,
     depth: usize,
 ) -> Result<(Vec<Node>, Option<String>), TemplateError> {
     if depth > NESTING_MAX {
@@ -153,18 +153,18 @@ fn block(
     let mut nodes = Vec::new();
     while let Some(part) = parts.next() {
         let action = match part {
-            Piece::Text(text) => {
+            Token::Text(text) => {
                 nodes.push(Node::Text(text));
                 continue;
             }
-            Piece::Action(action) => action,
+            Token::Action(action) => action,
         };
         let (word, rest) = action.split_once(' ').unwrap_or((&action, ""));
         match word {
             "end" | "else" => return Ok((nodes, Some(action))),
             "if" | "with" | "range" => {
-                let pipe = statement(word, rest)?;
-                let (then, otherwise) = branches(parts, depth)?;
+                let pipe = parse_statement(word, rest)?;
+                let (then, otherwise) = parse_branches(parts, depth)?;
                 nodes.push(match word {
                     "if" => Node::If(pipe, then, otherwise),
                     "with" => Node::With(pipe, then, otherwise),
@@ -174,26 +174,26 @@ fn block(
             "define" | "template" | "block" | "break" | "continue" => {
                 return Err(TemplateError::Parse(format!("{{{{{word}}}}} is not supported")));
             }
-            _ => nodes.push(Node::Print(statement("command", &action)?)),
+            _ => nodes.push(Node::Print(parse_statement("command", &action)?)),
         }
     }
     Ok((nodes, None))
 }
 
-fn branches(
-    parts: &mut impl Iterator<Item = Piece>,
+fn parse_branches(
+    parts: &mut impl Iterator<Item = Token>,
     depth: usize,
 ) -> Result<(Vec<Node>, Vec<Node>), TemplateError> {
-    let (then, end) = block(parts, depth + 1)?;
+    let (then, end) = parse_block(parts, depth + 1)?;
     let otherwise = match end.as_deref() {
         Some("end") => return Ok((then, Vec::new())),
-        Some("else") => block(parts, depth + 1)?,
+        Some("else") => parse_block(parts, depth + 1)?,
         Some(_) => {
             let (word, rest) = ("if", end.as_deref().and_then(|e| e.strip_prefix("else if ")));
             let rest =
                 rest.ok_or_else(|| TemplateError::Parse("unexpected {{else}}".to_owned()))?;
-            let pipe = statement(word, rest)?;
-            let (inner, other) = branches(parts, depth + 1)?;
+            let pipe = parse_statement(word, rest)?;
+            let (inner, other) = parse_branches(parts, depth + 1)?;
             return Ok((then, vec![Node::If(pipe, inner, other)]));
         }
         None => return Err(TemplateError::Parse("unexpected EOF".to_owned())),
@@ -205,29 +205,29 @@ fn branches(
 }
 
 /// Parses a pipeline with optional variable declarations. Only `range` may declare two.
-fn statement(word: &str, text: &str) -> Result<Pipe, TemplateError> {
-    let (sets, text) = sets(text);
-    if sets.names.len() > if word == "range" { 2 } else { 1 } {
+fn parse_statement(word: &str, text: &str) -> Result<Pipe, TemplateError> {
+    let (bindings, text) = split_bindings(text);
+    if bindings.names.len() > if word == "range" { 2 } else { 1 } {
         return Err(TemplateError::Parse(format!("too many declarations in {word}")));
     }
-    Ok(Pipe { sets, ..pipe(text, 0)? })
+    Ok(Pipe { bindings, ..pipe(text, 0)? })
 }
 
 /// Splits off a leading `$a, $b :=` or `$a =`.
-fn sets(text: &str) -> (Sets, &str) {
+fn split_bindings(text: &str) -> (Bindings, &str) {
     let is_variable = |name: &String| {
-        let letters = name.strip_prefix('$');
-        letters.is_some_and(|it| it.chars().all(|c| c.is_alphanumeric() || c == '_'))
+        let identifier = name.strip_prefix('$');
+        identifier.is_some_and(|it| it.chars().all(|c| c.is_alphanumeric() || c == '_'))
     };
-    for (mark, are_new) in [(":=", true), ("=", false)] {
-        if let Some((front, rest)) = text.split_once(mark) {
+    for (operator, is_declaration) in [(":=", true), ("=", false)] {
+        if let Some((front, rest)) = text.split_once(operator) {
             let names: Vec<String> = front.split(',').map(|name| name.trim().to_owned()).collect();
             if names.iter().all(is_variable) {
-                return (Sets { names, are_new }, rest);
+                return (Bindings { names, is_declaration }, rest);
             }
         }
     }
-    (Sets::default(), text)
+    (Bindings::default(), text)
 }
 
 /// Parses a pipeline such as `a b | c`.
@@ -252,21 +252,21 @@ fn pipe(text: &str, depth: usize) -> Result<Pipe, TemplateError> {
     if calls.iter().any(Vec::is_empty) {
         return Err(TemplateError::Parse("missing value for command".to_owned()));
     }
-    Ok(Pipe { text: text.trim().to_owned(), sets: Sets::default(), calls })
+    Ok(Pipe { text: text.trim().to_owned(), bindings: Bindings::default(), calls })
 }
 
 fn term(text: &str, depth: usize) -> Result<(Term, &str), TemplateError> {
     if let Some(quoted) = text.strip_prefix(['"', '`']) {
         let quote = &text[..1];
         let mut end = 0;
-        while let Some(at) = quoted[end..].find(quote) {
-            end += at;
+        while let Some(position) = quoted[end..].find(quote) {
+            end += position;
             if quote == "`" || !quoted[..end].ends_with('\\') {
                 let literal = if quote == "`" {
                     Value::String(quoted[..end].to_owned())
                 } else {
                     serde_json::from_str(&text[..end + 2])
-                        .map_err(|_why| TemplateError::Parse("bad string constant".to_owned()))?
+                        .map_err(|_error| TemplateError::Parse("bad string constant".to_owned()))?
                 };
                 return Ok((Term::Literal(literal), &quoted[end + 1..]));
             }
@@ -276,16 +276,16 @@ fn term(text: &str, depth: usize) -> Result<(Term, &str), TemplateError> {
     }
     if let Some(inner) = text.strip_prefix('(') {
         let mut open = 1usize;
-        for (at, c) in inner.char_indices() {
+        for (position, c) in inner.char_indices() {
             open = match c {
                 '(' => open + 1,
                 ')' => open - 1,
                 _ => open,
             };
             if open == 0 {
-                let after = &inner[at + 1..];
+                let after = &inner[position + 1..];
                 let end = if after.starts_with('.') { word_end(after) } else { 0 };
-                let nested = pipe(&inner[..at], depth + 1)?;
+                let nested = pipe(&inner[..position], depth + 1)?;
                 return Ok((Term::Nested(nested, path(&after[..end])), &after[end..]));
             }
         }
@@ -328,12 +328,12 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn filled(text: &str) -> String {
+    fn render(text: &str) -> String {
         let value = json!({
             "Name": "web", "Self": true, "N": 3, "List": ["a", "b"], "Rows": [{"Id": "x1"}, {"Id": "x2"}],
             "Spec": {"Labels": {"x": "1"}, "Empty": ""}
         });
-        match Template::parse(text).and_then(|template| template.fill(value, "")) {
+        match Template::parse(text).and_then(|template| template.execute(value, "")) {
             Ok(text) => text,
             Err(error) => error.to_string(),
         }
@@ -342,9 +342,10 @@ mod tests {
     #[test]
     fn only_values_are_escaped_and_only_on_a_terminal() {
         let template = Template::parse("\x1b[1m{{.A}} {{json .A}}{{println}}").unwrap();
-        let fill = |terminal| template.fill_for(terminal, json!({"A": "\x1b\u{9b}"}), "").unwrap();
-        assert_eq!(fill(true), "\x1b[1m\\u001b\\u009b \"\\u001b\\u009b\"\n");
-        assert_eq!(fill(false), "\x1b[1m\x1b\u{9b} \"\\u001b\u{9b}\"\n");
+        let execute =
+            |terminal| template.execute_for(terminal, json!({"A": "\x1b\u{9b}"}), "").unwrap();
+        assert_eq!(execute(true), "\x1b[1m\\u001b\\u009b \"\\u001b\\u009b\"\n");
+        assert_eq!(execute(false), "\x1b[1m\x1b\u{9b} \"\\u001b\u{9b}\"\n");
     }
 
     #[test]
@@ -376,7 +377,7 @@ mod tests {
                 "template parsing error: template: :1: {{define}} is not supported",
             ),
         ] {
-            assert_eq!(filled(text), expected, "{text}");
+            assert_eq!(render(text), expected, "{text}");
         }
     }
 
@@ -402,22 +403,22 @@ mod tests {
                 "template parsing error: template: :1: too many declarations in if",
             ),
         ] {
-            assert_eq!(filled(text), expected, "{text}");
+            assert_eq!(render(text), expected, "{text}");
         }
     }
 
     #[test]
     fn parenthesis_nesting_is_limited() {
         let nested = |depth| format!("{{{{{}.Name{}}}}}", "(".repeat(depth), ")".repeat(depth));
-        assert_eq!(filled(&nested(NESTING_MAX)), "web");
-        let told = "template parsing error: template: :1: parentheses are nested too deeply";
-        assert_eq!(filled(&nested(15_000)), told);
+        assert_eq!(render(&nested(NESTING_MAX)), "web");
+        let expected = "template parsing error: template: :1: parentheses are nested too deeply";
+        assert_eq!(render(&nested(15_000)), expected);
     }
 
     #[test]
     fn a_missing_column_is_an_error() {
         let template = Template::parse("{{.Nope}}").unwrap();
-        let error = template.fill(json!({}), LINE).unwrap_err().to_string();
+        let error = template.execute(json!({}), ROW).unwrap_err().to_string();
         assert!(error.starts_with("failed to execute template: "), "{error}");
         assert!(error.ends_with("can't evaluate field Nope"), "{error}");
     }

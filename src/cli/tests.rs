@@ -15,7 +15,7 @@ fn split(line: &[&str]) -> Vec<String> {
 fn rewritten(line: &[&str]) -> String {
     match normalise(Skep::get_args_info(), &split(line)) {
         Ok(invocation) => invocation.args.join(" "),
-        Err(stop) => explain(&stop, 80).0.lines().next().unwrap_or("").to_owned(),
+        Err(early_exit) => explain(&early_exit, 80).0.lines().next().unwrap_or("").to_owned(),
     }
 }
 
@@ -74,14 +74,14 @@ fn docker_flag_syntax_is_normalized_for_argh() {
     ] {
         assert_eq!(rewritten(line), expected, "{line:?}");
         if let Ok(invocation) = normalise(Skep::get_args_info(), &split(line)) {
-            let words: Vec<&str> = invocation.args.iter().map(String::as_str).collect();
-            assert!(Skep::from_args(&["skep"], &words).is_ok(), "{words:?}");
+            let arguments: Vec<&str> = invocation.args.iter().map(String::as_str).collect();
+            assert!(Skep::from_args(&["skep"], &arguments).is_ok(), "{arguments:?}");
         }
     }
 }
 
 /// Command lines and their expected output.
-const TYPED: &[(&[&str], &str)] = &[
+const USAGE_CASES: &[(&[&str], &str)] = &[
     (&["service", "create", "--bogus", "x"], "unknown flag: --bogus"),
     (&["service", "create", "-n"], "unknown shorthand flag: 'n' in -n"),
     (&["service", "create", "-dn"], "unknown shorthand flag: 'n' in -dn"),
@@ -165,7 +165,7 @@ const TYPED: &[(&[&str], &str)] = &[
 
 #[test]
 fn usage_errors_name_the_problem() {
-    for (line, expected) in TYPED {
+    for (line, expected) in USAGE_CASES {
         assert_eq!(rewritten(line), *expected, "{line:?}");
     }
 }
@@ -217,9 +217,9 @@ fn every_flag_in_the_help_is_parsed() {
             continue;
         }
         let info = info(&path);
-        let needed =
+        let required =
             argv::synopsis(&info).split(' ').filter(|w| !w.is_empty() && !w.starts_with('['));
-        let words: Vec<String> = needed.map(|_| "a=1".to_owned()).collect();
+        let arguments: Vec<String> = required.map(|_| "a=1".to_owned()).collect();
         for flag in argv::flags(&info) {
             flags += 1;
             let value = match flag.kind {
@@ -244,9 +244,11 @@ fn every_flag_in_the_help_is_parsed() {
             for spelling in spellings {
                 let mut line = split(&path);
                 line.extend(spelling);
-                line.extend(words.clone());
-                let invocation = normalise(Skep::get_args_info(), &line)
-                    .unwrap_or_else(|stop| panic!("{line:?}: {}", explain(&stop, 80).0));
+                line.extend(arguments.clone());
+                let invocation =
+                    normalise(Skep::get_args_info(), &line).unwrap_or_else(|early_exit| {
+                        panic!("{line:?}: {}", explain(&early_exit, 80).0)
+                    });
                 let rewritten: Vec<&str> = invocation.args.iter().map(String::as_str).collect();
                 assert!(rewritten.contains(&flag.long), "{line:?}: {rewritten:?}");
                 let parsed = Skep::from_args(&["skep"], &rewritten);

@@ -8,13 +8,13 @@ use crate::base::text_file;
 
 /// What is wrong with a file's content.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Problem {
+pub(super) struct ContentError {
     /// Counted from 1; `None` if the problem concerns the whole file.
     pub(super) line: Option<usize>,
     pub(super) cause: String,
 }
 
-impl Problem {
+impl ContentError {
     pub(super) fn at(line: usize, cause: impl Into<String>) -> Self {
         Self { line: Some(line), cause: cause.into() }
     }
@@ -41,21 +41,23 @@ pub(super) fn read(
     if bytes.len() as u64 > bytes_max {
         return Err(plain(format!("{path}: larger than {bytes_max} bytes")));
     }
-    decode(&bytes, in_comment).map_err(|problem| problem.in_file(path))
+    decode(&bytes, in_comment).map_err(|error| error.in_file(path))
 }
 
-fn decode(bytes: &[u8], in_comment: fn(&str) -> bool) -> Result<String, Problem> {
+fn decode(bytes: &[u8], in_comment: fn(&str) -> bool) -> Result<String, ContentError> {
     let text = text_file::decode(bytes)
-        .or_else(|_| text_file::decode(&cut_invalid_comments(bytes, in_comment)))
-        .map_err(|error| Problem::at(error.line, error.to_string()))?;
+        .or_else(|_| text_file::decode(&truncate_invalid_comments(bytes, in_comment)))
+        .map_err(|error| ContentError::at(error.line, error.to_string()))?;
     match text.lines().position(|line| line.contains('\0')) {
-        Some(at) => Err(Problem::at(at + 1, "the file has a zero byte; save it as UTF-8 text")),
+        Some(index) => {
+            Err(ContentError::at(index + 1, "the file has a zero byte; save it as UTF-8 text"))
+        }
         None => Ok(text),
     }
 }
 
 /// Ends each comment at its first byte that is not UTF-8.
-fn cut_invalid_comments(bytes: &[u8], in_comment: fn(&str) -> bool) -> Vec<u8> {
+fn truncate_invalid_comments(bytes: &[u8], in_comment: fn(&str) -> bool) -> Vec<u8> {
     let is_line_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
     let mut out = Vec::with_capacity(bytes.len());
     for line in bytes.split_inclusive(is_line_end) {
@@ -87,8 +89,8 @@ mod tests {
             (b"\xff\xfe#\0\n\0A", 2, "not valid UTF-16"),
             (b"A=1\n\nB=\0", 3, "zero byte"),
         ] {
-            let problem = decode(bytes).unwrap_err();
-            assert!(problem.line == Some(line) && problem.cause.contains(cause), "{problem:?}");
+            let error = decode(bytes).unwrap_err();
+            assert!(error.line == Some(line) && error.cause.contains(cause), "{error:?}");
         }
     }
 

@@ -18,8 +18,8 @@ pub fn unlock(ctx: &mut Context) -> Result<(), CliError> {
         "" | "inactive" => return Err(plain("Error: This node is not part of a swarm")),
         _ => return Err(plain("Error: swarm is not locked")),
     }
-    let key = prompt::hidden_line(ctx, "Enter unlock key: ")?;
-    ctx.client.post("/swarm/unlock", &UnlockKey { unlock_key: key }).map(drop)
+    let unlock_key = prompt::read_hidden_line(ctx, "Enter unlock key: ")?;
+    ctx.client.post("/swarm/unlock", &UnlockKey { unlock_key }).map(drop)
 }
 
 /// Shows or rotates the unlock key.
@@ -33,30 +33,30 @@ pub fn unlock_key(args: &UnlockKeyArgs, ctx: &mut Context) -> Result<(), CliErro
             format!("/swarm/update?version={}&rotateManagerUnlockKey=true", swarm.version.index);
         ctx.client.post(&path, &swarm.spec)?;
         if !args.quiet {
-            ctx.line("Successfully rotated manager unlock key.\n")?;
+            ctx.print_line("Successfully rotated manager unlock key.\n")?;
         }
     }
     if args.quiet {
-        let key = key(ctx)?;
-        return ctx.line(&key);
+        let unlock_key = fetch_key(ctx)?;
+        return ctx.print_line(&unlock_key);
     }
-    show_key(ctx)
+    print_key(ctx)
 }
 
-fn key(ctx: &Context) -> Result<String, CliError> {
-    let answer: UnlockKey = ctx.client.get("/swarm/unlockkey")?;
-    if answer.unlock_key.is_empty() {
+fn fetch_key(ctx: &Context) -> Result<String, CliError> {
+    let response: UnlockKey = ctx.client.get("/swarm/unlockkey")?;
+    if response.unlock_key.is_empty() {
         return Err(plain("no unlock key is set"));
     }
-    Ok(answer.unlock_key)
+    Ok(response.unlock_key)
 }
 
 /// Prints the unlock key with instructions.
-pub fn show_key(ctx: &mut Context) -> Result<(), CliError> {
-    let key = key(ctx)?;
+pub fn print_key(ctx: &mut Context) -> Result<(), CliError> {
+    let unlock_key = fetch_key(ctx)?;
     ctx.print(&format!(
         "To unlock a swarm manager after it restarts, run the `skep unlock`\ncommand and provide the \
-         following key:\n\n    {key}\n\nRemember to store this key in a password manager, since \
+         following key:\n\n    {unlock_key}\n\nRemember to store this key in a password manager, since \
          without it you\nwill not be able to restart the manager.\n"
     ))
 }
@@ -68,8 +68,8 @@ pub fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     let numbers = [cert_expiry, dispatcher_heartbeat, task_history_limit];
     let switches = [autolock, rebalance];
     if numbers.iter().all(|it| it.is_none()) && switches.iter().all(|it| it.is_none()) {
-        let place = CommandContext { path: "update".to_owned(), info: Update::get_args_info() };
-        return ctx.print(&help::text(&place, columns()));
+        let context = CommandContext { path: "update".to_owned(), info: Update::get_args_info() };
+        return ctx.print(&help::render(&context, columns()));
     }
     let mut swarm: Swarm = ctx.client.get("/swarm")?;
     let spec = &mut swarm.spec;
@@ -87,10 +87,10 @@ pub fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     spec.encryption_config.auto_lock_managers = autolock.unwrap_or(locked_before);
     let locked = spec.encryption_config.auto_lock_managers;
     ctx.client.post(&format!("/swarm/update?version={}", swarm.version.index), &swarm.spec)?;
-    ctx.line("Swarm updated.")?;
+    ctx.print_line("Swarm updated.")?;
     if locked && !locked_before {
-        ctx.line("")?;
-        show_key(ctx)?;
+        ctx.print_line("")?;
+        print_key(ctx)?;
     }
     Ok(())
 }

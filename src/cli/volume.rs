@@ -2,13 +2,13 @@
 
 use super::args::volume::{Create, Inspect, Ls, Prune, Release, Rm, VolumeCommand};
 use super::client::encode;
-use super::context::{Context, confirmed};
+use super::context::{Context, confirm};
 use super::error::{CliError, plain};
 use super::format::{self, Listing, Row, row, with_labels};
-use super::query::{Filters, title};
+use super::query::{Filters, capitalize};
 use super::service::create::labels;
 use super::service::update::warn;
-use super::table::natural;
+use super::table::natural_cmp;
 use crate::base::units::human_size;
 use crate::model::engine::volume::{
     ClusterVolume, ClusterVolumeList, Volume, VolumeCreate, VolumeList, VolumesPruneReport,
@@ -60,56 +60,58 @@ fn create(args: Create, ctx: &mut Context) -> Result<(), CliError> {
         driver_opts: labels(&args.opt),
         labels: labels(&args.label),
     };
-    let volume: Volume = ctx.client.post_for("/volumes/create", &request)?;
-    ctx.line(&volume.name)
+    let volume: Volume = ctx.client.post_json("/volumes/create", &request)?;
+    ctx.print_line(&volume.name)
 }
 
 fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     let get = |name: &str| ctx.client.get_text(&format!("/volumes/{}", encode(name)));
-    let (text, failed) = format::inspect_all("Volume", &args.volumes, args.format.as_deref(), get)?;
+    let (text, errors) = format::inspect_all("Volume", &args.volumes, args.format.as_deref(), get)?;
     ctx.print(&text)?;
-    format::told(ctx, &failed)
+    format::report_errors(ctx, &errors)
 }
 
 fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
-    let found: VolumeList = ctx.client.get(&Filters::new(&args.filter).on("/volumes")?)?;
-    warn(ctx, &found.warnings)?;
-    let mut volumes = found.volumes;
-    volumes.sort_by(|a, b| natural(&a.name, &b.name));
-    let rows: Vec<Row> = volumes.iter().map(line).collect();
+    let listed: VolumeList = ctx.client.get(&Filters::new(&args.filter).append_to("/volumes")?)?;
+    warn(ctx, &listed.warnings)?;
+    let mut volumes = listed.volumes;
+    volumes.sort_by(|a, b| natural_cmp(&a.name, &b.name));
+    let rows: Vec<Row> = volumes.iter().map(volume_row).collect();
     ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
 }
 
-fn line(volume: &Volume) -> Row {
-    let line = row([
+fn volume_row(volume: &Volume) -> Row {
+    let cells = row([
         ("Driver", volume.driver.clone()),
         ("Name", volume.name.clone()),
         ("Mountpoint", volume.mountpoint.clone()),
         ("Scope", volume.scope.clone()),
         ("Size", "N/A".to_owned()),
     ]);
-    with_labels(line, &volume.labels)
+    with_labels(cells, &volume.labels)
 }
 
 fn list_cluster(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
-    let found: ClusterVolumeList =
-        ctx.client.get(&Filters::new(&args.filter).on("/skep/volumes")?)?;
-    warn(ctx, &found.warnings)?;
-    let mut volumes = found.volumes;
-    volumes.sort_by(|a, b| natural(&a.name, &b.name).then(natural(&a.node_name, &b.node_name)));
+    let listed: ClusterVolumeList =
+        ctx.client.get(&Filters::new(&args.filter).append_to("/skep/volumes")?)?;
+    warn(ctx, &listed.warnings)?;
+    let mut volumes = listed.volumes;
+    volumes.sort_by(|a, b| {
+        natural_cmp(&a.name, &b.name).then(natural_cmp(&a.node_name, &b.node_name))
+    });
     if args.quiet {
         volumes.dedup_by(|a, b| a.name == b.name);
     }
-    let rows: Vec<Row> = volumes.iter().map(cluster_line).collect();
+    let rows: Vec<Row> = volumes.iter().map(cluster_volume_row).collect();
     ctx.print(&CLUSTER_LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
 }
 
-fn cluster_line(volume: &ClusterVolume) -> Row {
+fn cluster_volume_row(volume: &ClusterVolume) -> Row {
     row([
         ("Name", volume.name.clone()),
         ("Node", volume.node_name.clone()),
         ("NodeID", volume.node_id.clone()),
-        ("NodeState", title(&volume.node_state)),
+        ("NodeState", capitalize(&volume.node_state)),
         ("Claimed", if volume.claimed { "yes" } else { "no" }.to_owned()),
         ("Services", volume.services.join(",")),
     ])
@@ -117,8 +119,8 @@ fn cluster_line(volume: &ClusterVolume) -> Row {
 
 fn release(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     let name = &args.volume;
-    let found: ClusterVolumeList = ctx.client.get("/skep/volumes")?;
-    let copies = || found.volumes.iter().filter(|volume| volume.name == *name);
+    let listed: ClusterVolumeList = ctx.client.get("/skep/volumes")?;
+    let copies = || listed.volumes.iter().filter(|volume| volume.name == *name);
     let unavailable =
         |copy: &ClusterVolume| matches!(copy.node_state.as_str(), "down" | "drained" | "removed");
     // If some claims are on unavailable nodes, the manager keeps the others.
@@ -136,37 +138,37 @@ fn release(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
         nodes.join(", ")
     );
     if args.force {
-        ctx.error(&warning)?;
-    } else if !confirmed(ctx, &warning)? {
+        ctx.print_error(&warning)?;
+    } else if !confirm(ctx, &warning)? {
         return Err(plain(format!("volume {name:?} was not released")));
     }
     ctx.client.post_empty(&format!("/skep/volumes/{}/release", encode(name)))?;
-    ctx.line(name)
+    ctx.print_line(name)
 }
 
 fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
-    let what = if args.all { "all" } else { "anonymous" };
+    let scope = if args.all { "all" } else { "anonymous" };
     let warning = format!(
-        "WARNING! This will remove {what} local volumes not used by a container or a service."
+        "WARNING! This will remove {scope} local volumes not used by a container or a service."
     );
-    if !args.force && !confirmed(ctx, &warning)? {
+    if !args.force && !confirm(ctx, &warning)? {
         return Ok(());
     }
     let mut filters = Filters::new(&args.filter);
     if args.all {
         filters = filters.with("all", "true");
     }
-    let path = filters.on("/volumes/prune")?;
+    let path = filters.append_to("/volumes/prune")?;
     let report: VolumesPruneReport =
         serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
     if !report.volumes_deleted.is_empty() {
-        ctx.line("Deleted Volumes:")?;
+        ctx.print_line("Deleted Volumes:")?;
         for name in &report.volumes_deleted {
-            ctx.line(name)?;
+            ctx.print_line(name)?;
         }
-        ctx.line("")?;
+        ctx.print_line("")?;
     }
-    ctx.line(&format!("Total reclaimed space: {}", human_size(report.space_reclaimed)))
+    ctx.print_line(&format!("Total reclaimed space: {}", human_size(report.space_reclaimed)))
 }
 
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
@@ -174,7 +176,7 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     for name in &args.volumes {
         let force = if args.force { "?force=1" } else { "" };
         match ctx.client.delete(&format!("/volumes/{}{force}", encode(name))) {
-            Ok(_) => ctx.line(name)?,
+            Ok(_) => ctx.print_line(name)?,
             Err(error) => errors.push(error.to_string()),
         }
     }

@@ -38,7 +38,7 @@ pub trait Files {
 /// - Networks, volumes, secrets and configs that no active service uses are removed.
 /// - `version`, `include`, `extends`, `env_file` and `label_file` are gone. Extensions (`x-…`) remain
 ///   only at the top level, and `x-skep` also in services, ports and volumes. Their values are not coerced:
-///   `yes`, `1.10` and interpolated numbers are strings.
+///   `random_bool`, `1.10` and interpolated numbers are strings.
 ///
 /// None of this holds for a project that was loaded without interpolation: it can only be printed.
 #[derive(Debug)]

@@ -16,11 +16,11 @@ use crate::logic::raft::io::Ticket;
 
 use crate::base::id::{ClusterId, NodeId, TaskId};
 use crate::daemon::event_loop::proposals::LEADERLESS;
-use crate::daemon::executor::execs::{self, ExecLine, ExecWork};
-use crate::daemon::executor::lanes::Absent;
-use crate::daemon::executor::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLogs, Said};
+use crate::daemon::executor::actions::Work;
+use crate::daemon::executor::execs::{self, ExecClient, ExecServer};
+use crate::daemon::executor::lanes::MissingImage;
+use crate::daemon::executor::logs::{BATCHES_MAX, LocalLogs, LogMessage, LogsError, RemoteLogs};
 use crate::daemon::executor::stale_images::StaleImages;
-use crate::daemon::executor::steps::Work;
 pub use crate::daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
 use crate::daemon::rpc::{RpcEvent, VolumeQuery};
 use crate::daemon::storage::records;
@@ -30,21 +30,21 @@ use crate::host::images::Lease;
 pub use crate::host::images::{ImageStore, InUse};
 use crate::host::net::Net;
 pub use crate::host::runtime::Runtime;
-use crate::logic::worker::io::{Exit, Outcome, Probed, RefusedPort};
+use crate::logic::worker::io::{Exit, Outcome, ProbeResult, RefusedPort};
 use crate::model::node::{NodeDescription, Role};
-use crate::model::peer::{AskedExec, AskedLogs};
+use crate::model::peer::{ExecRequest, LogsRequest};
 use crate::model::task::Task;
 use crate::model::unlock_key::UnlockKey;
 
 /// Timeout for a command.
-pub(super) const COMMAND_SECS_MAX: u64 = 30;
+pub(super) const COMMAND_TIMEOUT_SECS: u64 = 30;
 
 /// Timeout for `leave`, which first stops and removes this node's tasks. The CLI's timeout is
 /// longer.
-const LEAVE_SECS_MAX: u64 = 240;
+const LEAVE_TIMEOUT_SECS: u64 = 240;
 
 /// Timeout for host shutdown.
-const DOWN_SECS_MAX: u64 = 60;
+const SHUTDOWN_TIMEOUT_SECS: u64 = 60;
 
 /// The API's handle to the daemon. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -57,16 +57,16 @@ pub struct Handle {
 pub(super) struct Shared {
     pub(super) event_loop: Sender<Event>,
     pub(super) swarm: RwLock<SwarmState>,
-    pub(super) facts: Facts,
+    pub(super) host_info: HostInfo,
     pub(super) images: Arc<ImageStore>,
     pub(super) runtime: Arc<Runtime>,
     pub(super) data: DataRoot,
     pub(super) net: Arc<Net>,
-    pub(super) plane: DataplaneConfig,
+    pub(super) proxy_config: DataplaneConfig,
     /// Published ports that this node cannot bind.
-    pub(super) refused: RwLock<Vec<RefusedPort>>,
+    pub(super) refused_ports: RwLock<Vec<RefusedPort>>,
     /// Why the leader rejects this node's session.
-    pub(super) refusal: RwLock<Option<String>>,
+    pub(super) session_rejection: RwLock<Option<String>>,
     /// Since when this node's manager has known no leader.
     pub(super) leaderless_since: RwLock<Option<Instant>>,
 }
@@ -80,25 +80,25 @@ impl Shared {
     }
 
     /// Records whether this node's manager is without a leader.
-    pub(super) fn note_leaderless(&self, leaderless: bool) {
+    pub(super) fn set_leaderless(&self, leaderless: bool) {
         let mut since = self.leaderless_since.write().unwrap_or_else(PoisonError::into_inner);
         *since = leaderless.then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// Records the ports that the proxy rejected in its latest routing table.
-    pub(super) fn note_refused(&self, refused: &[RefusedPort]) {
-        let mut known = self.refused.write().unwrap_or_else(PoisonError::into_inner);
-        if *known != refused {
-            refused.clone_into(&mut known);
+    pub(super) fn set_refused_ports(&self, refused: &[RefusedPort]) {
+        let mut current = self.refused_ports.write().unwrap_or_else(PoisonError::into_inner);
+        if *current != refused {
+            refused.clone_into(&mut current);
         }
     }
 
     /// Records or clears the reason why the session was rejected. Returns true if it changed.
-    pub(super) fn note_refusal(&self, refusal: Option<String>) -> bool {
-        let mut known = self.refusal.write().unwrap_or_else(PoisonError::into_inner);
-        let is_news = *known != refusal;
-        *known = refusal;
-        is_news
+    pub(super) fn set_session_rejection(&self, refusal: Option<String>) -> bool {
+        let mut current = self.session_rejection.write().unwrap_or_else(PoisonError::into_inner);
+        let changed = *current != refusal;
+        *current = refusal;
+        changed
     }
 }
 
@@ -106,59 +106,59 @@ impl Shared {
 #[derive(Debug)]
 pub(super) enum Event {
     /// A manager command and its response channel.
-    Command { command: Command, answer: SyncSender<Result<Reply, Failure>> },
+    Command { command: Command, reply_tx: SyncSender<Result<Reply, RequestError>> },
     /// List this node's tasks.
-    LocalTasks { answer: SyncSender<Result<Vec<Arc<Task>>, Failure>> },
+    LocalTasks { reply_tx: SyncSender<Result<Vec<Arc<Task>>, RequestError>> },
     /// Create a single-node cluster.
-    Init { request: InitRequest, answer: SyncSender<Result<NodeId, Failure>> },
+    Init { request: InitRequest, reply_tx: SyncSender<Result<NodeId, RequestError>> },
     /// Join a cluster.
-    Join { request: JoinRequest, answer: SyncSender<Result<Role, Failure>> },
+    Join { request: JoinRequest, reply_tx: SyncSender<Result<Role, RequestError>> },
     /// Get the join tokens and the root CA.
-    Tokens { answer: SyncSender<Result<Tokens, Failure>> },
+    Tokens { reply_tx: SyncSender<Result<Tokens, RequestError>> },
     /// Change the join tokens or the CA.
-    ChangeTrust { change: TrustChange, answer: SyncSender<Result<Reply, Failure>> },
+    ChangeTrust { change: TrustChange, reply_tx: SyncSender<Result<Reply, RequestError>> },
     /// Get the unlock key, or `None` if autolock is off.
-    UnlockKey { answer: SyncSender<Result<Option<UnlockKey>, Failure>> },
+    UnlockKey { reply_tx: SyncSender<Result<Option<UnlockKey>, RequestError>> },
     /// Change autolock or rotate the unlock key.
-    ChangeLock { change: LockChange, answer: SyncSender<Result<Reply, Failure>> },
+    ChangeLock { change: LockChange, reply_tx: SyncSender<Result<Reply, RequestError>> },
     /// Unlock this manager.
-    Unlock { key: UnlockKey, answer: SyncSender<Result<(), Failure>> },
+    Unlock { key: UnlockKey, reply_tx: SyncSender<Result<(), RequestError>> },
     /// Leave the cluster and remove its state.
-    Leave { force: bool, answer: SyncSender<Result<(), Failure>> },
+    Leave { force: bool, reply_tx: SyncSender<Result<(), RequestError>> },
     /// Ask a node for logs.
-    Logs { node: NodeId, asked: AskedLogs, said: Sender<Said> },
+    Logs { node: NodeId, request: LogsRequest, messages: Sender<LogMessage> },
     /// Ask a node whether these tasks run a stale image.
     CheckImages { node: NodeId, tasks: Vec<TaskId>, reply: SyncSender<(NodeId, bool)> },
     /// Run a process in a container of a node.
-    Exec { node: NodeId, work: Box<ExecWork> },
+    Exec { node: NodeId, work: Box<ExecServer> },
     /// Ask a manager which volumes of this worker services refer to.
     Volumes(VolumeQuery),
     /// The host is shutting down: notify the leader and stop the containers.
-    GoDown { answer: SyncSender<Result<(), Failure>> },
+    HostShutdown { reply_tx: SyncSender<Result<(), RequestError>> },
     /// All writes up to and including this ticket are durable.
     Persisted { ticket: Ticket },
     /// This write and all later ones did not reach the log.
-    PersistRefused { ticket: Ticket, reason: String },
+    PersistFailed { ticket: Ticket, reason: String },
     /// A snapshot through this index is durable.
     SnapshotSaved { index: u64 },
     /// Saving the snapshot failed.
-    SnapshotRefused { index: u64 },
+    SnapshotFailed { index: u64 },
     /// A task action finished.
-    Acted { task: TaskId, outcome: Outcome },
+    ActionFinished { task: TaskId, outcome: Outcome },
     /// An action needs an image that must be pulled first.
-    Absent { image: Absent, task: TaskId, work: Work },
+    ImageMissing { image: MissingImage, task: TaskId, work: Work },
     /// A pull finished, with a lease on the image or the outcome for the waiting tasks.
-    Pulled { image: Absent, pulled: Result<Arc<Lease>, Outcome> },
+    PullFinished { image: MissingImage, pulled: Result<Arc<Lease>, Outcome> },
     /// A file system that tasks wait for has been mounted.
     Mounted { point: String },
     /// A health check probe finished.
-    Probed { task: TaskId, probed: Probed },
+    ProbeFinished { task: TaskId, probed: ProbeResult },
     /// A container exited.
     Exited { task: TaskId, exit: Exit },
     /// The proxy applied a routing table.
     RoutesApplied { generation: u64, refused: Vec<RefusedPort> },
     /// An event from a connection to another node.
-    Link(RpcEvent),
+    Rpc(RpcEvent),
     /// The gossip state changed.
     Gossip,
     /// Stop the daemon.
@@ -180,7 +180,7 @@ pub enum SwarmState {
 
 /// Static information about the host and the daemon.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
+pub struct HostInfo {
     pub description: NodeDescription,
     /// Kernel release.
     pub kernel: String,
@@ -197,14 +197,14 @@ pub struct Facts {
 
 /// A stream of task logs from one node.
 #[derive(Debug)]
-pub enum Lines {
+pub enum LogStream {
     Local(LocalLogs),
     Remote(RemoteLogs),
 }
 
 /// Why a request failed. `Display` gives the user-facing message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum RequestError {
     /// The manager rejected the command.
     #[error(transparent)]
     Refused(CommandError),
@@ -233,7 +233,9 @@ pub enum Failure {
     #[error("{0}")]
     JoinRefused(String),
     /// A join is in progress; 503.
-    #[error("This node is already joining a swarm: wait for the join, or stop the daemon to cancel it")]
+    #[error(
+        "This node is already joining a swarm: wait for the join, or stop the daemon to cancel it"
+    )]
     Joining,
     /// Docker's text for a second `init`; 503.
     #[error(
@@ -272,7 +274,7 @@ pub enum Failure {
     Host(String),
     /// The request timed out but may still take effect; 504.
     #[error("the daemon did not answer in time; the request may still take effect")]
-    Late,
+    Timeout,
     /// The daemon is stopping; 503.
     #[error("the daemon is stopping")]
     Stopping,
@@ -286,21 +288,21 @@ impl Handle {
     /// Sends a command to the manager.
     ///
     /// # Errors
-    /// [`Failure::Refused`] with the manager's reason, [`Failure::NoSwarm`], [`Failure::Late`] or
-    /// [`Failure::Stopping`].
-    pub fn command(&self, command: Command) -> Result<Reply, Failure> {
-        self.ask(|answer| Event::Command { command, answer })
+    /// [`RequestError::Refused`] with the manager's reason, [`RequestError::NoSwarm`], [`RequestError::Timeout`] or
+    /// [`RequestError::Stopping`].
+    pub fn command(&self, command: Command) -> Result<Reply, RequestError> {
+        self.send_request(|reply_tx| Event::Command { command, reply_tx })
     }
 
     /// Returns a snapshot of the cluster's objects.
     ///
     /// # Errors
     /// As [`command`](Self::command).
-    pub fn view(&self) -> Result<Arc<View>, Failure> {
+    pub fn view(&self) -> Result<Arc<View>, RequestError> {
         match self.command(Command::Read)? {
             Reply::View(view) => Ok(view),
             Reply::Created { .. } | Reply::Done => {
-                Err(Failure::Host("unexpected response from the manager to a read".to_owned()))
+                Err(RequestError::Host("unexpected response from the manager to a read".to_owned()))
             }
         }
     }
@@ -315,9 +317,9 @@ impl Handle {
     /// This node's tasks with their current status. Needs no manager.
     ///
     /// # Errors
-    /// [`Failure::NotInSwarm`] or [`Failure::Locked`].
-    pub fn local_tasks(&self) -> Result<Vec<Arc<Task>>, Failure> {
-        self.ask(|answer| Event::LocalTasks { answer })
+    /// [`RequestError::NotInSwarm`] or [`RequestError::Locked`].
+    pub fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
+        self.send_request(|reply_tx| Event::LocalTasks { reply_tx })
     }
 
     /// Whether this node is in a swarm.
@@ -332,84 +334,88 @@ impl Handle {
     /// Creates a single-node cluster.
     ///
     /// # Errors
-    /// [`Failure::AlreadySwarm`], [`Failure::Invalid`] for an unusable address, or
-    /// [`Failure::Host`].
-    pub fn init(&self, request: InitRequest) -> Result<NodeId, Failure> {
-        self.ask(|answer| Event::Init { request, answer })
+    /// [`RequestError::AlreadySwarm`], [`RequestError::Invalid`] for an unusable address, or
+    /// [`RequestError::Host`].
+    pub fn init(&self, request: InitRequest) -> Result<NodeId, RequestError> {
+        self.send_request(|reply_tx| Event::Init { request, reply_tx })
     }
 
     /// Joins a cluster and returns the role that the token grants.
     ///
     /// # Errors
-    /// [`Failure::AlreadySwarm`], [`Failure::Invalid`] for invalid input, or [`Failure::Join`] if
+    /// [`RequestError::AlreadySwarm`], [`RequestError::Invalid`] for invalid input, or [`RequestError::Join`] if
     /// the managers are unreachable or reject the request. A failed join leaves no state behind.
-    pub fn join(&self, request: JoinRequest) -> Result<Role, Failure> {
-        self.ask(|answer| Event::Join { request, answer })
+    pub fn join(&self, request: JoinRequest) -> Result<Role, RequestError> {
+        self.send_request(|reply_tx| Event::Join { request, reply_tx })
     }
 
     /// Returns the join tokens and the root CA.
     ///
     /// # Errors
-    /// [`Failure::NoSwarm`] or [`Failure::NotManager`].
-    pub fn tokens(&self) -> Result<Tokens, Failure> {
-        self.ask(|answer| Event::Tokens { answer })
+    /// [`RequestError::NoSwarm`] or [`RequestError::NotManager`].
+    pub fn tokens(&self) -> Result<Tokens, RequestError> {
+        self.send_request(|reply_tx| Event::Tokens { reply_tx })
     }
 
     /// Changes the cluster's join tokens or CA.
     ///
     /// # Errors
-    /// As [`tokens`](Self::tokens) and [`command`](Self::command); [`Failure::Invalid`] if the
+    /// As [`tokens`](Self::tokens) and [`command`](Self::command); [`RequestError::Invalid`] if the
     /// certificate lifetime is too short.
-    pub fn change_trust(&self, change: TrustChange) -> Result<(), Failure> {
-        self.ask(|answer| Event::ChangeTrust { change, answer }).map(drop)
+    pub fn change_trust(&self, change: TrustChange) -> Result<(), RequestError> {
+        self.send_request(|reply_tx| Event::ChangeTrust { change, reply_tx }).map(drop)
     }
 
     /// Returns the unlock key, or `None` if autolock is off.
     ///
     /// # Errors
     /// As [`tokens`](Self::tokens).
-    pub fn unlock_key(&self) -> Result<Option<UnlockKey>, Failure> {
-        self.ask(|answer| Event::UnlockKey { answer })
+    pub fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {
+        self.send_request(|reply_tx| Event::UnlockKey { reply_tx })
     }
 
     /// Turns autolock on or off, or rotates the unlock key.
     ///
     /// # Errors
-    /// As [`command`](Self::command), and [`Failure::Invalid`] if there is no key to rotate.
-    pub fn change_lock(&self, change: LockChange) -> Result<(), Failure> {
-        self.ask(|answer| Event::ChangeLock { change, answer }).map(drop)
+    /// As [`command`](Self::command), and [`RequestError::Invalid`] if there is no key to rotate.
+    pub fn change_lock(&self, change: LockChange) -> Result<(), RequestError> {
+        self.send_request(|reply_tx| Event::ChangeLock { change, reply_tx }).map(drop)
     }
 
     /// Unlocks this manager. Tasks are unaffected.
     ///
     /// # Errors
-    /// [`Failure::WrongKey`], [`Failure::NotLocked`] or [`Failure::Host`].
-    pub fn unlock(&self, key: UnlockKey) -> Result<(), Failure> {
-        self.ask(|answer| Event::Unlock { key, answer })
+    /// [`RequestError::WrongKey`], [`RequestError::NotLocked`] or [`RequestError::Host`].
+    pub fn unlock(&self, key: UnlockKey) -> Result<(), RequestError> {
+        self.send_request(|reply_tx| Event::Unlock { key, reply_tx })
     }
 
     /// Leaves the cluster and removes its containers, networks and state from this node.
     ///
     /// # Errors
-    /// [`Failure::NotInSwarm`], or [`Failure::LastManager`] without `force`.
-    pub fn leave(&self, force: bool) -> Result<(), Failure> {
-        self.ask_for(LEAVE_SECS_MAX, |answer| Event::Leave { force, answer })
+    /// [`RequestError::NotInSwarm`], or [`RequestError::LastManager`] without `force`.
+    pub fn leave(&self, force: bool) -> Result<(), RequestError> {
+        self.send_request_with_timeout(LEAVE_TIMEOUT_SECS, |reply_tx| Event::Leave {
+            force,
+            reply_tx,
+        })
     }
 
     /// Opens the task logs of a local or remote node.
     ///
     /// # Errors
     /// If local logs cannot be read. Remote errors are reported when the first line is read.
-    pub fn logs(&self, node: NodeId, asked: AskedLogs) -> Result<Lines, LogsError> {
-        let here = matches!(self.swarm(), SwarmState::Active { node: own, .. } if own == node);
-        if here {
-            return LocalLogs::open(self.runtime(), &asked).map(Lines::Local);
+    pub fn logs(&self, node: NodeId, request: LogsRequest) -> Result<LogStream, LogsError> {
+        let is_local =
+            matches!(self.swarm(), SwarmState::Active { node: local, .. } if local == node);
+        if is_local {
+            return LocalLogs::open(self.runtime(), &request).map(LogStream::Local);
         }
-        let (said, hears) = async_channel::bounded(BATCHES_MAX);
-        if let Err(err) = self.shared.event_loop.try_send(Event::Logs { node, asked, said }) {
+        let (messages, receiver) = async_channel::bounded(BATCHES_MAX);
+        if let Err(err) = self.shared.event_loop.try_send(Event::Logs { node, request, messages }) {
             log::warn!("cannot request logs from node {node}: {err}");
         }
-        Ok(Lines::Remote(RemoteLogs::new(hears)))
+        Ok(LogStream::Remote(RemoteLogs::new(receiver)))
     }
 
     /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
@@ -420,15 +426,15 @@ impl Handle {
         let (reply, replies) = sync_channel(tasks.len());
         let mut stale = BTreeMap::new();
         for (node, tasks) in tasks {
-            let result = if matches!(self.swarm(), SwarmState::Active { node: own, .. } if own == node)
+            let result = if matches!(self.swarm(), SwarmState::Active { node: local, .. } if local == node)
             {
                 self.shared.stale_images().any(&tasks).map(|it| stale.extend([(node, it)]))
             } else {
                 let event = Event::CheckImages { node, tasks, reply: reply.clone() };
                 self.shared.event_loop.try_send(event).map_err(|err| err.to_string())
             };
-            if let Err(why) = result {
-                log::warn!("cannot check the images of node {node}: {why}");
+            if let Err(reason) = result {
+                log::warn!("cannot check the images of node {node}: {reason}");
             }
         }
         drop(reply);
@@ -440,14 +446,14 @@ impl Handle {
     /// Runs a process in a container on a local or remote node. Never blocks. Errors arrive as the
     /// last message; if the daemon is busy, the channel closes without one.
     #[must_use]
-    pub fn exec(&self, node: NodeId, asked: AskedExec) -> ExecLine {
-        let (line, work) = execs::line(asked);
+    pub fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient {
+        let (client, work) = execs::channel(request);
         if let Err(err) =
             self.shared.event_loop.try_send(Event::Exec { node, work: Box::new(work) })
         {
             log::warn!("cannot request an exec from node {node}: {err}");
         }
-        line
+        client
     }
 
     /// Prepares for host shutdown. Notifies the leader so that replacements start immediately,
@@ -455,24 +461,27 @@ impl Handle {
     /// daemon.
     ///
     /// # Errors
-    /// [`Failure::Stopping`] or [`Failure::Late`].
-    pub fn go_down(&self) -> Result<(), Failure> {
-        self.ask_for(DOWN_SECS_MAX, |answer| Event::GoDown { answer })
+    /// [`RequestError::Stopping`] or [`RequestError::Timeout`].
+    pub fn shut_down_host(&self) -> Result<(), RequestError> {
+        self.send_request_with_timeout(SHUTDOWN_TIMEOUT_SECS, |reply_tx| Event::HostShutdown {
+            reply_tx,
+        })
     }
 
     #[must_use]
-    pub fn facts(&self) -> &Facts {
-        &self.shared.facts
+    pub fn host_info(&self) -> &HostInfo {
+        &self.shared.host_info
     }
 
     /// This node's current problems, as user-facing warnings.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let refused = self.shared.refused.read().unwrap_or_else(PoisonError::into_inner);
+        let refused = self.shared.refused_ports.read().unwrap_or_else(PoisonError::into_inner);
         let ports = refused.iter().map(|port| {
             format!("port {} is not published on this node: {}", port.key, port.reason)
         });
-        let refusal = self.shared.refusal.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let refusal =
+            self.shared.session_rejection.read().unwrap_or_else(PoisonError::into_inner).clone();
         self.shared.net.warnings().into_iter().chain(ports).chain(refusal).collect()
     }
 
@@ -480,9 +489,9 @@ impl Handle {
     ///
     /// # Errors
     /// If the proxy does not respond.
-    pub fn counters(&self) -> Result<Option<DataplaneStats>, Failure> {
-        Dataplane::look(self.shared.plane.clone())
-            .map_err(|err| Failure::Host(crate::base::chain::text(&err)))
+    pub fn counters(&self) -> Result<Option<DataplaneStats>, RequestError> {
+        Dataplane::read_stats(self.shared.proxy_config.clone())
+            .map_err(|err| RequestError::Host(crate::base::error_chain::format(&err)))
     }
 
     #[must_use]
@@ -495,23 +504,23 @@ impl Handle {
     ///
     /// # Errors
     /// If a task record cannot be read. No image may be removed in that case.
-    pub fn images_in_use(&self) -> Result<InUse, Failure> {
+    pub fn images_in_use(&self) -> Result<InUse, RequestError> {
         records::images_in_use(&self.shared.data)
-            .map_err(|err| Failure::Host(crate::base::chain::text(&err)))
+            .map_err(|err| RequestError::Host(crate::base::error_chain::format(&err)))
     }
 
     /// Reads this node's tasks from their records on disk.
-    pub fn own_tasks(&self) -> Result<Vec<Arc<Task>>, Failure> {
+    pub fn recorded_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
         records::tasks(&self.shared.data)
-            .map_err(|err| Failure::Host(crate::base::chain::text(&err)))
+            .map_err(|err| RequestError::Host(crate::base::error_chain::format(&err)))
     }
 
     /// Asks a manager which of these volumes services refer to.
     ///
     /// # Errors
     /// When no manager responds, or it runs an older release.
-    pub fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
-        self.ask(|answer| Event::Volumes(VolumeQuery { names, answer }))
+    pub fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError> {
+        self.send_request(|reply_tx| Event::Volumes(VolumeQuery { names, answer: reply_tx }))
     }
 
     pub(super) fn data(&self) -> &DataRoot {
@@ -524,32 +533,32 @@ impl Handle {
         &self.shared.runtime
     }
 
-    fn ask<T>(
+    fn send_request<T>(
         &self,
-        event: impl FnOnce(SyncSender<Result<T, Failure>>) -> Event,
-    ) -> Result<T, Failure> {
-        self.ask_for(COMMAND_SECS_MAX, event)
+        event: impl FnOnce(SyncSender<Result<T, RequestError>>) -> Event,
+    ) -> Result<T, RequestError> {
+        self.send_request_with_timeout(COMMAND_TIMEOUT_SECS, event)
     }
 
-    fn ask_for<T>(
+    fn send_request_with_timeout<T>(
         &self,
         secs: u64,
-        event: impl FnOnce(SyncSender<Result<T, Failure>>) -> Event,
-    ) -> Result<T, Failure> {
-        let (answer, answered) = sync_channel(1);
-        match self.shared.event_loop.try_send(event(answer)) {
+        event: impl FnOnce(SyncSender<Result<T, RequestError>>) -> Event,
+    ) -> Result<T, RequestError> {
+        let (reply_tx, reply_rx) = sync_channel(1);
+        match self.shared.event_loop.try_send(event(reply_tx)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
-                return Err(Failure::Refused(CommandError::Busy(
+                return Err(RequestError::Refused(CommandError::Busy(
                     "the daemon is busy: too many pending requests, try again".to_owned(),
                 )));
             }
-            Err(TrySendError::Closed(_)) => return Err(Failure::Stopping),
+            Err(TrySendError::Closed(_)) => return Err(RequestError::Stopping),
         }
-        match answered.recv_timeout(Duration::from_secs(secs)) {
+        match reply_rx.recv_timeout(Duration::from_secs(secs)) {
             Ok(result) => result,
-            Err(RecvTimeoutError::Timeout) => Err(Failure::Late),
-            Err(RecvTimeoutError::Disconnected) => Err(Failure::Stopping),
+            Err(RecvTimeoutError::Timeout) => Err(RequestError::Timeout),
+            Err(RecvTimeoutError::Disconnected) => Err(RequestError::Stopping),
         }
     }
 }

@@ -27,15 +27,15 @@ use async_channel::Receiver;
 use nix::sys::stat::{Mode, umask};
 
 use self::event_loop::{Ended, EventLoop};
-use self::handle::{Event, Failure, Handle, Shared, SwarmState};
-use self::lifecycle::enter::Entry;
+use self::handle::{Event, Handle, RequestError, Shared, SwarmState};
+use self::lifecycle::enter::SwarmEntry;
 use self::lifecycle::node::Host;
 use self::options::Options;
 use self::security::locked::After;
 use self::storage::identity::Identity;
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::host;
-use crate::host::vault::{Found, Locked, Vault};
+use crate::host::vault::{Locked, Vault, VaultStatus};
 
 /// Capacity of the event queue. When it is full, internal threads block and API requests fail as
 /// busy.
@@ -43,9 +43,9 @@ const EVENTS_MAX: usize = 4_096;
 
 /// A fatal error. It is printed with its causes once, when the daemon exits.
 #[derive(Debug, thiserror::Error)]
-#[error("{doing}")]
+#[error("{operation}")]
 pub struct Fatal {
-    doing: String,
+    operation: String,
     #[source]
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
@@ -53,14 +53,14 @@ pub struct Fatal {
 impl Fatal {
     /// Wraps an error with a description of the failed operation.
     pub fn new(
-        doing: impl Into<String>,
+        operation: impl Into<String>,
         source: impl std::error::Error + Send + Sync + 'static,
     ) -> Self {
-        Self { doing: doing.into(), source: Some(Box::new(source)) }
+        Self { operation: operation.into(), source: Some(Box::new(source)) }
     }
 
-    fn told(doing: impl Into<String>) -> Self {
-        Self { doing: doing.into(), source: None }
+    fn message(operation: impl Into<String>) -> Self {
+        Self { operation: operation.into(), source: None }
     }
 }
 
@@ -79,12 +79,12 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
         Err((text, code)) => {
             let mut text = text;
             text.push('\n');
-            host::log::plain(&text, code != 0);
+            host::log::print_plain(&text, code != 0);
             return ExitCode::from(code);
         }
     };
     if let Some(file) = &options.clock_offset {
-        host::os::clock::set_wrong_by(file.clone());
+        host::os::clock::set_offset_file(file.clone());
     }
     // Use Docker's umask. With one inherited from a hardened shell, only root could read a
     // container's files.
@@ -93,14 +93,14 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
     match serve(&options, start_api) {
         Ok(()) => ExitCode::SUCCESS,
         Err(fatal) => {
-            log::error!("{}", chain::text(&fatal));
+            log::error!("{}", error_chain::format(&fatal));
             ExitCode::FAILURE
         }
     }
 }
 
 fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
-    if let Err(err) = host::os::process::raise_files() {
+    if let Err(err) = host::os::process::raise_nofile_limit() {
         log::warn!("cannot raise the limit of open files: {err}");
     }
     lifecycle::signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
@@ -111,21 +111,21 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
     let shared = Arc::new(Shared {
         event_loop: sender.clone(),
         swarm: RwLock::new(SwarmState::Inactive),
-        facts: host.facts.clone(),
+        host_info: host.info.clone(),
         images: Arc::clone(&host.images),
         runtime: Arc::clone(&host.runtime),
         data: host.data.clone(),
         net: Arc::clone(&host.net),
-        plane: host.plane.clone(),
-        refused: RwLock::default(),
-        refusal: RwLock::default(),
+        proxy_config: host.proxy_config.clone(),
+        refused_ports: RwLock::default(),
+        session_rejection: RwLock::default(),
         leaderless_since: RwLock::default(),
     });
-    let socket = options.socket().map_err(Fatal::told)?;
+    let socket = options.socket().map_err(Fatal::message)?;
     let mut identity = Identity::read(&options.data_root)
         .map_err(|err| Fatal::new("cannot read the node identity", err))?;
     if identity.as_ref().is_none_or(|identity| identity.leaving) {
-        host.sweep(identity.is_some())?;
+        host.remove_leftovers(identity.is_some())?;
         identity = None;
     }
     let mut api = None;
@@ -133,15 +133,18 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
         if api.is_none() {
             let handle = Handle::new(Arc::clone(&shared));
             api = Some(start_api(handle, &socket, &options.exec_root.join("api.sock"))?);
-            host::install::upgrade::settle();
+            host::install::upgrade::clean_up_interrupted();
             host::install::notify::ready();
-            follow_release();
+            update_systemd_unit();
             log::info!("ready on {}", socket.display());
         }
         Ok(())
     };
-    let lives = lives(&host, &shared, &events, identity, &mut start);
-    smol::future::block_on(smol::future::or(lives, host::install::notify::alive()))?;
+    let lifecycle_loop = run_lifecycle(&host, &shared, &events, identity, &mut start);
+    smol::future::block_on(smol::future::or(
+        lifecycle_loop,
+        host::install::notify::run_watchdog(),
+    ))?;
     host::install::notify::stopping();
     if let Some(stop) = api {
         stop();
@@ -152,10 +155,10 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
 
 /// Updates the daemon's systemd unit in the background, since an older release may have installed
 /// it.
-fn follow_release() {
+fn update_systemd_unit() {
     let renew = || {
-        if let Err(err) = host::install::systemd::renew() {
-            log::warn!("cannot update the daemon's systemd unit: {}", chain::text(&err));
+        if let Err(err) = host::install::systemd::update_units() {
+            log::warn!("cannot update the daemon's systemd unit: {}", error_chain::format(&err));
         }
     };
     if host::install::systemd::is_booted()
@@ -166,85 +169,90 @@ fn follow_release() {
 }
 
 /// Removes the swarm state after the node failed to start.
-fn give_up(host: &Host, fatal: &Fatal) -> Failure {
+fn abort_start(host: &Host, fatal: &Fatal) -> RequestError {
     if let Err(err) = host.remove_swarm() {
-        log::error!("{} (the next start tries again)", chain::text(&err));
+        log::error!("{} (the next start tries again)", error_chain::format(&err));
     }
-    Failure::Host(chain::text(fatal))
+    RequestError::Host(error_chain::format(fatal))
 }
 
 /// Stops the node's threads. At host shutdown, stops its containers first.
 async fn stop(
     host: &Host,
     mut node: event_loop::Node,
-    goes_down: bool,
+    is_host_shutdown: bool,
     events: &Receiver<Event>,
 ) -> Result<(), Fatal> {
-    if goes_down {
-        host.stop_what_runs(&mut node.acts, &node.plane, events).await;
+    if is_host_shutdown {
+        host.stop_tasks_for_shutdown(&mut node.acts, &node.plane, events).await;
     }
     node.stop();
-    host.files.finish();
+    host.state_writer.flush();
     Ok(())
 }
 
 /// The result of starting the node.
-enum Begun {
-    Node(Box<EventLoop>),
+enum StartOutcome {
+    Running(Box<EventLoop>),
     /// The node is a manager that is waiting for its unlock key.
     Locked(Locked),
     /// The node failed to start, and the pending `init` or `join` has received the error.
-    Refused,
+    Failed,
 }
 
 /// Starts the node and completes a pending `init` or `join`.
-async fn begin(
+async fn start_node(
     host: &Arc<Host>,
     shared: &Arc<Shared>,
-    known: &Identity,
-    entry: Option<Entry>,
-) -> Result<Begun, Fatal> {
-    let made = match &entry {
-        Some(Entry::Made { unlock, .. }) => unlock.as_ref().map(|(vault, _)| vault.clone()),
-        Some(Entry::Joined { .. }) | None => None,
+    node_identity: &Identity,
+    entry: Option<SwarmEntry>,
+) -> Result<StartOutcome, Fatal> {
+    let new_vault = match &entry {
+        Some(SwarmEntry::Created { unlock, .. }) => unlock.as_ref().map(|(vault, _)| vault.clone()),
+        Some(SwarmEntry::Joined { .. }) | None => None,
     };
-    let found = match made {
-        Some(vault) => Ok(Found::Open(vault)),
-        None => Vault::find(&host.data),
+    let found = match new_vault {
+        Some(vault) => Ok(VaultStatus::Open(vault)),
+        None => Vault::load(&host.data),
     };
     let started = match found.map_err(|err| Fatal::new("cannot read the keys of this node", err)) {
-        Ok(Found::Locked(locked)) if entry.is_none() => return Ok(Begun::Locked(locked)),
-        Ok(Found::Locked(_)) => Err(Fatal::told("found locked keys from another swarm")),
-        Ok(Found::Open(vault)) => Host::start_node(host, known, shared, vault),
+        Ok(VaultStatus::Locked(locked)) if entry.is_none() => {
+            return Ok(StartOutcome::Locked(locked));
+        }
+        Ok(VaultStatus::Locked(_)) => Err(Fatal::message("found locked keys from another swarm")),
+        Ok(VaultStatus::Open(vault)) => Host::start_node(host, node_identity, shared, vault),
         Err(fatal) => Err(fatal),
     };
     match (started, entry) {
-        (Ok(mut event_loop), Some(Entry::Made { founding, certificate_life, unlock, answer })) => {
+        (
+            Ok(mut event_loop),
+            Some(SwarmEntry::Created { bootstrap, certificate_validity, unlock, reply_tx }),
+        ) => {
             event_loop.lock.found(unlock.map(|(_, key)| key));
-            event_loop.answer_init(founding, certificate_life, answer);
-            Ok(Begun::Node(Box::new(event_loop)))
+            event_loop.set_pending_init(bootstrap, certificate_validity, reply_tx);
+            Ok(StartOutcome::Running(Box::new(event_loop)))
         }
-        (Ok(event_loop), Some(Entry::Joined { role, answer })) => {
+        (Ok(event_loop), Some(SwarmEntry::Joined { role, reply_tx })) => {
             event_loop.tell_api();
-            event_loop::reply(&answer, Ok(role));
-            Ok(Begun::Node(Box::new(event_loop)))
+            event_loop::reply(&reply_tx, Ok(role));
+            Ok(StartOutcome::Running(Box::new(event_loop)))
         }
-        (Ok(event_loop), None) => Ok(Begun::Node(Box::new(event_loop))),
+        (Ok(event_loop), None) => Ok(StartOutcome::Running(Box::new(event_loop))),
         // A failure after `init` or `join` is returned to the caller. For an existing node it is
         // fatal.
-        (Err(fatal), Some(how)) => {
-            if matches!(how, Entry::Joined { .. }) {
+        (Err(fatal), Some(swarm_entry)) => {
+            if matches!(swarm_entry, SwarmEntry::Joined { .. }) {
                 host.withdraw().await;
             }
-            how.refuse(give_up(host, &fatal));
-            Ok(Begun::Refused)
+            swarm_entry.fail(abort_start(host, &fatal));
+            Ok(StartOutcome::Failed)
         }
         (Err(fatal), None) => Err(fatal),
     }
 }
 
 /// Alternates between being in a swarm and waiting to enter one, until the daemon is stopped.
-async fn lives(
+async fn run_lifecycle(
     host: &Arc<Host>,
     shared: &Arc<Shared>,
     events: &Receiver<Event>,
@@ -253,27 +261,37 @@ async fn lives(
 ) -> Result<(), Fatal> {
     let mut entry = None;
     loop {
-        let Some(known) = identity.take() else {
+        let Some(node_identity) = identity.take() else {
             start()?;
-            let Some((made, how)) = lifecycle::enter::enter(host, events).await else {
+            let Some((new_identity, swarm_entry)) =
+                lifecycle::enter::wait_for_swarm(host, events).await
+            else {
                 host.close();
                 return Ok(());
             };
-            (identity, entry) = (Some(made), Some(how));
+            (identity, entry) = (Some(new_identity), Some(swarm_entry));
             continue;
         };
-        let event_loop = match begin(host, shared, &known, entry.take()).await? {
-            Begun::Node(event_loop) => event_loop,
-            Begun::Refused => continue,
-            Begun::Locked(keys) => {
+        let event_loop = match start_node(host, shared, &node_identity, entry.take()).await? {
+            StartOutcome::Running(event_loop) => event_loop,
+            StartOutcome::Failed => continue,
+            StartOutcome::Locked(keys) => {
                 // The daemon may have stopped between enabling autolock and deleting the copies.
                 if let Err(err) = host.sealed.clear() {
-                    log::error!("cannot remove the sealed secrets: {}", chain::text(&err));
+                    log::error!("cannot remove the sealed secrets: {}", error_chain::format(&err));
                 }
-                let hands = Host::hands(host, &known, shared, |_task| None)?;
+                let runner = Host::start_task_runner(host, &node_identity, shared, |_task| None)?;
                 event_loop::publish(shared, SwarmState::Locked);
                 start()?;
-                match security::locked::run(host, shared, known.clone(), keys, hands, events).await
+                match security::locked::run(
+                    host,
+                    shared,
+                    node_identity.clone(),
+                    keys,
+                    runner,
+                    events,
+                )
+                .await
                 {
                     After::Unlocked(event_loop) => event_loop,
                     After::Stopped => return Ok(()),
@@ -283,20 +301,20 @@ async fn lives(
         };
         event_loop.tell_api();
         start()?;
-        let (node, ended) = event_loop.run(events).await;
-        match ended {
+        let (node, exit) = event_loop.run(events).await;
+        match exit {
             Ended::Stop | Ended::GoesDown => {
-                host.keep_known(node.worker.facts());
-                return stop(host, node, ended == Ended::GoesDown, events).await;
+                host.write_mesh_cache(node.worker.mesh_records());
+                return stop(host, node, exit == Ended::GoesDown, events).await;
             }
             Ended::Broken(reason) => {
                 node.stop();
-                return Err(Fatal::told(format!("{reason} (containers keep running)")));
+                return Err(Fatal::message(format!("{reason} (containers keep running)")));
             }
             Ended::Leave => {
                 event_loop::publish(shared, SwarmState::Inactive);
-                let (acts, others) = node.parts();
-                host.leave(acts, others, known, events).await;
+                let (actions, stop_threads) = node.into_parts();
+                host.leave(actions, stop_threads, node_identity, events).await;
             }
         }
     }

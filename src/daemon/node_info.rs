@@ -9,12 +9,12 @@ use std::sync::Once;
 use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
 
-use crate::base::chain;
-use crate::daemon::handle::Facts;
+use crate::base::error_chain;
+use crate::daemon::handle::HostInfo;
 use crate::daemon::options::Options;
 use crate::host::images;
-use crate::host::net::reached;
-use crate::host::os::device_events::is_meant;
+use crate::host::net::reachable_subnets;
+use crate::host::os::device_events::is_host_device;
 use crate::host::runtime::Runtime;
 use crate::logic::manager::wire::DESCRIPTION_BYTES_MAX;
 use crate::model::cluster::FEATURE_LEVEL;
@@ -37,7 +37,7 @@ const VOLUME_HEAD_BYTES: usize = 3;
 const PATH_HEAD_BYTES: usize = 2;
 
 /// Reads the host information at startup.
-pub(super) fn read(options: &Options, runc: &str) -> Facts {
+pub(super) fn read(options: &Options, runc: &str) -> HostInfo {
     let (kernel, hostname, machine) = match uname() {
         Ok(names) => (
             names.release().to_string_lossy().into_owned(),
@@ -54,14 +54,14 @@ pub(super) fn read(options: &Options, runc: &str) -> Facts {
         .map(|label| label.split_once('=').unwrap_or((label, "")))
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .collect();
-    Facts {
+    HostInfo {
         description: NodeDescription {
             hostname,
             platform: platform(&machine),
             nano_cpus: u64::try_from(cpus).unwrap_or(1).saturating_mul(1_000_000_000),
             memory_bytes: memory,
             // Already validated at startup.
-            generic: options.generic().unwrap_or_default(),
+            generic: options.generic_resources().unwrap_or_default(),
             engine_labels,
             engine_version: env!("CARGO_PKG_VERSION").to_owned(),
             devices: devices(Path::new("/dev")),
@@ -84,9 +84,12 @@ pub(super) fn read(options: &Options, runc: &str) -> Facts {
 }
 
 /// The node's description with its current routes, devices and volumes.
-pub(super) fn as_of_now(description: &NodeDescription, runtime: &Runtime) -> NodeDescription {
-    let routes = reached().unwrap_or_else(|err| {
-        log::warn!("cannot read the host's routes: {}", chain::text(&err));
+pub(super) fn current_description(
+    description: &NodeDescription,
+    runtime: &Runtime,
+) -> NodeDescription {
+    let routes = reachable_subnets().unwrap_or_else(|err| {
+        log::warn!("cannot read the host's routes: {}", error_chain::format(&err));
         description.routes.clone()
     });
     let volumes = bounded_volumes(runtime.volumes().index().named());
@@ -115,7 +118,7 @@ fn bounded_volumes(mut volumes: Vec<NodeVolume>) -> Option<Vec<NodeVolume>> {
 /// Paths of devices and of the directories that contain them.
 #[derive(Default)]
 struct Devices {
-    found: BTreeSet<String>,
+    paths: BTreeSet<String>,
     /// Symlinks to devices, as in `/dev/serial/by-id`. Omitted first if the list is too long.
     links: BTreeSet<String>,
 }
@@ -123,60 +126,60 @@ struct Devices {
 /// Lists the devices below `root` and the directories that contain them, sorted and truncated to
 /// the reporting limits. Skips unreadable entries and non-UTF-8 paths.
 fn devices(root: &Path) -> Vec<String> {
-    static SAID: Once = Once::new();
+    static DEVICES_WARNED: Once = Once::new();
     let mut all = Devices::default();
     all.walk(root, DEVICE_DEPTH_MAX);
-    let (kept, left) = all.bounded();
-    if let Some(first) = left.first() {
-        SAID.call_once(|| {
+    let (reported, omitted) = all.bounded();
+    if let Some(first) = omitted.first() {
+        DEVICES_WARNED.call_once(|| {
             log::warn!(
                 "too many devices to report: services may not find {} of them, such as {first}",
-                left.len()
+                omitted.len()
             );
         });
     }
-    kept
+    reported
 }
 
 impl Devices {
     /// Splits the paths into those that fit the limits, sorted, and the rest.
     fn bounded(self) -> (Vec<String>, Vec<String>) {
-        let (mut kept, mut left) = (Vec::new(), Vec::new());
-        let mut room = DEVICES_BYTES_MAX;
-        for path in self.found.into_iter().chain(self.links) {
+        let (mut reported, mut omitted) = (Vec::new(), Vec::new());
+        let mut remaining = DEVICES_BYTES_MAX;
+        for path in self.paths.into_iter().chain(self.links) {
             let bytes = path.len() + PATH_HEAD_BYTES;
-            if kept.len() < DEVICES_MAX && bytes <= room {
-                room -= bytes;
-                kept.push(path);
+            if reported.len() < DEVICES_MAX && bytes <= remaining {
+                remaining -= bytes;
+                reported.push(path);
             } else {
-                left.push(path);
+                omitted.push(path);
             }
         }
-        kept.sort();
-        (kept, left)
+        reported.sort();
+        (reported, omitted)
     }
 
-    /// Collects the devices in `folder` and below. Returns whether it found any.
-    fn walk(&mut self, folder: &Path, depth: usize) -> bool {
-        let Ok(entries) = std::fs::read_dir(folder) else { return false };
+    /// Collects the devices in `dir` and below. Returns whether it found any.
+    fn walk(&mut self, dir: &Path, depth: usize) -> bool {
+        let Ok(entries) = std::fs::read_dir(dir) else { return false };
         let mut any = false;
         for entry in entries.flatten() {
             let (path, kind) = (entry.path(), entry.file_type());
             let (Some(text), Ok(kind)) = (path.to_str(), kind) else { continue };
-            if !is_meant(&entry) {
+            if !is_host_device(&entry) {
                 continue;
             }
-            let holds = if kind.is_dir() {
+            let has_device = if kind.is_dir() {
                 depth > 1 && self.walk(&path, depth - 1)
             } else if kind.is_symlink() {
                 path.metadata().is_ok_and(|target| is_device(target.file_type()))
             } else {
                 is_device(kind)
             };
-            if holds {
+            if has_device {
                 any = true;
-                let of = if kind.is_symlink() { &mut self.links } else { &mut self.found };
-                of.insert(text.to_owned());
+                let set = if kind.is_symlink() { &mut self.links } else { &mut self.paths };
+                set.insert(text.to_owned());
             }
         }
         any
@@ -190,7 +193,7 @@ fn is_device(kind: FileType) -> bool {
 /// Maps `uname -m` output to Docker's platform names, as used for image selection.
 #[must_use]
 pub fn platform(machine: &str) -> Platform {
-    let images::Platform { os, architecture, variant } = images::Platform::of_kernel(machine);
+    let images::Platform { os, architecture, variant } = images::Platform::from_kernel(machine);
     Platform { os, arch: architecture, variant }
 }
 
@@ -221,27 +224,27 @@ mod tests {
         assert!(devices(Path::new("/proc/self/fdinfo")).is_empty());
         let mut all = Devices::default();
         assert!(all.walk(Path::new("/"), 2), "/dev contains devices");
-        assert!(all.found.contains("/dev") && all.found.contains("/dev/null"));
+        assert!(all.paths.contains("/dev") && all.paths.contains("/dev/null"));
         assert!(!Devices::default().walk(Path::new("/"), 1), "they are too deep");
     }
 
     /// Models `/dev/serial/by-id`, which gives stable names to USB devices whose numbers change.
     #[test]
     fn symlinks_to_devices_are_listed() {
-        let folder = std::env::temp_dir().join(format!("skep-links-{}", std::process::id()));
-        std::fs::create_dir_all(folder.join("by-id")).unwrap();
+        let dir = std::env::temp_dir().join(format!("skep-links-{}", std::process::id()));
+        std::fs::create_dir_all(dir.join("by-id")).unwrap();
         for (name, target) in [("stick", "/dev/null"), ("gone", "/dev/nothing"), ("etc", "/etc")] {
-            std::os::unix::fs::symlink(target, folder.join("by-id").join(name)).unwrap();
+            std::os::unix::fs::symlink(target, dir.join("by-id").join(name)).unwrap();
         }
         // A world-writable directory like `/dev/shm`, where any user can create any number of
         // links.
-        let open = folder.join("open");
+        let open = dir.join("open");
         std::fs::create_dir(&open).unwrap();
         std::os::unix::fs::symlink("/dev/null", open.join("stick")).unwrap();
         std::fs::set_permissions(&open, PermissionsExt::from_mode(0o1777)).unwrap();
-        let found = devices(&folder);
-        std::fs::remove_dir_all(&folder).unwrap();
-        let path = |name: &str| folder.join(name).display().to_string();
+        let found = devices(&dir);
+        std::fs::remove_dir_all(&dir).unwrap();
+        let path = |name: &str| dir.join(name).display().to_string();
         assert_eq!(found, [path("by-id"), path("by-id/stick")]);
     }
 
@@ -249,10 +252,10 @@ mod tests {
     fn symlinks_are_omitted_first_when_over_the_limit() {
         let found: BTreeSet<String> = (0..99).map(|n| format!("/dev/x/tty{n}")).collect();
         let links = (0..300).map(|n| format!("/dev/by-id/{n:0250}")).collect();
-        let (kept, left) = Devices { found: found.clone(), links }.bounded();
-        assert!(found.iter().all(|path| kept.contains(path)) && kept.len() > found.len());
-        assert_eq!(kept.len() + left.len(), 399);
-        let description = NodeDescription { devices: kept, ..NodeDescription::default() };
+        let (reported, omitted) = Devices { paths: found.clone(), links }.bounded();
+        assert!(found.iter().all(|path| reported.contains(path)) && reported.len() > found.len());
+        assert_eq!(reported.len() + omitted.len(), 399);
+        let description = NodeDescription { devices: reported, ..NodeDescription::default() };
         assert!(wire::encode_description(&description, FEATURE_LEVEL).is_ok());
     }
 

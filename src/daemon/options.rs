@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use argh::{ArgsInfo, FromArgs};
 
-use crate::base::{chain, nearest};
+use crate::base::{error_chain, nearest};
 use crate::host::images;
 use crate::model::resource::Generic;
 
@@ -61,15 +61,15 @@ impl Options {
     /// Returns the text to print and the exit code: 0 for `--help`, 125 for an unknown flag, 1 for
     /// an invalid value.
     pub fn parse(args: &[String]) -> Result<Self, (String, u8)> {
-        let mut words = Vec::with_capacity(args.len());
+        let mut arguments = Vec::with_capacity(args.len());
         for arg in args {
             match arg.split_once('=') {
-                Some((flag, value)) if flag.starts_with("--") => words.extend([flag, value]),
-                Some(_) | None => words.push(arg),
+                Some((flag, value)) if flag.starts_with("--") => arguments.extend([flag, value]),
+                Some(_) | None => arguments.push(arg),
             }
         }
-        check_flags(&words).map_err(|text| (text, 125))?;
-        let options = Self::from_args(&["skep", "daemon"], &words)
+        check_flags(&arguments).map_err(|text| (text, 125))?;
+        let options = Self::from_args(&["skep", "daemon"], &arguments)
             .map_err(|exit| (exit.output, u8::from(exit.status.is_err())))?;
         for root in [&options.data_root, &options.exec_root] {
             if !root.is_absolute() {
@@ -98,18 +98,18 @@ impl Options {
                 ));
             }
         }
-        self.generic().map_err(|text| format!("--node-generic-resource: {text}"))?;
+        self.generic_resources().map_err(|text| format!("--node-generic-resource: {text}"))?;
         if self.node_generic_resource.iter().map(String::len).sum::<usize>() > GENERIC_BYTES_MAX {
             return Err(format!("--node-generic-resource: more than {GENERIC_BYTES_MAX} bytes"));
         }
         let Some(path) = &self.registry_ca else { return Ok(()) };
         let advice = "specify a readable file of PEM certificates";
         match images::certificates(path) {
-            Ok(found) if found.is_empty() => {
+            Ok(certificates) if certificates.is_empty() => {
                 Err(format!("--registry-ca {}: no certificate found; {advice}", path.display()))
             }
             Ok(_) => Ok(()),
-            Err(error) => Err(format!("--registry-ca: {}; {advice}", chain::text(&error))),
+            Err(error) => Err(format!("--registry-ca: {}; {advice}", error_chain::format(&error))),
         }
     }
 
@@ -117,7 +117,7 @@ impl Options {
     ///
     /// # Errors
     /// Returns a user-facing message if an entry is not `KIND=VALUE`.
-    pub fn generic(&self) -> Result<Vec<Generic>, String> {
+    pub fn generic_resources(&self) -> Result<Vec<Generic>, String> {
         Generic::parse(&self.node_generic_resource)
     }
 
@@ -139,33 +139,35 @@ impl Options {
 }
 
 /// Rejects unknown flags with Docker's error messages.
-fn check_flags(words: &[&str]) -> Result<(), String> {
-    let known = || Options::get_args_info().flags.iter().filter(|flag| !flag.hidden);
-    let mut rest = words.iter();
-    while let Some(word) = rest.next() {
-        let hidden = matches!(*word, "--failpoint" | "--clock-offset");
-        let found = known().any(|flag| flag.long == *word) || *word == "-H" || hidden;
-        let is_switch =
-            known().any(|flag| flag.long == *word && flag.kind == argh::FlagInfoKind::Switch);
-        let why = match word.strip_prefix("--") {
-            _ if matches!(*word, "--help" | "-h") => return Ok(()),
+fn check_flags(arguments: &[&str]) -> Result<(), String> {
+    let visible_flags = || Options::get_args_info().flags.iter().filter(|flag| !flag.hidden);
+    let mut rest = arguments.iter();
+    while let Some(argument) = rest.next() {
+        let hidden = matches!(*argument, "--failpoint" | "--clock-offset");
+        let is_known =
+            visible_flags().any(|flag| flag.long == *argument) || *argument == "-H" || hidden;
+        let is_switch = visible_flags()
+            .any(|flag| flag.long == *argument && flag.kind == argh::FlagInfoKind::Switch);
+        let reason = match argument.strip_prefix("--") {
+            _ if matches!(*argument, "--help" | "-h") => return Ok(()),
             _ if is_switch => continue,
-            _ if found && rest.next().is_some() => continue,
-            _ if found => format!("flag needs an argument: {word}"),
+            _ if is_known && rest.next().is_some() => continue,
+            _ if is_known => format!("flag needs an argument: {argument}"),
             Some(name) => {
-                let names = known().map(|flag| flag.long.trim_start_matches('-'));
+                let names = visible_flags().map(|flag| flag.long.trim_start_matches('-'));
                 let names: Vec<&str> = names.collect();
-                let near = nearest::nearest(name, names.iter().copied());
-                let near = near.map(|near| format!("\nDid you mean --{near}?"));
-                format!("unknown flag: {word}{}", near.unwrap_or_default())
+                let suggestion = nearest::nearest(name, names.iter().copied());
+                let suggestion =
+                    suggestion.map(|suggestion| format!("\nDid you mean --{suggestion}?"));
+                format!("unknown flag: {argument}{}", suggestion.unwrap_or_default())
             }
-            None if word.len() > 1 && word.starts_with('-') => {
-                let short = word.chars().nth(1).unwrap_or('-');
-                format!("unknown shorthand flag: '{short}' in {word}")
+            None if argument.len() > 1 && argument.starts_with('-') => {
+                let short = argument.chars().nth(1).unwrap_or('-');
+                format!("unknown shorthand flag: '{short}' in {argument}")
             }
             None => "\"skep daemon\" accepts no arguments.".to_owned(),
         };
-        return Err(format!("{why}\nSee 'skep daemon --help'."));
+        return Err(format!("{reason}\nSee 'skep daemon --help'."));
     }
     Ok(())
 }
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn spellings() {
+    fn flag_syntaxes_are_accepted() {
         let options = parse("--data-root=/a --exec-root /b --label x=y").expect("valid");
         assert_eq!(options.data_root, PathBuf::from("/a"));
         assert_eq!(options.label, ["x=y"]);
@@ -203,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals() {
+    fn invalid_arguments_are_rejected() {
         assert_eq!(parse("--help").expect_err("help").1, 0);
         for bad in ["--data-root a", "-H tcp://0.0.0.0:2375"] {
             assert_eq!(parse(bad).expect_err(bad).1, 1, "{bad}");
@@ -234,16 +236,20 @@ mod tests {
             assert!(text.starts_with("--label ") && text.ends_with("KEY=VALUE"), "{text}");
         }
         assert!(parse("--label x=").is_ok());
-        let generic = parse("--node-generic-resource gpu=2 --node-generic-resource=cam=front");
-        assert_eq!(generic.expect("valid").generic().map(|all| all.len()), Ok(2));
+        let generic_resources =
+            parse("--node-generic-resource gpu=2 --node-generic-resource=cam=front");
+        assert_eq!(
+            generic_resources.expect("valid").generic_resources().map(|all| all.len()),
+            Ok(2)
+        );
         let (text, _) = parse("--node-generic-resource gpu").expect_err("no value");
         assert!(text.starts_with("--node-generic-resource: could not parse"), "{text}");
         let file = std::env::temp_dir().join(format!("skep-ca-{}.pem", std::process::id()));
         let line = format!("--registry-ca {}", file.display());
-        let refused = || parse(&line).expect_err("no certificate").0;
-        assert!(refused().contains("No such file"), "{}", refused());
+        let error_text = || parse(&line).expect_err("no certificate").0;
+        assert!(error_text().contains("No such file"), "{}", error_text());
         std::fs::write(&file, "no certificate").unwrap();
-        assert!(refused().contains("no certificate found"), "{}", refused());
+        assert!(error_text().contains("no certificate found"), "{}", error_text());
         let pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         std::fs::write(&file, pem).unwrap();
         assert!(parse(&line).is_ok());

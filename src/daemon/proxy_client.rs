@@ -16,13 +16,13 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::daemon::event_loop::Events;
 use crate::daemon::handle::Event;
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
 use crate::logic::worker::io::RefusedPort;
 use crate::model::control::Identity;
-use crate::model::route::{BadRoute, ListenKey, RouteTable};
+use crate::model::route::{ListenKey, RouteError, RouteTable};
 
 /// Initial delay of the exponential backoff.
 const RETRY_MIN: Duration = Duration::from_millis(200);
@@ -30,7 +30,7 @@ const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// A proxy that ran this long is restarted without backoff.
-const SOUND_AFTER: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// A message to the thread.
 #[derive(Debug)]
@@ -41,74 +41,79 @@ enum ProxyRequest {
     },
     Identity(Identity),
     /// The proxy with this process id exited.
-    Ended(u32),
-    Finish,
+    Exited(u32),
+    Stop,
 }
 
 /// The event loop's handle to the proxy thread.
 #[derive(Debug)]
-pub(super) struct PlaneThread {
-    told: Sender<ProxyRequest>,
+pub(super) struct ProxyClient {
+    requests: Sender<ProxyRequest>,
     thread: JoinHandle<()>,
 }
 
-impl PlaneThread {
+impl ProxyClient {
     pub(super) fn start(config: DataplaneConfig, events: Events) -> std::io::Result<Self> {
-        let (told, queue) = channel();
-        let plane = Plane {
+        let (requests, queue) = channel();
+        let client = ProxyClientThread {
             config,
             events,
-            told: told.clone(),
+            requests: requests.clone(),
             dataplane: None,
-            watched: None,
+            watched_pid: None,
             table: Arc::default(),
             identity: None,
             generation: 0,
             started: Instant::now(),
-            retry: None,
-            wait: RETRY_MIN,
+            retry_at: None,
+            backoff: RETRY_MIN,
             refused: BTreeSet::new(),
         };
         let thread = Builder::new()
             .name("plane".to_owned())
             .stack_size(256 << 10)
-            .spawn(move || plane.run(&queue))?;
-        Ok(Self { told, thread })
+            .spawn(move || client.run(&queue))?;
+        Ok(Self { requests, thread })
     }
 
     /// Applies a routing table and logs any route that was omitted from it. The result arrives as
     /// [`Event::RoutesApplied`] for this generation or a newer one.
-    pub(super) fn set(&self, generation: u64, table: Arc<RouteTable>, left_out: Option<BadRoute>) {
-        if let Some(err) = left_out {
+    pub(super) fn set_routes(
+        &self,
+        generation: u64,
+        table: Arc<RouteTable>,
+        omitted: Option<RouteError>,
+    ) {
+        if let Some(err) = omitted {
             log::error!("the proxy cannot serve all published ports: {err}");
         }
-        if self.told.send(ProxyRequest::Table { generation, table }).is_err() {
+        if self.requests.send(ProxyRequest::Table { generation, table }).is_err() {
             log::error!("the proxy client thread has exited");
         }
     }
 
     /// Sets the credentials that the proxy uses with other nodes' proxies.
-    pub(super) fn identify(&self, identity: Identity) {
-        if self.told.send(ProxyRequest::Identity(identity)).is_err() {
+    pub(super) fn set_identity(&self, identity: Identity) {
+        if self.requests.send(ProxyRequest::Identity(identity)).is_err() {
             log::error!("the proxy client thread has exited");
         }
     }
 
     /// Stops the thread. The proxy keeps running with its last table.
-    pub(super) fn finish(self) {
-        if self.told.send(ProxyRequest::Finish).is_err() || self.thread.join().is_err() {
+    pub(super) fn stop(self) {
+        if self.requests.send(ProxyRequest::Stop).is_err() || self.thread.join().is_err() {
             log::error!("the proxy client thread panicked");
         }
     }
 }
 
-struct Plane {
+struct ProxyClientThread {
     config: DataplaneConfig,
     events: Events,
-    told: Sender<ProxyRequest>,
+    requests: Sender<ProxyRequest>,
     dataplane: Option<Dataplane>,
     /// Process id of the proxy being watched for exit.
-    watched: Option<u32>,
+    watched_pid: Option<u32>,
     table: Arc<RouteTable>,
     /// The credentials used with other nodes' proxies.
     identity: Option<Identity>,
@@ -116,41 +121,41 @@ struct Plane {
     /// When the proxy was first reached.
     started: Instant,
     /// When to retry the table. `None` while it is fully applied.
-    retry: Option<Instant>,
+    retry_at: Option<Instant>,
     /// The next backoff delay.
-    wait: Duration,
+    backoff: Duration,
     /// Ports whose failure has already been logged.
     refused: BTreeSet<ListenKey>,
 }
 
-impl Plane {
+impl ProxyClientThread {
     fn run(mut self, queue: &Receiver<ProxyRequest>) {
         loop {
-            let due = self.retry.map(|at| at.saturating_duration_since(Instant::now()));
+            let due = self.retry_at.map(|at| at.saturating_duration_since(Instant::now()));
             let first = match due.map(|wait| queue.recv_timeout(wait)) {
                 None => queue.recv().ok(),
-                Some(Ok(told)) => Some(told),
+                Some(Ok(request)) => Some(request),
                 Some(Err(RecvTimeoutError::Timeout)) => None,
                 Some(Err(RecvTimeoutError::Disconnected)) => return,
             };
-            let late = first.is_none();
-            if late && self.retry.is_none() {
+            let retry_due = first.is_none();
+            if retry_due && self.retry_at.is_none() {
                 return;
             }
-            let (mut next, mut changed) = (first, late);
-            while let Some(told) = next {
-                match told {
-                    ProxyRequest::Finish => return,
-                    ProxyRequest::Ended(pid) if self.watched == Some(pid) => {
+            let (mut next, mut changed) = (first, retry_due);
+            while let Some(request) = next {
+                match request {
+                    ProxyRequest::Stop => return,
+                    ProxyRequest::Exited(pid) if self.watched_pid == Some(pid) => {
                         log::warn!("the proxy (process {pid}) has exited; restarting it");
-                        (self.watched, self.dataplane) = (None, None);
-                        if self.started.elapsed() < SOUND_AFTER {
-                            self.try_later();
+                        (self.watched_pid, self.dataplane) = (None, None);
+                        if self.started.elapsed() < STABLE_AFTER {
+                            self.schedule_retry();
                         } else {
-                            (self.wait, changed) = (RETRY_MIN, true);
+                            (self.backoff, changed) = (RETRY_MIN, true);
                         }
                     }
-                    ProxyRequest::Ended(_) => {}
+                    ProxyRequest::Exited(_) => {}
                     ProxyRequest::Identity(identity) => {
                         if self.identity.as_ref() != Some(&identity) {
                             self.identity = Some(identity);
@@ -174,19 +179,19 @@ impl Plane {
         }
     }
 
-    fn try_later(&mut self) {
-        self.retry = Some(Instant::now() + self.wait);
-        self.wait = (self.wait * 2).min(RETRY_MAX);
+    fn schedule_retry(&mut self) {
+        self.retry_at = Some(Instant::now() + self.backoff);
+        self.backoff = (self.backoff * 2).min(RETRY_MAX);
     }
 
     fn apply(&mut self) -> Vec<RefusedPort> {
-        self.retry = None;
+        self.retry_at = None;
         match self.try_apply() {
             Ok(refused) => refused,
             Err(err) => {
                 self.dataplane = None;
-                self.try_later();
-                let reason = chain::text(&err);
+                self.schedule_retry();
+                let reason = error_chain::format(&err);
                 log::error!("{reason}");
                 self.table
                     .listeners()
@@ -207,7 +212,7 @@ impl Plane {
             };
         }
         let Some(dataplane) = &mut self.dataplane else { return Ok(Vec::new()) };
-        dataplane.identify(self.identity.clone());
+        dataplane.set_identity(self.identity.clone());
         let applied = dataplane.set_routes(&self.table)?;
         let pid = dataplane.welcome().map(|welcome| welcome.pid);
         self.watch(pid);
@@ -216,7 +221,7 @@ impl Plane {
         }
         // Retry, since a port in use may be released. For a port without a local task, only the log
         // shows the error.
-        self.retry = (!applied.errors.is_empty()).then(|| Instant::now() + RETRY_MAX);
+        self.retry_at = (!applied.errors.is_empty()).then(|| Instant::now() + RETRY_MAX);
         for error in applied.errors.iter().filter(|error| !self.refused.contains(&error.key)) {
             log::warn!("{error}");
         }
@@ -227,21 +232,21 @@ impl Plane {
     /// Spawns a thread that waits for the proxy to exit.
     fn watch(&mut self, pid: Option<u32>) {
         let Some(pid) = pid else { return };
-        if self.watched == Some(pid) {
+        if self.watched_pid == Some(pid) {
             return;
         }
-        let told = self.told.clone();
+        let requests = self.requests.clone();
         let spawned = crate::host::os::process::pidfd(pid).and_then(|fd| {
             Builder::new().name("plane-watch".to_owned()).stack_size(64 << 10).spawn(move || {
                 let mut fds = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
                 while let Err(nix::errno::Errno::EINTR) = poll(&mut fds, PollTimeout::NONE) {}
-                if told.send(ProxyRequest::Ended(pid)).is_err() {
+                if requests.send(ProxyRequest::Exited(pid)).is_err() {
                     log::debug!("the proxy exited after the proxy client thread stopped");
                 }
             })
         });
         match spawned {
-            Ok(_) => (self.watched, self.started) = (Some(pid), Instant::now()),
+            Ok(_) => (self.watched_pid, self.started) = (Some(pid), Instant::now()),
             Err(err) => log::warn!("cannot wait for the proxy to exit: {err}"),
         }
     }

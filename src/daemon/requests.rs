@@ -12,9 +12,9 @@ pub struct InitRequest {
     /// Address to listen at; empty is `0.0.0.0:2377`.
     pub listen: String,
     /// Initial settings of the new cluster.
-    pub founding: BootstrapOptions,
+    pub bootstrap: BootstrapOptions,
     /// Node certificate lifetime; defaults to 90 days.
-    pub certificate_life: Option<Span>,
+    pub certificate_validity: Option<Span>,
     /// Managers need a key after a restart.
     pub autolock: bool,
     /// On a manager: keep the cluster state and continue as the only manager.
@@ -49,7 +49,7 @@ pub struct Tokens {
     /// A root rotation is in progress.
     pub rotating: bool,
     /// Node certificate lifetime.
-    pub life: Span,
+    pub validity: Span,
 }
 
 /// A user-requested change to the join tokens or the CA.
@@ -60,7 +60,7 @@ pub enum TrustChange {
     /// Changes how future certificates are issued.
     Certificates {
         /// The new certificate lifetime, if it changes.
-        life: Option<Span>,
+        validity: Option<Span>,
         /// Starts a root rotation.
         new_root: bool,
     },

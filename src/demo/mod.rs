@@ -8,35 +8,35 @@
 //! `--clean` removes exactly that. Single-threaded, apart from a short-lived thread for each step
 //! inside a namespace.
 
-mod machines;
-mod walk;
+mod hosts;
+mod tour;
 
 use std::error::Error;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use crate::base::chain;
-use machines::Machines;
+use crate::base::error_chain;
+use hosts::DemoHosts;
 
 /// Maximum name length; interface and socket names are derived from the name.
 const NAME_BYTES_MAX: usize = 20;
 
 /// A failed demo step.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {doing}")]
-struct Failed {
-    doing: String,
+#[error("cannot {operation}")]
+struct DemoError {
+    operation: String,
     #[source]
     source: Box<dyn Error + Send + Sync>,
 }
 
-type Result<T> = std::result::Result<T, Failed>;
+type Result<T> = std::result::Result<T, DemoError>;
 
-fn failed<E: Into<Box<dyn Error + Send + Sync>>>(
-    doing: impl Into<String>,
-) -> impl FnOnce(E) -> Failed {
-    let doing = doing.into();
-    |source| Failed { doing, source: source.into() }
+fn context<E: Into<Box<dyn Error + Send + Sync>>>(
+    operation: impl Into<String>,
+) -> impl FnOnce(E) -> DemoError {
+    let operation = operation.into();
+    |source| DemoError { operation, source: source.into() }
 }
 
 /// Runs the demo, or cleans up after one.
@@ -45,7 +45,7 @@ pub fn run(name: &str, clean: bool) -> ExitCode {
     match demo(name, clean) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            if writeln!(io::stderr(), "skep demo: {}", chain::text(&error)).is_err() {
+            if writeln!(io::stderr(), "skep demo: {}", error_chain::format(&error)).is_err() {
                 return ExitCode::from(2);
             }
             ExitCode::FAILURE
@@ -54,27 +54,27 @@ pub fn run(name: &str, clean: bool) -> ExitCode {
 }
 
 fn demo(name: &str, clean: bool) -> Result<()> {
-    let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(fits) {
-        let why = format!("use at most {NAME_BYTES_MAX} of a-z, 0-9 and '-'");
-        return Err(failed(format!("use {name:?} as the demo name"))(why));
+    let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(is_valid) {
+        let reason = format!("use at most {NAME_BYTES_MAX} of a-z, 0-9 and '-'");
+        return Err(context(format!("use {name:?} as the demo name"))(reason));
     }
     if !nix::unistd::geteuid().is_root() {
-        return Err(failed("create the demo hosts")(
+        return Err(context("create the demo hosts")(
             "namespaces and containers need root (run: sudo skep demo)",
         ));
     }
-    let machines = Machines::new(name).map_err(failed("find the current executable"))?;
+    let hosts = DemoHosts::new(name).map_err(context("find the current executable"))?;
     if clean {
-        machines.remove()?;
-        return say("Removed all of the demo's processes, containers and files.\n");
+        hosts.remove()?;
+        return print("Removed all of the demo's processes, containers and files.\n");
     }
-    machines.make()?;
-    walk::walk(&machines)
+    hosts.create()?;
+    tour::run_tour(&hosts)
 }
 
 /// Writes to stdout and flushes, because child processes write there too.
-fn say(text: &str) -> Result<()> {
+fn print(text: &str) -> Result<()> {
     let mut out = io::stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(failed("write the output"))
+    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(context("write the output"))
 }

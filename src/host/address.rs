@@ -31,7 +31,7 @@ pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String>
     let advertise = match advertise {
         "" if !listen.ip().is_unspecified() => listen,
         "" => {
-            let Some(ip) = only_one(&callable())? else {
+            let Some(ip) = choose_unambiguous(&advertise_candidates())? else {
                 return Ok((format!(":{}", listen.port()), listen.to_string()));
             };
             SocketAddr::from((ip, listen.port()))
@@ -45,21 +45,22 @@ pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String>
 
 /// Candidate advertise addresses with their interfaces. As in Docker, Docker's own bridges are
 /// excluded. Task interfaces drop out because their addresses are link-local.
-fn callable() -> Vec<(String, IpAddr)> {
+fn advertise_candidates() -> Vec<(String, IpAddr)> {
     let found = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
         let (name, address) = (entry.interface_name, entry.address?);
         let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
         let v6 = address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
         let is_up = entry.flags.contains(InterfaceFlags::IFF_UP);
-        Some((name, v4.or(v6)?)).filter(|(name, ip)| is_up && !is_dockers(name) && is_global(*ip))
+        Some((name, v4.or(v6)?))
+            .filter(|(name, ip)| is_up && !is_docker_bridge(name) && is_global(*ip))
     });
     found.collect()
 }
 
 /// Whether this is a bridge of Docker's own networks.
-fn is_dockers(link: &str) -> bool {
-    let network = link.strip_prefix("br-");
-    matches!(link, "docker0" | "docker_gwbridge")
+fn is_docker_bridge(interface: &str) -> bool {
+    let network = interface.strip_prefix("br-");
+    matches!(interface, "docker0" | "docker_gwbridge")
         || network.is_some_and(|id| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit()))
 }
 
@@ -77,26 +78,28 @@ const fn is_global(ip: IpAddr) -> bool {
 /// Picks the only candidate address. On a dual-stack interface IPv4 wins, however many IPv6
 /// addresses there are (home networks assign several). Otherwise, like Docker, this never guesses,
 /// because all other nodes will dial the result.
-fn only_one(found: &[(String, IpAddr)]) -> Result<Option<IpAddr>, String> {
-    const WHY: &str =
+fn choose_unambiguous(candidates: &[(String, IpAddr)]) -> Result<Option<IpAddr>, String> {
+    const AMBIGUOUS: &str =
         "could not choose an IP address to advertise since this system has multiple addresses on";
     let mut chosen: Option<(&str, IpAddr)> = None;
-    for (at, (link, _)) in found.iter().enumerate() {
-        if found[..at].iter().any(|(other, _)| other == link) {
+    for (index, (interface, _)) in candidates.iter().enumerate() {
+        if candidates[..index].iter().any(|(other, _)| other == interface) {
             continue;
         }
-        let own = |v4| {
-            let own = found.iter().filter(move |(other, ip)| other == link && ip.is_ipv4() == v4);
-            own.map(|(_, ip)| *ip)
+        let addresses_of = |v4| {
+            let addresses_of = candidates
+                .iter()
+                .filter(move |(other, ip)| other == interface && ip.is_ipv4() == v4);
+            addresses_of.map(|(_, ip)| *ip)
         };
-        let same: Vec<IpAddr> = own(own(true).next().is_some()).collect();
+        let same: Vec<IpAddr> = addresses_of(addresses_of(true).next().is_some()).collect();
         if let [first, second, ..] = same[..] {
-            return Err(format!("{WHY} interface {link} ({first} and {second})"));
+            return Err(format!("{AMBIGUOUS} interface {interface} ({first} and {second})"));
         }
-        let Some(ip) = own(true).chain(own(false)).next() else { continue };
-        if let Some((other, first)) = chosen.replace((link, ip)) {
+        let Some(ip) = addresses_of(true).chain(addresses_of(false)).next() else { continue };
+        if let Some((other, first)) = chosen.replace((interface, ip)) {
             return Err(format!(
-                "{WHY} different interfaces ({first} on {other} and {ip} on {link})"
+                "{AMBIGUOUS} different interfaces ({first} on {other} and {ip} on {interface})"
             ));
         }
     }
@@ -122,19 +125,19 @@ fn check_local(listen: SocketAddr) -> Result<(), String> {
 ///
 /// # Errors
 /// The address is in use or not local.
-pub fn open(address: SocketAddr, kind: SockType) -> io::Result<OwnedFd> {
+pub fn bind_socket(address: SocketAddr, kind: SockType) -> io::Result<OwnedFd> {
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
         let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
-        match open_at(all, kind) {
+        match bind_exact(all, kind) {
             // IPv6 is unavailable.
             Err(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL) => {}
             opened => return Ok(opened?),
         }
     }
-    Ok(open_at(address, kind)?)
+    Ok(bind_exact(address, kind)?)
 }
 
-fn open_at(address: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
+fn bind_exact(address: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
     let v6 = address.is_ipv6();
     let family = if v6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
     let socket = socket(family, kind, SockFlag::SOCK_CLOEXEC, None)?;
@@ -157,7 +160,7 @@ fn open_at(address: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
 /// With Docker's text.
 pub fn check_free(listen: &str) -> Result<(), String> {
     let address = listen.parse().map_err(|err| io::Error::new(ErrorKind::InvalidInput, err));
-    match address.and_then(|address| open(address, SockType::Stream)) {
+    match address.and_then(|address| bind_socket(address, SockType::Stream)) {
         Ok(_) => Ok(()),
         Err(error) => Err(format!(
             "failed to listen on remote API address: listen tcp {listen}: bind: {error}"
@@ -167,10 +170,10 @@ pub fn check_free(listen: &str) -> Result<(), String> {
 
 /// Returns the interface named in `interface[:port]` if it exists but has no address yet.
 #[must_use]
-pub fn without_address(text: &str) -> Option<&str> {
+pub fn interface_without_address(text: &str) -> Option<&str> {
     let name = text.rsplit_once(':').map_or(text, |(name, _)| name);
-    let is_there = !name.is_empty() && nix::net::if_::if_nametoindex(name).is_ok();
-    (is_there && parse(text).is_none()).then_some(name)
+    let exists = !name.is_empty() && nix::net::if_::if_nametoindex(name).is_ok();
+    (exists && parse(text).is_none()).then_some(name)
 }
 
 /// `address[:port]` or `interface[:port]`.
@@ -185,29 +188,29 @@ fn parse(text: &str) -> Option<SocketAddr> {
         Some((name, port)) => (name, port.parse().ok()?),
         None => (text, PORT_DEFAULT),
     };
-    let mut of_link = links().remove(name)?;
-    of_link.sort_by_key(IpAddr::is_ipv6);
-    Some(SocketAddr::from((*of_link.first()?, port)))
+    let mut addresses = interface_addresses().remove(name)?;
+    addresses.sort_by_key(IpAddr::is_ipv6);
+    Some(SocketAddr::from((*addresses.first()?, port)))
 }
 
 /// This host's addresses by interface name.
 #[must_use]
-pub fn links() -> BTreeMap<String, Vec<IpAddr>> {
-    let mut links: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
+pub fn interface_addresses() -> BTreeMap<String, Vec<IpAddr>> {
+    let mut by_interface: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     for entry in nix::ifaddrs::getifaddrs().into_iter().flatten() {
         let Some(address) = entry.address else { continue };
         let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
         // Skip IPv6 addresses that need a scope id.
         let v6 = address.as_sockaddr_in6().map(nix::sys::socket::SockaddrIn6::ip);
         let v6 = v6.filter(|ip| !ip.is_unicast_link_local()).map(IpAddr::V6);
-        links.entry(entry.interface_name).or_default().extend(v4.or(v6));
+        by_interface.entry(entry.interface_name).or_default().extend(v4.or(v6));
     }
-    links
+    by_interface
 }
 
 /// Whether an address is one of this machine's interfaces.
 #[must_use]
-pub fn is_own(ip: IpAddr) -> bool {
+pub fn is_local(ip: IpAddr) -> bool {
     let Ok(mut found) = nix::ifaddrs::getifaddrs() else { return false };
     found.any(|entry| {
         let Some(address) = entry.address else { return false };
@@ -220,19 +223,19 @@ pub fn is_own(ip: IpAddr) -> bool {
 
 /// The advertise address of a host that started without a network, once it can be determined.
 #[must_use]
-pub fn settled() -> Option<IpAddr> {
-    only_one(&callable()).unwrap_or_else(|_several| routed())
+pub fn detect_advertise_ip() -> Option<IpAddr> {
+    choose_unambiguous(&advertise_candidates()).unwrap_or_else(|_several| default_route_ip())
 }
 
 /// The source address for the first routable of `hosts`, or else for outbound traffic. `None` while
 /// there is only loopback.
 #[must_use]
-pub fn towards(hosts: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
-    let of_use = |ip: &IpAddr| match ip {
+pub fn source_ip_for(hosts: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
+    let is_usable = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_link_local(),
         IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_unicast_link_local(),
     };
-    let way = |host: IpAddr| {
+    let source_for = |host: IpAddr| {
         let any: IpAddr = match host {
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -242,18 +245,18 @@ pub fn towards(hosts: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
         socket.connect((host, PORT_DEFAULT)).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
-    let ways = hosts.into_iter().filter(of_use).filter_map(way);
-    ways.chain(outward()).find(of_use)
+    let sources = hosts.into_iter().filter(is_usable).filter_map(source_for);
+    sources.chain(outbound_ip()).find(is_usable)
 }
 
 /// The source address of the default route; without one, the first IPv4 candidate.
-fn outward() -> Option<IpAddr> {
-    let first = || callable().into_iter().map(|(_, ip)| ip).find(IpAddr::is_ipv4);
-    routed().or_else(first)
+fn outbound_ip() -> Option<IpAddr> {
+    let first = || advertise_candidates().into_iter().map(|(_, ip)| ip).find(IpAddr::is_ipv4);
+    default_route_ip().or_else(first)
 }
 
 /// The source address of the default route. Connecting a datagram socket sends nothing.
-fn routed() -> Option<IpAddr> {
+fn default_route_ip() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
@@ -267,13 +270,13 @@ mod tests {
 
     #[test]
     fn wildcard_listens_on_ipv4_and_ipv6() {
-        let socket = open("0.0.0.0:0".parse().unwrap(), SockType::Stream).unwrap();
+        let socket = bind_socket("0.0.0.0:0".parse().unwrap(), SockType::Stream).unwrap();
         let listener = TcpListener::from(socket);
         let port = listener.local_addr().unwrap().port();
-        for (host, seen) in [("127.0.0.1", "127.0.0.1"), ("::1", "::1")] {
-            let _caller = std::net::TcpStream::connect((host, port)).unwrap();
+        for (host, expected) in [("127.0.0.1", "127.0.0.1"), ("::1", "::1")] {
+            let _client = std::net::TcpStream::connect((host, port)).unwrap();
             let (_, from) = listener.accept().unwrap();
-            assert_eq!(from.ip().to_canonical().to_string(), seen);
+            assert_eq!(from.ip().to_canonical().to_string(), expected);
         }
     }
 
@@ -306,8 +309,9 @@ mod tests {
     #[test]
     fn ambiguous_advertise_address_is_an_error() {
         let only = |found: &[(&str, &str)]| {
-            let found = found.iter().map(|(link, ip)| ((*link).to_owned(), ip.parse().unwrap()));
-            only_one(&found.collect::<Vec<_>>()).map(|ip| ip.map(|ip| ip.to_string()))
+            let found =
+                found.iter().map(|(interface, ip)| ((*interface).to_owned(), ip.parse().unwrap()));
+            choose_unambiguous(&found.collect::<Vec<_>>()).map(|ip| ip.map(|ip| ip.to_string()))
         };
         assert_eq!(only(&[]), Ok(None));
         let one = only(&[("eth0", "10.0.0.5"), ("eth0", "2001:db8::5"), ("eth0", "2001:db8::6")]);
@@ -330,7 +334,7 @@ mod tests {
 
     #[test]
     fn docker_bridges_and_non_global_addresses_are_excluded() {
-        for (link, dockers) in [
+        for (interface, expected) in [
             ("docker0", true),
             ("docker_gwbridge", true),
             ("br-0123456789ab", true),
@@ -338,7 +342,7 @@ mod tests {
             ("br0", false),
             ("eth0", false),
         ] {
-            assert_eq!(is_dockers(link), dockers, "{link}");
+            assert_eq!(is_docker_bridge(interface), expected, "{interface}");
         }
         for (ip, global) in [
             ("192.168.1.5", true),
@@ -354,14 +358,17 @@ mod tests {
 
     #[test]
     fn detects_local_addresses() {
-        for own in ["127.0.0.1", "::1"] {
-            assert!(is_own(own.parse().unwrap()), "{own}");
+        for local in ["127.0.0.1", "::1"] {
+            assert!(is_local(local.parse().unwrap()), "{local}");
         }
         for other in ["192.0.2.1", "2001:db8::1"] {
-            assert!(!is_own(other.parse().unwrap()), "{other}");
+            assert!(!is_local(other.parse().unwrap()), "{other}");
         }
         let loopback = ["127.0.0.1".parse().unwrap()];
-        assert!(towards(loopback).is_none_or(|ip| !ip.is_loopback()), "loopback is never chosen");
+        assert!(
+            source_ip_for(loopback).is_none_or(|ip| !ip.is_loopback()),
+            "loopback is never chosen"
+        );
     }
 
     #[test]
@@ -375,10 +382,10 @@ mod tests {
     #[test]
     fn listen_address_must_be_local() {
         // Reserved for documentation, so no host has it.
-        let refused = check("", "192.0.2.1:2377").unwrap_err();
-        assert!(refused.contains("listen tcp 192.0.2.1:2377: bind: cannot assign"), "{refused}");
-        for own in ["0.0.0.0:2377", "[::]:2377", "127.0.0.1", "lo:99"] {
-            check("10.0.0.5", own).unwrap();
+        let error = check("", "192.0.2.1:2377").unwrap_err();
+        assert!(error.contains("listen tcp 192.0.2.1:2377: bind: cannot assign"), "{error}");
+        for local in ["0.0.0.0:2377", "[::]:2377", "127.0.0.1", "lo:99"] {
+            check("10.0.0.5", local).unwrap();
         }
         assert_eq!(check("192.0.2.1", "").unwrap().0, "192.0.2.1:2377");
     }

@@ -16,8 +16,8 @@ use crate::host::failpoint::{self, Point};
 use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
 use crate::model::control::parts::changes;
 use crate::model::control::{
-    Applied, Hello, Identity, Message, PeerStats, PortError, Reason, RouteStats, Shutdown, Totals,
-    Welcome,
+    Applied, Hello, Identity, Message, PeerStats, PortError, RefusalReason, RouteStats, Shutdown,
+    Totals, Welcome,
 };
 use crate::model::route::RouteTable;
 
@@ -28,14 +28,14 @@ pub const SOCKET_NAME: &str = "proxy.sock";
 pub const LOG_NAME: &str = "proxy.log";
 
 /// Maximum attempts per call when the proxy dies during it.
-const TRIES_MAX: u32 = 3;
+const CALL_ATTEMPTS_MAX: u32 = 3;
 
 /// Maximum attempts to start a proxy.
-const STARTS_MAX: u32 = 7;
+const START_ATTEMPTS_MAX: u32 = 7;
 
 /// Linear backoff step between failed starts. The total is a few seconds, because a slow disk can
 /// delay the socket of another proxy that holds the lock for that long.
-const START_PAUSE: Duration = Duration::from_millis(200);
+const START_BACKOFF: Duration = Duration::from_millis(200);
 
 /// How the proxy of an exec root is found and started.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ pub struct DataplaneConfig {
     /// `cgroup.procs` files that the proxy enters, one for each hierarchy.
     pub cgroup_procs: Vec<PathBuf>,
     /// Timeout for each call.
-    pub deadline: Duration,
+    pub timeout: Duration,
 }
 
 /// Error from starting or controlling the proxy.
@@ -66,26 +66,26 @@ pub enum DataplaneError {
     Start(String),
     /// Startup timed out.
     #[error("the proxy did not start within {0:?}")]
-    StartLate(Duration),
+    StartTimeout(Duration),
     /// The control socket failed.
     #[error("cannot communicate with the proxy")]
     Control(#[source] ControlError),
     /// The proxy rejected the request.
     #[error("the proxy refused: {0}")]
-    Refused(Reason),
+    Refused(RefusalReason),
 }
 
 /// The connection to the proxy of one exec root.
 #[derive(Debug)]
 pub struct Dataplane {
     config: DataplaneConfig,
-    link: Option<Link>,
-    last: RouteTable,
+    connection: Option<ProxyConnection>,
+    desired_routes: RouteTable,
     identity: Option<Identity>,
 }
 
 #[derive(Debug)]
-struct Link {
+struct ProxyConnection {
     channel: Channel,
     welcome: Welcome,
     /// The table and version that the proxy has applied, if known.
@@ -110,9 +110,10 @@ impl Dataplane {
     /// Connects to the exec root's proxy. Starts one if none is running, or starts a takeover if it
     /// is from another build.
     pub fn connect_or_spawn(config: DataplaneConfig) -> Result<Self, DataplaneError> {
-        let until = Deadline::after(config.deadline);
-        let mut dataplane = Self { config, link: None, last: RouteTable::new(), identity: None };
-        dataplane.link(until)?;
+        let deadline = Deadline::after(config.timeout);
+        let mut dataplane =
+            Self { config, connection: None, desired_routes: RouteTable::new(), identity: None };
+        dataplane.connection(deadline)?;
         Ok(dataplane)
     }
 
@@ -121,14 +122,15 @@ impl Dataplane {
     /// # Errors
     /// A proxy is running but the handshake fails.
     pub fn connect(config: DataplaneConfig) -> Result<Option<Self>, DataplaneError> {
-        let until = Deadline::after(config.deadline);
-        let mut dataplane = Self { config, link: None, last: RouteTable::new(), identity: None };
-        match dataplane.greet(until) {
-            Ok(link) => {
-                dataplane.link = Some(link);
+        let deadline = Deadline::after(config.timeout);
+        let mut dataplane =
+            Self { config, connection: None, desired_routes: RouteTable::new(), identity: None };
+        match dataplane.handshake(deadline) {
+            Ok(connection) => {
+                dataplane.connection = Some(connection);
                 Ok(Some(dataplane))
             }
-            Err(ControlError::Nobody { .. }) => Ok(None),
+            Err(ControlError::NotListening { .. }) => Ok(None),
             Err(e) => Err(DataplaneError::Control(e)),
         }
     }
@@ -139,49 +141,50 @@ impl Dataplane {
     /// # Errors
     /// If the update fails, the next call sends the table again.
     pub fn set_routes(&mut self, table: &RouteTable) -> Result<Applied, DataplaneError> {
-        self.last.clone_from(table);
-        self.persist(|link, table, until| link.set_routes(table, until))
+        self.desired_routes.clone_from(table);
+        self.with_retry(|connection, table, deadline| connection.set_routes(table, deadline))
     }
 
     /// Sets the credentials for authenticating to other nodes' proxies, effective from the next
     /// call. Without them, only local tasks are reachable.
-    pub fn identify(&mut self, identity: Option<Identity>) {
+    pub fn set_identity(&mut self, identity: Option<Identity>) {
         self.identity = identity;
     }
 
     /// Reads the proxy's counters over a separate connection, without changing its routes. `None`
     /// if no proxy is running.
-    pub fn look(config: DataplaneConfig) -> Result<Option<DataplaneStats>, DataplaneError> {
-        let until = Deadline::after(config.deadline);
-        let link = Self::connect(config)?.and_then(|it| it.link);
-        link.map(|link| link.stats(until)).transpose()
+    pub fn read_stats(config: DataplaneConfig) -> Result<Option<DataplaneStats>, DataplaneError> {
+        let deadline = Deadline::after(config.timeout);
+        let connection = Self::connect(config)?.and_then(|it| it.connection);
+        connection.map(|connection| connection.stats(deadline)).transpose()
     }
 
     /// The proxy's counters.
     pub fn stats(&mut self) -> Result<DataplaneStats, DataplaneError> {
-        self.persist(|link, _, until| link.stats(until))
+        self.with_retry(|connection, _, deadline| connection.stats(deadline))
     }
 
     /// The proxy's process and build, from the last handshake.
     #[must_use]
     pub fn welcome(&self) -> Option<&Welcome> {
-        self.link.as_ref().map(|link| &link.welcome)
+        self.connection.as_ref().map(|connection| &connection.welcome)
     }
 
     /// Stops the proxy and any proxies it took over from. With `drain`, open connections may finish
     /// first. Does nothing if no proxy is running.
     pub fn shutdown(mut self, drain: bool) -> Result<(), DataplaneError> {
-        let until = Deadline::after(self.config.deadline);
-        let link = match self.link.take() {
-            Some(link) => link,
-            None => match self.greet(until) {
-                Err(ControlError::Nobody { .. }) => return Ok(()),
-                link => link.map_err(DataplaneError::Control)?,
+        let deadline = Deadline::after(self.config.timeout);
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => match self.handshake(deadline) {
+                Err(ControlError::NotListening { .. }) => return Ok(()),
+                connection => connection.map_err(DataplaneError::Control)?,
             },
         };
-        let told = link.channel.send(&Message::Shutdown(Shutdown { drain }), until);
-        match told.and_then(|()| link.channel.recv(until).map(|received| received.message)) {
-            Ok(Message::Bye) | Err(ControlError::Gone) => {}
+        let sent = connection.channel.send(&Message::Shutdown(Shutdown { drain }), deadline);
+        match sent.and_then(|()| connection.channel.recv(deadline).map(|received| received.message))
+        {
+            Ok(Message::Exiting) | Err(ControlError::Disconnected) => {}
             Ok(other) => return Err(unexpected(&other)),
             Err(e) => return Err(DataplaneError::Control(e)),
         }
@@ -189,93 +192,103 @@ impl Dataplane {
             return Ok(());
         }
         // The connection closes when the proxy exits.
-        match link.channel.recv(until) {
-            Err(ControlError::Gone) => Ok(()),
+        match connection.channel.recv(deadline) {
+            Err(ControlError::Disconnected) => Ok(()),
             Ok(other) => Err(unexpected(&other.message)),
             Err(e) => Err(DataplaneError::Control(e)),
         }
     }
 
     /// Runs `work`, retrying with a new proxy if the current one has died.
-    fn persist<T>(
+    fn with_retry<T>(
         &mut self,
-        mut work: impl FnMut(&mut Link, &RouteTable, Deadline) -> Result<T, DataplaneError>,
+        mut work: impl FnMut(&mut ProxyConnection, &RouteTable, Deadline) -> Result<T, DataplaneError>,
     ) -> Result<T, DataplaneError> {
-        let until = Deadline::after(self.config.deadline);
-        let mut tries = 0;
+        let deadline = Deadline::after(self.config.timeout);
+        let mut attempts = 0;
         loop {
-            tries += 1;
-            let (table, identity) = (self.last.clone(), self.identity.clone());
-            let result = self.link(until).and_then(|link| {
-                link.identify(identity, until)?;
-                if link.acked.is_none() {
-                    link.set_routes(&table, until)?;
+            attempts += 1;
+            let (table, identity) = (self.desired_routes.clone(), self.identity.clone());
+            let result = self.connection(deadline).and_then(|connection| {
+                connection.send_identity(identity, deadline)?;
+                if connection.acked.is_none() {
+                    connection.set_routes(&table, deadline)?;
                 }
-                work(link, &table, until)
+                work(connection, &table, deadline)
             });
-            let again = match &result {
-                Err(DataplaneError::Control(ControlError::Late(_))) => false,
+            let should_retry = match &result {
+                Err(DataplaneError::Control(ControlError::Timeout(_))) => false,
                 Err(DataplaneError::Control(_)) => true,
-                Err(DataplaneError::Refused(reason)) => *reason == Reason::Leaving,
+                Err(DataplaneError::Refused(reason)) => *reason == RefusalReason::Draining,
                 Err(_) | Ok(_) => false,
             };
             if result.is_err() {
                 // A partial response may still be in flight.
-                self.link = None;
+                self.connection = None;
             }
-            if !again || tries == TRIES_MAX || until.is_over() {
+            if !should_retry || attempts == CALL_ATTEMPTS_MAX || deadline.is_expired() {
                 return result;
             }
         }
     }
 
-    fn link(&mut self, until: Deadline) -> Result<&mut Link, DataplaneError> {
-        let link = match self.link.take() {
-            Some(link) => link,
-            None => self.find_or_start(until)?,
+    fn connection(&mut self, deadline: Deadline) -> Result<&mut ProxyConnection, DataplaneError> {
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.find_or_start(deadline)?,
         };
-        Ok(self.link.insert(link))
+        Ok(self.connection.insert(connection))
     }
 
-    fn find_or_start(&self, until: Deadline) -> Result<Link, DataplaneError> {
-        let mut tries = 0;
+    fn find_or_start(&self, deadline: Deadline) -> Result<ProxyConnection, DataplaneError> {
+        let mut attempts = 0;
         loop {
-            tries += 1;
-            let started = match self.greet(until) {
-                Ok(link) if link.welcome.build == self.config.build => return Ok(link),
-                Ok(_) => self.start(true, until),
-                Err(ControlError::Nobody { .. } | ControlError::Gone) => self.start(false, until),
+            attempts += 1;
+            let started = match self.handshake(deadline) {
+                Ok(connection) if connection.welcome.build == self.config.build => {
+                    return Ok(connection);
+                }
+                Ok(_) => self.start(true, deadline),
+                Err(ControlError::NotListening { .. } | ControlError::Disconnected) => {
+                    self.start(false, deadline)
+                }
                 Err(e) => return Err(DataplaneError::Control(e)),
             };
             // Another daemon may have just started a proxy that is not listening yet, or the old
             // proxy has just exited. Retry.
-            let pause = START_PAUSE * tries;
+            let backoff = START_BACKOFF * attempts;
             match started {
                 Ok(()) => {}
-                Err(DataplaneError::Start(_)) if tries < STARTS_MAX && pause < until.left() => {
-                    std::thread::sleep(pause);
+                Err(DataplaneError::Start(_))
+                    if attempts < START_ATTEMPTS_MAX && backoff < deadline.remaining() =>
+                {
+                    std::thread::sleep(backoff);
                 }
                 Err(e) => return Err(e),
             }
-            if tries > STARTS_MAX {
-                return Err(DataplaneError::Control(until.late()));
+            if attempts > START_ATTEMPTS_MAX {
+                return Err(DataplaneError::Control(deadline.timeout_error()));
             }
         }
     }
 
-    fn greet(&self, until: Deadline) -> Result<Link, ControlError> {
+    fn handshake(&self, deadline: Deadline) -> Result<ProxyConnection, ControlError> {
         let channel = Channel::connect(&self.config.exec_root.join(SOCKET_NAME))?;
-        channel.send(&Message::Hello(Hello { build: self.config.build.clone() }), until)?;
-        match channel.recv(until)?.message {
-            Message::Welcome(welcome) => {
-                Ok(Link { channel, welcome, acked: None, errors: Vec::new(), identity: None })
-            }
+        channel.send(&Message::Hello(Hello { build: self.config.build.clone() }), deadline)?;
+        match channel.recv(deadline)?.message {
+            Message::Welcome(welcome) => Ok(ProxyConnection {
+                channel,
+                welcome,
+                acked: None,
+                errors: Vec::new(),
+                identity: None,
+            }),
             other => Err(ControlError::Unexpected(format!("{other:?}"))),
         }
     }
 
     /// Runs `skep proxy --detach`, which returns when the proxy listens.
-    fn start(&self, takeover: bool, until: Deadline) -> Result<(), DataplaneError> {
+    fn start(&self, takeover: bool, deadline: Deadline) -> Result<(), DataplaneError> {
         let config = &self.config;
         let mut command = Command::new(&config.binary);
         // The proxy must not inherit the daemon's environment, such as the systemd notify socket.
@@ -307,12 +320,12 @@ impl Dataplane {
                 }
             })
             .map_err(run)?;
-        match wait.recv_timeout(until.left()) {
+        match wait.recv_timeout(deadline.remaining()) {
             Ok(Ok(output)) if output.status.success() => Ok(()),
             Ok(Ok(output)) => {
                 let text = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-                let said = if text.is_empty() { output.status.to_string() } else { text };
-                Err(DataplaneError::Start(said))
+                let message = if text.is_empty() { output.status.to_string() } else { text };
+                Err(DataplaneError::Start(message))
             }
             Ok(Err(e)) => Err(run(e)),
             Err(_) => {
@@ -320,27 +333,27 @@ impl Dataplane {
                 if let Err(errno) = kill(pid, Signal::SIGKILL) {
                     log::warn!("cannot kill a proxy that hangs at startup: {errno}");
                 }
-                Err(DataplaneError::StartLate(config.deadline))
+                Err(DataplaneError::StartTimeout(config.timeout))
             }
         }
     }
 }
 
-impl Link {
-    fn ask(&self, question: &Message, until: Deadline) -> Result<Message, DataplaneError> {
-        self.channel.send(question, until).map_err(DataplaneError::Control)?;
-        Ok(self.channel.recv(until).map_err(DataplaneError::Control)?.message)
+impl ProxyConnection {
+    fn request(&self, message: &Message, deadline: Deadline) -> Result<Message, DataplaneError> {
+        self.channel.send(message, deadline).map_err(DataplaneError::Control)?;
+        Ok(self.channel.recv(deadline).map_err(DataplaneError::Control)?.message)
     }
 
-    fn identify(
+    fn send_identity(
         &mut self,
         identity: Option<Identity>,
-        until: Deadline,
+        deadline: Deadline,
     ) -> Result<(), DataplaneError> {
         let Some(identity) = identity.filter(|it| self.identity.as_ref() != Some(it)) else {
             return Ok(());
         };
-        match self.ask(&Message::Identity(identity.clone()), until)? {
+        match self.request(&Message::Identity(identity.clone()), deadline)? {
             Message::Applied(_) => {}
             // This node's published ports keep working without the certificate.
             Message::Refused(refused) => {
@@ -355,27 +368,27 @@ impl Link {
     fn set_routes(
         &mut self,
         table: &RouteTable,
-        until: Deadline,
+        deadline: Deadline,
     ) -> Result<Applied, DataplaneError> {
         let (full, base, delta) = match self.acked.take() {
             Some((old, version)) if old == *table && self.errors.is_empty() => {
                 self.acked = Some((old, version));
                 return Ok(Applied { version, errors: Vec::new(), omitted: 0 });
             }
-            Some((old, version)) => (false, version, table.since(&old)),
-            None => (true, self.welcome.version, table.since(&RouteTable::new())),
+            Some((old, version)) => (false, version, table.delta_from(&old)),
+            None => (true, self.welcome.version, table.delta_from(&RouteTable::new())),
         };
         let version = base + 1;
-        match self.send_changes(full, base, version, delta, until)? {
+        match self.send_changes(full, base, version, delta, deadline)? {
             Message::Applied(applied) if applied.version == version => {
-                Ok(self.remember(table, applied))
+                Ok(self.record_applied(table, applied))
             }
             // Another client changed the table; overwrite it with ours.
-            Message::Refused(refused) if refused.reason == Reason::OtherVersion => {
-                let all = table.since(&RouteTable::new());
+            Message::Refused(refused) if refused.reason == RefusalReason::VersionMismatch => {
+                let all = table.delta_from(&RouteTable::new());
                 let version = refused.version + 1;
-                match self.send_changes(true, refused.version, version, all, until)? {
-                    Message::Applied(applied) => Ok(self.remember(table, applied)),
+                match self.send_changes(true, refused.version, version, all, deadline)? {
+                    Message::Applied(applied) => Ok(self.record_applied(table, applied)),
                     Message::Refused(refused) => Err(DataplaneError::Refused(refused.reason)),
                     other => Err(unexpected(&other)),
                 }
@@ -385,7 +398,7 @@ impl Link {
         }
     }
 
-    fn remember(&mut self, table: &RouteTable, applied: Applied) -> Applied {
+    fn record_applied(&mut self, table: &RouteTable, applied: Applied) -> Applied {
         failpoint::hit(Point::ProxyRoutesSet);
         self.acked = Some((table.clone(), applied.version));
         self.errors.clone_from(&applied.errors);
@@ -398,20 +411,22 @@ impl Link {
         base: u64,
         version: u64,
         delta: crate::model::route::RouteDelta,
-        until: Deadline,
+        deadline: Deadline,
     ) -> Result<Message, DataplaneError> {
         for change in changes(full, base, version, delta) {
-            self.channel.send(&Message::Change(change), until).map_err(DataplaneError::Control)?;
+            self.channel
+                .send(&Message::Change(change), deadline)
+                .map_err(DataplaneError::Control)?;
         }
-        let answer = self.channel.recv(until).map_err(DataplaneError::Control)?;
-        Ok(answer.message)
+        let response = self.channel.recv(deadline).map_err(DataplaneError::Control)?;
+        Ok(response.message)
     }
 
-    fn stats(&self, until: Deadline) -> Result<DataplaneStats, DataplaneError> {
-        self.channel.send(&Message::Query, until).map_err(DataplaneError::Control)?;
+    fn stats(&self, deadline: Deadline) -> Result<DataplaneStats, DataplaneError> {
+        self.channel.send(&Message::Query, deadline).map_err(DataplaneError::Control)?;
         let mut all = DataplaneStats::default();
         loop {
-            match self.channel.recv(until).map_err(DataplaneError::Control)?.message {
+            match self.channel.recv(deadline).map_err(DataplaneError::Control)?.message {
                 Message::Stats(part) => {
                     all.totals = part.totals;
                     all.routes.extend(part.routes);
@@ -423,7 +438,7 @@ impl Link {
                 other => return Err(unexpected(&other)),
             }
         }
-        match self.ask(&Message::PeersQuery, until)? {
+        match self.request(&Message::PeersQuery, deadline)? {
             Message::Peers(peers) => Ok(DataplaneStats { peers: peers.peers, ..all }),
             other => Err(unexpected(&other)),
         }

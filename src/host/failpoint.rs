@@ -90,14 +90,14 @@ points! {
 /// Zero, or the armed point plus one.
 static ARMED: AtomicU16 = AtomicU16::new(0);
 /// Hits remaining until the kill.
-static PASSES: AtomicU32 = AtomicU32::new(0);
+static HITS_LEFT: AtomicU32 = AtomicU32::new(0);
 
 /// A parsed `--failpoint` value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Armed {
     pub point: Point,
     /// The hit that kills the process; at least 1.
-    pub pass: u32,
+    pub hit_count: u32,
 }
 
 /// An invalid `--failpoint` value.
@@ -115,22 +115,22 @@ impl FromStr for Armed {
     type Err = NoSuchPoint;
 
     fn from_str(text: &str) -> Result<Self, NoSuchPoint> {
-        let refused = || NoSuchPoint { text: text.to_owned() };
-        let (name, pass) = match text.split_once(':') {
+        let error = || NoSuchPoint { text: text.to_owned() };
+        let (name, hit_count) = match text.split_once(':') {
             None => (text, 1),
-            Some((name, pass)) => (name, pass.parse().map_err(|_number| refused())?),
+            Some((name, hit_count)) => (name, hit_count.parse().map_err(|_number| error())?),
         };
         let point = Point::ALL.iter().find(|point| point.name() == name);
         match point {
-            Some(point) if pass > 0 => Ok(Self { point: *point, pass }),
-            _ => Err(refused()),
+            Some(point) if hit_count > 0 => Ok(Self { point: *point, hit_count }),
+            _ => Err(error()),
         }
     }
 }
 
 /// Arms one point for the rest of the process's life. Called once, before any thread starts.
 pub fn arm(armed: Armed) {
-    PASSES.store(armed.pass, Ordering::Relaxed);
+    HITS_LEFT.store(armed.hit_count, Ordering::Relaxed);
     ARMED.store(armed.point as u16 + 1, Ordering::Release);
 }
 
@@ -149,13 +149,13 @@ pub fn from_environment() -> Result<Option<Armed>, NoSuchPoint> {
 #[inline]
 pub fn hit(point: Point) {
     if ARMED.load(Ordering::Relaxed) == point as u16 + 1 {
-        pass();
+        count_hit();
     }
 }
 
 #[cold]
-fn pass() {
-    if PASSES.fetch_sub(1, Ordering::AcqRel) != 1 {
+fn count_hit() {
+    if HITS_LEFT.fetch_sub(1, Ordering::AcqRel) != 1 {
         return;
     }
     if let Err(errno) = kill(Pid::this(), Signal::SIGKILL) {
@@ -169,15 +169,15 @@ mod tests {
 
     #[test]
     fn names_are_unique_and_round_trip() {
-        for (place, point) in Point::ALL.iter().enumerate() {
-            assert!(Point::ALL[..place].iter().all(|other| other.name() != point.name()));
-            assert_eq!(point.name().parse(), Ok(Armed { point: *point, pass: 1 }));
+        for (index, point) in Point::ALL.iter().enumerate() {
+            assert!(Point::ALL[..index].iter().all(|other| other.name() != point.name()));
+            assert_eq!(point.name().parse(), Ok(Armed { point: *point, hit_count: 1 }));
             let third = format!("{}:3", point.name());
-            assert_eq!(third.parse(), Ok(Armed { point: *point, pass: 3 }));
+            assert_eq!(third.parse(), Ok(Armed { point: *point, hit_count: 3 }));
         }
         for bad in ["", "wal", "wal.after_sync:0", "wal.after_sync:x", "wal.after_sync:-1"] {
-            let refused = bad.parse::<Armed>().unwrap_err().to_string();
-            assert!(refused.contains("wal.after_sync"), "{refused}");
+            let error = bad.parse::<Armed>().unwrap_err().to_string();
+            assert!(error.contains("wal.after_sync"), "{error}");
         }
     }
 }

@@ -29,11 +29,11 @@ const LEVEL_VARIABLE: &str = "SKEP_LOG";
 
 /// Starts logging; a second call does nothing.
 pub fn init() {
-    let wanted = std::env::var(LEVEL_VARIABLE).ok();
-    let level = wanted.and_then(|text| text.parse().ok()).unwrap_or(LevelFilter::Info);
+    let configured = std::env::var(LEVEL_VARIABLE).ok();
+    let level = configured.and_then(|text| text.parse().ok()).unwrap_or(LevelFilter::Info);
     let logger = Logger {
-        journal: std::env::var("JOURNAL_STREAM").is_ok_and(|named| is_journal(&named)),
-        file: Mutex::new(stderr_file().metadata().is_ok_and(|meta| meta.is_file())),
+        journal: std::env::var("JOURNAL_STREAM").is_ok_and(|stream| is_journal(&stream)),
+        is_file: Mutex::new(stderr_file().metadata().is_ok_and(|meta| meta.is_file())),
     };
     if log::set_boxed_logger(Box::new(logger)).is_ok() {
         log::set_max_level(level);
@@ -41,7 +41,7 @@ pub fn init() {
 }
 
 /// Prints unformatted text, such as usage or version, to stderr or stdout.
-pub fn plain(text: &str, error: bool) {
+pub fn print_plain(text: &str, error: bool) {
     let written = if error {
         io::stderr().lock().write_all(text.as_bytes())
     } else {
@@ -55,7 +55,7 @@ pub fn plain(text: &str, error: bool) {
 struct Logger {
     journal: bool,
     /// Whether stderr is a file. The lock also serialises rotation.
-    file: Mutex<bool>,
+    is_file: Mutex<bool>,
 }
 
 impl Log for Logger {
@@ -69,12 +69,12 @@ impl Log for Logger {
             return;
         }
         let line = line(record, self.journal);
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = self.is_file.lock().unwrap_or_else(PoisonError::into_inner);
         // A failure to write to stderr cannot be reported anywhere.
         if io::stderr().lock().write_all(line.as_bytes()).is_ok() && *file {
             let stderr = stderr_file();
             if stderr.metadata().is_ok_and(|meta| meta.len() > FILE_BYTES_MAX) {
-                drop(turn_over(&stderr));
+                drop(rotate(&stderr));
             }
         }
     }
@@ -98,8 +98,8 @@ fn line(record: &Record<'_>, journal: bool) -> String {
     let body = line.split_off(head).replace(['\n', '\r'], " ");
     line.push_str(&escape::single_line(&body));
     if line.len() > LINE_BYTES_MAX {
-        let cut = (0..=LINE_BYTES_MAX).rev().find(|at| line.is_char_boundary(*at)).unwrap_or(0);
-        line.truncate(cut);
+        let end = (0..=LINE_BYTES_MAX).rev().find(|at| line.is_char_boundary(*at)).unwrap_or(0);
+        line.truncate(end);
         line.push('…');
     }
     line.push('\n');
@@ -125,14 +125,14 @@ fn stderr_file() -> ManuallyDrop<File> {
 
 /// Whether stderr is the journal stream. Compares device and inode, because a child with its own
 /// stderr still inherits `JOURNAL_STREAM`.
-fn is_journal(named: &str) -> bool {
-    let own = stderr_file().metadata();
-    own.is_ok_and(|meta| named == format!("{}:{}", meta.dev(), meta.ino()))
+fn is_journal(stream: &str) -> bool {
+    let metadata = stderr_file().metadata();
+    metadata.is_ok_and(|meta| stream == format!("{}:{}", meta.dev(), meta.ino()))
 }
 
 /// Copies the log to `NAME.1` and truncates it. All writers, including the proxy and the shims, use
 /// append mode and so continue in the truncated file.
-fn turn_over(log: &File) -> io::Result<()> {
+fn rotate(log: &File) -> io::Result<()> {
     let path = std::fs::read_link(format!("/proc/self/fd/{}", log.as_raw_fd()))?;
     let mut old = path.clone().into_os_string();
     old.push(".1");
@@ -157,9 +157,9 @@ mod tests {
     #[test]
     fn prefix_is_priority_for_the_journal_and_time_otherwise() {
         assert_eq!(record(Level::Warn, "a\nb", true), "<4>a b\n");
-        let shown = record(Level::Info, "hello", false);
-        assert!(shown.ends_with("Z INFO  hello\n"), "{shown}");
-        assert_eq!(shown.as_bytes()[10], b'T');
+        let formatted = record(Level::Info, "hello", false);
+        assert!(formatted.ends_with("Z INFO  hello\n"), "{formatted}");
+        assert_eq!(formatted.as_bytes()[10], b'T');
     }
 
     #[test]
@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn long_record_is_truncated_at_a_char_boundary() {
-        let shown = record(Level::Error, &"é".repeat(LINE_BYTES_MAX), true);
-        assert!(shown.len() <= LINE_BYTES_MAX + 4 && shown.ends_with("…\n"));
+        let formatted = record(Level::Error, &"é".repeat(LINE_BYTES_MAX), true);
+        assert!(formatted.len() <= LINE_BYTES_MAX + 4 && formatted.ends_with("…\n"));
     }
 
     #[test]
@@ -179,13 +179,13 @@ mod tests {
         let mut writer = OpenOptions::new().create(true).append(true).open(&path).unwrap();
         writer.write_all(&vec![b'a'; usize::try_from(FILE_BYTES_MAX).unwrap()]).unwrap();
         writer.write_all(b"b").unwrap();
-        turn_over(&writer).unwrap();
+        rotate(&writer).unwrap();
         writer.write_all(b"next\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"next\n");
         let old = format!("{}.1", path.display());
-        let kept = fs::read(&old).unwrap();
-        assert_eq!(u64::try_from(kept.len()).unwrap(), FILE_BYTES_MAX);
-        assert_eq!(kept.last(), Some(&b'b'));
+        let rotated = fs::read(&old).unwrap();
+        assert_eq!(u64::try_from(rotated.len()).unwrap(), FILE_BYTES_MAX);
+        assert_eq!(rotated.last(), Some(&b'b'));
         fs::remove_file(&path).unwrap();
         fs::remove_file(&old).unwrap();
     }

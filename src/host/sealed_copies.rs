@@ -12,10 +12,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ring::digest::{SHA256, digest};
 
-use super::disk::IoFailed;
-use super::disk::ledger::{self, LedgerError};
+use super::disk::FileError;
 use super::disk::sealed::{Sealed, Secret};
-use crate::base::chain;
+use super::disk::state_file::{self, StateFileError};
+use crate::base::error_chain;
 use crate::model::delivery::{Content, Contents, Key};
 use crate::model::wire::Kind;
 
@@ -59,8 +59,8 @@ impl SealedCopies {
                 }
                 Some(_) | None => {
                     log::warn!("removing the unreadable sealed copy {}", path.display());
-                    if let Err(err) = ledger::remove(&path) {
-                        log::warn!("{}", chain::text(&err));
+                    if let Err(err) = state_file::remove(&path) {
+                        log::warn!("{}", error_chain::format(&err));
                     }
                 }
             }
@@ -76,13 +76,13 @@ impl SealedCopies {
     /// Makes the disk match the last [`set`](Self::set). After a failure, the next call tries again.
     pub fn flush(&self) {
         let mut written = lock(&self.written);
-        let Some(wanted) = lock(&self.pending).take() else { return };
-        if let Err(err) = self.reconcile(&mut written, &wanted) {
-            let err = chain::text(&err);
+        let Some(desired) = lock(&self.pending).take() else { return };
+        if let Err(err) = self.reconcile(&mut written, &desired) {
+            let err = error_chain::format(&err);
             log::warn!(
                 "cannot update the sealed copies that tasks need for an offline reboot: {err}"
             );
-            lock(&self.pending).get_or_insert(wanted);
+            lock(&self.pending).get_or_insert(desired);
         }
     }
 
@@ -90,50 +90,50 @@ impl SealedCopies {
     ///
     /// # Errors
     /// When a file cannot be removed.
-    pub fn clear(&self) -> Result<(), LedgerError> {
+    pub fn clear(&self) -> Result<(), StateFileError> {
         let mut written = lock(&self.written);
         *lock(&self.pending) = None;
         self.remove_all(&mut written)
     }
 
-    fn reconcile(&self, written: &mut Contents, wanted: &Contents) -> Result<(), LedgerError> {
-        if wanted.is_empty() {
+    fn reconcile(&self, written: &mut Contents, desired: &Contents) -> Result<(), StateFileError> {
+        if desired.is_empty() {
             return self.remove_all(written);
         }
-        let unwanted: Vec<Key> =
-            written.keys().filter(|it| !wanted.contains_key(it)).cloned().collect();
-        for key in unwanted {
-            ledger::remove(&self.path(&key))?;
+        let obsolete: Vec<Key> =
+            written.keys().filter(|it| !desired.contains_key(it)).cloned().collect();
+        for key in obsolete {
+            state_file::remove(&self.path(&key))?;
             written.remove(&key);
         }
         let secret = self.secret(written)?;
-        for (key, content) in wanted {
+        for (key, content) in desired {
             if written.get(key) != Some(content) {
                 let path = self.path(key);
-                let sealed = secret.seal(PURPOSE, b"", &plain_text(key, content, &path)?);
-                ledger::write(&path, Kind::SEALED_COPY, VERSION, &sealed)?;
+                let sealed = secret.seal(PURPOSE, b"", &encode_plaintext(key, content, &path)?);
+                state_file::write(&path, Kind::SEALED_COPY, VERSION, &sealed)?;
                 written.insert(key.clone(), content.clone());
             }
         }
         Ok(())
     }
 
-    fn remove_all(&self, written: &mut Contents) -> Result<(), LedgerError> {
+    fn remove_all(&self, written: &mut Contents) -> Result<(), StateFileError> {
         // The key goes first: without it, the copies are useless even if their removal is lost.
         if self.key_file.exists() {
-            ledger::remove(&self.key_file)?;
+            state_file::remove(&self.key_file)?;
         }
         written.clear();
         match fs::remove_dir_all(&self.directory) {
             Err(err) if err.kind() != io::ErrorKind::NotFound => {
-                Err(IoFailed::new("remove", &self.directory, err).into())
+                Err(FileError::new("remove", &self.directory, err).into())
             }
             Ok(()) | Err(_) => Ok(()),
         }
     }
 
     /// The key of the existing copies. Creates a key and the directory for the first copy.
-    fn secret(&self, written: &mut Contents) -> Result<Secret, LedgerError> {
+    fn secret(&self, written: &mut Contents) -> Result<Secret, StateFileError> {
         if !written.is_empty()
             && let Ok(Some(secret)) = self.read_secret()
         {
@@ -144,14 +144,14 @@ impl SealedCopies {
         let created = DirBuilder::new().mode(0o700).create(&self.directory);
         created
             .and_then(|()| File::open(parent)?.sync_all())
-            .map_err(|err| IoFailed::new("create", &self.directory, err))?;
-        let secret = Secret::draw();
-        ledger::write(&self.key_file, Kind::SEALED_KEY, VERSION, secret.bytes())?;
+            .map_err(|err| FileError::new("create", &self.directory, err))?;
+        let secret = Secret::generate();
+        state_file::write(&self.key_file, Kind::SEALED_KEY, VERSION, secret.bytes())?;
         Ok(secret)
     }
 
-    fn read_secret(&self) -> Result<Option<Secret>, LedgerError> {
-        Ok(ledger::read(&self.key_file, Kind::SEALED_KEY, VERSION)?.map(Secret::new))
+    fn read_secret(&self) -> Result<Option<Secret>, StateFileError> {
+        Ok(state_file::read(&self.key_file, Kind::SEALED_KEY, VERSION)?.map(Secret::new))
     }
 
     fn path(&self, key: &Key) -> PathBuf {
@@ -168,13 +168,13 @@ impl SealedCopies {
     }
 }
 
-fn plain_text(key: &Key, content: &Content, path: &Path) -> Result<Vec<u8>, IoFailed> {
+fn encode_plaintext(key: &Key, content: &Content, path: &Path) -> Result<Vec<u8>, FileError> {
     postcard::to_stdvec(&(key, content))
-        .map_err(|err| IoFailed::new("encode", path, io::Error::other(err)))
+        .map_err(|err| FileError::new("encode", path, io::Error::other(err)))
 }
 
 fn read_copy(path: &Path, secret: &Secret) -> Option<(Key, Content)> {
-    let sealed: Sealed = ledger::read(path, Kind::SEALED_COPY, VERSION).ok()??;
+    let sealed: Sealed = state_file::read(path, Kind::SEALED_COPY, VERSION).ok()??;
     postcard::from_bytes(&secret.open(PURPOSE, b"", &sealed)?).ok()
 }
 
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn the_format_is_frozen() {
         let (key, content) = contents().pop_first().unwrap();
-        let text = plain_text(&key, &content, Path::new("")).unwrap();
+        let text = encode_plaintext(&key, &content, Path::new("")).unwrap();
         let sealed = Secret::new([7; 32]).seal_with([0x22; 32], PURPOSE, b"", &text);
         let frames = [
             crate::model::wire::encode(Kind::SEALED_KEY, VERSION, &[7u8; 32], 1_024),
@@ -216,23 +216,23 @@ mod tests {
     fn copies_survive_a_restart_a_failed_write_and_a_damaged_neighbour() {
         let root = std::env::temp_dir().join(format!("skep-sealed-copies-{}", std::process::id()));
         fs::create_dir_all(&root).unwrap();
-        let (copies, mut wanted) = (SealedCopies::new(&root), contents());
-        copies.set(wanted.clone());
+        let (copies, mut desired) = (SealedCopies::new(&root), contents());
+        copies.set(desired.clone());
         copies.flush();
         assert!(!copies.key_file.exists(), "its directory is missing");
         fs::create_dir(root.join("node")).unwrap();
         copies.flush();
-        assert_eq!(SealedCopies::new(&root).load(), wanted);
+        assert_eq!(SealedCopies::new(&root).load(), desired);
 
-        let damaged = copies.path(&wanted.pop_first().unwrap().0);
+        let damaged = copies.path(&desired.pop_first().unwrap().0);
         fs::write(&damaged, "damaged").unwrap();
-        assert_eq!(copies.load(), wanted);
+        assert_eq!(copies.load(), desired);
         assert!(!damaged.exists());
-        wanted.pop_first();
-        wanted.first_entry().unwrap().get_mut().data = b"changed"[..].into();
-        copies.set(wanted.clone());
+        desired.pop_first();
+        desired.first_entry().unwrap().get_mut().data = b"changed"[..].into();
+        copies.set(desired.clone());
         copies.flush();
-        assert_eq!(SealedCopies::new(&root).load(), wanted);
+        assert_eq!(SealedCopies::new(&root).load(), desired);
 
         copies.set(contents());
         copies.clear().unwrap();

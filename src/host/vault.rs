@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use super::disk::LogKey;
 use super::disk::key::{self, KeyError};
 use super::disk::layout::DataRoot;
-use super::disk::ledger::{self, LedgerError};
 use super::disk::sealed::{Sealed, Secret};
+use super::disk::state_file::{self, StateFileError};
 use super::pki::{Credentials, CredentialsError};
 use crate::model::node::Role;
 use crate::model::unlock_key::UnlockKey;
@@ -34,7 +34,7 @@ const PURPOSE: &[u8] = b"skep vault 1";
 
 /// The content of `node/vault`.
 #[derive(Serialize, Deserialize)]
-enum File {
+enum VaultFile {
     /// Autolock is off as of this resource version. The secret is retained while keys may still be
     /// sealed.
     Off {
@@ -52,7 +52,7 @@ enum File {
 pub enum VaultError {
     /// The vault's own file.
     #[error("cannot access this node's key vault")]
-    Ledger(#[from] LedgerError),
+    StateFile(#[from] StateFileError),
     /// The log's key.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -63,7 +63,7 @@ pub enum VaultError {
 
 /// The state of the vault at startup.
 #[derive(Debug)]
-pub enum Found {
+pub enum VaultStatus {
     /// Its keys can be read.
     Open(Vault),
     /// The unlock key is needed.
@@ -80,9 +80,9 @@ pub struct Locked {
 
 /// How the autolock setting changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turned {
+pub enum AutolockChange {
     /// Unchanged.
-    Nothing,
+    Unchanged,
     /// The node will need its key after a restart.
     On,
     /// The node no longer needs an unlock key.
@@ -106,12 +106,12 @@ struct State {
     /// The unlock key, if autolock is on.
     key: Option<UnlockKey>,
     /// A transition may be incomplete.
-    unsettled: bool,
+    transition_pending: bool,
 }
 
 impl State {
     /// The secret for sealing newly written keys, if autolock is on.
-    fn sealing(&self) -> Option<&Secret> {
+    fn sealing_secret(&self) -> Option<&Secret> {
         self.secret.as_ref().filter(|_| self.key.is_some())
     }
 }
@@ -124,8 +124,8 @@ fn path(data: &DataRoot) -> PathBuf {
 ///
 /// # Errors
 /// When the file cannot be removed.
-pub fn remove(data: &DataRoot) -> Result<(), LedgerError> {
-    ledger::remove(&path(data))
+pub fn remove(data: &DataRoot) -> Result<(), StateFileError> {
+    state_file::remove(&path(data))
 }
 
 impl Vault {
@@ -133,28 +133,29 @@ impl Vault {
     ///
     /// # Errors
     /// When a file cannot be read.
-    pub fn find(data: &DataRoot) -> Result<Found, VaultError> {
-        let open =
-            |state| Found::Open(Self { data: data.clone(), state: Arc::new(Mutex::new(state)) });
-        match ledger::read(&path(data), Kind::VAULT, VERSION)? {
+    pub fn load(data: &DataRoot) -> Result<VaultStatus, VaultError> {
+        let open = |state| {
+            VaultStatus::Open(Self { data: data.clone(), state: Arc::new(Mutex::new(state)) })
+        };
+        match state_file::read(&path(data), Kind::VAULT, VERSION)? {
             None => Ok(open(State::default())),
-            Some(File::Off { version, secret: None }) => {
+            Some(VaultFile::Off { version, secret: None }) => {
                 Ok(open(State { version, ..State::default() }))
             }
-            Some(File::Off { version, secret: Some(bytes) }) => {
+            Some(VaultFile::Off { version, secret: Some(bytes) }) => {
                 let secret = Some(Secret::new(bytes));
-                Ok(open(State { version, secret, key: None, unsettled: true }))
+                Ok(open(State { version, secret, key: None, transition_pending: true }))
             }
-            Some(File::On { version, secret }) => {
-                let shown = Credentials::shown(data.path())?;
-                let worker =
-                    shown.is_some_and(|it| !it.sealed && it.verified.identity.role == Role::Worker);
+            Some(VaultFile::On { version, secret }) => {
+                let summary = Credentials::read_summary(data.path())?;
+                let worker = summary
+                    .is_some_and(|it| !it.sealed && it.verified.identity.role == Role::Worker);
                 if worker {
                     // The node was demoted. Its log is discarded, so nothing sealed remains.
                     remove(data)?;
                     return Ok(open(State::default()));
                 }
-                Ok(Found::Locked(Locked { data: data.clone(), version, secret }))
+                Ok(VaultStatus::Locked(Locked { data: data.clone(), version, secret }))
             }
         }
     }
@@ -164,55 +165,59 @@ impl Vault {
     ///
     /// # Errors
     /// If a file cannot be written. The next call completes the remaining steps.
-    pub fn turn(&self, version: u64, key: Option<&UnlockKey>) -> Result<Turned, VaultError> {
+    pub fn set_autolock(
+        &self,
+        version: u64,
+        key: Option<&UnlockKey>,
+    ) -> Result<AutolockChange, VaultError> {
         let mut state = self.state();
-        if state.unsettled {
-            self.settle_now(&mut state)?;
+        if state.transition_pending {
+            self.reseal_keys(&mut state)?;
         }
         if version <= state.version {
-            return Ok(Turned::Nothing);
+            return Ok(AutolockChange::Unchanged);
         }
         let file = match key {
             Some(key) => {
-                let secret = state.secret.clone().unwrap_or_else(Secret::draw);
+                let secret = state.secret.clone().unwrap_or_else(Secret::generate);
                 let sealed = Secret::new(key.0).seal(PURPOSE, b"", secret.bytes());
                 state.secret = Some(secret);
-                File::On { version, secret: sealed }
+                VaultFile::On { version, secret: sealed }
             }
-            None => File::Off { version, secret: state.secret.as_ref().map(|it| *it.bytes()) },
+            None => VaultFile::Off { version, secret: state.secret.as_ref().map(|it| *it.bytes()) },
         };
-        ledger::write(&path(&self.data), Kind::VAULT, VERSION, &file)?;
-        let turned = match (&state.key, key) {
-            (None, None) => Turned::Nothing,
-            (None, Some(_)) => Turned::On,
-            (Some(_), None) => Turned::Off,
-            (Some(old), Some(new)) if old == new => Turned::Nothing,
-            (Some(_), Some(_)) => Turned::Rotated,
+        state_file::write(&path(&self.data), Kind::VAULT, VERSION, &file)?;
+        let change = match (&state.key, key) {
+            (None, None) => AutolockChange::Unchanged,
+            (None, Some(_)) => AutolockChange::On,
+            (Some(_), None) => AutolockChange::Off,
+            (Some(old), Some(new)) if old == new => AutolockChange::Unchanged,
+            (Some(_), Some(_)) => AutolockChange::Rotated,
         };
-        (state.version, state.key, state.unsettled) = (version, key.cloned(), true);
-        self.settle_now(&mut state)?;
-        Ok(turned)
+        (state.version, state.key, state.transition_pending) = (version, key.cloned(), true);
+        self.reseal_keys(&mut state)?;
+        Ok(change)
     }
 
     /// Completes an interrupted transition.
     ///
     /// # Errors
-    /// As [`Self::turn`].
-    pub fn settle(&self) -> Result<(), VaultError> {
+    /// As [`Self::set_autolock`].
+    pub fn finish_transition(&self) -> Result<(), VaultError> {
         let mut state = self.state();
-        if state.unsettled { self.settle_now(&mut state) } else { Ok(()) }
+        if state.transition_pending { self.reseal_keys(&mut state) } else { Ok(()) }
     }
 
-    fn settle_now(&self, state: &mut State) -> Result<(), VaultError> {
+    fn reseal_keys(&self, state: &mut State) -> Result<(), VaultError> {
         let seal = state.key.is_some();
         key::reseal_key(&self.data.raft(), state.secret.as_ref(), seal)?;
         Credentials::reseal(self.data.path(), state.secret.as_ref(), seal)?;
         if !seal && state.secret.is_some() {
-            let file = File::Off { version: state.version, secret: None };
-            ledger::write(&path(&self.data), Kind::VAULT, VERSION, &file)?;
+            let file = VaultFile::Off { version: state.version, secret: None };
+            state_file::write(&path(&self.data), Kind::VAULT, VERSION, &file)?;
             state.secret = None;
         }
-        state.unsettled = false;
+        state.transition_pending = false;
         Ok(())
     }
 
@@ -220,7 +225,7 @@ impl Vault {
     ///
     /// # Errors
     /// When a file cannot be written; then the node needs its key after a restart.
-    pub fn give_up(&self) -> Result<(), VaultError> {
+    pub fn disable_after_demotion(&self) -> Result<(), VaultError> {
         let mut state = self.state();
         // The node may have been promoted again by now.
         Credentials::reseal(self.data.path(), state.secret.as_ref(), false)?;
@@ -235,7 +240,7 @@ impl Vault {
     /// When it cannot be read or written.
     pub fn log_key(&self) -> Result<LogKey, VaultError> {
         let state = self.state();
-        let seal = state.sealing().is_some();
+        let seal = state.sealing_secret().is_some();
         Ok(key::open_key(&self.data.raft(), state.secret.as_ref(), seal)?)
     }
 
@@ -251,12 +256,12 @@ impl Vault {
     ///
     /// # Errors
     /// As [`Credentials::write`].
-    pub fn keep(&self, credentials: &Credentials) -> Result<(), CredentialsError> {
-        credentials.write(self.data.path(), self.state().sealing())
+    pub fn persist_credentials(&self, credentials: &Credentials) -> Result<(), CredentialsError> {
+        credentials.write(self.data.path(), self.state().sealing_secret())
     }
 
-    /// Waits for what [`Vault::keep`] writes in another thread.
-    pub fn settled(&self) {
+    /// Waits for what [`Vault::persist_credentials`] writes in another thread.
+    pub fn wait_for_writes(&self) {
         drop(self.state());
     }
 
@@ -268,11 +273,11 @@ impl Vault {
 impl Locked {
     /// Unlocks the vault if `key` is the latest unlock key.
     #[must_use]
-    pub fn open(&self, key: &UnlockKey) -> Option<Vault> {
-        let opened = Secret::new(key.0).open(PURPOSE, b"", &self.secret)?;
-        let secret = Some(Secret::new(opened.try_into().ok()?));
+    pub fn unlock(&self, key: &UnlockKey) -> Option<Vault> {
+        let decrypted = Secret::new(key.0).open(PURPOSE, b"", &self.secret)?;
+        let secret = Some(Secret::new(decrypted.try_into().ok()?));
         let (version, key) = (self.version, Some(key.clone()));
-        let state = State { version, secret, key, unsettled: true };
+        let state = State { version, secret, key, transition_pending: true };
         Some(Vault { data: self.data.clone(), state: Arc::new(Mutex::new(state)) })
     }
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::store::Store;
-use super::worker::OPEN_PORTS;
+use super::worker::EPHEMERAL_PORTS;
 use crate::base::id::{NetworkId, ServiceId};
 use crate::model::network::{GWBRIDGE, Network};
 use crate::model::service::{EndpointMode, Port, PublishMode, Service, ServiceSpec};
@@ -67,42 +67,42 @@ pub fn ports(
             return Err(error);
         }
         // A service keeps a port it already has, even if a node picked that number later.
-        if !old.iter().any(|had| had.collides(port))
-            && let Some(error) = picked_by_node(store, port, id)
+        if !old.iter().any(|previous| previous.conflicts_with(port))
+            && let Some(error) = host_port_conflict(store, port, id)
         {
             return Err(error);
         }
         leased.push(port.clone());
     }
     // Another service's host-mode port also counts as taken, because its tasks may run on any node.
-    let taken = |leased: &[Port], wanted: &Port| {
-        let mut held = others().flat_map(|service| &service.ports).chain(leased);
-        held.any(|held| held.collides(wanted))
+    let taken = |leased: &[Port], candidate: &Port| {
+        let mut existing = others().flat_map(|service| &service.ports).chain(leased);
+        existing.any(|existing| existing.conflicts_with(candidate))
     };
     // Assign previous ports first, so that no new port takes their numbers.
-    for keep in [true, false] {
-        for at in 0..leased.len() {
-            let mut port = leased[at].clone();
+    for reuse_previous in [true, false] {
+        for index in 0..leased.len() {
+            let mut port = leased[index].clone();
             if port.published != 0 || port.mode == PublishMode::Host {
                 continue;
             }
-            let had = old.iter().filter(|had| {
-                had.target == port.target
-                    && had.protocol == port.protocol
-                    && had.mode == port.mode
-                    && DYNAMIC_PORTS.contains(&had.published)
+            let previous = old.iter().filter(|previous| {
+                previous.target == port.target
+                    && previous.protocol == port.protocol
+                    && previous.mode == port.mode
+                    && DYNAMIC_PORTS.contains(&previous.published)
             });
-            let had = had.map(|had| had.published).filter(|_| keep);
-            let picked = had.chain(DYNAMIC_PORTS.filter(|_| !keep)).find(|number| {
-                let wanted = Port { published: *number, ..port.clone() };
-                !taken(&leased, &wanted)
+            let previous = previous.map(|previous| previous.published).filter(|_| reuse_previous);
+            let picked = previous.chain(DYNAMIC_PORTS.filter(|_| !reuse_previous)).find(|number| {
+                let candidate = Port { published: *number, ..port.clone() };
+                !taken(&leased, &candidate)
             });
             match picked {
                 Some(number) => port.published = number,
-                None if keep => {}
+                None if reuse_previous => {}
                 None => return Err(PortError::Exhausted),
             }
-            leased[at] = port;
+            leased[index] = port;
         }
     }
     Ok(leased)
@@ -111,12 +111,11 @@ pub fn ports(
 /// Two services cannot share a port if either publishes it on every node (swarmkit
 /// `controlapi.checkPortConflicts`). The scheduler handles conflicts between host-mode ports.
 fn conflict(port: &Port, service: &Service) -> Option<PortError> {
-    let held = service
-        .ports
-        .iter()
-        .filter(|held| held.collides(port))
-        .find(|held| held.mode == PublishMode::Ingress || port.mode == PublishMode::Ingress)?;
-    let kind = match held.mode {
+    let existing =
+        service.ports.iter().filter(|existing| existing.conflicts_with(port)).find(|existing| {
+            existing.mode == PublishMode::Ingress || port.mode == PublishMode::Ingress
+        })?;
+    let kind = match existing.mode {
         PublishMode::Ingress => "an ingress port",
         PublishMode::Host => "a host-published port",
     };
@@ -125,13 +124,15 @@ fn conflict(port: &Port, service: &Service) -> Option<PortError> {
 }
 
 /// Detects a conflict with a host port that a node picked for another service's task.
-fn picked_by_node(store: &Store, port: &Port, id: ServiceId) -> Option<PortError> {
-    if port.mode == PublishMode::Host || !OPEN_PORTS.contains(&port.published) {
+fn host_port_conflict(store: &Store, port: &Port, id: ServiceId) -> Option<PortError> {
+    if port.mode == PublishMode::Host || !EPHEMERAL_PORTS.contains(&port.published) {
         return None;
     }
     let holds = |task: &&Arc<Task>| {
-        let mut held = task.status.ports.iter();
-        task.service != id && task.is_active() && held.any(|held| held.collides(port))
+        let mut existing = task.status.ports.iter();
+        task.service != id
+            && task.is_active()
+            && existing.any(|existing| existing.conflicts_with(port))
     };
     let holder = store.service(store.tasks().find(holds)?.service)?;
     let (name, id) = (holder.spec.name.to_string(), holder.id);
@@ -155,8 +156,8 @@ pub enum AddressError {
 /// Checks that a service's networks exist. One may have been removed since the client looked it up,
 /// or a rollback may refer to a removed one.
 pub fn check_networks(store: &Store, spec: &ServiceSpec) -> Result<(), AddressError> {
-    if let Some(gone) = spec.task.attached().find(|id| store.network(*id).is_none()) {
-        return Err(AddressError::NoNetwork(gone));
+    if let Some(missing) = spec.task.attached_networks().find(|id| store.network(*id).is_none()) {
+        return Err(AddressError::NoNetwork(missing));
     }
     let mut ports = spec.endpoint.ports.iter();
     let publishes = ports.any(|port| port.mode == PublishMode::Ingress);
@@ -186,18 +187,25 @@ pub fn network_for<'a>(
 ///
 /// # Errors
 /// If a network is missing or exhausted. The task is then unchanged.
-pub fn addresses(store: &Store, picker: &mut Picker, task: &mut Task) -> Result<(), AddressError> {
-    let attached = task.spec.attached();
+pub fn addresses(
+    store: &Store,
+    picker: &mut AddressPicker,
+    task: &mut Task,
+) -> Result<(), AddressError> {
+    let attached = task.spec.attached_networks();
     let is_internal = |id: NetworkId| store.network(id).is_some_and(|network| network.internal);
     let published = task.ports.iter().any(|port| port.mode == PublishMode::Ingress);
     // A task attached only to internal networks gets no outbound address.
-    let shut = !published && attached.clone().next().is_some() && attached.clone().all(is_internal);
-    let first = network_for(store, &task.ports)?.filter(|_| !shut).map(|network| network.id);
-    let wanted: Vec<NetworkId> = first.into_iter().chain(attached).collect();
-    let mut tried = picker.clone();
-    task.addresses = on_each(store, &mut tried, &wanted, &task.addresses)?;
+    let internal_only =
+        !published && attached.clone().next().is_some() && attached.clone().all(is_internal);
+    let first =
+        network_for(store, &task.ports)?.filter(|_| !internal_only).map(|network| network.id);
+    let network_ids: Vec<NetworkId> = first.into_iter().chain(attached).collect();
+    let mut scratch_picker = picker.clone();
+    task.addresses =
+        allocate_per_network(store, &mut scratch_picker, &network_ids, &task.addresses)?;
     // Commit only on success, so that a failed task does not consume addresses.
-    *picker = tried;
+    *picker = scratch_picker;
     Ok(())
 }
 
@@ -209,29 +217,29 @@ pub fn addresses(store: &Store, picker: &mut Picker, task: &mut Task) -> Result<
 /// When a network is missing or has no free address.
 pub fn vips(
     store: &Store,
-    picker: &mut Picker,
+    picker: &mut AddressPicker,
     service: &Service,
 ) -> Result<Vec<Address>, AddressError> {
-    let wanted: Vec<NetworkId> = match service.spec.endpoint.mode {
-        EndpointMode::Vip => service.spec.task.attached().collect(),
+    let network_ids: Vec<NetworkId> = match service.spec.endpoint.mode {
+        EndpointMode::Vip => service.spec.task.attached_networks().collect(),
         EndpointMode::Dnsrr => Vec::new(),
     };
-    on_each(store, picker, &wanted, &service.vips)
+    allocate_per_network(store, picker, &network_ids, &service.vips)
 }
 
 /// Allocates one address per network, reusing the one in `had` if there is one.
-fn on_each(
+fn allocate_per_network(
     store: &Store,
-    picker: &mut Picker,
-    wanted: &[NetworkId],
-    had: &[Address],
+    picker: &mut AddressPicker,
+    network_ids: &[NetworkId],
+    existing: &[Address],
 ) -> Result<Vec<Address>, AddressError> {
-    let mut addresses: Vec<Address> = Vec::with_capacity(wanted.len());
-    for id in wanted {
+    let mut addresses: Vec<Address> = Vec::with_capacity(network_ids.len());
+    for id in network_ids {
         if addresses.iter().any(|address| address.network == *id) {
             continue;
         }
-        let old = had.iter().find(|address| address.network == *id).copied();
+        let old = existing.iter().find(|address| address.network == *id).copied();
         addresses.push(match old {
             Some(address) => address,
             None => {
@@ -246,20 +254,20 @@ fn on_each(
 
 /// Picks addresses for one batch of changes, remembering its own picks.
 #[derive(Clone, Debug, Default)]
-pub struct Picker {
+pub struct AddressPicker {
     /// Where each network's search resumes, so that a batch neither picks an address twice nor
     /// rescans.
     next: BTreeMap<NetworkId, u32>,
 }
 
-impl Picker {
+impl AddressPicker {
     /// The lowest free address of the network; `None` when there is none.
     pub fn pick(&mut self, store: &Store, network: &Network) -> Option<Address> {
         let range = network.range.unwrap_or(network.subnet);
-        let begin = u32::from(range.base).checked_sub(u32::from(network.subnet.base))?;
+        let range_start = u32::from(range.base).checked_sub(u32::from(network.subnet.base))?;
         let first = self.next.get(&network.id).copied();
-        let first = first.unwrap_or_else(|| begin.max(RESERVED_AT_START));
-        let last = network.subnet.len().checked_sub(2)?.min(begin + range.len() - 1);
+        let first = first.unwrap_or_else(|| range_start.max(RESERVED_AT_START));
+        let last = network.subnet.len().checked_sub(2)?.min(range_start + range.len() - 1);
         let mut leased = store.leases_from(network.id, network.subnet.nth(first)?).peekable();
         for n in first..=last {
             let address = network.subnet.nth(n)?;
@@ -274,6 +282,6 @@ impl Picker {
 }
 
 #[cfg(test)]
-mod tests;
+mod property_tests;
 #[cfg(test)]
-mod walk_tests;
+mod tests;

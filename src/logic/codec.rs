@@ -24,10 +24,10 @@ const VERSION: u16 = 3;
 pub const STORE_ENTRY_BYTES_MAX: usize = 3 << 19;
 
 /// Space reserved for the membership and frame headers around a store snapshot.
-pub const SNAPSHOT_HEAD_BYTES: usize = 8 << 10;
+pub const SNAPSHOT_HEADER_BYTES: usize = 8 << 10;
 
 /// Largest snapshot: with the members and both frames it fits on the disk.
-pub const STORE_SNAPSHOT_BYTES_MAX: usize = wire::SNAPSHOT_BYTES_MAX - SNAPSHOT_HEAD_BYTES;
+pub const STORE_SNAPSHOT_BYTES_MAX: usize = wire::SNAPSHOT_BYTES_MAX - SNAPSHOT_HEADER_BYTES;
 
 /// Bytes that cannot be read, or a value that cannot be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,16 +37,16 @@ pub enum CodecError {
     Wire(WireError),
     /// Something follows the envelope.
     #[error("{0} trailing bytes")]
-    Rest(usize),
+    TrailingBytes(usize),
 }
 
 /// Parses `bytes` as exactly one frame.
 ///
 /// # Errors
 /// When it is longer than `limit`, damaged, or something follows it.
-pub(super) fn whole(bytes: &[u8], limit: usize) -> Result<Frame<'_>, CodecError> {
+pub(super) fn parse_frame(bytes: &[u8], limit: usize) -> Result<Frame<'_>, CodecError> {
     let (frame, rest) = wire::split(bytes, limit).map_err(CodecError::Wire)?;
-    if rest.is_empty() { Ok(frame) } else { Err(CodecError::Rest(rest.len())) }
+    if rest.is_empty() { Ok(frame) } else { Err(CodecError::TrailingBytes(rest.len())) }
 }
 
 /// One frame for readers at feature level `level`.
@@ -85,7 +85,7 @@ where
     V1: DeserializeOwned,
     V2: DeserializeOwned,
 {
-    let frame = whole(bytes, limit)?;
+    let frame = parse_frame(bytes, limit)?;
     let value = match frame.version {
         1 => frame.decode::<V1>(kind, 1).map(T::from),
         2 => frame.decode::<V2>(kind, 2).map(T::from),
@@ -102,7 +102,7 @@ pub fn encode_entry(entry: &Entry, level: u32) -> Result<Vec<u8>, CodecError> {
     for change in &entry.changes {
         // The payload of a resource is a frame that every manager decodes.
         if let Change::Put(Object::Resource(resource)) = change
-            && let Ok(nested) = whole(&resource.payload, STORE_ENTRY_BYTES_MAX)
+            && let Ok(nested) = parse_frame(&resource.payload, STORE_ENTRY_BYTES_MAX)
         {
             wire::check_level(nested.level(), level).map_err(CodecError::Wire)?;
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::base::id::{ClusterId, ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::orchestrator::status;
-use crate::logic::store::{OWN_REQUEST, Store};
+use crate::logic::store::{INTERNAL_REQUEST, Store};
 use crate::model::cluster::Cluster;
 use crate::model::entry::{Change, Entry};
 use crate::model::name::Name;
@@ -106,7 +106,8 @@ pub(crate) fn cluster(task_history_limit: i64) -> Cluster {
 /// A store that holds these objects.
 pub(crate) fn store(objects: Vec<Object>) -> Store {
     let changes = objects.into_iter().map(Change::Put).collect();
-    let entry = Entry { request: OWN_REQUEST, time: Wall(1), preconditions: Vec::new(), changes };
+    let entry =
+        Entry { request: INTERNAL_REQUEST, time: Wall(1), preconditions: Vec::new(), changes };
     let mut store = Store::default();
     store.apply(1, &entry);
     store

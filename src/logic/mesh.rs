@@ -23,15 +23,15 @@ mod table;
 mod tests;
 
 pub use self::servers::name_servers;
-pub use self::table::{Local, table};
+pub use self::table::{LocalTask, table};
 
 /// Maximum number of records per node; further ones are dropped. The store's limit is reached
 /// first.
-pub const FACTS_MAX: usize = 1 << 18;
+pub const RECORDS_MAX: usize = 1 << 18;
 
 /// The key of a mesh record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Key {
+pub enum RecordKey {
     /// A node.
     Node(NodeId),
     /// A service on a network.
@@ -55,7 +55,7 @@ pub enum MeshRecord {
         /// Its virtual IP on this network.
         vip: Option<Ipv4Addr>,
         /// Ports published on every node. Non-empty exactly on the ingress network.
-        ports: Vec<Published>,
+        ports: Vec<PublishedPort>,
     },
     /// A task's address on a network. On the ingress network, only serving tasks are included.
     Task {
@@ -68,15 +68,15 @@ pub enum MeshRecord {
         node: NodeId,
         address: Ipv4Addr,
         /// The task is running and desired to run.
-        serves: bool,
+        serving: bool,
         /// Ports published on every node; only on the ingress network.
-        ports: Vec<Published>,
+        ports: Vec<PublishedPort>,
     },
 }
 
 /// A published port of a service or task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Published {
+pub struct PublishedPort {
     /// The address that clients connect to.
     pub key: ListenKey,
     /// Restricts the port to this interface's addresses; empty means all interfaces.
@@ -90,7 +90,7 @@ pub struct Published {
 }
 
 /// A node's addresses, by interface name.
-pub type Links = BTreeMap<String, Vec<IpAddr>>;
+pub type InterfaceAddresses = BTreeMap<String, Vec<IpAddr>>;
 
 /// A full or incremental update of a node's records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,18 +98,18 @@ pub struct Update {
     /// Replaces all previous records.
     pub complete: bool,
     /// Networks on which the node no longer has a task; their records are dropped.
-    pub left: Vec<NetworkId>,
+    pub left_networks: Vec<NetworkId>,
     /// Removed records.
-    pub gone: Vec<Key>,
+    pub removed: Vec<RecordKey>,
     /// New or changed records.
     pub put: Vec<MeshRecord>,
 }
 
 /// A set of mesh records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts(BTreeMap<Key, MeshRecord>);
+pub struct MeshRecords(BTreeMap<RecordKey, MeshRecord>);
 
-impl Key {
+impl RecordKey {
     /// The network that the record belongs to.
     #[must_use]
     pub const fn network(self) -> Option<NetworkId> {
@@ -122,16 +122,16 @@ impl Key {
 
 impl MeshRecord {
     #[must_use]
-    pub const fn key(&self) -> Key {
+    pub const fn key(&self) -> RecordKey {
         match self {
-            Self::Node { node, .. } => Key::Node(*node),
-            Self::Service { network, service, .. } => Key::Service(*network, *service),
-            Self::Task { network, task, .. } => Key::Task(*network, *task),
+            Self::Node { node, .. } => RecordKey::Node(*node),
+            Self::Service { network, service, .. } => RecordKey::Service(*network, *service),
+            Self::Task { network, task, .. } => RecordKey::Task(*network, *task),
         }
     }
 }
 
-impl Published {
+impl PublishedPort {
     /// Describes `port` as published under the number `published`.
     #[must_use]
     pub fn new(port: &Port, published: u16) -> Self {
@@ -142,18 +142,20 @@ impl Published {
 
     /// The listen addresses for this port on a node with these interfaces. Empty if the node lacks
     /// the interface, or if an ingress port is bound to another node's address.
-    pub fn keys(&self, links: &Links) -> impl Iterator<Item = ListenKey> {
-        let has = |ip: IpAddr| ip.is_loopback() || links.values().flatten().any(|own| *own == ip);
-        let here = self.mode == PublishMode::Host || self.key.ip.is_none_or(has);
-        let every = (self.interface.is_empty() && here).then_some(self.key);
-        let of_link = links.get(&self.interface).into_iter().flatten();
+    pub fn keys(&self, interfaces: &InterfaceAddresses) -> impl Iterator<Item = ListenKey> {
+        let is_local_ip = |ip: IpAddr| {
+            ip.is_loopback() || interfaces.values().flatten().any(|local| *local == ip)
+        };
+        let applies_here = self.mode == PublishMode::Host || self.key.ip.is_none_or(is_local_ip);
+        let unrestricted = (self.interface.is_empty() && applies_here).then_some(self.key);
+        let interface_addresses = interfaces.get(&self.interface).into_iter().flatten();
         let on = |ip: &IpAddr| ListenKey { ip: Some(*ip), ..self.key };
-        every.into_iter().chain(of_link.map(on))
+        unrestricted.into_iter().chain(interface_addresses.map(on))
     }
 
     /// The ingress-mode ports that have a published number.
     #[must_use]
-    pub fn on_every_node(ports: &[Port]) -> Vec<Self> {
+    pub fn ingress_ports(ports: &[Port]) -> Vec<Self> {
         let ingress =
             ports.iter().filter(|it| it.mode == PublishMode::Ingress && it.published != 0);
         ingress.map(|port| Self::new(port, port.published)).collect()
@@ -163,13 +165,16 @@ impl Published {
 impl Update {
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.complete && self.left.is_empty() && self.gone.is_empty() && self.put.is_empty()
+        !self.complete
+            && self.left_networks.is_empty()
+            && self.removed.is_empty()
+            && self.put.is_empty()
     }
 }
 
-impl Facts {
+impl MeshRecords {
     #[must_use]
-    pub fn get(&self, key: Key) -> Option<&MeshRecord> {
+    pub fn get(&self, key: RecordKey) -> Option<&MeshRecord> {
         self.0.get(&key)
     }
 
@@ -180,47 +185,47 @@ impl Facts {
 
     /// The node address records.
     pub fn nodes(&self) -> impl Iterator<Item = &MeshRecord> {
-        let all = Key::Node(NodeId::new(0))..=Key::Node(NodeId::new(u128::MAX));
-        self.0.range(all).map(|(_, fact)| fact)
+        let all = RecordKey::Node(NodeId::new(0))..=RecordKey::Node(NodeId::new(u128::MAX));
+        self.0.range(all).map(|(_, record)| record)
     }
 
     /// The records of one network: services first, then tasks.
-    pub fn of(&self, network: NetworkId) -> impl Iterator<Item = &MeshRecord> {
-        let services = [0, u128::MAX].map(|id| Key::Service(network, ServiceId::new(id)));
-        let tasks = [0, u128::MAX].map(|id| Key::Task(network, TaskId::new(id)));
+    pub fn in_network(&self, network: NetworkId) -> impl Iterator<Item = &MeshRecord> {
+        let services = [0, u128::MAX].map(|id| RecordKey::Service(network, ServiceId::new(id)));
+        let tasks = [0, u128::MAX].map(|id| RecordKey::Task(network, TaskId::new(id)));
         let all = [services, tasks].into_iter();
-        all.flat_map(|[first, last]| self.0.range(first..=last)).map(|(_, fact)| fact)
+        all.flat_map(|[first, last]| self.0.range(first..=last)).map(|(_, record)| record)
     }
 
     /// Inserts or removes a record. Returns whether anything changed.
-    pub fn set(&mut self, key: Key, fact: Option<MeshRecord>) -> bool {
-        let Some(fact) = fact else { return self.0.remove(&key).is_some() };
-        if self.0.get(&key) == Some(&fact)
-            || (self.0.len() >= FACTS_MAX && !self.0.contains_key(&key))
+    pub fn set(&mut self, key: RecordKey, record: Option<MeshRecord>) -> bool {
+        let Some(record) = record else { return self.0.remove(&key).is_some() };
+        if self.0.get(&key) == Some(&record)
+            || (self.0.len() >= RECORDS_MAX && !self.0.contains_key(&key))
         {
             return false;
         }
-        self.0.insert(key, fact);
+        self.0.insert(key, record);
         true
     }
 
     /// A complete update with all records.
     #[must_use]
-    pub fn whole(&self) -> Update {
+    pub fn full_update(&self) -> Update {
         Update { complete: true, put: self.iter().cloned().collect(), ..Update::default() }
     }
 
     /// Applies an update from the leader.
-    pub fn take(&mut self, update: Update) {
-        let Update { complete, left, gone, put } = update;
+    pub fn apply(&mut self, update: Update) {
+        let Update { complete, left_networks: left, removed: gone, put } = update;
         if complete {
             self.0.clear();
         }
         for key in gone {
             self.0.remove(&key);
         }
-        for fact in put {
-            self.set(fact.key(), Some(fact));
+        for record in put {
+            self.set(record.key(), Some(record));
         }
         // Do this last: `put` may include changes on a network that the node has just left.
         if !left.is_empty() {

@@ -13,10 +13,10 @@ pub mod allocator;
 pub mod codec;
 pub mod dispatcher;
 pub mod failover;
+pub mod failure_detector;
 #[cfg(test)]
 mod fixture;
 pub mod manager;
-pub mod membership;
 pub mod mesh;
 pub mod orchestrator;
 pub mod raft;

@@ -43,7 +43,7 @@ pub enum TemplateError {
     Target,
     /// The result is too long.
     #[error("template: expansion:1: the result is longer than {EXPANDED_BYTES_MAX} bytes")]
-    Long,
+    TooLong,
 }
 
 /// The data that templates can reference.
@@ -61,8 +61,9 @@ pub struct Context<'a> {
 /// # Errors
 /// Returns Docker's error for an invalid template.
 pub fn expand(text: &str, context: Option<&Context<'_>>) -> Result<String, TemplateError> {
-    let value = |action| value(action, context).map(|text| text.into_bytes().into());
-    let bytes = expand_with(text, EXPANDED_BYTES_MAX, value).map_err(|(_offset, error)| error)?;
+    let resolved = |action| evaluate(action, context).map(|text| text.into_bytes().into());
+    let bytes =
+        expand_with(text, EXPANDED_BYTES_MAX, resolved).map_err(|(_offset, error)| error)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -70,7 +71,7 @@ pub fn expand(text: &str, context: Option<&Context<'_>>) -> Result<String, Templ
 fn expand_with<'a>(
     text: &'a str,
     limit: usize,
-    value: impl Fn(&'a str) -> Result<Cow<'a, [u8]>, TemplateError>,
+    resolve: impl Fn(&'a str) -> Result<Cow<'a, [u8]>, TemplateError>,
 ) -> Result<Vec<u8>, (usize, TemplateError)> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -87,17 +88,17 @@ fn expand_with<'a>(
         out.extend_from_slice(literal.as_bytes());
         let action = action.strip_prefix("- ").unwrap_or(action);
         let action = action.strip_suffix(" -").unwrap_or(action).trim();
-        out.extend_from_slice(&value(action).map_err(|error| (offset, error))?);
+        out.extend_from_slice(&resolve(action).map_err(|error| (offset, error))?);
         rest = &inner[end + 2..];
         if trim_right {
             rest = rest.trim_start_matches(SPACES);
         }
         if out.len() > limit {
-            return Err((offset, TemplateError::Long));
+            return Err((offset, TemplateError::TooLong));
         }
     }
     out.extend_from_slice(rest.as_bytes());
-    if out.len() > limit { Err((text.len(), TemplateError::Long)) } else { Ok(out) }
+    if out.len() > limit { Err((text.len(), TemplateError::TooLong)) } else { Ok(out) }
 }
 
 /// The text of each action in a template, without spaces and trim markers.
@@ -106,7 +107,7 @@ pub fn actions(text: &str) -> impl Iterator<Item = &str> {
     actions.map(|(action, _)| action.trim_matches(|c: char| c == '-' || c.is_whitespace()))
 }
 
-fn value(action: &str, context: Option<&Context<'_>>) -> Result<String, TemplateError> {
+fn evaluate(action: &str, context: Option<&Context<'_>>) -> Result<String, TemplateError> {
     if action.is_empty() {
         return Err(TemplateError::Empty);
     }
@@ -140,9 +141,9 @@ fn value(action: &str, context: Option<&Context<'_>>) -> Result<String, Template
 }
 
 fn label(key: &str, context: Option<&Context<'_>>) -> String {
-    let value = context.and_then(|context| context.task.service_labels.get(key));
+    let resolved = context.and_then(|context| context.task.service_labels.get(key));
     // Go prints a missing key of a string map as an empty string.
-    value.cloned().unwrap_or_default()
+    resolved.cloned().unwrap_or_default()
 }
 
 fn field(name: &str, context: Option<&Context<'_>>) -> Result<String, TemplateError> {
@@ -153,7 +154,7 @@ fn field(name: &str, context: Option<&Context<'_>>) -> Result<String, TemplateEr
         ".Node.ID" => |c| c.node.to_string(),
         ".Node.Hostname" => |c| c.description.hostname.clone(),
         ".Node.Platform.OS" => |c| c.description.platform.os.clone(),
-        ".Node.Platform.Architecture" => |c| go_arch(&c.description.platform.arch).to_owned(),
+        ".Node.Platform.Architecture" => |c| uname_arch(&c.description.platform.arch).to_owned(),
         ".Task.ID" => |c| c.task.id.to_string(),
         ".Task.Name" => |c| task_name(c.task),
         ".Task.Slot" => |c| match c.task.slot {
@@ -166,7 +167,7 @@ fn field(name: &str, context: Option<&Context<'_>>) -> Result<String, TemplateEr
 }
 
 /// Converts Go's architecture name to the `uname` name, which Docker uses here.
-fn go_arch(arch: &str) -> &str {
+fn uname_arch(arch: &str) -> &str {
     match arch {
         "amd64" => "x86_64",
         "arm64" => "aarch64",
@@ -195,7 +196,10 @@ pub fn expand_container(
     let mut container = container.clone();
     for mount in &mut container.mounts {
         let failed = |what: &str, text: &str, error: TemplateError| {
-            format!("expanding mounts failed: expanding mount {what} {}: {error}", shown(text))
+            format!(
+                "expanding mounts failed: expanding mount {what} {}: {error}",
+                quote_truncated(text)
+            )
         };
         match &mut mount.kind {
             MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } => {
@@ -206,9 +210,9 @@ pub fn expand_container(
             }
             MountKind::Tmpfs { .. } => {}
         }
-        for (key, value) in &mut mount.driver_options {
+        for (key, resolved) in &mut mount.driver_options {
             // The value may contain a password, and so may the template's error.
-            *value = expand(value, context).map_err(|_may_quote| {
+            *resolved = expand(resolved, context).map_err(|_may_quote| {
                 format!("expanding mounts failed: invalid template in volume option {key:?}")
             })?;
         }
@@ -216,8 +220,9 @@ pub fn expand_container(
         mount.target = expand(target, context).map_err(|e| failed("target", target, e))?;
     }
     for env in &mut container.env {
-        *env = expand(env, context)
-            .map_err(|e| format!("expanding env failed: expanding {}: {e}", shown(env)))?;
+        *env = expand(env, context).map_err(|e| {
+            format!("expanding env failed: expanding {}: {e}", quote_truncated(env))
+        })?;
     }
     container.hostname = expand(&container.hostname, context)
         .map_err(|e| format!("expanding hostname failed: {e}"))?;
@@ -225,7 +230,7 @@ pub fn expand_container(
 }
 
 /// Quotes a value for an error message and truncates it if it is long.
-fn shown(text: &str) -> String {
+fn quote_truncated(text: &str) -> String {
     const CHARS_MAX: usize = 100;
     match text.char_indices().nth(CHARS_MAX) {
         Some((at, _)) => format!("{:?}…", &text[..at]),

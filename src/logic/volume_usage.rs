@@ -144,7 +144,7 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
 #[must_use]
 pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
     let mut pinned = BTreeSet::new();
-    for task in view.tasks.iter().filter(|task| task.is_wanted()) {
+    for task in view.tasks.iter().filter(|task| task.should_run()) {
         let Some(service) = view.services.iter().find(|service| service.id == task.service) else {
             continue;
         };
@@ -152,15 +152,15 @@ pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
         for mount in named_mounts(&task.spec).filter(|mount| mount.pins(service.spec.mode)) {
             let name = mount.name_for(task);
             let Some(record) = view.volumes.get(&name) else { continue };
-            let holds = match record.claims.iter().find(|claim| claim.service == service_name) {
-                Some(own) => own.node == node,
+            let is_pinned = match record.claims.iter().find(|claim| claim.service == service_name) {
+                Some(existing) => existing.node == node,
                 // The service follows the claim of another one, unless its constraints forbid that.
                 None => {
-                    task.node.is_none_or(|own| own == node)
+                    task.node.is_none_or(|existing| existing == node)
                         && record.claims.iter().any(|claim| claim.node == node)
                 }
             };
-            if holds && !task.status.state.is_terminal() {
+            if is_pinned && !task.status.state.is_terminal() {
                 pinned.insert((service_name.to_owned(), name));
             }
         }

@@ -10,7 +10,7 @@ use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::logic::manager::Manager;
 use crate::logic::manager::io::Assignments;
-use crate::logic::mesh::{self, Key};
+use crate::logic::mesh::{self, RecordKey};
 use crate::logic::worker::{self, Worker};
 use crate::model::node::NodeState;
 use crate::model::peer::{CloseReason, MANAGERS_MAX, ManagerAddress, SessionUpdate};
@@ -32,7 +32,10 @@ const HOST_SHUTDOWN_TIMEOUT: Span = Span::from_secs(4);
 #[derive(Debug)]
 pub enum Input {
     /// Answered with [`Output::Accept`], unless the daemon has already said that it is stopping.
-    Opened { number: u64, leader: NodeId },
+    Opened {
+        number: u64,
+        leader: NodeId,
+    },
     Assignments(u64, Assignments),
     Message(u64, LeaderMessage),
     /// The connection closed.
@@ -41,7 +44,11 @@ pub enum Input {
     /// become the leader. The next session starts from the complete state.
     Reset,
     /// The local store has applied new entries, and lists these managers.
-    StoredManagers { managers: Vec<ManagerAddress>, leader: Option<NodeId>, is_leader: bool },
+    StoredManagers {
+        managers: Vec<ManagerAddress>,
+        leader: Option<NodeId>,
+        is_leader: bool,
+    },
 }
 
 /// A message from the leader, other than assignments.
@@ -64,7 +71,9 @@ pub enum Output {
     Worker(worker::io::Input),
     /// [`WorkerSession::managers`] has changed. `persist` is false while this node has always been
     /// the only manager: an empty list on disk is how it knows that after a restart.
-    ManagersChanged { persist: bool },
+    ManagersChanged {
+        persist: bool,
+    },
     /// The trusted roots (DER), the issuing one first.
     Roots(Vec<Vec<u8>>),
     GossipKeys(Vec<[u8; 32]>),
@@ -254,8 +263,8 @@ impl WorkerSession {
         } else if let Some(session) = self.current.take() {
             shutdown.notification = Notification::Sending(session.number);
             out.push(Output::CloseGracefully(match shutdown.reason {
-                ShutdownReason::DaemonStop => CloseReason::Restarts,
-                ShutdownReason::HostShutdown | ShutdownReason::Leave => CloseReason::GoesDown,
+                ShutdownReason::DaemonStop => CloseReason::Restart,
+                ShutdownReason::HostShutdown | ShutdownReason::Leave => CloseReason::Shutdown,
             }));
             out.push(Output::Worker(worker::io::Input::SessionLost));
             false
@@ -291,12 +300,17 @@ impl WorkerSession {
     fn apply(&mut self, message: LeaderMessage, out: &mut Vec<Output>) {
         match message {
             LeaderMessage::HeartbeatAck(at) => {
-                out.push(Output::Worker(worker::io::Input::LeaderHeard { at, alone: false }));
+                out.push(Output::Worker(worker::io::Input::LeaderResponded {
+                    at,
+                    single_manager: false,
+                }));
             }
             LeaderMessage::Mesh(update) => {
                 // A node's mesh record is deleted only when the node is removed.
-                let node = |key: &Key| if let Key::Node(node) = key { Some(*node) } else { None };
-                let removed: Vec<NodeId> = update.gone.iter().filter_map(node).collect();
+                let node = |key: &RecordKey| {
+                    if let RecordKey::Node(node) = key { Some(*node) } else { None }
+                };
+                let removed: Vec<NodeId> = update.removed.iter().filter_map(node).collect();
                 if !removed.is_empty() {
                     out.push(Output::Revoke(removed));
                 }
@@ -318,7 +332,8 @@ impl WorkerSession {
 
     fn set_managers(&mut self, managers: Vec<ManagerAddress>, out: &mut Vec<Output>) {
         if self.managers != managers {
-            let persist = !self.managers.is_empty() || managers.iter().any(|it| it.node != self.node);
+            let persist =
+                !self.managers.is_empty() || managers.iter().any(|it| it.node != self.node);
             self.managers = managers;
             out.push(Output::ManagersChanged { persist });
         }

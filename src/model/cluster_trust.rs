@@ -45,7 +45,7 @@ pub struct ClusterTrust {
     /// Gossip keys. The first is used for encryption.
     pub gossip_keys: Vec<[u8; 32]>,
     /// Lifetime of a node certificate.
-    pub life: Span,
+    pub cert_lifetime: Span,
     /// The key (PKCS#8) of the last root, while that root is being distributed to nodes and does
     /// not issue yet.
     pub next_key: Option<Vec<u8>>,
@@ -57,25 +57,32 @@ pub struct ClusterTrust {
 
 /// Version 1 of the record.
 #[derive(Deserialize)]
-struct First {
+struct ClusterTrustV1 {
     roots: Vec<Vec<u8>>,
     key: Vec<u8>,
     worker_secret: u128,
     manager_secret: u128,
     gossip_keys: Vec<[u8; 32]>,
-    life: Span,
+    cert_lifetime: Span,
 }
 
-impl From<First> for ClusterTrust {
-    fn from(first: First) -> Self {
-        let First { roots, key, worker_secret, manager_secret, gossip_keys, life } = first;
+impl From<ClusterTrustV1> for ClusterTrust {
+    fn from(v1: ClusterTrustV1) -> Self {
+        let ClusterTrustV1 {
+            roots,
+            key,
+            worker_secret,
+            manager_secret,
+            gossip_keys,
+            cert_lifetime,
+        } = v1;
         Self {
             roots,
             key,
             worker_secret,
             manager_secret,
             gossip_keys,
-            life,
+            cert_lifetime,
             next_key: None,
             renew_since: Wall(0),
             removed: Vec::new(),
@@ -114,7 +121,7 @@ impl ClusterTrust {
     /// A pending root that never issued is discarded, while roots that have issued stay trusted
     /// because nodes depend on them. Returns false if there are already too many.
     #[must_use]
-    pub fn begin_rotation(&mut self, root: Vec<u8>, key: Vec<u8>, now: Wall) -> bool {
+    pub fn start_rotation(&mut self, root: Vec<u8>, key: Vec<u8>, now: Wall) -> bool {
         if self.next_key.is_some() {
             self.roots.pop();
         }
@@ -135,14 +142,14 @@ impl ClusterTrust {
     }
 
     /// Drops the previous roots, once all nodes have certificates from the issuing one.
-    pub fn end_rotation(&mut self) {
+    pub fn finish_rotation(&mut self) {
         if self.next_key.is_none() {
             self.roots.truncate(1);
         }
     }
 
     /// Revokes the certificate of a removed node.
-    pub fn remove(&mut self, node: NodeId) {
+    pub fn revoke(&mut self, node: NodeId) {
         self.removed.retain(|it| *it != node);
         let excess = (self.removed.len() + 1).saturating_sub(REMOVED_MAX);
         self.removed.drain(..excess);
@@ -164,7 +171,7 @@ impl ClusterTrust {
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let (frame, _rest) = wire::split(bytes, CLUSTER_TRUST_BYTES_MAX)?;
         if frame.version == 1 {
-            return frame.decode::<First>(Kind::CLUSTER_TRUST, 1).map(Self::from);
+            return frame.decode::<ClusterTrustV1>(Kind::CLUSTER_TRUST, 1).map(Self::from);
         }
         frame.decode(Kind::CLUSTER_TRUST, VERSION)
     }
@@ -187,7 +194,7 @@ mod tests {
             worker_secret: 300,
             manager_secret: 301,
             gossip_keys: vec![[9; 32]],
-            life: Span::from_secs(90),
+            cert_lifetime: Span::from_secs(90),
             next_key: Some(vec![78]),
             renew_since: Wall(400),
             removed: vec![NodeId::new(5)],
@@ -209,43 +216,43 @@ mod tests {
         assert_eq!(trust.role_of(300), Some(Role::Worker));
         assert_eq!(trust.role_of(trust.secret(Role::Manager)), Some(Role::Manager));
         assert_eq!(trust.role_of(0), None);
-        let shown = format!("{trust:?}");
-        assert!(!shown.contains("77") && !shown.contains("30"), "{shown}");
+        let debug = format!("{trust:?}");
+        assert!(!debug.contains("77") && !debug.contains("30"), "{debug}");
     }
 
     #[test]
     fn version_1_is_decoded() {
-        let told = trust();
-        let first = (
-            &told.roots,
-            &told.key,
-            told.worker_secret,
-            told.manager_secret,
-            &told.gossip_keys,
-            told.life,
+        let current = trust();
+        let v1 = (
+            &current.roots,
+            &current.key,
+            current.worker_secret,
+            current.manager_secret,
+            &current.gossip_keys,
+            current.cert_lifetime,
         );
-        let bytes = wire::encode(Kind::CLUSTER_TRUST, 1, &first, 1_000).unwrap();
+        let bytes = wire::encode(Kind::CLUSTER_TRUST, 1, &v1, 1_000).unwrap();
         expect_test::expect_file!["../../tests/data/wire/cluster-trust-1.hex"]
             .assert_eq(&hex(&bytes));
-        let want =
-            ClusterTrust { next_key: None, renew_since: Wall(0), removed: Vec::new(), ..told };
-        assert_eq!(ClusterTrust::decode(&bytes), Ok(want));
+        let expected =
+            ClusterTrust { next_key: None, renew_since: Wall(0), removed: Vec::new(), ..current };
+        assert_eq!(ClusterTrust::decode(&bytes), Ok(expected));
     }
 
     #[test]
     fn rotation_trusts_new_root_before_issuing_and_drops_old_root_last() {
         let (old, new) = (vec![1, 2], vec![3]);
         let mut trust = ClusterTrust { next_key: None, ..trust() };
-        assert!(trust.begin_rotation(vec![9], vec![99], Wall(4)));
-        assert!(trust.begin_rotation(new.clone(), vec![79], Wall(5)));
+        assert!(trust.start_rotation(vec![9], vec![99], Wall(4)));
+        assert!(trust.start_rotation(new.clone(), vec![79], Wall(5)));
         assert_eq!((&trust.roots, &trust.key), (&vec![old.clone(), new.clone()], &vec![77]));
-        trust.end_rotation();
+        trust.finish_rotation();
         assert!(trust.is_rotating(), "the new root is not the issuer yet");
         trust.issue_from_next(Wall(6));
         trust.issue_from_next(Wall(7));
         assert_eq!((&trust.roots, &trust.key), (&vec![new.clone(), old], &vec![79]));
         assert_eq!((trust.renew_since, &trust.next_key), (Wall(6), &None));
-        trust.end_rotation();
+        trust.finish_rotation();
         assert_eq!(trust.roots, [new]);
         assert!(!trust.is_rotating());
     }
@@ -253,12 +260,15 @@ mod tests {
     #[test]
     fn root_still_in_use_stays_trusted_through_the_next_rotation() {
         let mut trust = ClusterTrust { roots: vec![vec![1]], next_key: None, ..trust() };
-        assert!(trust.begin_rotation(vec![2], vec![], Wall(1)));
+        assert!(trust.start_rotation(vec![2], vec![], Wall(1)));
         trust.issue_from_next(Wall(2));
-        assert!(trust.begin_rotation(vec![3], vec![], Wall(3)));
+        assert!(trust.start_rotation(vec![3], vec![], Wall(3)));
         trust.issue_from_next(Wall(4));
         assert_eq!(trust.roots, [vec![3], vec![2], vec![1]]);
-        assert!(!trust.begin_rotation(vec![4], vec![], Wall(5)), "would drop a root that is in use");
+        assert!(
+            !trust.start_rotation(vec![4], vec![], Wall(5)),
+            "would drop a root that is in use"
+        );
         assert_eq!((trust.roots.len(), &trust.next_key), (3, &None));
     }
 
@@ -266,9 +276,9 @@ mod tests {
     fn removed_node_list_is_bounded() {
         let mut trust = ClusterTrust { removed: Vec::new(), ..trust() };
         for node in 0..=1_024 {
-            trust.remove(NodeId::new(node));
+            trust.revoke(NodeId::new(node));
         }
-        trust.remove(NodeId::new(7));
+        trust.revoke(NodeId::new(7));
         assert_eq!(trust.removed.len(), REMOVED_MAX);
         assert_eq!(trust.removed.first(), Some(&NodeId::new(1)));
         assert_eq!(trust.removed.last(), Some(&NodeId::new(7)));

@@ -27,13 +27,13 @@ pub const VERSION: u8 = 2;
 const LAYOUT_BITS: u8 = 3;
 
 /// Header size: kind, version and length.
-pub const HEAD_BYTES: usize = 6;
+pub const HEADER_BYTES: usize = 6;
 
 /// Maximum packet size. One listener with all its backends fits.
 pub const PACKET_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum listening sockets handed over per packet; the kernel's limit is 253.
-pub const HANDED_MAX: usize = 128;
+pub const HANDOVER_SOCKETS_MAX: usize = 128;
 
 /// Maximum number of removed nodes sent to a proxy; the most recent ones are sent.
 pub const REMOVED_MAX: usize = 2_048;
@@ -64,13 +64,13 @@ pub enum Message {
     /// Daemon to proxy: exit.
     Shutdown(Shutdown),
     /// Proxy to daemon: the proxy is exiting.
-    Bye,
+    Exiting,
     /// New proxy to old: requests the listening sockets.
     TakeOver(Hello),
     /// Old proxy to new: describes the sockets attached to this packet.
-    Handed(Handed),
+    SocketHandover(SocketHandover),
     /// New proxy to old: the new proxy is listening, so stop accepting and exit once drained.
-    TookOver,
+    TakeOverDone,
     /// Daemon to proxy, or old proxy to new: this node's credentials for connections to other
     /// proxies.
     Identity(Identity),
@@ -183,30 +183,30 @@ impl fmt::Display for PortError {
 /// A rejection. The request had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
-    pub reason: Reason,
+    pub reason: RefusalReason,
     /// The version of the current table.
     pub version: u64,
 }
 
 /// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reason {
+pub enum RefusalReason {
     /// The delta's base is not the current version. The sender must send the full table.
-    OtherVersion,
+    VersionMismatch,
     /// The message does not decode or contains an invalid listener.
     Malformed,
     /// This proxy is being replaced or is draining.
-    Leaving,
+    Draining,
     /// Too many control connections.
     Busy,
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for RefusalReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::OtherVersion => "its route table has a different version",
+            Self::VersionMismatch => "its route table has a different version",
             Self::Malformed => "the message is malformed",
-            Self::Leaving => "it is being replaced",
+            Self::Draining => "it is being replaced",
             Self::Busy => "it has too many control connections",
         })
     }
@@ -296,9 +296,9 @@ pub struct PeerStats {
     /// Streams to its tasks that are open or opening.
     pub streams: u64,
     /// Outgoing connections, including idle ones.
-    pub links: u64,
+    pub outgoing: u64,
     /// Incoming connections.
-    pub served: u64,
+    pub incoming: u64,
 }
 
 /// A request for the proxy to exit.
@@ -312,7 +312,7 @@ pub struct Shutdown {
 /// is the exec root's lock and has no key. In the last packet, descriptors after the sockets are
 /// connections to proxies that are already draining.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Handed {
+pub struct SocketHandover {
     /// Which part this is, from 0.
     pub part: u32,
     /// How many parts there are.
@@ -323,7 +323,7 @@ pub struct Handed {
 
 /// Why a packet cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadMessage {
+pub enum MessageError {
     /// Shorter than the header.
     #[error("a control message of {0} bytes is too short")]
     Short(usize),
@@ -355,10 +355,10 @@ impl Message {
             Self::Query => 6,
             Self::Stats(_) => 7,
             Self::Shutdown(_) => 8,
-            Self::Bye => 9,
+            Self::Exiting => 9,
             Self::TakeOver(_) => 10,
-            Self::Handed(_) => 11,
-            Self::TookOver => 12,
+            Self::SocketHandover(_) => 11,
+            Self::TakeOverDone => 12,
             Self::Identity(_) => 13,
             Self::PeersQuery => 14,
             Self::Peers(_) => 15,
@@ -374,7 +374,7 @@ impl Message {
     ///
     /// # Errors
     /// Fails if the packet would exceed [`PACKET_BYTES_MAX`].
-    pub fn encode(&self) -> Result<Vec<u8>, BadMessage> {
+    pub fn encode(&self) -> Result<Vec<u8>, MessageError> {
         let body = match self {
             Self::Hello(body) | Self::TakeOver(body) => schema::encode(body, BASE_LEVEL),
             Self::Welcome(body) => schema::encode(body, BASE_LEVEL),
@@ -383,23 +383,24 @@ impl Message {
             Self::Refused(body) => schema::encode(body, BASE_LEVEL),
             Self::Stats(body) => schema::encode(body, BASE_LEVEL),
             Self::Shutdown(body) => schema::encode(body, BASE_LEVEL),
-            Self::Handed(body) => schema::encode(body, BASE_LEVEL),
+            Self::SocketHandover(body) => schema::encode(body, BASE_LEVEL),
             Self::Identity(body) => schema::encode(body, BASE_LEVEL),
             Self::Peers(body) => schema::encode(body, BASE_LEVEL),
-            Self::Query | Self::Bye | Self::TookOver | Self::PeersQuery => {
+            Self::Query | Self::Exiting | Self::TakeOverDone | Self::PeersQuery => {
                 schema::encode(&(), BASE_LEVEL)
             }
         }
-        .map_err(|_bad| BadMessage::Body(self.kind()))?;
+        .map_err(|_bad| MessageError::Body(self.kind()))?;
         let high = u8::try_from((body.level - BASE_LEVEL) << LAYOUT_BITS);
-        let version = high.map_err(|_range| BadMessage::Body(self.kind()))? | self.version();
+        let version = high.map_err(|_range| MessageError::Body(self.kind()))? | self.version();
         let mut packet = [&[self.kind(), version, 0, 0, 0, 0], &body.bytes[..]].concat();
         let total = packet.len();
-        let length = u32::try_from(total - HEAD_BYTES).map_err(|_over| BadMessage::Long(total))?;
+        let length =
+            u32::try_from(total - HEADER_BYTES).map_err(|_over| MessageError::Long(total))?;
         if total > PACKET_BYTES_MAX {
-            return Err(BadMessage::Long(total));
+            return Err(MessageError::Long(total));
         }
-        packet[2..HEAD_BYTES].copy_from_slice(&length.to_le_bytes());
+        packet[2..HEADER_BYTES].copy_from_slice(&length.to_le_bytes());
         Ok(packet)
     }
 
@@ -407,47 +408,47 @@ impl Message {
     ///
     /// # Errors
     /// Fails if the packet is malformed or has an unsupported version.
-    pub fn decode(packet: &[u8]) -> Result<Self, BadMessage> {
+    pub fn decode(packet: &[u8]) -> Result<Self, MessageError> {
         if packet.len() > PACKET_BYTES_MAX {
-            return Err(BadMessage::Long(packet.len()));
+            return Err(MessageError::Long(packet.len()));
         }
-        let Some((&[kind, version, a, b, c, d], body)) = packet.split_first_chunk::<HEAD_BYTES>()
+        let Some((&[kind, version, a, b, c, d], body)) = packet.split_first_chunk::<HEADER_BYTES>()
         else {
-            return Err(BadMessage::Short(packet.len()));
+            return Err(MessageError::Short(packet.len()));
         };
         if usize::try_from(u32::from_le_bytes([a, b, c, d])) != Ok(body.len()) {
-            return Err(BadMessage::Length);
+            return Err(MessageError::Length);
         }
         let level = BASE_LEVEL + u32::from(version >> LAYOUT_BITS);
         if level > FEATURE_LEVEL {
-            return Err(BadMessage::Version(version));
+            return Err(MessageError::Version(version));
         }
         let version = version & ((1 << LAYOUT_BITS) - 1);
         let message = match kind {
-            3 if version == 1 => Self::Change(read::<v1::Change>(kind, level, body)?.into()),
-            3 if version == 2 => Self::Change(read(kind, level, body)?),
-            1..=15 if version != 1 => return Err(BadMessage::Version(version)),
-            1 => Self::Hello(read(kind, level, body)?),
-            2 => Self::Welcome(read(kind, level, body)?),
-            4 => Self::Applied(read(kind, level, body)?),
-            5 => Self::Refused(read(kind, level, body)?),
-            6 => read(kind, level, body).map(|()| Self::Query)?,
-            7 => Self::Stats(read(kind, level, body)?),
-            8 => Self::Shutdown(read(kind, level, body)?),
-            9 => read(kind, level, body).map(|()| Self::Bye)?,
-            10 => Self::TakeOver(read(kind, level, body)?),
-            11 => Self::Handed(read(kind, level, body)?),
-            12 => read(kind, level, body).map(|()| Self::TookOver)?,
-            13 => Self::Identity(read(kind, level, body)?),
-            14 => read(kind, level, body).map(|()| Self::PeersQuery)?,
-            15 => Self::Peers(read(kind, level, body)?),
-            other => return Err(BadMessage::Kind(other)),
+            3 if version == 1 => Self::Change(decode_body::<v1::Change>(kind, level, body)?.into()),
+            3 if version == 2 => Self::Change(decode_body(kind, level, body)?),
+            1..=15 if version != 1 => return Err(MessageError::Version(version)),
+            1 => Self::Hello(decode_body(kind, level, body)?),
+            2 => Self::Welcome(decode_body(kind, level, body)?),
+            4 => Self::Applied(decode_body(kind, level, body)?),
+            5 => Self::Refused(decode_body(kind, level, body)?),
+            6 => decode_body(kind, level, body).map(|()| Self::Query)?,
+            7 => Self::Stats(decode_body(kind, level, body)?),
+            8 => Self::Shutdown(decode_body(kind, level, body)?),
+            9 => decode_body(kind, level, body).map(|()| Self::Exiting)?,
+            10 => Self::TakeOver(decode_body(kind, level, body)?),
+            11 => Self::SocketHandover(decode_body(kind, level, body)?),
+            12 => decode_body(kind, level, body).map(|()| Self::TakeOverDone)?,
+            13 => Self::Identity(decode_body(kind, level, body)?),
+            14 => decode_body(kind, level, body).map(|()| Self::PeersQuery)?,
+            15 => Self::Peers(decode_body(kind, level, body)?),
+            other => return Err(MessageError::Kind(other)),
         };
-        if message.is_legal() { Ok(message) } else { Err(BadMessage::Body(kind)) }
+        if message.is_valid() { Ok(message) } else { Err(MessageError::Body(kind)) }
     }
 
     /// Checks the limits that the types do not enforce.
-    fn is_legal(&self) -> bool {
+    fn is_valid(&self) -> bool {
         match self {
             Self::Hello(Hello { build })
             | Self::TakeOver(Hello { build })
@@ -459,23 +460,25 @@ impl Message {
                     && change.overlay_set.iter().all(|route| route.check().is_ok())
             }
             Self::Stats(stats) => stats.part < stats.parts,
-            Self::Handed(handed) => handed.part < handed.parts && handed.keys.len() <= HANDED_MAX,
+            Self::SocketHandover(handover) => {
+                handover.part < handover.parts && handover.keys.len() <= HANDOVER_SOCKETS_MAX
+            }
             Self::Applied(applied) => applied.errors.len() <= Applied::ERRORS_MAX,
             Self::Identity(identity) => identity.removed.len() <= REMOVED_MAX,
             Self::Peers(peers) => peers.peers.len() <= PEERS_MAX,
             Self::Refused(_)
             | Self::Query
             | Self::Shutdown(_)
-            | Self::Bye
-            | Self::TookOver
+            | Self::Exiting
+            | Self::TakeOverDone
             | Self::PeersQuery => true,
         }
     }
 }
 
 /// Decodes all of `body`, rejecting trailing bytes.
-fn read<T: DeserializeOwned>(kind: u8, level: u32, body: &[u8]) -> Result<T, BadMessage> {
-    schema::decode(body, level).ok_or(BadMessage::Body(kind))
+fn decode_body<T: DeserializeOwned>(kind: u8, level: u32, body: &[u8]) -> Result<T, MessageError> {
+    schema::decode(body, level).ok_or(MessageError::Body(kind))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub struct Digest(pub [u8; 32]);
 
 /// Why a string is not a valid digest. The messages match Docker's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadDigest {
+pub enum DigestError {
     /// No `algorithm:hex`.
     #[error("invalid checksum digest format")]
     Format,
@@ -54,8 +54,8 @@ impl Digest {
             return None;
         }
         let mut bytes = [0u8; 32];
-        for (place, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            *place = nibble(pair[0])? << 4 | nibble(pair[1])?;
+        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
+            *byte = nibble(pair[0])? << 4 | nibble(pair[1])?;
         }
         Some(Self(bytes))
     }
@@ -82,20 +82,20 @@ impl fmt::Debug for Digest {
 }
 
 impl FromStr for Digest {
-    type Err = BadDigest;
+    type Err = DigestError;
 
-    fn from_str(text: &str) -> Result<Self, BadDigest> {
-        let (algorithm, hex) = text.split_once(':').ok_or(BadDigest::Format)?;
+    fn from_str(text: &str) -> Result<Self, DigestError> {
+        let (algorithm, hex) = text.split_once(':').ok_or(DigestError::Format)?;
         if algorithm.is_empty() || hex.is_empty() {
-            return Err(BadDigest::Format);
+            return Err(DigestError::Format);
         }
         if algorithm != "sha256" {
-            return Err(BadDigest::Algorithm);
+            return Err(DigestError::Algorithm);
         }
         if hex.len() != 64 {
-            return Err(BadDigest::Length);
+            return Err(DigestError::Length);
         }
-        Self::from_hex(hex).ok_or(BadDigest::Format)
+        Self::from_hex(hex).ok_or(DigestError::Format)
     }
 }
 
@@ -109,13 +109,19 @@ mod tests {
         let digest: Digest = text.parse().unwrap();
         assert_eq!(digest.to_string(), text);
         assert_eq!(digest.short(), "0123456789ab");
-        assert_eq!("sha256".parse::<Digest>(), Err(BadDigest::Format));
-        assert_eq!("sha256:abc".parse::<Digest>(), Err(BadDigest::Length));
+        assert_eq!("sha256".parse::<Digest>(), Err(DigestError::Format));
+        assert_eq!("sha256:abc".parse::<Digest>(), Err(DigestError::Length));
         assert_eq!(
             format!("sha512:{}", "a".repeat(128)).parse::<Digest>(),
-            Err(BadDigest::Algorithm)
+            Err(DigestError::Algorithm)
         );
-        assert_eq!(format!("sha256:{}", "A".repeat(64)).parse::<Digest>(), Err(BadDigest::Format));
-        assert_eq!(format!("sha256:{}", "g".repeat(64)).parse::<Digest>(), Err(BadDigest::Format));
+        assert_eq!(
+            format!("sha256:{}", "A".repeat(64)).parse::<Digest>(),
+            Err(DigestError::Format)
+        );
+        assert_eq!(
+            format!("sha256:{}", "g".repeat(64)).parse::<Digest>(),
+            Err(DigestError::Format)
+        );
     }
 }

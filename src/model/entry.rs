@@ -26,11 +26,14 @@ impl Entry {
     /// Whether the entry only removes objects or stops tasks, which frees space on a full disk. A
     /// node removal may also include the write that revokes its certificate.
     #[must_use]
-    pub fn makes_room(&self) -> bool {
-        let node = |change: &Change| matches!(change, Change::Remove(ObjectId::Node(_)));
-        let void = self.changes.iter().any(node);
-        let trust = |change: &Change| matches!(change, Change::Put(Object::Resource(_)));
-        self.changes.iter().all(|change| change.makes_room() || void && trust(change))
+    pub fn frees_space(&self) -> bool {
+        let is_node_removal = |change: &Change| matches!(change, Change::Remove(ObjectId::Node(_)));
+        let removes_node = self.changes.iter().any(is_node_removal);
+        let is_resource_write =
+            |change: &Change| matches!(change, Change::Put(Object::Resource(_)));
+        self.changes
+            .iter()
+            .all(|change| change.frees_space() || removes_node && is_resource_write(change))
     }
 }
 
@@ -55,10 +58,10 @@ pub enum Change {
 impl Change {
     /// Whether the change removes an object or stops a task.
     #[must_use]
-    pub fn makes_room(&self) -> bool {
+    pub fn frees_space(&self) -> bool {
         match self {
             Self::Remove(_) => true,
-            Self::Put(Object::Task(task)) => !task.is_wanted(),
+            Self::Put(Object::Task(task)) => !task.should_run(),
             Self::Put(_) => false,
         }
     }

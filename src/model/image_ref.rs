@@ -9,7 +9,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::digest::{BadDigest, Digest};
+use super::digest::{Digest, DigestError};
 
 /// The default registry.
 pub const DEFAULT_DOMAIN: &str = "docker.io";
@@ -40,7 +40,7 @@ pub struct Reference {
 
 /// Why a string is not a valid reference. The messages match Docker's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadReference {
+pub enum ReferenceError {
     /// It does not follow the grammar.
     #[error("invalid reference format")]
     Format,
@@ -55,7 +55,7 @@ pub enum BadReference {
     TooLong,
     /// The digest after `@` is invalid.
     #[error("{0}")]
-    Digest(BadDigest),
+    Digest(DigestError),
 }
 
 impl Reference {
@@ -63,17 +63,17 @@ impl Reference {
     ///
     /// # Errors
     /// The text is not a reference.
-    pub fn parse(text: &str) -> Result<Self, BadReference> {
+    pub fn parse(text: &str) -> Result<Self, ReferenceError> {
         if Digest::from_hex(text).is_some() {
-            return Err(BadReference::LooksLikeId(text.to_owned()));
+            return Err(ReferenceError::LooksLikeId(text.to_owned()));
         }
         let (domain, remainder) = split_domain(text);
         let remote = remainder.split(':').next().unwrap_or_default();
         if remote.to_lowercase() != remote {
-            return Err(BadReference::Uppercase(remote.to_owned()));
+            return Err(ReferenceError::Uppercase(remote.to_owned()));
         }
         if !is_domain(&domain) {
-            return Err(BadReference::Format);
+            return Err(ReferenceError::Format);
         }
         let (rest, digest) = match remainder.split_once('@') {
             Some((rest, digest)) => (rest, Some(digest)),
@@ -87,12 +87,12 @@ impl Reference {
             || tag.is_some_and(|tag| !is_tag(tag))
             || digest.is_some_and(|digest| !has_digest_form(digest))
         {
-            return Err(BadReference::Format);
+            return Err(ReferenceError::Format);
         }
         if path.len() > NAME_CHARS_MAX {
-            return Err(BadReference::TooLong);
+            return Err(ReferenceError::TooLong);
         }
-        let digest = digest.map(str::parse).transpose().map_err(BadReference::Digest)?;
+        let digest = digest.map(str::parse).transpose().map_err(ReferenceError::Digest)?;
         Ok(Self { domain, path: path.to_owned(), tag: tag.map(str::to_owned), digest })
     }
 
@@ -145,7 +145,7 @@ impl Reference {
         self.with_suffix(self.name())
     }
 
-    /// Adds `latest` where neither tag nor digest is named.
+    /// Adds `current_tasks` where neither tag nor digest is named.
     #[must_use]
     pub fn with_default_tag(mut self) -> Self {
         if self.tag.is_none() && self.digest.is_none() {
@@ -213,9 +213,9 @@ impl fmt::Display for Reference {
 }
 
 impl FromStr for Reference {
-    type Err = BadReference;
+    type Err = ReferenceError;
 
-    fn from_str(text: &str) -> Result<Self, BadReference> {
+    fn from_str(text: &str) -> Result<Self, ReferenceError> {
         Self::parse(text)
     }
 }
@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn names_are_normalised_and_displayed_in_familiar_form() {
         let hex = "a1".repeat(32);
-        for (text, want, familiar) in [
+        for (text, expected, familiar) in [
             ("nginx", "docker.io/library/nginx", "nginx"),
             ("nginx:alpine", "docker.io/library/nginx:alpine", "nginx:alpine"),
             ("skep/hello", "docker.io/skep/hello", "skep/hello"),
@@ -323,7 +323,7 @@ mod tests {
             ("ghcr.io/a.b/c", "ghcr.io/a.b/c", "ghcr.io/a.b/c"),
             ("docker.io/library/a.b/c", "docker.io/library/a.b/c", "library/a.b/c"),
         ] {
-            assert_eq!(canonical(text), want, "{text}");
+            assert_eq!(canonical(text), expected, "{text}");
             assert_eq!(Reference::parse(text).unwrap().to_string(), familiar, "{text}");
         }
         let pinned = format!("nginx:1@sha256:{hex}");
@@ -337,8 +337,8 @@ mod tests {
     #[test]
     fn parse_errors_match_dockers_messages() {
         let hex = "a1".repeat(32);
-        let check = |text: &str, want: &str| {
-            assert_eq!(Reference::parse(text).unwrap_err().to_string(), want, "{text}");
+        let check = |text: &str, expected: &str| {
+            assert_eq!(Reference::parse(text).unwrap_err().to_string(), expected, "{text}");
         };
         for text in [
             "",

@@ -46,35 +46,35 @@ pub struct JoinToken {
 
 /// Why a string is not a valid join token. The messages include a remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadJoinToken {
+pub enum JoinTokenError {
     /// The prefix is wrong.
     #[error("invalid join token: it does not begin with {PREFIX} ({HELP})")]
     Prefix,
     /// The token is too short.
     #[error(
-        "invalid join token: {have} characters, expected {JOIN_TOKEN_CHARS}: its end is missing ({HELP})"
+        "invalid join token: {length} characters, expected {JOIN_TOKEN_CHARS}: its end is missing ({HELP})"
     )]
     Truncated {
         /// The actual length.
-        have: usize,
+        length: usize,
     },
     /// The token has trailing characters.
     #[error(
-        "invalid join token: {have} characters, expected {JOIN_TOKEN_CHARS}: trailing characters ({HELP})"
+        "invalid join token: {length} characters, expected {JOIN_TOKEN_CHARS}: trailing characters ({HELP})"
     )]
     TooLong {
         /// The actual length.
-        have: usize,
+        length: usize,
     },
     /// An invalid character.
     #[error(
-        "invalid join token: {character:?} at position {place}: expected two groups of 0-9 and a-z ({HELP})"
+        "invalid join token: {character:?} at position {position}: expected two groups of 0-9 and a-z ({HELP})"
     )]
     Character {
         /// The first invalid character.
         character: char,
         /// Its position, counted from 1.
-        place: usize,
+        position: usize,
     },
     /// The digest or secret is out of range.
     #[error("invalid join token: value out of range ({HELP})")]
@@ -96,42 +96,43 @@ impl fmt::Display for JoinToken {
 }
 
 impl FromStr for JoinToken {
-    type Err = BadJoinToken;
+    type Err = JoinTokenError;
 
-    fn from_str(text: &str) -> Result<Self, BadJoinToken> {
+    fn from_str(text: &str) -> Result<Self, JoinTokenError> {
         let Some(rest) = text.strip_prefix(PREFIX) else {
             // Input that ends within the prefix also counts as truncated.
-            let cut = !text.is_empty() && PREFIX.starts_with(text);
-            return Err(if cut {
-                BadJoinToken::Truncated { have: text.len() }
+            let is_truncated = !text.is_empty() && PREFIX.starts_with(text);
+            return Err(if is_truncated {
+                JoinTokenError::Truncated { length: text.len() }
             } else {
-                BadJoinToken::Prefix
+                JoinTokenError::Prefix
             });
         };
-        let odd = rest.chars().enumerate().find(|(place, character)| match *place {
-            DIGEST_CHARS => *character != '-',
-            _ => !matches!(character, '0'..='9' | 'a'..='z'),
-        });
-        let have = text.chars().count();
-        match odd {
-            Some((place, character)) if place < JOIN_TOKEN_CHARS - PREFIX.len() => {
-                let place = PREFIX.len() + place + 1;
-                return Err(BadJoinToken::Character { character, place });
+        let first_invalid =
+            rest.chars().enumerate().find(|(position, character)| match *position {
+                DIGEST_CHARS => *character != '-',
+                _ => !matches!(character, '0'..='9' | 'a'..='z'),
+            });
+        let length = text.chars().count();
+        match first_invalid {
+            Some((position, character)) if position < JOIN_TOKEN_CHARS - PREFIX.len() => {
+                let position = PREFIX.len() + position + 1;
+                return Err(JoinTokenError::Character { character, position });
             }
             Some(_) | None => {}
         }
-        if have > JOIN_TOKEN_CHARS {
-            return Err(BadJoinToken::TooLong { have });
+        if length > JOIN_TOKEN_CHARS {
+            return Err(JoinTokenError::TooLong { length });
         }
         let (Some(digest), Some(secret)) = (rest.get(..DIGEST_CHARS), rest.get(DIGEST_CHARS + 1..))
         else {
-            return Err(BadJoinToken::Truncated { have });
+            return Err(JoinTokenError::Truncated { length });
         };
         if secret.len() < SECRET_CHARS {
-            return Err(BadJoinToken::Truncated { have });
+            return Err(JoinTokenError::Truncated { length });
         }
-        let root = digest_of(digest).map(RootDigest).ok_or(BadJoinToken::Range)?;
-        let Id(secret) = secret.parse().map_err(|_too_large| BadJoinToken::Range)?;
+        let root = parse_digest(digest).map(RootDigest).ok_or(JoinTokenError::Range)?;
+        let Id(secret) = secret.parse().map_err(|_too_large| JoinTokenError::Range)?;
         Ok(Self { root, secret: JoinSecret(secret) })
     }
 }
@@ -140,20 +141,20 @@ impl FromStr for JoinToken {
 fn digest_digits(mut number: [u8; 32]) -> [u8; DIGEST_CHARS] {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let mut out = [b'0'; DIGEST_CHARS];
-    for place in out.iter_mut().rev() {
+    for digit in out.iter_mut().rev() {
         let mut rest = 0u16;
         for byte in &mut number {
             let value = rest << 8 | u16::from(*byte);
             *byte = u8::try_from(value / 36).unwrap_or(u8::MAX);
             rest = value % 36;
         }
-        *place = DIGITS[usize::from(rest)];
+        *digit = DIGITS[usize::from(rest)];
     }
     out
 }
 
 /// Parses base 36 digits. Returns `None` if the number exceeds 256 bits.
-fn digest_of(digits: &str) -> Option<[u8; 32]> {
+fn parse_digest(digits: &str) -> Option<[u8; 32]> {
     let mut number = [0u8; 32];
     for digit in digits.chars() {
         let mut carry = digit.to_digit(36)?;
@@ -176,7 +177,7 @@ mod tests {
     use super::*;
 
     /// An example token from Docker's documentation.
-    const DOCKERS: &str =
+    const DOCKER_EXAMPLE: &str =
         "SWMTKN-1-3pu6hszjas19xyp7ghgosyx9k8atbfcr8p2is99znpy26u2lkl-1awxwuwd3z9j1z3puu7rcgdbx";
 
     #[test]
@@ -193,31 +194,34 @@ mod tests {
             assert_eq!(token.to_string(), text);
             assert_eq!(text.parse(), Ok(token));
         }
-        let token: JoinToken = DOCKERS.parse().unwrap();
-        assert_eq!(token.to_string(), DOCKERS);
-        assert_eq!(DOCKERS.len(), JOIN_TOKEN_CHARS);
+        let token: JoinToken = DOCKER_EXAMPLE.parse().unwrap();
+        assert_eq!(token.to_string(), DOCKER_EXAMPLE);
+        assert_eq!(DOCKER_EXAMPLE.len(), JOIN_TOKEN_CHARS);
         assert_eq!(format!("{token:?}").matches("JoinSecret").count(), 1);
         assert!(!format!("{token:?}").contains(&token.secret.0.to_string()));
     }
 
     #[test]
     fn each_malformed_token_has_a_specific_error() {
-        let with = |from: &str, to: &str| DOCKERS.replacen(from, to, 1);
+        let with = |from: &str, to: &str| DOCKER_EXAMPLE.replacen(from, to, 1);
         for (text, error) in [
-            (String::new(), BadJoinToken::Prefix),
-            ("pi-1:2377".into(), BadJoinToken::Prefix),
-            (with("SWMTKN-1", "SWMTKN-2-1"), BadJoinToken::Prefix),
-            (with("SWMTKN", "swmtkn"), BadJoinToken::Prefix),
-            ("SWMTK".into(), BadJoinToken::Truncated { have: 5 }),
-            (DOCKERS[..JOIN_TOKEN_CHARS - 1].into(), BadJoinToken::Truncated { have: 84 }),
-            (DOCKERS[..59].into(), BadJoinToken::Truncated { have: 59 }),
-            (format!("{DOCKERS}x"), BadJoinToken::TooLong { have: 86 }),
-            (format!("{DOCKERS}\n"), BadJoinToken::TooLong { have: 86 }),
-            (with("3pu", "3pU"), BadJoinToken::Character { character: 'U', place: 12 }),
-            (with("kl-1a", "kl_1a"), BadJoinToken::Character { character: '_', place: 60 }),
-            (with("3pu", "3é"), BadJoinToken::Character { character: 'é', place: 11 }),
-            (format!("SWMTKN-1-{}-{}", "z".repeat(50), "0".repeat(25)), BadJoinToken::Range),
-            (format!("SWMTKN-1-{}-{}", "0".repeat(50), "z".repeat(25)), BadJoinToken::Range),
+            (String::new(), JoinTokenError::Prefix),
+            ("pi-1:2377".into(), JoinTokenError::Prefix),
+            (with("SWMTKN-1", "SWMTKN-2-1"), JoinTokenError::Prefix),
+            (with("SWMTKN", "swmtkn"), JoinTokenError::Prefix),
+            ("SWMTK".into(), JoinTokenError::Truncated { length: 5 }),
+            (
+                DOCKER_EXAMPLE[..JOIN_TOKEN_CHARS - 1].into(),
+                JoinTokenError::Truncated { length: 84 },
+            ),
+            (DOCKER_EXAMPLE[..59].into(), JoinTokenError::Truncated { length: 59 }),
+            (format!("{DOCKER_EXAMPLE}x"), JoinTokenError::TooLong { length: 86 }),
+            (format!("{DOCKER_EXAMPLE}\n"), JoinTokenError::TooLong { length: 86 }),
+            (with("3pu", "3pU"), JoinTokenError::Character { character: 'U', position: 12 }),
+            (with("kl-1a", "kl_1a"), JoinTokenError::Character { character: '_', position: 60 }),
+            (with("3pu", "3é"), JoinTokenError::Character { character: 'é', position: 11 }),
+            (format!("SWMTKN-1-{}-{}", "z".repeat(50), "0".repeat(25)), JoinTokenError::Range),
+            (format!("SWMTKN-1-{}-{}", "0".repeat(50), "z".repeat(25)), JoinTokenError::Range),
         ] {
             assert_eq!(text.parse::<JoinToken>(), Err(error), "{text}");
             assert!(error.to_string().contains("join-token worker"), "{error}");

@@ -15,7 +15,7 @@ pub struct Name(String);
 
 /// Why a name is invalid. The messages match Docker's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadName {
+pub enum NameError {
     #[error("meta: name must be provided")]
     Empty,
     #[error("name must be 63 characters or fewer")]
@@ -30,18 +30,18 @@ impl Name {
     ///
     /// # Errors
     /// Fails if the name is empty, longer than [`NAME_BYTES_MAX`] or not a DNS label.
-    pub fn new(text: &str) -> Result<Self, BadName> {
+    pub fn new(text: &str) -> Result<Self, NameError> {
         if text.is_empty() {
-            return Err(BadName::Empty);
+            return Err(NameError::Empty);
         }
         let alnum = |byte: &u8| byte.is_ascii_alphanumeric();
         let bytes = text.as_bytes();
         let inner = bytes.iter().all(|byte| alnum(byte) || matches!(byte, b'-' | b'_' | b'.'));
         if !inner || !bytes.first().is_some_and(alnum) || !bytes.last().is_some_and(alnum) {
-            return Err(BadName::Characters);
+            return Err(NameError::Characters);
         }
         if bytes.len() > NAME_BYTES_MAX {
-            return Err(BadName::Long);
+            return Err(NameError::Long);
         }
         Ok(Self(text.to_owned()))
     }
@@ -53,8 +53,8 @@ impl Name {
 }
 
 impl TryFrom<String> for Name {
-    type Error = BadName;
-    fn try_from(text: String) -> Result<Self, BadName> {
+    type Error = NameError;
+    fn try_from(text: String) -> Result<Self, NameError> {
         Self::new(&text)
     }
 }
@@ -80,10 +80,10 @@ mod tests {
         for good in ["a", "web", "web-1", "a_b", "A.b", &"x".repeat(63)] {
             assert!(Name::new(good).is_ok(), "{good}");
         }
-        assert_eq!(Name::new(""), Err(BadName::Empty));
-        assert_eq!(Name::new(&"x".repeat(64)), Err(BadName::Long));
+        assert_eq!(Name::new(""), Err(NameError::Empty));
+        assert_eq!(Name::new(&"x".repeat(64)), Err(NameError::Long));
         for bad in ["-a", "a-", "a b", "a/b", "ä", "a\n"] {
-            assert_eq!(Name::new(bad), Err(BadName::Characters), "{bad}");
+            assert_eq!(Name::new(bad), Err(NameError::Characters), "{bad}");
         }
     }
 }

@@ -68,11 +68,11 @@ pub struct Network {
 
 /// What tasks can reach through a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
+pub enum Connectivity {
     /// Each other and external hosts.
-    Joined,
+    Full,
     /// External hosts but not each other: the ingress network and the gateway bridge.
-    Apart,
+    ExternalOnly,
     /// Only each other.
     Internal,
 }
@@ -80,12 +80,12 @@ pub enum Reach {
 impl Network {
     /// What tasks can reach through this network.
     #[must_use]
-    pub fn reach(&self) -> Reach {
+    pub fn connectivity(&self) -> Connectivity {
         match self {
-            Self { ingress: true, .. } => Reach::Apart,
-            Self { internal: true, .. } => Reach::Internal,
-            _ if self.name == GWBRIDGE => Reach::Apart,
-            _ => Reach::Joined,
+            Self { ingress: true, .. } => Connectivity::ExternalOnly,
+            Self { internal: true, .. } => Connectivity::Internal,
+            _ if self.name == GWBRIDGE => Connectivity::ExternalOnly,
+            _ => Connectivity::Full,
         }
     }
 
@@ -168,43 +168,43 @@ impl fmt::Display for Subnet {
 
 /// Why a string is not a valid IPv4 subnet. The messages follow Docker's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadSubnet {
+pub enum SubnetError {
     /// Not `ADDRESS/LENGTH`.
     #[error("invalid CIDR address: {0}")]
-    Shape(String),
+    Format(String),
     /// IPv6.
     #[error("invalid subnet {0}: networks have IPv4 addresses")]
-    Six(String),
+    Ipv6(String),
     /// The prefix length is out of range.
     #[error("invalid subnet {0}: the length of its prefix must be from 8 to 30")]
     Prefix(String),
     /// The address has host bits set.
     #[error("invalid subnet {0}: it should be {1}")]
-    Inside(String, Subnet),
+    HostBitsSet(String, Subnet),
 }
 
 impl FromStr for Subnet {
-    type Err = BadSubnet;
+    type Err = SubnetError;
 
     /// Parses a subnet that is valid for a network.
-    fn from_str(text: &str) -> Result<Self, BadSubnet> {
-        let shape = || BadSubnet::Shape(text.to_owned());
-        let (address, prefix) = text.split_once('/').ok_or_else(shape)?;
-        let prefix: u8 = prefix.parse().map_err(|_no_number| shape())?;
+    fn from_str(text: &str) -> Result<Self, SubnetError> {
+        let format_error = || SubnetError::Format(text.to_owned());
+        let (address, prefix) = text.split_once('/').ok_or_else(format_error)?;
+        let prefix: u8 = prefix.parse().map_err(|_no_number| format_error())?;
         let address: Ipv4Addr = match address.parse() {
             Ok(std::net::IpAddr::V4(address)) => address,
-            Ok(std::net::IpAddr::V6(_)) => return Err(BadSubnet::Six(text.to_owned())),
-            Err(_) => return Err(shape()),
+            Ok(std::net::IpAddr::V6(_)) => return Err(SubnetError::Ipv6(text.to_owned())),
+            Err(_) => return Err(format_error()),
         };
         if !(8..=30).contains(&prefix) {
-            return Err(BadSubnet::Prefix(text.to_owned()));
+            return Err(SubnetError::Prefix(text.to_owned()));
         }
         let mask = u32::MAX << (32 - prefix);
         let block = Self { base: Ipv4Addr::from(u32::from(address) & mask), prefix };
         if block.base == address {
             Ok(block)
         } else {
-            Err(BadSubnet::Inside(text.to_owned(), block))
+            Err(SubnetError::HostBitsSet(text.to_owned(), block))
         }
     }
 }
@@ -218,7 +218,7 @@ mod tests {
         for text in ["10.0.0.0/8", "192.168.1.0/24", "10.0.1.4/30"] {
             assert_eq!(text.parse::<Subnet>().unwrap().to_string(), text);
         }
-        for (text, why) in [
+        for (text, expected) in [
             ("10.0.0.0", "invalid CIDR address: 10.0.0.0"),
             ("10.0.0/8", "invalid CIDR address: 10.0.0/8"),
             ("10.0.0.0/x", "invalid CIDR address: 10.0.0.0/x"),
@@ -230,7 +230,7 @@ mod tests {
             ),
             ("10.1.2.3/24", "invalid subnet 10.1.2.3/24: it should be 10.1.2.0/24"),
         ] {
-            assert_eq!(text.parse::<Subnet>().unwrap_err().to_string(), why);
+            assert_eq!(text.parse::<Subnet>().unwrap_err().to_string(), expected);
         }
     }
 

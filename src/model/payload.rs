@@ -22,10 +22,10 @@ pub const NAME_CHARS_MAX: usize = 64;
 /// # Errors
 /// Returns swarmkit's message for an invalid name.
 pub fn check_name(name: &str) -> Result<(), String> {
-    let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let end = |c: char| c.is_ascii_alphanumeric();
-    let has_valid_ends = name.starts_with(end) && name.ends_with(end);
-    if has_valid_ends && name.len() <= NAME_CHARS_MAX && name.chars().all(legal) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let is_valid_end = |c: char| c.is_ascii_alphanumeric();
+    let has_valid_ends = name.starts_with(is_valid_end) && name.ends_with(is_valid_end);
+    if has_valid_ends && name.len() <= NAME_CHARS_MAX && name.chars().all(is_allowed) {
         return Ok(());
     }
     Err(format!(

@@ -6,7 +6,7 @@
 //! are opaque bytes here, because they have their own codecs.
 //!
 //! **Invariant:** every frame kind has a size limit, and each call carries only its own kinds
-//! ([`Call::carries`]). An unauthenticated peer therefore cannot make a node buffer more than a
+//! ([`Call::allows_frame`]). An unauthenticated peer therefore cannot make a node buffer more than a
 //! join needs.
 
 mod exec;
@@ -15,14 +15,16 @@ mod message;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::exec::{AskedExec, EXEC_BYTES_MAX, EXEC_PIECES_MAX, ExecFailure, ExecWord, Window};
-pub use self::logs::{AskedLogs, LOG_TASKS_MAX, TaskLine};
+pub use self::exec::{
+    EXEC_BYTES_MAX, EXEC_UNACKED_CHUNKS_MAX, ExecFailure, ExecMessage, ExecRequest, WindowSize,
+};
+pub use self::logs::{LOG_TASKS_MAX, LogsRequest, TaskLine};
 pub use self::message::{MEMBER_BYTES_MAX, Message, limit};
 use super::cluster::FEATURE_LEVEL;
 use super::join_token::RootDigest;
 use super::node::{Availability, NodeState, Role};
 use super::schema::{Advisory, BASE_LEVEL};
-use super::validity::Standing;
+use super::validity::ExpiryStatus;
 use super::wire::Kind;
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
@@ -54,18 +56,18 @@ pub struct Caller {
     /// The identity in its certificate.
     pub identity: PeerIdentity,
     /// Whether the certificate is within its validity period.
-    pub standing: Standing,
+    pub validity: ExpiryStatus,
     /// The node was removed from the cluster.
     pub removed: bool,
     /// The node is no longer a manager, regardless of its certificate.
     pub demoted: bool,
     /// Identifies the certificate that it presented.
-    pub certified: Certified,
+    pub certificate: CertificateId,
 }
 
 /// Distinguishes successive certificates of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Certified {
+pub struct CertificateId {
     /// The issuing root.
     pub root: RootDigest,
     /// The start of its validity, in whole seconds.
@@ -97,11 +99,11 @@ pub enum Call {
 
 /// One side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum Side {
     /// The side that dialed.
     Caller,
     /// The side that accepted.
-    Answerer,
+    Responder,
 }
 
 impl Call {
@@ -143,7 +145,7 @@ impl Call {
     ///
     /// # Errors
     /// Returns the refusal to send to the caller.
-    pub fn permit(self, caller: Option<&Caller>) -> Result<(), Refusal> {
+    pub fn authorize(self, caller: Option<&Caller>) -> Result<(), Refusal> {
         // The secret alone authorizes a join, regardless of any previous identity.
         if matches!(self, Self::Join) {
             return Ok(());
@@ -162,13 +164,13 @@ impl Call {
             | Self::Volumes
             | Self::Images => {}
         }
-        match (caller.standing, caller.identity.role) {
-            (Standing::Expired, Role::Worker) => return Err(Refusal::Expired),
+        match (caller.validity, caller.identity.role) {
+            (ExpiryStatus::Expired, Role::Worker) => return Err(Refusal::Expired),
             // A manager holds the root key, so its certificate's expiry protects nothing. Also,
             // managers that were all offline for long must call each other to elect the leader that
             // renews certificates.
-            (Standing::Expired, Role::Manager)
-            | (Standing::Current | Standing::Unjudged, Role::Worker | Role::Manager) => {}
+            (ExpiryStatus::Expired, Role::Manager)
+            | (ExpiryStatus::Valid | ExpiryStatus::Unknown, Role::Worker | Role::Manager) => {}
         }
         match (self, caller.identity.role) {
             (
@@ -188,42 +190,42 @@ impl Call {
 
     /// Whether this side may send this kind of frame in this call. A refusal ends any call.
     #[must_use]
-    pub fn carries(self, kind: Kind, from: End) -> bool {
+    pub fn allows_frame(self, kind: Kind, from: Side) -> bool {
         let kinds: &[Kind] = match (self, from) {
-            (Self::Join, End::Caller) => &[Kind::PEER_JOIN],
-            (Self::Join, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_JOINED],
-            (Self::Renew, End::Caller) => &[Kind::PEER_RENEW],
-            (Self::Renew, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_RENEWED],
-            (Self::Raft, End::Caller) => &[Kind::PEER_RAFT, Kind::PEER_PING],
-            (Self::Raft, End::Answerer) => &[Kind::PEER_REFUSED],
-            (Self::Session, End::Caller) => &[
-                Kind::PEER_PRESENT,
+            (Self::Join, Side::Caller) => &[Kind::PEER_JOIN],
+            (Self::Join, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_JOINED],
+            (Self::Renew, Side::Caller) => &[Kind::PEER_RENEW],
+            (Self::Renew, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_RENEWED],
+            (Self::Raft, Side::Caller) => &[Kind::PEER_RAFT, Kind::PEER_PING],
+            (Self::Raft, Side::Responder) => &[Kind::PEER_REFUSED],
+            (Self::Session, Side::Caller) => &[
+                Kind::PEER_REGISTER,
                 Kind::PEER_PART,
                 Kind::PEER_REPORT,
                 Kind::PEER_PING,
-                Kind::PEER_ENDING,
-                Kind::PEER_GOING_DOWN,
+                Kind::PEER_RESTARTING,
+                Kind::PEER_SHUTTING_DOWN,
             ],
-            (Self::Session, End::Answerer) => &[
+            (Self::Session, Side::Responder) => &[
                 Kind::PEER_REFUSED,
                 Kind::PEER_PART,
                 Kind::PEER_ASSIGN,
                 Kind::PEER_MESH,
-                Kind::PEER_TOLD,
+                Kind::PEER_SESSION_UPDATE,
                 Kind::PEER_PONG,
             ],
-            (Self::Forward, End::Caller) => &[Kind::PEER_FORWARD],
-            (Self::Forward, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_FORWARDED],
-            (Self::Logs, End::Caller) => &[Kind::PEER_ASK_LOGS],
-            (Self::Logs, End::Answerer) => {
-                &[Kind::PEER_REFUSED, Kind::PEER_LOGS, Kind::PEER_LOGS_OVER]
+            (Self::Forward, Side::Caller) => &[Kind::PEER_FORWARD],
+            (Self::Forward, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_FORWARDED],
+            (Self::Logs, Side::Caller) => &[Kind::PEER_LOGS_REQUEST],
+            (Self::Logs, Side::Responder) => {
+                &[Kind::PEER_REFUSED, Kind::PEER_LOGS, Kind::PEER_LOGS_END]
             }
-            (Self::Exec, End::Caller) => &[Kind::PEER_ASK_EXEC, Kind::PEER_EXEC],
-            (Self::Exec, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_EXEC],
-            (Self::Volumes, End::Caller) => &[Kind::PEER_VOLUME_NAMES],
-            (Self::Volumes, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_VOLUME_NAMES],
-            (Self::Images, End::Caller) => &[Kind::PEER_CHECK_IMAGES],
-            (Self::Images, End::Answerer) => &[Kind::PEER_REFUSED, Kind::PEER_IMAGES_STALE],
+            (Self::Exec, Side::Caller) => &[Kind::PEER_EXEC_REQUEST, Kind::PEER_EXEC],
+            (Self::Exec, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_EXEC],
+            (Self::Volumes, Side::Caller) => &[Kind::PEER_VOLUME_NAMES],
+            (Self::Volumes, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_VOLUME_NAMES],
+            (Self::Images, Side::Caller) => &[Kind::PEER_CHECK_IMAGES],
+            (Self::Images, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_IMAGES_STALE],
         };
         kinds.contains(&kind)
     }
@@ -251,7 +253,7 @@ impl Hello {
     ///
     /// # Errors
     /// Fails if they have no version in common.
-    pub fn agree(&self) -> Result<Welcome, Refusal> {
+    pub fn negotiate(&self) -> Result<Welcome, Refusal> {
         let version = self.newest.min(PROTOCOL_NEWEST);
         if version < self.oldest.max(PROTOCOL_OLDEST) {
             return Err(Refusal::Version { oldest: PROTOCOL_OLDEST, newest: PROTOCOL_NEWEST });
@@ -282,9 +284,9 @@ pub enum CloseReason {
     #[default]
     Silent,
     /// The daemon is restarting gracefully, and its tasks keep running.
-    Restarts,
+    Restart,
     /// The host is shutting down along with its tasks, or the node is leaving the cluster.
-    GoesDown,
+    Shutdown,
 }
 
 /// A manager and where it was last reached. The address is a hint.
@@ -399,7 +401,7 @@ pub struct Renewed {
 
 /// The registration that a node sends at the start of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Present {
+pub struct Registration {
     /// The node's description, in the store's codec.
     pub description: Vec<u8>,
     /// The advertised `host:port`. If the host is empty, the manager uses the source address.

@@ -77,7 +77,7 @@ impl Generic {
     /// # Errors
     /// Returns swarmkit's message if a term is malformed, or counts and names are mixed.
     pub fn parse(texts: &[String]) -> Result<Vec<Self>, String> {
-        let failed = |why: String| format!("could not parse GenericResource: {why}");
+        let failed = |reason: String| format!("could not parse GenericResource: {reason}");
         let mut kinds: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for text in texts {
             let parts: Vec<&str> = text.split('=').map(str::trim).collect();
@@ -117,14 +117,14 @@ impl Generic {
     /// The environment variables that list a container's assigned resources:
     /// `DOCKER_RESOURCE_GPU=u1,u2` (swarmkit `genericresource.EnvFormat`).
     #[must_use]
-    pub fn variables(all: &[Self]) -> Vec<String> {
+    pub fn env_vars(all: &[Self]) -> Vec<String> {
         let mut kinds: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-        for given in all {
-            let value = match given {
+        for resource in all {
+            let value = match resource {
                 Self::Count { count, .. } => count.to_string(),
                 Self::Named { value, .. } => value.clone(),
             };
-            kinds.entry(given.kind()).or_default().push(value);
+            kinds.entry(resource.kind()).or_default().push(value);
         }
         let variable = |(kind, values): (&str, Vec<String>)| {
             format!("DOCKER_RESOURCE_{}={}", kind.to_uppercase(), values.join(","))
@@ -149,11 +149,11 @@ mod tests {
         let all = parse(&["ssd=3", "gpu=u2", "gpu = u1"]);
         assert_eq!(all, Ok(vec![named("u2"), named("u1"), count("ssd", 3)]));
         assert_eq!(
-            Generic::variables(&all.unwrap()),
+            Generic::env_vars(&all.unwrap()),
             ["DOCKER_RESOURCE_GPU=u2,u1", "DOCKER_RESOURCE_SSD=3"]
         );
         assert_eq!(parse(&[]), Ok(Vec::new()));
-        for (texts, why) in [
+        for (texts, reason) in [
             (&["gpu"][..], "incorrect term gpu, missing '=' or malformed expression"),
             (&["a=b=c"], "incorrect term a=b=c, missing '=' or malformed expression"),
             (&["=1"], "incorrect term =1, write KIND=VALUE"),
@@ -162,7 +162,7 @@ mod tests {
             (&["gpu=1", "gpu=2"], "mixed discrete and named resources in expression 'gpu=[1 2]'"),
             (&["gpu=1", "gpu=u"], "mixed discrete and named resources in expression 'gpu=[1 u]'"),
         ] {
-            assert_eq!(parse(texts), Err(format!("could not parse GenericResource: {why}")));
+            assert_eq!(parse(texts), Err(format!("could not parse GenericResource: {reason}")));
         }
     }
 }

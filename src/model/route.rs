@@ -13,7 +13,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::overlay::{NAME_BYTES_MAX, NETWORK, OverlayKey, OverlayRoute, SERVERS, SHUT};
+pub use self::overlay::{
+    DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, NAME_BYTES_MAX, NETWORK_NAME_PREFIX, OverlayKey,
+    OverlayRoute,
+};
 use crate::base::id::{NodeId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
 
@@ -68,7 +71,7 @@ pub enum Source {
 impl Source {
     /// The default for a publish mode.
     #[must_use]
-    pub const fn usual(mode: PublishMode) -> Self {
+    pub const fn default_for(mode: PublishMode) -> Self {
         match mode {
             PublishMode::Ingress => Self::Gateway,
             PublishMode::Host => Self::Client,
@@ -111,7 +114,7 @@ pub struct RouteDelta {
 
 /// Why a listener or a table is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadRoute {
+pub enum RouteError {
     /// Port 0 cannot be published.
     #[error("port 0 cannot be published; choose one from 1 to 65535")]
     PortZero,
@@ -124,7 +127,7 @@ pub enum BadRoute {
     },
     /// The same task twice.
     #[error("task {task} is listed twice for port {key}")]
-    TaskTwice {
+    DuplicateTask {
         /// The listener.
         key: ListenKey,
         task: TaskId,
@@ -203,21 +206,21 @@ impl Listener {
     ///
     /// # Errors
     /// Fails on port 0, a duplicate task or too many backends.
-    pub fn check(&self) -> Result<(), BadRoute> {
+    pub fn check(&self) -> Result<(), RouteError> {
         let key = self.key;
         if key.port == 0 {
-            return Err(BadRoute::PortZero);
+            return Err(RouteError::PortZero);
         }
         if self.backends.len() > BACKENDS_MAX {
-            return Err(BadRoute::TooManyBackends { key, count: self.backends.len() });
+            return Err(RouteError::TooManyBackends { key, count: self.backends.len() });
         }
         let mut tasks: Vec<TaskId> = self.backends.iter().map(|b| b.task).collect();
         tasks.sort_unstable();
         if let Some(pair) = tasks.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(BadRoute::TaskTwice { key, task: pair[0] });
+            return Err(RouteError::DuplicateTask { key, task: pair[0] });
         }
         match self.backends.iter().find(|b| b.addr.port() == 0) {
-            Some(backend) => Err(BadRoute::BackendPortZero { key, task: backend.task }),
+            Some(backend) => Err(RouteError::BackendPortZero { key, task: backend.task }),
             None => Ok(()),
         }
     }
@@ -234,11 +237,11 @@ impl RouteTable {
     ///
     /// # Errors
     /// Fails if the listener is invalid or the table is full. The table is then unchanged.
-    pub fn insert(&mut self, listener: Listener) -> Result<(), BadRoute> {
+    pub fn insert(&mut self, listener: Listener) -> Result<(), RouteError> {
         listener.check()?;
         let key = listener.key;
         if self.listeners.len() >= LISTENERS_MAX && !self.listeners.contains_key(&key) {
-            return Err(BadRoute::TooManyListeners { key });
+            return Err(RouteError::TooManyListeners { key });
         }
         self.listeners.insert(key, listener);
         Ok(())
@@ -263,11 +266,11 @@ impl RouteTable {
     ///
     /// # Errors
     /// Fails if the route is invalid or the table is full. The table is then unchanged.
-    pub fn insert_overlay(&mut self, route: OverlayRoute) -> Result<(), BadRoute> {
+    pub fn insert_overlay(&mut self, route: OverlayRoute) -> Result<(), RouteError> {
         route.check()?;
         let key = route.key();
         if self.overlay.len() >= OVERLAY_MAX && !self.overlay.contains_key(&key) {
-            return Err(BadRoute::TooManyOverlay);
+            return Err(RouteError::TooManyOverlay);
         }
         self.overlay.insert(key, route);
         Ok(())
@@ -297,25 +300,25 @@ impl RouteTable {
 
     /// The delta from `old` to `self`.
     #[must_use]
-    pub fn since(&self, old: &Self) -> RouteDelta {
+    pub fn delta_from(&self, old: &Self) -> RouteDelta {
         let changed = |l: &&Listener| old.listeners.get(&l.key) != Some(*l);
-        let gone = |k: &&ListenKey| !self.listeners.contains_key(*k);
+        let is_removed = |k: &&ListenKey| !self.listeners.contains_key(*k);
         let overlay = self.overlay.iter().filter(|(k, route)| old.overlay.get(*k) != Some(*route));
-        let overlay_gone = old.overlay.keys().filter(|k| !self.overlay.contains_key(*k));
+        let overlay_removed = old.overlay.keys().filter(|k| !self.overlay.contains_key(*k));
         RouteDelta {
             set: self.listeners.values().filter(changed).cloned().collect(),
-            remove: old.listeners.keys().filter(gone).copied().collect(),
+            remove: old.listeners.keys().filter(is_removed).copied().collect(),
             overlay_set: overlay.map(|(_, route)| route.clone()).collect(),
-            overlay_remove: overlay_gone.cloned().collect(),
+            overlay_remove: overlay_removed.cloned().collect(),
         }
     }
 
-    /// Applies a delta from [`Self::since`].
+    /// Applies a delta from [`Self::delta_from`].
     ///
     /// # Errors
     /// Fails if a route is invalid or does not fit. The table may then be partly changed, so apply
     /// to a copy.
-    pub fn apply(&mut self, delta: RouteDelta) -> Result<(), BadRoute> {
+    pub fn apply(&mut self, delta: RouteDelta) -> Result<(), RouteError> {
         for key in &delta.remove {
             self.listeners.remove(key);
         }
@@ -354,28 +357,28 @@ mod tests {
         for (port, tasks) in [(80, &[1, 2][..]), (81, &[1, 3]), (90, &[4])] {
             new.insert(listener(port, tasks)).unwrap();
         }
-        let delta = new.since(&old);
+        let delta = new.delta_from(&old);
         assert_eq!(delta.set.iter().map(|l| l.key.port).collect::<Vec<_>>(), [81, 90]);
         assert_eq!(delta.remove, [ListenKey::any(82, Protocol::Tcp)]);
         old.apply(delta).unwrap();
         assert_eq!(old, new);
-        assert_eq!(new.since(&old), RouteDelta::default());
+        assert_eq!(new.delta_from(&old), RouteDelta::default());
     }
 
     #[test]
     fn invalid_listeners_are_rejected() {
         let mut table = RouteTable::new();
-        assert_eq!(table.insert(listener(0, &[])), Err(BadRoute::PortZero));
+        assert_eq!(table.insert(listener(0, &[])), Err(RouteError::PortZero));
         let twice = table.insert(listener(80, &[7, 8, 7])).unwrap_err();
-        assert!(matches!(twice, BadRoute::TaskTwice { task, .. } if task == TaskId::new(7)));
+        assert!(matches!(twice, RouteError::DuplicateTask { task, .. } if task == TaskId::new(7)));
         let many: Vec<u128> = (0..=BACKENDS_MAX as u128).collect();
         assert!(matches!(
             table.insert(listener(80, &many)),
-            Err(BadRoute::TooManyBackends { count: 1_025, .. })
+            Err(RouteError::TooManyBackends { count: 1_025, .. })
         ));
         let mut no_port = listener(80, &[7]);
         no_port.backends[0].addr.set_port(0);
-        assert!(matches!(table.insert(no_port), Err(BadRoute::BackendPortZero { .. })));
+        assert!(matches!(table.insert(no_port), Err(RouteError::BackendPortZero { .. })));
         assert!(table.is_empty());
     }
 
@@ -387,7 +390,7 @@ mod tests {
         }
         assert!(matches!(
             table.insert(listener(50_000, &[])),
-            Err(BadRoute::TooManyListeners { .. })
+            Err(RouteError::TooManyListeners { .. })
         ));
         table.insert(listener(80, &[1])).unwrap();
         assert_eq!(table.len(), LISTENERS_MAX);

@@ -30,8 +30,8 @@ fn labels(value: &str) -> Labels {
     [("key".to_owned(), value.to_owned())].into()
 }
 
-fn texts(texts: &[&str]) -> Vec<String> {
-    texts.iter().map(|text| (*text).to_owned()).collect()
+fn strings(strings: &[&str]) -> Vec<String> {
+    strings.iter().map(|text| (*text).to_owned()).collect()
 }
 
 fn port(mode: PublishMode) -> Port {
@@ -47,7 +47,7 @@ fn address() -> Address {
 
 fn health() -> Health {
     Health {
-        test: texts(&["CMD", "true"]),
+        test: strings(&["CMD", "true"]),
         interval: Some(Span::from_secs(5)),
         timeout: Some(Span::from_secs(1)),
         retries: Some(3),
@@ -82,13 +82,13 @@ fn container() -> ContainerSpec {
     ContainerSpec {
         image: "skep/hello:latest".to_owned(),
         labels: labels("container"),
-        command: texts(&["/bin/a"]),
-        args: texts(&["-v", "x"]),
+        command: strings(&["/bin/a"]),
+        args: strings(&["-v", "x"]),
         hostname: "{{.Node.Hostname}}".to_owned(),
-        env: texts(&["A=1"]),
+        env: strings(&["A=1"]),
         dir: "/work".to_owned(),
         user: "7:8".to_owned(),
-        groups: texts(&["audio"]),
+        groups: strings(&["audio"]),
         tty: true,
         open_stdin: true,
         read_only: true,
@@ -96,15 +96,15 @@ fn container() -> ContainerSpec {
         stop_signal: "SIGINT".to_owned(),
         stop_grace: Some(Span::from_secs(30)),
         mounts: mounts(),
-        hosts: texts(&["10.0.0.1 db"]),
+        hosts: strings(&["10.0.0.1 db"]),
         dns: Some(Dns {
             servers: vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
-            search: texts(&["lan"]),
-            options: texts(&["ndots:1"]),
+            search: strings(&["lan"]),
+            options: strings(&["ndots:1"]),
         }),
         sysctls: labels("1"),
-        cap_add: texts(&["CAP_NET_ADMIN"]),
-        cap_drop: texts(&["ALL"]),
+        cap_add: strings(&["CAP_NET_ADMIN"]),
+        cap_drop: strings(&["ALL"]),
         ulimits: vec![Ulimit { name: "nofile".to_owned(), soft: 10, hard: -1 }],
         devices: vec![device],
         no_new_privileges: true,
@@ -148,13 +148,13 @@ fn task_spec() -> TaskSpec {
             window: Span::from_secs(60),
         },
         placement: Placement {
-            constraints: texts(&["node.role==worker"]),
-            spread: texts(&["node.labels.rack"]),
+            constraints: strings(&["node.role==worker"]),
+            spread: strings(&["node.labels.rack"]),
             max_replicas: 2,
             platforms: vec![platform()],
         },
         log: Some(LogDriver { name: "local".to_owned(), options: labels("10m") }),
-        networks: vec![NetworkAttachment { network: NetworkId::new(3), aliases: texts(&["db"]) }],
+        networks: vec![NetworkAttachment { network: NetworkId::new(3), aliases: strings(&["db"]) }],
         force_update: 9,
         on_disconnect: OnDisconnect::Stop,
     }
@@ -221,7 +221,7 @@ pub(crate) fn node() -> Node {
             generic: generic(),
             engine_labels: labels("engine"),
             engine_version: "0.1.0".to_owned(),
-            devices: texts(&["/dev/ttyUSB0"]),
+            devices: strings(&["/dev/ttyUSB0"]),
             routes: vec![Subnet { base: [192, 168, 1, 0].into(), prefix: 24 }],
             ..NodeDescription::default()
         },

@@ -93,10 +93,13 @@ impl<const LEVEL: u32, const ADVISORY: bool> Since<LEVEL, ADVISORY> {
 
 impl<const LEVEL: u32> Since<LEVEL> {
     /// Writes the content of an enum variant that was added at `LEVEL`.
-    pub fn variant<T: Serialize, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
+    pub fn variant<T: Serialize, S: Serializer>(
+        value: &T,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         let pass = PASS.get();
         PASS.set(Pass { needed: pass.needed.max(LEVEL), ..pass });
-        value.serialize(to)
+        value.serialize(serializer)
     }
 }
 
@@ -193,9 +196,9 @@ mod tests {
             (spec(Some(0), 5, None), 2, 2, &[7, 1, 0], true),
             (spec(Some(6), 5, None), 1, 4, &[7, 1, 6, 5, 0], false),
         ] {
-            let found = encode(&value, advisory_limit).unwrap();
-            let found = (found.level, &found.bytes[..], found.lossy);
-            assert_eq!(found, (level, bytes, lossy), "{value:?} up to {advisory_limit}");
+            let actual = encode(&value, advisory_limit).unwrap();
+            let actual = (actual.level, &actual.bytes[..], actual.lossy);
+            assert_eq!(actual, (level, bytes, lossy), "{value:?} up to {advisory_limit}");
         }
     }
 

@@ -83,7 +83,7 @@ impl ServiceSpec {
     /// Whether the specs differ in a way that affects tasks. An update then replaces the tasks that
     /// are outdated ([`super::task::Task::is_outdated`]) or violate their placement.
     #[must_use]
-    pub fn concerns_tasks(&self, other: &Self) -> bool {
+    pub fn differs_for_tasks(&self, other: &Self) -> bool {
         self.task != other.task || self.endpoint != other.endpoint
     }
 }
@@ -124,7 +124,7 @@ impl Mode {
 impl TaskSpec {
     /// Its tasks use their node's own network instead of one of their own.
     #[must_use]
-    pub fn is_on_host(&self) -> bool {
+    pub fn uses_host_network(&self) -> bool {
         self.networks.iter().any(|attachment| attachment.network == HOST)
     }
 
@@ -135,7 +135,7 @@ impl TaskSpec {
     }
 
     /// The cluster's networks that it is attached to.
-    pub fn attached(&self) -> impl Iterator<Item = NetworkId> + Clone {
+    pub fn attached_networks(&self) -> impl Iterator<Item = NetworkId> + Clone {
         let all = self.networks.iter().map(|attachment| attachment.network);
         all.filter(|network| *network != HOST)
     }
@@ -175,9 +175,9 @@ impl OnDisconnect {
     /// The default policy. A task with a device and a reserved generic resource needs exclusive
     /// access, so it must not run twice.
     #[must_use]
-    pub const fn usual(container: &ContainerSpec, resources: &Resources) -> Self {
-        let alone = !container.devices.is_empty() && !resources.reserve_generic.is_empty();
-        if alone { Self::Stop } else { Self::Keep }
+    pub const fn default_for(container: &ContainerSpec, resources: &Resources) -> Self {
+        let is_exclusive = !container.devices.is_empty() && !resources.reserve_generic.is_empty();
+        if is_exclusive { Self::Stop } else { Self::Keep }
     }
 }
 

@@ -9,13 +9,13 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use super::delivery::{FileUse, clean_path};
-use super::hop;
 use super::image_ref::Reference;
 use super::route::{LISTENERS_MAX, Source};
 use super::service::{
     ContainerSpec, DeviceRule, EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode,
     RestartPolicy, ServiceSpec, TaskSpec, check_tmpfs_option,
 };
+use super::tunnel;
 use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 use super::volume_options::MountOptions;
 
@@ -38,7 +38,7 @@ pub const REPLICAS_MAX: u64 = 100_000;
 pub const SPEC_BYTES_MAX: usize = 3 << 19;
 
 /// Maximum length of an interface name (`IFNAMSIZ` without the NUL).
-const LINK_BYTES_MAX: usize = 15;
+const INTERFACE_NAME_BYTES_MAX: usize = 15;
 
 /// A specification that passed every check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,9 +52,9 @@ impl From<ValidSpec> for ServiceSpec {
 }
 
 impl TryFrom<ServiceSpec> for ValidSpec {
-    type Error = BadSpec;
+    type Error = SpecError;
 
-    fn try_from(spec: ServiceSpec) -> Result<Self, BadSpec> {
+    fn try_from(spec: ServiceSpec) -> Result<Self, SpecError> {
         spec.validate()
     }
 }
@@ -62,7 +62,7 @@ impl TryFrom<ServiceSpec> for ValidSpec {
 /// Why a specification is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct BadSpec(pub String);
+pub struct SpecError(pub String);
 
 impl ValidSpec {
     #[must_use]
@@ -81,7 +81,7 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// Returns swarm's message for the first violated rule.
-    pub fn validate(self) -> Result<ValidSpec, BadSpec> {
+    pub fn validate(self) -> Result<ValidSpec, SpecError> {
         check_size(&self)?;
         check_task(&self.task)?;
         check_mode(&self)?;
@@ -96,20 +96,20 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// Reports the first violated rule.
-    pub fn validate_request(self) -> Result<ValidSpec, BadSpec> {
+    pub fn validate_request(self) -> Result<ValidSpec, SpecError> {
         self.task.container.mounts.iter().try_for_each(check_volume)?;
         self.validate()
     }
 }
 
-fn refuse<T>(text: impl Into<String>) -> Result<T, BadSpec> {
-    Err(BadSpec(text.into()))
+fn reject<T>(text: impl Into<String>) -> Result<T, SpecError> {
+    Err(SpecError(text.into()))
 }
 
-fn check_size(spec: &ServiceSpec) -> Result<(), BadSpec> {
+fn check_size(spec: &ServiceSpec) -> Result<(), SpecError> {
     let size = postcard::ser_flavors::Size::default();
     match postcard::serialize_with_flavor::<_, _, usize>(spec, size) {
-        Ok(bytes) if bytes > SPEC_BYTES_MAX => refuse(format!(
+        Ok(bytes) if bytes > SPEC_BYTES_MAX => reject(format!(
             "the service spec is too large: it has {bytes} bytes, and the limit is \
              {SPEC_BYTES_MAX}; move large values from its environment, labels or arguments into files"
         )),
@@ -117,38 +117,41 @@ fn check_size(spec: &ServiceSpec) -> Result<(), BadSpec> {
     }
 }
 
-fn check_task(task: &TaskSpec) -> Result<(), BadSpec> {
+fn check_task(task: &TaskSpec) -> Result<(), SpecError> {
     let container = &task.container;
     if container.image.is_empty() {
-        return refuse("ContainerSpec: image reference must be provided");
+        return reject("ContainerSpec: image reference must be provided");
     }
     if Reference::parse(&container.image).is_err() {
         let image = &container.image;
-        return refuse(format!("ContainerSpec: \"{image}\" is not a valid repository/tag"));
+        return reject(format!("ContainerSpec: \"{image}\" is not a valid repository/tag"));
     }
     let mut targets = BTreeSet::new();
     for mount in &container.mounts {
         if !mount.target.starts_with('/') {
-            return refuse(format!(
+            return reject(format!(
                 "invalid mount target, must be an absolute path: {}",
                 mount.target
             ));
         }
         if mount.target.split('/').any(|part| part == "..") {
-            return refuse(format!("invalid mount target, must not contain \"..\": {}", mount.target));
+            return reject(format!(
+                "invalid mount target, must not contain \"..\": {}",
+                mount.target
+            ));
         }
         if !targets.insert(mount.target.trim_end_matches('/')) {
-            return refuse(format!("ContainerSpec: duplicate mount point: {}", mount.target));
+            return reject(format!("ContainerSpec: duplicate mount point: {}", mount.target));
         }
         if let MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } = &mount.kind
             && (!source.starts_with('/') || source.split('/').any(|part| part == ".."))
         {
-            return refuse(format!("invalid mount source, must be an absolute path: {source}"));
+            return reject(format!("invalid mount source, must be an absolute path: {source}"));
         }
         if let MountKind::Volume { subpath, .. } = &mount.kind
             && (subpath.starts_with('/') || subpath.split('/').any(|part| part == ".."))
         {
-            return refuse(format!(
+            return reject(format!(
                 "invalid mount config for type \"volume\": subpath must be a relative path within \
                  the volume: {subpath}"
             ));
@@ -160,7 +163,7 @@ fn check_task(task: &TaskSpec) -> Result<(), BadSpec> {
 }
 
 /// Checks the targets of secrets and configs.
-fn check_file_targets(container: &ContainerSpec) -> Result<(), BadSpec> {
+fn check_file_targets(container: &ContainerSpec) -> Result<(), SpecError> {
     let mounts: BTreeSet<String> =
         container.mounts.iter().map(|it| clean_path(&it.target)).collect();
     let mut taken = BTreeMap::new();
@@ -171,17 +174,17 @@ fn check_file_targets(container: &ContainerSpec) -> Result<(), BadSpec> {
             || target.contains('\0')
             || target.split('/').any(|it| it == "..")
         {
-            return refuse(format!(
+            return reject(format!(
                 "malformed file {kind} reference, invalid target file name provided: the target \
                  {target:?} of {kind} '{name}' must name a file and must not contain \"..\""
             ));
         }
         let path = file.path();
         if mounts.contains(&path) {
-            return refuse(format!("ContainerSpec: duplicate mount point: {path}"));
+            return reject(format!("ContainerSpec: duplicate mount point: {path}"));
         }
         if let Some(other) = taken.insert(path, name) {
-            return refuse(format!(
+            return reject(format!(
                 "{kind} references '{other}' and '{name}' have a conflicting target: '{target}'"
             ));
         }
@@ -189,7 +192,7 @@ fn check_file_targets(container: &ContainerSpec) -> Result<(), BadSpec> {
     for (path, name) in &taken {
         let mut parents = path.match_indices('/').map(|(at, _)| &path[..at]);
         if let Some((parent, other)) = parents.find_map(|parent| taken.get_key_value(parent)) {
-            return refuse(format!(
+            return reject(format!(
                 "references '{other}' and '{name}' have a conflicting target: '{parent}' cannot be \
                  both a file and a directory"
             ));
@@ -198,42 +201,42 @@ fn check_file_targets(container: &ContainerSpec) -> Result<(), BadSpec> {
     Ok(())
 }
 
-fn check_options(spec: &ServiceSpec) -> Result<(), BadSpec> {
+fn check_options(spec: &ServiceSpec) -> Result<(), SpecError> {
     let container = &spec.task.container;
     let options = &container.options;
     for rule in &options.device_rules {
-        DeviceRule::parse(rule).map_err(BadSpec)?;
+        DeviceRule::parse(rule).map_err(SpecError)?;
     }
     for option in container.mounts.iter().flat_map(|mount| &mount.tmpfs_options) {
-        check_tmpfs_option(option).map_err(BadSpec)?;
+        check_tmpfs_option(option).map_err(SpecError)?;
     }
     let shares = options.cpu_shares;
     if shares != 0 && !CPU_SHARES.contains(&shares) {
         let (min, max) = CPU_SHARES.into_inner();
-        return refuse(format!("invalid CPU shares {shares}: use a value from {min} to {max}"));
+        return reject(format!("invalid CPU shares {shares}: use a value from {min} to {max}"));
     }
     let is_ipc = |name: &&String| IPC_SYSCTLS.iter().any(|prefix| name.starts_with(prefix));
     if let Some(name) = container.sysctls.keys().find(is_ipc).filter(|_| options.host_ipc) {
-        return refuse(format!(
+        return reject(format!(
             "sysctl {name:?} is not allowed in the host's IPC namespace: set it on the node"
         ));
     }
     if spec.task.has_no_network() && !spec.endpoint.ports.is_empty() {
-        return refuse(
+        return reject(
             "a service on network none cannot publish ports: remove the ports or the network",
         );
     }
     Ok(())
 }
 
-fn check_volume(mount: &Mount) -> Result<(), BadSpec> {
+fn check_volume(mount: &Mount) -> Result<(), SpecError> {
     let MountKind::Volume { labels, .. } = &mount.kind else { return Ok(()) };
-    if let Err(why) = MountOptions::parse(&mount.driver_options) {
-        return refuse(format!("invalid mount config for type \"volume\": {why}"));
+    if let Err(reason) = MountOptions::parse(&mount.driver_options) {
+        return reject(format!("invalid mount config for type \"volume\": {reason}"));
     }
     for label in [LABEL_PINNED, LABEL_SHAREABLE] {
         if let Some(value) = labels.get(label).filter(|it| *it != "true" && *it != "false") {
-            return refuse(format!(
+            return reject(format!(
                 "invalid mount config for type \"volume\": label {label} must be \"true\" or \
                  \"false\", not {value:?}"
             ));
@@ -242,24 +245,24 @@ fn check_volume(mount: &Mount) -> Result<(), BadSpec> {
     Ok(())
 }
 
-fn check_resources(task: &TaskSpec) -> Result<(), BadSpec> {
+fn check_resources(task: &TaskSpec) -> Result<(), SpecError> {
     let resources = &task.resources;
     for cpus in [resources.limit_nano_cpus, resources.reserve_nano_cpus] {
         if cpus != 0 && cpus < NANO_CPUS_MIN {
-            let cpus = small_cpus(cpus);
-            return refuse(format!("invalid cpu value {cpus}: Must be at least 0.001"));
+            let cpus = format_small_cpus(cpus);
+            return reject(format!("invalid cpu value {cpus}: Must be at least 0.001"));
         }
     }
     for bytes in [resources.limit_memory_bytes, resources.reserve_memory_bytes] {
         if bytes != 0 && bytes < MEMORY_BYTES_MIN {
-            return refuse(format!("invalid memory value {bytes}: Must be at least 4MiB"));
+            return reject(format!("invalid memory value {bytes}: Must be at least 4MiB"));
         }
     }
     Ok(())
 }
 
 /// Formats a value below [`NANO_CPUS_MIN`] in CPUs, as Go prints it.
-fn small_cpus(nano: u64) -> String {
+fn format_small_cpus(nano: u64) -> String {
     let digits = nano.to_string();
     if nano >= 100_000 {
         return format!("0.{nano:09}").trim_end_matches('0').to_owned();
@@ -270,26 +273,26 @@ fn small_cpus(nano: u64) -> String {
     format!("{first}{point}{rest}e-{:02}", 10 - digits.len())
 }
 
-fn check_restart(policy: &RestartPolicy) -> Result<(), BadSpec> {
+fn check_restart(policy: &RestartPolicy) -> Result<(), SpecError> {
     let day_us = 24 * 3_600 * 1_000_000;
     if policy.delay.0 > 365 * day_us || policy.window.0 > 365 * day_us {
-        return refuse("TaskSpec: restart-delay and restart-window cannot be longer than a year");
+        return reject("TaskSpec: restart-delay and restart-window cannot be longer than a year");
     }
     Ok(())
 }
 
-fn check_mode(spec: &ServiceSpec) -> Result<(), BadSpec> {
+fn check_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
     match spec.mode {
         Mode::Replicated { replicas } | Mode::ReplicatedJob { total: replicas, .. } => {
             if replicas > REPLICAS_MAX {
-                return refuse(format!(
+                return reject(format!(
                     "Number of replicas must be at most {REPLICAS_MAX}, not {replicas}"
                 ));
             }
         }
         Mode::Global | Mode::GlobalJob => {
             if spec.task.placement.max_replicas > 0 {
-                return refuse(
+                return reject(
                     "replicas-max-per-node can only be used with replicated or replicated-job mode",
                 );
             }
@@ -297,7 +300,7 @@ fn check_mode(spec: &ServiceSpec) -> Result<(), BadSpec> {
     }
     let job = matches!(spec.mode, Mode::ReplicatedJob { .. } | Mode::GlobalJob);
     if job && spec.update.is_some() {
-        return refuse("Jobs may not have an update config");
+        return reject("Jobs may not have an update config");
     }
     Ok(())
 }
@@ -306,38 +309,38 @@ fn check_mode(spec: &ServiceSpec) -> Result<(), BadSpec> {
 ///
 /// # Errors
 /// Reports the count and the limit.
-pub fn check_port_count(count: usize) -> Result<(), BadSpec> {
+pub fn check_port_count(count: usize) -> Result<(), SpecError> {
     if count <= LISTENERS_MAX {
         return Ok(());
     }
-    refuse(format!(
+    reject(format!(
         "EndpointSpec: {count} published ports are more than the {LISTENERS_MAX} that a node can \
          listen on; publish a smaller range"
     ))
 }
 
-fn check_endpoint(spec: &ServiceSpec) -> Result<(), BadSpec> {
+fn check_endpoint(spec: &ServiceSpec) -> Result<(), SpecError> {
     check_port_count(spec.endpoint.ports.len())?;
     let mut seen: BTreeMap<u16, Vec<&Port>> = BTreeMap::new();
     for port in &spec.endpoint.ports {
         if port.target == 0 {
-            return refuse("EndpointSpec: TargetPort must be between 1 and 65535");
+            return reject("EndpointSpec: TargetPort must be between 1 and 65535");
         }
         if port.mode == PublishMode::Ingress && spec.endpoint.mode == EndpointMode::Dnsrr {
-            return refuse(
+            return reject(
                 "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
             );
         }
-        check_reach(port)?;
+        check_port_binding(port)?;
         if port.published == 0 {
             continue;
         }
         let same = seen.entry(port.published).or_default();
-        if same.iter().any(|other| other.collides(port)) {
-            return refuse("EndpointSpec: duplicate published ports provided");
+        if same.iter().any(|other| other.conflicts_with(port)) {
+            return reject("EndpointSpec: duplicate published ports provided");
         }
-        if same.iter().any(|other| !other.agrees(port)) {
-            return refuse(format!(
+        if same.iter().any(|other| !other.is_consistent_with(port)) {
+            return reject(format!(
                 "EndpointSpec: port {} is published on several addresses or interfaces: they need the \
                  same target port and source",
                 port.published
@@ -349,15 +352,15 @@ fn check_endpoint(spec: &ServiceSpec) -> Result<(), BadSpec> {
 }
 
 /// As with `docker run`, the host network excludes other networks and published ports.
-fn check_host_network(spec: &ServiceSpec) -> Result<(), BadSpec> {
-    if !spec.task.is_on_host() {
+fn check_host_network(spec: &ServiceSpec) -> Result<(), SpecError> {
+    if !spec.task.uses_host_network() {
         return Ok(());
     }
     if spec.task.networks.len() > 1 {
-        return refuse("a service on the host's network cannot be connected to any other network");
+        return reject("a service on the host's network cannot be connected to any other network");
     }
     if !spec.endpoint.ports.is_empty() {
-        return refuse(
+        return reject(
             "conflicting options: port publishing and the host type network mode: the tasks \
              already listen on their nodes' ports",
         );
@@ -367,26 +370,32 @@ fn check_host_network(spec: &ServiceSpec) -> Result<(), BadSpec> {
 
 /// Checks a port's bind address, interface and source mode. These are skep extensions, so the
 /// messages are not swarm's.
-fn check_reach(port: &Port) -> Result<(), BadSpec> {
-    let link = &port.interface;
-    if !link.is_empty() && port.host_ip.is_some() {
-        return refuse(
+fn check_port_binding(port: &Port) -> Result<(), SpecError> {
+    let interface = &port.interface;
+    if !interface.is_empty() && port.host_ip.is_some() {
+        return reject(
             "EndpointSpec: a port is published on an address or on an interface, not both",
         );
     }
-    let odd = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
-    if link.len() > LINK_BYTES_MAX || link.contains(odd) || matches!(link.as_str(), "." | "..") {
-        return refuse(format!("EndpointSpec: \"{link}\" is not the name of an interface"));
+    let is_invalid = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
+    if interface.len() > INTERFACE_NAME_BYTES_MAX
+        || interface.contains(is_invalid)
+        || matches!(interface.as_str(), "." | "..")
+    {
+        return reject(format!("EndpointSpec: \"{interface}\" is not the name of an interface"));
     }
-    if matches!((port.published, port.protocol), (hop::PORT, Protocol::Tcp) | (hop::MESH_PORT, _)) {
-        return refuse(format!(
+    if matches!(
+        (port.published, port.protocol),
+        (tunnel::PORT, Protocol::Tcp) | (tunnel::MESH_PORT, _)
+    ) {
+        return reject(format!(
             "EndpointSpec: port '{}' is already in use by the routing mesh; publish another one",
             port.published
         ));
     }
     let has_header = matches!(port.source, Source::ProxyV1 | Source::ProxyV2);
     if has_header && port.protocol != Protocol::Tcp {
-        return refuse("EndpointSpec: proxy-protocol requires a TCP port");
+        return reject("EndpointSpec: proxy-protocol requires a TCP port");
     }
     Ok(())
 }
@@ -417,8 +426,8 @@ mod tests {
                 spec_with_label(label, value).validate_request().unwrap();
             }
             let bad = spec_with_label(label, "no");
-            let refused = bad.clone().validate_request().unwrap_err().to_string();
-            assert!(refused.contains(&format!("{label} must be \"true\" or")), "{refused}");
+            let error = bad.clone().validate_request().unwrap_err().to_string();
+            assert!(error.contains(&format!("{label} must be \"true\" or")), "{error}");
             postcard::from_bytes::<ValidSpec>(&postcard::to_stdvec(&bad).unwrap()).unwrap();
         }
     }
@@ -432,7 +441,7 @@ mod tests {
             (100_000, "0.0001"),
             (999_000, "0.000999"),
         ] {
-            assert_eq!(small_cpus(nano), text);
+            assert_eq!(format_small_cpus(nano), text);
         }
     }
 }

@@ -65,7 +65,7 @@ pub struct Task {
 impl Task {
     /// Whether the desired state allows the task to run (to completion, for a job).
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
+    pub fn should_run(&self) -> bool {
         self.desired <= TaskState::Complete
     }
 
@@ -79,7 +79,7 @@ impl Task {
                 (state, self.desired) != (TaskState::Complete, TaskState::Complete)
             }
         };
-        self.is_wanted() && (restarts || !state.is_terminal())
+        self.should_run() && (restarts || !state.is_terminal())
     }
 
     /// The lowest feature level at which a node can run the task.
@@ -97,7 +97,7 @@ impl Task {
     /// Whether the task is allowed to run and has not terminated.
     #[must_use]
     pub fn is_active(&self) -> bool {
-        self.is_wanted() && !self.status.state.is_terminal()
+        self.should_run() && !self.status.state.is_terminal()
     }
 
     /// Whether an update must replace this task. A placement change alone does not count (swarmkit
@@ -107,14 +107,14 @@ impl Task {
         if self.spec_version == service.spec_version {
             return false;
         }
-        let (mine, wanted) = (&self.spec, &service.spec.task);
-        let same = mine.container == wanted.container
-            && mine.resources == wanted.resources
-            && mine.restart == wanted.restart
-            && mine.log == wanted.log
-            && mine.networks == wanted.networks
-            && mine.force_update == wanted.force_update
-            && mine.on_disconnect == wanted.on_disconnect
+        let (current, desired) = (&self.spec, &service.spec.task);
+        let same = current.container == desired.container
+            && current.resources == desired.resources
+            && current.restart == desired.restart
+            && current.log == desired.log
+            && current.networks == desired.networks
+            && current.force_update == desired.force_update
+            && current.on_disconnect == desired.on_disconnect
             && self.ports == service.ports;
         !same
     }

@@ -25,7 +25,7 @@ const PREFIX: &str = "SWMKEY-1-";
 const DIGITS: usize = 43;
 
 /// The base64 alphabet (RFC 4648 section 4).
-const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 const VERSION: u16 = 1;
 
@@ -51,17 +51,17 @@ impl fmt::Debug for UnlockKey {
 impl fmt::Display for UnlockKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(PREFIX)?;
-        for place in 0..DIGITS {
-            fmt::Write::write_char(f, char::from(LETTERS[usize::from(self.digit(place))]))?;
+        for index in 0..DIGITS {
+            fmt::Write::write_char(f, char::from(ALPHABET[usize::from(self.digit(index))]))?;
         }
         Ok(())
     }
 }
 
 impl UnlockKey {
-    /// The base64 digit at `place`: six bits, most significant first, zero-padded at the end.
-    fn digit(&self, place: usize) -> u8 {
-        let (byte, bit) = (place * 6 / 8, place * 6 % 8);
+    /// The base64 digit at `index`: six bits, most significant first, zero-padded at the end.
+    fn digit(&self, index: usize) -> u8 {
+        let (byte, bit) = (index * 6 / 8, index * 6 % 8);
         let at = |n: usize| u16::from(self.0.get(n).copied().unwrap_or(0));
         let both = at(byte) << 8 | at(byte + 1);
         u8::try_from(both >> (10 - bit) & 63).unwrap_or(0)
@@ -75,13 +75,13 @@ impl FromStr for UnlockKey {
     fn from_str(text: &str) -> Result<Self, BadUnlockKey> {
         let digits = text.strip_prefix(PREFIX).ok_or(BadUnlockKey)?.as_bytes();
         let mut key = Self([0; 32]);
-        for (place, digit) in digits.iter().enumerate().take(DIGITS) {
-            let value = LETTERS.iter().position(|it| it == digit).ok_or(BadUnlockKey)?;
+        for (index, digit) in digits.iter().enumerate().take(DIGITS) {
+            let value = ALPHABET.iter().position(|it| it == digit).ok_or(BadUnlockKey)?;
             let value = u16::try_from(value).map_err(|_range| BadUnlockKey)?;
-            let (byte, bit) = (place * 6 / 8, place * 6 % 8);
+            let (byte, bit) = (index * 6 / 8, index * 6 % 8);
             for (at, bits) in [(byte, value << (10 - bit) >> 8), (byte + 1, value << (10 - bit))] {
-                if let Some(to) = key.0.get_mut(at) {
-                    *to |= bits.to_le_bytes()[0];
+                if let Some(target) = key.0.get_mut(at) {
+                    *target |= bits.to_le_bytes()[0];
                 }
             }
         }
@@ -120,14 +120,14 @@ mod tests {
     use super::*;
 
     /// A key printed by Docker.
-    const DOCKERS: &str = "SWMKEY-1-nDSDeJjKkoYYdXVXNylmKZJHMJ4bS4SWNORlzLujPU4";
+    const DOCKER_EXAMPLE: &str = "SWMKEY-1-nDSDeJjKkoYYdXVXNylmKZJHMJ4bS4SWNORlzLujPU4";
 
     #[test]
     fn key_format_is_stable() {
-        let key: UnlockKey = DOCKERS.parse().unwrap();
+        let key: UnlockKey = DOCKER_EXAMPLE.parse().unwrap();
         assert_eq!(key.0[..6], [0x9c, 0x34, 0x83, 0x78, 0x98, 0xca]);
         assert_eq!(key.0[30..], [0x3d, 0x4e]);
-        assert_eq!(key.to_string(), DOCKERS);
+        assert_eq!(key.to_string(), DOCKER_EXAMPLE);
         let ones = format!("SWMKEY-1-{}8", "/".repeat(42));
         assert_eq!(UnlockKey([0xff; 32]).to_string(), ones);
         assert_eq!(format!("{key:?}"), "UnlockKey");
@@ -140,13 +140,13 @@ mod tests {
             "SWMKEY-1-",
             "SWMTKN-1-nDSDeJjKkoYYdXVXNylmKZJHMJ4bS4SWNORlzLujPU4",
             "SWMKEY-2-nDSDeJjKkoYYdXVXNylmKZJHMJ4bS4SWNORlzLujPU4",
-            &DOCKERS[..DOCKERS.len() - 1],
-            &format!("{DOCKERS}A"),
-            &format!("{DOCKERS}="),
-            &format!("{DOCKERS}\n"),
-            &DOCKERS.replace('Y', "_"),
+            &DOCKER_EXAMPLE[..DOCKER_EXAMPLE.len() - 1],
+            &format!("{DOCKER_EXAMPLE}A"),
+            &format!("{DOCKER_EXAMPLE}="),
+            &format!("{DOCKER_EXAMPLE}\n"),
+            &DOCKER_EXAMPLE.replace('Y', "_"),
             // A non-canonical encoding of the same bytes.
-            &DOCKERS.replace("PU4", "PU5"),
+            &DOCKER_EXAMPLE.replace("PU4", "PU5"),
         ] {
             assert_eq!(text.parse::<UnlockKey>(), Err(BadUnlockKey), "{text}");
         }

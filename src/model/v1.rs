@@ -19,7 +19,7 @@ use super::service::{
     Placement, Resources, RestartPolicy, Ulimit, UpdateConfig, UpdateStatus,
 };
 use super::task::{Address, TaskState};
-use super::v2::{EndpointSpec, Network, Port, TaskStatus, all};
+use super::v2::{EndpointSpec, Network, Port, TaskStatus, convert_all};
 use crate::base::id::{ClusterId, NodeId, RequestId, ServiceId, TaskId};
 use crate::base::time::{Span, Wall};
 
@@ -48,7 +48,7 @@ impl From<Entry> for now::Entry {
             request: old.request,
             time: old.time,
             preconditions: old.preconditions,
-            changes: all(old.changes),
+            changes: convert_all(old.changes),
         }
     }
 }
@@ -176,7 +176,7 @@ impl From<Service> for now::Service {
             spec: old.spec.into(),
             previous_spec: old.previous_spec.map(|spec| Box::new((*spec).into())),
             spec_version: old.spec_version,
-            ports: all(old.ports),
+            ports: convert_all(old.ports),
             update_status: old.update_status,
             job: None,
             vips: Vec::new(),
@@ -336,7 +336,7 @@ impl From<Task> for now::Task {
             spec: old.spec.into(),
             spec_version: old.spec_version,
             service_labels: old.service_labels,
-            ports: all(old.ports),
+            ports: convert_all(old.ports),
             addresses: old.addresses,
             desired: old.desired,
             status: old.status.into(),

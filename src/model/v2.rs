@@ -35,7 +35,7 @@ mod now {
 }
 
 /// Converts each element to its current type.
-pub(crate) fn all<Old, T: From<Old>>(old: Vec<Old>) -> Vec<T> {
+pub(crate) fn convert_all<Old, T: From<Old>>(old: Vec<Old>) -> Vec<T> {
     old.into_iter().map(Into::into).collect()
 }
 
@@ -54,7 +54,7 @@ impl From<Entry> for now::Entry {
             request: old.request,
             time: old.time,
             preconditions: old.preconditions,
-            changes: all(old.changes),
+            changes: convert_all(old.changes),
         }
     }
 }
@@ -200,7 +200,7 @@ impl From<Service> for now::Service {
             spec: old.spec.into(),
             previous_spec: old.previous_spec.map(|spec| Box::new((*spec).into())),
             spec_version: old.spec_version,
-            ports: all(old.ports),
+            ports: convert_all(old.ports),
             update_status: old.update_status,
             job: old.job,
             vips: old.vips,
@@ -243,7 +243,7 @@ pub(crate) struct EndpointSpec {
 
 impl From<EndpointSpec> for now::EndpointSpec {
     fn from(old: EndpointSpec) -> Self {
-        Self { mode: old.mode, ports: all(old.ports) }
+        Self { mode: old.mode, ports: convert_all(old.ports) }
     }
 }
 
@@ -307,7 +307,7 @@ impl From<Task> for now::Task {
             spec: old.spec,
             spec_version: old.spec_version,
             service_labels: old.service_labels,
-            ports: all(old.ports),
+            ports: convert_all(old.ports),
             addresses: old.addresses,
             desired: old.desired,
             status: old.status.into(),
@@ -340,7 +340,7 @@ impl From<TaskStatus> for now::TaskStatus {
             err: old.err,
             pid: old.pid,
             exit_code: old.exit_code,
-            ports: all(old.ports),
+            ports: convert_all(old.ports),
         }
     }
 }

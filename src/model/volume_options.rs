@@ -64,9 +64,9 @@ impl<'a> MountOptions<'a> {
         if self.fs_type == "none" && !self.is_bind() {
             return Err("type=none needs o=bind".to_owned());
         }
-        if let Some(word) = self.words().find(|it| matches!(*it, "shared" | "rshared" | "remount"))
+        if let Some(flag) = self.flags().find(|it| matches!(*it, "shared" | "rshared" | "remount"))
         {
-            return Err(format!("a volume does not support the mount option {word}: remove it"));
+            return Err(format!("a volume does not support the mount option {flag}: remove it"));
         }
         let host = self.device_host().filter(|_| self.is_cifs()).unwrap_or_default();
         if host.contains('@') {
@@ -81,14 +81,14 @@ impl<'a> MountOptions<'a> {
     }
 
     /// The comma-separated entries of `o`.
-    pub fn words(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+    pub fn flags(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         self.list.split(',')
     }
 
     /// Whether the device is a directory of the node.
     #[must_use]
     pub fn is_bind(&self) -> bool {
-        self.words().any(|word| matches!(word, "bind" | "rbind"))
+        self.flags().any(|flag| matches!(flag, "bind" | "rbind"))
     }
 
     /// Whether the kernel needs the IP address of a server.
@@ -156,11 +156,8 @@ mod tests {
             ("type=cifs device=//me:hunter2@nas/share", "credentials are not allowed"),
             ("type=cifs device=//nas/share o=password=hunter2\0", "no zero byte"),
         ] {
-            let refused = MountOptions::parse(&from_text(text)).err().expect(text);
-            assert!(
-                refused.contains(expected) && !refused.contains("hunter2"),
-                "{text}: {refused}"
-            );
+            let error = MountOptions::parse(&from_text(text)).err().expect(text);
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{text}: {error}");
         }
     }
 }

@@ -38,10 +38,10 @@ impl Kind {
     pub const HARD_STATE: Self = Self(2);
     /// [`LogRecord::SnapshotMark`].
     pub const SNAPSHOT_MARK: Self = Self(3);
-    /// [`LogRecord::Cut`].
-    pub const CUT: Self = Self(4);
-    /// [`LogRecord::CutHealed`].
-    pub const CUT_HEALED: Self = Self(5);
+    /// [`LogRecord::Truncated`].
+    pub const TRUNCATED: Self = Self(4);
+    /// [`LogRecord::TruncationRepaired`].
+    pub const TRUNCATION_REPAIRED: Self = Self(5);
     // 64–127: state files.
     /// The encryption key of the Raft log.
     pub const LOG_KEY: Self = Self(64);
@@ -88,7 +88,7 @@ impl Kind {
     /// A Raft message.
     pub const RAFT_MESSAGE: Self = Self(194);
     /// A no-op entry.
-    pub const RAFT_NOTHING: Self = Self(195);
+    pub const RAFT_NOOP: Self = Self(195);
     /// A membership entry.
     pub const RAFT_MEMBERS: Self = Self(196);
     /// A store snapshot with its membership.
@@ -96,7 +96,7 @@ impl Kind {
     /// A command that a manager forwards to the leader.
     pub const COMMAND: Self = Self(198);
     /// The leader's response.
-    pub const ANSWER: Self = Self(199);
+    pub const COMMAND_RESPONSE: Self = Self(199);
     /// A worker's assignments.
     pub const ASSIGNMENTS: Self = Self(200);
     /// A worker's status report.
@@ -137,7 +137,7 @@ impl Kind {
     /// A worker's report.
     pub const PEER_REPORT: Self = Self(265);
     /// Other session updates for a node.
-    pub const PEER_TOLD: Self = Self(266);
+    pub const PEER_SESSION_UPDATE: Self = Self(266);
     /// A keepalive.
     pub const PEER_PING: Self = Self(267);
     /// The response to a keepalive.
@@ -147,21 +147,21 @@ impl Kind {
     /// The leader's response.
     pub const PEER_FORWARDED: Self = Self(270);
     /// A node's description, sent at the start of its session.
-    pub const PEER_PRESENT: Self = Self(271);
+    pub const PEER_REGISTER: Self = Self(271);
     /// A leading chunk of assignments or of a report that exceeds one frame.
     pub const PEER_PART: Self = Self(272);
     /// A node's daemon is exiting gracefully.
-    pub const PEER_ENDING: Self = Self(273);
+    pub const PEER_RESTARTING: Self = Self(273);
     /// A node's host is shutting down.
-    pub const PEER_GOING_DOWN: Self = Self(280);
+    pub const PEER_SHUTTING_DOWN: Self = Self(280);
     /// A manager's log request.
-    pub const PEER_ASK_LOGS: Self = Self(281);
+    pub const PEER_LOGS_REQUEST: Self = Self(281);
     /// Log lines.
     pub const PEER_LOGS: Self = Self(282);
     /// The end of the log stream.
-    pub const PEER_LOGS_OVER: Self = Self(283);
+    pub const PEER_LOGS_END: Self = Self(283);
     /// A manager's request to exec a process in a task's container.
-    pub const PEER_ASK_EXEC: Self = Self(290);
+    pub const PEER_EXEC_REQUEST: Self = Self(290);
     /// A message of a running exec session.
     pub const PEER_EXEC: Self = Self(291);
     /// Volume names: a worker's own, or those of them that services refer to.
@@ -209,7 +209,7 @@ pub enum WireError {
     },
     /// The payload does not match the layout of its kind and version.
     #[error("malformed record (kind {}, version {version})", kind.0)]
-    Shape { kind: Kind, version: u16 },
+    Malformed { kind: Kind, version: u16 },
 }
 
 /// Appends one frame for local storage to `out`; leaves `out` as it was on an error. Advisory fields
@@ -222,7 +222,7 @@ pub fn encode_into<T: Serialize + ?Sized>(
     out: &mut Vec<u8>,
 ) -> Result<(), WireError> {
     let payload = schema::encode(value, BASE_LEVEL);
-    let payload = payload.map_err(|_postcard| WireError::Shape { kind, version })?;
+    let payload = payload.map_err(|_postcard| WireError::Malformed { kind, version })?;
     append(kind, version, &payload, limit, out)
 }
 
@@ -237,7 +237,7 @@ pub fn encode_for<T: Serialize + ?Sized>(
     out: &mut Vec<u8>,
 ) -> Result<(), WireError> {
     let payload = schema::encode(value, level);
-    let payload = payload.map_err(|_postcard| WireError::Shape { kind, version })?;
+    let payload = payload.map_err(|_postcard| WireError::Malformed { kind, version })?;
     check_level(payload.level, level)?;
     append(kind, version, &payload, limit, out)
 }
@@ -255,7 +255,7 @@ fn append(
     out: &mut Vec<u8>,
 ) -> Result<(), WireError> {
     let high = u8::try_from(payload.level - BASE_LEVEL);
-    let high = high.map_err(|_range| WireError::Shape { kind, version })?;
+    let high = high.map_err(|_range| WireError::Malformed { kind, version })?;
     encode_raw_into(kind, u16::from(high) << 8 | version, &payload.bytes, limit, out)
 }
 
@@ -295,9 +295,9 @@ pub fn encode<T: Serialize + ?Sized>(
 /// Splits `bytes` into the first frame and the remainder.
 pub fn split(bytes: &[u8], limit: usize) -> Result<(Frame<'_>, &[u8]), WireError> {
     let short = |need| WireError::Short { need, have: bytes.len() };
-    let (head, rest) =
+    let (header, rest) =
         bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(|| short(HEADER_BYTES))?;
-    let [k0, k1, v0, v1, l0, l1, l2, l3] = *head;
+    let [k0, k1, v0, v1, l0, l1, l2, l3] = *header;
     let kind = Kind(u16::from_le_bytes([k0, k1]));
     let version = u16::from_le_bytes([v0, v1]);
     let length = usize::try_from(u32::from_le_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
@@ -328,7 +328,7 @@ impl<'a> Frame<'a> {
     pub fn decode<T: DeserializeOwned>(&self, kind: Kind, version: u16) -> Result<T, WireError> {
         let payload = Self { version: self.version & 0xff, ..*self }.raw(kind, version)?;
         check_level(self.level(), FEATURE_LEVEL)?;
-        schema::decode(payload, self.level()).ok_or(WireError::Shape { kind, version })
+        schema::decode(payload, self.level()).ok_or(WireError::Malformed { kind, version })
     }
 }
 
@@ -370,12 +370,12 @@ pub enum LogRecord {
         term: u64,
     },
     /// The file was truncated after this index when it was opened.
-    Cut {
+    Truncated {
         /// The last index that was kept.
         index: u64,
     },
     /// The entries that the last truncation may have lost have been restored.
-    CutHealed,
+    TruncationRepaired,
 }
 
 impl LogRecord {
@@ -388,9 +388,10 @@ impl LogRecord {
         const FIXED: usize = 64;
         match self {
             Self::Entry(entry) => FIXED + entry.data.len(),
-            Self::HardState(_) | Self::SnapshotMark { .. } | Self::Cut { .. } | Self::CutHealed => {
-                FIXED
-            }
+            Self::HardState(_)
+            | Self::SnapshotMark { .. }
+            | Self::Truncated { .. }
+            | Self::TruncationRepaired => FIXED,
         }
     }
 
@@ -404,8 +405,8 @@ impl LogRecord {
             Self::SnapshotMark { index, term } => {
                 encode_into(Kind::SNAPSHOT_MARK, v, &(*index, *term), MAX, out)
             }
-            Self::Cut { index } => encode_into(Kind::CUT, v, index, MAX, out),
-            Self::CutHealed => encode_into(Kind::CUT_HEALED, v, &(), MAX, out),
+            Self::Truncated { index } => encode_into(Kind::TRUNCATED, v, index, MAX, out),
+            Self::TruncationRepaired => encode_into(Kind::TRUNCATION_REPAIRED, v, &(), MAX, out),
         }
     }
 
@@ -418,8 +419,12 @@ impl LogRecord {
             Kind::SNAPSHOT_MARK => frame
                 .decode(Kind::SNAPSHOT_MARK, v)
                 .map(|(index, term)| Self::SnapshotMark { index, term }),
-            Kind::CUT => frame.decode(Kind::CUT, v).map(|index| Self::Cut { index }),
-            Kind::CUT_HEALED => frame.decode(Kind::CUT_HEALED, v).map(|()| Self::CutHealed),
+            Kind::TRUNCATED => {
+                frame.decode(Kind::TRUNCATED, v).map(|index| Self::Truncated { index })
+            }
+            Kind::TRUNCATION_REPAIRED => {
+                frame.decode(Kind::TRUNCATION_REPAIRED, v).map(|()| Self::TruncationRepaired)
+            }
             kind => Err(WireError::Unknown { kind, version: frame.version }),
         }
     }
@@ -440,8 +445,8 @@ mod tests {
                 LogRecord::HardState(HardState { term, vote, commit })
             }),
             any::<(u64, u64)>().prop_map(|(index, term)| LogRecord::SnapshotMark { index, term }),
-            any::<u64>().prop_map(|index| LogRecord::Cut { index }),
-            Just(LogRecord::CutHealed),
+            any::<u64>().prop_map(|index| LogRecord::Truncated { index }),
+            Just(LogRecord::TruncationRepaired),
         ]
     }
 
@@ -470,9 +475,9 @@ mod tests {
             if let Ok((frame, _)) = split(&bytes, 32) {
                 prop_assert!(frame.payload.len() <= 32);
                 if let Ok(record) = LogRecord::decode(&frame) {
-                    let mut again = Vec::new();
-                    record.encode_into(&mut again).unwrap();
-                    let (frame, rest) = split(&again, RECORD_BYTES_MAX).unwrap();
+                    let mut encoded = Vec::new();
+                    record.encode_into(&mut encoded).unwrap();
+                    let (frame, rest) = split(&encoded, RECORD_BYTES_MAX).unwrap();
                     prop_assert_eq!(LogRecord::decode(&frame).unwrap(), record);
                     prop_assert!(rest.is_empty());
                 }
@@ -483,8 +488,11 @@ mod tests {
     #[test]
     fn truncated_frame_is_reported_as_short() {
         let whole = encode(Kind::NODE, 1, "name", 100).unwrap();
-        for cut in 0..whole.len() {
-            assert!(matches!(split(&whole[..cut], 100), Err(WireError::Short { .. })), "{cut}");
+        for length in 0..whole.len() {
+            assert!(
+                matches!(split(&whole[..length], 100), Err(WireError::Short { .. })),
+                "{length}"
+            );
         }
     }
 
@@ -501,7 +509,7 @@ mod tests {
         assert_eq!(frame.decode::<u8>(Kind::NODE, 1), Ok(7));
         let other = frame.decode::<u8>(Kind::NODE, 2).unwrap_err();
         assert_eq!(other.to_string(), "unknown record kind 65 version 1");
-        assert!(matches!(frame.decode::<()>(Kind::NODE, 1), Err(WireError::Shape { .. })));
+        assert!(matches!(frame.decode::<()>(Kind::NODE, 1), Err(WireError::Malformed { .. })));
         assert!(matches!(frame.decode::<u128>(Kind::TASK, 1), Err(WireError::Unknown { .. })));
     }
 
@@ -515,7 +523,7 @@ mod tests {
 
     #[test]
     fn an_unknown_record_is_an_error() {
-        for (kind, version) in [(Kind(63), 1), (Kind::ENTRY, 2), (Kind::CUT_HEALED, 0)] {
+        for (kind, version) in [(Kind(63), 1), (Kind::ENTRY, 2), (Kind::TRUNCATION_REPAIRED, 0)] {
             let frame = Frame { kind, version, payload: &[] };
             assert_eq!(LogRecord::decode(&frame), Err(WireError::Unknown { kind, version }));
         }

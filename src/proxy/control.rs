@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use nix::sys::epoll::{EpollEvent, EpollFlags};
 
 use crate::host::os::seqpacket::{Channel, ControlError, accept_at};
-use crate::model::control::parts::{BadGather, Gather, stats};
-use crate::model::control::{Applied, Message, Peers, Reason, Refused, Shutdown, Welcome};
+use crate::model::control::parts::{Reassembler, ReassemblyError, stats};
+use crate::model::control::{Applied, Message, Peers, RefusalReason, Refused, Shutdown, Welcome};
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::{Key, Slab};
 use crate::proxy::tag::Tag;
@@ -44,7 +44,7 @@ pub(super) struct Control {
 #[derive(Debug)]
 pub(super) struct Talk {
     pub(super) channel: Channel,
-    gather: Gather,
+    gather: Reassembler,
     outbox: VecDeque<Message>,
     /// The peer has received the listening sockets.
     pub(super) takes_over: bool,
@@ -77,7 +77,7 @@ impl Engine {
                 Ok(None) => return,
                 Err(e) => {
                     log::warn!("control connection: {e}");
-                    if matches!(e, ControlError::Stranger { .. }) {
+                    if matches!(e, ControlError::WrongUser { .. }) {
                         continue;
                     }
                     return;
@@ -85,8 +85,10 @@ impl Engine {
             };
             if self.control.channels.len() >= CHANNELS_MAX {
                 self.control.refused += 1;
-                let busy =
-                    Message::Refused(Refused { reason: Reason::Busy, version: self.version });
+                let busy = Message::Refused(Refused {
+                    reason: RefusalReason::Busy,
+                    version: self.version,
+                });
                 if let Err(e) = channel.try_send(&busy, &[]) {
                     log::debug!("control connection: {e}");
                 }
@@ -94,7 +96,7 @@ impl Engine {
             }
             let talk = Talk {
                 channel,
-                gather: Gather::default(),
+                gather: Reassembler::default(),
                 outbox: VecDeque::new(),
                 takes_over: false,
             };
@@ -122,7 +124,7 @@ impl Engine {
                 Ok(None) => return,
                 Err(ControlError::Message(bad)) => {
                     log::warn!("control connection: {bad}");
-                    self.refuse(key, Reason::Malformed);
+                    self.refuse(key, RefusalReason::Malformed);
                     self.control.channels.remove(key);
                     return;
                 }
@@ -157,10 +159,10 @@ impl Engine {
                 };
                 self.answer(key, Message::Welcome(welcome));
             }
-            Message::Change(_) if self.draining => self.refuse(key, Reason::Leaving),
+            Message::Change(_) if self.draining => self.refuse(key, RefusalReason::Draining),
             Message::Change(change) => {
                 let Some(talk) = self.control.channels.get_mut(key) else { return };
-                match talk.gather.take(change, self.version, &self.table) {
+                match talk.gather.push(change, self.version, &self.table) {
                     Ok(None) => {}
                     Ok(Some((table, version))) => {
                         let applied = self.apply(table, version);
@@ -168,8 +170,12 @@ impl Engine {
                     }
                     Err(bad) => {
                         log::warn!("routes refused: {bad}");
-                        let other = matches!(bad, BadGather::Base { .. });
-                        let reason = if other { Reason::OtherVersion } else { Reason::Malformed };
+                        let other = matches!(bad, ReassemblyError::Base { .. });
+                        let reason = if other {
+                            RefusalReason::VersionMismatch
+                        } else {
+                            RefusalReason::Malformed
+                        };
                         self.refuse(key, reason);
                     }
                 }
@@ -180,7 +186,7 @@ impl Engine {
                 }
             }
             Message::Shutdown(how) => {
-                self.answer(key, Message::Bye);
+                self.answer(key, Message::Exiting);
                 self.shut_down(how);
             }
             Message::Identity(identity) => {
@@ -188,7 +194,7 @@ impl Engine {
                     let (version, errors) = (self.version, Vec::new());
                     self.answer(key, Message::Applied(Applied { version, errors, omitted: 0 }));
                 } else {
-                    self.refuse(key, Reason::Malformed);
+                    self.refuse(key, RefusalReason::Malformed);
                 }
             }
             Message::PeersQuery => {
@@ -196,15 +202,15 @@ impl Engine {
                 self.answer(key, Message::Peers(Peers { peers }));
             }
             Message::TakeOver(_) => self.hand_over(key),
-            Message::TookOver => self.took_over(key),
+            Message::TakeOverDone => self.took_over(key),
             Message::Welcome(_)
             | Message::Applied(_)
             | Message::Refused(_)
             | Message::Stats(_)
-            | Message::Bye
+            | Message::Exiting
             | Message::Peers(_)
-            | Message::Handed(_) => {
-                self.refuse(key, Reason::Malformed);
+            | Message::SocketHandover(_) => {
+                self.refuse(key, RefusalReason::Malformed);
                 self.control.channels.remove(key);
             }
         }
@@ -223,7 +229,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn refuse(&mut self, key: Key, reason: Reason) {
+    pub(super) fn refuse(&mut self, key: Key, reason: RefusalReason) {
         self.control.refused += 1;
         let version = self.version;
         self.answer(key, Message::Refused(Refused { reason, version }));

@@ -20,10 +20,10 @@ use nix::sys::socket::{
 };
 
 use crate::host::net::Names;
-use crate::host::netlink::held;
-use crate::model::hop::MESH_PORT;
+use crate::host::netlink::nflog;
 use crate::model::route::ListenKey;
 use crate::model::service::Protocol;
+use crate::model::tunnel::MESH_PORT;
 use crate::proxy::dns;
 use crate::proxy::engine::Engine;
 use crate::proxy::packet;
@@ -138,10 +138,10 @@ impl Redirect {
             self.datagrams = Some(sockets::open_transparent(at, Protocol::Udp)?);
         }
         if self.calls.is_none() {
-            self.calls = Some(held::listen(names.calls)?);
+            self.calls = Some(nflog::listen(names.syn_log_group)?);
         }
         if self.begun.is_none() {
-            self.begun = Some(held::listen(names.datagrams)?);
+            self.begun = Some(nflog::listen(names.udp_log_group)?);
         }
         let inward = raw()?;
         setsockopt(&inward, sockopt::Mark, &names.mark)?;
@@ -315,13 +315,13 @@ impl Engine {
 
     /// Reads initial packets from a log group: SYNs, or new datagrams and pings.
     fn begun(&mut self, way: Way) {
-        let mut buffer = vec![0; held::HEARD_BYTES_MAX];
+        let mut buffer = vec![0; nflog::DATAGRAM_BYTES_MAX];
         for _ in 0..TURN_MAX {
             let Redirect { calls, begun, .. } = &self.redirect;
             let Some(fd) = (if way == Way::Calls { calls } else { begun }) else { return };
             match recv(fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(length) => {
-                    held::packets(&buffer[..length]).for_each(|packet| self.begins(packet))
+                    nflog::packets(&buffer[..length]).for_each(|packet| self.begins(packet))
                 }
                 // Packets were lost; their senders will retransmit.
                 Err(Errno::EINTR | Errno::ENOBUFS) => {}

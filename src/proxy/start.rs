@@ -25,7 +25,7 @@ use crate::base::id::TaskId;
 use crate::host::net::Names;
 use crate::host::os::seqpacket::{Channel, ControlError, Deadline, listen_at};
 use crate::model::control::{BUILD_CHARS_MAX, Message, PortError};
-use crate::model::route::{Backend, BadRoute, LISTENERS_MAX, ListenKey, Listener, Source};
+use crate::model::route::{Backend, LISTENERS_MAX, ListenKey, Listener, RouteError, Source};
 use crate::model::service::{Protocol, PublishMode};
 use crate::proxy::dns::Dns;
 use crate::proxy::engine::{Engine, Limits, RESOLV_CONF};
@@ -115,7 +115,7 @@ enum StartError {
     #[error("cannot take over from the running proxy")]
     TakeOver(#[source] ControlError),
     #[error("cannot begin with these routes")]
-    Route(#[source] BadRoute),
+    Route(#[source] RouteError),
     #[error("{0}")]
     Port(PortError),
     #[error("the build's name has more than {BUILD_CHARS_MAX} characters")]
@@ -325,9 +325,9 @@ fn parse_route(text: &str) -> Result<Listener, String> {
 /// Tells the old proxy that this one listens. When it does not answer it has ended, or will find
 /// out: both accept meanwhile and no client is lost.
 fn leave_to_us(channel: &Channel, until: Deadline) {
-    let told = channel.send(&Message::TookOver, until).and_then(|()| channel.recv(until));
+    let told = channel.send(&Message::TakeOverDone, until).and_then(|()| channel.recv(until));
     match told.map(|received| received.message) {
-        Ok(Message::Bye) => {}
+        Ok(Message::Exiting) => {}
         Ok(other) => log::warn!("the previous proxy responded with {other:?}"),
         Err(e) => log::warn!("cannot take over from the previous proxy: {e}"),
     }

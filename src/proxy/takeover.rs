@@ -10,8 +10,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
-use crate::model::control::parts::{Gather, changes};
-use crate::model::control::{HANDED_MAX, Handed, Hello, Identity, Message, Reason};
+use crate::model::control::parts::{Reassembler, changes};
+use crate::model::control::{
+    HANDOVER_SOCKETS_MAX, Hello, Identity, Message, RefusalReason, SocketHandover,
+};
 use crate::model::route::{ListenKey, RouteTable};
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::Key;
@@ -41,7 +43,7 @@ pub(super) fn ask(path: &Path, build: &str, until: Deadline) -> Result<Inheritan
     let unexpected = |what: &str| ControlError::Unexpected(what.to_owned());
     let channel = Channel::connect(path)?;
     channel.send(&Message::TakeOver(Hello { build: build.to_owned() }), until)?;
-    let mut gather = Gather::default();
+    let mut gather = Reassembler::default();
     let mut routes = None;
     let mut lock = None;
     let mut sockets = BTreeMap::new();
@@ -52,9 +54,9 @@ pub(super) fn ask(path: &Path, build: &str, until: Deadline) -> Result<Inheritan
         match received.message {
             Message::Change(change) => {
                 let empty = RouteTable::new();
-                routes = gather.take(change, 0, &empty).map_err(|e| unexpected(&e.to_string()))?;
+                routes = gather.push(change, 0, &empty).map_err(|e| unexpected(&e.to_string()))?;
             }
-            Message::Handed(handed) => {
+            Message::SocketHandover(handed) => {
                 let mut descriptors = received.descriptors.into_iter();
                 if handed.part == 0 {
                     lock = descriptors.next();
@@ -102,7 +104,7 @@ impl Engine {
     pub(super) fn hand_over(&mut self, key: Key) {
         let being_taken = self.control.channels.iter().any(|(_, talk)| talk.takes_over);
         if self.draining || self.control.lock.is_none() || being_taken {
-            self.refuse(key, Reason::Leaving);
+            self.refuse(key, RefusalReason::Draining);
             return;
         }
         match self.send_all(key) {
@@ -119,14 +121,16 @@ impl Engine {
     }
 
     fn send_all(&self, key: Key) -> Result<(), ControlError> {
-        let Some(talk) = self.control.channels.get(key) else { return Err(ControlError::Gone) };
-        let Some(lock) = &self.control.lock else { return Err(ControlError::Gone) };
+        let Some(talk) = self.control.channels.get(key) else {
+            return Err(ControlError::Disconnected);
+        };
+        let Some(lock) = &self.control.lock else { return Err(ControlError::Disconnected) };
         // Block, because a large table exceeds the socket buffer.
         let until = Deadline::after(HANDING);
         let send = |message: &Message, beside: &[BorrowedFd<'_>]| {
-            talk.channel.send_beside(message, beside, until)
+            talk.channel.send_with_fds(message, beside, until)
         };
-        let delta = self.table.since(&RouteTable::new());
+        let delta = self.table.delta_from(&RouteTable::new());
         for change in changes(true, 0, self.version, delta) {
             send(&Message::Change(change), &[])?;
         }
@@ -139,8 +143,9 @@ impl Engine {
             .filter_map(|(_, port)| Some((port.key, port.socket.as_ref()?.as_fd())))
             .chain(self.redirect.handed().map(|(key, socket)| (key, socket.as_fd())))
             .collect();
-        let parts = u32::try_from(open.len().div_ceil(HANDED_MAX).max(1)).unwrap_or(u32::MAX);
-        let mut chunks = open.chunks(HANDED_MAX);
+        let parts =
+            u32::try_from(open.len().div_ceil(HANDOVER_SOCKETS_MAX).max(1)).unwrap_or(u32::MAX);
+        let mut chunks = open.chunks(HANDOVER_SOCKETS_MAX);
         for part in 0..parts {
             let chunk = chunks.next().unwrap_or_default();
             let keys = chunk.iter().map(|(key, _)| *key).collect();
@@ -153,7 +158,7 @@ impl Engine {
                 let newest = self.control.predecessors.iter().rev().take(PREDECESSORS_MAX);
                 beside.extend(newest.map(AsFd::as_fd));
             }
-            send(&Message::Handed(Handed { part, parts, keys }), &beside)?;
+            send(&Message::SocketHandover(SocketHandover { part, parts, keys }), &beside)?;
         }
         Ok(())
     }
@@ -161,10 +166,10 @@ impl Engine {
     /// In the old proxy: starts draining once the new one is listening.
     pub(super) fn took_over(&mut self, key: Key) {
         if !self.control.channels.get(key).is_some_and(|talk| talk.takes_over) {
-            self.refuse(key, Reason::Malformed);
+            self.refuse(key, RefusalReason::Malformed);
             return;
         }
-        self.answer(key, Message::Bye);
+        self.answer(key, Message::Exiting);
         (self.control.listener, self.control.path, self.control.lock) = (None, None, None);
         for other in self.control.channels.keys() {
             if other != key {

@@ -29,7 +29,7 @@ const LOG_BYTES_MAX: usize = 8 * 1024;
 
 /// The container's ends of its standard streams, until runc has them.
 #[derive(Debug)]
-pub(super) enum Ends {
+pub(super) enum ContainerStdio {
     Pipes { stdout: OwnedFd, stderr: OwnedFd },
     Console,
 }
@@ -65,7 +65,7 @@ fn share_terminal(master: &OwnedFd) -> nix::Result<()> {
 }
 
 /// Binds the socket on which runc sends the terminal's master.
-pub(super) fn console(dir: &Path) -> io::Result<UnixListener> {
+pub(super) fn bind_console(dir: &Path) -> io::Result<UnixListener> {
     let path = dir.join(CONSOLE_SOCKET);
     match std::fs::remove_file(&path) {
         Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
@@ -105,19 +105,19 @@ pub(super) fn receive_fds(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
 }
 
 /// Starts `runc create`, which leaves the container waiting for its start.
-pub(super) fn create(args: &Args, ends: Ends) -> io::Result<Pid> {
+pub(super) fn create(args: &Args, stdio: ContainerStdio) -> io::Result<Pid> {
     let mut runc = runc(args);
     runc.arg("create").arg("--bundle").arg(args.dir.join("bundle"));
     runc.arg("--pid-file").arg(args.dir.join(PID_FILE)).stdin(Stdio::null());
-    match ends {
-        Ends::Pipes { stdout, stderr } => {
+    match stdio {
+        ContainerStdio::Pipes { stdout, stderr } => {
             runc.stdout(stdout).stderr(stderr);
             if args.open_stdin {
                 // The container's end counts as a writer, so a read never returns EOF.
                 runc.stdin(output_fifo(&args.dir.join(STDIN_FIFO))?.1);
             }
         }
-        Ends::Console => {
+        ContainerStdio::Console => {
             runc.arg("--console-socket").arg(args.dir.join(CONSOLE_SOCKET));
             runc.stdout(Stdio::null()).stderr(Stdio::null());
         }
@@ -154,12 +154,12 @@ pub(super) fn read_pid(dir: &Path) -> Option<Pid> {
 
 /// Builds an error message from runc's log.
 pub(super) fn runc_error(dir: &Path, verb: &str) -> String {
-    let frame = format!("runc {verb} failed");
+    let prefix = format!("runc {verb} failed");
     match runc_message(dir) {
         // Newer runc versions add this prefix themselves.
-        Some(message) if message.starts_with(&format!("{frame}: ")) => message,
-        Some(message) => format!("{frame}: {message}"),
-        None => format!("{frame} without an error message"),
+        Some(message) if message.starts_with(&format!("{prefix}: ")) => message,
+        Some(message) => format!("{prefix}: {message}"),
+        None => format!("{prefix} without an error message"),
     }
 }
 

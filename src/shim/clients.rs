@@ -31,9 +31,9 @@ struct Client {
 pub(super) struct Clients {
     listener: OwnedFd,
     clients: Vec<(u32, Client)>,
-    next: u32,
+    next_id: u32,
     /// Whether any client has ever connected.
-    pub(super) had_one: bool,
+    pub(super) ever_connected: bool,
 }
 
 impl Clients {
@@ -46,21 +46,26 @@ impl Clients {
         )?;
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let listener = socket(AddressFamily::Unix, SockType::SeqPacket, flags, None)?;
-        let (early, path) =
+        let (temporary, path) =
             (super::short_path(&dir, "shim.sock.new"), super::short_path(&dir, "shim.sock"));
-        match nix::unistd::unlink(early.as_str()) {
+        match nix::unistd::unlink(temporary.as_str()) {
             Ok(()) | Err(Errno::ENOENT) => {}
             Err(err) => return Err(err),
         }
-        bind(listener.as_raw_fd(), &UnixAddr::new(early.as_str())?)?;
+        bind(listener.as_raw_fd(), &UnixAddr::new(temporary.as_str())?)?;
         listen(&listener, Backlog::new(16)?)?;
         nix::fcntl::renameat(
             nix::fcntl::AT_FDCWD,
-            early.as_str(),
+            temporary.as_str(),
             nix::fcntl::AT_FDCWD,
             path.as_str(),
         )?;
-        Ok(Self { listener, clients: Vec::with_capacity(CLIENTS_MAX), next: 0, had_one: false })
+        Ok(Self {
+            listener,
+            clients: Vec::with_capacity(CLIENTS_MAX),
+            next_id: 0,
+            ever_connected: false,
+        })
     }
 
     /// What to poll for reading: the listener first.
@@ -69,7 +74,7 @@ impl Clients {
         std::iter::once(self.listener.as_fd()).chain(clients)
     }
 
-    pub(super) fn none_left(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.clients.is_empty()
     }
 
@@ -79,17 +84,17 @@ impl Clients {
         while let Ok(fd) = accept4(self.listener.as_raw_fd(), flags) {
             // SAFETY: accept4 just created the descriptor, and nothing else owns it.
             let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-            self.had_one = true;
+            self.ever_connected = true;
             if self.clients.len() < CLIENTS_MAX {
-                self.clients.push((self.next, Client { fd, subscribed: false }));
-                self.next = self.next.wrapping_add(1);
+                self.clients.push((self.next_id, Client { fd, subscribed: false }));
+                self.next_id = self.next_id.wrapping_add(1);
             }
         }
     }
 
     /// Collects pending requests with their client ids. Drops clients that closed or sent a
     /// malformed message.
-    pub(super) fn requests(&mut self, out: &mut Vec<(u32, Request)>) {
+    pub(super) fn read_requests(&mut self, out: &mut Vec<(u32, Request)>) {
         self.clients.retain_mut(|(id, client)| {
             for _ in 0..REQUESTS_MAX {
                 let mut buf = [0; PACKET_BYTES_MAX];
@@ -112,9 +117,9 @@ impl Clients {
     }
 
     /// Sends a response to one client.
-    pub(super) fn reply(&mut self, to: u32, reply: &Reply) {
+    pub(super) fn reply(&mut self, client_id: u32, reply: &Reply) {
         let packet = reply.encode();
-        self.clients.retain(|(id, client)| *id != to || deliver(client, packet.as_bytes()));
+        self.clients.retain(|(id, client)| *id != client_id || deliver(client, packet.as_bytes()));
     }
 
     /// Sends the state to all subscribers.

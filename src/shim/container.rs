@@ -11,12 +11,12 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signalfd::SignalFd;
 use nix::unistd::Pid;
 
-use super::child::{self, Ends};
+use super::child::{self, ContainerStdio};
 use super::clients::Clients;
-use super::lease::{Due, Lease};
-use super::log::{Log, Pumped, Stream};
-use super::reap::{self, End};
-use super::{Args, SetupError, record, system};
+use super::lease::{Lease, LeaseAction};
+use super::log::{Log, Stream, StreamState};
+use super::reap::{self, ChildExit};
+use super::{Args, SetupError, context, record};
 use crate::base::shim_wire::{
     Exit, KIND_RESIZE, KIND_SIGNAL, KIND_START, OUTPUT_FIFOS, Phase, Reply, Request, State, Text,
 };
@@ -25,7 +25,7 @@ use crate::base::shim_wire::{
 const RECORD_RETRY_MS: u16 = 5_000;
 
 /// Maximum exits remembered before the container's pid is known.
-const STRAYS_MAX: usize = 8;
+const EARLY_EXITS_MAX: usize = 8;
 
 /// One container and everything its shim holds for it.
 pub(super) struct Container {
@@ -46,14 +46,14 @@ pub(super) struct Container {
     pid: Option<Pid>,
     started_us: u64,
     /// The container's exit, if it happened while runc was still running.
-    ended: Option<Exit>,
+    pending_exit: Option<Exit>,
     exit: Exit,
     record_saved: bool,
     dismissed: bool,
-    text: Text,
-    strays: Vec<(Pid, End)>,
+    error_text: Text,
+    early_exits: Vec<(Pid, ChildExit)>,
     /// Clients waiting for `runc start`.
-    starters: Vec<u32>,
+    start_waiters: Vec<u32>,
     requests: Vec<(u32, Request)>,
 }
 
@@ -61,13 +61,13 @@ pub(super) struct Container {
 #[derive(Clone, Copy, Debug)]
 struct Runc {
     pid: Pid,
-    until: Instant,
-    limit: Duration,
+    deadline: Instant,
+    timeout: Duration,
 }
 
 impl Runc {
-    fn new(pid: Pid, limit: Duration) -> Self {
-        Self { pid, until: Instant::now() + limit, limit }
+    fn new(pid: Pid, timeout: Duration) -> Self {
+        Self { pid, deadline: Instant::now() + timeout, timeout }
     }
 }
 
@@ -90,21 +90,22 @@ impl Container {
     ) -> Result<Self, SetupError> {
         let lease = args.lease.take().map(Lease::open).transpose()?;
         let mut streams = Vec::with_capacity(2);
-        let (console, ends) = if args.tty {
-            let listener = child::console(&args.dir);
-            let listener = listener.map_err(|err| system("create a console socket")(errno(&err)))?;
-            (Some(listener), Ends::Console)
+        let (console, stdio) = if args.tty {
+            let listener = child::bind_console(&args.dir);
+            let listener =
+                listener.map_err(|err| context("create a console socket")(errno(&err)))?;
+            (Some(listener), ContainerStdio::Console)
         } else {
             let [out, err] = OUTPUT_FIFOS.map(|name| child::output_fifo(&args.dir.join(name)));
-            let (out, stdout) = out.map_err(system("create a pipe"))?;
-            let (err, stderr) = err.map_err(system("create a pipe"))?;
+            let (out, stdout) = out.map_err(context("create a pipe"))?;
+            let (err, stderr) = err.map_err(context("create a pipe"))?;
             streams.push(Stream::new(out, "stdout"));
             streams.push(Stream::new(err, "stderr"));
-            (None, Ends::Pipes { stdout, stderr })
+            (None, ContainerStdio::Pipes { stdout, stderr })
         };
-        let runc = child::create(&args, ends);
+        let runc = child::create(&args, stdio);
         let (phase, runc, text) = match runc {
-            Ok(pid) => (Phase::Creating, Some(Runc::new(pid, args.create_limit)), Text::EMPTY),
+            Ok(pid) => (Phase::Creating, Some(Runc::new(pid, args.create_timeout)), Text::EMPTY),
             Err(err) => {
                 (Phase::Failed, None, Text::new(&format!("cannot run {:?}: {err}", args.runc)))
             }
@@ -123,46 +124,48 @@ impl Container {
             console,
             pid: None,
             started_us: 0,
-            ended: None,
+            pending_exit: None,
             exit: Exit::default(),
             record_saved: false,
             dismissed: false,
-            text,
-            strays: Vec::with_capacity(STRAYS_MAX),
-            starters: Vec::new(),
+            error_text: text,
+            early_exits: Vec::with_capacity(EARLY_EXITS_MAX),
+            start_waiters: Vec::new(),
             requests: Vec::new(),
         })
     }
 
     /// Runs until the container has exited and no client needs the shim.
     pub(super) fn run(mut self) -> ExitCode {
-        while !self.may_leave() {
-            self.turn();
+        while !self.can_exit() {
+            self.run_once();
         }
         ExitCode::SUCCESS
     }
 
-    fn may_leave(&self) -> bool {
+    fn can_exit(&self) -> bool {
         match self.phase {
             // A client that dismisses the shim removes the container and needs no record.
-            Phase::Exited => self.dismissed || (self.record_saved && self.clients.none_left()),
+            Phase::Exited => self.dismissed || (self.record_saved && self.clients.is_empty()),
             // Wait for the daemon to connect and read the error.
-            Phase::Failed => self.dismissed || (self.clients.had_one && self.clients.none_left()),
+            Phase::Failed => {
+                self.dismissed || (self.clients.ever_connected && self.clients.is_empty())
+            }
             Phase::Creating | Phase::Created | Phase::Starting | Phase::Running => false,
         }
     }
 
     /// One loop iteration: polls, then handles streams, children and clients.
-    fn turn(&mut self) {
+    fn run_once(&mut self) {
         if let Some(runc) = self.runc
-            && Instant::now() >= runc.until
+            && Instant::now() >= runc.deadline
         {
-            let limit = runc.limit.as_secs();
-            return self.abandon_runc(&format!("did not exit within {limit} s and was killed"));
+            let timeout = runc.timeout.as_secs();
+            return self.kill_runc(&format!("did not exit within {timeout} s and was killed"));
         }
         // During creation the streams carry runc's own output, which must not be logged.
-        let listen_to = if self.phase == Phase::Creating { 0 } else { self.streams.len() };
-        let streams = self.streams[..listen_to].iter().map(|stream| stream.fd.as_fd());
+        let polled_streams = if self.phase == Phase::Creating { 0 } else { self.streams.len() };
+        let streams = self.streams[..polled_streams].iter().map(|stream| stream.fd.as_fd());
         let fds = std::iter::once(self.signals.as_fd()).chain(streams).chain(self.clients.fds());
         let fds = fds.chain(self.lease.as_ref().map(Lease::fd));
         let mut polls: Vec<PollFd<'_>> = fds.map(readable).collect();
@@ -171,9 +174,9 @@ impl Container {
             _ if unsaved => PollTimeout::from(RECORD_RETRY_MS),
             Some(runc) => {
                 // Round up to avoid spinning through the last millisecond.
-                let left = runc.until.saturating_duration_since(Instant::now());
-                let left = left + Duration::from_millis(1);
-                PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
+                let remaining = runc.deadline.saturating_duration_since(Instant::now());
+                let remaining = remaining + Duration::from_millis(1);
+                PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX)
             }
             None => PollTimeout::NONE,
         };
@@ -187,22 +190,22 @@ impl Container {
             .map(|poll| poll.revents().is_none_or(|events| !events.is_empty()))
             .collect();
         drop(polls);
-        let (mut at, log) = (0, &mut self.log);
+        let (mut index, log) = (0, &mut self.log);
         self.streams.retain_mut(|stream| {
-            at += 1;
-            !ready.get(at).is_some_and(|ready| *ready && at <= listen_to)
-                || stream.pump(log, now_ns()) == Pumped::Open
+            index += 1;
+            !ready.get(index).is_some_and(|ready| *ready && index <= polled_streams)
+                || stream.pump(log, now_ns()) == StreamState::Open
         });
         if ready[0] {
             self.reap();
         }
         // Serve before accepting, so that closed clients free their slots. The lease timer is among
         // these descriptors.
-        if ready[2 + listen_to..].contains(&true) {
-            self.serve();
-            self.keep_lease();
+        if ready[2 + polled_streams..].contains(&true) {
+            self.handle_requests();
+            self.enforce_lease();
         }
-        if ready[1 + listen_to] {
+        if ready[1 + polled_streams] {
             self.clients.accept();
         }
     }
@@ -211,32 +214,32 @@ impl Container {
     fn reap(&mut self) {
         // Drain the signalfd. Only child exits matter.
         while let Ok(Some(_)) = self.signals.read_signal() {}
-        while let Some((pid, end)) = reap::next() {
+        while let Some((pid, status)) = reap::reap_one() {
             if self.runc.is_some_and(|runc| runc.pid == pid) {
                 self.runc = None;
-                self.runc_ended(end == End::Exited(0));
+                self.on_runc_exit(status == ChildExit::Exited(0));
             } else if Some(pid) == self.pid {
-                self.container_ended(end);
-            } else if self.phase == Phase::Creating && self.strays.len() < STRAYS_MAX {
-                self.strays.push((pid, end));
+                self.on_container_exit(status);
+            } else if self.phase == Phase::Creating && self.early_exits.len() < EARLY_EXITS_MAX {
+                self.early_exits.push((pid, status));
             }
         }
     }
 
-    fn runc_ended(&mut self, well: bool) {
+    fn on_runc_exit(&mut self, succeeded: bool) {
         match self.phase {
-            Phase::Creating => self.created(well),
-            Phase::Starting if well => self.started(None),
+            Phase::Creating => self.on_create_finished(succeeded),
+            Phase::Starting if succeeded => self.on_start_finished(None),
             Phase::Starting => {
-                let why = child::runc_error(&self.args.dir, "start");
-                self.started(Some(&why));
+                let reason = child::runc_error(&self.args.dir, "start");
+                self.on_start_finished(Some(&reason));
             }
             Phase::Created | Phase::Running | Phase::Exited | Phase::Failed => {}
         }
     }
 
-    fn created(&mut self, well: bool) {
-        let pid = if well { child::read_pid(&self.args.dir) } else { None };
+    fn on_create_finished(&mut self, succeeded: bool) {
+        let pid = if succeeded { child::read_pid(&self.args.dir) } else { None };
         let Some(pid) = pid else {
             return self.fail(&child::runc_error(&self.args.dir, "create"));
         };
@@ -255,57 +258,58 @@ impl Container {
         }
         self.phase = Phase::Created;
         self.publish();
-        if let Some(at) = self.strays.iter().position(|(stray, _)| *stray == pid) {
-            let (_, end) = self.strays.swap_remove(at);
-            self.container_ended(end);
+        if let Some(index) = self.early_exits.iter().position(|(exited_pid, _)| *exited_pid == pid)
+        {
+            let (_, status) = self.early_exits.swap_remove(index);
+            self.on_container_exit(status);
         }
-        self.strays.clear();
+        self.early_exits.clear();
     }
 
     /// Kills runc's process group. Its operation counts as failed at once: even if the kernel
     /// delays the exit, runc does nothing more.
-    fn abandon_runc(&mut self, why: &str) {
+    fn kill_runc(&mut self, reason: &str) {
         let Some(runc) = self.runc.take() else { return };
         // The child is not reaped yet, so its pid cannot have been reused.
         let killed = nix::sys::signal::killpg(runc.pid, nix::sys::signal::Signal::SIGKILL);
         debug_assert!(killed.is_ok(), "{killed:?}");
         match self.phase {
-            Phase::Creating => self.fail(&format!("runc create {why}")),
-            Phase::Starting => self.started(Some(&format!("runc start {why}"))),
+            Phase::Creating => self.fail(&format!("runc create {reason}")),
+            Phase::Starting => self.on_start_finished(Some(&format!("runc start {reason}"))),
             Phase::Created | Phase::Running | Phase::Exited | Phase::Failed => {}
         }
     }
 
-    fn started(&mut self, failed: Option<&str>) {
-        let reply = match failed {
-            Some(why) if self.ended.is_none() => {
+    fn on_start_finished(&mut self, error: Option<&str>) {
+        let reply = match error {
+            Some(reason) if self.pending_exit.is_none() => {
                 self.phase = Phase::Created;
-                let text = Text::new(why);
+                let text = Text::new(reason);
                 Reply::Done { request: KIND_START, errno: Errno::EIO as u16, text }
             }
             Some(_) | None => {
                 self.started_us = now_ns() / 1_000;
                 self.phase = Phase::Running;
-                done(KIND_START, Ok(()))
+                done_reply(KIND_START, Ok(()))
             }
         };
-        for starter in std::mem::take(&mut self.starters) {
-            self.clients.reply(starter, &reply);
+        for waiter in std::mem::take(&mut self.start_waiters) {
+            self.clients.reply(waiter, &reply);
         }
         self.publish();
-        if let Some(exit) = self.ended.take() {
+        if let Some(exit) = self.pending_exit.take() {
             self.finish(exit);
         }
     }
 
     fn fail(&mut self, text: &str) {
         self.phase = Phase::Failed;
-        self.text = Text::new(text);
+        self.error_text = Text::new(text);
         self.streams.clear();
         self.publish();
     }
 
-    fn container_ended(&mut self, end: End) {
+    fn on_container_exit(&mut self, status: ChildExit) {
         if self.phase == Phase::Failed {
             return;
         }
@@ -315,16 +319,16 @@ impl Container {
         }
         let kills = self.args.oom.as_deref().map_or(0, record::oom_kills);
         let exit = Exit {
-            code: end.code(),
-            signal: if let End::Killed(signal) = end { signal } else { 0 },
+            code: status.code(),
+            signal: if let ChildExit::Killed(signal) = status { signal } else { 0 },
             // As in Docker, an OOM kill of any process counts, whatever the exit status.
             oom_killed: kills > 0,
             started_us: self.started_us,
-            cut_off: self.lease.as_ref().is_some_and(Lease::is_over),
+            lease_expired: self.lease.as_ref().is_some_and(Lease::is_expired),
             finished_us: now_ns() / 1_000,
         };
         if self.phase == Phase::Starting {
-            self.ended = Some(exit);
+            self.pending_exit = Some(exit);
         } else {
             self.finish(exit);
         }
@@ -352,9 +356,9 @@ impl Container {
         }
     }
 
-    fn serve(&mut self) {
+    fn handle_requests(&mut self) {
         let mut requests = std::mem::take(&mut self.requests);
-        self.clients.requests(&mut requests);
+        self.clients.read_requests(&mut requests);
         for (client, request) in requests.drain(..) {
             match request {
                 Request::Hello { .. } => {
@@ -366,14 +370,14 @@ impl Container {
                         nix::libc::SIGKILL if self.runc.is_some() => self.kill_all(),
                         _ => self.signal(number),
                     };
-                    self.clients.reply(client, &done(KIND_SIGNAL, result));
+                    self.clients.reply(client, &done_reply(KIND_SIGNAL, result));
                 }
                 Request::Resize { rows, cols } => {
                     let result = match (self.args.tty, self.streams.first()) {
                         (true, Some(stream)) => child::resize(&stream.fd, rows, cols),
                         _ => Err(Errno::ENOTTY),
                     };
-                    self.clients.reply(client, &done(KIND_RESIZE, result));
+                    self.clients.reply(client, &done_reply(KIND_RESIZE, result));
                 }
                 Request::Bye => {
                     self.dismissed |= matches!(self.phase, Phase::Exited | Phase::Failed);
@@ -384,23 +388,23 @@ impl Container {
     }
 
     /// Stops the container if the node's lease has expired.
-    fn keep_lease(&mut self) {
+    fn enforce_lease(&mut self) {
         let Some(lease) = &mut self.lease else { return };
-        let done = match self.phase {
-            Phase::Starting | Phase::Running => match lease.look() {
-                Due::Nothing => return,
-                Due::Stop if self.runc.is_none() => {
+        let result = match self.phase {
+            Phase::Starting | Phase::Running => match lease.check() {
+                LeaseAction::Nothing => return,
+                LeaseAction::Stop if self.runc.is_none() => {
                     let signal = lease.stop_signal();
                     self.signal(signal)
                 }
-                Due::Stop | Due::Kill => self.kill_all(),
+                LeaseAction::Stop | LeaseAction::Kill => self.kill_all(),
             },
             Phase::Creating | Phase::Created | Phase::Exited | Phase::Failed => {
-                return lease.rest();
+                return lease.disarm();
             }
         };
         // Signalling only fails if the container has already exited.
-        debug_assert!(done.is_ok() || self.pid.is_none(), "{done:?}");
+        debug_assert!(result.is_ok() || self.pid.is_none(), "{result:?}");
     }
 
     fn start(&mut self, client: u32) {
@@ -412,18 +416,18 @@ impl Container {
             }
             Phase::Created => match child::start(&self.args) {
                 Ok(pid) => {
-                    self.runc = Some(Runc::new(pid, self.args.start_limit));
+                    self.runc = Some(Runc::new(pid, self.args.start_timeout));
                     self.phase = Phase::Starting;
-                    self.starters.push(client);
+                    self.start_waiters.push(client);
                 }
-                Err(err) => self.clients.reply(client, &done(KIND_START, Err(errno(&err)))),
+                Err(err) => self.clients.reply(client, &done_reply(KIND_START, Err(errno(&err)))),
             },
-            Phase::Starting => self.starters.push(client),
+            Phase::Starting => self.start_waiters.push(client),
             Phase::Running | Phase::Exited => {
-                self.clients.reply(client, &done(KIND_START, Ok(())));
+                self.clients.reply(client, &done_reply(KIND_START, Ok(())));
             }
             Phase::Creating | Phase::Failed => {
-                self.clients.reply(client, &done(KIND_START, Err(Errno::EINVAL)));
+                self.clients.reply(client, &done_reply(KIND_START, Err(Errno::EINVAL)));
             }
         }
     }
@@ -431,7 +435,7 @@ impl Container {
     /// Kills runc first, so that it cannot create or start anything more, then the container if
     /// there is one.
     fn kill_all(&mut self) -> nix::Result<()> {
-        self.abandon_runc("was killed");
+        self.kill_runc("was killed");
         match self.pid {
             Some(_) => self.signal(nix::libc::SIGKILL),
             None => Ok(()),
@@ -460,12 +464,12 @@ impl Container {
             exit: self.exit,
             log_written: self.log.written,
             log_dropped: self.log.dropped,
-            text: self.text,
+            text: self.error_text,
         }
     }
 }
 
-fn done(request: u8, result: nix::Result<()>) -> Reply {
+fn done_reply(request: u8, result: nix::Result<()>) -> Reply {
     match result {
         Ok(()) => Reply::Done { request, errno: 0, text: Text::EMPTY },
         Err(err) => {

@@ -2,7 +2,7 @@
 //!
 //! It runs `runc exec`, inherits the new process as a child and reports its exit to the daemon.
 //! When the control socket closes because the user or the daemon is gone, it hangs up the process.
-//! After the user detaches ([`KEEP`]), the process runs until it or the container exits; the shim
+//! After the user detaches ([`DETACH`]), the process runs until it or the container exits; the shim
 //! also holds its terminal and drains it once the daemon stops reading.
 //!
 //! Invariant: the process stays an unreaped child until its exit is reported, so a signal never
@@ -23,15 +23,15 @@ use nix::sys::signalfd::SignalFd;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use nix::unistd::Pid;
 
-use super::reap::{self, End};
-use super::{Pairs, SetupError, child, number, system};
-use crate::base::exec_words::{FAILED, KEEP, PROCESS, STARTED};
+use super::reap::{self, ChildExit};
+use super::{KeyValueArgs, SetupError, child, context, parse_value};
+use crate::base::exec_protocol::{DETACH, FAILED, PROCESS_FILE, STARTED};
 
 /// Delay between SIGHUP and SIGKILL.
-const HANG_UP: Duration = Duration::from_secs(10);
+const HANGUP_GRACE: Duration = Duration::from_secs(10);
 
 /// Maximum exits remembered before the process's pid is known.
-const STRAYS_MAX: usize = 8;
+const EARLY_EXITS_MAX: usize = 8;
 
 /// `skep shim exec KEY VALUE…`; its standard input is the control socket.
 struct Args {
@@ -43,16 +43,16 @@ struct Args {
     id: OsString,
     tty: bool,
     /// How long `runc exec` may take.
-    limit: Duration,
+    timeout: Duration,
 }
 
 struct Exec {
     args: Args,
     signals: SignalFd,
     /// The daemon's end of the control socket is open.
-    heard: bool,
+    daemon_connected: bool,
     /// The user has detached.
-    kept: bool,
+    detached: bool,
     console: Option<UnixListener>,
     /// The terminal's master. When its last holder closes it, the kernel hangs up the process.
     terminal: Option<OwnedFd>,
@@ -60,26 +60,26 @@ struct Exec {
     /// The user's process.
     pid: Option<Pid>,
     /// The deadline for killing runc or the process.
-    until: Option<Instant>,
-    strays: Vec<(Pid, End)>,
+    deadline: Option<Instant>,
+    early_exits: Vec<(Pid, ChildExit)>,
 }
 
 pub(super) fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let left = parse(args).and_then(|args| Ok((args, super::leave_daemon()?)));
-    let (args, signals) = match left {
+    let setup = parse(args).and_then(|args| Ok((args, super::daemonize()?)));
+    let (args, signals) = match setup {
         Ok((args, Some(signals))) => (args, signals),
         Ok((_, None)) => return ExitCode::SUCCESS,
         Err(err) => return fail(std::io::stdin(), &err.to_string()),
     };
-    let taken = super::open_null()
-        .and_then(|null| super::take_stdin(&null).map_err(system("duplicate the control socket")));
-    let control = match taken {
+    let stdin = super::open_null()
+        .and_then(|null| super::take_stdin(&null).map_err(context("duplicate the control socket")));
+    let control = match stdin {
         Ok(control) => UnixStream::from(control),
         Err(err) => return fail(std::io::stdin(), &err.to_string()),
     };
     match Exec::start(args, signals, &control) {
         Ok(mut exec) => {
-            while exec.turn(&control) {}
+            while exec.run_once(&control) {}
             ExitCode::SUCCESS
         }
         Err(err) => fail(&control, &err.to_string()),
@@ -87,29 +87,29 @@ pub(super) fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 /// Reports an error to the daemon, if it is still there.
-fn fail(control: impl AsFd, why: &str) -> ExitCode {
-    let text = [&[FAILED], why.as_bytes()].concat();
+fn fail(control: impl AsFd, reason: &str) -> ExitCode {
+    let text = [&[FAILED], reason.as_bytes()].concat();
     match nix::unistd::write(control, &text) {
         Ok(_) | Err(_) => ExitCode::FAILURE,
     }
 }
 
 fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, SetupError> {
-    let pairs = Pairs::of(args)?;
+    let pairs = KeyValueArgs::parse(args)?;
     Ok(Args {
         dir: pairs.path("dir")?,
         runc: pairs.path("runc")?,
         runc_root: pairs.path("runc-root")?,
         id: pairs.find("id").ok_or(SetupError::Missing("id"))?.to_owned(),
         tty: pairs.find("tty").is_some_and(|value| value == "1"),
-        limit: Duration::from_secs(number(pairs.find("seconds"), "seconds")?),
+        timeout: Duration::from_secs(parse_value(pairs.find("seconds"), "seconds")?),
     })
 }
 
-fn io(doing: &'static str) -> impl Fn(std::io::Error) -> SetupError {
+fn io_context(operation: &'static str) -> impl Fn(std::io::Error) -> SetupError {
     move |err| {
         let source = Errno::from_raw(err.raw_os_error().unwrap_or(nix::libc::EIO));
-        SetupError::System { doing, source }
+        SetupError::System { operation, source }
     }
 }
 
@@ -117,66 +117,71 @@ impl Exec {
     /// Starts `runc exec` with the streams that come over the socket.
     fn start(args: Args, signals: SignalFd, control: &UnixStream) -> Result<Self, SetupError> {
         // Use relative paths, because a socket address is limited to 107 bytes.
-        nix::unistd::chdir(&args.dir).map_err(system("change to the exec directory"))?;
-        let streams = child::receive_fds(control).map_err(io("receive the standard streams"))?;
+        nix::unistd::chdir(&args.dir).map_err(context("change to the exec directory"))?;
+        let streams =
+            child::receive_fds(control).map_err(io_context("receive the standard streams"))?;
         let mut runc = Command::new(&args.runc);
         runc.arg("--root").arg(&args.runc_root);
         runc.args(["--log", child::RUNC_LOG, "--log-format", "json", "exec", "--detach"]);
-        runc.args(["--process", PROCESS, "--pid-file", child::PID_FILE]);
+        runc.args(["--process", PROCESS_FILE, "--pid-file", child::PID_FILE]);
         let mut console = None;
         if args.tty {
-            console = Some(child::console(Path::new("")).map_err(io("create a console socket"))?);
+            console = Some(
+                child::bind_console(Path::new(""))
+                    .map_err(io_context("create a console socket"))?,
+            );
             runc.args(["--console-socket", child::CONSOLE_SOCKET]);
         }
         let mut streams = streams.into_iter().map(Stdio::from);
         runc.stdin(streams.next().unwrap_or_else(Stdio::null));
         runc.stdout(streams.next().unwrap_or_else(Stdio::null));
         runc.stderr(streams.next().unwrap_or_else(Stdio::null));
-        let runc = child::spawn(runc.arg(&args.id)).map_err(io("run runc"))?;
-        let until = Some(Instant::now() + args.limit);
+        let runc = child::spawn(runc.arg(&args.id)).map_err(io_context("run runc"))?;
+        let deadline = Some(Instant::now() + args.timeout);
         Ok(Self {
             args,
             signals,
-            heard: true,
-            kept: false,
+            daemon_connected: true,
+            detached: false,
             console,
             terminal: None,
             runc: Some(runc),
             pid: None,
-            until,
-            strays: Vec::new(),
+            deadline,
+            early_exits: Vec::new(),
         })
     }
 
     /// One loop iteration. Returns false when the shim should exit.
-    fn turn(&mut self, control: &UnixStream) -> bool {
+    fn run_once(&mut self, control: &UnixStream) -> bool {
         let mut polls = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
-        if self.heard {
+        if self.daemon_connected {
             polls.push(PollFd::new(control.as_fd(), PollFlags::POLLIN));
         } else if let Some(terminal) = &self.terminal {
             polls.push(PollFd::new(terminal.as_fd(), PollFlags::POLLIN));
         }
-        let left = self.until.map(|until| until.saturating_duration_since(Instant::now()));
+        let remaining =
+            self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         // Round up to avoid spinning through the last millisecond.
-        let timeout = left.map_or(PollTimeout::NONE, |left| {
-            PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
+        let timeout = remaining.map_or(PollTimeout::NONE, |remaining| {
+            PollTimeout::try_from(remaining + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
         });
         if poll(&mut polls, timeout).is_err() {
             return true;
         }
-        let said = polls.get(1).is_some_and(|poll| poll.any().unwrap_or(true));
+        let is_readable = polls.get(1).is_some_and(|poll| poll.any().unwrap_or(true));
         drop(polls);
-        match said {
-            true if self.heard => self.hear(control),
+        match is_readable {
+            true if self.daemon_connected => self.read_control(control),
             true => self.drain(),
             false => {}
         }
-        if self.until.is_some_and(|until| until <= Instant::now()) {
-            self.until = None;
+        if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+            self.deadline = None;
             if let Some(runc) = self.runc {
-                send(runc, Signal::SIGKILL);
-                let limit = self.args.limit.as_secs();
-                fail(control, &format!("runc exec did not exit within {limit} s and was killed"));
+                signal_group(runc, Signal::SIGKILL);
+                let timeout = self.args.timeout.as_secs();
+                fail(control, &format!("runc exec did not exit within {timeout} s and was killed"));
                 return false;
             }
             self.signal(Signal::SIGKILL);
@@ -184,13 +189,13 @@ impl Exec {
         self.reap(control)
     }
 
-    fn hear(&mut self, mut control: &UnixStream) {
-        let mut word = [0];
-        match control.read(&mut word) {
-            Ok(1) if word[0] == KEEP => self.kept = true,
+    fn read_control(&mut self, mut control: &UnixStream) {
+        let mut message = [0];
+        match control.read(&mut message) {
+            Ok(1) if message[0] == DETACH => self.detached = true,
             Ok(1) => {}
             Ok(_) | Err(_) => {
-                self.heard = false;
+                self.daemon_connected = false;
                 self.hang_up();
             }
         }
@@ -209,19 +214,19 @@ impl Exec {
 
     /// Hangs up the process if the daemon has disconnected and the user has not detached.
     fn hang_up(&mut self) {
-        if self.pid.is_some() && !self.heard && !self.kept {
+        if self.pid.is_some() && !self.daemon_connected && !self.detached {
             self.terminal = None;
             self.signal(Signal::SIGHUP);
             // A stopped process would not handle SIGHUP.
             self.signal(Signal::SIGCONT);
-            self.until = Some(Instant::now() + HANG_UP);
+            self.deadline = Some(Instant::now() + HANGUP_GRACE);
         }
     }
 
     /// runc makes each process the leader of a session.
     fn signal(&self, signal: Signal) {
         if let Some(pid) = self.pid {
-            send(pid, signal);
+            signal_group(pid, signal);
         }
     }
 
@@ -229,67 +234,68 @@ impl Exec {
     fn reap(&mut self, control: &UnixStream) -> bool {
         // Drain the signalfd. Only child exits matter.
         while let Ok(Some(_)) = self.signals.read_signal() {}
-        while let Some((pid, end)) = reap::next() {
+        while let Some((pid, status)) = reap::reap_one() {
             if self.runc == Some(pid) {
-                (self.runc, self.until) = (None, None);
-                if !self.started(end == End::Exited(0), control) {
+                (self.runc, self.deadline) = (None, None);
+                if !self.on_runc_exit(status == ChildExit::Exited(0), control) {
                     return false;
                 }
-            } else if self.pid == Some(pid) || self.pid.is_none() && self.strays.len() < STRAYS_MAX
+            } else if self.pid == Some(pid)
+                || self.pid.is_none() && self.early_exits.len() < EARLY_EXITS_MAX
             {
-                self.strays.push((pid, end));
+                self.early_exits.push((pid, status));
             }
         }
-        let ended = self.strays.iter().find(|(pid, _)| Some(*pid) == self.pid);
-        let Some((_, end)) = ended else { return true };
-        match nix::unistd::write(control, &[end.code()]) {
+        let exited = self.early_exits.iter().find(|(pid, _)| Some(*pid) == self.pid);
+        let Some((_, status)) = exited else { return true };
+        match nix::unistd::write(control, &[status.code()]) {
             Ok(_) | Err(_) => false,
         }
     }
 
     /// Handles runc's exit. Returns whether the process started.
-    fn started(&mut self, well: bool, control: &UnixStream) -> bool {
-        self.pid = if well { child::read_pid(Path::new("")) } else { None };
-        let why = child::runc_message(Path::new(""));
+    fn on_runc_exit(&mut self, succeeded: bool, control: &UnixStream) -> bool {
+        self.pid = if succeeded { child::read_pid(Path::new("")) } else { None };
+        let reason = child::runc_message(Path::new(""));
         let master = self.console.take().map(|listener| child::receive_master(&listener));
         // The directory contains the environment, which may include secrets.
         if std::fs::remove_dir_all(&self.args.dir).is_err() {
             // It is removed with the task.
         }
-        let why = match (self.pid, master) {
-            (None, _) => why.unwrap_or_else(|| "runc logged no error".to_owned()),
+        let reason = match (self.pid, master) {
+            (None, _) => reason.unwrap_or_else(|| "runc logged no error".to_owned()),
             (Some(_), Some(Err(err))) => format!("runc sent no terminal: {err}"),
             (Some(_), Some(Ok(master))) => {
                 let fds = [master.as_raw_fd()];
-                say_started(control, &[ControlMessage::ScmRights(&fds)]);
+                send_started(control, &[ControlMessage::ScmRights(&fds)]);
                 self.terminal = Some(master);
                 self.hang_up();
                 return true;
             }
             (Some(_), None) => {
-                say_started(control, &[]);
+                send_started(control, &[]);
                 self.hang_up();
                 return true;
             }
         };
         self.signal(Signal::SIGKILL);
-        fail(control, &why);
+        fail(control, &reason);
         false
     }
 }
 
 /// Signals the process group of an unreaped child, whose pid cannot have been reused.
-fn send(group: Pid, signal: Signal) {
+fn signal_group(group: Pid, signal: Signal) {
     if killpg(group, signal).is_err() {
         // It has just exited.
     }
 }
 
-fn say_started(control: &UnixStream, with: &[ControlMessage<'_>]) {
+fn send_started(control: &UnixStream, ancillary: &[ControlMessage<'_>]) {
     let sent = sendmsg::<()>(
         control.as_raw_fd(),
         &[IoSlice::new(&[STARTED])],
-        with,
+        ancillary,
         MsgFlags::MSG_NOSIGNAL,
         None,
     );

@@ -16,7 +16,7 @@ use super::reap;
 
 /// The shell's exit codes for "not found" and "not executable".
 const NOT_FOUND: u8 = 127;
-const NOT_ALLOWED: u8 = 126;
+const NOT_EXECUTABLE: u8 = 126;
 
 /// Fault signals stay unblocked, so that they still kill this process.
 const FAULTS: [i32; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT];
@@ -28,20 +28,20 @@ type Signals = u64;
 /// Runs `docker-init -- PROGRAM ARGS…`. `args` excludes the program name.
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let mut words = args.into_iter().skip_while(|word| word == "--");
-    let Some(program) = words.next() else { return ExitCode::from(NOT_FOUND) };
+    let mut argv = args.into_iter().skip_while(|arg| arg == "--");
+    let Some(program) = argv.next() else { return ExitCode::from(NOT_FOUND) };
     let signals = FAULTS.iter().fold(Signals::MAX, |all, fault| all & !(1 << (fault - 1)));
     if block(signals).is_err() {
         return ExitCode::FAILURE;
     }
     let mut command = Command::new(&program);
-    command.args(words);
+    command.args(argv);
     super::unblock_signals(&mut command);
     let child = match command.spawn() {
         Ok(child) => Pid::from_raw(i32::try_from(child.id()).unwrap_or(0)),
         Err(err) => {
-            let (why, code) = refusal(&program, errno(&err));
-            if std::io::stderr().write_all(why.as_bytes()).is_err() {
+            let (message, code) = exec_failure(&program, errno(&err));
+            if std::io::stderr().write_all(message.as_bytes()).is_err() {
                 // The exit code still reports the failure.
             }
             return ExitCode::from(code);
@@ -54,17 +54,17 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
                     return ExitCode::from(code);
                 }
             }
-            Ok(signal) => hand_on(child, signal),
+            Ok(signal) => forward_signal(child, signal),
             Err(_) => {}
         }
     }
 }
 
 /// The error message, in the wording of Docker's init, and the exit code for a failed exec.
-fn refusal(program: &OsStr, err: Errno) -> (String, u8) {
+fn exec_failure(program: &OsStr, err: Errno) -> (String, u8) {
     let code = match err {
         Errno::ENOENT => NOT_FOUND,
-        Errno::EACCES => NOT_ALLOWED,
+        Errno::EACCES => NOT_EXECUTABLE,
         _ => 1,
     };
     (format!("exec {} failed: {}\n", program.display(), err.desc()), code)
@@ -72,7 +72,7 @@ fn refusal(program: &OsStr, err: Errno) -> (String, u8) {
 
 fn block(signals: Signals) -> nix::Result<()> {
     // SAFETY: the kernel reads one set of the given size and writes nothing.
-    let done = unsafe {
+    let result = unsafe {
         libc::syscall(
             libc::SYS_rt_sigprocmask,
             libc::SIG_SETMASK,
@@ -81,7 +81,7 @@ fn block(signals: Signals) -> nix::Result<()> {
             size_of::<Signals>(),
         )
     };
-    Errno::result(done).map(drop)
+    Errno::result(result).map(drop)
 }
 
 /// Waits for the next of these signals, which are blocked.
@@ -99,7 +99,7 @@ fn wait(signals: Signals) -> nix::Result<i32> {
     Errno::result(number).map(|number| i32::try_from(number).unwrap_or(0))
 }
 
-fn hand_on(child: Pid, signal: i32) {
+fn forward_signal(child: Pid, signal: i32) {
     // SAFETY: kill has no memory effects. The child is not reaped, so its pid is not reused.
     if unsafe { libc::kill(child.as_raw(), signal) } != 0 {
         // It has exited, and its SIGCHLD is pending.
@@ -108,8 +108,8 @@ fn hand_on(child: Pid, signal: i32) {
 
 /// Reaps all exited children. Returns the program's exit code if it is among them.
 fn reap_all(child: Pid) -> Option<u8> {
-    let ended: Vec<_> = std::iter::from_fn(reap::next).collect();
-    ended.into_iter().find(|(pid, _)| *pid == child).map(|(_, end)| end.code())
+    let exited: Vec<_> = std::iter::from_fn(reap::reap_one).collect();
+    exited.into_iter().find(|(pid, _)| *pid == child).map(|(_, status)| status.code())
 }
 
 #[cfg(test)]
@@ -118,10 +118,10 @@ mod tests {
 
     #[test]
     fn exec_failure_names_the_program() {
-        let refusal = |err| refusal("nope".as_ref(), err);
-        let words = "exec nope failed: No such file or directory\n".to_owned();
-        assert_eq!(refusal(Errno::ENOENT), (words, 127));
-        assert_eq!(refusal(Errno::EACCES), ("exec nope failed: Permission denied\n".into(), 126));
-        assert_eq!(refusal(Errno::ENOEXEC).1, 1);
+        let failure = |err| exec_failure("nope".as_ref(), err);
+        let expected = "exec nope failed: No such file or directory\n".to_owned();
+        assert_eq!(failure(Errno::ENOENT), (expected, 127));
+        assert_eq!(failure(Errno::EACCES), ("exec nope failed: Permission denied\n".into(), 126));
+        assert_eq!(failure(Errno::ENOEXEC).1, 1);
     }
 }

@@ -18,15 +18,15 @@ use std::time::Duration;
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
-use super::{SetupError, system};
+use super::{SetupError, context};
 use crate::base::shim_wire::{LEASE_BYTES, LEASE_ENDLESS, decode_lease};
 
 /// Retries for a read that races with a write, which takes nanoseconds.
-const READS_MAX: usize = 1_000;
+const READ_ATTEMPTS_MAX: usize = 1_000;
 
 /// The lease parameters from the shim's arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Terms {
+pub(super) struct LeaseConfig {
     /// The file to which the daemon writes the expiry.
     pub(super) file: PathBuf,
     pub(super) stop_signal: i32,
@@ -36,7 +36,7 @@ pub(super) struct Terms {
 
 /// The action to take on the container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Due {
+pub(super) enum LeaseAction {
     Nothing,
     Stop,
     Kill,
@@ -44,37 +44,37 @@ pub(super) enum Due {
 
 /// The lease state for this container. Transitions are irreversible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Course {
-    Runs { until: u64 },
-    Stops { kill_at: u64 },
+enum LeaseState {
+    Valid { until: u64 },
+    Stopping { kill_at: u64 },
     Killed,
 }
 
-impl Course {
+impl LeaseState {
     /// Advances to `now`. `until` is the expiry from the file, if it was readable.
-    fn go_on(&mut self, now: u64, until: Option<u64>, grace: u64) -> Due {
+    fn advance(&mut self, now: u64, until: Option<u64>, grace: u64) -> LeaseAction {
         let before = *self;
-        if let Self::Runs { until: known } = before {
-            let until = until.unwrap_or(known);
-            let over = until != LEASE_ENDLESS && now >= until;
+        if let Self::Valid { until: cached } = before {
+            let until = until.unwrap_or(cached);
+            let expired = until != LEASE_ENDLESS && now >= until;
             let kill_at = until.saturating_add(grace);
-            *self = if over { Self::Stops { kill_at } } else { Self::Runs { until } };
+            *self = if expired { Self::Stopping { kill_at } } else { Self::Valid { until } };
         }
         match *self {
-            Self::Stops { kill_at } if now >= kill_at => {
+            Self::Stopping { kill_at } if now >= kill_at => {
                 *self = Self::Killed;
-                Due::Kill
+                LeaseAction::Kill
             }
-            Self::Stops { .. } if *self != before => Due::Stop,
-            Self::Runs { .. } | Self::Stops { .. } | Self::Killed => Due::Nothing,
+            Self::Stopping { .. } if *self != before => LeaseAction::Stop,
+            Self::Valid { .. } | Self::Stopping { .. } | Self::Killed => LeaseAction::Nothing,
         }
     }
 
     /// The next timer deadline.
-    fn next(self) -> Option<u64> {
+    fn next_deadline(self) -> Option<u64> {
         match self {
-            Self::Runs { until: LEASE_ENDLESS } | Self::Killed => None,
-            Self::Runs { until: at } | Self::Stops { kill_at: at } => Some(at),
+            Self::Valid { until: LEASE_ENDLESS } | Self::Killed => None,
+            Self::Valid { until: at } | Self::Stopping { kill_at: at } => Some(at),
         }
     }
 }
@@ -82,23 +82,24 @@ impl Course {
 /// The lease as one shim holds it.
 #[derive(Debug)]
 pub(super) struct Lease {
-    terms: Terms,
+    config: LeaseConfig,
     file: File,
     timer: TimerFd,
-    course: Course,
+    state: LeaseState,
 }
 
 impl Lease {
-    pub(super) fn open(terms: Terms) -> Result<Self, SetupError> {
-        let file = File::open(&terms.file)
-            .map_err(|err| system("open the lease")(super::container::errno(&err)))?;
+    pub(super) fn open(config: LeaseConfig) -> Result<Self, SetupError> {
+        let file = File::open(&config.file)
+            .map_err(|err| context("open the lease")(super::container::errno(&err)))?;
         let flags = TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK;
-        let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, flags).map_err(system("create a timer"))?;
-        Ok(Self { terms, file, timer, course: Course::Runs { until: 0 } })
+        let timer =
+            TimerFd::new(ClockId::CLOCK_BOOTTIME, flags).map_err(context("create a timer"))?;
+        Ok(Self { config, file, timer, state: LeaseState::Valid { until: 0 } })
     }
 
     pub(super) const fn stop_signal(&self) -> i32 {
-        self.terms.stop_signal
+        self.config.stop_signal
     }
 
     /// Readable when it is time to [`look`](Self::look).
@@ -107,30 +108,30 @@ impl Lease {
     }
 
     /// Whether the lease has expired and the container was signalled.
-    pub(super) fn is_over(&self) -> bool {
-        !matches!(self.course, Course::Runs { .. })
+    pub(super) fn is_expired(&self) -> bool {
+        !matches!(self.state, LeaseState::Valid { .. })
     }
 
     /// Whether a container may be started now.
     pub(super) fn allows_start(&self) -> bool {
-        !self.is_over() && self.read().is_some_and(|until| now_us() < until)
+        !self.is_expired() && self.read().is_some_and(|until| now_us() < until)
     }
 
     /// Returns the action due for a running container, and rearms the timer.
-    pub(super) fn look(&mut self) -> Due {
-        let due = self.course.go_on(now_us(), self.read(), self.terms.grace_us);
-        self.set_timer(self.course.next());
-        due
+    pub(super) fn check(&mut self) -> LeaseAction {
+        let action = self.state.advance(now_us(), self.read(), self.config.grace_us);
+        self.set_timer(self.state.next_deadline());
+        action
     }
 
     /// Disarms the timer while no container is running.
-    pub(super) fn rest(&self) {
+    pub(super) fn disarm(&self) {
         self.set_timer(None);
     }
 
     fn read(&self) -> Option<u64> {
         let mut bytes = [0; LEASE_BYTES];
-        (0..READS_MAX).find_map(|_| {
+        (0..READ_ATTEMPTS_MAX).find_map(|_| {
             self.file.read_exact_at(&mut bytes, 0).ok().and_then(|()| decode_lease(&bytes))
         })
     }
@@ -159,26 +160,27 @@ mod tests {
     use super::*;
 
     /// Polls with each pair of time and file content. Returns each action and next deadline.
-    fn looks(grace: u64, looks: &[(u64, Option<u64>)]) -> Vec<(Due, Option<u64>)> {
-        let mut course = Course::Runs { until: 0 };
-        let look =
-            |(now, until): &(u64, Option<u64>)| (course.go_on(*now, *until, grace), course.next());
-        looks.iter().map(look).collect()
+    fn run_checks(grace: u64, checks: &[(u64, Option<u64>)]) -> Vec<(LeaseAction, Option<u64>)> {
+        let mut state = LeaseState::Valid { until: 0 };
+        let check_once = |(now, until): &(u64, Option<u64>)| {
+            (state.advance(*now, *until, grace), state.next_deadline())
+        };
+        checks.iter().map(check_once).collect()
     }
 
     #[test]
     fn renewal_extends_the_lease_and_expiry_stops_then_kills() {
         assert_eq!(
-            looks(
+            run_checks(
                 10,
                 &[(1, Some(50)), (50, Some(90)), (90, Some(90)), (95, Some(200)), (100, None)]
             ),
             [
-                (Due::Nothing, Some(50)),
-                (Due::Nothing, Some(90)),
-                (Due::Stop, Some(100)),
-                (Due::Nothing, Some(100)),
-                (Due::Kill, None),
+                (LeaseAction::Nothing, Some(50)),
+                (LeaseAction::Nothing, Some(90)),
+                (LeaseAction::Stop, Some(100)),
+                (LeaseAction::Nothing, Some(100)),
+                (LeaseAction::Kill, None),
             ],
             "a renewal does not cancel a stop"
         );
@@ -187,22 +189,25 @@ mod tests {
     #[test]
     fn without_grace_or_after_a_long_sleep_it_is_killed_at_once() {
         assert_eq!(
-            looks(0, &[(50, Some(50)), (60, Some(50))]),
-            [(Due::Kill, None), (Due::Nothing, None)]
+            run_checks(0, &[(50, Some(50)), (60, Some(50))]),
+            [(LeaseAction::Kill, None), (LeaseAction::Nothing, None)]
         );
-        assert_eq!(looks(10, &[(1, Some(50)), (60, Some(50))])[1], (Due::Kill, None));
+        assert_eq!(run_checks(10, &[(1, Some(50)), (60, Some(50))])[1], (LeaseAction::Kill, None));
     }
 
     #[test]
     fn endless_lease_sets_no_timer() {
         let endless = Some(LEASE_ENDLESS);
         assert_eq!(
-            looks(10, &[(1, endless), (u64::MAX - 1, endless), (70, Some(80)), (80, Some(80))]),
+            run_checks(
+                10,
+                &[(1, endless), (u64::MAX - 1, endless), (70, Some(80)), (80, Some(80))]
+            ),
             [
-                (Due::Nothing, None),
-                (Due::Nothing, None),
-                (Due::Nothing, Some(80)),
-                (Due::Stop, Some(90))
+                (LeaseAction::Nothing, None),
+                (LeaseAction::Nothing, None),
+                (LeaseAction::Nothing, Some(80)),
+                (LeaseAction::Stop, Some(90))
             ]
         );
     }
@@ -210,8 +215,12 @@ mod tests {
     #[test]
     fn unreadable_file_does_not_renew() {
         assert_eq!(
-            looks(10, &[(1, Some(50)), (40, None), (50, None)]),
-            [(Due::Nothing, Some(50)), (Due::Nothing, Some(50)), (Due::Stop, Some(60))]
+            run_checks(10, &[(1, Some(50)), (40, None), (50, None)]),
+            [
+                (LeaseAction::Nothing, Some(50)),
+                (LeaseAction::Nothing, Some(50)),
+                (LeaseAction::Stop, Some(60))
+            ]
         );
     }
 }

@@ -50,7 +50,7 @@ pub(super) struct Stream {
     pub(super) fd: OwnedFd,
     name: &'static str,
     line: Vec<u8>,
-    fill: usize,
+    line_len: usize,
 }
 
 impl Log {
@@ -68,8 +68,8 @@ impl Log {
         }
     }
 
-    /// Adds one entry to the buffer; `whole` when the line ended.
-    fn entry(&mut self, stream: &str, line: &[u8], whole: bool, stamp: &Stamp) {
+    /// Adds one entry to the buffer; `is_complete` when the line ended.
+    fn append(&mut self, stream: &str, line: &[u8], is_complete: bool, timestamp: &Timestamp) {
         if self.path.is_none() {
             return;
         }
@@ -83,10 +83,14 @@ impl Log {
         let out = &mut self.out;
         out.extend_from_slice(b"{\"log\":\"");
         escape(line, out);
-        out.extend_from_slice(if whole { b"\\n\",\"stream\":\"" } else { b"\",\"stream\":\"" });
+        out.extend_from_slice(if is_complete {
+            b"\\n\",\"stream\":\""
+        } else {
+            b"\",\"stream\":\""
+        });
         out.extend_from_slice(stream.as_bytes());
         out.extend_from_slice(b"\",\"time\":\"");
-        out.extend_from_slice(stamp.as_bytes());
+        out.extend_from_slice(timestamp.as_bytes());
         out.extend_from_slice(b"\"}\n");
         self.out_entries += 1;
         if self.out.len() >= FLUSH_BYTES {
@@ -122,7 +126,7 @@ impl Log {
             self.size = file.metadata()?.len();
             if self.size > 0 {
                 // A power cut may have left half an entry, so start on a new line.
-                self.size += end_line(path, &mut file)?;
+                self.size += terminate_last_line(path, &mut file)?;
             }
             self.file = Some(file);
         }
@@ -158,7 +162,7 @@ impl Log {
 }
 
 /// Terminates an incomplete last line. Returns the bytes written.
-fn end_line(path: &std::path::Path, file: &mut File) -> io::Result<u64> {
+fn terminate_last_line(path: &std::path::Path, file: &mut File) -> io::Result<u64> {
     use std::os::unix::fs::FileExt;
     let reader = File::open(path)?;
     let mut last = [0];
@@ -173,7 +177,7 @@ fn end_line(path: &std::path::Path, file: &mut File) -> io::Result<u64> {
 
 /// The state of a stream after a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pumped {
+pub(super) enum StreamState {
     /// There may be more later.
     Open,
     /// All writers have closed it.
@@ -182,30 +186,30 @@ pub(super) enum Pumped {
 
 impl Stream {
     pub(super) fn new(fd: OwnedFd, name: &'static str) -> Self {
-        Self { fd, name, line: vec![0; LINE_BYTES_MAX], fill: 0 }
+        Self { fd, name, line: vec![0; LINE_BYTES_MAX], line_len: 0 }
     }
 
     /// Reads up to a few buffers of available output into the log.
-    pub(super) fn pump(&mut self, log: &mut Log, now_ns: u64) -> Pumped {
-        let stamp = Stamp::new(now_ns);
-        let mut result = Pumped::Open;
+    pub(super) fn pump(&mut self, log: &mut Log, now_ns: u64) -> StreamState {
+        let timestamp = Timestamp::new(now_ns);
+        let mut result = StreamState::Open;
         for _ in 0..READS_MAX {
-            match nix::unistd::read(&self.fd, &mut self.line[self.fill..]) {
-                Ok(0) => result = Pumped::Closed,
+            match nix::unistd::read(&self.fd, &mut self.line[self.line_len..]) {
+                Ok(0) => result = StreamState::Closed,
                 Ok(n) => {
-                    self.fill += n;
-                    self.split(log, &stamp);
+                    self.line_len += n;
+                    self.log_lines(log, &timestamp);
                     continue;
                 }
                 Err(nix::errno::Errno::EAGAIN) => {}
                 Err(nix::errno::Errno::EINTR) => continue,
                 // A terminal returns EIO after its last user closes it.
-                Err(_) => result = Pumped::Closed,
+                Err(_) => result = StreamState::Closed,
             }
             break;
         }
-        if result == Pumped::Closed {
-            self.finish(log, &stamp);
+        if result == StreamState::Closed {
+            self.finish(log, &timestamp);
         }
         log.flush();
         result
@@ -213,51 +217,52 @@ impl Stream {
 
     /// Reads the remaining output after the container has exited.
     pub(super) fn drain(&mut self, log: &mut Log, now_ns: u64) {
-        let mut left = nix::libc::c_int::MAX;
+        let mut pending = nix::libc::c_int::MAX;
         // A descriptor that escaped the container could feed the pipe forever, so stop at what the
         // pipe held at exit.
         // SAFETY: FIONREAD writes one int through the pointer, and the descriptor is open.
-        if unsafe { nix::libc::ioctl(self.fd.as_raw_fd(), nix::libc::FIONREAD, &raw mut left) } < 0
+        if unsafe { nix::libc::ioctl(self.fd.as_raw_fd(), nix::libc::FIONREAD, &raw mut pending) }
+            < 0
         {
-            left = 0;
+            pending = 0;
         }
         let per_pump = READS_MAX * LINE_BYTES_MAX;
-        let pumps = usize::try_from(left).unwrap_or(0) / per_pump + 2;
+        let pumps = usize::try_from(pending).unwrap_or(0) / per_pump + 2;
         for _ in 0..pumps {
-            if self.pump(log, now_ns) == Pumped::Closed {
+            if self.pump(log, now_ns) == StreamState::Closed {
                 return;
             }
         }
-        self.finish(log, &Stamp::new(now_ns));
+        self.finish(log, &Timestamp::new(now_ns));
         log.flush();
     }
 
     /// Logs the complete lines in the buffer. A full buffer without a newline becomes a partial
     /// entry.
-    fn split(&mut self, log: &mut Log, stamp: &Stamp) {
+    fn log_lines(&mut self, log: &mut Log, timestamp: &Timestamp) {
         let mut start = 0;
-        while let Some(len) = self.line[start..self.fill].iter().position(|b| *b == b'\n') {
-            log.entry(self.name, &self.line[start..start + len], true, stamp);
+        while let Some(len) = self.line[start..self.line_len].iter().position(|b| *b == b'\n') {
+            log.append(self.name, &self.line[start..start + len], true, timestamp);
             start += len + 1;
         }
-        if start == 0 && self.fill == LINE_BYTES_MAX {
-            start = char_cut(&self.line);
-            log.entry(self.name, &self.line[..start], false, stamp);
+        if start == 0 && self.line_len == LINE_BYTES_MAX {
+            start = char_boundary(&self.line);
+            log.append(self.name, &self.line[..start], false, timestamp);
         }
-        self.line.copy_within(start..self.fill, 0);
-        self.fill -= start;
+        self.line.copy_within(start..self.line_len, 0);
+        self.line_len -= start;
     }
 
-    fn finish(&mut self, log: &mut Log, stamp: &Stamp) {
-        if self.fill > 0 {
-            log.entry(self.name, &self.line[..self.fill], true, stamp);
-            self.fill = 0;
+    fn finish(&mut self, log: &mut Log, timestamp: &Timestamp) {
+        if self.line_len > 0 {
+            log.append(self.name, &self.line[..self.line_len], true, timestamp);
+            self.line_len = 0;
         }
     }
 }
 
 /// Where to split a full buffer without splitting a UTF-8 character.
-fn char_cut(line: &[u8]) -> usize {
+fn char_boundary(line: &[u8]) -> usize {
     let tail = line.len().saturating_sub(3);
     match line[tail..].iter().rposition(|b| *b & 0xc0 != 0x80) {
         Some(at) if line[tail + at] >= 0xc0 => tail + at,
@@ -266,9 +271,9 @@ fn char_cut(line: &[u8]) -> usize {
 }
 
 /// A time as RFC 3339 with nanoseconds.
-struct Stamp([u8; 30]);
+struct Timestamp([u8; 30]);
 
-impl Stamp {
+impl Timestamp {
     fn new(ns: u64) -> Self {
         let mut text = [b'0'; 30];
         // 27 characters with microseconds and a Z, which the last three digits replace.
@@ -290,11 +295,11 @@ fn escape(line: &[u8], out: &mut Vec<u8>) {
         let mut from = 0;
         for (at, char) in text.char_indices() {
             let code = u32::from(char);
-            let plain = match char {
+            let is_literal = match char {
                 '"' | '\\' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => false,
                 _ => code >= 0x20,
             };
-            if plain {
+            if is_literal {
                 continue;
             }
             out.extend_from_slice(&text.as_bytes()[from..at]);
@@ -332,24 +337,25 @@ mod tests {
         assert_eq!(escaped("plain é".as_bytes()), "plain é");
         assert_eq!(escaped(b"<a&\"b\\>\t\r"), r#"\u003ca\u0026\"b\\\u003e\u0009\r"#);
         assert_eq!(escaped(b"\xff\x00"), r"\ufffd\u0000");
-        let back: String = serde_json::from_str(&format!("\"{}\"", escaped(b"a\x1b[0m"))).unwrap();
-        assert_eq!(back, "a\u{1b}[0m");
+        let decoded: String =
+            serde_json::from_str(&format!("\"{}\"", escaped(b"a\x1b[0m"))).unwrap();
+        assert_eq!(decoded, "a\u{1b}[0m");
     }
 
     #[test]
     fn stamps_have_nine_digits() {
-        let stamp = Stamp::new(951_782_400_000_001_042);
-        assert_eq!(stamp.as_bytes(), b"2000-02-29T00:00:00.000001042Z");
+        let timestamp = Timestamp::new(951_782_400_000_001_042);
+        assert_eq!(timestamp.as_bytes(), b"2000-02-29T00:00:00.000001042Z");
     }
 
     #[test]
     fn long_lines_split_on_character_boundaries() {
         let mut line = vec![b'x'; LINE_BYTES_MAX];
-        assert_eq!(char_cut(&line), LINE_BYTES_MAX);
+        assert_eq!(char_boundary(&line), LINE_BYTES_MAX);
         let len = line.len();
         line[len - 2..].copy_from_slice(&"€".as_bytes()[..2]);
-        assert_eq!(char_cut(&line), LINE_BYTES_MAX - 2);
+        assert_eq!(char_boundary(&line), LINE_BYTES_MAX - 2);
         line[len - 3..].copy_from_slice(&[0x80, 0x80, 0x80]);
-        assert_eq!(char_cut(&line), LINE_BYTES_MAX);
+        assert_eq!(char_boundary(&line), LINE_BYTES_MAX);
     }
 }

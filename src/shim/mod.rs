@@ -41,7 +41,7 @@ mod reap;
 mod record;
 
 /// The soft limit of open files that containers get, as in `skep.service`.
-const FILES_SOFT: u64 = 1024;
+const NOFILE_SOFT_LIMIT: u64 = 1024;
 
 /// The arguments of `skep shim KEY VALUE KEY VALUE…`. Standard input is the lock. The shim writes
 /// `ready` or an error to standard output.
@@ -65,10 +65,10 @@ struct Args {
     /// The cgroup whose processes are killed when the first process exits.
     kill_cgroup: Option<PathBuf>,
     /// `None` if the container keeps running while its node is disconnected.
-    lease: Option<lease::Terms>,
+    lease: Option<lease::LeaseConfig>,
     /// How long `runc create` and `runc start` may take.
-    create_limit: Duration,
-    start_limit: Duration,
+    create_timeout: Duration,
+    start_timeout: Duration,
 }
 
 /// A shim startup error. The daemon shows it to the user.
@@ -78,22 +78,22 @@ enum SetupError {
     Argument(OsString),
     #[error("cannot start the shim: missing argument {0}")]
     Missing(&'static str),
-    #[error("cannot start the shim: {doing}: {source}")]
-    System { doing: &'static str, source: nix::errno::Errno },
+    #[error("cannot start the shim: {operation}: {source}")]
+    System { operation: &'static str, source: nix::errno::Errno },
 }
 
 /// Runs the `skep shim` subcommand with the arguments after it.
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
-    if args.next_if(|word| word == "exec").is_some() {
+    if args.next_if(|arg| arg == "exec").is_some() {
         return exec::run(args);
     }
     match set_up(args) {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(container)) => container.run(),
         Err(err) => {
-            tell(&err.to_string());
+            report_to_daemon(&err.to_string());
             ExitCode::FAILURE
         }
     }
@@ -101,49 +101,49 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 /// Lowers the soft limit of open files, which the daemon raised, to the usual value that programs
 /// in containers expect. The hard limit stays the daemon's.
-fn lower_files() -> nix::Result<()> {
+fn lower_nofile_limit() -> nix::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, FILES_SOFT.min(hard), hard)
+    setrlimit(Resource::RLIMIT_NOFILE, NOFILE_SOFT_LIMIT.min(hard), hard)
 }
 
 /// Writes `text` to the process that started the shim, if it is still there.
-fn tell(text: &str) {
+fn report_to_daemon(text: &str) {
     let mut out = std::io::stdout().lock();
     if out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err() {
         // The daemon has exited. Its successor queries the socket instead.
     }
 }
 
-fn system(doing: &'static str) -> impl Fn(nix::errno::Errno) -> SetupError {
-    move |source| SetupError::System { doing, source }
+fn context(operation: &'static str) -> impl Fn(nix::errno::Errno) -> SetupError {
+    move |source| SetupError::System { operation, source }
 }
 
 /// Daemonizes and returns a signalfd for the loop. Returns `None` in the parent process, which
 /// should exit.
-fn leave_daemon() -> Result<Option<SignalFd>, SetupError> {
-    lower_files().map_err(system("set the limit of open files"))?;
-    close_inherited().map_err(system("close inherited descriptors"))?;
+fn daemonize() -> Result<Option<SignalFd>, SetupError> {
+    lower_nofile_limit().map_err(context("set the limit of open files"))?;
+    close_inherited().map_err(context("close inherited descriptors"))?;
     // SAFETY: the process is single-threaded, so the child can continue normally.
-    match unsafe { nix::unistd::fork() }.map_err(system("fork"))? {
+    match unsafe { nix::unistd::fork() }.map_err(context("fork"))? {
         nix::unistd::ForkResult::Parent { .. } => return Ok(None),
         nix::unistd::ForkResult::Child => {}
     }
-    nix::unistd::setsid().map_err(system("start a session"))?;
-    nix::unistd::chdir("/").map_err(system("change to /"))?;
+    nix::unistd::setsid().map_err(context("start a session"))?;
+    nix::unistd::chdir("/").map_err(context("change to /"))?;
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-    nix::sys::prctl::set_child_subreaper(true).map_err(system("become subreaper"))?;
+    nix::sys::prctl::set_child_subreaper(true).map_err(context("become subreaper"))?;
     if let Err(err) = std::fs::write("/proc/self/oom_score_adj", "-999") {
         // Best effort: some sandboxes forbid this.
         drop(err);
     }
     reset_signals();
-    block_signals().map(Some).map_err(system("set up signals"))
+    block_signals().map(Some).map_err(context("set up signals"))
 }
 
 fn open_null() -> Result<OwnedFd, SetupError> {
     let flags = nix::fcntl::OFlag::O_RDWR | nix::fcntl::OFlag::O_CLOEXEC;
     let null = nix::fcntl::open("/dev/null", flags, nix::sys::stat::Mode::empty());
-    null.map_err(system("open /dev/null"))
+    null.map_err(context("open /dev/null"))
 }
 
 /// Parses the arguments, daemonizes and starts creating the container.
@@ -151,22 +151,22 @@ fn set_up(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<Option<container::Container>, SetupError> {
     let args = parse(args)?;
-    let Some(signals) = leave_daemon()? else { return Ok(None) };
+    let Some(signals) = daemonize()? else { return Ok(None) };
     let null = open_null()?;
-    let lock = take_stdin(&null).map_err(system("duplicate the lock descriptor"))?;
-    let listener = clients::Clients::listen(&args.dir).map_err(system("listen"))?;
+    let lock = take_stdin(&null).map_err(context("duplicate the lock descriptor"))?;
+    let listener = clients::Clients::listen(&args.dir).map_err(context("listen"))?;
     let container = container::Container::new(args, signals, listener, lock)?;
-    tell("ready");
-    nix::unistd::dup2_stdout(&null).map_err(system("close standard output"))?;
-    nix::unistd::dup2_stderr(&null).map_err(system("close standard error"))?;
+    report_to_daemon("ready");
+    nix::unistd::dup2_stdout(&null).map_err(context("close standard output"))?;
+    nix::unistd::dup2_stderr(&null).map_err(context("close standard error"))?;
     Ok(Some(container))
 }
 
 /// Closes inherited descriptors other than the standard streams.
 fn close_inherited() -> nix::Result<()> {
     // SAFETY: nothing of this process has opened a descriptor yet, so none in use is closed.
-    let done = unsafe { nix::libc::syscall(nix::libc::SYS_close_range, 3, u32::MAX, 0) };
-    match nix::errno::Errno::result(done) {
+    let result = unsafe { nix::libc::syscall(nix::libc::SYS_close_range, 3, u32::MAX, 0) };
+    match nix::errno::Errno::result(result) {
         // Kernels before 5.9: the daemon opens everything with O_CLOEXEC.
         Ok(_) | Err(nix::errno::Errno::ENOSYS) => Ok(()),
         Err(err) => Err(err),
@@ -212,13 +212,13 @@ fn reset_signals() {
     // to change its internal signals, which its posix_spawn leaves ignored.
     let default = [0u64; 8];
     let mask_bytes: usize = 8;
-    for number in 1..=LAST {
+    for parse_value in 1..=LAST {
         // SAFETY: the pointer is to a zeroed structure that is longer than the kernel's, and only
         // read; no handler is set. Numbers that cannot be set are refused.
         unsafe {
             nix::libc::syscall(
                 nix::libc::SYS_rt_sigaction,
-                number,
+                parse_value,
                 default.as_ptr(),
                 std::ptr::null_mut::<u64>(),
                 mask_bytes,
@@ -229,22 +229,22 @@ fn reset_signals() {
 
 /// Moves standard input to a close-on-exec descriptor.
 fn take_stdin(null: &OwnedFd) -> nix::Result<OwnedFd> {
-    let taken = std::io::stdin().as_fd().try_clone_to_owned();
-    let taken =
-        taken.map_err(|err| nix::errno::Errno::from_raw(err.raw_os_error().unwrap_or(0)))?;
+    let stdin = std::io::stdin().as_fd().try_clone_to_owned();
+    let stdin =
+        stdin.map_err(|err| nix::errno::Errno::from_raw(err.raw_os_error().unwrap_or(0)))?;
     nix::unistd::dup2_stdin(null)?;
-    Ok(taken)
+    Ok(stdin)
 }
 
 /// Key-value arguments.
-struct Pairs(Vec<(OsString, OsString)>);
+struct KeyValueArgs(Vec<(OsString, OsString)>);
 
-impl Pairs {
-    fn of(args: impl IntoIterator<Item = OsString>) -> Result<Self, SetupError> {
-        let mut words = args.into_iter();
+impl KeyValueArgs {
+    fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Self, SetupError> {
+        let mut remaining = args.into_iter();
         let mut pairs = Vec::with_capacity(12);
-        while let Some(key) = words.next() {
-            let Some(value) = words.next() else { return Err(SetupError::Argument(key)) };
+        while let Some(key) = remaining.next() {
+            let Some(value) = remaining.next() else { return Err(SetupError::Argument(key)) };
             pairs.push((key, value));
         }
         Ok(Self(pairs))
@@ -260,36 +260,36 @@ impl Pairs {
 }
 
 fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, SetupError> {
-    let pairs = Pairs::of(args)?;
+    let pairs = KeyValueArgs::parse(args)?;
     let (find, path) = (|key| pairs.find(key), |key| pairs.path(key));
     Ok(Args {
-        task: number(find("task"), "task")?,
+        task: parse_value(find("task"), "task")?,
         dir: path("dir")?,
         runc: path("runc")?,
         runc_root: path("runc-root")?,
         record: path("record")?,
         log: find("log").map(PathBuf::from),
-        log_max_bytes: number(find("log-max-bytes"), "log-max-bytes")?,
-        log_max_files: number(find("log-max-files"), "log-max-files")?,
+        log_max_bytes: parse_value(find("log-max-bytes"), "log-max-bytes")?,
+        log_max_files: parse_value(find("log-max-files"), "log-max-files")?,
         oom: find("oom").map(PathBuf::from),
-        create_limit: Duration::from_secs(number(find("create-seconds"), "create-seconds")?),
-        start_limit: Duration::from_secs(number(find("start-seconds"), "start-seconds")?),
+        create_timeout: Duration::from_secs(parse_value(find("create-seconds"), "create-seconds")?),
+        start_timeout: Duration::from_secs(parse_value(find("start-seconds"), "start-seconds")?),
         tty: find("tty").is_some_and(|value| value.as_bytes() == b"1"),
         open_stdin: find("stdin").is_some_and(|value| value.as_bytes() == b"1"),
         kill_cgroup: find("kill-cgroup").map(PathBuf::from),
-        lease: find("lease").map(|file| terms(file, &pairs)).transpose()?,
+        lease: find("lease").map(|file| parse_lease(file, &pairs)).transpose()?,
     })
 }
 
-fn terms(file: &OsStr, pairs: &Pairs) -> Result<lease::Terms, SetupError> {
-    Ok(lease::Terms {
+fn parse_lease(file: &OsStr, pairs: &KeyValueArgs) -> Result<lease::LeaseConfig, SetupError> {
+    Ok(lease::LeaseConfig {
         file: PathBuf::from(file),
-        stop_signal: number(pairs.find("stop-signal"), "stop-signal")?,
-        grace_us: number(pairs.find("lease-grace-us"), "lease-grace-us")?,
+        stop_signal: parse_value(pairs.find("stop-signal"), "stop-signal")?,
+        grace_us: parse_value(pairs.find("lease-grace-us"), "lease-grace-us")?,
     })
 }
 
-fn number<T: FromStr>(value: Option<&OsStr>, key: &'static str) -> Result<T, SetupError> {
+fn parse_value<T: FromStr>(value: Option<&OsStr>, key: &'static str) -> Result<T, SetupError> {
     let value = value.ok_or(SetupError::Missing(key))?;
     let parsed = value.to_str().and_then(|text| text.parse().ok());
     parsed.ok_or_else(|| SetupError::Argument(value.to_owned()))
@@ -304,7 +304,7 @@ fn short_path(dir: &OwnedFd, name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<OsString> {
+    fn split_args(text: &str) -> Vec<OsString> {
         text.split(' ').map(OsString::from).collect()
     }
 
@@ -312,15 +312,15 @@ mod tests {
     fn arguments_are_parsed_and_validated() {
         let all = "task 0000000000000000000000001 dir /d runc /r runc-root /rr record /x \
                    log-max-bytes 5 log-max-files 2 tty 1 create-seconds 9 start-seconds 8";
-        let args = parse(words(all)).unwrap();
+        let args = parse(split_args(all)).unwrap();
         assert_eq!((args.task, args.log_max_bytes, args.tty), (TaskId::new(1), 5, true));
         assert_eq!((args.log, args.lease), (None, None));
-        assert!(parse(words("task")).is_err());
-        assert!(parse(words(&all.replace("runc-root /rr ", ""))).is_err());
-        assert!(parse(words(&all.replace("max-bytes 5", "max-bytes five"))).is_err());
+        assert!(parse(split_args("task")).is_err());
+        assert!(parse(split_args(&all.replace("runc-root /rr ", ""))).is_err());
+        assert!(parse(split_args(&all.replace("max-bytes 5", "max-bytes five"))).is_err());
         let leased = format!("{all} lease /l stop-signal 15 lease-grace-us 7");
-        let terms = lease::Terms { file: "/l".into(), stop_signal: 15, grace_us: 7 };
-        assert_eq!(parse(words(&leased)).unwrap().lease, Some(terms));
-        assert!(parse(words(&format!("{all} lease /l"))).is_err());
+        let lease_config = lease::LeaseConfig { file: "/l".into(), stop_signal: 15, grace_us: 7 };
+        assert_eq!(parse(split_args(&leased)).unwrap().lease, Some(lease_config));
+        assert!(parse(split_args(&format!("{all} lease /l"))).is_err());
     }
 }

@@ -7,16 +7,16 @@ use nix::unistd::Pid;
 
 /// How a child exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum ChildExit {
     /// Exited normally with this status.
     Exited(u8),
     /// Killed by this signal.
     Killed(u8),
 }
 
-impl End {
+impl ChildExit {
     /// Decodes a wait status. `None` if the child has only stopped.
-    fn of(status: i32) -> Option<Self> {
+    fn from_wait_status(status: i32) -> Option<Self> {
         let byte = |number: i32| u8::try_from(number).unwrap_or(u8::MAX);
         if libc::WIFEXITED(status) {
             Some(Self::Exited(byte(libc::WEXITSTATUS(status))))
@@ -35,7 +35,7 @@ impl End {
 }
 
 /// Reaps one exited child, if there is any.
-pub(super) fn next() -> Option<(Pid, End)> {
+pub(super) fn reap_one() -> Option<(Pid, ChildExit)> {
     loop {
         let mut status = 0;
         // SAFETY: waitpid writes one integer, to a place that outlives the call.
@@ -43,8 +43,8 @@ pub(super) fn next() -> Option<(Pid, End)> {
         match Errno::result(pid) {
             Ok(0) => return None,
             Ok(pid) => {
-                if let Some(end) = End::of(status) {
-                    return Some((Pid::from_raw(pid), end));
+                if let Some(exit) = ChildExit::from_wait_status(status) {
+                    return Some((Pid::from_raw(pid), exit));
                 }
             }
             Err(Errno::EINTR) => {}
@@ -62,13 +62,16 @@ mod tests {
 
     #[test]
     fn wait_status_decodes_any_signal() {
-        let end = |script: &str| {
+        let exit = |script: &str| {
             let status = Command::new("sh").args(["-c", script]).status().unwrap();
-            End::of(status.into_raw()).unwrap()
+            ChildExit::from_wait_status(status.into_raw()).unwrap()
         };
-        assert_eq!(end("exit 7"), End::Exited(7));
-        assert_eq!((end("kill -9 $$"), End::Killed(9).code()), (End::Killed(9), 137));
-        assert_eq!((end("kill -40 $$"), End::Killed(40).code()), (End::Killed(40), 168));
-        assert_eq!(End::of(0x137f), None, "a stopped child has not exited");
+        assert_eq!(exit("exit 7"), ChildExit::Exited(7));
+        assert_eq!((exit("kill -9 $$"), ChildExit::Killed(9).code()), (ChildExit::Killed(9), 137));
+        assert_eq!(
+            (exit("kill -40 $$"), ChildExit::Killed(40).code()),
+            (ChildExit::Killed(40), 168)
+        );
+        assert_eq!(ChildExit::from_wait_status(0x137f), None, "a stopped child has not exited");
     }
 }

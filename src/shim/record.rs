@@ -8,13 +8,13 @@ use crate::base::shim_wire::RECORD_BYTES;
 
 /// Writes `record` atomically and durably.
 pub(super) fn save(path: &Path, record: &[u8; RECORD_BYTES]) -> io::Result<()> {
-    let mut early = path.as_os_str().to_owned();
-    early.push(".new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&early)?;
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&temporary)?;
     file.write_all(record)?;
     file.sync_all()?;
     drop(file);
-    std::fs::rename(&early, path)?;
+    std::fs::rename(&temporary, path)?;
     File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 

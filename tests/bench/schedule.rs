@@ -8,10 +8,10 @@ use skep::base::rng::Rng;
 use skep::base::time::{Now, Span, Time, Wall};
 use skep::logic::manager::Manager;
 use skep::logic::manager::io::{Config, Input, Output};
-use skep::logic::orchestrator::{Draft, Memory, reconcile};
+use skep::logic::orchestrator::{ServiceState, Transaction, reconcile};
 use skep::logic::raft::io::{Members, Recovered, Snapshot, Timing};
-use skep::logic::scheduler::Nodes;
-use skep::logic::store::{OWN_REQUEST, Store};
+use skep::logic::scheduler::NodeTable;
+use skep::logic::store::{INTERNAL_REQUEST, Store};
 use skep::model::entry::{Change, Entry};
 use skep::model::name::Name;
 use skep::model::network::{GWBRIDGE, Network, Subnet};
@@ -28,24 +28,24 @@ const TASKS: u64 = 10_000;
 /// All tasks placed and written to the store, on one core.
 const BUDGET: Duration = Duration::from_secs(1);
 
-struct Lab {
+struct Harness {
     store: Store,
-    nodes: Nodes,
+    nodes: NodeTable,
     rng: Rng,
-    memories: BTreeMap<ServiceId, Memory>,
+    service_states: BTreeMap<ServiceId, ServiceState>,
 }
 
-impl Lab {
+impl Harness {
     fn new() -> Self {
         let subnet = Subnet { base: [10, 255, 0, 0].into(), prefix: 16 };
         let network = Network::new(NetworkId::new(1), GWBRIDGE.to_owned(), subnet);
-        let mut lab = Self {
+        let mut harness = Self {
             store: Store::default(),
-            nodes: Nodes::default(),
+            nodes: NodeTable::default(),
             rng: Rng::new(1),
-            memories: BTreeMap::new(),
+            service_states: BTreeMap::new(),
         };
-        lab.write(vec![Change::Put(Object::Network(Box::new(network)))]);
+        harness.write(vec![Change::Put(Object::Network(Box::new(network)))]);
         for id in 1..=NODES {
             let label = |key: &str, of: u128| (key.to_owned(), format!("{key}{}", id % of));
             let node = Node {
@@ -62,17 +62,17 @@ impl Lab {
                 address: "10.0.0.1".to_owned(),
                 manager: None,
             };
-            lab.write(vec![Change::Put(Object::Node(Box::new(node)))]);
-            lab.nodes.set_state(NodeId::new(id), NodeState::Ready);
+            harness.write(vec![Change::Put(Object::Node(Box::new(node)))]);
+            harness.nodes.set_state(NodeId::new(id), NodeState::Ready);
         }
-        lab
+        harness
     }
 
     fn write(&mut self, changes: Vec<Change>) {
         let (time, preconditions) = (Wall(1), Vec::new());
-        let entry = Entry { request: OWN_REQUEST, time, preconditions, changes };
+        let entry = Entry { request: INTERNAL_REQUEST, time, preconditions, changes };
         for effect in self.store.apply(self.store.index() + 1, &entry).effects {
-            self.nodes.note(&effect);
+            self.nodes.apply(&effect);
         }
     }
 
@@ -116,15 +116,15 @@ impl Lab {
     }
 
     /// Reconciles each service once. Returns the number of changes.
-    fn look(&mut self) -> usize {
+    fn reconcile_all(&mut self) -> usize {
         let mut count = 0;
         let services: Vec<ServiceId> = self.store.services().map(|it| it.id).collect();
         for id in services {
             let now = Now { mono: Time(1), wall: Wall(1) };
             let service = self.store.service(id).unwrap().clone();
-            let mut draft = Draft::new(&self.store, &self.nodes, &mut self.rng, now);
-            reconcile(&mut draft, &service, self.memories.entry(id).or_default());
-            let changes = draft.into_changes();
+            let mut tx = Transaction::new(&self.store, &self.nodes, &mut self.rng, now);
+            reconcile(&mut tx, &service, self.service_states.entry(id).or_default());
+            let changes = tx.into_changes();
             count += changes.len();
             if !changes.is_empty() {
                 self.write(changes);
@@ -146,40 +146,40 @@ impl Lab {
 
 /// Schedules all tasks, then times a second reconcile that changes nothing.
 fn measure(name: &str, services: u64, placement: &Placement) -> (u64, u64) {
-    let mut lab = Lab::new();
+    let mut harness = Harness::new();
     for id in 1..=services {
-        lab.service(id.into(), TASKS / services, placement.clone());
+        harness.service(id.into(), TASKS / services, placement.clone());
     }
-    let begin = Instant::now();
-    assert_eq!(lab.look(), usize::try_from(TASKS).unwrap());
-    let placing = begin.elapsed();
-    let begin = Instant::now();
-    assert_eq!(lab.look(), 0, "nothing is left to do");
-    let idle = begin.elapsed();
+    let start = Instant::now();
+    assert_eq!(harness.reconcile_all(), usize::try_from(TASKS).unwrap());
+    let placing = start.elapsed();
+    let start = Instant::now();
+    assert_eq!(harness.reconcile_all(), 0, "nothing is left to do");
+    let idle = start.elapsed();
     println!("schedule {name}: {TASKS} tasks on {NODES} nodes in {placing:?}, again {idle:?}");
     assert!(placing < BUDGET, "{name}: {placing:?} for {TASKS} tasks");
-    lab.spread()
+    harness.spread()
 }
 
 /// Measures the cost of a node heartbeat on an idle leader.
 #[test]
 #[ignore = "a benchmark: tests/bench/schedule.sh"]
-fn nothing_changes() {
-    const HEARD: u32 = 100_000;
-    let mut lab = Lab::new();
-    lab.service(1, TASKS, Placement::default());
-    assert_eq!(lab.look(), usize::try_from(TASKS).unwrap());
-    let me = NodeId::new(1);
+fn idle_heartbeat() {
+    const HEARTBEATS: u32 = 100_000;
+    let mut harness = Harness::new();
+    harness.service(1, TASKS, Placement::default());
+    assert_eq!(harness.reconcile_all(), usize::try_from(TASKS).unwrap());
+    let local_id = NodeId::new(1);
     let snapshot = Snapshot {
-        index: lab.store.index(),
+        index: harness.store.index(),
         term: 1,
-        members: Members::sole(me),
-        data: lab.store.snapshot().unwrap().into(),
+        members: Members::sole(local_id),
+        data: harness.store.snapshot().unwrap().into(),
     };
-    let hard_state = HardState { term: 1, vote: Some(me), commit: snapshot.index };
+    let hard_state = HardState { term: 1, vote: Some(local_id), commit: snapshot.index };
     let recovered = Recovered { hard_state, snapshot: Some(snapshot), ..Recovered::default() };
     let config = Config {
-        node: me,
+        node: local_id,
         cluster: ClusterId::new(1),
         seed: [1; 32],
         report_batch: Span::from_millis(100),
@@ -190,39 +190,42 @@ fn nothing_changes() {
     };
     let mut now = Now { mono: Time(1), wall: Wall(1) };
     let mut manager = Manager::new(config, recovered, now).unwrap();
-    let mut waiting = vec![Input::Tick];
+    let mut inputs = vec![Input::Tick];
     let health = |id| Input::Health { node: NodeId::new(id), state: NodeState::Ready };
     // Step until the manager is leader and idle.
     for round in 0..100u64 {
         now = Now { mono: Time(round * 100_000), wall: Wall(1) };
-        waiting.push(Input::Tick);
+        inputs.push(Input::Tick);
         if round == 50 {
-            waiting.extend((1..=NODES).map(health));
+            inputs.extend((1..=NODES).map(health));
         }
-        while let Some(input) = waiting.pop() {
+        while let Some(input) = inputs.pop() {
             let mut out = Vec::new();
             manager.step(now, input, &mut out);
-            waiting.extend(out.into_iter().filter_map(|output| match output {
+            inputs.extend(out.into_iter().filter_map(|output| match output {
                 Output::Persist { ticket, .. } => Some(Input::Persisted { ticket }),
                 _ => None,
             }));
         }
     }
     assert!(manager.is_leader());
-    let (index, begin) = (manager.store().index(), Instant::now());
-    for number in 0..HEARD {
+    let (index, start) = (manager.store().index(), Instant::now());
+    for number in 0..HEARTBEATS {
         let mut out = Vec::new();
         manager.step(
             now,
-            Input::Heard { node: NodeId::new(u128::from(number) % NODES + 1) },
+            Input::WorkerResponded { node: NodeId::new(u128::from(number) % NODES + 1) },
             &mut out,
         );
         assert!(out.is_empty(), "{out:?}");
     }
-    let each = begin.elapsed() / HEARD;
+    let per_heartbeat = start.elapsed() / HEARTBEATS;
     assert_eq!(manager.store().index(), index);
-    println!("nothing changes: {TASKS} tasks on {NODES} nodes, {each:?} per heartbeat");
-    assert!(each < Duration::from_micros(10), "{each:?}: a heartbeat scans all tasks");
+    println!("nothing changes: {TASKS} tasks on {NODES} nodes, {per_heartbeat:?} per heartbeat");
+    assert!(
+        per_heartbeat < Duration::from_micros(10),
+        "{per_heartbeat:?}: a heartbeat scans all tasks"
+    );
 }
 
 #[test]

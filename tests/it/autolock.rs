@@ -6,20 +6,20 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use super::cluster::Cluster;
-use super::node::{Node, SKEP, Said, pause};
+use super::node::{CommandOutput, Node, SKEP, pause};
 
 /// `skep unlock` with a line on standard input.
-fn unlock(node: &Node, key: &str) -> Said {
+fn unlock(node: &Node, key: &str) -> CommandOutput {
     let mut command = node.command(SKEP);
     command.arg("unlock").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("skep unlock");
     writeln!(child.stdin.take().expect("stdin"), "{key}").expect("a line");
-    Said::of(child.wait_with_output().expect("skep unlock"))
+    CommandOutput::from_output(child.wait_with_output().expect("skep unlock"))
 }
 
-pub(crate) fn unlocks(node: &Node, key: &str) {
-    let said = unlock(node, key);
-    assert_eq!((said.code, said.out.as_str()), (0, ""), "{said:?}\n{}", node.daemon_log());
+pub(crate) fn unlock_and_wait(node: &Node, key: &str) {
+    let output = unlock(node, key);
+    assert_eq!((output.code, output.out.as_str()), (0, ""), "{output:?}\n{}", node.daemon_log());
     node.wait("the node is a manager", || (node.skep(&["node", "ls"]).code == 0).then_some(()));
 }
 
@@ -28,16 +28,16 @@ fn state(node: &Node) -> String {
 }
 
 /// The key in what a command printed.
-fn key_in(said: &str) -> String {
-    let mut words = said.split_whitespace();
-    words.find(|word| word.starts_with("SWMKEY-1-")).expect("an unlock key").to_owned()
+fn extract_key(output: &str) -> String {
+    let mut args = output.split_whitespace();
+    args.find(|arg| arg.starts_with("SWMKEY-1-")).expect("an unlock key").to_owned()
 }
 
 fn containers(node: &Node, service: &str) -> Vec<(String, String)> {
-    let shown = |task: &serde_json::Value| {
+    let id_and_pid = |task: &serde_json::Value| {
         (task["ID"].to_string(), task["Status"]["ContainerStatus"]["PID"].to_string())
     };
-    node.tasks(service, "running").iter().map(shown).collect()
+    node.tasks(service, "running").iter().map(id_and_pid).collect()
 }
 
 const VAULT: &str = "node/vault";
@@ -45,8 +45,8 @@ const VAULT: &str = "node/vault";
 #[test]
 fn locked_manager_keeps_tasks_and_requires_its_key() {
     let mut node = Node::start();
-    let said = node.ok(&["init", "--advertise-addr", "127.0.0.1", "--autolock"]);
-    let key = key_in(&said);
+    let output = node.ok(&["init", "--advertise-addr", "127.0.0.1", "--autolock"]);
+    let key = extract_key(&output);
     assert!(node.data_root().join(VAULT).exists(), "init must create the vault");
     assert_eq!(node.ok(&["unlock-key", "-q"]), key);
     assert!(node.ok(&["info"]).contains("Autolock Managers: true"));
@@ -62,36 +62,39 @@ fn locked_manager_keeps_tasks_and_requires_its_key() {
     assert!(node.ok(&["info"]).contains("Swarm: locked"));
     assert!(node.get("127.0.0.1:8080").is_some(), "a locked manager serves");
     let locked = "Swarm is encrypted and needs to be unlocked before it can be used.";
-    for words in
+    for args in
         [&["service", "ls"][..], &["node", "ls"], &["unlock-key"], &["join-token", "worker"]]
     {
-        let said = node.fails(words);
-        assert!(said.err.contains(locked), "{words:?}: {said:?}");
+        let output = node.fails(args);
+        assert!(output.err.contains(locked), "{args:?}: {output:?}");
     }
     assert!(node.fails(&["leave"]).err.contains("Swarm is encrypted and locked."));
     assert!(node.fails(&["init"]).err.contains("already part of a swarm"));
     let other = format!("SWMKEY-1-{}", "A".repeat(43));
     for wrong in [other.as_str(), "hunter2", ""] {
-        let said = unlock(&node, wrong);
-        assert_eq!(said.code, 1, "{said:?}");
-        assert!(said.err.contains("swarm could not be unlocked: invalid key provided"), "{said:?}");
+        let output = unlock(&node, wrong);
+        assert_eq!(output.code, 1, "{output:?}");
+        assert!(
+            output.err.contains("swarm could not be unlocked: invalid key provided"),
+            "{output:?}"
+        );
         assert_eq!(state(&node), "locked");
     }
-    unlocks(&node, &key);
+    unlock_and_wait(&node, &key);
     assert_eq!(node.wait_running("web", 1).len(), 1);
     assert_eq!(containers(&node, "web"), before, "containers were restarted");
     node.ok(&["service", "create", "-d", "--name", "more", "skep/hello"]);
     node.wait_running("more", 1);
 
     // After a rotation the old key no longer works.
-    let said = node.ok(&["unlock-key", "--rotate"]);
-    assert!(said.starts_with("Successfully rotated manager unlock key."), "{said}");
-    let next = key_in(&said);
-    assert_ne!(next, key);
+    let output = node.ok(&["unlock-key", "--rotate"]);
+    assert!(output.starts_with("Successfully rotated manager unlock key."), "{output}");
+    let rotated_key = extract_key(&output);
+    assert_ne!(rotated_key, key);
     node.stop_daemon();
     node.start_daemon();
     assert!(unlock(&node, &key).err.contains("invalid key provided"));
-    unlocks(&node, &next);
+    unlock_and_wait(&node, &rotated_key);
     assert_eq!(containers(&node, "web"), before);
 
     // Disable autolock, then enable it again.
@@ -101,8 +104,8 @@ fn locked_manager_keeps_tasks_and_requires_its_key() {
     node.stop_daemon();
     node.start_daemon();
     assert_eq!(state(&node), "active");
-    let said = node.ok(&["swarm", "update", "--autolock"]);
-    assert!(said.starts_with("Swarm updated.\n\nTo unlock a swarm manager"), "{said}");
+    let output = node.ok(&["swarm", "update", "--autolock"]);
+    assert!(output.starts_with("Swarm updated.\n\nTo unlock a swarm manager"), "{output}");
     node.stop_daemon();
     node.start_daemon();
     assert_eq!(state(&node), "locked");
@@ -116,7 +119,7 @@ fn locked_manager_keeps_tasks_and_requires_its_key() {
 #[test]
 fn all_managers_lock_and_an_offline_one_gets_the_rotated_key() {
     let mut cluster = Cluster::swarm(&["manager", "manager"]);
-    let key = key_in(&cluster.nodes[0].ok(&["update", "--autolock=true"]));
+    let key = extract_key(&cluster.nodes[0].ok(&["update", "--autolock=true"]));
     for node in &cluster.nodes {
         node.wait("the vault exists", || node.data_root().join(VAULT).exists().then_some(()));
     }
@@ -137,12 +140,12 @@ fn all_managers_lock_and_an_offline_one_gets_the_rotated_key() {
     before.sort();
 
     cluster.nodes[2].stop_daemon();
-    let next = key_in(&cluster.nodes[1].ok(&["unlock-key", "--rotate"]));
+    let rotated_key = extract_key(&cluster.nodes[1].ok(&["unlock-key", "--rotate"]));
     cluster.nodes[2].start_daemon();
     assert_eq!(state(&cluster.nodes[2]), "locked");
-    assert!(unlock(&cluster.nodes[2], &next).err.contains("invalid key provided"));
+    assert!(unlock(&cluster.nodes[2], &rotated_key).err.contains("invalid key provided"));
     let old = std::fs::read(cluster.nodes[2].data_root().join(VAULT)).expect("a vault");
-    unlocks(&cluster.nodes[2], &key);
+    unlock_and_wait(&cluster.nodes[2], &key);
     let third = &cluster.nodes[2];
     third.wait("the node receives the rotated key", || {
         (std::fs::read(third.data_root().join(VAULT)).expect("a vault") != old).then_some(())
@@ -155,9 +158,9 @@ fn all_managers_lock_and_an_offline_one_gets_the_rotated_key() {
         assert_eq!(state(&cluster.nodes[n]), "locked");
     }
     for node in &cluster.nodes[..2] {
-        assert_eq!(unlock(node, &next).code, 0);
+        assert_eq!(unlock(node, &rotated_key).code, 0);
     }
-    unlocks(&cluster.nodes[2], &next);
+    unlock_and_wait(&cluster.nodes[2], &rotated_key);
     for n in 0..3 {
         cluster.wait_state(0, n, "ready");
     }
@@ -202,7 +205,8 @@ fn locked_manager_routes_to_remote_tasks_across_restarts() {
 #[test]
 fn promoted_manager_locks_but_workers_do_not() {
     let mut cluster = Cluster::swarm(&["worker"]);
-    let (key, id) = (key_in(&cluster.nodes[0].ok(&["update", "--autolock=true"])), cluster.id(1));
+    let (key, id) =
+        (extract_key(&cluster.nodes[0].ok(&["update", "--autolock=true"])), cluster.id(1));
     assert!(!cluster.nodes[1].data_root().join(VAULT).exists());
     cluster.nodes[0].ok(&["node", "promote", &id]);
     let second = &cluster.nodes[1];
@@ -211,12 +215,13 @@ fn promoted_manager_locks_but_workers_do_not() {
     cluster.nodes[1].stop_daemon();
     cluster.nodes[1].start_daemon();
     assert_eq!(state(&cluster.nodes[1]), "locked");
-    unlocks(&cluster.nodes[1], &key);
+    unlock_and_wait(&cluster.nodes[1], &key);
     cluster.nodes[0].wait("the demotion succeeds", || {
         (cluster.nodes[0].skep(&["node", "demote", &id]).code == 0).then_some(())
     });
     let second = &cluster.nodes[1];
-    second.wait("the vault is removed", || (!second.data_root().join(VAULT).exists()).then_some(()));
+    second
+        .wait("the vault is removed", || (!second.data_root().join(VAULT).exists()).then_some(()));
     cluster.nodes[1].stop_daemon();
     cluster.nodes[1].start_daemon();
     assert_eq!(state(&cluster.nodes[1]), "active");

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::node::must;
+use crate::node::run_checked;
 
 /// A docker-archive with one busybox image.
 pub(crate) fn busybox_archive(tarball: &Path, name: &str, scratch: &Path) {
@@ -47,7 +47,9 @@ pub(crate) fn busybox_archive_with(
 pub(crate) fn archive(tarball: &Path, name: &str, root: &Path, config: &serde_json::Value) {
     let stage = root.with_extension("image");
     fs::create_dir_all(&stage).expect("stage");
-    must(Command::new("tar").arg("-C").arg(root).arg("-cf").arg(stage.join("layer.tar")).arg("."));
+    run_checked(
+        Command::new("tar").arg("-C").arg(root).arg("-cf").arg(stage.join("layer.tar")).arg("."),
+    );
     let sum = Command::new("sha256sum").arg(stage.join("layer.tar")).output().expect("sha256sum");
     let digest = String::from_utf8_lossy(&sum.stdout).split(' ').next().expect("digest").to_owned();
     let config = serde_json::json!({
@@ -63,7 +65,7 @@ pub(crate) fn archive(tarball: &Path, name: &str, root: &Path, config: &serde_js
         "Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"],
     }]);
     fs::write(stage.join("manifest.json"), manifest.to_string()).expect("manifest");
-    must(Command::new("tar").arg("-C").arg(&stage).arg("-cf").arg(tarball).args([
+    run_checked(Command::new("tar").arg("-C").arg(&stage).arg("-cf").arg(tarball).args([
         "manifest.json",
         "config.json",
         "layer.tar",

@@ -7,7 +7,7 @@ mod docker;
 mod login;
 mod mock;
 mod networks;
-mod payloads;
+mod secrets_configs;
 mod services;
 
 use std::io::Write;
@@ -16,18 +16,18 @@ use std::process::Stdio;
 use expect_test::{Expect, expect};
 use serde_json::json;
 
-use mock::{Answer, Mock, shown, skep};
+use mock::{Mock, Response, format_output, skep};
 
-fn ok(body: serde_json::Value) -> Answer {
-    Answer::Json(200, body.to_string())
+fn ok(body: serde_json::Value) -> Response {
+    Response::Json(200, body.to_string())
 }
 
-fn refused(status: u16, message: &str) -> Answer {
-    Answer::Json(status, json!({ "message": message }).to_string())
+fn error_response(status: u16, message: &str) -> Response {
+    Response::Json(status, json!({ "message": message }).to_string())
 }
 
 fn check(args: &[&str], expected: &Expect) {
-    expected.assert_eq(&shown(&skep(args).stdin(Stdio::null()).output().unwrap()));
+    expected.assert_eq(&format_output(&skep(args).stdin(Stdio::null()).output().unwrap()));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn malformed_responses_are_errors() {
         (b"HTTP/1.1 500 X\r\nContent-Length: 5\r\n\r\noops\n", "Error response from daemon: oops"),
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n", "invalid chunk"),
     ] {
-        let mock = Mock::start(vec![("/services", Answer::Raw(bytes.to_vec()))]);
+        let mock = Mock::start(vec![("/services", Response::Raw(bytes.to_vec()))]);
         let text = mock.run(&["service", "ls"]);
         assert!(text.contains(expected), "{expected}: {text}");
         assert!(text.ends_with("[rc=1]\n"), "{text}");
@@ -152,7 +152,7 @@ fn malformed_responses_are_errors() {
 #[test]
 fn init_and_leave() {
     let mock = Mock::start(vec![
-        ("/_ping", Answer::Json(200, "OK".to_owned())),
+        ("/_ping", Response::Json(200, "OK".to_owned())),
         ("POST /v1.51/swarm/init", ok(json!("v5bmodh5enjrv3f2iucyvo5u4"))),
         ("GET /v1.51/info", ok(json!({"Swarm": {"NodeID": "v5bmodh5enjrv3f2iucyvo5u4"}}))),
         ("GET /v1.51/nodes/v5bm", ok(json!({"ManagerStatus": {"Addr": "10.0.0.1:2377"}}))),
@@ -160,8 +160,8 @@ fn init_and_leave() {
             "GET /v1.51/swarm",
             ok(json!({"JoinTokens": {"Worker": "SWMTKN-1-w", "Manager": "SWMTKN-1-m"}})),
         ),
-        ("POST /v1.51/swarm/leave?force=1", Answer::Json(200, String::new())),
-        ("POST /v1.51/swarm/leave?force=0", refused(503, "You are attempting to leave")),
+        ("POST /v1.51/swarm/leave?force=1", Response::Json(200, String::new())),
+        ("POST /v1.51/swarm/leave?force=0", error_response(503, "You are attempting to leave")),
     ]);
     expect![[r#"
         Swarm initialized: current node (v5bmodh5enjrv3f2iucyvo5u4) is now a manager.
@@ -179,7 +179,7 @@ fn init_and_leave() {
         [rc=0]
     "#]]
     .assert_eq(&mock.run(&["swarm", "init", "--advertise-addr=10.0.0.1"]));
-    let sent = mock.sent("/swarm/init");
+    let sent = mock.request_body("/swarm/init");
     assert_eq!(sent["AdvertiseAddr"], "10.0.0.1");
     assert_eq!(sent["ListenAddr"], "0.0.0.0:2377");
     assert_eq!(mock.run(&["leave", "-f"]), "Node left the swarm.\n[rc=0]\n");
@@ -194,15 +194,15 @@ fn node_update_conflict_has_bounded_retries() {
     let id = "v5bmodh5enjrv3f2iucyvo5u4";
     let spec = json!({"Role": "worker", "Availability": "active"});
     let mock = Mock::start(vec![
-        ("POST /v1.51/nodes/v5bm", refused(500, "update out of sequence")),
+        ("POST /v1.51/nodes/v5bm", error_response(500, "update out of sequence")),
         ("GET /v1.51/nodes/v5bm", ok(json!({"ID": id, "Version": {"Index": 7}, "Spec": spec}))),
     ]);
-    let said = mock.run(&["node", "promote", id]);
-    assert!(said.contains("update out of sequence") && said.ends_with("[rc=1]\n"), "{said}");
-    let tries = mock.seen().iter().filter(|it| it.line.starts_with("POST ")).count();
-    assert_eq!(tries, 5);
+    let output = mock.run(&["node", "promote", id]);
+    assert!(output.contains("update out of sequence") && output.ends_with("[rc=1]\n"), "{output}");
+    let attempts = mock.requests().iter().filter(|it| it.line.starts_with("POST ")).count();
+    assert_eq!(attempts, 5);
     assert_eq!(
-        mock.seen().iter().filter(|it| it.line.starts_with("GET ")).count() % 5,
+        mock.requests().iter().filter(|it| it.line.starts_with("GET ")).count() % 5,
         0,
         "each attempt must read the node again"
     );
@@ -214,15 +214,15 @@ fn scale_retries_on_a_version_conflict() {
     let service = json!({"ID": "s1", "Version": {"Index": 7}, "Spec": {
         "Name": "web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}});
     let mock = Mock::start(vec![
-        ("POST /v1.51/services/s1", refused(500, "update out of sequence")),
+        ("POST /v1.51/services/s1", error_response(500, "update out of sequence")),
         ("GET /v1.51/services/web", ok(service)),
     ]);
     for change in [&["service", "scale", "-d", "web=2"][..], &["service", "update", "-d", "web"]] {
-        let said = mock.run(change);
-        assert!(said.contains("update out of sequence"), "{said}");
+        let output = mock.run(change);
+        assert!(output.contains("update out of sequence"), "{output}");
     }
-    let tries = mock.seen().iter().filter(|it| it.line.starts_with("POST ")).count();
-    assert_eq!(tries, 10);
+    let attempts = mock.requests().iter().filter(|it| it.line.starts_with("POST ")).count();
+    assert_eq!(attempts, 10);
 }
 
 /// A second rollback would undo the first, and an unreachable registry must be reported only once.
@@ -231,16 +231,17 @@ fn rollback_and_image_lookup_are_not_repeated() {
     let service = json!({"ID": "s1", "Version": {"Index": 7}, "Spec": {
         "Name": "web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}});
     let mock = Mock::start(vec![
-        ("POST /v1.51/services/s1", refused(500, "update out of sequence")),
+        ("POST /v1.51/services/s1", error_response(500, "update out of sequence")),
         ("GET /v1.51/services/web", ok(service)),
     ]);
-    let asked = |text: &str| mock.seen().iter().filter(|it| it.line.contains(text)).count();
-    let said = mock.run(&["service", "update", "-d", "--rollback", "web"]);
-    assert!(said.contains("update out of sequence") && said.ends_with("[rc=1]\n"), "{said}");
-    assert_eq!((asked("POST "), asked("&rollback=previous")), (1, 1));
-    let said = mock.run(&["service", "update", "-d", "--image=web:2", "web"]);
-    assert_eq!(said.matches("could not be accessed on a registry").count(), 1, "{said}");
-    assert_eq!((asked("POST "), asked("/distribution/")), (6, 1));
+    let count_requests =
+        |text: &str| mock.requests().iter().filter(|it| it.line.contains(text)).count();
+    let output = mock.run(&["service", "update", "-d", "--rollback", "web"]);
+    assert!(output.contains("update out of sequence") && output.ends_with("[rc=1]\n"), "{output}");
+    assert_eq!((count_requests("POST "), count_requests("&rollback=previous")), (1, 1));
+    let output = mock.run(&["service", "update", "-d", "--image=web:2", "web"]);
+    assert_eq!(output.matches("could not be accessed on a registry").count(), 1, "{output}");
+    assert_eq!((count_requests("POST "), count_requests("/distribution/")), (6, 1));
 }
 
 #[test]
@@ -248,8 +249,8 @@ fn unchanged_role_message_names_the_node_id() {
     let id = "v5bmodh5enjrv3f2iucyvo5u4";
     let spec = json!({"Role": "manager", "Availability": "active"});
     let mock = Mock::start(vec![("GET /v1.51/nodes/pi", ok(json!({"ID": id, "Spec": spec})))]);
-    let said = mock.run(&["node", "promote", "pi"]);
-    assert!(said.starts_with(&format!("Node {id} is already a manager.\n")), "{said}");
+    let output = mock.run(&["node", "promote", "pi"]);
+    assert!(output.starts_with(&format!("Node {id} is already a manager.\n")), "{output}");
 }
 
 #[test]
@@ -267,7 +268,7 @@ fn nodes_are_listed_by_name_with_a_star() {
         node("v5bmodh5enjrv3f2iucyvo5u4", "node2", true),
     ]);
     let mock = Mock::start(vec![
-        ("GET /v1.51/nodes/nope", refused(404, "node nope not found")),
+        ("GET /v1.51/nodes/nope", error_response(404, "node nope not found")),
         ("GET /v1.51/nodes/v5bm", ok(nodes[1].clone())),
         ("GET /v1.51/nodes", ok(nodes)),
         ("GET /v1.51/info", ok(json!({"Swarm": {"NodeID": "v5bmodh5enjrv3f2iucyvo5u4"}}))),
@@ -287,7 +288,7 @@ fn nodes_are_listed_by_name_with_a_star() {
         mock.run(&["node", "ls", "--filter", "role=worker", "--format={{.Hostname}} {{.Status}}"]),
         "node2 Ready\nnode10 Ready\n[rc=0]\n"
     );
-    let filtered = mock.seen();
+    let filtered = mock.requests();
     let filtered = filtered.iter().rev().find(|request| request.line.contains("filters")).unwrap();
     assert!(filtered.line.contains("%7B%22role%22%3A%7B%22worker%22%3Atrue%7D%7D"));
     assert_eq!(
@@ -311,12 +312,12 @@ fn a_pull_shows_each_change_once() {
     ];
     let text: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
     let mock = Mock::start(vec![
-        ("fromImage=web&tag=1", Answer::Chunks(text.into_bytes())),
+        ("fromImage=web&tag=1", Response::Chunks(text.into_bytes())),
         (
             "tag=bad",
-            Answer::Chunks(b"{\"errorDetail\":{\"message\":\"no\"},\"error\":\"no\"}".to_vec()),
+            Response::Chunks(b"{\"errorDetail\":{\"message\":\"no\"},\"error\":\"no\"}".to_vec()),
         ),
-        ("tag=none", refused(404, "manifest unknown")),
+        ("tag=none", error_response(404, "manifest unknown")),
     ]);
     expect![[r#"
         1: Pulling from library/web
@@ -338,14 +339,14 @@ fn a_pull_shows_each_change_once() {
 #[test]
 fn an_archive_is_streamed_from_stdin() {
     let done = b"{\"stream\":\"Loaded image: web:1\\n\"}\n".to_vec();
-    let mock = Mock::start(vec![("POST /v1.51/images/load", Answer::Chunks(done))]);
+    let mock = Mock::start(vec![("POST /v1.51/images/load", Response::Chunks(done))]);
     let archive: Vec<u8> = (0..300_000u32).flat_map(u32::to_le_bytes).collect();
     let mut load = mock.command(&["load"]);
     let load = load.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = load.spawn().unwrap();
     child.stdin.take().unwrap().write_all(&archive).unwrap();
-    assert_eq!(shown(&child.wait_with_output().unwrap()), "Loaded image: web:1\n[rc=0]\n");
-    assert_eq!(mock.seen()[0].body, archive);
+    assert_eq!(format_output(&child.wait_with_output().unwrap()), "Loaded image: web:1\n[rc=0]\n");
+    assert_eq!(mock.requests()[0].body, archive);
     assert_eq!(
         mock.run(&["image", "load", "-i", "/nope.tar"]),
         "[stderr] open /nope.tar: no such file or directory\n[rc=1]\n"
@@ -356,9 +357,9 @@ fn an_archive_is_streamed_from_stdin() {
         mock.run(&["image", "load", "-i", "/etc"]),
         "[stderr] read /etc: is a directory\n[rc=1]\n"
     );
-    let folder = std::fs::File::open("/etc").unwrap();
-    let output = mock.command(&["load"]).stdin(folder).output().unwrap();
-    assert_eq!(shown(&output), "[stderr] read standard input: is a directory\n[rc=1]\n");
+    let dir = std::fs::File::open("/etc").unwrap();
+    let output = mock.command(&["load"]).stdin(dir).output().unwrap();
+    assert_eq!(format_output(&output), "[stderr] read standard input: is a directory\n[rc=1]\n");
 }
 
 #[test]
@@ -370,11 +371,11 @@ fn images_and_volumes() {
     let mock = Mock::start(vec![
         ("GET /v1.51/images/json", ok(image)),
         ("DELETE /v1.51/images/web", ok(json!([{"Untagged": "web:1"}, {"Deleted": "sha256:01"}]))),
-        ("DELETE /v1.51/images", refused(404, "No such image: nope")),
+        ("DELETE /v1.51/images", error_response(404, "No such image: nope")),
         ("/images/prune", ok(json!({"ImagesDeleted": null, "SpaceReclaimed": 0}))),
-        ("POST /v1.51/volumes/create", Answer::Json(201, json!({"Name": "data"}).to_string())),
+        ("POST /v1.51/volumes/create", Response::Json(201, json!({"Name": "data"}).to_string())),
         ("GET /v1.51/volumes", ok(json!({"Volumes": [{"Name": "data", "Driver": "local"}]}))),
-        ("DELETE /v1.51/volumes/data", Answer::Json(204, String::new())),
+        ("DELETE /v1.51/volumes/data", Response::Json(204, String::new())),
     ]);
     let table = mock.run(&["images"]);
     assert!(
@@ -395,24 +396,24 @@ fn images_and_volumes() {
         "no is the default"
     );
     assert_eq!(mock.run(&["volume", "create", "data", "--label=a=b"]), "data\n[rc=0]\n");
-    assert_eq!(mock.sent("/volumes/create")["Labels"], json!({"a": "b"}));
+    assert_eq!(mock.request_body("/volumes/create")["Labels"], json!({"a": "b"}));
     assert_eq!(mock.run(&["volume", "ls"]), "DRIVER    VOLUME NAME\nlocal     data\n[rc=0]\n");
     assert_eq!(mock.run(&["volume", "rm", "data"]), "data\n[rc=0]\n");
 }
 
 #[test]
 fn internal_subcommands_have_usage_text() {
-    for face in ["hello", "shim", "proxy"] {
-        let text = shown(&skep(&[face, "--help"]).output().unwrap());
-        assert!(text.starts_with("Usage: ") && text.contains(face), "{text}");
+    for subcommand in ["hello", "shim", "proxy"] {
+        let text = format_output(&skep(&[subcommand, "--help"]).output().unwrap());
+        assert!(text.starts_with("Usage: ") && text.contains(subcommand), "{text}");
         assert!(text.ends_with("[rc=0]\n") && !text.contains("[stderr]"), "{text}");
     }
 }
 
 #[test]
 fn init_checks_its_addresses_before_it_starts_a_daemon() {
-    let folder = std::env::temp_dir().join(format!("skep-init-{}", std::process::id()));
-    let root = folder.display().to_string();
+    let dir = std::env::temp_dir().join(format!("skep-init-{}", std::process::id()));
+    let root = dir.display().to_string();
     for (flags, expected) in [
         (
             ["--advertise-addr", "nope"],
@@ -427,9 +428,9 @@ fn init_checks_its_addresses_before_it_starts_a_daemon() {
         ),
     ] {
         let mut init = skep(&["init", "--exec-root", &root, "--data-root", &root]);
-        let text = shown(&init.args(flags).stdin(Stdio::null()).output().unwrap());
+        let text = format_output(&init.args(flags).stdin(Stdio::null()).output().unwrap());
         assert_eq!(text, expected);
-        assert!(!folder.exists(), "no daemon may be started");
+        assert!(!dir.exists(), "no daemon may be started");
     }
     check(
         &["init", "--exec-root", "run"],
@@ -443,14 +444,18 @@ fn init_checks_its_addresses_before_it_starts_a_daemon() {
 #[test]
 fn init_uses_the_daemon_of_its_exec_root() {
     let mock = Mock::start(vec![
-        ("/_ping", Answer::Json(200, "OK".to_owned())),
+        ("/_ping", Response::Json(200, "OK".to_owned())),
         ("POST /v1.51/swarm/init", ok(json!("v5bmodh5enjrv3f2iucyvo5u4"))),
     ]);
-    let folder = std::env::temp_dir().join(format!("skep-root-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    let link = folder.join("skep.sock");
+    let dir = std::env::temp_dir().join(format!("skep-root-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
+    let link = dir.join("skep.sock");
     std::os::unix::fs::symlink(mock.host().trim_start_matches("unix://"), &link).unwrap();
-    let output = skep(&["init", "--exec-root", &folder.display().to_string()]).output().unwrap();
-    std::fs::remove_dir_all(&folder).unwrap();
-    assert!(shown(&output).starts_with("Swarm initialized: "), "{}", shown(&output));
+    let output = skep(&["init", "--exec-root", &dir.display().to_string()]).output().unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
+    assert!(
+        format_output(&output).starts_with("Swarm initialized: "),
+        "{}",
+        format_output(&output)
+    );
 }

@@ -3,16 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::node::{Node, Said};
+use crate::node::{CommandOutput, Node};
 
 /// Returns every Docker CLI on this host: Debian's and those on `PATH`.
-pub(crate) fn all() -> Vec<PathBuf> {
+pub(crate) fn docker_clients() -> Vec<PathBuf> {
     let mut found: Vec<PathBuf> = Vec::new();
     found.extend(std::env::var_os("DOCKER_CLIENT").map(PathBuf::from));
     let unpacked = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools/docker.io/usr/bin/docker");
     found.push(PathBuf::from(unpacked));
     let path = std::env::var("PATH").unwrap_or_default();
-    found.extend(path.split(':').map(|folder| PathBuf::from(folder).join("docker")));
+    found.extend(path.split(':').map(|dir| PathBuf::from(dir).join("docker")));
     found.retain(|path| path.exists());
     found.dedup();
     assert!(!found.is_empty(), "no docker client found: tests/run.sh fetches Debian's");
@@ -35,7 +35,7 @@ impl Docker {
 
     /// Debian's client for a node; the one that `DOCKER_CLIENT` names, if it does.
     pub(crate) fn on(node: &Node) -> Self {
-        let client = all().swap_remove(0);
+        let client = docker_clients().swap_remove(0);
         Self::new(client, &node.socket(), &node.dir)
     }
 
@@ -49,26 +49,26 @@ impl Docker {
         command
     }
 
-    pub(crate) fn run(&self, arguments: &[&str]) -> Said {
-        Said::of(self.command(arguments).output().expect("docker"))
+    pub(crate) fn run(&self, arguments: &[&str]) -> CommandOutput {
+        CommandOutput::from_output(self.command(arguments).output().expect("docker"))
     }
 
     /// Standard output of a command that must succeed.
     pub(crate) fn ok(&self, arguments: &[&str]) -> String {
-        let said = self.run(arguments);
-        assert_eq!(said.code, 0, "{:?} {arguments:?}: {said:?}", self.client);
-        said.out
+        let output = self.run(arguments);
+        assert_eq!(output.code, 0, "{:?} {arguments:?}: {output:?}", self.client);
+        output.out
     }
 
     /// Standard error of a command that must fail with 1.
     pub(crate) fn fails(&self, arguments: &[&str]) -> String {
-        let said = self.run(arguments);
-        assert_eq!(said.code, 1, "{:?} {arguments:?}: {said:?}", self.client);
-        said.err
+        let output = self.run(arguments);
+        assert_eq!(output.code, 1, "{:?} {arguments:?}: {output:?}", self.client);
+        output.err
     }
 
     /// Spawns a long-running command with piped stdout.
-    pub(crate) fn begin(&self, arguments: &[&str]) -> Child {
+    pub(crate) fn spawn(&self, arguments: &[&str]) -> Child {
         let mut command = self.command(arguments);
         command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("docker")
     }

@@ -1,33 +1,33 @@
 //! Multi-node tests, with daemons in separate network namespaces on one bridge.
 
-mod chapter;
 mod faults;
 mod history;
+mod walkthrough;
 
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::node::{Node, must};
-use crate::effort::time_budget;
+use super::node::{Node, run_checked};
+use crate::budgets::time_budget;
 
-mod alone;
-mod crowd;
+mod address_change;
+mod discovery;
 mod exec;
 mod failover;
+mod isolated_worker;
 mod joins;
 mod lease;
+mod load_balancing;
 mod logs;
 mod mesh;
-mod moved;
-mod names;
 mod operator;
 mod private_registry;
 mod quorum;
 mod recovery;
 mod secrets;
 mod shutdown;
-mod still;
-mod unread;
+mod transient_faults;
+mod unreadable_records;
 mod volumes;
 
 /// Hosts connected by a bridge, which is removed with them.
@@ -39,24 +39,24 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Creates hosts with the addresses 10.9.0.1, 10.9.0.2, …; none is in a swarm.
     pub(crate) fn new(count: usize) -> Self {
-        Self::of((0..count).map(|_| Node::start()).collect())
+        Self::from_nodes((0..count).map(|_| Node::start()).collect())
     }
 
     /// Connects existing hosts.
-    pub(crate) fn of(nodes: Vec<Node>) -> Self {
+    pub(crate) fn from_nodes(nodes: Vec<Node>) -> Self {
         let bridge = format!("{}b", nodes[0].netns);
-        let ip = |words: &[&str]| must(Command::new("ip").args(words));
+        let ip = |args: &[&str]| run_checked(Command::new("ip").args(args));
         ip(&["netns", "add", &bridge]);
         ip(&["-n", &bridge, "link", "add", "br0", "type", "bridge"]);
         ip(&["-n", &bridge, "link", "set", "br0", "up"]);
         let cluster = Self { nodes, bridge };
-        (0..cluster.nodes.len()).for_each(|n| cluster.plug(n));
+        (0..cluster.nodes.len()).for_each(|n| cluster.attach_interface(n));
         cluster
     }
 
     /// Creates a host's interface. A power cut removes it.
-    fn plug(&self, n: usize) {
-        let ip = |words: &[&str]| must(Command::new("ip").args(words));
+    fn attach_interface(&self, n: usize) {
+        let ip = |args: &[&str]| run_checked(Command::new("ip").args(args));
         let (ns, bridge) = (self.nodes[n].netns.as_str(), self.bridge.as_str());
         let (port, address) = (format!("p{n}"), format!("{}/24", address(n)));
         ip(&[
@@ -70,24 +70,24 @@ impl Cluster {
     }
 
     /// Gives a host a new interface after a power cut, once the kernel has removed the old one.
-    fn replug(&self, n: usize) {
+    fn reattach_interface(&self, n: usize) {
         let show = ["-n", &self.bridge, "link", "show", &format!("p{n}")];
         self.nodes[n].wait("the old link is gone", || {
             (!Command::new("ip").args(show).output().expect("ip").status.success()).then_some(())
         });
-        self.plug(n);
+        self.attach_interface(n);
     }
 
     /// Initializes a swarm on the first host and joins the others with the given `roles`.
     pub(crate) fn swarm(roles: &[&str]) -> Self {
         let cluster = Self::new(roles.len() + 1);
         let first = &cluster.nodes[0];
-        let said = first.ok(&["init", "--advertise-addr", &address(0)]);
-        assert!(said.contains("skep join --token SWMTKN-1-"), "{said}");
+        let output = first.ok(&["init", "--advertise-addr", &address(0)]);
+        assert!(output.contains("skep join --token SWMTKN-1-"), "{output}");
         for (n, role) in roles.iter().enumerate() {
             let token = first.ok(&["join-token", "-q", role]);
-            let said = cluster.nodes[n + 1].ok(&["join", "--token", &token, &address(0)]);
-            assert_eq!(said, format!("This node joined a swarm as a {role}."));
+            let output = cluster.nodes[n + 1].ok(&["join", "--token", &token, &address(0)]);
+            assert_eq!(output, format!("This node joined a swarm as a {role}."));
         }
         first.wait("all are ready", || {
             (cluster.states(0).iter().filter(|(_, state)| state == "ready").count()
@@ -98,9 +98,9 @@ impl Cluster {
     }
 
     /// Sets a host's interface down or up.
-    pub(crate) fn link(&self, n: usize, state: &str) {
+    pub(crate) fn set_link(&self, n: usize, state: &str) {
         let port = format!("p{n}");
-        must(Command::new("ip").args(["-n", &self.bridge, "link", "set", &port, state]));
+        run_checked(Command::new("ip").args(["-n", &self.bridge, "link", "set", &port, state]));
     }
 
     /// Address and state of each node, as reported by node `n`.
@@ -118,20 +118,21 @@ impl Cluster {
     }
 
     /// Waits until one node reports another in `state`. Returns the elapsed time.
-    pub(crate) fn wait_state(&self, seen_by: usize, of: usize, state: &str) -> Duration {
-        let begun = Instant::now();
-        let wanted = (address(of), state.to_owned());
-        self.nodes[seen_by]
-            .wait(&format!("{wanted:?}"), || self.states(seen_by).contains(&wanted).then_some(()));
-        begun.elapsed()
+    pub(crate) fn wait_state(&self, observer: usize, target: usize, state: &str) -> Duration {
+        let start = Instant::now();
+        let expected = (address(target), state.to_owned());
+        self.nodes[observer].wait(&format!("{expected:?}"), || {
+            self.states(observer).contains(&expected).then_some(())
+        });
+        start.elapsed()
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.nodes.clear();
-        let gone = Command::new("ip").args(["netns", "del", &self.bridge]).status();
-        if !gone.is_ok_and(|status| status.success()) {
+        let removed = Command::new("ip").args(["netns", "del", &self.bridge]).status();
+        if !removed.is_ok_and(|status| status.success()) {
             eprintln!("cannot remove the bridge {}", self.bridge);
         }
     }
@@ -139,19 +140,20 @@ impl Drop for Cluster {
 
 impl Cluster {
     /// Gives a host another address, as DHCP does.
-    fn move_to(&self, n: usize, from: &str, to: &str) {
+    fn change_address(&self, n: usize, from: &str, to: &str) {
         let ns = self.nodes[n].netns.as_str();
-        let ip = |words: &[&str]| must(Command::new("ip").args(["-n", ns]).args(words));
+        let ip = |args: &[&str]| run_checked(Command::new("ip").args(["-n", ns]).args(args));
         ip(&["addr", "del", &format!("{from}/24"), "dev", "eth0"]);
         ip(&["addr", "add", &format!("{to}/24"), "dev", "eth0"]);
         ip(&["route", "replace", "default", "via", "10.9.0.254"]);
     }
 
     /// Waits until one node reports a node at an address as ready.
-    pub(crate) fn wait_ready_at(&self, seen_by: usize, at: &str) {
-        let wanted = (at.to_owned(), "ready".to_owned());
-        self.nodes[seen_by]
-            .wait(&format!("{wanted:?}"), || self.states(seen_by).contains(&wanted).then_some(()));
+    pub(crate) fn wait_ready_at(&self, observer: usize, at: &str) {
+        let expected = (at.to_owned(), "ready".to_owned());
+        self.nodes[observer].wait(&format!("{expected:?}"), || {
+            self.states(observer).contains(&expected).then_some(())
+        });
     }
 }
 
@@ -160,10 +162,10 @@ pub(crate) fn address(n: usize) -> String {
 }
 
 /// The nodes that run the service's tasks, excluding tasks that are being stopped.
-fn homes(node: &Node, service: &str) -> Vec<String> {
+fn task_nodes(node: &Node, service: &str) -> Vec<String> {
     let tasks = node.tasks(service, "running").into_iter();
-    let wanted = tasks.filter(|task| task["DesiredState"] == "running");
-    wanted.map(|task| task["NodeID"].as_str().unwrap_or_default().to_owned()).collect()
+    let desired = tasks.filter(|task| task["DesiredState"] == "running");
+    desired.map(|task| task["NodeID"].as_str().unwrap_or_default().to_owned()).collect()
 }
 
 #[test]
@@ -172,23 +174,23 @@ fn a_service_spreads_over_three_nodes_and_leaves_one_that_is_cut_off() {
     let first = &cluster.nodes[0];
     first.ok(&["service", "create", "--detach", "--name", "web", "--replicas", "6", "skep/hello"]);
     first.wait_running("web", 6);
-    let mut homes_then = homes(first, "web");
-    homes_then.sort();
+    let mut placement = task_nodes(first, "web");
+    placement.sort();
     let mut ids: Vec<String> = (0..3).flat_map(|n| [cluster.id(n), cluster.id(n)]).collect();
     ids.sort();
-    assert_eq!(homes_then, ids, "two on each");
+    assert_eq!(placement, ids, "two on each");
     let refused = cluster.nodes[1].fails(&["node", "ls"]);
     assert!(refused.err.contains("Worker nodes can't be used to view"), "{refused:?}");
 
-    cluster.link(2, "down");
-    let took = cluster.wait_state(0, 2, "down");
-    time_budget(took, Duration::from_secs(10));
-    let cut = cluster.id(2);
+    cluster.set_link(2, "down");
+    let elapsed = cluster.wait_state(0, 2, "down");
+    time_budget(elapsed, Duration::from_secs(10));
+    let isolated = cluster.id(2);
     first.wait("six tasks run on the other nodes", || {
-        let homes = homes(first, "web");
-        (homes.len() == 6 && !homes.contains(&cut)).then_some(())
+        let node_ids = task_nodes(first, "web");
+        (node_ids.len() == 6 && !node_ids.contains(&isolated)).then_some(())
     });
-    cluster.link(2, "up");
+    cluster.set_link(2, "up");
     cluster.wait_state(0, 2, "ready");
     first.wait("each slot has one task", || {
         (first.tasks("web", "running").len() == 6).then_some(())
@@ -203,11 +205,12 @@ fn managers_survive_leader_loss_and_all_accept_writes() {
     cluster.nodes[2].ok(&create);
     cluster.nodes[0].wait_running("web", 1);
     cluster.nodes[0].kill_daemon();
-    let begun = Instant::now();
+    let start = Instant::now();
     cluster.nodes[1].ok(&["service", "update", "--detach", "--label-add", "a=b", "web"]);
-    time_budget(begun.elapsed(), Duration::from_secs(10));
-    let seen = cluster.nodes[2].ok(&["service", "inspect", "--format", "{{.Spec.Labels}}", "web"]);
-    assert!(seen.contains("a:b"), "{seen}");
+    time_budget(start.elapsed(), Duration::from_secs(10));
+    let labels =
+        cluster.nodes[2].ok(&["service", "inspect", "--format", "{{.Spec.Labels}}", "web"]);
+    assert!(labels.contains("a:b"), "{labels}");
     cluster.nodes[0].start_daemon();
     cluster.wait_state(0, 0, "ready");
 
@@ -236,8 +239,8 @@ fn a_node_becomes_a_manager_and_a_worker_again() {
     first.ok(&["service", "create", "--detach", "--name", "web", "--mode", "global", "skep/hello"]);
     let running = first.wait_running("web", 2);
     for _round in 0..2 {
-        let said = first.ok(&["node", "promote", &id]);
-        assert_eq!(said, format!("Node {id} promoted to a manager in the swarm."));
+        let output = first.ok(&["node", "promote", &id]);
+        assert_eq!(output, format!("Node {id} promoted to a manager in the swarm."));
         second.wait("the node is a manager", || {
             (second.api("/info")["Swarm"]["ControlAvailable"] == true
                 && second.skep(&["node", "ls"]).code == 0)
@@ -267,28 +270,28 @@ fn failed_join_reports_the_reason_and_leaves_no_state() {
     let token = first.ok(&["join-token", "-q", "worker"]);
     let other = if token.ends_with('0') { '1' } else { '0' };
     let wrong = format!("{}{other}", &token[..token.len() - 1]);
-    let cut = &token[..40];
-    let nobody = "10.9.0.77:2377";
+    let truncated = &token[..40];
+    let unreachable = "10.9.0.77:2377";
     let closed = format!("{}:2378", address(0));
-    let first_at = address(0);
-    for (token, at, why) in [
-        (cut, first_at.as_str(), "its end is missing"),
-        (wrong.as_str(), first_at.as_str(), "the join token is not valid any more"),
-        (token.as_str(), nobody, "does not answer"),
+    let manager_addr = address(0);
+    for (token, at, reason) in [
+        (truncated, manager_addr.as_str(), "its end is missing"),
+        (wrong.as_str(), manager_addr.as_str(), "the join token is not valid any more"),
+        (token.as_str(), unreachable, "does not answer"),
         (token.as_str(), closed.as_str(), "cannot connect"),
         (token.as_str(), "no such host", "invalid address"),
     ] {
-        let begun = Instant::now();
-        let said = second.fails(&["join", "--token", token, at]);
-        assert!(said.err.contains(why), "{said:?}");
-        time_budget(begun.elapsed(), Duration::from_secs(20));
+        let start = Instant::now();
+        let output = second.fails(&["join", "--token", token, at]);
+        assert!(output.err.contains(reason), "{output:?}");
+        time_budget(start.elapsed(), Duration::from_secs(20));
         for file in ["identity", "certificate", "managers"] {
             assert!(!second.data_root().join("node").join(file).exists(), "{file}");
         }
     }
     first.ok(&["join-token", "--rotate", "-q", "worker"]);
-    let said = second.fails(&["join", "--token", &token, &address(0)]);
-    assert!(said.err.contains("not valid any more"), "{said:?}");
+    let output = second.fails(&["join", "--token", &token, &address(0)]);
+    assert!(output.err.contains("not valid any more"), "{output:?}");
     assert_eq!(cluster.states(0).len(), 1, "failed joins must not register a node");
     let token = first.ok(&["join-token", "-q", "worker"]);
     second.ok(&["join", "--token", &token, &address(0)]);
@@ -303,10 +306,10 @@ fn nodes_whose_addresses_change_are_found_again() {
     cluster.nodes[0].ok(&create);
     cluster.nodes[0].wait_running("web", 3);
     // A worker reports its new address itself.
-    cluster.move_to(1, "10.9.0.2", "10.9.0.102");
+    cluster.change_address(1, "10.9.0.2", "10.9.0.102");
     cluster.wait_ready_at(0, "10.9.0.102");
     // When the only manager moves, workers can find it only through gossip.
-    cluster.move_to(0, "10.9.0.1", "10.9.0.101");
+    cluster.change_address(0, "10.9.0.1", "10.9.0.101");
     for at in ["10.9.0.101", "10.9.0.102", "10.9.0.3"] {
         cluster.wait_ready_at(0, at);
     }
@@ -317,13 +320,13 @@ fn nodes_whose_addresses_change_are_found_again() {
     // persisted another node's address.
     let file = cluster.nodes[2].data_root().join("node/gossip");
     cluster.nodes[2].wait("the other worker's address is persisted", || {
-        let kept = std::fs::read(&file).ok()?;
-        kept.windows(4).any(|it| it == [10, 9, 0, 102]).then_some(())
+        let stored = std::fs::read(&file).ok()?;
+        stored.windows(4).any(|it| it == [10, 9, 0, 102]).then_some(())
     });
     cluster.nodes[2].stop_daemon();
-    cluster.move_to(0, "10.9.0.101", "10.9.0.111");
+    cluster.change_address(0, "10.9.0.101", "10.9.0.111");
     cluster.wait_ready_at(0, "10.9.0.102");
-    cluster.move_to(2, "10.9.0.3", "10.9.0.103");
+    cluster.change_address(2, "10.9.0.3", "10.9.0.103");
     cluster.nodes[2].start_daemon();
     cluster.wait_ready_at(0, "10.9.0.103");
     assert_eq!(cluster.states(0).len(), 3, "a node was removed or rejoined");
@@ -336,7 +339,7 @@ fn leader_or_follower_can_change_address() {
     let cluster = Cluster::swarm(&["manager", "manager"]);
     for n in 0..3 {
         let (from, to) = (address(n), format!("10.9.0.10{}", n + 1));
-        cluster.move_to(n, &from, &to);
+        cluster.change_address(n, &from, &to);
         let other = (n + 1) % 3;
         cluster.wait_ready_at(other, &to);
         cluster.nodes[n].ok(&[
@@ -366,13 +369,13 @@ fn node_reachable_only_by_peers_is_not_marked_down() {
         add rule inet cut in ip saddr 10.9.0.3 drop
         add chain inet cut out { type filter hook output priority -10; }
         add rule inet cut out ip daddr 10.9.0.3 drop";
-    let begun = Instant::now();
-    must(first.command("nft").arg(rules));
+    let start = Instant::now();
+    run_checked(first.command("nft").arg(rules));
     cluster.wait_state(0, 2, "unknown");
     cluster.wait_state(0, 2, "down");
-    let took = begun.elapsed();
-    assert!(took > Duration::from_secs(8), "down after {took:?}: only its own link is cut");
-    must(first.command("nft").args(["delete", "table", "inet", "cut"]));
+    let elapsed = start.elapsed();
+    assert!(elapsed > Duration::from_secs(8), "down after {elapsed:?}: only its own link is cut");
+    run_checked(first.command("nft").args(["delete", "table", "inet", "cut"]));
     cluster.wait_state(0, 2, "ready");
 }
 
@@ -382,14 +385,14 @@ fn firewalled_host_is_not_marked_down_when_its_daemon_stops() {
     let rules = "add table inet cut
         add chain inet cut in { type filter hook input priority -10; }
         add rule inet cut in tcp dport 2377 drop";
-    must(cluster.nodes[1].command("nft").arg(rules));
-    let begun = Instant::now();
+    run_checked(cluster.nodes[1].command("nft").arg(rules));
+    let start = Instant::now();
     cluster.nodes[1].kill_daemon();
     cluster.wait_state(0, 1, "unknown");
     cluster.wait_state(0, 1, "down");
-    let took = begun.elapsed();
-    assert!(took > Duration::from_secs(8), "down after {took:?}: its containers still run");
-    must(cluster.nodes[1].command("nft").args(["delete", "table", "inet", "cut"]));
+    let elapsed = start.elapsed();
+    assert!(elapsed > Duration::from_secs(8), "down after {elapsed:?}: its containers still run");
+    run_checked(cluster.nodes[1].command("nft").args(["delete", "table", "inet", "cut"]));
 }
 
 #[test]
@@ -414,7 +417,7 @@ fn daemon_can_be_stopped_during_a_join() {
         nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET).expect("setns");
         std::net::TcpListener::bind("10.9.0.1:2377").expect("listener")
     });
-    let silent = listen.join().expect("listener");
+    let listener = listen.join().expect("listener");
     let token = format!("SWMTKN-1-{}-{}", "0".repeat(50), "0".repeat(25));
     let mut join = cluster.nodes[0]
         .command(super::node::SKEP)
@@ -422,13 +425,13 @@ fn daemon_can_be_stopped_during_a_join() {
         .spawn()
         .expect("join");
     // An `init` before the join has started would succeed.
-    silent.set_nonblocking(true).expect("listener");
-    let _connection = cluster.nodes[0].wait("the daemon connects", || silent.accept().ok());
+    listener.set_nonblocking(true).expect("listener");
+    let _connection = cluster.nodes[0].wait("the daemon connects", || listener.accept().ok());
     let refused = cluster.nodes[0].fails(&["init", "--advertise-addr", "10.9.0.1:2379"]);
     assert!(refused.err.contains("is already joining a swarm"), "{refused:?}");
-    let begun = Instant::now();
+    let start = Instant::now();
     cluster.nodes[0].stop_daemon();
-    time_budget(begun.elapsed(), Duration::from_secs(5));
+    time_budget(start.elapsed(), Duration::from_secs(5));
     join.wait().expect("join");
-    drop(silent);
+    drop(listener);
 }

@@ -15,12 +15,12 @@ fn demo(name: &str, clean: bool) -> (bool, String, String) {
 }
 
 /// Removes the demo however the test ends.
-struct Cleaned(String);
+struct CleanupGuard(String);
 
-impl Drop for Cleaned {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        let (done, _, error) = demo(&self.0, true);
-        if !done {
+        let (succeeded, _, error) = demo(&self.0, true);
+        if !succeeded {
             eprintln!("cannot remove the demo {}: {error}", self.0);
         }
     }
@@ -29,9 +29,9 @@ impl Drop for Cleaned {
 #[test]
 fn demo_completes_and_cleans_up() {
     let name = format!("skdt{}", std::process::id());
-    let cleaned = Cleaned(name.clone());
-    let (done, said, error) = demo(&name, false);
-    assert!(done, "{said}\n{error}");
+    let guard = CleanupGuard(name.clone());
+    let (succeeded, stdout, error) = demo(&name, false);
+    assert!(succeeded, "{stdout}\n{error}");
     for part in [
         "This node joined a swarm as a worker.",
         "http://10.9.0.3/ responds: Hello from ",
@@ -42,15 +42,15 @@ fn demo_completes_and_cleans_up() {
         "(accepted after ",
         "The demo nodes are still running.",
     ] {
-        assert!(said.contains(part), "{part} is missing in:\n{said}");
+        assert!(stdout.contains(part), "{part} is missing in:\n{stdout}");
     }
-    let (again, _, error) = demo(&name, false);
-    assert!(!again && error.contains("already exists"), "{error}");
-    drop(cleaned);
-    for left in [format!("/run/{name}"), format!("/var/lib/{name}"), format!("/run/netns/{name}-1")]
+    let (rerun_succeeded, _, error) = demo(&name, false);
+    assert!(!rerun_succeeded && error.contains("already exists"), "{error}");
+    drop(guard);
+    for path in [format!("/run/{name}"), format!("/var/lib/{name}"), format!("/run/netns/{name}-1")]
     {
-        assert!(!Path::new(&left).exists(), "{left} was not removed");
+        assert!(!Path::new(&path).exists(), "{path} was not removed");
     }
-    let (done, _, error) = demo("no/such name", true);
-    assert!(!done && error.contains("use at most 20"), "{error}");
+    let (succeeded, _, error) = demo("no/such name", true);
+    assert!(!succeeded && error.contains("use at most 20"), "{error}");
 }

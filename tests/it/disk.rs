@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+mod corruption;
 mod crash;
-mod damage;
-mod machine;
 #[path = "../sim/mem_disk.rs"]
 mod mem_disk;
+mod real_fs;
 
-use skep::host::disk::{LogKey, Wal, ledger};
+use skep::host::disk::{LogKey, Wal, state_file};
 use skep::model::cluster::FEATURE_LEVEL;
 use skep::model::wire::{Entry, HardState, Kind, LogRecord};
 
@@ -33,13 +33,13 @@ impl Drop for TempDir {
     }
 }
 
-fn entry_of(index: u64, term: u64) -> Entry {
+fn raw_entry(index: u64, term: u64) -> Entry {
     let data = format!("entry {index} of term {term}").into_bytes();
     Entry { term, index, data }
 }
 
 fn entry(index: u64, term: u64) -> LogRecord {
-    LogRecord::Entry(entry_of(index, term))
+    LogRecord::Entry(raw_entry(index, term))
 }
 
 #[test]
@@ -48,12 +48,12 @@ fn log_survives_restarts_snapshots_and_compaction() {
     let key = LogKey::new([3; 32]);
     let mut entries = Vec::new();
     for round in 1..=4u64 {
-        let (mut wal, found) = Wal::open(&dir.0, &key).unwrap();
-        assert_eq!(found.cut, None);
-        let snapshot = found.snapshot.as_ref().map_or(0, |s| s.index);
-        let want: Vec<_> = entries.iter().filter(|e: &&Entry| e.index > snapshot).collect();
-        assert_eq!(found.entries.iter().collect::<Vec<_>>(), want);
-        assert_eq!(found.hard_state.term, round - 1);
+        let (mut wal, recovered) = Wal::open(&dir.0, &key).unwrap();
+        assert_eq!(recovered.torn_tail, None);
+        let snapshot = recovered.snapshot.as_ref().map_or(0, |s| s.index);
+        let expected: Vec<_> = entries.iter().filter(|e: &&Entry| e.index > snapshot).collect();
+        assert_eq!(recovered.entries.iter().collect::<Vec<_>>(), expected);
+        assert_eq!(recovered.hard_state.term, round - 1);
         for index in round * 10 - 9..=round * 10 {
             wal.append(&[entry(index, round)]).unwrap();
             let LogRecord::Entry(entry) = entry(index, round) else { unreachable!() };
@@ -66,9 +66,9 @@ fn log_survives_restarts_snapshots_and_compaction() {
         wal.compact(through).unwrap();
         assert!(wal.segments() <= 3, "{}", wal.segments());
     }
-    let (_, found) = Wal::open(&dir.0, &key).unwrap();
-    assert_eq!(found.snapshot.unwrap().data, b"store 35");
-    assert_eq!(found.entries.len(), 5);
+    let (_, recovered) = Wal::open(&dir.0, &key).unwrap();
+    assert_eq!(recovered.snapshot.unwrap().data, b"store 35");
+    assert_eq!(recovered.entries.len(), 5);
 }
 
 #[test]
@@ -79,33 +79,36 @@ fn downgrade_works_until_the_feature_level_is_raised() {
     let (mut wal, _) = Wal::open(&dir.0, &key).unwrap();
     wal.append(&[entry(1, 1), entry(2, 1)]).unwrap();
     wal.save_snapshot(1, 1, b"store").unwrap();
-    let (mut wal, found) = Wal::open(&dir.0, &key).unwrap();
-    assert_eq!(found.entries, [entry_of(2, 1)]);
+    let (mut wal, recovered) = Wal::open(&dir.0, &key).unwrap();
+    assert_eq!(recovered.entries, [raw_entry(2, 1)]);
     // A snapshot alone is enough, because falling back to the previous one would give a different
     // state.
     wal.set_feature_level(newer);
     wal.save_snapshot(2, 1, b"newer store").unwrap();
-    refused(&dir, &key, "snapshot-");
+    assert_open_fails(&dir, &key, "snapshot-");
     wal.append(&[entry(3, 1)]).unwrap();
-    refused(&dir, &key, "wal-00000002-");
+    assert_open_fails(&dir, &key, "wal-00000002-");
 }
 
-fn refused(dir: &TempDir, key: &LogKey, file: &str) {
+fn assert_open_fails(dir: &TempDir, key: &LogKey, file: &str) {
     let error = Wal::open(&dir.0, key).unwrap_err();
     let text = error.to_string();
     let file = format!("{}/{file}", dir.0.display());
     assert!(text.starts_with(&file) && text.contains("reinstall that release"), "{text}");
     let source = std::error::Error::source(&error).unwrap().to_string();
-    assert_eq!(source, format!("feature level {} is not supported by this release", FEATURE_LEVEL + 1));
+    assert_eq!(
+        source,
+        format!("feature level {} is not supported by this release", FEATURE_LEVEL + 1)
+    );
 }
 
 #[test]
 fn corrupt_or_truncated_state_file_is_rejected() {
     let dir = TempDir::new();
     let path = dir.0.join("state");
-    ledger::write_keeping_previous(&path, Kind::NODE, 1, "old").unwrap();
-    ledger::write_keeping_previous(&path, Kind::NODE, 1, "new").unwrap();
-    let read = || ledger::read::<String>(&path, Kind::NODE, 1);
+    state_file::write_with_backup(&path, Kind::NODE, 1, "old").unwrap();
+    state_file::write_with_backup(&path, Kind::NODE, 1, "new").unwrap();
+    let read = || state_file::read::<String>(&path, Kind::NODE, 1);
     assert_eq!(read().unwrap().as_deref(), Some("new"));
     let good = std::fs::read(&path).unwrap();
     for at in 0..good.len() {
@@ -118,25 +121,27 @@ fn corrupt_or_truncated_state_file_is_rejected() {
         }
         std::fs::write(&path, &good[..at]).unwrap();
         assert!(read().is_err(), "{at} bytes");
-        let found = ledger::read_with_previous::<String>(&path, Kind::NODE, 1).unwrap().unwrap();
-        assert_eq!(found.value, "old");
-        assert!(found.from_previous.unwrap().contains("damaged"));
+        let recovered =
+            state_file::read_with_backup::<String>(&path, Kind::NODE, 1).unwrap().unwrap();
+        assert_eq!(recovered.value, "old");
+        assert!(recovered.primary_error.unwrap().contains("damaged"));
     }
-    for what in ["newer version", "directory"] {
-        if what == "directory" {
+    for case in ["newer version", "directory"] {
+        if case == "directory" {
             std::fs::remove_file(&path).unwrap();
             std::fs::create_dir(&path).unwrap();
         } else {
-            ledger::write(&path, Kind::NODE, 2, "newer").unwrap();
+            state_file::write(&path, Kind::NODE, 2, "newer").unwrap();
         }
-        let found = ledger::read_with_previous::<String>(&path, Kind::NODE, 1).unwrap().unwrap();
-        assert_eq!(found.value, "old", "{what}");
+        let recovered =
+            state_file::read_with_backup::<String>(&path, Kind::NODE, 1).unwrap().unwrap();
+        assert_eq!(recovered.value, "old", "{case}");
     }
     std::fs::remove_dir(&path).unwrap();
     let longer = [&good[..], b"x"].concat();
     std::fs::write(&path, longer).unwrap();
     assert!(read().is_err());
-    ledger::write_keeping_previous(&path, Kind::NODE, 1, "newer").unwrap();
+    state_file::write_with_backup(&path, Kind::NODE, 1, "newer").unwrap();
     std::fs::remove_file(&path).unwrap();
     assert_eq!(read().unwrap(), None);
 }

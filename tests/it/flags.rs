@@ -20,9 +20,9 @@ fn flags_are_applied_to_the_container() {
         --sysctl net.ipv4.ip_unprivileged_port_start=7 --cap-add NET_ADMIN --cap-drop CHOWN \
         --mount type=tmpfs,target=/scratch --host db:192.0.2.7 --dns 192.0.2.9 \
         --device /dev/zero:/dev/mine --restart-condition none";
-    let words = ["service", "create", "-q", "-d"].into_iter().chain(flags.split_whitespace());
-    let words: Vec<&str> = words.chain(["busybox:1", "sh", "-c", SCRIPT]).collect();
-    node.ok(&words);
+    let args = ["service", "create", "-q", "-d"].into_iter().chain(flags.split_whitespace());
+    let args: Vec<&str> = args.chain(["busybox:1", "sh", "-c", SCRIPT]).collect();
+    node.ok(&args);
     let text = node.wait("the script finishes", || {
         let text = node.ok(&["service", "logs", "--raw", "all"]);
         text.ends_with("\nend").then_some(text)
@@ -51,8 +51,8 @@ fn flags_are_applied_to_the_container() {
 fn the_options_of_docker_run_are_set_shown_and_removed() {
     let node = Node::swarm();
     node.load_busybox("busybox:1");
-    let run = |words: &str, tail: &[&str]| {
-        node.ok(&words.split_whitespace().chain(tail.iter().copied()).collect::<Vec<_>>())
+    let run = |args: &str, tail: &[&str]| {
+        node.ok(&args.split_whitespace().chain(tail.iter().copied()).collect::<Vec<_>>())
     };
     let env = node.dir.join("saved.env");
     std::fs::write(&env, b"\xef\xbb\xbf# f\xfcr\rexport A=b\r").unwrap();
@@ -66,13 +66,13 @@ fn the_options_of_docker_run_are_set_shown_and_removed() {
     );
     std::fs::write(&env, "A='b'").unwrap();
     let create = ["service", "create", "-d", "--replicas", "0", "--env-file"];
-    let said = node.skep(&[&create[..], &[env.to_str().unwrap(), "skep/hello"]].concat());
-    assert!(said.code == 0 && said.err.contains("\"A\" includes its quotes"), "{said:?}");
+    let output = node.skep(&[&create[..], &[env.to_str().unwrap(), "skep/hello"]].concat());
+    assert!(output.code == 0 && output.err.contains("\"A\" includes its quotes"), "{output:?}");
     let wait_for = |line: &str| {
         node.wait(line, || run("service logs --raw all", &[]).contains(line).then_some(()));
     };
     wait_for("1 b lo Seccomp: 0");
-    let shown = [
+    let expected = [
         " Privileged:\ttrue\n",
         " SecurityOpt:\tno-new-privileges, seccomp=unconfined\n",
         " PidMode:\thost\n",
@@ -84,7 +84,7 @@ fn the_options_of_docker_run_are_set_shown_and_removed() {
         "Networks: none\n",
     ];
     let pretty = run("service inspect --pretty all", &[]);
-    assert!(shown.iter().all(|line| pretty.contains(line)), "{pretty}");
+    assert!(expected.iter().all(|line| pretty.contains(line)), "{pretty}");
 
     run(
         "service update -qd --env-add V=2 --network-rm none --network-add bridge \
@@ -94,7 +94,7 @@ fn the_options_of_docker_run_are_set_shown_and_removed() {
     );
     wait_for("2 b eth0 lo Seccomp: 2");
     let pretty = run("service inspect --pretty all", &[]);
-    let mut names = shown[..8].iter().filter_map(|line| line.split('\t').next());
+    let mut names = expected[..8].iter().filter_map(|line| line.split('\t').next());
     assert!(
         !names.any(|it| pretty.contains(it)) && pretty.contains("Networks: bridge"),
         "{pretty}"
@@ -108,14 +108,15 @@ fn unspecified_published_port_is_assigned_and_listed() {
     node.ok(&[&create[..], &["every", "--publish", "80", "skep/hello"]].concat());
     node.ok(&[&create[..], &["own", "--publish", "mode=host,target=80", "skep/hello"]].concat());
     node.wait_running("own", 1);
-    for (command, name, own) in [("ls", "every", 30_000..=32_767), ("ps", "own", 32_768..=65_535)] {
+    for (command, name, range) in [("ls", "every", 30_000..=32_767), ("ps", "own", 32_768..=65_535)]
+    {
         let filter = format!("name={name}");
-        let words = if command == "ls" { vec!["-f", &filter] } else { vec![name] };
-        let table = [&["service", command, "--format", "{{.Ports}}"], &words[..]].concat();
+        let args = if command == "ls" { vec!["-f", &filter] } else { vec![name] };
+        let table = [&["service", command, "--format", "{{.Ports}}"], &args[..]].concat();
         let table = node.ok(&table);
         let port = table.strip_prefix("*:").and_then(|text| text.strip_suffix("->80/tcp"));
         let port: u16 = port.and_then(|it| it.parse().ok()).unwrap_or_else(|| panic!("{table:?}"));
-        assert!(own.contains(&port), "{name}: {port}");
+        assert!(range.contains(&port), "{name}: {port}");
         node.wait("a response", || node.get(&format!("127.0.0.1:{port}")));
     }
 }
@@ -127,43 +128,43 @@ fn generic_resource_is_assigned_to_one_task_at_a_time() {
     node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
     node.load_busybox("busybox:1");
     let create = |name: &str, reserved: &str| {
-        let words =
+        let args =
             ["service", "create", "-q", "-d", "--name", name, "--generic-resource", reserved];
         let device = ["--device", "/dev/null", "busybox:1", "sh", "-c"];
         let script = "echo $DOCKER_RESOURCE_CAM $DOCKER_RESOURCE_SSD; sleep 1000";
-        node.ok(&[&words[..], &device, &[script]].concat());
+        node.ok(&[&args[..], &device, &[script]].concat());
     };
     create("one", "cam=1");
     create("disks", "ssd=2");
-    let told = |name: &str| {
+    let read_log = |name: &str| {
         node.wait("the task logs its resources", || {
             let text = node.ok(&["service", "logs", "--raw", name]);
             (!text.is_empty()).then_some(text)
         })
     };
-    assert_eq!((told("one").as_str(), told("disks").as_str()), ("front", "2"));
+    assert_eq!((read_log("one").as_str(), read_log("disks").as_str()), ("front", "2"));
     create("two", "cam=1");
     node.wait("the second task is pending", || {
         let table = node.ok(&["service", "ps", "--no-trunc", "two"]);
         table.contains("insufficient resources on 1 node").then_some(())
     });
     node.ok(&["service", "update", "-q", "-d", "--generic-resource-rm", "cam", "one"]);
-    assert_eq!(told("two"), "front");
+    assert_eq!(read_log("two"), "front");
 }
 
 /// A device node on the host, removed on drop.
-struct Plugged(String);
+struct TestDevice(String);
 
-impl Plugged {
+impl TestDevice {
     fn new() -> Self {
         let path = format!("/dev/skep-test-{}", std::process::id());
-        let made = Command::new("mknod").args([&path, "c", "1", "3"]).status();
-        assert!(made.expect("mknod").success());
+        let status = Command::new("mknod").args([&path, "c", "1", "3"]).status();
+        assert!(status.expect("mknod").success());
         Self(path)
     }
 }
 
-impl Drop for Plugged {
+impl Drop for TestDevice {
     fn drop(&mut self) {
         std::fs::remove_file(&self.0).expect("the device");
     }
@@ -175,15 +176,15 @@ fn scheduling_follows_device_hotplug() {
     let path = format!("/dev/skep-test-{}", std::process::id());
     let create = ["service", "create", "-q", "-d", "--name", "cam", "--device", &path];
     node.ok(&[&create[..], &["skep/hello"]].concat());
-    let waits = || {
+    let wait_pending = || {
         node.wait("the missing device is reported", || {
             let table = node.ok(&["service", "ps", "--no-trunc", "cam"]);
             table.contains("device not available on 1 node").then_some(())
         });
     };
-    waits();
-    let plugged = Plugged::new();
+    wait_pending();
+    let device = TestDevice::new();
     node.wait_running("cam", 1);
-    drop(plugged);
-    waits();
+    drop(device);
+    wait_pending();
 }

@@ -3,9 +3,9 @@
 
 mod archive;
 mod crash;
-mod fake;
-mod hostile;
 mod load;
+mod malformed;
+mod mock_registry;
 mod pull;
 mod redirect;
 mod registry;
@@ -24,9 +24,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use skep::host::images::{ImageStore, Limits, Platform, RegistryConfig};
 
 /// A temporary directory, removed on drop.
-struct Dir(PathBuf);
+struct TempDir(PathBuf);
 
-impl Dir {
+impl TempDir {
     fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -41,7 +41,7 @@ impl Dir {
     }
 }
 
-impl Drop for Dir {
+impl Drop for TempDir {
     fn drop(&mut self) {
         fs::remove_dir_all(&self.0).unwrap();
     }
@@ -70,7 +70,7 @@ fn open(root: &Path) -> ImageStore {
 }
 
 /// Builds a two-layer OCI layout `layout:latest` with umoci from Debian's static busybox.
-fn busybox_layout(dir: &Dir) -> String {
+fn busybox_layout(dir: &TempDir) -> String {
     let layout = dir.path("layout").display().to_string();
     let image = format!("{layout}:latest");
     if Path::new(&layout).exists() {
@@ -111,7 +111,7 @@ fn busybox_layout(dir: &Dir) -> String {
 
 /// Lists every file in a store with its size. A failed operation must not change this list.
 fn inventory(root: &Path) -> BTreeMap<PathBuf, u64> {
-    let mut found = BTreeMap::new();
+    let mut files = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
     while let Some(directory) = pending.pop() {
         for item in fs::read_dir(&directory).unwrap() {
@@ -121,8 +121,8 @@ fn inventory(root: &Path) -> BTreeMap<PathBuf, u64> {
                 pending.push(path.clone());
             }
             let bytes = if meta.is_file() { meta.size() } else { 0 };
-            found.insert(path, bytes);
+            files.insert(path, bytes);
         }
     }
-    found
+    files
 }

@@ -17,7 +17,7 @@ fn images_and_volumes_are_filtered() {
         names
     };
     let (old, new) = ("busybox", "skep/hello");
-    for (filters, want) in [
+    for (filters, expected) in [
         (&["reference=busy*"][..], &[old][..]),
         (&["dangling=true"], &[]),
         (&["dangling=false"], &[old, new]),
@@ -28,7 +28,7 @@ fn images_and_volumes_are_filtered() {
         (&["until=1577836800"], &[]),
         (&["label=nope"], &[]),
     ] {
-        assert_eq!(images(filters), want, "{filters:?}");
+        assert_eq!(images(filters), expected, "{filters:?}");
     }
     assert!(node.fails(&["image", "ls", "-f", "before=nope"]).err.contains("No such image: nope"));
     assert!(node.fails(&["image", "ls", "-f", "until=soon"]).err.contains("until=[soon]"));
@@ -38,10 +38,10 @@ fn images_and_volumes_are_filtered() {
     node.ok(&[&create[..], &["--mount", "source=data,target=/data", "skep/hello"]].concat());
     node.wait_running("web", 1);
     let volumes = |filter: &str| {
-        let said = node.ok(&["volume", "ls", "-q", "-f", filter]);
-        said.lines().map(str::to_owned).collect::<Vec<_>>()
+        let output = node.ok(&["volume", "ls", "-q", "-f", filter]);
+        output.lines().map(str::to_owned).collect::<Vec<_>>()
     };
-    for (filter, want) in [
+    for (filter, expected) in [
         ("dangling=true", &["spare"][..]),
         ("dangling=false", &["data"]),
         ("dangling=0", &["data"]),
@@ -53,7 +53,7 @@ fn images_and_volumes_are_filtered() {
         ("driver=local", &["data", "spare"]),
         ("driver=nfs", &[]),
     ] {
-        assert_eq!(volumes(filter), want, "{filter}");
+        assert_eq!(volumes(filter), expected, "{filter}");
     }
     assert!(node.fails(&["volume", "ls", "-f", "dangling=x"]).err.contains("dangling=[x]"));
 
@@ -68,12 +68,12 @@ fn images_and_volumes_are_filtered() {
 #[test]
 fn a_pull_may_name_its_platform() {
     let node = Node::start();
-    let own = match std::env::consts::ARCH {
+    let host_platform = match std::env::consts::ARCH {
         "x86_64" => "linux/amd64",
         "aarch64" => "linux/arm64",
         other => other,
     };
-    node.ok(&["pull", "-q", "--platform", own, "skep/hello"]);
+    node.ok(&["pull", "-q", "--platform", host_platform, "skep/hello"]);
     let other = node.fails(&["pull", "--platform", "linux/s390x", "skep/hello"]);
     assert!(other.err.contains("does not match the specified platform (linux/s390x)"), "{other:?}");
     let bad = node.fails(&["pull", "--platform", "a/b/c/d", "skep/hello"]);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::busybox::archive;
-use crate::node::{Node, must};
+use crate::node::{Node, run_checked};
 
 /// The official image's configuration, without the parts that need Debian's modules.
 const CONFIG: &str = "user www-data;
@@ -25,22 +25,23 @@ http {
 ";
 
 /// The size of a page that takes more than a second to download.
-const SLOW: usize = 128 << 10;
+const SLOW_PAGE_BYTES: usize = 128 << 10;
 
 /// Creates, under `dir`, the root file system of an nginx that serves `greeting`.
-pub(crate) fn files(dir: &Path, greeting: &str) -> PathBuf {
+pub(crate) fn build_rootfs(dir: &Path, greeting: &str) -> PathBuf {
     let root = dir.join("nginx-root");
     for dir in ["etc/nginx", "run", "tmp", "usr/share/nginx/html", "var/lib/nginx", "var/log/nginx"]
     {
         fs::create_dir_all(root.join(dir)).expect("rootfs");
     }
-    let nginx = must(Command::new("sh").args(["-c", "command -v nginx || echo /usr/sbin/nginx"]));
+    let nginx =
+        run_checked(Command::new("sh").args(["-c", "command -v nginx || echo /usr/sbin/nginx"]));
     let nginx = String::from_utf8_lossy(&nginx.stdout).trim().to_owned();
     copy_in(&root, &nginx, "usr/sbin/nginx");
-    let libraries = must(Command::new("ldd").arg(&nginx));
-    for word in String::from_utf8_lossy(&libraries.stdout).split_whitespace() {
-        if word.starts_with('/') {
-            copy_in(&root, word, word.trim_start_matches('/'));
+    let libraries = run_checked(Command::new("ldd").arg(&nginx));
+    for token in String::from_utf8_lossy(&libraries.stdout).split_whitespace() {
+        if token.starts_with('/') {
+            copy_in(&root, token, token.trim_start_matches('/'));
         }
     }
     let write = |path: &str, text: &str| fs::write(root.join(path), text).expect("a file");
@@ -48,7 +49,7 @@ pub(crate) fn files(dir: &Path, greeting: &str) -> PathBuf {
     write("etc/group", "root:x:0:\nwww-data:x:33:\n");
     write("etc/nginx/nginx.conf", CONFIG);
     write("usr/share/nginx/html/index.html", greeting);
-    write("usr/share/nginx/html/slow", &"slow\n".repeat(SLOW / 5));
+    write("usr/share/nginx/html/slow", &"slow\n".repeat(SLOW_PAGE_BYTES / 5));
     for (name, to) in [("access", "stdout"), ("error", "stderr")] {
         let link = root.join(format!("var/log/nginx/{name}.log"));
         if fs::symlink_metadata(&link).is_err() {
@@ -74,7 +75,7 @@ pub(crate) fn load(nodes: &[Node], name: &str) {
         "ExposedPorts": { "80/tcp": {} },
         "StopSignal": "SIGQUIT",
     });
-    archive(&tarball, name, &files(dir, "Welcome to nginx!\n"), &config);
+    archive(&tarball, name, &build_rootfs(dir, "Welcome to nginx!\n"), &config);
     for node in nodes {
         node.ok(&["image", "load", "-q", "-i", tarball.to_str().expect("path")]);
     }

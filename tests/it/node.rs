@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 pub(crate) const SKEP: &str = env!("CARGO_BIN_EXE_skep");
 
 /// Timeout for every wait in a test. It is long because test hosts are slow and busy.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Bounds of the delay between two polls of a condition.
 const POLL_MIN: Duration = Duration::from_millis(20);
 const POLL_MAX: Duration = Duration::from_millis(150);
 
-static COUNT: AtomicU32 = AtomicU32::new(0);
+static NEXT_NODE: AtomicU32 = AtomicU32::new(0);
 
 /// A running node.
 #[derive(Debug)]
@@ -29,22 +29,22 @@ pub(crate) struct Node {
     pub(crate) dir: PathBuf,
     pub(crate) netns: String,
     daemon: Option<Child>,
-    extra: Vec<String>,
+    daemon_args: Vec<String>,
     /// The program that the daemon is started from.
     pub(crate) program: PathBuf,
 }
 
 /// A command's output and exit code.
 #[derive(Clone, Debug)]
-pub(crate) struct Said {
+pub(crate) struct CommandOutput {
     pub(crate) out: String,
     pub(crate) err: String,
     pub(crate) code: i32,
 }
 
-impl Said {
+impl CommandOutput {
     /// The code is -1 if the process was killed by a signal.
-    pub(crate) fn of(output: Output) -> Self {
+    pub(crate) fn from_output(output: Output) -> Self {
         Self {
             out: String::from_utf8_lossy(&output.stdout).into_owned(),
             err: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -66,19 +66,19 @@ impl Node {
 
     pub(crate) fn start_prepared(extra: &[&str], prepare: impl FnOnce(&Path)) -> Self {
         assert!(nix::unistd::geteuid().is_root(), "these tests need root: sudo tests/run.sh");
-        let n = COUNT.fetch_add(1, Ordering::Relaxed);
+        let n = NEXT_NODE.fetch_add(1, Ordering::Relaxed);
         // Fixed width, so that no test's path is a prefix of another's.
         let netns = format!("skt{}n{n:04}", std::process::id());
         let dir = std::env::temp_dir().join(&netns);
         fs::create_dir_all(&dir).expect("test directory");
-        must(Command::new("ip").args(["netns", "add", &netns]));
-        must(Command::new("ip").args(["-n", &netns, "link", "set", "lo", "up"]));
+        run_checked(Command::new("ip").args(["netns", "add", &netns]));
+        run_checked(Command::new("ip").args(["-n", &netns, "link", "set", "lo", "up"]));
         prepare(&dir);
         let mut node = Self {
             dir,
             netns,
             daemon: None,
-            extra: extra.iter().map(|word| (*word).to_owned()).collect(),
+            daemon_args: extra.iter().map(|arg| (*arg).to_owned()).collect(),
             program: PathBuf::from(SKEP),
         };
         node.start_daemon();
@@ -103,7 +103,7 @@ impl Node {
     }
 
     /// Fills the file system by writing to `ballast`.
-    pub(crate) fn fill(&self, ballast: &Path) {
+    pub(crate) fn fill_disk(&self, ballast: &Path) {
         let mut file = fs::File::create(ballast).expect("ballast");
         for chunk in [1 << 20, 4096, 1] {
             let zeros = vec![0_u8; chunk];
@@ -165,7 +165,7 @@ impl Node {
             .arg(self.data_root())
             .arg("--exec-root")
             .arg(self.exec_root())
-            .args(&self.extra)
+            .args(&self.daemon_args)
             .envs(env.iter().copied())
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("daemon log"))
@@ -175,7 +175,7 @@ impl Node {
 
     /// Waits until the daemon responds.
     pub(crate) fn wait_ready(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if self.api_get("/_ping").is_ok_and(|body| body == "OK") {
                 return;
@@ -211,8 +211,8 @@ impl Node {
         let pids = all.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
         let is_proxy = |pid: &i32| {
             let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let words: Vec<_> = line.split(|byte| *byte == 0).collect();
-            words.get(1) == Some(&&b"proxy"[..]) && words.contains(&control.as_bytes())
+            let args: Vec<_> = line.split(|byte| *byte == 0).collect();
+            args.get(1) == Some(&&b"proxy"[..]) && args.contains(&control.as_bytes())
         };
         pids.filter(is_proxy).collect()
     }
@@ -226,7 +226,7 @@ impl Node {
     }
 
     /// Whether the daemon has exited.
-    pub(crate) fn daemon_has_ended(&self) -> bool {
+    pub(crate) fn daemon_has_exited(&self) -> bool {
         let pid = nix::unistd::Pid::from_raw(self.daemon_pid());
         let flags = nix::sys::wait::WaitPidFlag::WEXITED
             | nix::sys::wait::WaitPidFlag::WNOHANG
@@ -236,7 +236,7 @@ impl Node {
     }
 
     /// Starts the daemon again after it has exited.
-    pub(crate) fn start_after_end(&mut self) {
+    pub(crate) fn restart_after_exit(&mut self) {
         if let Some(mut daemon) = self.daemon.take() {
             let status = daemon.wait().expect("wait");
             assert!(status.success(), "exited with {status}:\n{}", self.daemon_log());
@@ -246,24 +246,28 @@ impl Node {
 
     /// Sends SIGTERM to the daemon and returns how long it took to exit.
     pub(crate) fn stop_daemon(&mut self) -> Duration {
-        let begun = Instant::now();
+        let start = Instant::now();
         if let Some(mut daemon) = self.daemon.take() {
             let pid = nix::unistd::Pid::from_raw(i32::try_from(daemon.id()).expect("pid"));
             nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).expect("kill");
             let status = self.wait("the daemon exits", || daemon.try_wait().expect("wait"));
             assert!(status.success(), "the daemon exited with {status}:\n{}", self.daemon_log());
         }
-        begun.elapsed()
+        start.elapsed()
     }
 
     /// Runs `skep ARGS`.
-    pub(crate) fn skep(&self, args: &[&str]) -> Said {
-        Said::of(self.command(SKEP).args(args).stdin(Stdio::null()).output().expect("skep"))
+    pub(crate) fn skep(&self, args: &[&str]) -> CommandOutput {
+        CommandOutput::from_output(
+            self.command(SKEP).args(args).stdin(Stdio::null()).output().expect("skep"),
+        )
     }
 
     /// Runs `skep ARGS` with `input` on its standard input.
-    pub(crate) fn skep_with_input(&self, args: &[&str], input: &[u8]) -> Said {
-        Said::of(self.command(SKEP).args(args).stdin(self.input(input)).output().expect("skep"))
+    pub(crate) fn skep_with_input(&self, args: &[&str], input: &[u8]) -> CommandOutput {
+        CommandOutput::from_output(
+            self.command(SKEP).args(args).stdin(self.input(input)).output().expect("skep"),
+        )
     }
 
     /// A standard input that contains `bytes`.
@@ -275,16 +279,16 @@ impl Node {
 
     /// Runs `skep ARGS`, asserts success and returns stdout.
     pub(crate) fn ok(&self, args: &[&str]) -> String {
-        let said = self.skep(args);
-        assert_eq!(said.code, 0, "skep {args:?}: {said:?}\n{}", self.daemon_log());
-        said.out.trim_end().to_owned()
+        let output = self.skep(args);
+        assert_eq!(output.code, 0, "skep {args:?}: {output:?}\n{}", self.daemon_log());
+        output.out.trim_end().to_owned()
     }
 
     /// Runs `skep ARGS`, asserts failure and returns the output.
-    pub(crate) fn fails(&self, args: &[&str]) -> Said {
-        let said = self.skep(args);
-        assert_ne!(said.code, 0, "skep {args:?} must fail: {said:?}");
-        said
+    pub(crate) fn fails(&self, args: &[&str]) -> CommandOutput {
+        let output = self.skep(args);
+        assert_ne!(output.code, 0, "skep {args:?} must fail: {output:?}");
+        output
     }
 
     /// Fetches `http://ADDRESS/` from the node. Returns `None` if the request fails.
@@ -307,7 +311,7 @@ impl Node {
     /// CPU than the daemon. HTTP/1.0 rules out chunked responses.
     fn api_get(&self, path: &str) -> io::Result<String> {
         let mut stream = UnixStream::connect(self.socket())?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
         let response = io::read_to_string(stream)?;
         let (_, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -331,8 +335,8 @@ impl Node {
     }
 
     /// Polls until `probe` returns `Some`.
-    pub(crate) fn wait<T>(&self, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+    pub(crate) fn wait<T>(&self, description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let probe_start = Instant::now();
             if let Some(found) = probe() {
@@ -340,7 +344,7 @@ impl Node {
             }
             assert!(
                 Instant::now() < deadline,
-                "timed out waiting for: {what}\n{}\n{}",
+                "timed out waiting for: {description}\n{}\n{}",
                 self.skep(&["service", "ls"]).out,
                 self.daemon_log()
             );
@@ -357,7 +361,7 @@ impl Node {
     }
 
     fn leave(&mut self) {
-        if self.daemon.is_some() && self.daemon_has_ended() {
+        if self.daemon.is_some() && self.daemon_has_exited() {
             self.kill_daemon();
         }
         if self.daemon.is_none() && self.data_root().join("node/identity").exists() {
@@ -365,9 +369,9 @@ impl Node {
             self.start_daemon();
         }
         if self.daemon.is_some() {
-            let said = self.skep(&["leave", "--force"]);
-            if said.code != 0 && !said.err.contains("not part of a swarm") {
-                eprintln!("leave: {said:?}\n{}", self.daemon_log());
+            let output = self.skep(&["leave", "--force"]);
+            if output.code != 0 && !output.err.contains("not part of a swarm") {
+                eprintln!("leave: {output:?}\n{}", self.daemon_log());
             }
             self.stop_daemon();
         }
@@ -388,35 +392,39 @@ impl Drop for Node {
         {
             eprintln!("umount {}: {err}", self.data_root().display());
         }
-        let mut left = sweep(&self.dir);
+        let mut leftovers = kill_leftovers(&self.dir);
         let tables = self.command("nft").args(["list", "tables"]).output();
         let tables = tables.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-        left.extend(tables.unwrap_or_default().lines().map(|line| format!("nft {line}")));
-        let gone = Command::new("ip").args(["netns", "del", &self.netns]).status();
+        leftovers.extend(tables.unwrap_or_default().lines().map(|line| format!("nft {line}")));
+        let netns_deleted = Command::new("ip").args(["netns", "del", &self.netns]).status();
         if let Err(err) = fs::remove_dir_all(&self.dir) {
             eprintln!("cannot remove {}: {err}", self.dir.display());
         }
         if !std::thread::panicking() {
-            assert!(left.is_empty(), "left behind by the node: {left:#?}");
-            assert!(gone.is_ok_and(|status| status.success()), "cannot delete netns {}", self.netns);
+            assert!(leftovers.is_empty(), "left behind by the node: {leftovers:#?}");
+            assert!(
+                netns_deleted.is_ok_and(|status| status.success()),
+                "cannot delete netns {}",
+                self.netns
+            );
         }
     }
 }
 
-/// Finds a process whose command line contains all of `words`.
-pub(crate) fn process_with(words: &[&str]) -> Option<i32> {
+/// Finds a process whose command line contains all of `args`.
+pub(crate) fn process_with(args: &[&str]) -> Option<i32> {
     fs::read_dir("/proc").expect("/proc").flatten().find_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();
         let line = String::from_utf8_lossy(&line).replace('\0', " ");
-        words.iter().all(|word| line.contains(word)).then_some(pid)
+        args.iter().all(|arg| line.contains(arg)).then_some(pid)
     })
 }
 
 /// Kills and unmounts everything that uses `dir` and returns a list of it. The list is empty if
 /// skep cleaned up.
-pub(crate) fn sweep(dir: &Path) -> Vec<String> {
-    let mut left = Vec::new();
+pub(crate) fn kill_leftovers(dir: &Path) -> Vec<String> {
+    let mut leftovers = Vec::new();
     let needle = dir.display().to_string();
     for entry in fs::read_dir("/proc").expect("/proc").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -426,7 +434,7 @@ pub(crate) fn sweep(dir: &Path) -> Vec<String> {
         if line.contains(&format!("{needle}/"))
             && pid != i32::try_from(std::process::id()).unwrap_or(0)
         {
-            left.push(format!("process {pid}: {line}"));
+            leftovers.push(format!("process {pid}: {line}"));
             if let Err(err) = nix::sys::signal::kill(
                 nix::unistd::Pid::from_raw(pid),
                 nix::sys::signal::Signal::SIGKILL,
@@ -435,38 +443,38 @@ pub(crate) fn sweep(dir: &Path) -> Vec<String> {
             }
         }
     }
-    sweep_cgroups(dir, &mut left);
+    remove_cgroups(dir, &mut leftovers);
     let mounts = fs::read_to_string("/proc/mounts").expect("/proc/mounts");
     for target in mounts.lines().filter_map(|line| line.split(' ').nth(1)).rev() {
         if target.starts_with(&format!("{needle}/")) {
-            left.push(format!("mount {target}"));
+            leftovers.push(format!("mount {target}"));
             if let Err(err) = nix::mount::umount2(target, nix::mount::MntFlags::MNT_DETACH) {
                 eprintln!("umount {target}: {err}");
             }
         }
     }
-    left
+    leftovers
 }
 
 /// Kills the node's containers, whose command lines do not mention `dir`, and removes their
 /// cgroups, as a power loss would.
-fn sweep_cgroups(dir: &Path, left: &mut Vec<String>) {
+fn remove_cgroups(dir: &Path, leftovers: &mut Vec<String>) {
     let name = format!("skep-{}", skep::host::net::Names::new(&dir.join("data")).tag);
     let roots =
         fs::read_dir("/sys/fs/cgroup").expect("cgroups").flatten().map(|entry| entry.path());
     for root in roots.chain([PathBuf::from("/sys/fs/cgroup")]) {
-        let mut folders = vec![root.join(&name)];
+        let mut cgroups = vec![root.join(&name)];
         let mut at = 0;
-        while at < folders.len() {
-            let below = fs::read_dir(&folders[at]).into_iter().flatten().flatten();
-            folders.extend(below.map(|entry| entry.path()).filter(|path| path.is_dir()));
+        while at < cgroups.len() {
+            let children = fs::read_dir(&cgroups[at]).into_iter().flatten().flatten();
+            cgroups.extend(children.map(|entry| entry.path()).filter(|path| path.is_dir()));
             at += 1;
         }
-        for folder in folders.iter().rev().filter(|folder| folder.exists()) {
-            left.push(format!("cgroup {}", folder.display()));
-            let deadline = Instant::now() + PATIENCE;
-            while fs::remove_dir(folder).is_err() {
-                let pids = fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
+        for cgroup in cgroups.iter().rev().filter(|cgroup| cgroup.exists()) {
+            leftovers.push(format!("cgroup {}", cgroup.display()));
+            let deadline = Instant::now() + WAIT_TIMEOUT;
+            while fs::remove_dir(cgroup).is_err() {
+                let pids = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
                 for pid in pids.lines().filter_map(|line| line.parse().ok()) {
                     let pid = nix::unistd::Pid::from_raw(pid);
                     if let Err(err) = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL)
@@ -474,7 +482,7 @@ fn sweep_cgroups(dir: &Path, left: &mut Vec<String>) {
                         eprintln!("kill {pid}: {err}");
                     }
                 }
-                assert!(Instant::now() < deadline, "{} cannot be removed", folder.display());
+                assert!(Instant::now() < deadline, "{} cannot be removed", cgroup.display());
                 pause();
             }
         }
@@ -487,7 +495,7 @@ pub(crate) fn quoted_skep() -> String {
 }
 
 /// Runs a command that must succeed.
-pub(crate) fn must(command: &mut Command) -> Output {
+pub(crate) fn run_checked(command: &mut Command) -> Output {
     let output = command.output().unwrap_or_else(|err| panic!("{command:?}: {err}"));
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     output

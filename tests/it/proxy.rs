@@ -2,8 +2,8 @@
 //! namespace.
 
 mod control;
-mod hop;
 mod tcp;
+mod tunnel;
 mod udp;
 
 use std::io::{Read, Write};
@@ -20,7 +20,7 @@ use skep::model::route::{Backend, ListenKey, Listener, RouteTable, Source};
 use skep::model::service::{Protocol, PublishMode};
 
 /// A timeout that a working host never reaches.
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs `body` in a thread with a network namespace of its own, loopback up.
 fn in_namespace(body: impl FnOnce() + Send + 'static) {
@@ -35,34 +35,34 @@ fn in_namespace(body: impl FnOnce() + Send + 'static) {
 }
 
 fn ip(args: &[&str]) {
-    let done = Command::new("ip").args(args).status().expect("iproute2 is needed");
-    assert!(done.success(), "ip {args:?}");
+    let status = Command::new("ip").args(args).status().expect("iproute2 is needed");
+    assert!(status.success(), "ip {args:?}");
 }
 
 /// An exec root and its proxy, both removed on drop.
-struct World {
+struct ProxyFixture {
     root: PathBuf,
-    plane: Option<Dataplane>,
+    dataplane: Option<Dataplane>,
 }
 
-impl World {
+impl ProxyFixture {
     fn new() -> Self {
-        let mut world = Self { root: temp_root(), plane: None };
-        world.plane = Some(Dataplane::connect_or_spawn(world.config("build-1")).unwrap());
-        world
+        let mut fixture = Self { root: temp_root(), dataplane: None };
+        fixture.dataplane = Some(Dataplane::connect_or_spawn(fixture.config("build-1")).unwrap());
+        fixture
     }
 
     /// Starts the proxy with custom arguments.
     fn with_arguments(args: &[&str]) -> Self {
-        let mut world = Self { root: temp_root(), plane: None };
+        let mut fixture = Self { root: temp_root(), dataplane: None };
         let started = Command::new(env!("CARGO_BIN_EXE_skep"))
             .args(["proxy", "--detach", "--build", "build-1", "--control"])
-            .arg(world.socket())
+            .arg(fixture.socket())
             .args(args)
             .status();
         assert!(started.unwrap().success());
-        world.plane = Some(Dataplane::connect_or_spawn(world.config("build-1")).unwrap());
-        world
+        fixture.dataplane = Some(Dataplane::connect_or_spawn(fixture.config("build-1")).unwrap());
+        fixture
     }
 
     fn config(&self, build: &str) -> DataplaneConfig {
@@ -72,7 +72,7 @@ impl World {
             binary: env!("CARGO_BIN_EXE_skep").into(),
             build: build.to_owned(),
             cgroup_procs: Vec::new(),
-            deadline: DEADLINE,
+            timeout: TIMEOUT,
         }
     }
 
@@ -80,29 +80,29 @@ impl World {
         self.root.join("proxy.sock")
     }
 
-    fn plane(&mut self) -> &mut Dataplane {
-        self.plane.as_mut().unwrap()
+    fn dataplane(&mut self) -> &mut Dataplane {
+        self.dataplane.as_mut().unwrap()
     }
 
     fn pid(&self) -> u32 {
-        self.plane.as_ref().unwrap().welcome().unwrap().pid
+        self.dataplane.as_ref().unwrap().welcome().unwrap().pid
     }
 
     /// Applies routes and asserts that all listeners open.
-    fn routes(&mut self, routes: &[(ListenKey, &[SocketAddr])]) {
-        let applied = self.try_routes(routes);
+    fn set_routes(&mut self, routes: &[(ListenKey, &[SocketAddr])]) {
+        let applied = self.try_set_routes(routes);
         assert_eq!(applied.errors, []);
     }
 
-    fn try_routes(&mut self, routes: &[(ListenKey, &[SocketAddr])]) -> Applied {
-        self.plane().set_routes(&table(routes)).unwrap()
+    fn try_set_routes(&mut self, routes: &[(ListenKey, &[SocketAddr])]) -> Applied {
+        self.dataplane().set_routes(&table(routes)).unwrap()
     }
 }
 
-impl Drop for World {
+impl Drop for ProxyFixture {
     fn drop(&mut self) {
-        if let Ok(Some(plane)) = Dataplane::connect(self.config("build-1")) {
-            drop(plane.shutdown(false));
+        if let Ok(Some(dataplane)) = Dataplane::connect(self.config("build-1")) {
+            drop(dataplane.shutdown(false));
         }
         drop(std::fs::remove_dir_all(&self.root));
     }
@@ -119,7 +119,8 @@ fn temp_root() -> PathBuf {
 fn table(routes: &[(ListenKey, &[SocketAddr])]) -> RouteTable {
     let mut table = RouteTable::new();
     for (key, addrs) in routes {
-        let backend = |addr: &SocketAddr| Backend { task: task_of(*addr), addr: *addr, node: None };
+        let backend =
+            |addr: &SocketAddr| Backend { task: task_id_for(*addr), addr: *addr, node: None };
         let backends = addrs.iter().map(backend).collect();
         let (mode, source) = (PublishMode::Ingress, Source::Gateway);
         table.insert(Listener { key: *key, mode, source, backends }).unwrap();
@@ -127,7 +128,7 @@ fn table(routes: &[(ListenKey, &[SocketAddr])]) -> RouteTable {
     table
 }
 
-fn task_of(addr: SocketAddr) -> TaskId {
+fn task_id_for(addr: SocketAddr) -> TaskId {
     let host = match addr.ip() {
         IpAddr::V4(ip) => u128::from(ip.to_bits()),
         IpAddr::V6(ip) => ip.to_bits(),
@@ -179,9 +180,9 @@ fn connect(at: &str) -> TcpStream {
 }
 
 fn try_connect(at: &str) -> std::io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&addr(at), DEADLINE)?;
-    stream.set_read_timeout(Some(DEADLINE))?;
-    stream.set_write_timeout(Some(DEADLINE))?;
+    let stream = TcpStream::connect_timeout(&addr(at), TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 
@@ -198,10 +199,10 @@ fn name_at(at: &str) -> std::io::Result<String> {
 
 /// Polls until `done` returns true.
 #[track_caller]
-fn eventually(what: &str, mut done: impl FnMut() -> bool) {
-    let until = Instant::now() + DEADLINE;
+fn eventually(description: &str, mut done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !done() {
-        assert!(Instant::now() < until, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }

@@ -12,8 +12,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
 
 use crate::cluster::{Cluster, address};
-use crate::net::inside;
-use crate::node::{Node, PATIENCE, must, pause};
+use crate::net::in_netns;
+use crate::node::{Node, WAIT_TIMEOUT, pause, run_checked};
 
 const TARGET: u16 = 7000;
 const WILDCARD: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
@@ -39,20 +39,20 @@ struct Task {
 }
 
 impl Task {
-    fn of(node: &Node, service: &str) -> Self {
+    fn from_service(node: &Node, service: &str) -> Self {
         let task = &node.wait_running(service, 1)[0];
         let netns = node.exec_root().join("netns").join(task["ID"].as_str().unwrap());
         let list = ["-4", "-br", "addr", "show", "eth0"];
-        let shown = inside(&netns, || must(std::process::Command::new("ip").args(list)));
-        let shown = String::from_utf8(shown.stdout).unwrap();
-        let addresses: Vec<_> = shown.split([' ', '/']).filter_map(|it| it.parse().ok()).collect();
-        assert!(!addresses.is_empty(), "{shown}");
+        let output = in_netns(&netns, || run_checked(std::process::Command::new("ip").args(list)));
+        let output = String::from_utf8(output.stdout).unwrap();
+        let addresses: Vec<_> = output.split([' ', '/']).filter_map(|it| it.parse().ok()).collect();
+        assert!(!addresses.is_empty(), "{output}");
         Self { netns, addresses }
     }
 
     /// Runs `work` in the task's network namespace.
-    fn serve<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        inside(&self.netns, work)
+    fn run_in_netns<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        in_netns(&self.netns, work)
     }
 }
 
@@ -61,7 +61,7 @@ impl Task {
 fn wait_until_free(protocol: &str, port: u16) {
     let unconnected_tcp = format!(":{port:04X} 00000000:0000");
     let pattern = if protocol == "tcp" { unconnected_tcp } else { format!(":{port:04X} ") };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let path = format!("/proc/thread-self/net/{protocol}");
     while std::fs::read_to_string(&path).unwrap().contains(&pattern) {
         assert!(Instant::now() < deadline, "{protocol} port {port} stays in use");
@@ -77,14 +77,14 @@ fn tcp_listener(address: Ipv4Addr) -> TcpListener {
 fn udp_socket(address: Ipv4Addr, port: u16) -> UdpSocket {
     wait_until_free("udp", port);
     let socket = UdpSocket::bind((address, port)).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     socket
 }
 
 /// A client with a port that no earlier one had, so that it starts a new session in the proxy.
 fn udp_client(netns: &Path, to: SocketAddr) -> UdpSocket {
     static PORT: AtomicU16 = AtomicU16::new(10_000);
-    let socket = inside(netns, || udp_socket(WILDCARD, PORT.fetch_add(1, Ordering::Relaxed)));
+    let socket = in_netns(netns, || udp_socket(WILDCARD, PORT.fetch_add(1, Ordering::Relaxed)));
     socket.connect(to).unwrap();
     socket
 }
@@ -92,8 +92,8 @@ fn udp_client(netns: &Path, to: SocketAddr) -> UdpSocket {
 fn tcp_exchange(from: &Path, to: SocketAddr, bind: Ipv4Addr) -> io::Result<()> {
     let listener = tcp_listener(bind);
     setsockopt(&listener, sockopt::ReceiveTimeout, &TimeVal::new(60, 0))?;
-    let mut client = inside(from, || TcpStream::connect_timeout(&to, PATIENCE))?;
-    client.set_read_timeout(Some(PATIENCE))?;
+    let mut client = in_netns(from, || TcpStream::connect_timeout(&to, WAIT_TIMEOUT))?;
+    client.set_read_timeout(Some(WAIT_TIMEOUT))?;
     listener.accept()?.0.write_all(b"hello")?;
     let mut received = String::new();
     client.read_to_string(&mut received)?;
@@ -130,15 +130,16 @@ fn udp_reply_from(from: &Path, to: SocketAddr, reply: Ipv4Addr) -> io::Result<()
 }
 
 fn check_every_address(task: &Task, from: &Path, to: SocketAddr, case: &str) {
-    task.serve(|| {
-        for own in [WILDCARD].into_iter().chain(task.addresses.iter().copied()) {
-            let check = |what: &str, result: io::Result<()>| {
-                result.unwrap_or_else(|err| panic!("{case}, through {to}, {what} {own}: {err}"));
+    task.run_in_netns(|| {
+        for task_ip in [WILDCARD].into_iter().chain(task.addresses.iter().copied()) {
+            let check = |label: &str, result: io::Result<()>| {
+                result
+                    .unwrap_or_else(|err| panic!("{case}, through {to}, {label} {task_ip}: {err}"));
             };
-            check("TCP on", tcp_exchange(from, to, own));
-            check("UDP on", udp_exchange(from, to, own, 10));
-            check("fragmented UDP on", udp_exchange(from, to, own, 9000));
-            check("UDP reply from", udp_reply_from(from, to, own));
+            check("TCP on", tcp_exchange(from, to, task_ip));
+            check("UDP on", udp_exchange(from, to, task_ip, 10));
+            check("fragmented UDP on", udp_exchange(from, to, task_ip, 9000));
+            check("UDP reply from", udp_reply_from(from, to, task_ip));
         }
     });
 }
@@ -166,7 +167,7 @@ fn a_published_port_works_on_every_address_of_the_task() {
     let cluster = Cluster::swarm(&["worker"]);
     let node = &cluster.nodes[0];
     create_services(&cluster);
-    let tasks = SERVICES.map(|(name, ..)| Task::of(node, name));
+    let tasks = SERVICES.map(|(name, ..)| Task::from_service(node, name));
     let [local, remote] = [0, 1].map(|n| Path::new("/run/netns").join(&cluster.nodes[n].netns));
     for (n, ((name, _, modes), task)) in SERVICES.iter().zip(&tasks).enumerate() {
         for (m, mode) in modes.iter().enumerate() {
@@ -188,19 +189,19 @@ fn a_published_port_works_on_every_address_of_the_task() {
     for vip in vips.as_array().unwrap().iter().rev().take(2) {
         let (vip, _) = vip["Addr"].as_str().unwrap().split_once('/').unwrap();
         let to = SocketAddr::new(vip.parse().unwrap(), TARGET);
-        two.serve(|| udp_exchange(&two.netns, to, WILDCARD, 10)).expect(vip);
+        two.run_in_netns(|| udp_exchange(&two.netns, to, WILDCARD, 10)).expect(vip);
     }
 
     // A server bound to one network stays unreachable for peers on another.
     let shared = SocketAddr::from((closed.addresses[0], TARGET));
-    let reach = |bind| closed.serve(|| tcp_exchange(&internal.netns, shared, bind));
+    let reach = |bind| closed.run_in_netns(|| tcp_exchange(&internal.netns, shared, bind));
     reach(closed.addresses[0]).unwrap();
     assert_eq!(reach(closed.addresses[1]).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
 }
 
 /// Waits until the proxy at `to` has a route to the task.
 fn wait_for_route(node: &Node, task: &Task, from: &Path, to: SocketAddr) {
-    task.serve(|| {
+    task.run_in_netns(|| {
         let listener = tcp_listener(WILDCARD);
         listener.set_nonblocking(true).unwrap();
         let mut client: Option<TcpStream> = None;
@@ -211,7 +212,7 @@ fn wait_for_route(node: &Node, task: &Task, from: &Path, to: SocketAddr) {
                 client.peek(&mut [0]).is_err_and(|err| err.kind() == io::ErrorKind::WouldBlock)
             };
             if !client.as_ref().is_some_and(is_pending) {
-                client = inside(from, || TcpStream::connect(to)).ok();
+                client = in_netns(from, || TcpStream::connect(to)).ok();
             }
             listener.accept().ok()
         });

@@ -10,22 +10,22 @@ use serde_json::Value;
 use skep::host::install::stored_level;
 use skep::model::cluster::FEATURE_LEVEL;
 
-use crate::node::{Node, must};
+use crate::node::{Node, run_checked};
 
 const ARCHIVE: &str = "tests/data/released/data-root-0.1.0.tar.gz";
 
-/// Checks that `found` has every field of `recorded`. Later releases may add fields.
-fn assert_contains(found: &Value, recorded: &Value, path: &str) {
-    match (found, recorded) {
+/// Checks that `actual` has every field of `recorded`. Later releases may add fields.
+fn assert_contains(actual: &Value, recorded: &Value, path: &str) {
+    match (actual, recorded) {
         (Value::Object(_), Value::Object(fields)) => {
             for (key, value) in fields {
-                assert_contains(&found[key], value, &format!("{path}.{key}"));
+                assert_contains(&actual[key], value, &format!("{path}.{key}"));
             }
         }
-        (Value::Array(found), Value::Array(items)) if found.len() == items.len() => {
-            found.iter().zip(items).for_each(|(found, item)| assert_contains(found, item, path));
+        (Value::Array(actual), Value::Array(items)) if actual.len() == items.len() => {
+            actual.iter().zip(items).for_each(|(actual, item)| assert_contains(actual, item, path));
         }
-        _ => assert_eq!(found, recorded, "{path}"),
+        _ => assert_eq!(actual, recorded, "{path}"),
     }
 }
 
@@ -47,7 +47,7 @@ fn assert_intact(node: &Node) {
 fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     let mut node = Node::start_prepared(&[], |dir| {
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(ARCHIVE);
-        must(Command::new("tar").arg("-xzpf").arg(archive).arg("-C").arg(dir));
+        run_checked(Command::new("tar").arg("-xzpf").arg(archive).arg("-C").arg(dir));
     });
     assert_intact(&node);
     assert_eq!(node.api("/swarm")["FeatureLevel"], 1);
@@ -58,8 +58,8 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     node.load_busybox("busybox:latest");
     let create = ["service", "create", "-d", "--no-resolve-image", "--name", "new", "--init"];
     let create = [&create[..], &["--mount", &mount, "busybox", "sleep", "1000"]].concat();
-    let refusal = node.fails(&create).err;
-    assert!(refusal.contains("run 'skep upgrade --finalize'"), "{refusal}");
+    let error = node.fails(&create).err;
+    assert!(error.contains("run 'skep upgrade --finalize'"), "{error}");
     node.ok(&["upgrade", "--finalize"]);
     node.wait("the recorded level", || {
         (stored_level::required(&node.data_root()) == FEATURE_LEVEL).then_some(())

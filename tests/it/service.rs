@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::client::{Docker, all};
+use crate::client::{Docker, docker_clients};
 use crate::node::{Node, SKEP};
 use crate::terminal::Terminal;
 
@@ -60,8 +60,8 @@ fn bundled_image_runs_serves_scales_and_recovers() {
     });
     assert_eq!(node.get("127.0.0.1:8080"), None);
     node.wait("task directories are removed", || {
-        let folders = std::fs::read_dir(node.data_root().join("tasks")).expect("tasks").count();
-        (folders == 0).then_some(())
+        let count = std::fs::read_dir(node.data_root().join("tasks")).expect("tasks").count();
+        (count == 0).then_some(())
     });
 }
 
@@ -70,16 +70,16 @@ fn progress_is_drawn_on_a_terminal() {
     let node = Node::swarm();
     let create = ["service", "create", "--name", "web", "--replicas", "2", "skep/hello"];
     let mut terminal = Terminal::new(&node, Path::new(SKEP), &create);
-    terminal.shows("overall progress: 0 out of 2 tasks");
-    terminal.shows("1/2: ");
-    terminal.shows("2/2: ");
+    terminal.wait_for("overall progress: 0 out of 2 tasks");
+    terminal.wait_for("1/2: ");
+    terminal.wait_for("2/2: ");
     // The cursor moves back to the first line, which is cleared and redrawn.
-    terminal.shows("\u{1b}[");
-    terminal.shows("overall progress: 2 out of 2 tasks");
-    terminal.shows("running");
-    terminal.shows("verify: Service ");
-    terminal.shows(" converged");
-    assert_eq!(terminal.code(), 0);
+    terminal.wait_for("\u{1b}[");
+    terminal.wait_for("overall progress: 2 out of 2 tasks");
+    terminal.wait_for("running");
+    terminal.wait_for("verify: Service ");
+    terminal.wait_for(" converged");
+    assert_eq!(terminal.wait_exit_code(), 0);
 }
 
 /// Binds a UDP socket in the network namespace of `pid`.
@@ -103,8 +103,8 @@ fn datagrams_to_a_published_port_reach_the_task_and_are_answered() {
     node.ok(&[&create[..], &["busybox:test", "sleep", "1000"]].concat());
     let task = node.wait_running("dns", 1).remove(0);
     let server = datagram_socket(task_pid(&task), "0.0.0.0:53");
-    for (own, to) in [("127.0.0.1:0", "127.0.0.1:5300"), ("[::1]:0", "[::1]:5300")] {
-        let client = datagram_socket(node.daemon_pid(), own);
+    for (local, to) in [("127.0.0.1:0", "127.0.0.1:5300"), ("[::1]:0", "[::1]:5300")] {
+        let client = datagram_socket(node.daemon_pid(), local);
         let mut bytes = [0; 64];
         node.wait("a UDP round trip", || {
             client.send_to(b"question", to).expect("send");
@@ -121,7 +121,7 @@ fn datagrams_to_a_published_port_reach_the_task_and_are_answered() {
 #[test]
 fn port_conflict_with_another_program_is_reported() {
     let node = Node::swarm();
-    let mut squatter =
+    let mut blocker =
         node.command("busybox").args(["nc", "-ll", "-p", "9090", "-e", "cat"]).spawn().expect("nc");
     node.wait("the port is taken", || {
         let listening = node.command("ss").args(["-ltn"]).output().expect("ss");
@@ -134,8 +134,8 @@ fn port_conflict_with_another_program_is_reported() {
     });
     assert!(err.contains("9090") && err.contains("in use"), "{err}");
     assert!(node.ok(&["service", "ps", "--no-trunc", "blocked"]).contains("9090"));
-    squatter.kill().expect("kill");
-    squatter.wait().expect("wait");
+    blocker.kill().expect("kill");
+    blocker.wait().expect("wait");
     node.wait("the service recovers", || node.get("127.0.0.1:9090"));
 }
 
@@ -179,8 +179,11 @@ fn an_update_replaces_the_tasks_and_keeps_the_port() {
     node.wait("the first version", || {
         node.get("127.0.0.1:8081").filter(|body| body == "version-1\n")
     });
-    let said = node.ok(&["service", "update", "--env-add", "A=2", "web"]);
-    assert!(said.contains("verify: Service web converged") || said.contains("converged"), "{said}");
+    let output = node.ok(&["service", "update", "--env-add", "A=2", "web"]);
+    assert!(
+        output.contains("verify: Service web converged") || output.contains("converged"),
+        "{output}"
+    );
     for _ in 0..8 {
         assert_eq!(node.get("127.0.0.1:8081").as_deref(), Some("version-2\n"));
     }
@@ -238,8 +241,8 @@ fn bad_input_changes_nothing() {
         (&["leave"], "--force"),
     ];
     for (args, expected) in table {
-        let said = node.fails(args);
-        let text = format!("{}{}", said.out, said.err);
+        let output = node.fails(args);
+        let text = format!("{}{}", output.out, output.err);
         assert!(
             text.to_lowercase().contains(&expected.to_lowercase()),
             "skep {args:?} printed {text:?}, not {expected:?}"
@@ -270,12 +273,12 @@ fn flushed_nftables_rules_are_restored() {
     node.ok(&["service", "create", "-q", "-d", "--name", "web", "skep/hello"]);
     node.wait_running("web", 1);
     let rules = || {
-        let output = crate::node::must(node.command("nft").args(["list", "ruleset"]));
+        let output = crate::node::run_checked(node.command("nft").args(["list", "ruleset"]));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let before = rules();
     assert!(before.contains("masquerade"), "{before}");
-    crate::node::must(node.command("nft").args(["flush", "ruleset"]));
+    crate::node::run_checked(node.command("nft").args(["flush", "ruleset"]));
     node.wait("the rules are back", || (rules() == before).then_some(()));
     node.ok(&["leave", "--force"]);
     assert_eq!(rules(), "", "leave must remove the rules");
@@ -284,7 +287,7 @@ fn flushed_nftables_rules_are_restored() {
 #[test]
 fn a_second_daemon_on_a_data_root_is_refused() {
     let node = Node::start();
-    let said = node
+    let output = node
         .command(SKEP)
         .args(["daemon", "--data-root"])
         .arg(node.data_root())
@@ -292,8 +295,8 @@ fn a_second_daemon_on_a_data_root_is_refused() {
         .arg(node.dir.join("other"))
         .output()
         .expect("daemon");
-    assert!(!said.status.success());
-    let text = String::from_utf8_lossy(&said.stderr).into_owned();
+    assert!(!output.status.success());
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
         text.contains("another skep daemon") && text.contains(&node.daemon_pid().to_string()),
         "{text}"
@@ -344,31 +347,31 @@ fn stopping_task_leaves_the_load_balancer_and_gets_its_grace_period() {
     let pid = task_pid(&task);
     node.ok(&["service", "scale", "-d", "web=0"]);
     // Keep reading the log until it is removed, to capture its last lines.
-    let (mut answered, mut text) = (0.0, String::new());
+    let (mut last_success, mut text) = (0.0, String::new());
     node.wait("the task exits", || {
-        let asked = uptime();
+        let request_time = uptime();
         let mut get = node.command("curl");
         get.args(["-sf", "-m", "0.3", "-o", "/dev/null", "http://127.0.0.1:8083/"]);
         if get.status().expect("curl").success() {
-            answered = asked;
+            last_success = request_time;
         }
         text = std::fs::read_to_string(&log).unwrap_or(std::mem::take(&mut text));
         (!Path::new(&format!("/proc/{pid}")).exists()).then_some(())
     });
-    let ended = uptime();
-    let times = |word: &str| -> Vec<f64> {
+    let exited = uptime();
+    let times = |label: &str| -> Vec<f64> {
         let lines =
-            text.lines().filter_map(|line| line.split(&format!("\"log\":\"{word} ")).nth(1));
+            text.lines().filter_map(|line| line.split(&format!("\"log\":\"{label} ")).nth(1));
         let numbers = lines.filter_map(|rest| rest.split('\\').next()?.parse().ok());
         numbers.collect()
     };
     let terms = times("term");
     assert_eq!(terms.len(), 1, "{text}");
     // SIGTERM is sent after the task left the load balancer, so no later request succeeds.
-    assert!(answered <= terms[0], "request at {answered}, signal at {}", terms[0]);
+    assert!(last_success <= terms[0], "request at {last_success}, signal at {}", terms[0]);
     let last = times("beat").pop().expect("beats");
     assert!(last - terms[0] > 5.0, "killed {} s after its signal", last - terms[0]);
-    assert!(ended - terms[0] < 30.0, "killed at {ended}, signal at {}", terms[0]);
+    assert!(exited - terms[0] < 30.0, "killed at {exited}, signal at {}", terms[0]);
 }
 
 fn uptime() -> f64 {
@@ -382,26 +385,26 @@ fn jobs_complete_and_rerun_after_an_update() {
     node.load_busybox("busybox:test");
     let create = ["service", "create", "--name", "sum", "--mode", "replicated-job"];
     let work = ["--replicas", "3", "--max-concurrent", "2", "busybox:test", "sh", "-c"];
-    let said = node.ok(&[&create[..], &work, &["echo $((40 + 2))"]].concat());
-    assert!(said.contains("job progress: 3 out of 3 complete"), "{said}");
-    assert!(said.ends_with("job complete"), "{said}");
+    let output = node.ok(&[&create[..], &work, &["echo $((40 + 2))"]].concat());
+    assert!(output.contains("job progress: 3 out of 3 complete"), "{output}");
+    assert!(output.ends_with("job complete"), "{output}");
     let logs = node.ok(&["service", "logs", "--raw", "sum"]);
     assert_eq!(logs, "42\n42\n42");
     let ls = node.ok(&["service", "ls"]);
     assert!(ls.contains("replicated job") && ls.contains("0/0 (3/3 completed)"), "{ls}");
-    let said = node.ok(&["service", "update", "--replicas", "4", "sum"]);
-    assert!(said.contains("job progress: 4 out of 4 complete"), "{said}");
+    let output = node.ok(&["service", "update", "--replicas", "4", "sum"]);
+    assert!(output.contains("job progress: 4 out of 4 complete"), "{output}");
 
     // A failed job is retried. A global job runs once per node, and there is one node.
     let once = "[ -e /data/tried ] && exit 0; >/data/tried; exit 3";
     let create = ["service", "create", "--name", "once", "--mode", "global-job"];
     let more = ["--mount", "source=tries,target=/data", "--restart-condition", "on-failure"];
     let delay = ["--restart-delay", "0s", "busybox:test", "sh", "-c", once];
-    let said = node.ok(&[&create[..], &more, &delay].concat());
-    assert!(said.contains("job progress: 1 out of 1 complete"), "{said}");
+    let output = node.ok(&[&create[..], &more, &delay].concat());
+    assert!(output.contains("job progress: 1 out of 1 complete"), "{output}");
     assert_eq!(node.tasks("once", "failed").len(), 1);
 
-    for client in all() {
+    for client in docker_clients() {
         let docker = Docker::new(client, &node.socket(), &node.dir);
         // The client waits for completion, based on the job status in the API.
         let job = ["service", "create", "-q", "--mode", "replicated-job", "busybox:test", "true"];

@@ -3,11 +3,11 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
+use crate::budgets::time_budget;
 use crate::busybox::busybox_archive;
 use crate::client::Docker;
-use crate::effort::time_budget;
 use crate::node::Node;
-use crate::pushed::{Registry, push};
+use crate::test_registry::{Registry, push};
 
 /// Pushes the image of a web server that responds with `greeting`.
 fn build_and_push(node: &Node, name: &str, greeting: &str) {
@@ -23,9 +23,9 @@ fn missing_image_is_pulled_and_then_needs_no_registry() {
     let mut node = Node::swarm();
     let registry = Registry::start(&node);
     build_and_push(&node, "web:v1", "first\n");
-    let said =
+    let output =
         node.ok(&["service", "create", "--name", "web", "-p", "8080:80", "127.0.0.1:5000/web:v1"]);
-    assert!(said.contains("converged"), "{said}");
+    assert!(output.contains("converged"), "{output}");
     assert_eq!(node.get("127.0.0.1:8080").as_deref(), Some("first\n"));
     let image = node.api("/services/web")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"].clone();
     let image = image.as_str().expect("image").to_owned();
@@ -48,14 +48,14 @@ fn missing_image_is_pulled_and_then_needs_no_registry() {
         let fresh = running.iter().all(|task| crate::service::task_pid(task) != victim);
         (running.len() == 2 && fresh).then_some(())
     });
-    let said = node.fails(&["image", "rm", &image]);
-    assert!(said.err.contains("conflict"), "{said:?}");
+    let output = node.fails(&["image", "rm", &image]);
+    assert!(output.err.contains("conflict"), "{output:?}");
 }
 
 #[test]
 fn pull_failure_is_reported_and_retried() {
     let node = Node::swarm();
-    let said = node.skep(&[
+    let output = node.skep(&[
         "service",
         "create",
         "-d",
@@ -67,12 +67,12 @@ fn pull_failure_is_reported_and_retried() {
         "8080:80",
         "127.0.0.1:5000/web:v1",
     ]);
-    assert_eq!(said.code, 0, "{said:?}");
-    assert!(said.err.contains("could not be accessed on a registry to record"), "{said:?}");
+    assert_eq!(output.code, 0, "{output:?}");
+    assert!(output.err.contains("could not be accessed on a registry to record"), "{output:?}");
     let rejected = node.wait("the task is rejected", || node.tasks("web", "rejected").pop());
-    let why = rejected["Status"]["Err"].as_str().unwrap_or_default().to_owned();
-    assert!(why.starts_with("No such image: 127.0.0.1:5000/web:v1: "), "{why}");
-    assert!(node.ok(&["service", "ps", "--no-trunc", "web"]).contains(&why));
+    let error = rejected["Status"]["Err"].as_str().unwrap_or_default().to_owned();
+    assert!(error.starts_with("No such image: 127.0.0.1:5000/web:v1: "), "{error}");
+    assert!(node.ok(&["service", "ps", "--no-trunc", "web"]).contains(&error));
 
     assert!(node.ok(&["service", "ps", "web"]).contains("\"registry unreachable: "));
     node.wait("the next try is shown", || {
@@ -83,10 +83,10 @@ fn pull_failure_is_reported_and_retried() {
     // Reachable, but without the image.
     node.wait("the registry reports the missing image", || {
         let tasks = node.tasks("web", "rejected");
-        let told = |task: &serde_json::Value| {
+        let is_unknown_manifest = |task: &serde_json::Value| {
             task["Status"]["Err"].as_str().is_some_and(|err| err.contains("manifest unknown"))
         };
-        tasks.iter().any(told).then_some(())
+        tasks.iter().any(is_unknown_manifest).then_some(())
     });
     build_and_push(&node, "web:v1", "late\n");
     node.wait("the task runs", || node.get("127.0.0.1:8080").filter(|body| body == "late\n"));
@@ -119,10 +119,10 @@ fn a_registry_error_never_moves_a_service_to_an_older_image() {
         for (image, code, outcome) in
             [(LATEST, 0, "keeps its current image"), (STABLE, 1, "was not updated")]
         {
-            let said = update(image);
-            assert_eq!(said.code, code, "{said:?}");
-            assert!(said.err.contains("Connection refused"), "{said:?}");
-            assert!(said.err.contains(outcome), "{said:?}");
+            let output = update(image);
+            assert_eq!(output.code, code, "{output:?}");
+            assert!(output.err.contains("Connection refused"), "{output:?}");
+            assert!(output.err.contains(outcome), "{output:?}");
             let after = template("web");
             assert_eq!(after["ContainerSpec"]["Image"], before["ContainerSpec"]["Image"]);
             assert_eq!(after["Placement"], before["Placement"]);
@@ -130,8 +130,8 @@ fn a_registry_error_never_moves_a_service_to_an_older_image() {
     }
 
     // A new service still starts from the pulled image, and the user can ask for a downgrade.
-    let said = node.skep(&["service", "create", "-d", "--name", "new", "--replicas=0", STABLE]);
-    assert!(said.err.contains("which this node pulled earlier"), "{said:?}");
+    let output = node.skep(&["service", "create", "-d", "--name", "new", "--replicas=0", STABLE]);
+    assert!(output.err.contains("which this node pulled earlier"), "{output:?}");
     let image = template("new")["ContainerSpec"]["Image"].clone();
     assert!(image.as_str().unwrap().starts_with(&format!("{STABLE}@sha256:")), "{image}");
     docker.ok(&["service", "update", "-d", "--no-resolve-image", "--image", LATEST, "web"]);
@@ -143,12 +143,12 @@ fn a_registry_error_never_moves_a_service_to_an_older_image() {
 fn dead_registry(node: &Node) -> TcpListener {
     let netns = format!("/run/netns/{}", node.netns);
     // `setns` affects only the thread that creates the socket.
-    let made = std::thread::spawn(move || {
+    let listener = std::thread::spawn(move || {
         let netns = std::fs::File::open(netns).expect("netns");
         nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET).expect("setns");
         TcpListener::bind("127.0.0.1:5000").expect("bind")
     });
-    made.join().expect("a listener")
+    listener.join().expect("a listener")
 }
 
 #[test]
@@ -163,10 +163,10 @@ fn unresponsive_registry_blocks_only_its_own_tasks() {
     node.wait("all of them are being prepared", || {
         (0..8).all(|n| node.tasks(&format!("dead{n}"), "preparing").len() == 1).then_some(())
     });
-    let begun = Instant::now();
+    let start = Instant::now();
     node.ok(&["service", "create", "-q", "-d", "--name", "live", "busybox:test", "sleep", "1000"]);
     node.wait_running("live", 1);
-    time_budget(begun.elapsed(), Duration::from_secs(20));
+    time_budget(start.elapsed(), Duration::from_secs(20));
     assert_eq!(node.tasks("dead0", "preparing").len(), 1, "the stalled pull must continue");
     drop(dead);
 }

@@ -4,15 +4,15 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::client::{Docker, all};
-use crate::node::{Node, must};
+use crate::client::{Docker, docker_clients};
+use crate::node::{Node, run_checked};
 
 const EXTENSIONS: &str = "--device /dev/zero:/dev/cam --on-disconnect stop \
     -p target=80,published=8091,host_ip=127.0.0.1,source=client \
     -p target=80,published=8091,host_ip=127.0.0.2,source=client \
     -p target=81,published=8092,interface=lo,proxy-protocol=v2";
 
-fn words(line: &str) -> Vec<&str> {
+fn split_args(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
@@ -20,7 +20,7 @@ fn post(node: &Node, path: &str, body: &str) {
     let mut curl = Command::new("curl");
     curl.args(["-s", "-w", "%{http_code}", "-H", "Content-Type: application/json", "-d", body]);
     curl.arg("--unix-socket").arg(node.socket()).arg(format!("http://localhost{path}"));
-    let response = String::from_utf8(must(&mut curl).stdout).unwrap();
+    let response = String::from_utf8(run_checked(&mut curl).stdout).unwrap();
     assert!(response.ends_with("200") || response.ends_with("201"), "{body}: {response}");
 }
 
@@ -58,15 +58,15 @@ fn docker_clients_keep_the_fields_they_do_not_know() {
                 ports: ['8091:80', '8092:81']\n";
     std::fs::write(&stack, text).unwrap();
     let deploy = format!("stack deploy --resolve-image never -c {} app", stack.display());
-    for client in all() {
+    for client in docker_clients() {
         let docker = Docker::new(client, &node.socket(), &node.dir);
         let run = |line: &str| {
-            docker.ok(&words(line));
+            docker.ok(&split_args(line));
             let expected = "8091 127.0.0.1 client, 8091 127.0.0.2 client, 8092 lo v2";
             assert_eq!(ports(&node, "app_web"), expected, "{line}");
             assert_eq!(task_extensions(&node, "app_web"), "/dev/cam stop", "{line}");
         };
-        node.ok(&words(&format!(
+        node.ok(&split_args(&format!(
             "service create -d --name app_web -l com.docker.stack.namespace=app {EXTENSIONS} \
              skep/hello"
         )));
@@ -103,13 +103,13 @@ fn extensions_follow_their_port_and_can_be_removed_explicitly() {
         (vec![port(8091, 80, json!({"HostIP": "127.0.0.2"}))], "8091 127.0.0.2 client"),
         (vec![port(8091, 80, json!({"HostIP": "", "Source": ""}))], "8091"),
     ] {
-        node.ok(&words(&create));
+        node.ok(&split_args(&create));
         update(&node, "a", "", |spec| spec["EndpointSpec"]["Ports"] = json!(requested));
         assert_eq!(ports(&node, "a"), expected, "{requested:?}");
         node.ok(&["service", "rm", "a"]);
     }
 
-    node.ok(&words(&create));
+    node.ok(&split_args(&create));
     update(&node, "a", "", |spec| {
         spec["TaskTemplate"]["ContainerSpec"]["Devices"] = json!([]);
         spec["TaskTemplate"]["OnDisconnect"] = json!("");
@@ -117,8 +117,8 @@ fn extensions_follow_their_port_and_can_be_removed_explicitly() {
     assert_eq!(task_extensions(&node, "a"), "");
     node.ok(&["service", "rm", "a"]);
 
-    node.ok(&words(&create));
-    node.ok(&words(
+    node.ok(&split_args(&create));
+    node.ok(&split_args(
         "service update -d --device-rm /dev/cam --on-disconnect keep --publish-rm 80 \
          --publish-rm 81 --publish-add 8092:81 a",
     ));
@@ -129,7 +129,7 @@ fn extensions_follow_their_port_and_can_be_removed_explicitly() {
 #[test]
 fn rollback_none_is_an_ordinary_update() {
     let node = Node::swarm();
-    node.ok(&words("service create -d --name a --replicas 0 skep/hello"));
+    node.ok(&split_args("service create -d --name a --replicas 0 skep/hello"));
     update(&node, "a", "&rollback=none", |spec| spec["Labels"] = json!({"a": "b"}));
     assert_eq!(node.api("/services/a")["Spec"]["Labels"], json!({"a": "b"}));
 }

@@ -6,9 +6,9 @@ use std::process::Stdio;
 
 use crate::client::Docker;
 use crate::cluster::Cluster;
-use crate::node::{Node, Said};
+use crate::node::{CommandOutput, Node};
 
-/// A project directory, and the manager that deploys it as the stack `app`.
+/// A project directory, and the manager that deploys it as the stack `applied`.
 struct Project<'a> {
     node: &'a Node,
     directory: PathBuf,
@@ -25,17 +25,19 @@ impl<'a> Project<'a> {
         fs::write(self.directory.join(name), text).unwrap();
     }
 
-    fn deploy(&self, flags: &[&str]) -> Said {
+    fn deploy(&self, flags: &[&str]) -> CommandOutput {
         let mut command = self.node.command(env!("CARGO_BIN_EXE_skep"));
         command.args(["stack", "deploy", "--resolve-image", "never"]).args(flags);
-        Said::of(command.current_dir(&self.directory).stdin(Stdio::null()).output().unwrap())
+        CommandOutput::from_output(
+            command.current_dir(&self.directory).stdin(Stdio::null()).output().unwrap(),
+        )
     }
 
     /// The output of a successful deploy, without IDs and the lines that depend on timing.
     fn changes(&self, flags: &[&str]) -> Vec<String> {
-        let said = self.deploy(flags);
-        assert_eq!(said.code, 0, "{said:?}\n{}", self.node.daemon_log());
-        let lines = said.out.lines().filter(|line| !line.starts_with("Waiting"));
+        let output = self.deploy(flags);
+        assert_eq!(output.code, 0, "{output:?}\n{}", self.node.daemon_log());
+        let lines = output.out.lines().filter(|line| !line.starts_with("Waiting"));
         lines.map(|line| line.split(" (id: ").next().unwrap().to_owned()).collect()
     }
 
@@ -205,8 +207,8 @@ volumes: {data: {external: true}}
     );
 
     // A command that exits is no failure, neither at first nor in an update.
-    for word in ["one", "two"] {
-        let once = format!("services: {{web: {{image: 'busybox:1', command: echo {word}}}}}");
+    for text in ["one", "two"] {
+        let once = format!("services: {{web: {{image: 'busybox:1', command: echo {text}}}}}");
         project.write("compose.yaml", &once);
         let progress = project.changes(&["--detach=false"]);
         assert_eq!(progress.last().unwrap(), "app_web: converged: 0/1 running, 1 exited");
@@ -231,10 +233,10 @@ fn a_relative_bind_keeps_its_service_on_the_deploying_node() {
         absolute.display()
     );
     project.write("compose.yaml", &file);
-    let said = project.deploy(&[]);
-    assert!(said.out.starts_with("Pinning service app_pinned to node "), "{said:?}");
+    let output = project.deploy(&[]);
+    assert!(output.out.starts_with("Pinning service app_pinned to node "), "{output:?}");
     let warning = format!("services.free: the service writes to {}", absolute.display());
-    assert!(said.err.contains(&warning), "{said:?}");
+    assert!(output.err.contains(&warning), "{output:?}");
     for task in node.wait_running("app_pinned", 2) {
         assert_eq!(task["NodeID"], cluster.id(0));
     }
@@ -259,6 +261,9 @@ fn a_volume_that_only_the_image_declares_gets_a_warning() {
     crate::busybox::archive(&archive, "db:1", &project.directory, &config);
     node.ok(&["image", "load", "-i", archive.to_str().unwrap()]);
     project.write("compose.yaml", "services: {db: {image: 'db:1', volumes: [/db, /logs]}}");
-    let said = project.deploy(&["--dry-run"]);
-    assert!(said.err.contains("services.db: image db stores data in /db/data, which"), "{said:?}");
+    let output = project.deploy(&["--dry-run"]);
+    assert!(
+        output.err.contains("services.db: image db stores data in /db/data, which"),
+        "{output:?}"
+    );
 }

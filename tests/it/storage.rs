@@ -63,7 +63,7 @@ fn binds_wait_for_a_mount_point_in_fstab_also_after_a_reboot() {
     let before = mount_late(&node);
 
     // This also unmounts the disk.
-    crate::survival::power_cut(&mut node);
+    crate::crash_recovery::power_cut(&mut node);
     node.spawn_daemon(&env);
     node.wait_ready();
     assert_eq!(mount_late(&node), before, "the same tasks start again");
@@ -99,8 +99,9 @@ fn driver_options_are_read_back_and_a_password_is_not_reported() {
     assert!(refused.contains("create nas: missing required option: \"device\""), "{refused}");
     let options = ["type=nosuchfs", "device=//127.0.0.1/share", "o=username=me,password=hunter2"];
     node.ok(&["volume", "create", "-o", options[0], "-o", options[1], "-o", options[2], "nas"]);
-    let shown = node.ok(&["volume", "inspect", "-f", "{{.Options.type}} {{.Options.o}}", "nas"]);
-    assert_eq!(shown.trim(), "nosuchfs username=me,password=hunter2");
+    let inspected =
+        node.ok(&["volume", "inspect", "-f", "{{.Options.type}} {{.Options.o}}", "nas"]);
+    assert_eq!(inspected.trim(), "nosuchfs username=me,password=hunter2");
     create(&node, "db", "src=nas,dst=/data");
     wait_for_error(&node, "db", "the kernel lacks this file system type");
     let reported = node.ok(&["service", "ps", "--no-trunc", "db"]) + &node.daemon_log();

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::node::{Node, PATIENCE, pause};
+use crate::node::{Node, WAIT_TIMEOUT, pause};
 
 /// A program running on a pseudo-terminal.
 pub(crate) struct Terminal {
@@ -23,11 +23,11 @@ impl Terminal {
         let pty = nix::pty::openpty(None, None).expect("a terminal");
         let size = Winsize { ws_row: 31, ws_col: 97, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&pty.master, size).expect("size");
-        let end = || Stdio::from(pty.slave.try_clone().expect("slave"));
+        let slave = || Stdio::from(pty.slave.try_clone().expect("slave"));
         let mut child = node.command("setsid");
         child.args(["--ctty", "--wait"]).arg(program).args(args);
         child.env("HOME", &node.dir).env_remove("DOCKER_HOST");
-        let child = child.stdin(end()).stdout(end()).stderr(end()).spawn().expect("setsid");
+        let child = child.stdin(slave()).stdout(slave()).stderr(slave()).spawn().expect("setsid");
         nix::fcntl::fcntl(
             &pty.master,
             nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK),
@@ -36,30 +36,30 @@ impl Terminal {
         Self { master: pty.master, child, text: String::new() }
     }
 
-    pub(crate) fn type_in(&self, text: &str) {
+    pub(crate) fn send_keys(&self, text: &str) {
         let written = nix::unistd::write(self.master.as_fd(), text.as_bytes()).expect("write");
         assert_eq!(written, text.len());
     }
 
-    /// Waits for `wanted` in the output and consumes the output through it. Returns the preceding
+    /// Waits for `expected` in the output and consumes the output through it. Returns the preceding
     /// text.
-    pub(crate) fn shows(&mut self, wanted: &str) -> String {
-        let deadline = Instant::now() + PATIENCE;
+    pub(crate) fn wait_for(&mut self, expected: &str) -> String {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut master = File::from(self.master.try_clone().expect("master"));
-        while !self.text.contains(wanted) {
+        while !self.text.contains(expected) {
             let mut bytes = [0; 4096];
             let count = master.read(&mut bytes).unwrap_or(0);
             self.text += &String::from_utf8_lossy(&bytes[..count]);
-            assert!(Instant::now() < deadline, "no {wanted:?} in {:?}", self.text);
+            assert!(Instant::now() < deadline, "no {expected:?} in {:?}", self.text);
             pause();
         }
-        let (before, rest) = self.text.split_once(wanted).expect("a match");
+        let (before, rest) = self.text.split_once(expected).expect("a match");
         let (before, rest) = (before.to_owned(), rest.to_owned());
         self.text = rest;
         before
     }
 
-    pub(crate) fn code(mut self) -> i32 {
+    pub(crate) fn wait_exit_code(mut self) -> i32 {
         self.child.wait().expect("wait").code().expect("a code")
     }
 }

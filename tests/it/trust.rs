@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use skep::host::peers::{self, DialError, Endpoint, Expected};
+use skep::host::peers::{self, DialError, Endpoint, ExpectedPeer};
 use skep::host::pki::{Credentials, Trust};
 use skep::model::peer::{Call, Refusal};
 
@@ -10,12 +10,12 @@ use super::cluster::{Cluster, address};
 use super::node::Node;
 
 /// Byte range of the first gossip key in the file, after the header and the key count.
-const KEYS: std::ops::Range<usize> = 21..53;
+const FIRST_KEY_RANGE: std::ops::Range<usize> = 21..53;
 
 /// Returns the number of gossip keys and the key used for encryption.
 pub(crate) fn gossip_keys(node: &Node) -> Option<(u8, Vec<u8>)> {
     let file = std::fs::read(node.data_root().join("node/gossip")).ok()?;
-    Some((*file.get(KEYS.start - 1)?, file.get(KEYS)?.to_owned()))
+    Some((*file.get(FIRST_KEY_RANGE.start - 1)?, file.get(FIRST_KEY_RANGE)?.to_owned()))
 }
 
 fn certificate(node: &Node) -> Vec<u8> {
@@ -39,9 +39,9 @@ fn root_rotation_completes_when_every_node_has_the_new_root() {
     }
     assert_eq!(first.ok(&["node", "ls", "--format", "{{.TLSStatus}}"]), "Ready\nReady\nReady");
     for issuer in ["CertIssuerSubject", "CertIssuerPublicKey"] {
-        let shown = first.api("/nodes")[0]["Description"]["TLSInfo"][issuer].clone();
+        let value = first.api("/nodes")[0]["Description"]["TLSInfo"][issuer].clone();
         // A base64-encoded DER SEQUENCE starts with `M`.
-        assert!(shown.as_str().is_some_and(|it| it.starts_with('M')), "{issuer}: {shown}");
+        assert!(value.as_str().is_some_and(|it| it.starts_with('M')), "{issuer}: {value}");
     }
     first.ok(&["update", "--dispatcher-heartbeat", "10s"]);
     assert!(first.ok(&["info"]).contains("Heartbeat Period: 10 seconds"));
@@ -105,7 +105,7 @@ fn gossip_key_rotates_when_a_node_is_removed() {
 #[test]
 fn gossip_key_rotates_every_twelve_hours() {
     let (clocks, nodes) = Clocks::new(2, "key");
-    let mut cluster = Cluster::of(nodes);
+    let mut cluster = Cluster::from_nodes(nodes);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
     join(&cluster, 1, "worker");
     let second = &cluster.nodes[1];
@@ -132,8 +132,8 @@ pub(crate) struct Clocks {
 }
 
 impl Clocks {
-    pub(crate) fn new(count: usize, of: &str) -> (Self, Vec<Node>) {
-        let name = |n| format!("skep-clock-{}-{of}-{n}", std::process::id());
+    pub(crate) fn new(count: usize, label: &str) -> (Self, Vec<Node>) {
+        let name = |n| format!("skep-clock-{}-{label}-{n}", std::process::id());
         let files: Vec<_> = (0..count).map(|n| std::env::temp_dir().join(name(n))).collect();
         let start = |file: &PathBuf| {
             std::fs::write(file, "0").expect("clock");
@@ -176,7 +176,7 @@ fn join(cluster: &Cluster, n: usize, role: &str) {
 #[test]
 fn clocks_in_1970_at_init_and_at_join() {
     let (clocks, nodes) = Clocks::new(3, "1970");
-    let cluster = Cluster::of(nodes);
+    let cluster = Cluster::from_nodes(nodes);
     clocks.set(0, TO_1970);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
     join(&cluster, 1, "worker");
@@ -200,7 +200,7 @@ fn clocks_in_1970_at_init_and_at_join() {
 #[test]
 fn node_offline_for_120_days_renews_and_serves() {
     let (clocks, nodes) = Clocks::new(3, "120");
-    let mut cluster = Cluster::of(nodes);
+    let mut cluster = Cluster::from_nodes(nodes);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
     join(&cluster, 1, "manager");
     join(&cluster, 2, "worker");
@@ -227,7 +227,7 @@ fn node_offline_for_120_days_renews_and_serves() {
 #[test]
 fn a_clock_that_goes_14_years_ahead_and_comes_back() {
     let (clocks, nodes) = Clocks::new(3, "14y");
-    let mut cluster = Cluster::of(nodes);
+    let mut cluster = Cluster::from_nodes(nodes);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
     join(&cluster, 1, "worker");
     for days in [14 * 365, 0] {
@@ -255,7 +255,7 @@ fn a_clock_that_goes_14_years_ahead_and_comes_back() {
 #[test]
 fn certificate_is_renewed_between_half_life_and_expiry() {
     let (clocks, nodes) = Clocks::new(2, "life");
-    let mut cluster = Cluster::of(nodes);
+    let mut cluster = Cluster::from_nodes(nodes);
     cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
     assert_eq!(cluster.nodes[0].ok(&["update", "--cert-expiry", "1h"]), "Swarm updated.");
     let refused = cluster.nodes[0].fails(&["swarm", "update", "--cert-expiry", "59m"]);
@@ -286,17 +286,17 @@ fn certificate_is_renewed_between_half_life_and_expiry() {
 }
 
 /// Dials node 2 from node 1 with `credentials` and returns the outcome.
-fn answered(cluster: &Cluster, credentials: &Credentials, call: Call) -> Result<(), DialError> {
+fn dial_worker(cluster: &Cluster, credentials: &Credentials, call: Call) -> Result<(), DialError> {
     let namespace = std::fs::File::open(format!("/run/netns/{}", cluster.nodes[1].netns)).unwrap();
-    let there = format!("{}:2377", address(2)).parse().unwrap();
-    let expected = Expected::Member(cluster.id(2).parse().unwrap());
+    let target = format!("{}:2377", address(2)).parse().unwrap();
+    let expected = ExpectedPeer::Member(cluster.id(2).parse().unwrap());
     let trust = Trust::new(credentials.roots().to_vec()).unwrap();
     let endpoint = Endpoint::new(credentials, trust, peers::Clocks::default()).unwrap();
-    let asks = move || {
+    let dial = move || {
         nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-        smol::block_on(endpoint.dial(there, expected, call)).map(drop)
+        smol::block_on(endpoint.dial(target, expected, call)).map(drop)
     };
-    std::thread::spawn(asks).join().unwrap()
+    std::thread::spawn(dial).join().unwrap()
 }
 
 #[test]
@@ -305,11 +305,11 @@ fn demoted_manager_cannot_request_logs_or_exec_with_its_old_certificate() {
     let second = &cluster.nodes[1];
     let old = Credentials::read(&second.data_root(), None).unwrap().unwrap();
     for call in [Call::Logs, Call::Exec] {
-        second.wait("a manager is authorized", || answered(&cluster, &old, call).ok());
+        second.wait("a manager is authorized", || dial_worker(&cluster, &old, call).ok());
     }
     cluster.nodes[0].ok(&["node", "demote", &cluster.id(1)]);
     for call in [Call::Logs, Call::Exec] {
-        let refused = || match answered(&cluster, &old, call) {
+        let refused = || match dial_worker(&cluster, &old, call) {
             Err(DialError::Refused { refusal: Refusal::ManagerNeeded, .. }) => Some(()),
             Ok(()) => None,
             Err(other) => panic!("{call:?}: {other}"),

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use crate::nginx;
 use crate::node::Node;
-use crate::pushed::{Registry, push};
+use crate::test_registry::{Registry, push};
 
 /// Pushes Debian's nginx as an image that responds with `greeting`.
 fn push_nginx(node: &Node, name: &str, greeting: &str) {
-    let root = nginx::files(&node.dir, greeting);
+    let root = nginx::build_rootfs(&node.dir, greeting);
     let command = r#"["nginx", "-g", "daemon off;"]"#;
     let path = "PATH=/usr/sbin:/usr/bin:/sbin:/bin";
     push(
@@ -31,16 +31,16 @@ fn nginx_service_runs_scales_updates_and_is_removed() {
     push_nginx(&node, "nginx:alpine", "Welcome to nginx!\n");
     let image = "127.0.0.1:5000/nginx:alpine";
     let create = ["service", "create", "--name", "website", "--publish", "8080:80"];
-    let said = node.ok(&[&create[..], &["--replicas", "2", image]].concat());
-    assert!(said.contains("overall progress: 2 out of 2 tasks"), "{said}");
-    assert!(said.contains("converged"), "{said}");
+    let output = node.ok(&[&create[..], &["--replicas", "2", image]].concat());
+    assert!(output.contains("overall progress: 2 out of 2 tasks"), "{output}");
+    assert!(output.contains("converged"), "{output}");
     for address in ["127.0.0.1:8080", "[::1]:8080"] {
         assert_eq!(node.get(address).as_deref(), Some("Welcome to nginx!\n"), "{address}");
     }
     assert_eq!(hosts(&node).len(), 2, "both tasks must respond");
 
-    let said = node.ok(&["service", "scale", "website=3"]);
-    assert!(said.contains("website scaled to 3"), "{said}");
+    let output = node.ok(&["service", "scale", "website=3"]);
+    assert!(output.contains("website scaled to 3"), "{output}");
     node.wait("all three respond", || (hosts(&node).len() == 3).then_some(()));
     let ps = node.ok(&["service", "ps", "website"]);
     let running = ps.lines().filter(|line| line.contains(image) && line.contains(" Running "));
@@ -63,8 +63,8 @@ fn nginx_service_runs_scales_updates_and_is_removed() {
 
     push_nginx(&node, "nginx:alpine-2", "Welcome to nginx 2!\n");
     let update = ["service", "update", "--image", "127.0.0.1:5000/nginx:alpine-2"];
-    let said = node.ok(&[&update[..], &["--update-monitor", "1s", "website"]].concat());
-    assert!(said.contains("converged"), "{said}");
+    let output = node.ok(&[&update[..], &["--update-monitor", "1s", "website"]].concat());
+    assert!(output.contains("converged"), "{output}");
     for address in ["127.0.0.1:8080", "[::1]:8080"] {
         assert_eq!(node.get(address).as_deref(), Some("Welcome to nginx 2!\n"), "{address}");
     }

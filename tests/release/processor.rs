@@ -28,30 +28,30 @@ use skep::base::id::{ClusterId, NodeId};
 use skep::base::time::Wall;
 use skep::host::disk::{LogKey, Wal};
 use skep::host::images::{ImageStore, Limits, Platform, RegistryConfig};
-use skep::host::peers::{Clocks, Endpoint, Expected, Listener};
-use skep::host::pki::{Authority, Credentials, NodeKey, Request, Trust};
+use skep::host::peers::{Clocks, Endpoint, ExpectedPeer, Listener};
+use skep::host::pki::{Authority, Credentials, NodeKey, SigningRequest, Trust};
 use skep::model::node::Role;
 use skep::model::peer::Call;
-use skep::model::validity::{CERTIFICATE_LIFE, Validity};
+use skep::model::validity::{CERTIFICATE_LIFETIME, Validity};
 use skep::model::wire::{Entry, LogRecord};
 
 /// After 2038.
 const NOW: Wall = Wall(70 * 365 * 86_400_000_000);
 
 fn main() {
-    let words: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
-    let [folder, image] = &words[..] else { panic!("usage: processor DIR IMAGE") };
+    let args: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
+    let [dir, image] = &args[..] else { panic!("usage: processor DIR IMAGE") };
     // The order matters: forking is only safe while the process has a single thread.
-    a_log_is_recovered_after_a_crash(folder);
+    a_log_is_recovered_after_a_crash(dir);
     println!("log recovered");
-    two_processes_shake_hands();
+    tls_handshake_between_processes();
     println!("TLS between two processes");
-    an_image_is_unpacked(&folder.join("images"), image);
+    an_image_is_unpacked(&dir.join("images"), image);
     println!("image unpacked");
 }
 
 /// Runs `child` in a forked process and returns its exit status.
-fn split(child: impl FnOnce(), parent: impl FnOnce()) -> WaitStatus {
+fn run_forked(child: impl FnOnce(), parent: impl FnOnce()) -> WaitStatus {
     // SAFETY: there is no other thread yet.
     match unsafe { fork() }.unwrap() {
         ForkResult::Child => {
@@ -65,13 +65,13 @@ fn split(child: impl FnOnce(), parent: impl FnOnce()) -> WaitStatus {
     }
 }
 
-fn a_log_is_recovered_after_a_crash(folder: &Path) {
-    fs::create_dir_all(folder).unwrap();
+fn a_log_is_recovered_after_a_crash(dir: &Path) {
+    fs::create_dir_all(dir).unwrap();
     let key = LogKey::new([3; 32]);
     let entry = |index: u64| Entry { term: 1, index, data: format!("entry {index}").into_bytes() };
-    let end = split(
+    let status = run_forked(
         || {
-            let (mut wal, _) = Wal::open(folder, &key).unwrap();
+            let (mut wal, _) = Wal::open(dir, &key).unwrap();
             for index in 1..=100 {
                 wal.append(&[LogRecord::Entry(entry(index))]).unwrap();
             }
@@ -79,16 +79,16 @@ fn a_log_is_recovered_after_a_crash(folder: &Path) {
         },
         || {},
     );
-    assert!(matches!(end, WaitStatus::Signaled(_, Signal::SIGABRT, _)), "{end:?}");
-    let (_, found) = Wal::open(folder, &key).unwrap();
-    assert_eq!(found.entries, (1..=100).map(entry).collect::<Vec<_>>());
+    assert!(matches!(status, WaitStatus::Signaled(_, Signal::SIGABRT, _)), "{status:?}");
+    let (_, recovered) = Wal::open(dir, &key).unwrap();
+    assert_eq!(recovered.entries, (1..=100).map(entry).collect::<Vec<_>>());
 }
 
 /// Unpacks an image with a gzip and a zstd layer. The output must match the image's digests.
-fn an_image_is_unpacked(folder: &Path, image: &Path) {
+fn an_image_is_unpacked(dir: &Path, image: &Path) {
     let limits = Limits { disk_reserve_bytes: 0, ..Limits::default() };
     let config = RegistryConfig { limits, ..RegistryConfig::default() };
-    let store = ImageStore::open(folder, Platform::host(), config).unwrap();
+    let store = ImageStore::open(dir, Platform::host(), config).unwrap();
     store.load(fs::File::open(image).unwrap(), &mut |_| {}).unwrap();
     let layers = store.layers(&store.resolve("packed:1").unwrap()).unwrap();
     let [upper, lower] = &layers[..] else { panic!("two layers: {layers:?}") };
@@ -99,8 +99,8 @@ fn an_image_is_unpacked(folder: &Path, image: &Path) {
 
 fn endpoint(authority: &Authority, node: u128, role: Role) -> Endpoint {
     let key = NodeKey::generate().unwrap();
-    let request = Request::parse(&key.request().unwrap()).unwrap();
-    let validity = Validity::from_base(NOW, CERTIFICATE_LIFE);
+    let request = SigningRequest::parse(&key.create_csr().unwrap()).unwrap();
+    let validity = Validity::from_base(NOW, CERTIFICATE_LIFETIME);
     let certificate = authority.issue(&request, NodeId::new(node), role, validity).unwrap();
     let roots = vec![authority.root().clone()];
     let credentials = Credentials::new(key, certificate, roots.clone(), NOW).unwrap();
@@ -108,28 +108,31 @@ fn endpoint(authority: &Authority, node: u128, role: Role) -> Endpoint {
     Endpoint::new(&credentials, Trust::new(roots).unwrap(), clocks).unwrap()
 }
 
-fn two_processes_shake_hands() {
+fn tls_handshake_between_processes() {
     let authority = Authority::generate(ClusterId::new(1), NOW).unwrap();
     let manager = endpoint(&authority, 1, Role::Manager);
     let worker = endpoint(&authority, 2, Role::Worker);
     let (read, mut write) = std::io::pipe().unwrap();
-    let end = split(
+    let status = run_forked(
         || {
             let mut address = String::new();
             BufReader::new(read).read_line(&mut address).unwrap();
-            let call =
-                worker.dial(address.trim().parse().unwrap(), Expected::AnyManager, Call::Session);
-            assert_eq!(smol::block_on(call).unwrap().answerer.identity.node, NodeId::new(1));
+            let call = worker.dial(
+                address.trim().parse().unwrap(),
+                ExpectedPeer::AnyManager,
+                Call::Session,
+            );
+            assert_eq!(smol::block_on(call).unwrap().server.identity.node, NodeId::new(1));
         },
         || {
             let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
             let listener = Listener::bind(any, manager).unwrap();
             writeln!(write, "{}", listener.address().unwrap()).unwrap();
             let accepted = smol::block_on(async {
-                listener.accept().await.greet().await.unwrap().welcome().await
+                listener.accept().await.handshake().await.unwrap().welcome().await
             });
             accepted.unwrap();
         },
     );
-    assert!(matches!(end, WaitStatus::Exited(_, 0)), "{end:?}");
+    assert!(matches!(status, WaitStatus::Exited(_, 0)), "{status:?}");
 }

@@ -18,12 +18,12 @@ pub(crate) struct Clock {
     base: u64,
     ppm: i64,
     /// Wall time minus true time.
-    wall: i64,
+    wall_offset: i64,
 }
 
 impl Clock {
     pub(crate) fn new(rng: &mut Rng, now: Time) -> Self {
-        let mut clock = Self { origin: now, base: 0, ppm: 0, wall: 0 };
+        let mut clock = Self { origin: now, base: 0, ppm: 0, wall_offset: 0 };
         clock.reboot(rng, now);
         clock
     }
@@ -42,29 +42,29 @@ impl Clock {
     }
 
     pub(crate) fn set_wall(&mut self, now: Time, wall: Wall) {
-        let truth = WALL_START + now.0;
-        self.wall = i64::try_from(wall.0).unwrap() - i64::try_from(truth).unwrap();
+        let true_wall = WALL_START + now.0;
+        self.wall_offset = i64::try_from(wall.0).unwrap() - i64::try_from(true_wall).unwrap();
     }
 
     /// Resets the wall clock to the true time.
-    pub(crate) const fn right_wall(&mut self) {
-        self.wall = 0;
+    pub(crate) const fn correct_wall(&mut self) {
+        self.wall_offset = 0;
     }
 
     pub(crate) fn mono(&self, now: Time) -> Time {
-        let passed = i64::try_from(now.since(self.origin).0).unwrap();
-        let off = i128::from(passed) * i128::from(self.ppm) / 1_000_000;
-        let local = i64::try_from(self.base).unwrap() + passed + i64::try_from(off).unwrap();
+        let elapsed = i64::try_from(now.since(self.origin).0).unwrap();
+        let drift = i128::from(elapsed) * i128::from(self.ppm) / 1_000_000;
+        let local = i64::try_from(self.base).unwrap() + elapsed + i64::try_from(drift).unwrap();
         Time(u64::try_from(local).unwrap())
     }
 
     pub(crate) fn now(&self, now: Time) -> Now {
-        let wall = i64::try_from(WALL_START + now.0).unwrap() + self.wall;
+        let wall = i64::try_from(WALL_START + now.0).unwrap() + self.wall_offset;
         Now { mono: self.mono(now), wall: Wall(u64::try_from(wall.max(0)).unwrap()) }
     }
 
     /// The first true time at which the monotonic clock shows at least `local`.
-    pub(crate) fn truth(&self, local: Time) -> Time {
+    pub(crate) fn true_time_at(&self, local: Time) -> Time {
         let ahead = i128::from(local.0.saturating_sub(self.base));
         let span = ahead * 1_000_000 / (1_000_000 + i128::from(self.ppm));
         let mut at = self.origin + Span(u64::try_from(span).unwrap_or(u64::MAX / 4));
@@ -75,7 +75,7 @@ impl Clock {
     }
 }
 
-pub(crate) fn the_deadline_of_a_drifting_clock_is_reached_and_not_before() {
+pub(crate) fn drifting_clock_deadline_is_exact() {
     let mut rng = Rng::new(3);
     for _ in 0..2_000 {
         let start = Time(rng.below(1 << 40));
@@ -83,7 +83,7 @@ pub(crate) fn the_deadline_of_a_drifting_clock_is_reached_and_not_before() {
         let ppm = i64::try_from(rng.below(20_001)).unwrap() - DRIFT_PPM_MAX;
         clock.drift(start + Span(rng.below(1 << 30)), ppm);
         let local = clock.mono(start) + Span(1 << 31) + Span(rng.below(1 << 33));
-        let at = clock.truth(local);
+        let at = clock.true_time_at(local);
         assert!(clock.mono(at) >= local);
         assert!(clock.mono(at - Span(2)) < local, "{ppm}");
     }

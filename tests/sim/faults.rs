@@ -8,15 +8,15 @@ use skep::base::time::{Span, Time, Wall};
 use skep::logic::raft::io::Body;
 
 use crate::clock::DRIFT_PPM_MAX;
-use crate::net::{Parted, Quality};
+use crate::net::{LinkQuality, Partition};
 
 /// Occurrences of each kind of fault.
 pub(crate) type Counts = BTreeMap<&'static str, u64>;
 
-/// Adds `by` to the counter `what`.
-pub(crate) fn count(counts: &mut Counts, what: &'static str, by: u64) {
+/// Adds `by` to the counter `name`.
+pub(crate) fn count(counts: &mut Counts, name: &'static str, by: u64) {
     if by > 0 {
-        *counts.entry(what).or_default() += by;
+        *counts.entry(name).or_default() += by;
     }
 }
 
@@ -26,20 +26,20 @@ pub(crate) struct FailPoint {
     /// Crash just after the action instead of just before it.
     pub after: bool,
     /// Name of the action.
-    pub what: &'static str,
+    pub name: &'static str,
 }
 
 /// A pending crash at a fail point.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Armed {
+pub(crate) struct ArmedCrash {
     pub point: FailPoint,
     pub times: u64,
-    pub power: bool,
-    pub down: Span,
+    pub power_loss: bool,
+    pub downtime: Span,
 }
 
 /// Name of the fail point for sending `body`.
-pub(crate) const fn body_point(body: &Body) -> &'static str {
+pub(crate) const fn send_fail_point(body: &Body) -> &'static str {
     match body {
         Body::Vote { .. } => "send vote",
         Body::VoteReply { .. } => "send vote reply",
@@ -53,33 +53,33 @@ pub(crate) const fn body_point(body: &Body) -> &'static str {
         Body::Read { .. } => "send read",
         Body::ReadReply { .. } => "send read reply",
         Body::TimeoutNow => "send timeout now",
-        Body::GivenUp => "send given up",
+        Body::StaleEpoch => "send given up",
     }
 }
 
 /// An injected fault.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// A host crashes now and stays down for `down`.
-    Crash { node: usize, power: bool, down: Span },
+    /// A host crashes now and stays down for `downtime`.
+    Crash { node: usize, power_loss: bool, downtime: Span },
     /// A host crashes when it reaches `point` for the `times`-th time.
-    CrashAt { node: usize, point: FailPoint, times: u64, power: bool, down: Span },
+    CrashAt { node: usize, point: FailPoint, times: u64, power_loss: bool, downtime: Span },
     /// A temporary network partition.
-    Part { parted: Parted, span: Span },
+    Partition { partition: Partition, span: Span },
     /// A partition that repeatedly forms and heals.
-    Flap { parted: Parted, period: Span, times: u64 },
+    Flap { partition: Partition, period: Span, times: u64 },
     /// Temporarily degraded network quality.
-    Weather { quality: Quality, span: Span },
+    DegradedNetwork { quality: LinkQuality, span: Span },
     /// A disk is full for a while.
-    Full { node: usize, span: Span },
+    DiskFull { node: usize, span: Span },
     /// A disk's fdatasync takes this long for a while.
-    Slow { node: usize, fsync: Span, span: Span },
+    SlowDisk { node: usize, fsync: Span, span: Span },
     /// A disk completes no writes for a while.
-    Stall { node: usize, span: Span },
+    DiskStall { node: usize, span: Span },
     /// A host crashes and loses the last acknowledged entries of its log.
-    LoseTail { node: usize, entries: u64, vote: bool, down: Span },
+    LoseTail { node: usize, entries: u64, vote: bool, downtime: Span },
     /// A host crashes with an unreadable log and rejoins as a new member.
-    LoseDisk { node: usize, down: Span },
+    LoseDisk { node: usize, downtime: Span },
     /// A wall clock jumps.
     WallJump { node: usize, wall: Wall },
     /// A monotonic clock changes its rate.
@@ -92,17 +92,17 @@ impl Fault {
     /// The key of this fault in `Counts`.
     pub(crate) const fn name(&self) -> &'static str {
         match self {
-            Self::Crash { power: false, .. } => "kill",
-            Self::Crash { power: true, .. } => "power cut",
+            Self::Crash { power_loss: false, .. } => "kill",
+            Self::Crash { power_loss: true, .. } => "power cut",
             Self::CrashAt { .. } => "crash at a fail point",
-            Self::Part { parted: Parted::Halves { .. }, .. } => "halves",
-            Self::Part { parted: Parted::OneWay { .. }, .. } => "one-way",
-            Self::Part { parted: Parted::Ring, .. } => "ring",
+            Self::Partition { partition: Partition::Halves { .. }, .. } => "halves",
+            Self::Partition { partition: Partition::OneWay { .. }, .. } => "one-way",
+            Self::Partition { partition: Partition::Ring, .. } => "ring",
             Self::Flap { .. } => "flapping",
-            Self::Weather { .. } => "bad network",
-            Self::Full { .. } => "full disk",
-            Self::Slow { .. } => "slow disk",
-            Self::Stall { .. } => "disk stall",
+            Self::DegradedNetwork { .. } => "bad network",
+            Self::DiskFull { .. } => "full disk",
+            Self::SlowDisk { .. } => "slow disk",
+            Self::DiskStall { .. } => "disk stall",
             Self::LoseTail { .. } => "lost tail",
             Self::LoseDisk { .. } => "lost disk",
             Self::WallJump { .. } => "wall jump",
@@ -114,11 +114,11 @@ impl Fault {
 
 /// Parameters for generating a plan.
 #[derive(Clone, Debug)]
-pub(crate) struct Mix {
+pub(crate) struct PlanConfig {
     /// Number of hosts with a Raft log. They have the lowest indexes.
     pub managers: usize,
     /// Total number of hosts.
-    pub machines: usize,
+    pub hosts: usize,
     /// Available fail points.
     pub points: &'static [&'static str],
     /// Start of the fault window.
@@ -130,16 +130,16 @@ pub(crate) struct Mix {
 }
 
 /// Generates the fault plan for `seed`.
-pub(crate) fn plan(seed: u64, mix: &Mix) -> Vec<(Time, Fault)> {
+pub(crate) fn plan(seed: u64, config: &PlanConfig) -> Vec<(Time, Fault)> {
     let mut rng = Rng::new(seed ^ 0xfa17_5000);
     // Each run enables a random subset of fault kinds, so that some are tested in isolation.
     let kinds = rng.next_u64() | rng.next_u64();
     let mut plan = Vec::new();
-    for _ in 0..mix.faults {
-        let at = Time(mix.from.0 + rng.below(mix.to.0 - mix.from.0));
+    for _ in 0..config.faults {
+        let at = Time(config.from.0 + rng.below(config.to.0 - config.from.0));
         let kind = rng.below(FAULT_KINDS);
         if kinds >> kind & 1 == 1 {
-            plan.push((at, fault(&mut rng, kind, mix)));
+            plan.push((at, random_fault(&mut rng, kind, config)));
         }
     }
     plan.sort_by_key(|(at, _)| *at);
@@ -148,7 +148,7 @@ pub(crate) fn plan(seed: u64, mix: &Mix) -> Vec<(Time, Fault)> {
 
 const FAULT_KINDS: u64 = 15;
 
-fn between(rng: &mut Rng, from: u64, to: u64) -> Span {
+fn log_uniform_span(rng: &mut Rng, from: u64, to: u64) -> Span {
     // Long spans are rarer than short ones.
     let from = from.max(1);
     let ratio = to as f64 / from as f64;
@@ -156,62 +156,72 @@ fn between(rng: &mut Rng, from: u64, to: u64) -> Span {
     Span::from_millis((from as f64 * ratio.powf(chance)) as u64)
 }
 
-fn some_of(rng: &mut Rng, machines: usize) -> u32 {
-    let all = (1u64 << machines) - 1;
-    let one = 1u64 << rng.below(machines as u64);
+fn random_host_set(rng: &mut Rng, hosts: usize) -> u32 {
+    let all = (1u64 << hosts) - 1;
+    let one = 1u64 << rng.below(hosts as u64);
     let set = if rng.one_in(2) { one } else { rng.below(all) | one };
     u32::try_from(set).unwrap()
 }
 
-fn fault(rng: &mut Rng, kind: u64, mix: &Mix) -> Fault {
-    let node = usize::try_from(rng.below(mix.machines as u64)).unwrap();
-    let manager = usize::try_from(rng.below(mix.managers as u64)).unwrap();
-    let down = between(rng, 50, 20_000);
+fn random_fault(rng: &mut Rng, kind: u64, config: &PlanConfig) -> Fault {
+    let node = usize::try_from(rng.below(config.hosts as u64)).unwrap();
+    let manager = usize::try_from(rng.below(config.managers as u64)).unwrap();
+    let downtime = log_uniform_span(rng, 50, 20_000);
     match kind {
-        0 | 1 => Fault::Crash { node, power: rng.one_in(2), down },
+        0 | 1 => Fault::Crash { node, power_loss: rng.one_in(2), downtime },
         2 | 3 => {
-            let what = mix.points[usize::try_from(rng.below(mix.points.len() as u64)).unwrap()];
-            let point = FailPoint { after: rng.one_in(2), what };
+            let name =
+                config.points[usize::try_from(rng.below(config.points.len() as u64)).unwrap()];
+            let point = FailPoint { after: rng.one_in(2), name };
             let times = 1 + rng.below(3);
-            Fault::CrashAt { node, point, times, power: rng.one_in(2), down }
+            Fault::CrashAt { node, point, times, power_loss: rng.one_in(2), downtime }
         }
         4 | 5 => {
-            let side = some_of(rng, mix.machines);
-            Fault::Part { parted: Parted::Halves { side }, span: between(rng, 200, 30_000) }
+            let side = random_host_set(rng, config.hosts);
+            Fault::Partition {
+                partition: Partition::Halves { side },
+                span: log_uniform_span(rng, 200, 30_000),
+            }
         }
         6 => {
-            let mute = some_of(rng, mix.machines);
-            Fault::Part { parted: Parted::OneWay { mute }, span: between(rng, 200, 30_000) }
+            let mute = random_host_set(rng, config.hosts);
+            Fault::Partition {
+                partition: Partition::OneWay { mute },
+                span: log_uniform_span(rng, 200, 30_000),
+            }
         }
-        7 if rng.one_in(2) => Fault::Part { parted: Parted::Ring, span: between(rng, 500, 20_000) },
+        7 if rng.one_in(2) => Fault::Partition {
+            partition: Partition::Ring,
+            span: log_uniform_span(rng, 500, 20_000),
+        },
         7 => {
-            let side = some_of(rng, mix.machines);
-            let period = between(rng, 50, 2_000);
+            let side = random_host_set(rng, config.hosts);
+            let period = log_uniform_span(rng, 50, 2_000);
             // Avoids another random draw, so that existing seeds keep their plans.
-            let parted = match period.0 / 1_000 % 4 {
-                0 => Parted::Ring,
-                1 => Parted::OneWay { mute: side },
-                _ => Parted::Halves { side },
+            let partition = match period.0 / 1_000 % 4 {
+                0 => Partition::Ring,
+                1 => Partition::OneWay { mute: side },
+                _ => Partition::Halves { side },
             };
-            Fault::Flap { parted, period, times: 2 + rng.below(8) }
+            Fault::Flap { partition, period, times: 2 + rng.below(8) }
         }
         8 => {
-            let quality = Quality {
-                delay_min: between(rng, 1, 30),
-                delay_more: between(rng, 1, 100),
+            let quality = LinkQuality {
+                delay_min: log_uniform_span(rng, 1, 30),
+                jitter: log_uniform_span(rng, 1, 100),
                 loss: rng.below(200),
-                twice: rng.below(100),
+                duplication: rng.below(100),
                 late: rng.below(50),
             };
-            Fault::Weather { quality, span: between(rng, 1_000, 30_000) }
+            Fault::DegradedNetwork { quality, span: log_uniform_span(rng, 1_000, 30_000) }
         }
-        9 => Fault::Full { node: manager, span: between(rng, 500, 20_000) },
+        9 => Fault::DiskFull { node: manager, span: log_uniform_span(rng, 500, 20_000) },
         10 => {
-            let fsync = between(rng, 20, 500);
-            Fault::Slow { node: manager, fsync, span: between(rng, 1_000, 20_000) }
+            let fsync = log_uniform_span(rng, 20, 500);
+            Fault::SlowDisk { node: manager, fsync, span: log_uniform_span(rng, 1_000, 20_000) }
         }
-        11 => Fault::Stall { node: manager, span: between(rng, 500, 5_000) },
-        12 => Fault::Freeze { node, span: between(rng, 50, 5_000) },
+        11 => Fault::DiskStall { node: manager, span: log_uniform_span(rng, 500, 5_000) },
+        12 => Fault::Freeze { node, span: log_uniform_span(rng, 50, 5_000) },
         13 if rng.one_in(2) => {
             let at = rng.below(1 << 51);
             // One jump in four goes to 1970.
@@ -221,10 +231,10 @@ fn fault(rng: &mut Rng, kind: u64, mix: &Mix) -> Fault {
             let ppm = i64::try_from(rng.below(20_001)).unwrap() - DRIFT_PPM_MAX;
             Fault::Drift { node, ppm }
         }
-        _ if rng.one_in(2) => Fault::LoseDisk { node: manager, down },
+        _ if rng.one_in(2) => Fault::LoseDisk { node: manager, downtime },
         _ => {
             let (entries, vote) = (1 + rng.below(4), rng.one_in(2));
-            Fault::LoseTail { node: manager, entries, vote, down }
+            Fault::LoseTail { node: manager, entries, vote, downtime }
         }
     }
 }

@@ -34,60 +34,68 @@ const RAFT_SEEDS: u64 = 150;
 const SWARM_SEEDS: u64 = 40;
 
 /// Default number of seeds for each of the rarer swarm scenarios.
-const MORE_SEEDS: u64 = 20;
+const RARE_SCENARIO_SEEDS: u64 = 20;
 
 type Test = (&'static str, fn() -> Result<(), String>);
 
 const TESTS: &[Test] = &[
     ("clock", || {
-        clock::the_deadline_of_a_drifting_clock_is_reached_and_not_before();
+        clock::drifting_clock_deadline_is_exact();
         Ok(())
     }),
     ("net", || {
-        net::a_partition_cuts_what_its_name_says();
+        net::partitions_block_the_expected_links();
         Ok(())
     }),
-    ("swarm_same", || runner::same_seed_same_run("swarm_same", swarm::run)),
-    ("swarm", || runner::each_seed("swarm", SWARM_SEEDS, swarm::run)),
-    ("swarm_moves", || runner::each_seed("swarm_moves", MORE_SEEDS, swarm::run_moving)),
-    ("swarm_ruin", || runner::each_seed("swarm_ruin", MORE_SEEDS, swarm::run_ruined)),
-    ("swarm_volumes", || runner::each_seed("swarm_volumes", MORE_SEEDS, swarm::run_with_volumes)),
-    ("swarm_files", || runner::each_seed("swarm_files", MORE_SEEDS, swarm::run_with_files)),
-    ("swarm_points", swarm::points::each),
-    ("raft_same", || runner::same_seed_same_run("raft_same", raft_alone::run)),
-    ("raft_alone", || runner::each_seed("raft_alone", RAFT_SEEDS, raft_alone::run)),
+    ("swarm_same", || runner::check_determinism("swarm_same", swarm::run)),
+    ("swarm", || runner::run_seeds("swarm", SWARM_SEEDS, swarm::run)),
+    ("swarm_moves", || {
+        runner::run_seeds("swarm_moves", RARE_SCENARIO_SEEDS, swarm::run_with_rebalancing)
+    }),
+    ("swarm_ruin", || {
+        runner::run_seeds("swarm_ruin", RARE_SCENARIO_SEEDS, swarm::run_with_quorum_loss)
+    }),
+    ("swarm_volumes", || {
+        runner::run_seeds("swarm_volumes", RARE_SCENARIO_SEEDS, swarm::run_with_volumes)
+    }),
+    ("swarm_files", || {
+        runner::run_seeds("swarm_files", RARE_SCENARIO_SEEDS, swarm::run_with_files)
+    }),
+    ("swarm_points", swarm::fail_points::run_all),
+    ("raft_same", || runner::check_determinism("raft_same", raft_alone::run)),
+    ("raft_alone", || runner::run_seeds("raft_alone", RAFT_SEEDS, raft_alone::run)),
 ];
 
 /// Measurements, which run only when requested by name.
-const FIGURES: &[Test] = &[
-    ("election_time", raft_alone::election::after_a_leaders_death),
-    ("election_none", raft_alone::election::none_in_a_lossy_day),
-    ("election_stall", raft_alone::election::a_stalled_disk_hands_over_once),
+const MEASUREMENTS: &[Test] = &[
+    ("election_time", raft_alone::election::measure_failover),
+    ("election_none", raft_alone::election::no_elections_on_lossy_network),
+    ("election_stall", raft_alone::election::stalled_disk_transfers_leadership_once),
 ];
 
 fn main() {
     runner::catch_panics();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    if words.iter().any(|word| word == "--list") {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    if args.iter().any(|arg| arg == "--list") {
         TESTS.iter().for_each(|(name, _)| println!("{name}: test"));
         return;
     }
-    let names: Vec<&String> = words.iter().filter(|word| !word.starts_with('-')).collect();
-    let exact = words.iter().any(|word| word == "--exact");
-    let figures = FIGURES.iter().filter(|(name, _)| names.iter().any(|word| word == name));
+    let names: Vec<&String> = args.iter().filter(|arg| !arg.starts_with('-')).collect();
+    let exact = args.iter().any(|arg| arg == "--exact");
+    let measurements = MEASUREMENTS.iter().filter(|(name, _)| names.iter().any(|arg| arg == name));
     let chosen = TESTS.iter().filter(|(name, _)| {
-        let said =
-            |word: &&String| if exact { *word == name } else { name.contains(word.as_str()) };
-        names.is_empty() || names.iter().any(said)
+        let matches =
+            |arg: &&String| if exact { *arg == name } else { name.contains(arg.as_str()) };
+        names.is_empty() || names.iter().any(matches)
     });
     let mut failed = Vec::new();
-    for (name, test) in chosen.chain(figures) {
-        if let Err(reason) = runner::one(*test) {
-            runner::say(&format!("{name} FAILED: {reason}"));
+    for (name, test) in chosen.chain(measurements) {
+        if let Err(reason) = runner::run_test(*test) {
+            runner::print_line(&format!("{name} FAILED: {reason}"));
             failed.push(*name);
         }
     }
-    runner::say_all(&failed);
+    runner::print_totals(&failed);
     if !failed.is_empty() {
         std::process::exit(1);
     }

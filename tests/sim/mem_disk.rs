@@ -18,7 +18,7 @@ const SECTOR_BYTES: usize = 512;
 
 /// Which unsynced data survives a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Leaves {
+pub(crate) enum Survival {
     Nothing,
     All,
     /// A random subset of the sectors and a random prefix of the directory changes.
@@ -39,7 +39,7 @@ struct Inode {
     now: Vec<u8>,
     durable: Vec<u8>,
     /// A sync failed and the kernel marked the pages clean.
-    believed_clean: bool,
+    marked_clean: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -88,7 +88,7 @@ impl MemDisk {
         let inode = |bytes: &Vec<u8>| Inode {
             now: bytes.clone(),
             durable: bytes.clone(),
-            believed_clean: false,
+            marked_clean: false,
         };
         let names = files.keys().cloned().zip(0..).collect();
         Self::with_names(names, files.values().map(inode).collect(), seed)
@@ -113,7 +113,7 @@ impl MemDisk {
     }
 
     /// Resumes after a process crash, in which the kernel keeps its page cache.
-    pub(crate) fn go_on(&self) {
+    pub(crate) fn resume(&self) {
         self.0.borrow_mut().crash_at = None;
     }
 
@@ -123,15 +123,15 @@ impl MemDisk {
     }
 
     /// Returns the disk as a restart after a crash would find it.
-    pub(crate) fn survivor(&self, leaves: Leaves, seed: u64) -> Self {
+    pub(crate) fn survivor(&self, leaves: Survival, seed: u64) -> Self {
         let state = self.0.borrow();
         let mut rng = Rng::new(seed);
         let inodes = state.inodes.iter().map(|inode| leftover(inode, leaves, &mut rng)).collect();
         let changes = u64::try_from(state.changes.len()).unwrap();
         let kept = match leaves {
-            Leaves::Nothing => 0,
-            Leaves::All => changes,
-            Leaves::Some => rng.below(changes + 1),
+            Survival::Nothing => 0,
+            Survival::All => changes,
+            Survival::Some => rng.below(changes + 1),
         };
         let mut names = state.durable_names.clone();
         for change in state.changes.iter().take(usize::try_from(kept).unwrap()) {
@@ -165,12 +165,12 @@ impl MemDisk {
 }
 
 /// Returns the state of one file after a crash.
-fn leftover(inode: &Inode, leaves: Leaves, rng: &mut Rng) -> Inode {
+fn leftover(inode: &Inode, leaves: Survival, rng: &mut Rng) -> Inode {
     let bytes = match leaves {
-        Leaves::Nothing => inode.durable.clone(),
-        Leaves::All if !inode.believed_clean => inode.now.clone(),
-        Leaves::All => inode.durable.clone(),
-        Leaves::Some => {
+        Survival::Nothing => inode.durable.clone(),
+        Survival::All if !inode.marked_clean => inode.now.clone(),
+        Survival::All => inode.durable.clone(),
+        Survival::Some => {
             let (low, high) = (
                 inode.now.len().min(inode.durable.len()),
                 inode.now.len().max(inode.durable.len()),
@@ -187,7 +187,7 @@ fn leftover(inode: &Inode, leaves: Leaves, rng: &mut Rng) -> Inode {
             bytes
         }
     };
-    Inode { now: bytes.clone(), durable: bytes, believed_clean: false }
+    Inode { now: bytes.clone(), durable: bytes, marked_clean: false }
 }
 
 impl Disk for MemDisk {
@@ -253,10 +253,10 @@ impl Disk for MemDisk {
         let fault = self.call()?;
         let inode = &mut self.0.borrow_mut().inodes[*file];
         if fault == Some(Fault::Broken) {
-            inode.believed_clean = true;
+            inode.marked_clean = true;
             return Err(io::Error::other("simulated sync failure"));
         }
-        if !inode.believed_clean {
+        if !inode.marked_clean {
             inode.durable.clone_from(&inode.now);
         }
         Ok(())
@@ -264,9 +264,9 @@ impl Disk for MemDisk {
 
     fn forget(&self, file: &usize) -> io::Result<()> {
         let inode = &mut self.0.borrow_mut().inodes[*file];
-        if inode.believed_clean {
+        if inode.marked_clean {
             inode.now.clone_from(&inode.durable);
-            inode.believed_clean = false;
+            inode.marked_clean = false;
         }
         Ok(())
     }

@@ -7,13 +7,13 @@ use skep::base::time::Time;
 
 struct Queued<E> {
     at: Time,
-    order: u64,
+    sequence: u64,
     event: E,
 }
 
 impl<E> PartialEq for Queued<E> {
     fn eq(&self, other: &Self) -> bool {
-        self.order == other.order
+        self.sequence == other.sequence
     }
 }
 impl<E> Eq for Queued<E> {}
@@ -24,24 +24,24 @@ impl<E> PartialOrd for Queued<E> {
 }
 impl<E> Ord for Queued<E> {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.order).cmp(&(other.at, other.order))
+        (self.at, self.sequence).cmp(&(other.at, other.sequence))
     }
 }
 
 /// Pending events.
 pub(crate) struct Queue<E> {
     heap: BinaryHeap<Reverse<Queued<E>>>,
-    order: u64,
+    sequence: u64,
 }
 
 impl<E> Queue<E> {
     pub(crate) const fn new() -> Self {
-        Self { heap: BinaryHeap::new(), order: 0 }
+        Self { heap: BinaryHeap::new(), sequence: 0 }
     }
 
     pub(crate) fn push(&mut self, at: Time, event: E) {
-        self.order += 1;
-        self.heap.push(Reverse(Queued { at, order: self.order, event }));
+        self.sequence += 1;
+        self.heap.push(Reverse(Queued { at, sequence: self.sequence, event }));
     }
 
     pub(crate) fn next_at(&self) -> Option<Time> {
@@ -52,14 +52,14 @@ impl<E> Queue<E> {
         self.heap.pop().map(|Reverse(queued)| (queued.at, queued.event))
     }
 
-    /// Removes and returns all events that match `which`, in order.
-    pub(crate) fn take(&mut self, which: impl Fn(&E) -> bool) -> Vec<(Time, E)> {
+    /// Removes and returns all events that match `predicate`, in order.
+    pub(crate) fn take_matching(&mut self, predicate: impl Fn(&E) -> bool) -> Vec<(Time, E)> {
         let mut all = std::mem::take(&mut self.heap).into_sorted_vec();
         // Sorted by `Reverse`: the last one comes first.
         all.reverse();
         let mut taken = Vec::new();
         for Reverse(queued) in all {
-            if which(&queued.event) {
+            if predicate(&queued.event) {
                 taken.push((queued.at, queued.event));
             } else {
                 self.heap.push(Reverse(queued));

@@ -23,65 +23,68 @@ const TRACE_LINES: usize = 150;
 
 /// Input of a run.
 #[derive(Clone, Debug)]
-pub(crate) struct Options {
+pub(crate) struct RunOptions {
     pub seed: u64,
     /// Indexes of the planned faults to inject. `None` means all.
     pub faults: Option<BTreeSet<usize>>,
 }
 
-impl Options {
+impl RunOptions {
     /// Whether the fault with this index is injected.
-    pub(crate) fn has(&self, fault: usize) -> bool {
+    pub(crate) fn includes_fault(&self, fault: usize) -> bool {
         self.faults.as_ref().is_none_or(|faults| faults.contains(&fault))
     }
 }
 
 /// Statistics of a finished run.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ran {
+pub(crate) struct RunStats {
     pub span: Span,
     pub counts: Counts,
 }
 
 thread_local! {
     /// Panic message of this thread's run.
-    static PANICKED: RefCell<Option<String>> = const { RefCell::new(None) };
+    static PANIC_MESSAGE: RefCell<Option<String>> = const { RefCell::new(None) };
     /// Number of faults in the plan of this thread's run.
-    static PLANNED: RefCell<usize> = const { RefCell::new(0) };
+    static PLANNED_FAULTS: RefCell<usize> = const { RefCell::new(0) };
 }
 
 /// Records the length of the fault plan, for shrinking.
-pub(crate) fn planned(faults: usize) {
-    PLANNED.set(faults);
+pub(crate) fn set_planned_faults(faults: usize) {
+    PLANNED_FAULTS.set(faults);
 }
 
 /// Installs a panic hook that stores the message instead of printing it.
 pub(crate) fn catch_panics() {
     std::panic::set_hook(Box::new(|info| {
         let text = info.payload_as_str().unwrap_or("(no text)");
-        let place = info.location().map(ToString::to_string).unwrap_or_default();
-        PANICKED.set(Some(format!("{text} ({place})")));
+        let location = info.location().map(ToString::to_string).unwrap_or_default();
+        PANIC_MESSAGE.set(Some(format!("{text} ({location})")));
     }));
 }
 
 /// Runs one seed. Returns the panic message on failure.
-pub(crate) fn attempt(run: fn(&Options) -> Ran, options: &Options) -> Result<Ran, String> {
-    PANICKED.take();
+pub(crate) fn try_run(
+    run: fn(&RunOptions) -> RunStats,
+    options: &RunOptions,
+) -> Result<RunStats, String> {
+    PANIC_MESSAGE.take();
     std::panic::catch_unwind(AssertUnwindSafe(|| run(options)))
-        .map_err(|_panic| PANICKED.take().unwrap_or_default())
+        .map_err(|_panic| PANIC_MESSAGE.take().unwrap_or_default())
 }
 
-pub(crate) fn number(name: &str) -> Option<u64> {
+pub(crate) fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
 /// Prints a line to stderr, bypassing output capture.
-pub(crate) fn say(text: &str) {
+pub(crate) fn print_line(text: &str) {
     writeln!(std::io::stderr(), "{text}").expect("standard error");
 }
 
 /// The invariant name at the start of a message. Failures with the same name count as the same.
-fn kind(reason: &str) -> &str {
+fn invariant_name(reason: &str) -> &str {
     reason.split(':').next().unwrap_or("")
 }
 
@@ -89,35 +92,41 @@ fn kind(reason: &str) -> &str {
 fn regressions(test: &str) -> Vec<u64> {
     let text = include_str!("../data/sim/seeds.txt");
     let lines = text.lines().filter(|line| !line.starts_with('#'));
-    let words = lines.map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let of_test = words.filter(|words| words.first() == Some(&test));
-    of_test.map(|words| words[1].parse().expect("a seed")).collect()
+    let fields = lines.map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let of_test = fields.filter(|fields| fields.first() == Some(&test));
+    of_test.map(|fields| fields[1].parse().expect("a seed")).collect()
 }
 
-fn seeds(test: &str, usual: u64) -> Vec<u64> {
-    if let Some(seed) = number("SEED") {
+fn seeds(test: &str, default_count: u64) -> Vec<u64> {
+    if let Some(seed) = env_number("SEED") {
         return vec![seed];
     }
-    let start = number("SEED_START").unwrap_or(0);
+    let start = env_number("SEED_START").unwrap_or(0);
     let mut seeds = if start == 0 { regressions(test) } else { Vec::new() };
-    seeds.extend(start..start + number("SEEDS").unwrap_or(usual));
+    seeds.extend(start..start + env_number("SEEDS").unwrap_or(default_count));
     seeds
 }
 
 /// Runs all seeds of a test on all cores. Fails if any seed fails.
-pub(crate) fn each_seed(test: &str, usual: u64, run: fn(&Options) -> Ran) -> Result<(), String> {
-    let seeds = seeds(test, usual);
+pub(crate) fn run_seeds(
+    test: &str,
+    default_count: u64,
+    run: fn(&RunOptions) -> RunStats,
+) -> Result<(), String> {
+    let seeds = seeds(test, default_count);
     let faults = std::env::var("FAULTS").ok().map(|text| {
-        let numbers = text.split(',').filter(|number| !number.is_empty());
-        numbers.map(|number| number.parse().expect("a number")).collect()
+        let numbers = text.split(',').filter(|item| !item.is_empty());
+        numbers.map(|item| item.parse().expect("a number")).collect()
     });
     let next = AtomicU64::new(0);
-    let total = Mutex::new((Ran::default(), 0u64, Vec::new()));
-    let failures_max = usize::try_from(number("FAILURES").unwrap_or(FAILURES_MAX)).unwrap();
+    let total = Mutex::new((RunStats::default(), 0u64, Vec::new()));
+    let failures_max = usize::try_from(env_number("FAILURES").unwrap_or(FAILURES_MAX)).unwrap();
     // `STOP_AT` stops the test at the first failure with a matching message.
     let stop_at = std::env::var("STOP_AT").ok();
-    let sought = |reason: &str| {
-        stop_at.as_ref().is_some_and(|words| words.split('|').any(|word| reason.contains(word)))
+    let should_stop = |reason: &str| {
+        stop_at
+            .as_ref()
+            .is_some_and(|fields| fields.split('|').any(|pattern| reason.contains(pattern)))
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -126,20 +135,20 @@ pub(crate) fn each_seed(test: &str, usual: u64, run: fn(&Options) -> Ran) -> Res
                 loop {
                     let at = usize::try_from(next.fetch_add(1, Ordering::Relaxed)).unwrap();
                     let Some(seed) = seeds.get(at) else { return };
-                    let options = Options { seed: *seed, faults: faults.clone() };
-                    let ran = attempt(run, &options);
+                    let options = RunOptions { seed: *seed, faults: faults.clone() };
+                    let stats = try_run(run, &options);
                     let mut total = total.lock().unwrap();
                     total.1 += 1;
-                    match ran {
-                        Ok(ran) => {
-                            total.0.span = total.0.span + ran.span;
-                            for (what, times) in ran.counts {
-                                count(&mut total.0.counts, what, times);
+                    match stats {
+                        Ok(stats) => {
+                            total.0.span = total.0.span + stats.span;
+                            for (name, times) in stats.counts {
+                                count(&mut total.0.counts, name, times);
                             }
                         }
                         Err(_) if total.2.len() >= failures_max => return,
                         Err(reason) => {
-                            if sought(&reason) {
+                            if should_stop(&reason) {
                                 next.fetch_add(u64::from(u32::MAX), Ordering::Relaxed);
                             }
                             total.2.push((options, reason));
@@ -149,60 +158,67 @@ pub(crate) fn each_seed(test: &str, usual: u64, run: fn(&Options) -> Ran) -> Res
             });
         }
     });
-    let (ran, seeds, mut failed) = total.into_inner().unwrap();
+    let (stats, seeds, mut failed) = total.into_inner().unwrap();
     failed.sort_by_key(|(options, _)| options.seed);
     for (options, reason) in &failed {
-        explain(test, run, options, reason);
+        shrink_and_report(test, run, options, reason);
     }
     let failed: Vec<u64> = failed.iter().map(|(options, _)| options.seed).collect();
-    let said = if failed.is_empty() { "nothing".to_owned() } else { format!("seeds {failed:?}") };
-    say(&format!("{test}: {}; failed: {said}", summary(seeds, &ran)));
-    let mut all = ALL.lock().unwrap();
+    let failed_text =
+        if failed.is_empty() { "nothing".to_owned() } else { format!("seeds {failed:?}") };
+    print_line(&format!("{test}: {}; failed: {failed_text}", summary(seeds, &stats)));
+    let mut all = TOTALS.lock().unwrap();
     all.0 += seeds;
-    all.1.span = all.1.span + ran.span;
-    for (what, times) in ran.counts {
-        count(&mut all.1.counts, what, times);
+    all.1.span = all.1.span + stats.span;
+    for (name, times) in stats.counts {
+        count(&mut all.1.counts, name, times);
     }
     if failed.is_empty() { Ok(()) } else { Err(format!("{} seeds failed", failed.len())) }
 }
 
 /// Totals over all tests in this process.
-static ALL: Mutex<(u64, Ran)> = Mutex::new((0, Ran { span: Span::ZERO, counts: Counts::new() }));
+static TOTALS: Mutex<(u64, RunStats)> =
+    Mutex::new((0, RunStats { span: Span::ZERO, counts: Counts::new() }));
 
 /// Prints the final line, with the totals and the failed tests.
-pub(crate) fn say_all(failed: &[&str]) {
-    let (seeds, ran) = &*ALL.lock().unwrap();
+pub(crate) fn print_totals(failed: &[&str]) {
+    let (seeds, stats) = &*TOTALS.lock().unwrap();
     let failed = if failed.is_empty() { "nothing".to_owned() } else { failed.join(", ") };
-    say(&format!("all: {}; failed: {failed}", summary(*seeds, ran)));
+    print_line(&format!("all: {}; failed: {failed}", summary(*seeds, stats)));
 }
 
-fn summary(seeds: u64, ran: &Ran) -> String {
+fn summary(seeds: u64, stats: &RunStats) -> String {
     let counts: Vec<String> =
-        ran.counts.iter().map(|(what, times)| format!("{what} {times}")).collect();
-    let hours = ran.span.0 as f64 / 3.6e9;
+        stats.counts.iter().map(|(name, times)| format!("{name} {times}")).collect();
+    let hours = stats.span.0 as f64 / 3.6e9;
     format!("{seeds} seeds, {hours:.1} simulated hours; faults: {}", counts.join(", "))
 }
 
 /// Shrinks a failure by dropping unneeded faults, and prints how to reproduce it.
-pub(crate) fn explain(test: &str, run: fn(&Options) -> Ran, options: &Options, reason: &str) {
-    say(&format!("{test}: seed {} FAILED: {reason}", options.seed));
-    let mut small = options.clone();
+pub(crate) fn shrink_and_report(
+    test: &str,
+    run: fn(&RunOptions) -> RunStats,
+    options: &RunOptions,
+    reason: &str,
+) {
+    print_line(&format!("{test}: seed {} FAILED: {reason}", options.seed));
+    let mut shrunk = options.clone();
     let mut runs = 0;
-    if attempt(run, &small).is_err() && std::env::var_os("NO_SHRINK").is_none() {
-        let all = small.faults.clone().unwrap_or_else(|| (0..PLANNED.take()).collect());
-        let mut left: Vec<usize> = all.into_iter().collect();
-        let mut chunk = left.len().div_ceil(2);
+    if try_run(run, &shrunk).is_err() && std::env::var_os("NO_SHRINK").is_none() {
+        let all = shrunk.faults.clone().unwrap_or_else(|| (0..PLANNED_FAULTS.take()).collect());
+        let mut remaining: Vec<usize> = all.into_iter().collect();
+        let mut chunk = remaining.len().div_ceil(2);
         while chunk > 0 && runs < SHRINK_RUNS_MAX {
             let mut at = 0;
-            while at < left.len() && runs < SHRINK_RUNS_MAX {
-                let end = (at + chunk).min(left.len());
-                let fewer = left[..at].iter().chain(&left[end..]).copied().collect();
-                let tried = Options { seed: options.seed, faults: Some(fewer) };
+            while at < remaining.len() && runs < SHRINK_RUNS_MAX {
+                let end = (at + chunk).min(remaining.len());
+                let fewer = remaining[..at].iter().chain(&remaining[end..]).copied().collect();
+                let candidate = RunOptions { seed: options.seed, faults: Some(fewer) };
                 runs += 1;
-                match attempt(run, &tried) {
-                    Err(other) if kind(&other) == kind(reason) => {
-                        left.drain(at..end);
-                        small = tried;
+                match try_run(run, &candidate) {
+                    Err(other) if invariant_name(&other) == invariant_name(reason) => {
+                        remaining.drain(at..end);
+                        shrunk = candidate;
                     }
                     Err(_) | Ok(_) => at = end,
                 }
@@ -211,40 +227,46 @@ pub(crate) fn explain(test: &str, run: fn(&Options) -> Ran, options: &Options, r
         }
     }
     trace::start();
-    let again = attempt(run, &small);
+    let rerun = try_run(run, &shrunk);
     let lines = trace::stop();
-    let shown = number("TRACE_LINES").map_or(TRACE_LINES, |n| usize::try_from(n).unwrap());
-    for line in &lines[lines.len().saturating_sub(shown)..] {
-        say(line);
+    let line_count = env_number("TRACE_LINES").map_or(TRACE_LINES, |n| usize::try_from(n).unwrap());
+    for line in &lines[lines.len().saturating_sub(line_count)..] {
+        print_line(line);
     }
-    match again {
-        Err(reason) => say(&format!("{reason}\n(after {runs} runs of shrinking)")),
-        Ok(_) => say("the same seed passed when it was repeated: the run is not deterministic"),
+    match rerun {
+        Err(reason) => print_line(&format!("{reason}\n(after {runs} runs of shrinking)")),
+        Ok(_) => {
+            print_line("the same seed passed when it was repeated: the run is not deterministic")
+        }
     }
-    let faults = small.faults.map_or(String::new(), |faults| {
+    let faults = shrunk.faults.map_or(String::new(), |faults| {
         let numbers: Vec<String> = faults.iter().map(ToString::to_string).collect();
         format!("FAULTS={} ", numbers.join(","))
     });
-    say(&format!("repeat with: SEED={} {faults}cargo test --test sim {test}", options.seed));
+    print_line(&format!("repeat with: SEED={} {faults}cargo test --test sim {test}", options.seed));
 }
 
 /// Runs one test and converts a panic into an error.
-pub(crate) fn one(test: fn() -> Result<(), String>) -> Result<(), String> {
-    PANICKED.take();
-    std::panic::catch_unwind(test).unwrap_or_else(|_panic| Err(PANICKED.take().unwrap_or_default()))
+pub(crate) fn run_test(test: fn() -> Result<(), String>) -> Result<(), String> {
+    PANIC_MESSAGE.take();
+    std::panic::catch_unwind(test)
+        .unwrap_or_else(|_panic| Err(PANIC_MESSAGE.take().unwrap_or_default()))
 }
 
 /// Checks that running a seed twice produces identical traces.
-pub(crate) fn same_seed_same_run(test: &str, run: fn(&Options) -> Ran) -> Result<(), String> {
+pub(crate) fn check_determinism(
+    test: &str,
+    run: fn(&RunOptions) -> RunStats,
+) -> Result<(), String> {
     for seed in 1_000..1_004 {
-        let options = Options { seed, faults: None };
+        let options = RunOptions { seed, faults: None };
         let trace = || {
             trace::start();
-            let ran = attempt(run, &options).map(|ran| (ran.span, ran.counts));
-            (ran, trace::stop())
+            let stats = try_run(run, &options).map(|stats| (stats.span, stats.counts));
+            (stats, trace::stop())
         };
-        let (first, again) = (trace(), trace());
-        if first != again {
+        let (first, rerun) = (trace(), trace());
+        if first != rerun {
             return Err(format!("{test}: seed {seed} is not deterministic"));
         }
     }

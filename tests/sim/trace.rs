@@ -12,14 +12,14 @@ const LINES_MAX: usize = 20_000;
 
 thread_local! {
     static LINES: RefCell<Option<VecDeque<String>>> = const { RefCell::new(None) };
-    static MOST: usize = {
-        let asked = crate::runner::number("TRACE_LINES").and_then(|lines| lines.try_into().ok());
-        asked.unwrap_or(0).max(LINES_MAX)
+    static CAPACITY: usize = {
+        let requested = crate::runner::env_number("TRACE_LINES").and_then(|lines| lines.try_into().ok());
+        requested.unwrap_or(0).max(LINES_MAX)
     };
 }
 
 /// Whether this thread's run is traced.
-pub(crate) fn is_on() -> bool {
+pub(crate) fn is_enabled() -> bool {
     LINES.with_borrow(Option::is_some)
 }
 
@@ -32,10 +32,10 @@ pub(crate) fn stop() -> Vec<String> {
     LINES.take().map(Vec::from).unwrap_or_default()
 }
 
-pub(crate) fn line(at: Time, text: &str) {
+pub(crate) fn record(at: Time, text: &str) {
     LINES.with_borrow_mut(|lines| {
         if let Some(lines) = lines {
-            if lines.len() == MOST.with(|most| *most) {
+            if lines.len() == CAPACITY.with(|capacity| *capacity) {
                 lines.pop_front();
             }
             lines.push_back(format!("{:>12.6} {text}", at.0 as f64 / 1e6));
@@ -44,7 +44,7 @@ pub(crate) fn line(at: Time, text: &str) {
 }
 
 /// Whether to omit this message as noise. `TRACE_ALL` includes heartbeats.
-pub(crate) fn is_quiet(body: &Body) -> bool {
+pub(crate) fn is_noise(body: &Body) -> bool {
     matches!(body, Body::Heartbeat { .. } | Body::HeartbeatReply { .. })
         && std::env::var_os("TRACE_ALL").is_none()
 }
@@ -52,8 +52,8 @@ pub(crate) fn is_quiet(body: &Body) -> bool {
 /// Records a line if tracing is on. Otherwise the arguments are not evaluated.
 macro_rules! trace {
     ($at:expr, $($text:tt)*) => {
-        if $crate::trace::is_on() {
-            $crate::trace::line($at, &format!($($text)*));
+        if $crate::trace::is_enabled() {
+            $crate::trace::record($at, &format!($($text)*));
         }
     };
 }

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use argh::{ArgsInfo, FromArgs};
 use skep::cli::args::{self, Skep};
-use skep::cli::argv::{self, Stop};
+use skep::cli::argv::{self, EarlyExit};
 use skep::cli::parse::words;
 use skep::daemon::options::Options;
 
@@ -148,7 +148,9 @@ fn examples(text: &str) -> Vec<Vec<String>> {
 fn parses(args: &[String]) -> bool {
     let invocation = match argv::normalise(Skep::get_args_info(), args) {
         Ok(invocation) => invocation,
-        Err(stop) => return matches!(stop, Stop::Help(_) | Stop::Topic(_) | Stop::Version),
+        Err(stop) => {
+            return matches!(stop, EarlyExit::Help(_) | EarlyExit::Topic(_) | EarlyExit::Version);
+        }
     };
     let words: Vec<&str> = invocation.args.iter().map(String::as_str).collect();
     match Skep::from_args(&["skep"], &words).map(|skep| skep.command) {

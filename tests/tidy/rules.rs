@@ -4,10 +4,10 @@ use super::{RULES, Tree};
 
 const LOCK: &str = "[[package]]\nname = \"skep\"\n";
 
-fn check(rule: &str, files: &[(&str, &str)], want: &[&str]) {
+fn check(rule: &str, files: &[(&str, &str)], expected: &[&str]) {
     let tree: Tree = files.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
     let (_, rule) = RULES.iter().find(|(name, _)| *name == rule).unwrap();
-    assert_eq!(rule(&tree), want);
+    assert_eq!(rule(&tree), expected);
 }
 
 #[test]
@@ -32,11 +32,11 @@ fn every_rule_passes_on_a_tidy_tree() {
 #[test]
 fn edges() {
     let host = "//! x\n\nuse crate::{base::id, logic};";
-    let want = ["src/host/a.rs:3: host must not use logic"];
-    check("edges", &[("src/host/a.rs", host)], &want);
+    let expected = ["src/host/a.rs:3: host must not use logic"];
+    check("edges", &[("src/host/a.rs", host)], &expected);
     let logic = "//! x\nfn f() { skep::host::disk::open() }";
-    let want = ["src/logic/a/b.rs:2: logic must not use host"];
-    check("edges", &[("src/logic/a/b.rs", logic)], &want);
+    let expected = ["src/logic/a/b.rs:2: logic must not use host"];
+    check("edges", &[("src/logic/a/b.rs", logic)], &expected);
     let shim = "//! x\nuse super::model::a;";
     check("edges", &[("src/shim/mod.rs", shim)], &["src/shim/mod.rs:2: shim must not use model"]);
     check("edges", &[("src/shim/a.rs", shim)], &[]);
@@ -50,55 +50,59 @@ fn edges() {
 #[test]
 fn purity() {
     let text = "use std::{fs, collections::BTreeMap};\nuse std::time::{Duration, Instant};";
-    let want = [
+    let expected = [
         "src/model/a.rs:1: std::fs in a pure module",
         "src/model/a.rs:2: std::time::Instant in a pure module",
         "src/model/a.rs:2: Instant in a pure module",
     ];
-    check("purity", &[("src/model/a.rs", text), ("src/host/a.rs", text)], &want);
+    check("purity", &[("src/model/a.rs", text), ("src/host/a.rs", text)], &expected);
     let text =
         "use std::net::{IpAddr, TcpStream};\nfn f() { std::env::args(); ::std::process::id() }";
-    let want = [
+    let expected = [
         "src/logic/a.rs:1: std::net::TcpStream in a pure module",
         "src/logic/a.rs:2: std::env::args in a pure module",
         "src/logic/a.rs:2: std::process::id in a pure module",
     ];
-    check("purity", &[("src/logic/a.rs", text)], &want);
+    check("purity", &[("src/logic/a.rs", text)], &expected);
     let text = "type T = nix::Result<()>;";
     check("purity", &[("src/base/a.rs", text)], &["src/base/a.rs:1: nix in a pure module"]);
 }
 
 #[test]
 fn module_docs() {
-    let want = ["src/a.rs: missing module doc comment (//!)"];
-    check("module_docs", &[("src/a.rs", "\n// no\n//! late"), ("src/b.rs", "\n//! it is")], &want);
+    let expected = ["src/a.rs: missing module doc comment (//!)"];
+    check(
+        "module_docs",
+        &[("src/a.rs", "\n// no\n//! late"), ("src/b.rs", "\n//! it is")],
+        &expected,
+    );
 }
 
 #[test]
 fn unfinished() {
     let text = concat!("//! x\n// FIX", "ME later\nfn f() { todo!() }\n// a todo! in words\n");
-    let want = [concat!("src/a.rs:2: FIX", "ME"), "src/a.rs:3: todo!"];
-    check("unfinished", &[("src/a.rs", text)], &want);
+    let expected = [concat!("src/a.rs:2: FIX", "ME"), "src/a.rs:3: todo!"];
+    check("unfinished", &[("src/a.rs", text)], &expected);
     let text = concat!("use super::super::a;\n// TO", "DO: more\n// TO", "DO(#7): more\n");
-    let want = [
+    let expected = [
         "src/a.rs:1: nested super; use a crate:: path",
         concat!("src/a.rs:2: TO", "DO without (#issue)"),
     ];
-    check("unfinished", &[("src/a.rs", text)], &want);
+    check("unfinished", &[("src/a.rs", text)], &expected);
     check("unfinished", &[("src/a.rs", "// mkdtemp wants XXXXXX\n")], &[]);
 }
 
 #[test]
 fn facades() {
     let text = "//! tokio and skep in words\nuse tokio::net;\n";
-    let want = ["src/daemon/a.rs:2: tokio outside host/gossip"];
-    check("facades", &[("src/daemon/a.rs", text), ("src/host/gossip/a.rs", text)], &want);
+    let expected = ["src/daemon/a.rs:2: tokio outside host/gossip"];
+    check("facades", &[("src/daemon/a.rs", text), ("src/host/gossip/a.rs", text)], &expected);
     let text = "//! x\nuse skep::host;\nfn f() { unsafe { g() } }";
-    let want = [
+    let expected = [
         "src/compat/tokio/lib.rs:2: a facade must not use skep",
         "src/compat/tokio/lib.rs: does not forbid unsafe code",
     ];
-    check("facades", &[("src/compat/tokio/lib.rs", text)], &want);
+    check("facades", &[("src/compat/tokio/lib.rs", text)], &expected);
     let text = "//! x\n#![forbid(unsafe_code)]\nuse tokio::sync;";
     check("facades", &[("src/compat/tokio-stream/lib.rs", text)], &[]);
 }
@@ -106,8 +110,8 @@ fn facades() {
 #[test]
 fn top_level() {
     let files = [("notes.txt", ""), (".ci/run", ""), ("docs/a.md", ""), ("tests/run.sh", "")];
-    let want = ["docs: unexpected top-level entry", "notes.txt: unexpected top-level entry"];
-    check("top_level", &files, &want);
+    let expected = ["docs: unexpected top-level entry", "notes.txt: unexpected top-level entry"];
+    check("top_level", &files, &expected);
 }
 
 #[test]
@@ -117,8 +121,8 @@ fn lock_file() {
         "{LOCK}[[package]]\nname = \"mio\"\n{registry}[[package]]\nname = \"tokio\"\n\
          [[package]]\nname = \"tokio-util\"\n{registry}"
     );
-    let want = ["Cargo.lock: mio is banned", "Cargo.lock: tokio-util comes from a registry"];
-    check("lock_file", &[("Cargo.lock", &lock)], &want);
+    let expected = ["Cargo.lock: mio is banned", "Cargo.lock: tokio-util comes from a registry"];
+    check("lock_file", &[("Cargo.lock", &lock)], &expected);
     check("lock_file", &[], &["Cargo.lock: is missing"]);
 }
 
@@ -138,6 +142,6 @@ fn test_data() {
 fn wire_sizes() {
     let text = "#[derive(Debug)]\nstruct A { n: usize }\n#[derive(Debug, Serialize)]\n\
                 struct B(u8);\n#[derive(Serialize)]\npub struct C { n: Vec<usize> }";
-    let want = ["src/model/a.rs:5: usize in a type that is stored or sent"];
-    check("wire_sizes", &[("src/model/a.rs", text), ("src/host/a.rs", text)], &want);
+    let expected = ["src/model/a.rs:5: usize in a type that is stored or sent"];
+    check("wire_sizes", &[("src/model/a.rs", text), ("src/host/a.rs", text)], &expected);
 }

@@ -1,19 +1,19 @@
 //! A minimal Rust scanner for finding names. Handles comments, literals, paths and derives.
 
 /// Blanks out comments and literals while preserving line numbers.
-pub(crate) fn code_of(text: &str) -> String {
+pub(crate) fn strip_comments_and_literals(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
         let (kept, skipped) = match first {
             '/' if rest.starts_with("//") => (0, rest.find('\n').unwrap_or(rest.len())),
-            '/' if rest.starts_with("/*") => (0, block_comment(rest)),
-            '"' => (0, string(rest)),
-            'r' | 'b' if !out.ends_with(is_word) => match raw_or_byte_string(rest) {
+            '/' if rest.starts_with("/*") => (0, block_comment_len(rest)),
+            '"' => (0, string_len(rest)),
+            'r' | 'b' if !out.ends_with(is_ident_char) => match raw_or_byte_string_len(rest) {
                 Some(len) => (0, len),
                 None => (1, 1),
             },
-            '\'' => (0, char_literal(rest).unwrap_or(1)),
+            '\'' => (0, char_literal_len(rest).unwrap_or(1)),
             _ => (first.len_utf8(), first.len_utf8()),
         };
         let (taken, after) = rest.split_at(skipped);
@@ -27,42 +27,42 @@ pub(crate) fn code_of(text: &str) -> String {
     out
 }
 
-fn is_word(c: char) -> bool {
+fn is_ident_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-fn block_comment(text: &str) -> usize {
-    let (mut depth, mut at) = (0, 0);
-    while at < text.len() {
-        let rest = &text[at..];
+fn block_comment_len(text: &str) -> usize {
+    let (mut depth, mut offset) = (0, 0);
+    while offset < text.len() {
+        let rest = &text[offset..];
         if rest.starts_with("/*") {
-            (depth, at) = (depth + 1, at + 2);
+            (depth, offset) = (depth + 1, offset + 2);
         } else if rest.starts_with("*/") {
-            (depth, at) = (depth - 1, at + 2);
+            (depth, offset) = (depth - 1, offset + 2);
             if depth == 0 {
-                return at;
+                return offset;
             }
         } else {
-            at += rest.chars().next().map_or(1, char::len_utf8);
+            offset += rest.chars().next().map_or(1, char::len_utf8);
         }
     }
     text.len()
 }
 
-fn string(text: &str) -> usize {
+fn string_len(text: &str) -> usize {
     let mut escaped = false;
-    for (at, c) in text.char_indices().skip(1) {
+    for (offset, c) in text.char_indices().skip(1) {
         match c {
             _ if escaped => escaped = false,
             '\\' => escaped = true,
-            '"' => return at + 1,
+            '"' => return offset + 1,
             _ => {}
         }
     }
     text.len()
 }
 
-fn raw_or_byte_string(text: &str) -> Option<usize> {
+fn raw_or_byte_string_len(text: &str) -> Option<usize> {
     let start = text.trim_start_matches('b').trim_start_matches('r');
     let prefix = text.len() - start.len();
     let quoted = start.trim_start_matches('#');
@@ -71,15 +71,15 @@ fn raw_or_byte_string(text: &str) -> Option<usize> {
         return None;
     }
     if !text[..prefix].contains('r') {
-        return Some(prefix + string(quoted));
+        return Some(prefix + string_len(quoted));
     }
     let end = format!("\"{}", "#".repeat(hashes));
     let body = prefix + hashes + 1;
-    Some(text[body..].find(&end).map_or(text.len(), |at| body + at + end.len()))
+    Some(text[body..].find(&end).map_or(text.len(), |offset| body + offset + end.len()))
 }
 
 /// The length of a character literal, or `None` for a lifetime.
-fn char_literal(text: &str) -> Option<usize> {
+fn char_literal_len(text: &str) -> Option<usize> {
     let inner = &text[1..];
     if inner.starts_with('\\') {
         let end = inner[2..].find('\'')?;
@@ -94,7 +94,9 @@ pub(crate) fn words(text: &str) -> Vec<(usize, &str)> {
     let lines = text.lines().enumerate();
     lines
         .flat_map(|(number, line)| {
-            line.split(|c| !is_word(c)).filter(|w| !w.is_empty()).map(move |w| (number + 1, w))
+            line.split(|c| !is_ident_char(c))
+                .filter(|w| !w.is_empty())
+                .map(move |w| (number + 1, w))
         })
         .collect()
 }
@@ -103,16 +105,17 @@ pub(crate) fn words(text: &str) -> Vec<(usize, &str)> {
 pub(crate) fn names_after(code: &str, root: &str) -> Vec<(usize, String)> {
     let mut names = Vec::new();
     let needle = format!("{root}::");
-    for (at, _) in code.match_indices(&needle) {
-        let before = code[..at].chars().next_back();
+    for (offset, _) in code.match_indices(&needle) {
+        let before = code[..offset].chars().next_back();
         // `::std` is the same root, `x::std` is not.
-        let climbs = code[..at].strip_suffix("::").is_some_and(|head| head.ends_with(is_word));
-        if before.is_some_and(is_word) || climbs {
+        let is_nested =
+            code[..offset].strip_suffix("::").is_some_and(|head| head.ends_with(is_ident_char));
+        if before.is_some_and(is_ident_char) || is_nested {
             continue;
         }
-        let line = code[..at].matches('\n').count() + 1;
+        let line = code[..offset].matches('\n').count() + 1;
         let mut found = Vec::new();
-        use_tree(&code[at + needle.len()..], "", &mut found);
+        use_tree(&code[offset + needle.len()..], "", &mut found);
         names.extend(found.into_iter().map(|name| (line, name)));
     }
     names
@@ -120,60 +123,60 @@ pub(crate) fn names_after(code: &str, root: &str) -> Vec<(usize, String)> {
 
 /// Parses one use tree at the start of `text` and returns its length.
 fn use_tree(text: &str, prefix: &str, out: &mut Vec<String>) -> usize {
-    let mut at = text.len() - text.trim_start().len();
+    let mut offset = text.len() - text.trim_start().len();
     let mut path = prefix.to_owned();
     loop {
-        let rest = &text[at..];
+        let rest = &text[offset..];
         if rest.starts_with('{') {
-            at += 1;
+            offset += 1;
             loop {
-                at += text[at..].len() - text[at..].trim_start().len();
-                match text[at..].chars().next() {
-                    Some('}') | None => return at + 1,
-                    Some(',') => at += 1,
+                offset += text[offset..].len() - text[offset..].trim_start().len();
+                match text[offset..].chars().next() {
+                    Some('}') | None => return offset + 1,
+                    Some(',') => offset += 1,
                     Some(_) => {
-                        let taken = use_tree(&text[at..], &path, out);
-                        let to_next = text[at + taken..].find([',', '}']);
+                        let taken = use_tree(&text[offset..], &path, out);
+                        let to_next = text[offset + taken..].find([',', '}']);
                         match to_next {
-                            Some(skip) => at += taken + skip,
+                            Some(skip) => offset += taken + skip,
                             None => return text.len(),
                         }
                     }
                 }
             }
         }
-        let word = rest.split(|c| !is_word(c)).next().unwrap_or("");
+        let word = rest.split(|c| !is_ident_char(c)).next().unwrap_or("");
         path.push_str(word);
-        at += word.len();
-        if !text[at..].starts_with("::") || word.is_empty() {
+        offset += word.len();
+        if !text[offset..].starts_with("::") || word.is_empty() {
             out.push(path);
-            return at;
+            return offset;
         }
         path.push_str("::");
-        at += 2;
+        offset += 2;
     }
 }
 
-/// The items whose derive list names `what`: the line of the derive and the item's text.
-pub(crate) fn items_deriving<'a>(code: &'a str, what: &str) -> Vec<(usize, &'a str)> {
+/// The items whose derive list names `trait_name`: the line of the derive and the item's text.
+pub(crate) fn items_deriving<'a>(code: &'a str, trait_name: &str) -> Vec<(usize, &'a str)> {
     let mut items = Vec::new();
-    for (at, _) in code.match_indices("#[derive(") {
-        let rest = &code[at..];
+    for (offset, _) in code.match_indices("#[derive(") {
+        let rest = &code[offset..];
         let list = rest.split(']').next().unwrap_or("");
-        if !words(list).iter().any(|(_, word)| *word == what) {
+        if !words(list).iter().any(|(_, word)| *word == trait_name) {
             continue;
         }
         let mut depth = 0;
         let body = &rest[list.len()..];
-        let end = body.char_indices().find_map(|(at, c)| {
+        let end = body.char_indices().find_map(|(offset, c)| {
             match c {
                 '{' | '(' => depth += 1,
                 '}' | ')' => depth -= 1,
                 _ => {}
             }
-            (depth == 0 && (c == '}' || c == ';')).then_some(at)
+            (depth == 0 && (c == '}' || c == ';')).then_some(offset)
         });
-        let line = code[..at].matches('\n').count() + 1;
+        let line = code[..offset].matches('\n').count() + 1;
         items.push((line, &body[..end.unwrap_or(body.len())]));
     }
     items
@@ -183,7 +186,7 @@ pub(crate) fn items_deriving<'a>(code: &'a str, what: &str) -> Vec<(usize, &'a s
 fn comments_and_literals_are_stripped() {
     let text = r##"a /* b /* c */ d */ e // f
 "g \" h" 'i' '\'' 'j r#"k " l"# b"m" b'n' o"##;
-    let code = code_of(text);
+    let code = strip_comments_and_literals(text);
     let kept: Vec<&str> = words(&code).into_iter().map(|(_, word)| word).collect();
     // A lifetime's name is kept. Of a byte literal, only the `b` is kept.
     assert_eq!(kept, ["a", "e", "j", "b", "o"]);
@@ -195,6 +198,6 @@ fn use_trees_are_expanded() {
     let code =
         "use crate::{model::{a, b::c}, host};\nlet x = crate::logic::y(); mycrate::z; a::crate::q";
     let names: Vec<_> = names_after(code, "crate").into_iter().collect();
-    let want = [(1, "model::a"), (1, "model::b::c"), (1, "host"), (2, "logic::y")];
-    assert_eq!(names, want.map(|(line, name)| (line, name.to_owned())));
+    let expected = [(1, "model::a"), (1, "model::b::c"), (1, "host"), (2, "logic::y")];
+    assert_eq!(names, expected.map(|(line, name)| (line, name.to_owned())));
 }

@@ -44,8 +44,8 @@ pub fn task_spec(spec: &TaskSpec) -> task_json::TaskSpec {
 /// explicit, so it survives an update that removes the device or the reservation: the user has not
 /// agreed that the task may run twice.
 fn on_disconnect(spec: &TaskSpec) -> &'static str {
-    let usual = OnDisconnect::usual(&spec.container, &spec.resources);
-    match (spec.on_disconnect, usual) {
+    let default_policy = OnDisconnect::default_for(&spec.container, &spec.resources);
+    match (spec.on_disconnect, default_policy) {
         (OnDisconnect::Keep, OnDisconnect::Keep) => "",
         (OnDisconnect::Keep, OnDisconnect::Stop) => "keep",
         (OnDisconnect::Stop, _) => "stop",
@@ -195,7 +195,7 @@ fn resources(resources: &Resources) -> task_json::ResourceRequirements {
             generic_resources: resources
                 .reserve_generic
                 .iter()
-                .map(|(kind, count)| node::counted(kind, *count))
+                .map(|(kind, count)| node::discrete_resource(kind, *count))
                 .collect(),
         }),
     }

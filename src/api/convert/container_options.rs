@@ -1,6 +1,6 @@
 //! Converts [`ContainerOptions`] and tmpfs options from and to the API's JSON.
 
-use super::service_spec::{count, invalid};
+use super::service_spec::{invalid, parse_non_negative};
 use crate::api::errors::ApiError;
 use crate::model::engine::container_spec as json;
 use crate::model::engine::task::NetworkAttachmentConfig;
@@ -16,8 +16,8 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
         return Err(ApiError::unimplemented("SELinux labels"));
     }
     let unconfined = [
-        (Confinement::Seccomp, is_off(privileges.seccomp, "seccomp", "unconfined")?),
-        (Confinement::AppArmor, is_off(privileges.app_armor, "AppArmor", "disabled")?),
+        (Confinement::Seccomp, is_disabled(privileges.seccomp, "seccomp", "unconfined")?),
+        (Confinement::AppArmor, is_disabled(privileges.app_armor, "AppArmor", "disabled")?),
         (Confinement::SeLinux, privileges.se_linux_context.is_some()),
         (Confinement::SystemPaths, privileges.system_paths_unconfined),
     ];
@@ -25,15 +25,19 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
         privileged: spec.privileged,
         unconfined: unconfined.into_iter().filter_map(|(it, off)| off.then_some(it)).collect(),
         device_rules: spec.device_cgroup_rules.clone(),
-        shm_bytes: count(spec.shm_size, "shm size")?,
+        shm_bytes: parse_non_negative(spec.shm_size, "shm size")?,
         host_pid: is_host(&spec.pid_mode, "PID")?,
         host_ipc: is_host(&spec.ipc_mode, "IPC")?,
-        cpu_shares: count(spec.cpu_shares, "CPU shares")?,
+        cpu_shares: parse_non_negative(spec.cpu_shares, "CPU shares")?,
         network: None,
     })
 }
 
-fn is_off(profile: Option<json::SecurityProfile>, name: &str, off: &str) -> Result<bool, ApiError> {
+fn is_disabled(
+    profile: Option<json::SecurityProfile>,
+    name: &str,
+    off: &str,
+) -> Result<bool, ApiError> {
     match profile.unwrap_or_default().mode.as_str() {
         "" | "default" => Ok(false),
         mode if mode == off => Ok(true),
@@ -55,7 +59,7 @@ fn is_host(mode: &str, namespace: &str) -> Result<bool, ApiError> {
 pub(super) fn take_local_network(
     networks: &mut Vec<NetworkAttachmentConfig>,
 ) -> Result<Option<LocalNetwork>, ApiError> {
-    let Some(local) = networks.iter().find_map(|it| LocalNetwork::named(&it.target)) else {
+    let Some(local) = networks.iter().find_map(|it| LocalNetwork::from_name(&it.target)) else {
         return Ok(None);
     };
     let name = local.name();
@@ -151,9 +155,9 @@ mod tests {
     fn options_are_read_back_as_written() {
         for network in ["none", "bridge"] {
             let spec = parse(request(all_options(), &[network], &[])).unwrap();
-            let shown = json!(container::task_spec(&spec.task));
-            assert_eq!(shown["ContainerSpec"], all_options());
-            assert_eq!(shown["Networks"], json!([{"Target": network}]));
+            let output = json!(container::task_spec(&spec.task));
+            assert_eq!(output["ContainerSpec"], all_options());
+            assert_eq!(output["Networks"], json!([{"Target": network}]));
         }
     }
 
@@ -191,11 +195,12 @@ mod tests {
             extensions::preserve(&mut spec, &sent, &current, ApiVersion(version));
             parse(json!(spec)).unwrap().task.container
         };
-        let mut known = json!({"OpenStdin": true, "Mounts": [{"Type": "tmpfs", "Target": "/t"}]});
-        known["Privileges"] = json!({"SELinuxContext": {"Disable": true}});
-        assert_eq!(update(41, known.clone()), current.task.container);
+        let mut known_fields =
+            json!({"OpenStdin": true, "Mounts": [{"Type": "tmpfs", "Target": "/t"}]});
+        known_fields["Privileges"] = json!({"SELinuxContext": {"Disable": true}});
+        assert_eq!(update(41, known_fields.clone()), current.task.container);
 
-        let newer = update(46, known.clone());
+        let newer = update(46, known_fields.clone());
         assert!(newer.options.privileged && newer.options.unconfined.len() == 2);
         assert!(!newer.no_new_privileges && newer.mounts[0].tmpfs_options.is_empty());
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::service_spec::{count, invalid, span};
+use super::service_spec::{invalid, parse_non_negative, parse_span};
 use super::{container_options, payload};
 use crate::api::errors::ApiError;
 use crate::base::time::Span;
@@ -19,8 +19,8 @@ const HEALTH_NANOS_MIN: i64 = 1_000_000;
 /// # Errors
 /// With Docker's message for the first invalid field.
 pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
-    refuse_unknown(&spec)?;
-    refuse_zero_bytes(&spec)?;
+    reject_unsupported(&spec)?;
+    reject_nul_bytes(&spec)?;
     let options = container_options::parse(&spec)?;
     let oom_score_adj = i32::try_from(spec.oom_score_adj)
         .ok()
@@ -46,7 +46,7 @@ pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
         stop_signal: spec.stop_signal,
         stop_grace: spec
             .stop_grace_period
-            .map(|nanos| span(nanos, "ContainerSpec: StopGracePeriod"))
+            .map(|nanos| parse_span(nanos, "ContainerSpec: StopGracePeriod"))
             .transpose()?,
         mounts: spec.mounts.into_iter().map(mount).collect::<Result<_, _>>()?,
         hosts: spec.hosts.into_iter().map(host).collect::<Result<_, _>>()?,
@@ -70,7 +70,7 @@ pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
 }
 
 /// Rejects unsupported settings that would otherwise be silently ignored.
-fn refuse_unknown(spec: &json::ContainerSpec) -> Result<(), ApiError> {
+fn reject_unsupported(spec: &json::ContainerSpec) -> Result<(), ApiError> {
     if !matches!(spec.isolation.as_str(), "" | "default") {
         return Err(invalid(format!("invalid isolation mode: {}", spec.isolation)));
     }
@@ -78,7 +78,7 @@ fn refuse_unknown(spec: &json::ContainerSpec) -> Result<(), ApiError> {
 }
 
 /// Rejects NUL bytes, at which the kernel would silently truncate the string.
-fn refuse_zero_bytes(spec: &json::ContainerSpec) -> Result<(), ApiError> {
+fn reject_nul_bytes(spec: &json::ContainerSpec) -> Result<(), ApiError> {
     let single = [&spec.image, &spec.hostname, &spec.dir, &spec.user, &spec.stop_signal];
     let lists = [&spec.command, &spec.args, &spec.env, &spec.groups, &spec.hosts];
     let mounts = spec.mounts.iter().flat_map(|mount| [&mount.source, &mount.target]);
@@ -126,7 +126,7 @@ fn mount(mount: json::Mount) -> Result<Mount, ApiError> {
                 ));
             }
             MountKind::Tmpfs {
-                size_bytes: count(tmpfs.size_bytes, "tmpfs size")?,
+                size_bytes: parse_non_negative(tmpfs.size_bytes, "tmpfs size")?,
                 mode: tmpfs.mode,
             }
         }
@@ -157,22 +157,22 @@ fn bind_kind(
     if !writable && !forced {
         return Ok(MountKind::Bind { source, propagation, non_recursive: bind.non_recursive });
     }
-    let refuse = |why: &str| {
+    let reject = |reason: &str| {
         Err(invalid(format!(
-            "invalid mount config for type \"bind\": mount options conflict: {why}"
+            "invalid mount config for type \"bind\": mount options conflict: {reason}"
         )))
     };
     if !read_only {
-        return refuse("ReadOnlyNonRecursive and ReadOnlyForceRecursive need ReadOnly");
+        return reject("ReadOnlyNonRecursive and ReadOnlyForceRecursive need ReadOnly");
     }
     if writable && forced {
-        return refuse("ReadOnlyNonRecursive and ReadOnlyForceRecursive");
+        return reject("ReadOnlyNonRecursive and ReadOnlyForceRecursive");
     }
     if bind.non_recursive {
-        return refuse("NonRecursive excludes submounts, so they cannot be read-only or writable");
+        return reject("NonRecursive excludes submounts, so they cannot be read-only or writable");
     }
     if forced && propagation != Propagation::Rprivate {
-        return refuse("ReadOnlyForceRecursive needs the propagation rprivate");
+        return reject("ReadOnlyForceRecursive needs the propagation rprivate");
     }
     Ok(MountKind::BindReadOnly { source, propagation, recursive: forced })
 }
@@ -191,12 +191,12 @@ fn propagation(text: &str) -> Result<Propagation, ApiError> {
 
 /// Validates an `/etc/hosts` entry. Docker silently drops invalid ones.
 fn host(line: String) -> Result<String, ApiError> {
-    let mut words = line.split_whitespace();
-    let address = words.next().unwrap_or("");
+    let mut fields = line.split_whitespace();
+    let address = fields.next().unwrap_or("");
     if address != HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
         return Err(invalid(format!("invalid IP address in add-host: \"{address}\"")));
     }
-    match words.next() {
+    match fields.next() {
         Some(_) => Ok(line),
         None => Err(invalid(format!("bad format for add-host: \"{line}\""))),
     }
@@ -242,27 +242,27 @@ fn device(device: json::DeviceMapping) -> Result<Device, ApiError> {
     Ok(Device { path_on_host: device.path_on_host, path_in_container, permissions })
 }
 
-fn health(given: json::HealthConfig) -> Result<Health, ApiError> {
-    let time = |nanos: i64, what: &str| -> Result<Option<Span>, ApiError> {
+fn health(config: json::HealthConfig) -> Result<Health, ApiError> {
+    let time = |nanos: i64, field: &str| -> Result<Option<Span>, ApiError> {
         if nanos == 0 {
             return Ok(None);
         }
         if nanos < HEALTH_NANOS_MIN {
             return Err(invalid(format!(
-                "ContainerSpec: {what} in HealthConfig cannot be less than 1ms"
+                "ContainerSpec: {field} in HealthConfig cannot be less than 1ms"
             )));
         }
-        span(nanos, what).map(Some)
+        parse_span(nanos, field).map(Some)
     };
-    let retries = u32::try_from(given.retries)
+    let retries = u32::try_from(config.retries)
         .map_err(|_range| invalid("ContainerSpec: Retries in HealthConfig cannot be negative"))?;
     Ok(Health {
-        test: given.test,
-        interval: time(given.interval, "Interval")?,
-        timeout: time(given.timeout, "Timeout")?,
+        test: config.test,
+        interval: time(config.interval, "Interval")?,
+        timeout: time(config.timeout, "Timeout")?,
         retries: Some(retries).filter(|retries| *retries != 0),
-        start_period: time(given.start_period, "StartPeriod")?,
-        start_interval: time(given.start_interval, "StartInterval")?,
+        start_period: time(config.start_period, "StartPeriod")?,
+        start_interval: time(config.start_interval, "StartInterval")?,
     })
 }
 
@@ -281,12 +281,12 @@ mod tests {
             options: vec![vec!["exec".to_owned()]],
             ..json::TmpfsOptions::default()
         };
-        for (asked, name) in [
+        for (request, name) in [
             (json::Mount { r#type: "volume".to_owned(), ..create }, "CreateMountpoint"),
             (json::Mount { tmpfs_options: Some(options), ..plain }, "TmpfsOptions.Options"),
         ] {
-            let refused = mount(asked).unwrap_err().to_string();
-            assert!(refused.contains(name), "{refused}");
+            let error = mount(request).unwrap_err().to_string();
+            assert!(error.contains(name), "{error}");
         }
     }
 
@@ -294,15 +294,18 @@ mod tests {
     fn driver_options_are_read_back_and_need_a_volume() {
         let text = r#"{"Type": "volume", "Source": "v", "VolumeOptions": {"DriverConfig":
             {"Name": "local", "Options": {"type": "tmpfs", "device": "tmpfs"}}}}"#;
-        let asked: json::Mount = serde_json::from_str(text).unwrap();
-        assert_eq!(crate::api::convert::container::mount(&mount(asked.clone()).unwrap()), asked);
-        let refused = mount(json::Mount { r#type: "bind".to_owned(), ..asked }).unwrap_err();
-        assert!(refused.to_string().contains("DriverConfig needs"), "{refused}");
+        let request: json::Mount = serde_json::from_str(text).unwrap();
+        assert_eq!(
+            crate::api::convert::container::mount(&mount(request.clone()).unwrap()),
+            request
+        );
+        let error = mount(json::Mount { r#type: "bind".to_owned(), ..request }).unwrap_err();
+        assert!(error.to_string().contains("DriverConfig needs"), "{error}");
     }
 
     #[test]
     fn recursive_read_only_options_round_trip_or_are_rejected() {
-        let asked = |read_only, writable, forced, change: fn(&mut json::BindOptions)| {
+        let request = |read_only, writable, forced, change: fn(&mut json::BindOptions)| {
             let mut bind = json::BindOptions {
                 read_only_non_recursive: writable,
                 read_only_force_recursive: forced,
@@ -314,20 +317,20 @@ mod tests {
             json::Mount { r#type, source, read_only, bind_options, ..json::Mount::default() }
         };
         for (writable, forced) in [(false, false), (true, false), (false, true)] {
-            let asked = asked(true, writable, forced, |_| {});
-            let parsed = mount(asked.clone()).unwrap();
+            let request = request(true, writable, forced, |_| {});
+            let parsed = mount(request.clone()).unwrap();
             let is_plain = matches!(parsed.kind, MountKind::Bind { .. });
             assert_eq!(is_plain, !writable && !forced);
-            assert_eq!(crate::api::convert::container::mount(&parsed), asked, "round trip");
+            assert_eq!(crate::api::convert::container::mount(&parsed), request, "round trip");
         }
-        for (asked, why) in [
-            (asked(false, true, false, |_| {}), "need ReadOnly"),
-            (asked(true, true, true, |_| {}), "ReadOnlyNonRecursive and ReadOnlyForceRecursive"),
-            (asked(true, false, true, |it| it.non_recursive = true), "NonRecursive excludes"),
-            (asked(true, false, true, |it| it.propagation = "rslave".into()), "rprivate"),
+        for (request, reason) in [
+            (request(false, true, false, |_| {}), "need ReadOnly"),
+            (request(true, true, true, |_| {}), "ReadOnlyNonRecursive and ReadOnlyForceRecursive"),
+            (request(true, false, true, |it| it.non_recursive = true), "NonRecursive excludes"),
+            (request(true, false, true, |it| it.propagation = "rslave".into()), "rprivate"),
         ] {
-            let refused = mount(asked).unwrap_err().to_string();
-            assert!(refused.contains(why), "{refused}");
+            let error = mount(request).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
         }
     }
 }

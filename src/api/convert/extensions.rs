@@ -18,8 +18,10 @@ const TMPFS_OPTIONS_SINCE: ApiVersion = ApiVersion(46);
 /// Ways to pair a requested port with a current one, best first. A port keeps its extensions as
 /// long as one of its two numbers stays, so renumbering it does not lift an address restriction.
 const PAIRINGS: [fn(&PortConfig, &PortConfig) -> bool; 4] = [
-    |new, old| is_same(new, old) && new.host_ip == old.host_ip && new.interface == old.interface,
-    is_same,
+    |new, old| {
+        is_same_port(new, old) && new.host_ip == old.host_ip && new.interface == old.interface
+    },
+    is_same_port,
     |new, old| new.published_port != 0 && new.published_port == old.published_port,
     |new, old| new.target_port == old.target_port,
 ];
@@ -46,19 +48,23 @@ pub fn preserve(
 }
 
 fn preserve_container(new: &mut ContainerSpec, sent: &ContainerExtensions, old: ContainerSpec) {
-    fn keep<T, S>(new: &mut T, sent: &Option<S>, old: T) {
+    fn preserve_if_absent<T, S>(new: &mut T, sent: &Option<S>, old: T) {
         if sent.is_none() {
             *new = old;
         }
     }
-    keep(&mut new.devices, &sent.devices, old.devices);
-    keep(&mut new.privileged, &sent.privileged, old.privileged);
-    keep(&mut new.device_cgroup_rules, &sent.device_cgroup_rules, old.device_cgroup_rules);
-    keep(&mut new.shm_size, &sent.shm_size, old.shm_size);
-    keep(&mut new.pid_mode, &sent.pid_mode, old.pid_mode);
-    keep(&mut new.ipc_mode, &sent.ipc_mode, old.ipc_mode);
-    keep(&mut new.cpu_shares, &sent.cpu_shares, old.cpu_shares);
-    keep(
+    preserve_if_absent(&mut new.devices, &sent.devices, old.devices);
+    preserve_if_absent(&mut new.privileged, &sent.privileged, old.privileged);
+    preserve_if_absent(
+        &mut new.device_cgroup_rules,
+        &sent.device_cgroup_rules,
+        old.device_cgroup_rules,
+    );
+    preserve_if_absent(&mut new.shm_size, &sent.shm_size, old.shm_size);
+    preserve_if_absent(&mut new.pid_mode, &sent.pid_mode, old.pid_mode);
+    preserve_if_absent(&mut new.ipc_mode, &sent.ipc_mode, old.ipc_mode);
+    preserve_if_absent(&mut new.cpu_shares, &sent.cpu_shares, old.cpu_shares);
+    preserve_if_absent(
         &mut new.privileges.get_or_insert_default().system_paths_unconfined,
         &sent.privileges.system_paths_unconfined,
         old.privileges.is_some_and(|it| it.system_paths_unconfined),
@@ -104,7 +110,7 @@ fn preserve_ports(ports: &mut Vec<PortConfig>, sent: &[PortExtensions], mut old:
         // Ports that differ only in their address look like duplicates to Docker, which merges them.
         if sent.host_ip.is_none() && sent.interface.is_none() {
             let merged = old.extract_if(.., |old| {
-                is_same(old, &pair)
+                is_same_port(old, &pair)
                     && (old.host_ip != pair.host_ip || old.interface != pair.interface)
             });
             ports.extend(merged.map(|old| inherit(&new, sent, &old)));
@@ -130,7 +136,7 @@ fn inherit(new: &PortConfig, sent: &PortExtensions, old: &PortConfig) -> PortCon
 }
 
 /// Whether Docker regards two ports as the same.
-fn is_same(a: &PortConfig, b: &PortConfig) -> bool {
+fn is_same_port(a: &PortConfig, b: &PortConfig) -> bool {
     let key = |it: &PortConfig| (it.published_port, it.target_port, it.publish_mode == "host");
     protocol(a) == protocol(b) && key(a) == key(b)
 }

@@ -18,7 +18,7 @@ pub fn summary(image: &ImageRecord) -> json::ImageSummary {
         parent_id: String::new(),
         repo_tags: image.repo_tags.clone(),
         repo_digests: image.repo_digests.clone(),
-        created: seconds(&image.created),
+        created: unix_seconds(&image.created),
         size: int(image.size),
         shared_size: -1,
         labels: image.config.labels.clone(),
@@ -27,14 +27,14 @@ pub fn summary(image: &ImageRecord) -> json::ImageSummary {
 }
 
 /// Converts an RFC 3339 time to Unix seconds; 0 if it does not parse.
-fn seconds(time: &str) -> i64 {
+fn unix_seconds(time: &str) -> i64 {
     time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second)
 }
 
 /// Fields that are only stored in the image's config blob.
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
-struct Extra {
+struct ConfigBlobFields {
     author: Option<String>,
     comment: Option<String>,
     docker_version: Option<String>,
@@ -44,7 +44,7 @@ struct Extra {
 #[must_use]
 pub fn inspect(image: &ImageRecord, configuration: Option<&[u8]>) -> json::ImageInspect {
     // An unparsable config blob only leaves these fields empty.
-    let extra: Extra =
+    let extra: ConfigBlobFields =
         configuration.and_then(|bytes| serde_json::from_slice(bytes).ok()).unwrap_or_default();
     let config = &image.config;
     let set = |names: &[String]| -> BTreeMap<String, Empty> {
@@ -106,14 +106,14 @@ pub fn removed(step: &Removed) -> json::ImageDelete {
 
 /// The response to a distribution inspect: the registry's descriptor and platforms.
 #[must_use]
-pub fn distribution(found: &Distribution) -> json::DistributionInspect {
+pub fn distribution(manifest: &Distribution) -> json::DistributionInspect {
     json::DistributionInspect {
         descriptor: json::Descriptor {
-            media_type: found.media_type.clone(),
-            digest: found.digest.to_string(),
-            size: int(found.size),
+            media_type: manifest.media_type.clone(),
+            digest: manifest.digest.to_string(),
+            size: int(manifest.size),
         },
-        platforms: found
+        platforms: manifest
             .platforms
             .iter()
             .map(|platform| json::OciPlatform {
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn creation_time_converts_to_unix_seconds() {
-        assert_eq!(seconds("1970-01-01T00:01:00Z"), 60);
-        assert_eq!(seconds("2026-11-22T10:00:00.123456789+01:00"), 1_795_338_000);
-        assert_eq!(seconds("yesterday"), 0);
+        assert_eq!(unix_seconds("1970-01-01T00:01:00Z"), 60);
+        assert_eq!(unix_seconds("2026-11-22T10:00:00.123456789+01:00"), 1_795_338_000);
+        assert_eq!(unix_seconds("yesterday"), 0);
     }
 }

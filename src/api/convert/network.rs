@@ -14,10 +14,10 @@ use crate::model::task::{Address, Task, TaskState};
 /// The only driver.
 pub const DRIVER: &str = "overlay";
 
-/// Whether `typed` is the name or ID of the host network.
+/// Whether `name_or_id` is the name or ID of the host network.
 #[must_use]
-pub fn is_host(typed: &str) -> bool {
-    typed == "host" || typed == HOST.to_string()
+pub fn is_host(name_or_id: &str) -> bool {
+    name_or_id == "host" || name_or_id == HOST.to_string()
 }
 
 /// An entry of the network list.
@@ -59,16 +59,17 @@ fn ipam(network: &Network) -> json::IpamConfig {
 /// A network with its members: this node's containers, the peer nodes and, if `verbose`, the
 /// services.
 #[must_use]
-pub fn detailed(of: &Network, view: &View, verbose: bool) -> json::NetworkResource {
-    let tasks = || view.tasks.iter().filter_map(|task| Some((&**task, running_at(task, of.id)?)));
-    let here = tasks().filter(|(task, _)| task.node == view.node);
-    let containers = here.map(|(task, address)| {
+pub fn detailed(overlay: &Network, view: &View, verbose: bool) -> json::NetworkResource {
+    let tasks =
+        || view.tasks.iter().filter_map(|task| Some((&**task, running_address(task, overlay.id)?)));
+    let local_tasks = tasks().filter(|(task, _)| task.node == view.node);
+    let containers = local_tasks.map(|(task, address)| {
         let [a, b, c, d] = address.address.octets();
         let endpoint = json::EndpointResource {
             name: task::name(task),
             endpoint_id: task.id.to_string(),
             mac_address: format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}"),
-            ipv4_address: format!("{}/{}", address.address, of.subnet.prefix),
+            ipv4_address: format!("{}/{}", address.address, overlay.subnet.prefix),
             ipv6_address: String::new(),
         };
         (task.id.to_string(), endpoint)
@@ -82,11 +83,15 @@ pub fn detailed(of: &Network, view: &View, verbose: bool) -> json::NetworkResour
     let mut services = BTreeMap::new();
     if verbose {
         for service in &view.services {
-            let own = tasks().filter(|(task, _)| task.service == service.id);
-            let own: Vec<_> = own.map(|(task, at)| task_info(task, at, view)).collect();
-            let vip = service.vips.iter().find(|vip| vip.network == of.id);
-            if vip.is_some() || !own.is_empty() {
-                services.insert(service.spec.name.to_string(), info(service, of, vip, own));
+            let service_tasks = tasks().filter(|(task, _)| task.service == service.id);
+            let service_tasks: Vec<_> =
+                service_tasks.map(|(task, at)| task_info(task, at, view)).collect();
+            let vip = service.vips.iter().find(|vip| vip.network == overlay.id);
+            if vip.is_some() || !service_tasks.is_empty() {
+                services.insert(
+                    service.spec.name.to_string(),
+                    service_info(service, overlay, vip, service_tasks),
+                );
             }
         }
     }
@@ -94,17 +99,17 @@ pub fn detailed(of: &Network, view: &View, verbose: bool) -> json::NetworkResour
         containers: containers.collect(),
         peers: peers.collect(),
         services,
-        ..network(of)
+        ..network(overlay)
     }
 }
 
 /// A running task's address on `network`.
-fn running_at(task: &Task, network: NetworkId) -> Option<&Address> {
-    let runs = task.status.state == TaskState::Running;
-    task.addresses.iter().find(|address| runs && address.network == network)
+fn running_address(task: &Task, network: NetworkId) -> Option<&Address> {
+    let is_running = task.status.state == TaskState::Running;
+    task.addresses.iter().find(|address| is_running && address.network == network)
 }
 
-fn info(
+fn service_info(
     service: &Service,
     network: &Network,
     vip: Option<&Address>,
@@ -148,7 +153,7 @@ pub fn attachment(address: &Address, view: &View) -> Option<json_task::NetworkAt
     if network.is_some_and(|network| network.name == GWBRIDGE) {
         return None;
     }
-    let shown = network.map_or_else(json::Network::default, |network| {
+    let network_json = network.map_or_else(json::Network::default, |network| {
         let driver = Driver { name: DRIVER.to_owned(), options: network.options.clone() };
         let pools = json::IpamOptions {
             driver: Some(Driver { name: "default".to_owned(), ..Driver::default() }),
@@ -173,5 +178,8 @@ pub fn attachment(address: &Address, view: &View) -> Option<json_task::NetworkAt
             ipam_options: Some(pools),
         }
     });
-    Some(json_task::NetworkAttachment { network: shown, addresses: vec![cidr(address, view)] })
+    Some(json_task::NetworkAttachment {
+        network: network_json,
+        addresses: vec![cidr(address, view)],
+    })
 }

@@ -13,10 +13,10 @@ use crate::model::engine::swarm::{
 use crate::model::engine::task::{
     DiscreteGenericResource, GenericResource, NamedGenericResource, Platform, Resources,
 };
-use crate::model::hop;
 use crate::model::node::{Availability, Node, NodeState, Role};
 use crate::model::pem;
 use crate::model::resource::Generic;
+use crate::model::tunnel;
 
 use super::int;
 
@@ -30,7 +30,7 @@ pub const RAFT: RaftConfig = RaftConfig {
 };
 
 /// Port of the tunnel over which nodes forward connections to each other.
-pub(in crate::api) const DATA_PATH_PORT: u32 = hop::PORT as u32;
+pub(in crate::api) const DATA_PATH_PORT: u32 = tunnel::PORT as u32;
 
 /// Supported log drivers, sorted by name.
 pub const LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
@@ -62,7 +62,10 @@ pub fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo) -> js
         description: json::NodeDescription {
             hostname: description.hostname.clone(),
             platform: Platform {
-                architecture: machine(&description.platform.arch, &description.platform.variant),
+                architecture: uname_machine(
+                    &description.platform.arch,
+                    &description.platform.variant,
+                ),
                 os: description.platform.os.clone(),
             },
             resources: Resources {
@@ -148,7 +151,7 @@ pub fn availability(name: &str) -> Result<Availability, ApiError> {
 #[must_use]
 pub fn generic(resource: &Generic) -> GenericResource {
     match resource {
-        Generic::Count { kind, count } => counted(kind, *count),
+        Generic::Count { kind, count } => discrete_resource(kind, *count),
         Generic::Named { kind, value } => GenericResource {
             named_resource_spec: Some(NamedGenericResource {
                 kind: kind.clone(),
@@ -161,13 +164,13 @@ pub fn generic(resource: &Generic) -> GenericResource {
 
 /// A discrete generic resource.
 #[must_use]
-pub fn counted(kind: &str, count: u64) -> GenericResource {
-    let counted = DiscreteGenericResource { kind: kind.to_owned(), value: int(count) };
-    GenericResource { discrete_resource_spec: Some(counted), ..GenericResource::default() }
+pub fn discrete_resource(kind: &str, count: u64) -> GenericResource {
+    let spec = DiscreteGenericResource { kind: kind.to_owned(), value: int(count) };
+    GenericResource { discrete_resource_spec: Some(spec), ..GenericResource::default() }
 }
 
 /// `uname -m` for one of Docker's architectures.
-fn machine(arch: &str, variant: &str) -> String {
+fn uname_machine(arch: &str, variant: &str) -> String {
     match (arch, variant) {
         ("amd64", _) => "x86_64".to_owned(),
         ("arm64", _) => "aarch64".to_owned(),
@@ -226,16 +229,16 @@ mod tests {
     use crate::model::sample;
 
     #[test]
-    fn generic_resources_have_dockers_shapes() {
+    fn generic_resources_match_docker_json() {
         let count = Generic::Count { kind: "ssd".to_owned(), count: 2 };
         let named = Generic::Named { kind: "gpu".to_owned(), value: "u1".to_owned() };
         let text = serde_json::to_string(&[generic(&count), generic(&named)]).unwrap();
-        let wanted = r#"[{"DiscreteResourceSpec":{"Kind":"ssd","Value":2}},{"NamedResourceSpec":{"Kind":"gpu","Value":"u1"}}]"#;
-        assert_eq!(text, wanted);
+        let expected = r#"[{"DiscreteResourceSpec":{"Kind":"ssd","Value":2}},{"NamedResourceSpec":{"Kind":"gpu","Value":"u1"}}]"#;
+        assert_eq!(text, expected);
     }
 
     #[test]
-    fn a_manager_is_reachable_when_its_vote_counts() {
+    fn manager_is_reachable_once_it_is_a_voter() {
         let mut it = sample::node();
         it.manager = Some("10.0.0.2:2377".to_owned());
         let mut view = View::default();

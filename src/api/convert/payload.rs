@@ -88,15 +88,15 @@ fn parse_reference<Id: FromStr>(
     let Some(file) = file else {
         return Err(invalid(format!("malformed {kind} reference, no target provided")));
     };
-    let refuse = |why: String| invalid(format!("invalid reference to {kind} {name}: {why}"));
+    let reject = |reason: String| invalid(format!("invalid reference to {kind} {name}: {reason}"));
     if file.mode > MODE_MAX {
-        return Err(refuse(format!("mode 0{:o} is above 0{MODE_MAX:o}", file.mode)));
+        return Err(reject(format!("mode 0{:o} is above 0{MODE_MAX:o}", file.mode)));
     }
-    let number = |what: &str, text: &str| match text.parse() {
+    let number = |field: &str, text: &str| match text.parse() {
         _ if text.is_empty() => Ok(0),
         // `chown` reads the largest value as "unchanged".
         Ok(number) if number != u32::MAX => Ok(number),
-        _ => Err(refuse(format!("{what} must be a number, not {text:?}"))),
+        _ => Err(reject(format!("{field} must be a number, not {text:?}"))),
     };
     let (uid, gid) = (number("uid", &file.uid)?, number("gid", &file.gid)?);
     let id = id.parse().map_err(|_not_an_id| invalid(format!("{kind} not found: {name}")))?;

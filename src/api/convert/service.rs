@@ -94,12 +94,13 @@ pub fn status(service: &Service, view: &View) -> json::ServiceStatus {
     let running = tasks().filter(|task| {
         task.status.state == TaskState::Running && !task.node.is_some_and(|it| down.contains(&it))
     });
-    let wanted = tasks().filter(|task| task.is_wanted()).count();
+    let desired = tasks().filter(|task| task.should_run()).count();
     // For a job, only the latest iteration counts.
-    let run = service.job.map_or(0, |job| job.iteration);
-    let of_run = || tasks().filter(|task| task.job_iteration == run);
-    let under_way = of_run().filter(|task| task.is_active()).count();
-    let completed = of_run().filter(|task| task.status.state == TaskState::Complete).count();
+    let iteration = service.job.map_or(0, |job| job.iteration);
+    let iteration_tasks = || tasks().filter(|task| task.job_iteration == iteration);
+    let active = iteration_tasks().filter(|task| task.is_active()).count();
+    let completed =
+        iteration_tasks().filter(|task| task.status.state == TaskState::Complete).count();
     json::ServiceStatus {
         running_tasks: count(running.count()),
         desired_tasks: match service.spec.mode {
@@ -107,8 +108,8 @@ pub fn status(service: &Service, view: &View) -> json::ServiceStatus {
             Mode::ReplicatedJob { max_concurrent, total } => {
                 max_concurrent.min(total.saturating_sub(count(completed)))
             }
-            Mode::Global => count(wanted),
-            Mode::GlobalJob => count(under_way),
+            Mode::Global => count(desired),
+            Mode::GlobalJob => count(active),
         },
         completed_tasks: match service.spec.mode {
             Mode::ReplicatedJob { .. } | Mode::GlobalJob => count(completed),
@@ -168,7 +169,7 @@ fn endpoint(spec: &ServiceSpec) -> json::EndpointSpec {
 #[must_use]
 pub fn port(port: &Port) -> json::PortConfig {
     let (source, proxy_protocol) = match port.source {
-        usual if usual == Source::usual(port.mode) => ("", ""),
+        default if default == Source::default_for(port.mode) => ("", ""),
         Source::Gateway => ("gateway", ""),
         Source::Client => ("client", ""),
         Source::ProxyV1 => ("", "v1"),

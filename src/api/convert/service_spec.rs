@@ -53,16 +53,16 @@ pub(in crate::api) fn invalid(text: impl AsRef<str>) -> ApiError {
 }
 
 /// Parses a non-negative duration in nanoseconds.
-pub(super) fn span(nanos: i64, what: &str) -> Result<Span, ApiError> {
+pub(super) fn parse_span(nanos: i64, field: &str) -> Result<Span, ApiError> {
     let nanos =
-        u64::try_from(nanos).map_err(|_negative| invalid(format!("{what} cannot be negative")))?;
+        u64::try_from(nanos).map_err(|_negative| invalid(format!("{field} cannot be negative")))?;
     Ok(Span::from_nanos(nanos))
 }
 
 /// A number that must not be negative.
-pub(super) fn count(value: i64, what: &str) -> Result<u64, ApiError> {
+pub(super) fn parse_non_negative(value: i64, field: &str) -> Result<u64, ApiError> {
     u64::try_from(value)
-        .map_err(|_negative| invalid(format!("invalid {what} {value}: must not be negative")))
+        .map_err(|_negative| invalid(format!("invalid {field} {value}: must not be negative")))
 }
 
 fn task(mut spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<TaskSpec, ApiError> {
@@ -76,7 +76,7 @@ fn task(mut spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<Task
     container.options.network = super::container_options::take_local_network(&mut spec.networks)?;
     let resources = resources(spec.resources.unwrap_or_default())?;
     let on_disconnect = match spec.on_disconnect.as_str() {
-        "" => OnDisconnect::usual(&container, &resources),
+        "" => OnDisconnect::default_for(&container, &resources),
         "keep" => OnDisconnect::Keep,
         "stop" => OnDisconnect::Stop,
         other => return Err(invalid(format!("invalid on-disconnect \"{other}\": keep or stop"))),
@@ -96,7 +96,7 @@ fn task(mut spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<Task
         networks: spec
             .networks
             .into_iter()
-            .map(|wanted| attachment(wanted, networks))
+            .map(|config| attachment(config, networks))
             .collect::<Result<_, _>>()?,
         force_update: spec.force_update,
         on_disconnect,
@@ -112,13 +112,13 @@ fn log_driver(driver: Driver) -> Result<LogDriver, ApiError> {
 }
 
 fn attachment(
-    wanted: task_json::NetworkAttachmentConfig,
+    config: task_json::NetworkAttachmentConfig,
     networks: &[Arc<Network>],
 ) -> Result<NetworkAttachment, ApiError> {
-    if !wanted.driver_opts.is_empty() {
+    if !config.driver_opts.is_empty() {
         return Err(ApiError::unimplemented("driver options of networks"));
     }
-    if is_host(&wanted.target) {
+    if is_host(&config.target) {
         return Ok(NetworkAttachment { network: HOST, aliases: Vec::new() });
     }
     let candidates = networks.iter().map(|network| Candidate {
@@ -126,7 +126,7 @@ fn attachment(
         name: network.name.clone(),
         object: network.as_ref(),
     });
-    let network = find("network", &wanted.target, candidates)?;
+    let network = find("network", &config.target, candidates)?;
     if network.name == GWBRIDGE {
         return Err(ApiError::new(
             403,
@@ -141,7 +141,7 @@ fn attachment(
             "Service cannot be explicitly attached to the ingress network \"ingress\"",
         ));
     }
-    Ok(NetworkAttachment { network: network.id, aliases: wanted.aliases })
+    Ok(NetworkAttachment { network: network.id, aliases: config.aliases })
 }
 
 fn mode(mode: &json::ServiceMode) -> Result<Mode, ApiError> {
@@ -174,10 +174,10 @@ fn update(config: &json::UpdateConfig, kind: &str) -> Result<UpdateConfig, ApiEr
         reason = "the ratio is between 0 and 1"
     )]
     let max_failure_ppm = (ratio * 1e6).round() as u32;
-    let monitor = span(config.monitor, &format!("TaskSpec: {kind}-monitor"))?;
+    let monitor = parse_span(config.monitor, &format!("TaskSpec: {kind}-monitor"))?;
     Ok(UpdateConfig {
         parallelism: config.parallelism,
-        delay: span(config.delay, &format!("TaskSpec: {kind}-delay"))?,
+        delay: parse_span(config.delay, &format!("TaskSpec: {kind}-delay"))?,
         on_failure: match config.failure_action.as_str() {
             "" | "pause" => FailureAction::Pause,
             "continue" => FailureAction::Continue,
@@ -244,7 +244,7 @@ fn port(port: json::PortConfig) -> Result<Port, ApiError> {
 /// Docker.
 fn source(mode: PublishMode, source: &str, proxy_protocol: &str) -> Result<Source, ApiError> {
     Ok(match (source, proxy_protocol) {
-        ("", "") => Source::usual(mode),
+        ("", "") => Source::default_for(mode),
         ("gateway", "") => Source::Gateway,
         ("client", "") => Source::Client,
         ("" | "gateway", "v1") => Source::ProxyV1,
@@ -259,31 +259,31 @@ fn source(mode: PublishMode, source: &str, proxy_protocol: &str) -> Result<Sourc
     })
 }
 
-fn resources(given: task_json::ResourceRequirements) -> Result<Resources, ApiError> {
-    let limits = given.limits.unwrap_or_default();
-    let reservations = given.reservations.unwrap_or_default();
+fn resources(input: task_json::ResourceRequirements) -> Result<Resources, ApiError> {
+    let limits = input.limits.unwrap_or_default();
+    let reservations = input.reservations.unwrap_or_default();
     let mut reserve_generic = Vec::new();
     for resource in reservations.generic_resources {
-        let Some(counted) = resource.discrete_resource_spec else {
+        let Some(discrete) = resource.discrete_resource_spec else {
             return Err(ApiError::unimplemented("generic resources with names"));
         };
-        let number = count(counted.value, "generic resource value")?;
-        reserve_generic.push((counted.kind, number));
+        let number = parse_non_negative(discrete.value, "generic resource value")?;
+        reserve_generic.push((discrete.kind, number));
     }
     Ok(Resources {
-        limit_nano_cpus: count(limits.nano_cpus, "cpu value")?,
-        limit_memory_bytes: count(limits.memory_bytes, "memory value")?,
-        limit_pids: count(limits.pids, "pids limit")?,
-        reserve_nano_cpus: count(reservations.nano_cpus, "cpu value")?,
-        reserve_memory_bytes: count(reservations.memory_bytes, "memory value")?,
+        limit_nano_cpus: parse_non_negative(limits.nano_cpus, "cpu value")?,
+        limit_memory_bytes: parse_non_negative(limits.memory_bytes, "memory value")?,
+        limit_pids: parse_non_negative(limits.pids, "pids limit")?,
+        reserve_nano_cpus: parse_non_negative(reservations.nano_cpus, "cpu value")?,
+        reserve_memory_bytes: parse_non_negative(reservations.memory_bytes, "memory value")?,
         reserve_generic,
     })
 }
 
 fn restart(policy: &task_json::RestartPolicy) -> Result<RestartPolicy, ApiError> {
     let default = RestartPolicy::default();
-    let time = |given: Option<i64>, default: Span, what: &str| {
-        given.map_or(Ok(default), |nanos| span(nanos, what))
+    let time = |input: Option<i64>, default: Span, field: &str| {
+        input.map_or(Ok(default), |nanos| parse_span(nanos, field))
     };
     Ok(RestartPolicy {
         condition: match policy.condition.as_str() {
@@ -298,23 +298,23 @@ fn restart(policy: &task_json::RestartPolicy) -> Result<RestartPolicy, ApiError>
     })
 }
 
-fn placement(given: task_json::Placement) -> Result<Placement, ApiError> {
+fn placement(input: task_json::Placement) -> Result<Placement, ApiError> {
     let mut spread = Vec::new();
-    for preference in given.preferences {
+    for preference in input.preferences {
         let Some(over) = preference.spread else {
             return Err(invalid("placement preference must specify a spread descriptor"));
         };
         spread.push(over.spread_descriptor);
     }
-    let platforms = given.platforms.into_iter().map(|platform| Platform {
+    let platforms = input.platforms.into_iter().map(|platform| Platform {
         os: platform.os,
         arch: architecture(platform.architecture),
         variant: String::new(),
     });
     Ok(Placement {
-        constraints: given.constraints,
+        constraints: input.constraints,
         spread,
-        max_replicas: given.max_replicas,
+        max_replicas: input.max_replicas,
         platforms: platforms.collect(),
     })
 }
@@ -337,35 +337,35 @@ mod tests {
     #[test]
     fn task_with_device_and_generic_resource_stops_on_disconnect_by_default() {
         let device = r#""Devices": [{"PathOnHost": "/dev/x", "PathInContainer": "/dev/x"}]"#;
-        let piece = r#""Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}}]}"#;
-        for (device, piece, asked, expected) in [
-            (device, piece, "", OnDisconnect::Stop),
-            (device, piece, "keep", OnDisconnect::Keep),
+        let reservation = r#""Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}}]}"#;
+        for (device, reservation, requested, expected) in [
+            (device, reservation, "", OnDisconnect::Stop),
+            (device, reservation, "keep", OnDisconnect::Keep),
             (device, "", "", OnDisconnect::Keep),
-            ("", piece, "", OnDisconnect::Keep),
+            ("", reservation, "", OnDisconnect::Keep),
             ("", "", "stop", OnDisconnect::Stop),
         ] {
             let comma = if device.is_empty() { "" } else { "," };
             let text = format!(
-                r#"{{"ContainerSpec": {{"Image": "a"{comma}{device}}}, "Resources": {{{piece}}},
-                    "OnDisconnect": "{asked}"}}"#
+                r#"{{"ContainerSpec": {{"Image": "a"{comma}{device}}}, "Resources": {{{reservation}}},
+                    "OnDisconnect": "{requested}"}}"#
             );
             let parsed = task(serde_json::from_str(&text).unwrap(), &[]).unwrap();
             assert_eq!(parsed.on_disconnect, expected, "{text}");
             // Sending an inspected spec back must not change it.
             assert_eq!(task(container::task_spec(&parsed), &[]).unwrap(), parsed, "{text}");
         }
-        let odd = task_json::TaskSpec {
+        let invalid_spec = task_json::TaskSpec {
             container_spec: Some(Default::default()),
             on_disconnect: "never".to_owned(),
             ..Default::default()
         };
-        assert!(task(odd, &[]).is_err());
+        assert!(task(invalid_spec, &[]).is_err());
     }
 
     #[test]
     fn unsupported_log_driver_is_rejected() {
-        let asked = |name: &str| {
+        let parse_driver = |name: &str| {
             let spec = task_json::TaskSpec {
                 container_spec: Some(Default::default()),
                 log_driver: Some(Driver { name: name.to_owned(), ..Driver::default() }),
@@ -374,12 +374,12 @@ mod tests {
             task(spec, &[])
         };
         for name in LOG_DRIVERS {
-            assert_eq!(asked(name).unwrap().log.unwrap().name, *name);
+            assert_eq!(parse_driver(name).unwrap().log.unwrap().name, *name);
         }
-        assert!(asked("").unwrap().log.is_none());
-        let refused = asked("journald").unwrap_err();
-        let told = "not implemented: the log driver journald";
-        assert_eq!((refused.status, refused.message.as_str()), (501, told));
+        assert!(parse_driver("").unwrap().log.is_none());
+        let error = parse_driver("journald").unwrap_err();
+        let expected = "not implemented: the log driver journald";
+        assert_eq!((error.status, error.message.as_str()), (501, expected));
     }
 
     #[test]

@@ -10,59 +10,60 @@ use async_io::Async;
 use smol::future::or;
 
 use super::Shared;
-use super::body::Body;
+use super::body::BodyDecoder;
 use super::connection::{
-    After, COPY_BYTES, Refusal, before, gone, read_more, too_many_streams, write,
+    COPY_BYTES, ErrorResponse, NextAction, read_more, timeout_at, too_many_streams,
+    wait_for_disconnect, write,
 };
 use super::head::RequestHead;
 use crate::api::detach_keys::DetachKeys;
 use crate::api::errors::ApiError;
-use crate::api::execs::{Begun, Streams};
+use crate::api::execs::{StartedExec, Streams};
 use crate::api::respond::stream_head;
 use crate::api::version::split;
-use crate::daemon::executor::execs::ExecLine;
+use crate::daemon::executor::execs::ExecClient;
 use crate::model::engine::exec::ExecStart;
 use crate::model::engine::stream::{MULTIPLEXED_STREAM, RAW_STREAM, StdStream};
-use crate::model::peer::{EXEC_BYTES_MAX, ExecFailure, ExecWord};
+use crate::model::peer::{EXEC_BYTES_MAX, ExecFailure, ExecMessage};
 
 /// Maximum size of the request body.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Effectively no write timeout: a connected client may read as slowly as it likes.
-const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 3_600);
+const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// First API version with a separate `Content-Type` for multiplexed streams.
 const MULTIPLEXED_SINCE: u16 = 42;
 
 /// The exec ID, if the request is `POST /exec/{id}/start`.
-pub(super) fn started(head: &RequestHead) -> Option<&str> {
-    let id = head.plain_path().strip_prefix("/exec/")?.strip_suffix("/start")?;
+pub(super) fn exec_start_id(head: &RequestHead) -> Option<&str> {
+    let id = head.unversioned_path().strip_prefix("/exec/")?.strip_suffix("/start")?;
     (head.method == "POST").then_some(id)
 }
 
 /// Starts an exec and relays its streams.
-pub(super) async fn exec(
+pub(super) async fn serve_exec(
     stream: &Async<UnixStream>,
     buffer: &mut Vec<u8>,
     head: &RequestHead,
     id: &str,
     shared: &Shared,
-) -> Result<After, Refusal> {
+) -> Result<NextAction, ErrorResponse> {
     let start = body(stream, buffer, head, shared).await?;
-    let place = shared.place();
-    if place.is_none() {
-        return Err(Refusal::new(503, too_many_streams(shared.limits.streams)));
+    let permit = shared.try_acquire_stream();
+    if permit.is_none() {
+        return Err(ErrorResponse::new(503, too_many_streams(shared.limits.streams)));
     }
-    let (version, _) = split(&head.target).map_err(refusal)?;
+    let (version, _) = split(&head.target).map_err(error_response)?;
     let api = &shared.api;
-    let Begun { line, tty, stdin, streams, keys } =
-        api.execs.begin(id, api.engine.as_ref(), &start).map_err(refusal)?;
+    let StartedExec { channels, tty, stdin, streams, keys } =
+        api.execs.start_exec(id, api.engine.as_ref(), &start).map_err(error_response)?;
     if start.detach {
-        return alone(stream, id, line, shared).await;
+        return start_detached(stream, id, channels, shared).await;
     }
     let multiplexed = head.upgrade && !tty && version.0 >= MULTIPLEXED_SINCE;
     let content_type = if multiplexed { MULTIPLEXED_STREAM } else { RAW_STREAM };
-    let answer = if head.upgrade {
+    let response = if head.upgrade {
         format!(
             "HTTP/1.1 101 UPGRADED\r\nContent-Type: {content_type}\r\nConnection: Upgrade\r\n\
              Upgrade: tcp\r\n\r\n"
@@ -70,35 +71,35 @@ pub(super) async fn exec(
     } else {
         format!("{}\r\n", stream_head(200, content_type))
     };
-    write(stream, answer.as_bytes(), shared.limits.write_time).await?;
-    let ExecLine { input, control, said } = line;
+    write(stream, response.as_bytes(), shared.limits.write_timeout).await?;
+    let ExecClient { input, control, output } = channels;
     let client = Client { stream, tty, streams };
     let keys = tty.then_some(keys);
-    let typed = type_in(stream, buffer, stdin.then_some(input), keys);
-    let ended = or(async { client.hear(&said).await }, async {
-        match typed.await {
-            Typed::Left => Ended::Left,
-            Typed::Over => {
-                gone(stream).await;
-                Ended::Gone
+    let input_done = forward_input(stream, buffer, stdin.then_some(input), keys);
+    let outcome = or(async { client.forward_output(&output).await }, async {
+        match input_done.await {
+            InputEnd::Detached => SessionEnd::Detached,
+            InputEnd::Eof => {
+                wait_for_disconnect(stream).await;
+                SessionEnd::Disconnected
             }
         }
     });
-    match ended.await {
-        Ended::Gone if tty && stdin && finds_keys_itself(head) => {
-            leave(id, control, said, shared).await;
+    match outcome.await {
+        SessionEnd::Disconnected if tty && stdin && handles_detach_keys(head) => {
+            detach(id, control, output, shared).await;
         }
-        Ended::Left => leave(id, control, said, shared).await,
-        Ended::With(status) => api.execs.ended(id, status),
+        SessionEnd::Detached => detach(id, control, output, shared).await,
+        SessionEnd::Exited(status) => api.execs.set_exited(id, status),
         // Dropping the channels hangs up the process.
-        Ended::Gone => api.execs.ended(id, None),
+        SessionEnd::Disconnected => api.execs.set_exited(id, None),
     }
-    Ok(After::Linger)
+    Ok(NextAction::Linger)
 }
 
 /// Whether the client detects the detach keys itself. Such a client does not forward them but
 /// closes the connection, exactly as if it had been killed.
-fn finds_keys_itself(head: &RequestHead) -> bool {
+fn handles_detach_keys(head: &RequestHead) -> bool {
     let agent = |(name, value): &(String, String)| {
         name.eq_ignore_ascii_case("User-Agent") && value.starts_with("Docker-Client/")
     };
@@ -106,33 +107,38 @@ fn finds_keys_itself(head: &RequestHead) -> bool {
 }
 
 /// Detaches, leaving the process running.
-async fn leave(id: &str, control: Sender<ExecWord>, said: Receiver<ExecWord>, shared: &Shared) {
+async fn detach(
+    id: &str,
+    control: Sender<ExecMessage>,
+    output: Receiver<ExecMessage>,
+    shared: &Shared,
+) {
     // If the process has exited, its exit status is already queued.
-    if control.send(ExecWord::Detach).await.is_err() {
+    if control.send(ExecMessage::Detach).await.is_err() {
         log::trace!("exec {id} exited before the client detached");
     }
-    shared.api.execs.kept(id, control, said);
+    shared.api.execs.set_detached(id, control, output);
 }
 
 /// Why the attached session ended.
-enum Ended {
+enum SessionEnd {
     /// The process exited, with its exit code if known.
-    With(Option<i32>),
+    Exited(Option<i32>),
     /// The client disconnected.
-    Gone,
+    Disconnected,
     /// The client sent the detach keys.
-    Left,
+    Detached,
 }
 
-enum Typed {
+enum InputEnd {
     /// The client sent the detach keys.
-    Left,
+    Detached,
     /// End of input.
-    Over,
+    Eof,
 }
 
-fn refusal(error: ApiError) -> Refusal {
-    Refusal::new(error.status, error.message)
+fn error_response(error: ApiError) -> ErrorResponse {
+    ErrorResponse::new(error.status, error.message)
 }
 
 /// Reads the request body, which must be small and arrive within the head timeout.
@@ -141,101 +147,105 @@ async fn body(
     buffer: &mut Vec<u8>,
     head: &RequestHead,
     shared: &Shared,
-) -> Result<ExecStart, Refusal> {
-    let deadline = Instant::now() + shared.limits.head_time;
-    let (mut framed, mut body) = (Body::new(head.framing), Vec::new());
+) -> Result<ExecStart, ErrorResponse> {
+    let deadline = Instant::now() + shared.limits.head_timeout;
+    let (mut decoder, mut body) = (BodyDecoder::new(head.framing), Vec::new());
     loop {
-        let done = framed.take(buffer, &mut body);
-        let done = done.map_err(|bad| Refusal::new(400, bad.to_string()))?;
+        let done = decoder.decode(buffer, &mut body);
+        let done = done.map_err(|bad| ErrorResponse::new(400, bad.to_string()))?;
         if body.len() > BODY_BYTES_MAX {
             let text = format!("the request's body is too large: at most {BODY_BYTES_MAX} bytes");
-            return Err(Refusal::new(413, text));
+            return Err(ErrorResponse::new(413, text));
         }
         if done {
             break;
         }
-        match before(deadline, read_more(stream, buffer, COPY_BYTES)).await {
+        match timeout_at(deadline, read_more(stream, buffer, COPY_BYTES)).await {
             Some(Ok(1..)) => {}
-            Some(Ok(0) | Err(_)) => return Err(Refusal::new(499, "the client disconnected")),
-            None => return Err(Refusal::new(408, "the request's body did not arrive in time")),
+            Some(Ok(0) | Err(_)) => return Err(ErrorResponse::new(499, "the client disconnected")),
+            None => {
+                return Err(ErrorResponse::new(408, "the request's body did not arrive in time"));
+            }
         }
     }
     if body.iter().all(u8::is_ascii_whitespace) {
         return Ok(ExecStart::default());
     }
-    serde_json::from_slice(&body).map_err(|bad| Refusal::new(400, format!("invalid JSON: {bad}")))
+    serde_json::from_slice(&body)
+        .map_err(|bad| ErrorResponse::new(400, format!("invalid JSON: {bad}")))
 }
 
 /// Detached start: responds once the process is running.
-async fn alone(
+async fn start_detached(
     stream: &Async<UnixStream>,
     id: &str,
-    line: ExecLine,
+    channels: ExecClient,
     shared: &Shared,
-) -> Result<After, Refusal> {
+) -> Result<NextAction, ErrorResponse> {
     let execs = &shared.api.execs;
-    match line.said.recv().await {
-        Ok(ExecWord::Failed(why)) => {
-            execs.ended(id, Some(why.exit_code()));
-            let status = match why {
+    match channels.output.recv().await {
+        Ok(ExecMessage::Failed(reason)) => {
+            execs.set_exited(id, Some(reason.exit_code()));
+            let status = match reason {
                 ExecFailure::NotRunning(_) => 409,
                 ExecFailure::Invalid(_) | ExecFailure::Runtime(_) => 400,
                 ExecFailure::Node(_) => 503,
             };
-            Err(Refusal::new(status, why.to_string()))
+            Err(ErrorResponse::new(status, reason.to_string()))
         }
         Ok(_) => {
-            execs.kept(id, line.control, line.said);
-            let answer = format!("{}Content-Length: 0\r\n\r\n", stream_head(200, RAW_STREAM));
-            write(stream, answer.as_bytes(), shared.limits.write_time).await?;
-            Ok(After::Linger)
+            execs.set_detached(id, channels.control, channels.output);
+            let response = format!("{}Content-Length: 0\r\n\r\n", stream_head(200, RAW_STREAM));
+            write(stream, response.as_bytes(), shared.limits.write_timeout).await?;
+            Ok(NextAction::Linger)
         }
         Err(async_channel::RecvError) => {
-            execs.ended(id, None);
-            Err(Refusal::new(503, BUSY))
+            execs.set_exited(id, None);
+            Err(ErrorResponse::new(503, CHANNEL_CLOSED_MESSAGE))
         }
     }
 }
 
 /// Error message for an exec channel that closed without an exit status.
-const BUSY: &str = "the daemon is busy, or lost its connection to the node: try again";
+const CHANNEL_CLOSED_MESSAGE: &str =
+    "the daemon is busy, or lost its connection to the node: try again";
 
 /// Forwards client input until EOF or the detach keys.
-async fn type_in(
+async fn forward_input(
     stream: &Async<UnixStream>,
     buffer: &mut Vec<u8>,
-    input: Option<Sender<ExecWord>>,
+    input: Option<Sender<ExecMessage>>,
     mut keys: Option<DetachKeys>,
-) -> Typed {
+) -> InputEnd {
     loop {
         if !buffer.is_empty() {
-            let typed = std::mem::take(buffer);
-            let (typed, left) = match &mut keys {
-                Some(keys) => keys.look(&typed),
-                None => (typed, false),
+            let bytes = std::mem::take(buffer);
+            let (bytes, detached) = match &mut keys {
+                Some(keys) => keys.scan(&bytes),
+                None => (bytes, false),
             };
-            for piece in typed.chunks(EXEC_BYTES_MAX) {
+            for chunk in bytes.chunks(EXEC_BYTES_MAX) {
                 let Some(input) = &input else { continue };
-                let sent = async { Some(input.send(ExecWord::Bytes(piece.to_vec())).await) };
+                let sent = async { Some(input.send(ExecMessage::Data(chunk.to_vec())).await) };
                 // The process may never read its input, so also watch for a client disconnect.
-                let vanished = async {
-                    gone(stream).await;
+                let disconnected = async {
+                    wait_for_disconnect(stream).await;
                     None
                 };
-                match or(sent, vanished).await {
+                match or(sent, disconnected).await {
                     Some(Ok(())) => {}
                     // The process has exited; the output channel reports that.
                     Some(Err(_)) => log::trace!("exec input dropped: the process has exited"),
-                    None => return Typed::Over,
+                    None => return InputEnd::Eof,
                 }
             }
-            if left {
-                return Typed::Left;
+            if detached {
+                return InputEnd::Detached;
             }
         }
         match read_more(stream, buffer, COPY_BYTES).await {
             Ok(1..) => {}
-            Ok(0) | Err(_) => return Typed::Over,
+            Ok(0) | Err(_) => return InputEnd::Eof,
         }
     }
 }
@@ -248,29 +258,31 @@ struct Client<'a> {
 
 impl Client<'_> {
     /// Forwards process output to the client until the process exits.
-    async fn hear(&self, said: &Receiver<ExecWord>) -> Ended {
+    async fn forward_output(&self, output: &Receiver<ExecMessage>) -> SessionEnd {
         loop {
-            let (stream, bytes) = match said.recv().await {
-                Ok(ExecWord::Bytes(bytes)) if self.streams.stdout => (StdStream::Stdout, bytes),
-                Ok(ExecWord::Errors(bytes)) if self.streams.stderr => (StdStream::Stderr, bytes),
-                Ok(ExecWord::Exited(status)) => return Ended::With(Some(status)),
-                Ok(ExecWord::Failed(why)) => {
-                    return self.complain(&why.to_string(), Some(why.exit_code())).await;
+            let (stream, bytes) = match output.recv().await {
+                Ok(ExecMessage::Data(bytes)) if self.streams.stdout => (StdStream::Stdout, bytes),
+                Ok(ExecMessage::Stderr(bytes)) if self.streams.stderr => (StdStream::Stderr, bytes),
+                Ok(ExecMessage::Exited(status)) => return SessionEnd::Exited(Some(status)),
+                Ok(ExecMessage::Failed(reason)) => {
+                    return self.report_error(&reason.to_string(), Some(reason.exit_code())).await;
                 }
                 Ok(_) => continue,
-                Err(async_channel::RecvError) => return self.complain(BUSY, None).await,
+                Err(async_channel::RecvError) => {
+                    return self.report_error(CHANNEL_CLOSED_MESSAGE, None).await;
+                }
             };
             if self.send(stream, &bytes).await.is_err() {
-                return Ended::Gone;
+                return SessionEnd::Disconnected;
             }
         }
     }
 
     /// Reports an error on stdout, as Docker does once the streams are open.
-    async fn complain(&self, why: &str, status: Option<i32>) -> Ended {
-        match self.send(StdStream::Stdout, format!("{why}\r\n").as_bytes()).await {
-            Ok(()) => Ended::With(status),
-            Err(_) => Ended::Gone,
+    async fn report_error(&self, reason: &str, status: Option<i32>) -> SessionEnd {
+        match self.send(StdStream::Stdout, format!("{reason}\r\n").as_bytes()).await {
+            Ok(()) => SessionEnd::Exited(status),
+            Err(_) => SessionEnd::Disconnected,
         }
     }
 
@@ -280,7 +292,7 @@ impl Client<'_> {
             frame.extend(from.header(u32::try_from(bytes.len()).unwrap_or(u32::MAX)));
         }
         frame.extend_from_slice(bytes);
-        let sent = write(self.stream, &frame, FOR_EVER).await;
+        let sent = write(self.stream, &frame, UNLIMITED_TIMEOUT).await;
         sent.map_err(|_gone| io::ErrorKind::BrokenPipe.into())
     }
 }

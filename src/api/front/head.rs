@@ -124,13 +124,13 @@ pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>
         if !value.is_ascii() {
             return Err(HeadError::NotAscii);
         }
-        take_header(&mut head, &mut framing, header.name, value)?;
+        apply_header(&mut head, &mut framing, header.name, value)?;
     }
     head.framing = framing.unwrap_or(Framing::None);
     Ok(Some((head, len)))
 }
 
-fn take_header(
+fn apply_header(
     head: &mut RequestHead,
     framing: &mut Option<Framing>,
     name: &str,
@@ -138,8 +138,8 @@ fn take_header(
 ) -> Result<(), HeadError> {
     let is = |other: &str| name.eq_ignore_ascii_case(other);
     if is("Content-Length") {
-        let plain = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
-        let length = value.parse().ok().filter(|_| plain).ok_or(HeadError::Framing)?;
+        let is_digits = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
+        let length = value.parse().ok().filter(|_| is_digits).ok_or(HeadError::Framing)?;
         if framing.replace(Framing::Length(length)).is_some() {
             return Err(HeadError::Framing);
         }
@@ -184,7 +184,7 @@ const HOP_BY_HOP: [&str; 8] = [
 impl RequestHead {
     /// The path without the query and without a leading `/v1.NN`.
     #[must_use]
-    pub(super) fn plain_path(&self) -> &str {
+    pub(super) fn unversioned_path(&self) -> &str {
         let path = self.target.split('?').next().unwrap_or("");
         match path.strip_prefix("/v").and_then(|rest| rest.split_once('/')) {
             Some((version, _)) if version.bytes().all(|b| b.is_ascii_digit() || b == b'.') => {
@@ -196,8 +196,8 @@ impl RequestHead {
 
     /// Whether the request is long-running: a pull, a load or followed logs.
     #[must_use]
-    pub(super) fn lasts(&self) -> bool {
-        let path = self.plain_path();
+    pub(super) fn is_long_running(&self) -> bool {
+        let path = self.unversioned_path();
         let query = || Query::parse(self.target.split_once('?').map_or("", |(_, query)| query));
         match path {
             "/images/create" | "/images/load" => true,
@@ -292,7 +292,7 @@ mod tests {
         .unwrap();
         assert!(head.keep_alive && !head.upgrade);
         assert_eq!(head.framing, Framing::Length(12));
-        assert_eq!(head.plain_path(), "/services/create");
+        assert_eq!(head.unversioned_path(), "/services/create");
         assert_eq!(
             head.to_upstream(7, head.framing),
             "POST /v1.41/services/create?a=b HTTP/1.1\r\nHost: docker\r\nContent-Length: 12\r\n\
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_path_strips_the_version_prefix() {
+    fn version_prefix_is_stripped() {
         for (target, plain) in [
             ("/v1.41/_ping", "/_ping"),
             ("/_ping", "/_ping"),
@@ -329,13 +329,13 @@ mod tests {
             ("/v1.41/images/load?quiet=1", "/images/load"),
         ] {
             let head = head(&format!("GET {target} HTTP/1.1\r\n\r\n")).unwrap();
-            assert_eq!(head.plain_path(), plain);
+            assert_eq!(head.unversioned_path(), plain);
         }
     }
 
     #[test]
     fn long_running_requests_are_detected_from_the_head() {
-        for (target, lasts) in [
+        for (target, expected) in [
             ("/v1.41/services/web/logs?stdout=1&follow=1", true),
             ("/tasks/x/logs?follow=true", true),
             ("/services/web/logs?stdout=1&follow=0", false),
@@ -345,7 +345,7 @@ mod tests {
             ("/services?follow=1", false),
         ] {
             let head = head(&format!("GET {target} HTTP/1.1\r\n\r\n")).unwrap();
-            assert_eq!(head.lasts(), lasts, "{target}");
+            assert_eq!(head.is_long_running(), expected, "{target}");
         }
     }
 
@@ -373,7 +373,7 @@ mod tests {
             lines.extend(b"\r\n\r\n");
             if let Ok(Some((head, _))) = parse_request(&lines) {
                 prop_assert!(head.to_upstream(1, head.framing).ends_with("\r\n\r\n"));
-                prop_assert!(!head.plain_path().is_empty());
+                prop_assert!(!head.unversioned_path().is_empty());
             }
             if let Ok(Some((_, len))) = parse_response(&bytes, "GET") {
                 prop_assert!(len <= bytes.len());

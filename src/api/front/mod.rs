@@ -38,10 +38,10 @@ use super::Api;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long shutdown waits for in-flight responses.
-const ANSWERS_MAX: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Poll interval during that wait.
-const ANSWERS_LOOK: Duration = Duration::from_millis(10);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Resource limits and timeouts for clients.
 #[derive(Clone, Debug)]
@@ -58,15 +58,15 @@ pub struct Limits {
     /// Bytes of an image archive; the image store has a quota of its own.
     pub load_bytes: u64,
     /// From the first byte of a head to its last.
-    pub head_time: Duration,
+    pub head_timeout: Duration,
     /// From the first byte of a body to its last; for an archive between two reads.
-    pub body_time: Duration,
+    pub body_timeout: Duration,
     /// Between two requests, and before the first.
-    pub idle_time: Duration,
+    pub idle_timeout: Duration,
     /// How long a connection must be idle before it may be evicted.
     pub evict_after: Duration,
     /// A client that reads nothing of its response for this long is disconnected.
-    pub write_time: Duration,
+    pub write_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -77,11 +77,11 @@ impl Default for Limits {
             head_bytes: 64 << 10,
             body_bytes: 4 << 20,
             load_bytes: 32 << 30,
-            head_time: Duration::from_secs(10),
-            body_time: Duration::from_secs(60),
-            idle_time: Duration::from_secs(120),
+            head_timeout: Duration::from_secs(10),
+            body_timeout: Duration::from_secs(60),
+            idle_timeout: Duration::from_secs(120),
             evict_after: Duration::from_secs(1),
-            write_time: Duration::from_secs(300),
+            write_timeout: Duration::from_secs(300),
         }
     }
 }
@@ -89,24 +89,24 @@ impl Default for Limits {
 /// Connections with a request in progress. Lets handlers detect a client disconnect.
 #[derive(Clone, Debug, Default)]
 pub struct Clients {
-    gone: Arc<Mutex<BTreeMap<u64, Arc<AtomicBool>>>>,
+    disconnected: Arc<Mutex<BTreeMap<u64, Arc<AtomicBool>>>>,
 }
 
 impl Clients {
     /// A flag that is set when this connection's client disconnects, or is already set if it has.
     #[must_use]
-    pub fn gone(&self, connection: u64) -> Arc<AtomicBool> {
-        let table = self.gone.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn disconnected(&self, connection: u64) -> Arc<AtomicBool> {
+        let table = self.disconnected.lock().unwrap_or_else(PoisonError::into_inner);
         table.get(&connection).map_or_else(|| Arc::new(AtomicBool::new(true)), Arc::clone)
     }
 
-    fn enter(&self, connection: u64) {
-        let mut table = self.gone.lock().unwrap_or_else(PoisonError::into_inner);
+    fn register(&self, connection: u64) {
+        let mut table = self.disconnected.lock().unwrap_or_else(PoisonError::into_inner);
         table.insert(connection, Arc::default());
     }
 
-    fn leave(&self, connection: u64) {
-        let mut table = self.gone.lock().unwrap_or_else(PoisonError::into_inner);
+    fn unregister(&self, connection: u64) {
+        let mut table = self.disconnected.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(flag) = table.remove(&connection) {
             flag.store(true, Ordering::Release);
         }
@@ -118,11 +118,11 @@ struct Shared {
     limits: Limits,
     upstream: PathBuf,
     api: Arc<Api>,
-    table: RefCell<BTreeMap<u64, Entry>>,
+    table: RefCell<BTreeMap<u64, ConnectionEntry>>,
     /// Number of long-running requests in progress.
     streams: Cell<usize>,
     /// Number of rejected connections that are still lingering.
-    leaving: Cell<usize>,
+    lingering: Cell<usize>,
 }
 
 /// A permit for one long-running request, released on drop.
@@ -136,7 +136,7 @@ impl Drop for Permit<'_> {
 
 impl Shared {
     /// Acquires one of the [`Limits::streams`] permits; `None` if all are taken.
-    fn place(&self) -> Option<Permit<'_>> {
+    fn try_acquire_stream(&self) -> Option<Permit<'_>> {
         if self.streams.get() >= self.limits.streams {
             return None;
         }
@@ -146,9 +146,9 @@ impl Shared {
 }
 
 /// One connection.
-struct Entry {
+struct ConnectionEntry {
     /// When the connection became idle; `None` during a request.
-    silent: Rc<Cell<Option<Instant>>>,
+    idle_since: Rc<Cell<Option<Instant>>>,
     /// Dropping it ends the connection.
     task: Task<()>,
 }
@@ -171,7 +171,7 @@ pub(super) fn run(
         api,
         table: RefCell::default(),
         streams: Cell::new(0),
-        leaving: Cell::new(0),
+        lingering: Cell::new(0),
     });
     let executor = LocalExecutor::new();
     let work = smol::future::or(accept(&listener, &shared, &executor), async {
@@ -180,8 +180,8 @@ pub(super) fn run(
     });
     smol::future::block_on(executor.run(work));
     // Give in-flight requests a short time to finish.
-    smol::future::block_on(executor.run(smol::future::or(answered(&shared), async {
-        Timer::after(ANSWERS_MAX).await;
+    smol::future::block_on(executor.run(smol::future::or(wait_for_idle(&shared), async {
+        Timer::after(DRAIN_TIMEOUT).await;
     })));
     // Break the reference cycle between the tasks and the shared state.
     shared.table.take();
@@ -189,9 +189,9 @@ pub(super) fn run(
 }
 
 /// Waits until no request is in progress.
-async fn answered(shared: &Shared) {
-    while shared.table.borrow().values().any(|entry| entry.silent.get().is_none()) {
-        Timer::after(ANSWERS_LOOK).await;
+async fn wait_for_idle(shared: &Shared) {
+    while shared.table.borrow().values().any(|entry| entry.idle_since.get().is_none()) {
+        Timer::after(DRAIN_POLL_INTERVAL).await;
     }
 }
 
@@ -223,32 +223,32 @@ fn admit(stream: Async<UnixStream>, id: u64, shared: &Rc<Shared>, executor: &Loc
     }
     if shared.table.borrow().len() >= shared.limits.connections && !evict(shared) {
         log::warn!("API connection {id}: refused, {} are open", shared.limits.connections);
-        turn_away(stream, shared, executor);
+        reject(stream, shared, executor);
         return;
     }
-    let silent = Rc::new(Cell::new(Some(Instant::now())));
-    let (theirs, mine) = (Rc::clone(&silent), Rc::clone(shared));
+    let idle_since = Rc::new(Cell::new(Some(Instant::now())));
+    let (task_idle_since, task_shared) = (Rc::clone(&idle_since), Rc::clone(shared));
     let task = executor.spawn(async move {
-        connection::serve(stream, id, &theirs, &mine).await;
-        let entry = mine.table.borrow_mut().remove(&id);
+        connection::serve(stream, id, &task_idle_since, &task_shared).await;
+        let entry = task_shared.table.borrow_mut().remove(&id);
         if let Some(entry) = entry {
             entry.task.detach();
         }
     });
-    shared.table.borrow_mut().insert(id, Entry { silent, task });
+    shared.table.borrow_mut().insert(id, ConnectionEntry { idle_since, task });
 }
 
 /// Rejects a connection over the limit with a 503.
-fn turn_away(stream: Async<UnixStream>, shared: &Rc<Shared>, executor: &LocalExecutor<'_>) {
-    let told = connection::tell_full(&stream, shared.limits.connections);
-    if !told || shared.leaving.get() >= shared.limits.connections {
+fn reject(stream: Async<UnixStream>, shared: &Rc<Shared>, executor: &LocalExecutor<'_>) {
+    let sent = connection::send_too_many_connections(&stream, shared.limits.connections);
+    if !sent || shared.lingering.get() >= shared.limits.connections {
         return;
     }
-    shared.leaving.set(shared.leaving.get() + 1);
-    let mine = Rc::clone(shared);
+    shared.lingering.set(shared.lingering.get() + 1);
+    let task_shared = Rc::clone(shared);
     let work = async move {
         connection::linger(&stream).await;
-        mine.leaving.set(mine.leaving.get() - 1);
+        task_shared.lingering.set(task_shared.lingering.get() - 1);
     };
     executor.spawn(work).detach();
 }
@@ -259,7 +259,7 @@ fn evict(shared: &Shared) -> bool {
         .table
         .borrow()
         .iter()
-        .filter_map(|(id, entry)| Some((entry.silent.get()?, *id)))
+        .filter_map(|(id, entry)| Some((entry.idle_since.get()?, *id)))
         .min()
         .filter(|(since, _)| since.elapsed() >= shared.limits.evict_after);
     let Some((_, id)) = oldest else {

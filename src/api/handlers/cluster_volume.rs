@@ -1,19 +1,19 @@
 //! Volumes of the whole cluster: listing their copies, and releasing a claim.
 
-use crate::api::call::Call;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::exports::volume_usage::{self, VolumeCopy};
-use crate::daemon::handle::{Command, CommandError, Failure, View};
+use crate::daemon::handle::{Command, CommandError, RequestError, View};
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::node::{Availability, NodeState};
 
 const FILTERS: [&str; 4] = ["claimed", "name", "node", "service"];
 
 /// `GET /skep/volumes`.
-pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&FILTERS)?;
+pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&FILTERS)?;
     let claimed = filters.boolean("claimed")?;
     let view = engine.view()?;
     let copies = volume_usage::copies(&view).into_iter().filter(|copy| {
@@ -24,13 +24,14 @@ pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiErr
             && claimed.is_none_or(|claimed| claimed == copy.claimed)
     });
     let volumes = copies.map(|copy| to_json(copy, &view)).collect();
-    let silent = view.nodes.iter().filter(|(node, _)| node.description.volumes.is_none());
-    let silent: Vec<_> = silent.map(|(node, _)| node.description.hostname.as_str()).collect();
-    let warning = (!silent.is_empty()).then(|| {
+    let not_reporting = view.nodes.iter().filter(|(node, _)| node.description.volumes.is_none());
+    let not_reporting: Vec<_> =
+        not_reporting.map(|(node, _)| node.description.hostname.as_str()).collect();
+    let warning = (!not_reporting.is_empty()).then(|| {
         format!(
             "only claimed volumes are listed for {}: a node reports its other volumes once it and \
              the cluster are upgraded",
-            silent.join(", ")
+            not_reporting.join(", ")
         )
     });
     Ok(Reply::json(&ClusterVolumeList { volumes, warnings: warning.into_iter().collect() }))
@@ -41,7 +42,9 @@ pub(super) fn release(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError
     match engine.command(Command::ReleaseVolume(name.to_owned())) {
         Ok(_) => Ok(Reply::empty(204)),
         // The usual conversion would add Docker's gRPC code `AlreadyExists`.
-        Err(Failure::Refused(CommandError::Conflict(in_use))) => Err(ApiError::new(409, in_use)),
+        Err(RequestError::Refused(CommandError::Conflict(in_use))) => {
+            Err(ApiError::new(409, in_use))
+        }
         Err(failure) => Err(failure.into()),
     }
 }

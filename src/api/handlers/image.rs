@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::image_filter::{Made, referenced};
+use super::image_filter::{CreatedRange, matches_reference};
 use super::registry_auth;
 use crate::api::Api;
-use crate::api::call::Call;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::daemon::exports::{ImageRecord, InUse, Platform, PullEvent};
 use crate::model::engine::image::ImagesPruneReport;
@@ -20,24 +20,24 @@ const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since",
 const PRUNE_FILTERS: [&str; 4] = ["dangling", "label", "label!", "until"];
 
 /// Placeholder container that marks every image as in use when usage is unknown.
-const UNKNOWN_USER: &str = "unknown";
+const UNKNOWN_CONTAINER: &str = "unknown";
 
 /// `GET /images/json`.
-pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&FILTERS)?;
+pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&FILTERS)?;
     let find = |name: &str| Ok(engine.images().resolve(name)?.created);
-    let made = Made::parse(&filters, jiff::Timestamp::now(), find)?;
+    let created_range = CreatedRange::parse(&filters, jiff::Timestamp::now(), find)?;
     let dangling = filters.boolean("dangling")?;
-    let mut shown: Vec<_> = engine.images().list();
-    shown.retain(|image| {
-        dangling.is_none_or(|wanted| wanted == image.repo_tags.is_empty())
+    let mut images: Vec<_> = engine.images().list();
+    images.retain(|image| {
+        dangling.is_none_or(|expected| expected == image.repo_tags.is_empty())
             && filters.labels("label", &image.config.labels)
-            && referenced(image, &filters)
-            && made.holds(&image.created)
+            && matches_reference(image, &filters)
+            && created_range.contains(&image.created)
     });
-    let mut shown: Vec<_> = shown.iter().map(convert::image::summary).collect();
-    shown.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.repo_tags.cmp(&b.repo_tags)));
-    Ok(Reply::json(&shown))
+    let mut images: Vec<_> = images.iter().map(convert::image::summary).collect();
+    images.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.repo_tags.cmp(&b.repo_tags)));
+    Ok(Reply::json(&images))
 }
 
 /// `GET /images/{name}/json`.
@@ -49,26 +49,30 @@ pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError
 }
 
 /// `DELETE /images/{name}`.
-pub(super) fn remove(engine: &dyn Engine, name: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn remove(
+    engine: &dyn Engine,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
     let in_use = used_images(engine);
-    let removed = engine.images().remove(name, call.query.flag("force"), &in_use)?;
+    let removed = engine.images().remove(name, request.query.flag("force"), &in_use)?;
     Ok(Reply::json(&removed.iter().map(convert::image::removed).collect::<Vec<_>>()))
 }
 
 /// `POST /images/prune`. Removes only untagged images unless `dangling=false`.
-pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&PRUNE_FILTERS)?;
+pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&PRUNE_FILTERS)?;
     let find = |name: &str| Ok(engine.images().resolve(name)?.created);
-    let made = Made::parse(&filters, jiff::Timestamp::now(), find)?;
+    let created_range = CreatedRange::parse(&filters, jiff::Timestamp::now(), find)?;
     let all = filters.boolean("dangling")? == Some(false);
-    let spared = |image: &ImageRecord| {
-        !made.holds(&image.created)
+    let is_excluded = |image: &ImageRecord| {
+        !created_range.contains(&image.created)
             || !filters.labels("label", &image.config.labels)
             || (!filters.values("label!").is_empty()
                 && filters.labels("label!", &image.config.labels))
     };
     let in_use = used_images(engine);
-    let report = engine.images().prune(all, &spared, &in_use)?;
+    let report = engine.images().prune(all, &is_excluded, &in_use)?;
     Ok(Reply::json(&ImagesPruneReport {
         images_deleted: report.removed.iter().map(convert::image::removed).collect(),
         space_reclaimed: report.bytes,
@@ -83,21 +87,23 @@ fn used_images(engine: &dyn Engine) -> impl Fn() -> InUse {
         Ok(used) => used,
         Err(error) => {
             log::error!("cannot determine which images are in use, so none is removed: {error}");
-            all.iter().map(|id| (*id, UNKNOWN_USER.to_owned())).collect()
+            all.iter().map(|id| (*id, UNKNOWN_CONTAINER.to_owned())).collect()
         }
     }
 }
 
 /// `POST /images/create?fromImage=&tag=`: pulls an image and streams the progress.
-pub(super) fn pull(api: &Arc<Api>, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let platform = match call.query.text("platform") {
+pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let platform = match request.query.text("platform") {
         "" => None,
         text => Some(Platform::parse(text).ok_or_else(|| {
-            ApiError::invalid(format!("invalid platform {text:?}: expected OS/ARCHITECTURE[/VARIANT]"))
+            ApiError::invalid(format!(
+                "invalid platform {text:?}: expected OS/ARCHITECTURE[/VARIANT]"
+            ))
         })?),
     };
-    let (name, tag) = (call.query.text("fromImage"), call.query.text("tag"));
-    if !call.query.text("fromSrc").is_empty() || name.is_empty() {
+    let (name, tag) = (request.query.text("fromImage"), request.query.text("tag"));
+    if !request.query.text("fromSrc").is_empty() || name.is_empty() {
         return Err(ApiError::unimplemented("importing a file system as an image"));
     }
     let text = match tag {
@@ -106,25 +112,31 @@ pub(super) fn pull(api: &Arc<Api>, call: &Call<'_>) -> Result<Reply, ApiError> {
         tag => format!("{name}:{tag}"),
     };
     let reference = reference(&text)?;
-    let credentials = registry_auth::from_header(call)?;
-    let (api, gone) = (Arc::clone(api), api.clients.gone(call.connection));
+    let credentials = registry_auth::from_header(request)?;
+    let (api, disconnected) = (Arc::clone(api), api.clients.disconnected(request.connection));
     Ok(Reply::json_lines(move |out| {
-        let mut lines = Lines { out, error: None };
+        let mut lines = ProgressWriter { out, error: None };
         let (images, platform) = (api.engine.images(), platform.as_ref());
-        let mut tell = |event| lines.event(event);
-        let result = images.pull_for(platform, &reference, credentials.as_ref(), &gone, &mut tell);
+        let mut on_event = |event| lines.event(event);
+        let result = images.pull_for(
+            platform,
+            &reference,
+            credentials.as_ref(),
+            &disconnected,
+            &mut on_event,
+        );
         match result {
-            Ok(_image) => lines.end(),
+            Ok(_image) => lines.finish(),
             Err(error) => lines.fail(&ApiError::from(error)),
         }
     }))
 }
 
 /// `POST /images/load`: the body is an archive.
-pub(super) fn load(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let quiet = call.query.flag("quiet");
+pub(super) fn load(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let quiet = request.query.flag("quiet");
     let mut events = Vec::new();
-    let loaded = engine.images().load(call.body(), &mut |event| {
+    let loaded = engine.images().load(request.body(), &mut |event| {
         // Buffer progress until the upload ends: a client does not read while it is still sending.
         if !quiet && event.progress.is_none() && events.len() < LOAD_EVENTS_MAX {
             events.push(event);
@@ -147,23 +159,27 @@ const LOAD_EVENTS_MAX: usize = 1_000;
 
 /// `GET /distribution/{name}/json`. A registry error is returned as it is; `service_image` decides
 /// what it means for the service. Without credentials in the request, the cluster's are used.
-pub(super) fn distribution(api: &Api, name: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn distribution(
+    api: &Api,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
     let reference = reference(name)?;
     if reference.is_hello() {
         // Each node builds this image itself, so its digest is meaningless on other nodes.
         return Err(ApiError::not_found(format!("{name} is built locally on each node")));
     }
-    let credentials = registry_auth::from_header(call)?
+    let credentials = registry_auth::from_header(request)?
         .or_else(|| registry_auth::stored(api.engine.as_ref(), &reference));
-    let found = api.engine.images().distribution(&reference, credentials.as_ref());
-    let found = found.map_err(ApiError::from).inspect_err(|error| {
+    let manifest = api.engine.images().distribution(&reference, credentials.as_ref());
+    let manifest = manifest.map_err(ApiError::from).inspect_err(|error| {
         // skep's CLI reports the failure in its next request.
-        if !call.is_from_skep() {
+        if !request.is_from_skep() {
             let image = reference.with_default_tag();
             api.failed_lookups.record(Instant::now(), image, error.message.clone());
         }
     })?;
-    Ok(Reply::json(&convert::image::distribution(&found)))
+    Ok(Reply::json(&convert::image::distribution(&manifest)))
 }
 
 fn reference(text: &str) -> Result<Reference, ApiError> {
@@ -171,12 +187,12 @@ fn reference(text: &str) -> Result<Reference, ApiError> {
 }
 
 /// Writes progress lines and keeps the first write error, since the client may disconnect.
-struct Lines<'a> {
+struct ProgressWriter<'a> {
     out: &'a mut StreamWriter,
     error: Option<std::io::Error>,
 }
 
-impl Lines<'_> {
+impl ProgressWriter<'_> {
     fn event(&mut self, event: PullEvent) {
         self.line(&convert::image::progress(&event));
     }
@@ -189,7 +205,7 @@ impl Lines<'_> {
         }
     }
 
-    fn end(self) -> std::io::Result<()> {
+    fn finish(self) -> std::io::Result<()> {
         self.error.map_or(Ok(()), Err)
     }
 
@@ -199,6 +215,6 @@ impl Lines<'_> {
             error: error.message.clone(),
             ..ProgressMessage::default()
         });
-        self.end()
+        self.finish()
     }
 }

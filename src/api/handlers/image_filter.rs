@@ -7,12 +7,12 @@ use crate::daemon::exports::ImageRecord;
 
 /// Bounds on an image's creation time. Both are exclusive, as in Docker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Made {
+pub(super) struct CreatedRange {
     after: Option<jiff::Timestamp>,
     before: Option<jiff::Timestamp>,
 }
 
-impl Made {
+impl CreatedRange {
     /// Parses `since=IMAGE`, `before=IMAGE` and `until=TIME`, keeping the tightest bounds. `find`
     /// returns an image's creation time.
     pub(super) fn parse(
@@ -20,22 +20,22 @@ impl Made {
         now: jiff::Timestamp,
         find: impl Fn(&str) -> Result<String, ApiError>,
     ) -> Result<Self, ApiError> {
-        let mut made = Self::default();
+        let mut range = Self::default();
         for name in filters.values("since") {
-            made.after = made.after.max(Some(created(&find(name)?)));
+            range.after = range.after.max(Some(created(&find(name)?)));
         }
         let earlier = |a: Option<jiff::Timestamp>, b| Some(a.map_or(b, |a| a.min(b)));
         for name in filters.values("before") {
-            made.before = earlier(made.before, created(&find(name)?));
+            range.before = earlier(range.before, created(&find(name)?));
         }
         for text in filters.values("until") {
-            made.before = earlier(made.before, moment(text, now)?);
+            range.before = earlier(range.before, parse_time(text, now)?);
         }
-        Ok(made)
+        Ok(range)
     }
 
     /// Whether this creation time is within the bounds.
-    pub(super) fn holds(self, image: &str) -> bool {
+    pub(super) fn contains(self, image: &str) -> bool {
         let created = created(image);
         self.after.is_none_or(|after| created > after)
             && self.before.is_none_or(|before| created < before)
@@ -48,7 +48,7 @@ fn created(image: &str) -> jiff::Timestamp {
 }
 
 /// Parses a duration before now (`24h`), Unix seconds with an optional fraction, or RFC 3339.
-fn moment(text: &str, now: jiff::Timestamp) -> Result<jiff::Timestamp, ApiError> {
+fn parse_time(text: &str, now: jiff::Timestamp) -> Result<jiff::Timestamp, ApiError> {
     let ago = parse_duration(text).ok().map(jiff::SignedDuration::from_nanos);
     if let Some(then) = ago.and_then(|ago| now.checked_sub(ago).ok()) {
         return Ok(then);
@@ -64,7 +64,7 @@ fn moment(text: &str, now: jiff::Timestamp) -> Result<jiff::Timestamp, ApiError>
 }
 
 /// `reference=name`, `reference=name:tag`, with `*` for any text without a slash.
-pub(super) fn referenced(image: &ImageRecord, filters: &Filters) -> bool {
+pub(super) fn matches_reference(image: &ImageRecord, filters: &Filters) -> bool {
     filters.any("reference", |pattern| {
         image.repo_tags.iter().chain(&image.repo_digests).any(|name| {
             let bare = name.split('@').next().unwrap_or(name);
@@ -94,10 +94,10 @@ mod tests {
     use super::*;
     use crate::api::query::Query;
 
-    fn made(filters: &str) -> Result<Made, ApiError> {
+    fn parse_range(filters: &str) -> Result<CreatedRange, ApiError> {
         let query = Query::parse(&format!("filters={filters}")).unwrap();
         let filters = query.filters(&["before", "since", "until"]).unwrap();
-        Made::parse(&filters, "2024-01-10T00:00:00Z".parse().unwrap(), |name| match name {
+        CreatedRange::parse(&filters, "2024-01-10T00:00:00Z".parse().unwrap(), |name| match name {
             "old" => Ok("2024-01-01T00:00:00.25Z".to_owned()),
             "new" => Ok("2024-01-09T00:00:00Z".to_owned()),
             other => Err(ApiError::not_found(format!("No such image: {other}"))),
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn filters_by_creation_time() {
         let days = ["2024-01-01T00:00:00.25Z", "2024-01-05T00:00:00Z", "2024-01-09T00:00:00Z", "?"];
-        for (filters, held) in [
+        for (filters, expected) in [
             ("{}", [true, true, true, true]),
             (r#"{"since":["old"]}"#, [false, true, true, false]),
             (r#"{"before":["new"]}"#, [true, true, false, true]),
@@ -117,11 +117,11 @@ mod tests {
             (r#"{"until":["2024-01-05T00:00:00Z"]}"#, [true, false, false, true]),
             (r#"{"until":["1704067200.5"]}"#, [true, false, false, true]),
         ] {
-            let made = made(filters).unwrap();
-            assert_eq!(days.map(|day| made.holds(day)), held, "{filters}");
+            let range = parse_range(filters).unwrap();
+            assert_eq!(days.map(|day| range.contains(day)), expected, "{filters}");
         }
-        assert_eq!(made(r#"{"since":["gone"]}"#).unwrap_err().status, 404);
-        assert_eq!(made(r#"{"until":["soon"]}"#).unwrap_err().status, 400);
+        assert_eq!(parse_range(r#"{"since":["gone"]}"#).unwrap_err().status, 404);
+        assert_eq!(parse_range(r#"{"until":["soon"]}"#).unwrap_err().status, 400);
     }
 
     #[test]

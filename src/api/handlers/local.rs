@@ -7,7 +7,7 @@ use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::respond::Reply;
-use crate::daemon::handle::{Failure, SwarmState, View};
+use crate::daemon::handle::{RequestError, SwarmState, View};
 use crate::model::engine::task::LocalTasks;
 use crate::model::task::Task;
 
@@ -20,25 +20,25 @@ pub(super) fn list(engine: &dyn Engine) -> Result<Reply, ApiError> {
     };
     let service = |task: &Arc<Task>| (task.service.to_string(), task.service_name.to_string());
     Ok(Reply::json(&LocalTasks {
-        hostname: engine.facts().description.hostname.clone(),
+        hostname: engine.host_info().description.hostname.clone(),
         services: view.tasks.iter().map(service).collect(),
         tasks: view.tasks.iter().map(|task| convert::task::task(task, &view)).collect(),
     }))
 }
 
 /// A view that contains only this node's ID and tasks.
-pub(super) fn view(engine: &dyn Engine) -> Result<View, Failure> {
+pub(super) fn view(engine: &dyn Engine) -> Result<View, RequestError> {
     match engine.swarm() {
         SwarmState::Active { node, .. } => {
             Ok(View { node: Some(node), tasks: engine.local_tasks()?, ..View::default() })
         }
-        SwarmState::Inactive => Err(Failure::NotInSwarm),
-        SwarmState::Locked => Err(Failure::Locked),
+        SwarmState::Inactive => Err(RequestError::NotInSwarm),
+        SwarmState::Locked => Err(RequestError::Locked),
     }
 }
 
-/// The newest task of the service that `typed` names, by ID, name or a unique prefix of the ID.
-pub(super) fn task_of_service<'a>(tasks: &'a [Arc<Task>], typed: &str) -> Option<&'a Task> {
+/// The newest task of the service that `name_or_id` names, by ID, name or a unique prefix of the ID.
+pub(super) fn task_of_service<'a>(tasks: &'a [Arc<Task>], name_or_id: &str) -> Option<&'a Task> {
     let mut newest: Vec<&Task> = tasks.iter().map(Arc::as_ref).collect();
     newest.sort_by_key(|task| (task.service, std::cmp::Reverse(task.meta.created)));
     newest.dedup_by_key(|task| task.service);
@@ -47,5 +47,5 @@ pub(super) fn task_of_service<'a>(tasks: &'a [Arc<Task>], typed: &str) -> Option
         name: task.service_name.to_string(),
         object: task,
     });
-    find("service", typed, candidates).ok()
+    find("service", name_or_id, candidates).ok()
 }

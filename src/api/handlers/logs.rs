@@ -14,37 +14,37 @@ use std::time::{Duration, Instant};
 
 use super::{local, service, task};
 use crate::api::Api;
-use crate::api::call::Call;
 use crate::api::engine::{Engine, LogSource};
 use crate::api::errors::ApiError;
 use crate::api::query::Query;
+use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::daemon::executor::logs::LinesNext;
-use crate::daemon::handle::{Failure, View};
+use crate::daemon::handle::{RequestError, View};
 use crate::model::engine::stream::{
     DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, MULTIPLEXED_STREAM, RAW_STREAM, StdStream,
 };
 use crate::model::node::NodeState;
-use crate::model::peer::{AskedLogs, LOG_TASKS_MAX, TaskLine};
+use crate::model::peer::{LOG_TASKS_MAX, LogsRequest, TaskLine};
 use crate::model::task::{Task, TaskState};
 
 /// Maximum number of tasks read at once. If a service has more, the newest are read.
 const TASKS_MAX: usize = LOG_TASKS_MAX;
 
 /// Output is flushed once this many bytes are buffered.
-const GATHER_BYTES: usize = 32 << 10;
+const FLUSH_BYTES: usize = 32 << 10;
 
 /// How long to block on an idle source before polling the others.
-const WAIT: Duration = Duration::from_millis(200);
+const READ_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Poll interval for new tasks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// First API version with a separate `Content-Type` for multiplexed streams.
 const MULTIPLEXED_SINCE: u16 = 42;
 
-const NO_QUORUM: &str =
+const NO_QUORUM_WARNING: &str =
     "skep: warning: the swarm has no leader, so logs of tasks on other nodes are missing\n";
 
 /// The request's options.
@@ -56,7 +56,7 @@ struct Options {
     details: bool,
     tty: bool,
     /// Query applied to every task. Its `tasks` field is empty here.
-    query: AskedLogs,
+    query: LogsRequest,
 }
 
 /// The services or task to read logs from.
@@ -67,43 +67,56 @@ enum LogTarget {
 }
 
 /// `GET /services/{id}/logs`.
-pub(super) fn of_service(api: &Arc<Api>, typed: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn service_logs(
+    api: &Arc<Api>,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
     let view = match api.engine.view_if_quorum()? {
         Some(view) => view,
-        None => match local::task_of_service(&api.engine.local_tasks()?, typed) {
+        None => match local::task_of_service(&api.engine.local_tasks()?, name_or_id) {
             Some(task) => {
-                let options = options(&call.query, task.spec.container.tty)?;
-                return Ok(stream(api, call, LogTarget::Services([task.service].into()), options));
+                let options = options(&request.query, task.spec.container.tty)?;
+                return Ok(stream(
+                    api,
+                    request,
+                    LogTarget::Services([task.service].into()),
+                    options,
+                ));
             }
             None => api.engine.view()?,
         },
     };
-    let service = service::lookup(&view, typed)?;
-    let options = options(&call.query, service.spec.task.container.tty)?;
-    Ok(stream(api, call, LogTarget::Services([service.id].into()), options))
+    let service = service::lookup(&view, name_or_id)?;
+    let options = options(&request.query, service.spec.task.container.tty)?;
+    Ok(stream(api, request, LogTarget::Services([service.id].into()), options))
 }
 
 /// `GET /skep/logs?service=ID,ID`: the merged logs of several services, always in frames.
-pub(super) fn of_services(api: &Arc<Api>, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn merged_logs(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let view = api.engine.view()?;
-    let names = call.query.text("service").split(',');
+    let names = request.query.text("service").split(',');
     let ids = names.map(|name| service::lookup(&view, name).map(|service| service.id));
-    let whose = LogTarget::Services(ids.collect::<Result<_, _>>()?);
-    Ok(stream(api, call, whose, options(&call.query, false)?))
+    let target = LogTarget::Services(ids.collect::<Result<_, _>>()?);
+    Ok(stream(api, request, target, options(&request.query, false)?))
 }
 
 /// `GET /tasks/{id}/logs`.
-pub(super) fn of_task(api: &Arc<Api>, typed: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn task_logs(
+    api: &Arc<Api>,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
     let tasks = match api.engine.view_if_quorum()? {
         Some(view) => view.tasks.clone(),
         None => match api.engine.local_tasks()? {
-            tasks if task::among(&tasks, typed).is_ok() => tasks,
+            tasks if task::lookup_in(&tasks, name_or_id).is_ok() => tasks,
             _elsewhere => api.engine.view()?.tasks.clone(),
         },
     };
-    let task = task::among(&tasks, typed)?;
-    let options = options(&call.query, task.spec.container.tty)?;
-    Ok(stream(api, call, LogTarget::Task(task.id), options))
+    let task = task::lookup_in(&tasks, name_or_id)?;
+    let options = options(&request.query, task.spec.container.tty)?;
+    Ok(stream(api, request, LogTarget::Task(task.id), options))
 }
 
 fn options(query: &Query, tty: bool) -> Result<Options, ApiError> {
@@ -127,7 +140,7 @@ fn options(query: &Query, tty: bool) -> Result<Options, ApiError> {
         timestamps: query.flag("timestamps"),
         details: query.flag("details"),
         tty,
-        query: AskedLogs {
+        query: LogsRequest {
             tasks: Vec::new(),
             follow: query.flag("follow"),
             tail,
@@ -147,38 +160,39 @@ fn time(query: &Query, name: &str) -> Result<Option<i128>, ApiError> {
         (Ok(secs), Some(Ok(nanos))) => Some(i128::from(secs) * 1_000_000_000 + i128::from(nanos)),
         _ => text.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_nanosecond),
     };
-    let bad = || ApiError::invalid(format!("invalid value for \"{name}\": \"{text}\" is not a time"));
+    let bad =
+        || ApiError::invalid(format!("invalid value for \"{name}\": \"{text}\" is not a time"));
     parsed.map(|nanos| Some(nanos).filter(|nanos| *nanos != 0)).ok_or_else(bad)
 }
 
-fn stream(api: &Arc<Api>, call: &Call<'_>, whose: LogTarget, options: Options) -> Reply {
-    let content_type = if !options.tty && call.version.0 >= MULTIPLEXED_SINCE {
+fn stream(api: &Arc<Api>, request: &ApiRequest<'_>, target: LogTarget, options: Options) -> Reply {
+    let content_type = if !options.tty && request.version.0 >= MULTIPLEXED_SINCE {
         MULTIPLEXED_STREAM
     } else {
         RAW_STREAM
     };
-    let (api, gone) = (Arc::clone(api), api.clients.gone(call.connection));
+    let (api, disconnected) = (Arc::clone(api), api.clients.disconnected(request.connection));
     Reply::Stream {
         content_type,
         write: Box::new(move |out| {
-            let mut logs = Logs {
+            let mut logs = LogStream {
                 engine: api.engine.as_ref(),
-                whose,
+                target,
                 options,
                 open: Vec::new(),
-                seen: BTreeMap::new(),
-                told: BTreeSet::new(),
-                heard: BTreeMap::new(),
+                task_details: BTreeMap::new(),
+                unreachable: BTreeSet::new(),
+                last_timestamps: BTreeMap::new(),
                 missing: BTreeMap::new(),
                 warned: false,
-                gathered: Vec::new(),
+                buffer: Vec::new(),
                 out,
             };
-            let ended = || gone.load(Ordering::Acquire) || stopping(&api.stopping);
-            match logs.run(&ended) {
+            let should_stop = || disconnected.load(Ordering::Acquire) || stopping(&api.stopping);
+            match logs.run(&should_stop) {
                 Ok(()) => Ok(()),
-                Err(End::Client(error)) => Err(error),
-                Err(End::Failed(error)) => logs.complain(&error),
+                Err(StreamError::Client(error)) => Err(error),
+                Err(StreamError::Failed(error)) => logs.report_error(&error),
             }
         }),
     }
@@ -189,96 +203,96 @@ fn stopping(flag: &AtomicBool) -> bool {
 }
 
 /// Why a stream ended early.
-enum End {
+enum StreamError {
     /// The client is gone.
     Client(io::Error),
     /// The logs cannot be read.
     Failed(ApiError),
 }
 
-impl From<io::Error> for End {
+impl From<io::Error> for StreamError {
     fn from(error: io::Error) -> Self {
         Self::Client(error)
     }
 }
 
 /// An open log source for tasks on one node.
-struct Open {
+struct OpenSource {
     node: NodeId,
     tasks: Vec<TaskId>,
     source: Box<dyn LogSource>,
     /// The next line, already read.
-    ahead: Option<TaskLine>,
+    next_line: Option<TaskLine>,
 }
 
 /// The state of one log stream.
-struct Logs<'a> {
+struct LogStream<'a> {
     engine: &'a dyn Engine,
-    whose: LogTarget,
+    target: LogTarget,
     options: Options,
-    open: Vec<Open>,
+    open: Vec<OpenSource>,
     /// The `details` string of each task whose log was opened. A task is removed when its log must
     /// be retried.
-    seen: BTreeMap<TaskId, String>,
+    task_details: BTreeMap<TaskId, String>,
     /// Nodes that are currently unreachable.
-    told: BTreeSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
     /// Timestamp of the last line sent for each node.
-    heard: BTreeMap<NodeId, i128>,
+    last_timestamps: BTreeMap<NodeId, i128>,
     /// Per-node errors to report at the end of the stream.
     missing: BTreeMap<NodeId, String>,
     /// The client was warned of the current loss of quorum.
     warned: bool,
-    gathered: Vec<u8>,
+    buffer: Vec<u8>,
     out: &'a mut StreamWriter,
 }
 
-impl Logs<'_> {
-    /// Sends lines until the logs end or `ended` returns true.
-    fn run(&mut self, ended: &dyn Fn() -> bool) -> Result<(), End> {
-        let mut alive = self.look(true)?;
-        let mut looked = Instant::now();
-        while !ended() {
+impl LogStream<'_> {
+    /// Sends lines until the logs end or `should_stop` returns true.
+    fn run(&mut self, should_stop: &dyn Fn() -> bool) -> Result<(), StreamError> {
+        let mut expects_more = self.open_new_tasks(true)?;
+        let mut last_poll = Instant::now();
+        while !should_stop() {
             // Poll for new tasks even while other sources are busy.
-            if looked.elapsed() >= LOOK_EVERY && self.options.query.follow {
-                alive = self.look(false)?;
-                looked = Instant::now();
+            if last_poll.elapsed() >= POLL_INTERVAL && self.options.query.follow {
+                expects_more = self.open_new_tasks(false)?;
+                last_poll = Instant::now();
             }
             if self.read_ahead(Duration::ZERO) {
                 self.send_oldest()?;
                 continue;
             }
             self.flush()?;
-            if self.open.is_empty() && !(self.options.query.follow && alive) {
-                return self.incomplete();
+            if self.open.is_empty() && !(self.options.query.follow && expects_more) {
+                return self.check_complete();
             }
             if self.open.is_empty() {
-                std::thread::sleep(WAIT);
+                std::thread::sleep(READ_TIMEOUT);
             } else {
-                self.read_ahead(WAIT);
+                self.read_ahead(READ_TIMEOUT);
             }
         }
         Ok(())
     }
 
     /// Fails with swarm's "incomplete log stream" message if any logs are missing.
-    fn incomplete(&self) -> Result<(), End> {
+    fn check_complete(&self) -> Result<(), StreamError> {
         if self.missing.is_empty() {
             return Ok(());
         }
-        let why: Vec<&str> = self.missing.values().map(String::as_str).collect();
-        Err(End::Failed(ApiError::new(
+        let reason: Vec<&str> = self.missing.values().map(String::as_str).collect();
+        Err(StreamError::Failed(ApiError::new(
             500,
             format!(
                 "rpc error: code = Unknown desc = warning: incomplete log stream. some logs could not \
                  be retrieved for the following reasons: {}",
-                why.join(", ")
+                reason.join(", ")
             ),
         )))
     }
 
     /// Opens the logs of new tasks. Returns true if more tasks may appear.
-    fn look(&mut self, first: bool) -> Result<bool, End> {
-        let failed = |error: Failure| End::Failed(error.into());
+    fn open_new_tasks(&mut self, first: bool) -> Result<bool, StreamError> {
+        let failed = |error: RequestError| StreamError::Failed(error.into());
         let (view, quorum) = match self.engine.view_if_quorum().map_err(failed)? {
             Some(view) => (view, true),
             None => (Arc::new(local::view(self.engine).map_err(failed)?), false),
@@ -288,11 +302,11 @@ impl Logs<'_> {
         let mut tasks: Vec<&Arc<Task>> = view
             .tasks
             .iter()
-            .filter(|task| match &self.whose {
+            .filter(|task| match &self.target {
                 LogTarget::Services(ids) => ids.contains(&task.service),
                 LogTarget::Task(id) => task.id == *id,
             })
-            .filter(|task| !self.seen.contains_key(&task.id))
+            .filter(|task| !self.task_details.contains_key(&task.id))
             // A task that has not started may have no log yet, which would read as EOF.
             .filter(|task| !follow || task.status.state >= TaskState::Starting)
             .collect();
@@ -303,7 +317,7 @@ impl Logs<'_> {
         for task in tasks {
             let Some(node) = task.node else { continue };
             by_node.entry(node).or_default().push(task.id);
-            self.seen.insert(task.id, details(task));
+            self.task_details.insert(task.id, details(task));
         }
         for (node, tasks) in by_node {
             if Some(node) == view.node {
@@ -312,19 +326,20 @@ impl Logs<'_> {
                     self.open(node, vec![task], first);
                 }
             } else if is_down(&view, node) {
-                self.miss(node, &tasks, "");
+                self.record_failure(node, &tasks, "");
             } else {
                 self.open(node, tasks, first);
             }
         }
-        Ok(match &self.whose {
+        Ok(match &self.target {
             LogTarget::Services(_) if !quorum => true,
-            LogTarget::Task(_) if !quorum => !self.told.is_empty(),
+            LogTarget::Task(_) if !quorum => !self.unreachable.is_empty(),
             LogTarget::Services(ids) => {
                 view.services.iter().any(|service| ids.contains(&service.id))
             }
             LogTarget::Task(id) => {
-                self.told.iter().next().is_some() && view.tasks.iter().any(|task| task.id == *id)
+                self.unreachable.iter().next().is_some()
+                    && view.tasks.iter().any(|task| task.id == *id)
             }
         })
     }
@@ -332,50 +347,50 @@ impl Logs<'_> {
     /// Sends one warning per loss of quorum, as a line of one of the service's local tasks.
     fn warn_without_quorum(&mut self, view: &View, quorum: bool) {
         self.warned &= !quorum;
-        let LogTarget::Services(ids) = &self.whose else { return };
+        let LogTarget::Services(ids) = &self.target else { return };
         if quorum || self.warned {
             return;
         }
         let Some(task) = view.tasks.iter().find(|task| ids.contains(&task.service)) else { return };
-        let text = NO_QUORUM.to_owned();
+        let text = NO_QUORUM_WARNING.to_owned();
         let line = TaskLine { task: task.id, is_stderr: true, time_ns: now_ns(), text };
-        encode(&line, &details(task), &self.options, &mut self.gathered);
+        encode(&line, &details(task), &self.options, &mut self.buffer);
         self.warned = true;
     }
 
     fn open(&mut self, node: NodeId, tasks: Vec<TaskId>, first: bool) {
-        let mut asked = AskedLogs { tasks: tasks.clone(), ..self.options.query.clone() };
-        if self.told.contains(&node) {
+        let mut request = LogsRequest { tasks: tasks.clone(), ..self.options.query.clone() };
+        if self.unreachable.contains(&node) {
             // The node is reachable again: resume after its last line.
-            if let Some(heard) = self.heard.get(&node) {
-                (asked.since_ns, asked.tail) = (Some(heard + 1), None);
+            if let Some(last_timestamp) = self.last_timestamps.get(&node) {
+                (request.since_ns, request.tail) = (Some(last_timestamp + 1), None);
             }
         } else if !first {
             // `tail` does not apply to a task that appeared after the request started.
-            asked.tail = None;
+            request.tail = None;
         }
-        match self.engine.logs(node, asked) {
-            Ok(source) => self.open.push(Open { node, tasks, source, ahead: None }),
-            Err(error) => self.miss(node, &tasks, &error.message),
+        match self.engine.logs(node, request) {
+            Ok(source) => self.open.push(OpenSource { node, tasks, source, next_line: None }),
+            Err(error) => self.record_failure(node, &tasks, &error.message),
         }
     }
 
     /// Records that these tasks' logs could not be read completely.
-    fn miss(&mut self, node: NodeId, tasks: &[TaskId], why: &str) {
-        let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-        let text = format!("node {node} is not available{why}");
-        let news = self.told.insert(node);
+    fn record_failure(&mut self, node: NodeId, tasks: &[TaskId], reason: &str) {
+        let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+        let text = format!("node {node} is not available{reason}");
+        let is_new_failure = self.unreachable.insert(node);
         if !self.options.query.follow {
             self.missing.insert(node, text);
             return;
         }
         for task in tasks {
             // Forget the task so that the next poll retries it.
-            let Some(details) = self.seen.remove(task) else { continue };
-            if news {
+            let Some(details) = self.task_details.remove(task) else { continue };
+            if is_new_failure {
                 let text = format!("skep: this log cannot be read now: {text}\n");
                 let line = TaskLine { task: *task, is_stderr: true, time_ns: now_ns(), text };
-                encode(&line, &details, &self.options, &mut self.gathered);
+                encode(&line, &details, &self.options, &mut self.buffer);
             }
         }
     }
@@ -386,63 +401,63 @@ impl Logs<'_> {
         let mut found = false;
         let mut at = 0;
         while let Some(open) = self.open.get_mut(at) {
-            if open.ahead.is_none() {
+            if open.next_line.is_none() {
                 match open.source.next(wait) {
-                    Ok(LinesNext::Line(line)) => open.ahead = Some(line),
+                    Ok(LinesNext::Line(line)) => open.next_line = Some(line),
                     Ok(LinesNext::Idle) => {}
                     Ok(LinesNext::End) => {
                         self.open.swap_remove(at);
                         continue;
                     }
                     Err(error) => {
-                        let Open { node, tasks, .. } = self.open.swap_remove(at);
-                        self.miss(node, &tasks, &error.message);
+                        let OpenSource { node, tasks, .. } = self.open.swap_remove(at);
+                        self.record_failure(node, &tasks, &error.message);
                         continue;
                     }
                 }
                 // Block on the first source only; poll the rest.
                 wait = Duration::ZERO;
             }
-            found |= open.ahead.is_some();
+            found |= open.next_line.is_some();
             at += 1;
         }
         found
     }
 
-    fn send_oldest(&mut self) -> Result<(), End> {
-        let lines = self.open.iter_mut().filter(|open| open.ahead.is_some());
-        let oldest = lines.min_by_key(|open| open.ahead.as_ref().map(|line| line.time_ns));
+    fn send_oldest(&mut self) -> Result<(), StreamError> {
+        let lines = self.open.iter_mut().filter(|open| open.next_line.is_some());
+        let oldest = lines.min_by_key(|open| open.next_line.as_ref().map(|line| line.time_ns));
         if let Some(open) = oldest
-            && let Some(line) = open.ahead.take()
+            && let Some(line) = open.next_line.take()
         {
-            self.heard.insert(open.node, line.time_ns);
-            self.told.remove(&open.node);
-            let details = self.seen.get(&line.task).map_or("", String::as_str);
-            encode(&line, details, &self.options, &mut self.gathered);
+            self.last_timestamps.insert(open.node, line.time_ns);
+            self.unreachable.remove(&open.node);
+            let details = self.task_details.get(&line.task).map_or("", String::as_str);
+            encode(&line, details, &self.options, &mut self.buffer);
         }
-        if self.gathered.len() >= GATHER_BYTES {
+        if self.buffer.len() >= FLUSH_BYTES {
             self.flush()?;
         }
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), End> {
-        if !self.gathered.is_empty() {
-            self.out.write_all(&self.gathered)?;
-            self.gathered.clear();
+    fn flush(&mut self) -> Result<(), StreamError> {
+        if !self.buffer.is_empty() {
+            self.out.write_all(&self.buffer)?;
+            self.buffer.clear();
         }
         Ok(())
     }
 
     /// Reports an error after the stream has started, in Docker's format.
-    fn complain(&mut self, error: &ApiError) -> io::Result<()> {
+    fn report_error(&mut self, error: &ApiError) -> io::Result<()> {
         let text = format!("Error grabbing logs: {error}\n");
         if !self.options.tty {
             let length = u32::try_from(text.len()).unwrap_or(u32::MAX);
-            self.gathered.extend(StdStream::SystemError.header(length));
+            self.buffer.extend(StdStream::SystemError.header(length));
         }
-        self.gathered.extend(text.bytes());
-        self.out.write_all(&self.gathered)
+        self.buffer.extend(text.bytes());
+        self.out.write_all(&self.buffer)
     }
 }
 
@@ -465,17 +480,17 @@ fn details(task: &Task) -> String {
 /// Appends one line in Docker's format: time, details, text. It is framed unless the task has a
 /// TTY.
 fn encode(line: &TaskLine, details: &str, options: &Options, out: &mut Vec<u8>) {
-    let (wanted, stream) = if line.is_stderr {
+    let (enabled, stream) = if line.is_stderr {
         (options.stderr, StdStream::Stderr)
     } else {
         (options.stdout, StdStream::Stdout)
     };
-    if !wanted {
+    if !enabled {
         return;
     }
     let mut text = String::with_capacity(line.text.len() + 160);
     if options.timestamps {
-        text.push_str(&stamp(line.time_ns));
+        text.push_str(&format_timestamp(line.time_ns));
         text.push(' ');
     }
     if options.details {
@@ -490,7 +505,7 @@ fn encode(line: &TaskLine, details: &str, options: &Options, out: &mut Vec<u8>) 
 }
 
 /// RFC 3339 with nine digits after the point.
-fn stamp(time_ns: i128) -> String {
+fn format_timestamp(time_ns: i128) -> String {
     match jiff::Timestamp::from_nanosecond(time_ns) {
         Ok(time) => format!("{time:.9}"),
         Err(_) => "0001-01-01T00:00:00.000000000Z".to_owned(),
@@ -507,13 +522,13 @@ mod tests {
 
     #[test]
     fn parses_log_options() {
-        let asked = parse("stdout=1&follow=true&tail=5&since=1700000000.5").unwrap();
-        assert!(asked.stdout && !asked.stderr && asked.query.follow);
-        assert_eq!(asked.query.tail, Some(5));
-        assert_eq!(asked.query.since_ns, Some(1_700_000_000_500_000_000));
-        let asked = parse("stderr=1&tail=all&since=2023-11-14T22:13:20Z").unwrap();
-        assert_eq!((asked.query.tail, asked.query.follow), (None, false));
-        assert_eq!(asked.query.since_ns, Some(1_700_000_000_000_000_000));
+        let request = parse("stdout=1&follow=true&tail=5&since=1700000000.5").unwrap();
+        assert!(request.stdout && !request.stderr && request.query.follow);
+        assert_eq!(request.query.tail, Some(5));
+        assert_eq!(request.query.since_ns, Some(1_700_000_000_500_000_000));
+        let request = parse("stderr=1&tail=all&since=2023-11-14T22:13:20Z").unwrap();
+        assert_eq!((request.query.tail, request.query.follow), (None, false));
+        assert_eq!(request.query.since_ns, Some(1_700_000_000_000_000_000));
         assert_eq!(
             parse("follow=1").unwrap_err(),
             "Bad parameters: you must choose at least one stream"
@@ -524,19 +539,19 @@ mod tests {
 
     #[test]
     fn lines_are_framed_with_time_and_details() {
-        let mut asked = parse("stdout=1&timestamps=1&details=1").unwrap();
+        let mut request = parse("stdout=1&timestamps=1&details=1").unwrap();
         let task = TaskId::new(1);
         let line = TaskLine { task, is_stderr: false, time_ns: 1_000, text: "hi\n".to_owned() };
         let mut out = Vec::new();
-        encode(&line, "a=b", &asked, &mut out);
+        encode(&line, "a=b", &request, &mut out);
         let text = b"1970-01-01T00:00:00.000001000Z a=b hi\n";
         assert_eq!(out[..8], [1, 0, 0, 0, 0, 0, 0, 38]);
         assert_eq!(&out[8..], text);
-        encode(&TaskLine { is_stderr: true, ..line.clone() }, "", &asked, &mut out);
+        encode(&TaskLine { is_stderr: true, ..line.clone() }, "", &request, &mut out);
         assert_eq!(out.len(), 8 + text.len(), "stderr was not requested");
-        (asked.tty, asked.timestamps, asked.details) = (true, false, false);
+        (request.tty, request.timestamps, request.details) = (true, false, false);
         out.clear();
-        encode(&line, "a=b", &asked, &mut out);
+        encode(&line, "a=b", &request, &mut out);
         assert_eq!(out, b"hi\n");
     }
 }

@@ -13,14 +13,14 @@ const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 
 /// `GET /metrics`.
-pub(super) fn tell(engine: &dyn Engine) -> Result<Reply, ApiError> {
-    let stats = engine.counters()?.unwrap_or_default();
+pub(super) fn get(engine: &dyn Engine) -> Result<Reply, ApiError> {
+    let stats = engine.proxy_stats()?.unwrap_or_default();
     let mut text = String::new();
     // Writing to a `String` cannot fail.
     if write(&mut text, &stats).is_err() {
         text.clear();
     }
-    Ok(Reply::Whole {
+    Ok(Reply::Buffered {
         status: 200,
         content_type: "text/plain; version=0.0.4; charset=utf-8",
         headers: Vec::new(),
@@ -40,18 +40,13 @@ fn write(out: &mut String, stats: &DataplaneStats) -> fmt::Result {
             totals.pauses,
         ),
     ] {
-        family(out, name, kind, help, "", [("", value)])?;
+        write_family(out, name, kind, help, "", [("", value)])?;
     }
     let ports =
         |value: fn(&RouteStats) -> u64| stats.routes.iter().map(move |it| (it.key, value(it)));
     for (name, kind, help, values) in [
         ("port_clients", GAUGE, "Clients of a published port.", ports(|it| it.active)),
-        (
-            "port_clients_total",
-            COUNTER,
-            "Total clients of a published port.",
-            ports(|it| it.total),
-        ),
+        ("port_clients_total", COUNTER, "Total clients of a published port.", ports(|it| it.total)),
         ("port_received_bytes_total", COUNTER, "Bytes from its clients.", ports(|it| it.bytes_in)),
         ("port_sent_bytes_total", COUNTER, "Bytes to its clients.", ports(|it| it.bytes_out)),
         (
@@ -62,7 +57,7 @@ fn write(out: &mut String, stats: &DataplaneStats) -> fmt::Result {
         ),
         ("port_unserved_total", COUNTER, "Clients that no task accepted.", ports(|it| it.unserved)),
     ] {
-        family(out, name, kind, help, "port", values)?;
+        write_family(out, name, kind, help, "port", values)?;
     }
     let nodes =
         |value: fn(&PeerStats) -> u64| stats.peers.iter().map(move |it| (it.node, value(it)));
@@ -74,21 +69,21 @@ fn write(out: &mut String, stats: &DataplaneStats) -> fmt::Result {
             "Streams accepted by another node's tasks. Only these are lost if the node fails.",
             nodes(|it| it.accepted),
         ),
-        ("node_links", GAUGE, "Connections to another node's proxy.", nodes(|it| it.links)),
+        ("node_links", GAUGE, "Connections to another node's proxy.", nodes(|it| it.outgoing)),
         (
             "node_links_served",
             GAUGE,
             "Connections from another node's proxy.",
-            nodes(|it| it.served),
+            nodes(|it| it.incoming),
         ),
     ] {
-        family(out, name, kind, help, "node", values)?;
+        write_family(out, name, kind, help, "node", values)?;
     }
     Ok(())
 }
 
 /// Writes one metric family. `label` names the label that distinguishes its samples.
-fn family<L: Display>(
+fn write_family<L: Display>(
     out: &mut String,
     name: &str,
     kind: &str,
@@ -97,11 +92,11 @@ fn family<L: Display>(
     values: impl IntoIterator<Item = (L, u64)>,
 ) -> fmt::Result {
     writeln!(out, "# HELP skep_proxy_{name} {help}\n# TYPE skep_proxy_{name} {kind}")?;
-    for (of, value) in values {
+    for (label_value, value) in values {
         if label.is_empty() {
             writeln!(out, "skep_proxy_{name} {value}")?;
         } else {
-            writeln!(out, "skep_proxy_{name}{{{label}=\"{of}\"}} {value}")?;
+            writeln!(out, "skep_proxy_{name}{{{label}=\"{label_value}\"}} {value}")?;
         }
     }
     Ok(())
@@ -115,7 +110,7 @@ mod tests {
     #[test]
     fn metric_has_help_type_and_one_line_per_sample() {
         let node = NodeId::new(1);
-        let peer = PeerStats { node, accepted: 7, streams: 2, links: 3, served: 0 };
+        let peer = PeerStats { node, accepted: 7, streams: 2, outgoing: 3, incoming: 0 };
         let mut text = String::new();
         write(&mut text, &DataplaneStats { peers: vec![peer], ..DataplaneStats::default() })
             .unwrap();

@@ -1,14 +1,14 @@
 //! Network endpoints: list, inspect, create, remove, prune.
 
-use crate::api::call::Call;
 use crate::api::convert::network::{DRIVER, detailed, is_host, network};
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::handle::{Command, Reply as Done, SwarmState, View};
 use crate::model::engine::network as json;
-use crate::model::network::{BadSubnet, HOST, Network, NetworkSpec, PREDEFINED, Subnet};
+use crate::model::network::{HOST, Network, NetworkSpec, PREDEFINED, Subnet, SubnetError};
 
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
 const PRUNE_FILTERS: [&str; 3] = ["label", "label!", "until"];
@@ -17,14 +17,14 @@ const PRUNE_FILTERS: [&str; 3] = ["label", "label!", "until"];
 const BUILTIN: [&str; 3] = ["bridge", "host", "none"];
 
 /// `GET /networks`.
-pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&FILTERS)?;
+pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&FILTERS)?;
     let dangling = filters.boolean("dangling")?;
     let view = view(engine)?;
-    let mut shown = vec![local("bridge", "bridge"), host(), local("none", "null")];
-    shown.extend(view.iter().flat_map(|view| &view.networks).map(|it| network(it)));
-    shown.sort_by(|a, b| a.name.cmp(&b.name));
-    shown.retain(|network| {
+    let mut networks = vec![local("bridge", "bridge"), host(), local("none", "null")];
+    networks.extend(view.iter().flat_map(|view| &view.networks).map(|it| network(it)));
+    networks.sort_by(|a, b| a.name.cmp(&b.name));
+    networks.retain(|network| {
         let kind = if BUILTIN.contains(&network.name.as_str()) { "builtin" } else { "custom" };
         let is_used = || view.iter().any(|view| is_used(view, &network.id));
         filters.pattern("name", &network.name)
@@ -33,36 +33,36 @@ pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiErr
             && filters.exact("scope", &network.scope)
             && filters.exact("type", kind)
             && filters.labels("label", &network.labels)
-            && dangling.is_none_or(|wanted| wanted != (kind == "builtin" || is_used()))
+            && dangling.is_none_or(|expected| expected != (kind == "builtin" || is_used()))
     });
-    Ok(Reply::json(&shown))
+    Ok(Reply::json(&networks))
 }
 
 /// `GET /networks/{id}`.
 pub(super) fn inspect(
     engine: &dyn Engine,
-    typed: &str,
-    call: &Call<'_>,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    match typed {
-        typed if is_host(typed) => return Ok(Reply::json(&host())),
+    match name_or_id {
+        name_or_id if is_host(name_or_id) => return Ok(Reply::json(&host())),
         "bridge" => return Ok(Reply::json(&local("bridge", "bridge"))),
         "none" => return Ok(Reply::json(&local("none", "null"))),
         _ => {}
     }
     let view = view(engine)?.unwrap_or_default();
-    let network = lookup(&view, typed)?;
-    Ok(Reply::json(&detailed(network, &view, call.query.flag("verbose"))))
+    let network = lookup(&view, name_or_id)?;
+    Ok(Reply::json(&detailed(network, &view, request.query.flag("verbose"))))
 }
 
 /// `POST /networks/create`.
-pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let asked: json::NetworkCreate = call.json()?;
-    if PREDEFINED.contains(&asked.name.as_str()) {
-        let text = format!("operation is not permitted on predefined {} network", asked.name);
+pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let body: json::NetworkCreate = request.json()?;
+    if PREDEFINED.contains(&body.name.as_str()) {
+        let text = format!("operation is not permitted on predefined {} network", body.name);
         return Err(ApiError::new(403, text));
     }
-    check_kind(&asked)?;
+    check_kind(&body)?;
     if let SwarmState::Active { manager: false, .. } = engine.swarm() {
         return Err(ApiError::new(
             403,
@@ -70,16 +70,16 @@ pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
              manager node.",
         ));
     }
-    let wanted = wanted(asked)?;
-    let name = &wanted.name;
+    let spec = parse_spec(body)?;
+    let name = &spec.name;
     if engine.view()?.networks.iter().any(|network| network.name == *name) {
         return Err(ApiError::new(409, format!("network with name {name} already exists")));
     }
-    let warning = without_effect(&wanted);
-    match engine.command(Command::CreateNetwork(Box::new(wanted)))? {
+    let warning = ignored_options_warning(&spec);
+    match engine.command(Command::CreateNetwork(Box::new(spec)))? {
         Done::Created { id } => {
-            let made = json::NetworkCreated { id: id.to_string(), warning };
-            Ok(Reply::json_with(201, &made))
+            let response = json::NetworkCreated { id: id.to_string(), warning };
+            Ok(Reply::json_with(201, &response))
         }
         Done::Done | Done::View(_) => {
             Err(ApiError::new(500, "the manager did not return the network's ID"))
@@ -88,39 +88,39 @@ pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
 }
 
 /// A warning that lists the options that have no effect; empty if there are none.
-fn without_effect(wanted: &NetworkSpec) -> String {
-    let idle = wanted.options.keys().filter(|option| *option != "encrypted");
-    match &*idle.map(String::as_str).collect::<Vec<_>>().join(", ") {
+fn ignored_options_warning(spec: &NetworkSpec) -> String {
+    let ignored = spec.options.keys().filter(|option| *option != "encrypted");
+    match &*ignored.map(String::as_str).collect::<Vec<_>>().join(", ") {
         "" => String::new(),
-        idle => format!("these options are stored but have no effect: {idle}"),
+        ignored => format!("these options are stored but have no effect: {ignored}"),
     }
 }
 
 /// `DELETE /networks/{id}`.
-pub(super) fn remove(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiError> {
-    if PREDEFINED.contains(&typed) {
-        let text = format!("{typed} is a pre-defined network and cannot be removed");
+pub(super) fn remove(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, ApiError> {
+    if PREDEFINED.contains(&name_or_id) {
+        let text = format!("{name_or_id} is a pre-defined network and cannot be removed");
         return Err(ApiError::new(403, text));
     }
     let view = engine.view()?;
-    let id = lookup(&view, typed)?.id;
+    let id = lookup(&view, name_or_id)?.id;
     engine.command(Command::RemoveNetwork { id })?;
     Ok(Reply::empty(204))
 }
 
 /// `POST /networks/prune`: removes the networks that no service or task uses.
-pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&PRUNE_FILTERS)?;
+pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&PRUNE_FILTERS)?;
     if !filters.values("until").is_empty() {
         return Err(ApiError::unimplemented("pruning networks by their age"));
     }
     let view = engine.view()?;
     let mut report = json::NetworksPruneReport::default();
     for network in &view.networks {
-        let spared = !filters.labels("label", &network.labels)
+        let is_excluded = !filters.labels("label", &network.labels)
             || (!filters.values("label!").is_empty() && filters.labels("label!", &network.labels));
-        let made = !network.ingress && !PREDEFINED.contains(&network.name.as_str());
-        if spared || !made || is_used(&view, &network.id.to_string()) {
+        let is_user_defined = !network.ingress && !PREDEFINED.contains(&network.name.as_str());
+        if is_excluded || !is_user_defined || is_used(&view, &network.id.to_string()) {
             continue;
         }
         match engine.command(Command::RemoveNetwork { id: network.id }) {
@@ -141,28 +141,28 @@ fn view(engine: &dyn Engine) -> Result<Option<std::sync::Arc<View>>, ApiError> {
     }
 }
 
-fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Network, ApiError> {
+fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Network, ApiError> {
     let candidates = view.networks.iter().map(|network| Candidate {
         id: network.id.to_string(),
         name: network.name.clone(),
         object: network.as_ref(),
     });
-    find("network", typed, candidates)
+    find("network", name_or_id, candidates)
 }
 
 /// Whether a service references the network or an active task is attached to it.
 fn is_used(view: &View, id: &str) -> bool {
-    let named = view.services.iter().flat_map(|service| &service.spec.task.networks);
+    let referenced = view.services.iter().flat_map(|service| &service.spec.task.networks);
     let active = view.tasks.iter().filter(|task| task.is_active());
-    named
+    referenced
         .map(|attachment| attachment.network)
         .chain(active.flat_map(|task| &task.addresses).map(|address| address.network))
         .any(|network| network.to_string() == id)
 }
 
 /// Rejects unsupported kinds of network.
-fn check_kind(asked: &json::NetworkCreate) -> Result<(), ApiError> {
-    match asked.driver.as_str() {
+fn check_kind(body: &json::NetworkCreate) -> Result<(), ApiError> {
+    match body.driver.as_str() {
         "" | DRIVER => {}
         driver @ ("bridge" | "host" | "null") => {
             return Err(ApiError::unimplemented(&format!(
@@ -172,24 +172,24 @@ fn check_kind(asked: &json::NetworkCreate) -> Result<(), ApiError> {
         }
         other => return Err(ApiError::not_found(format!("plugin \"{other}\" not found"))),
     }
-    let refused = [
-        (!matches!(asked.scope.as_str(), "" | "swarm"), "network scopes other than swarm"),
-        (asked.enable_ipv6 == Some(true), "networks with IPv6 addresses"),
-        (asked.enable_ipv4 == Some(false), "networks without IPv4 addresses"),
-        (asked.config_only, "config-only networks"),
+    let unsupported = [
+        (!matches!(body.scope.as_str(), "" | "swarm"), "network scopes other than swarm"),
+        (body.enable_ipv6 == Some(true), "networks with IPv6 addresses"),
+        (body.enable_ipv4 == Some(false), "networks without IPv4 addresses"),
+        (body.config_only, "config-only networks"),
         (
-            asked.config_from.as_ref().is_some_and(|from| !from.network.is_empty()),
+            body.config_from.as_ref().is_some_and(|from| !from.network.is_empty()),
             "networks with --config-from",
         ),
     ];
-    match refused.iter().find(|(is, _)| *is) {
+    match unsupported.iter().find(|(is, _)| *is) {
         Some((_, what)) => Err(ApiError::unimplemented(what)),
         None => Ok(()),
     }
 }
 
-fn wanted(asked: json::NetworkCreate) -> Result<NetworkSpec, ApiError> {
-    let ipam = asked.ipam.unwrap_or_default();
+fn parse_spec(body: json::NetworkCreate) -> Result<NetworkSpec, ApiError> {
+    let ipam = body.ipam.unwrap_or_default();
     if !matches!(ipam.driver.as_str(), "" | "default") || !ipam.options.is_empty() {
         return Err(ApiError::unimplemented("non-default IPAM drivers"));
     }
@@ -201,29 +201,35 @@ fn wanted(asked: json::NetworkCreate) -> Result<NetworkSpec, ApiError> {
     if !pool.auxiliary_addresses.is_empty() {
         return Err(ApiError::unimplemented("auxiliary addresses (--ip-range keeps some free)"));
     }
-    let wrong = |text: String| ApiError::invalid(format!("invalid network config: {text}"));
-    let block = |text: &str| match text {
+    let invalid_config =
+        |text: String| ApiError::invalid(format!("invalid network config: {text}"));
+    let parse_subnet = |text: &str| match text {
         "" => Ok(None),
-        text => text.parse::<Subnet>().map(Some).map_err(|bad: BadSubnet| wrong(bad.to_string())),
+        text => text
+            .parse::<Subnet>()
+            .map(Some)
+            .map_err(|bad: SubnetError| invalid_config(bad.to_string())),
     };
-    let subnet = block(&pool.subnet)?;
+    let subnet = parse_subnet(&pool.subnet)?;
     if subnet.is_none() && !(pool.gateway.is_empty() && pool.ip_range.is_empty()) {
-        return Err(wrong("a gateway or an ip-range needs a subnet".to_owned()));
+        return Err(invalid_config("a gateway or an ip-range needs a subnet".to_owned()));
     }
     let gateway = match pool.gateway.as_str() {
         "" => None,
-        text => Some(text.parse().map_err(|_bad| wrong(format!("invalid gateway {text}")))?),
+        text => {
+            Some(text.parse().map_err(|_bad| invalid_config(format!("invalid gateway {text}")))?)
+        }
     };
     Ok(NetworkSpec {
-        name: asked.name,
-        labels: asked.labels,
+        name: body.name,
+        labels: body.labels,
         subnet,
-        range: block(&pool.ip_range)?,
+        range: parse_subnet(&pool.ip_range)?,
         gateway,
-        ingress: asked.ingress,
-        internal: asked.internal,
-        attachable: asked.attachable,
-        options: asked.options,
+        ingress: body.ingress,
+        internal: body.internal,
+        attachable: body.attachable,
+        options: body.options,
     })
 }
 

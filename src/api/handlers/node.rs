@@ -1,10 +1,10 @@
 //! Node endpoints: list, inspect, update, remove.
 
-use crate::api::call::Call;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find_described};
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::exports::volume_usage;
 use crate::daemon::handle::{Command, View};
@@ -15,12 +15,12 @@ use crate::model::node::{Availability, Node, NodeSpec, NodeState, Role};
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
 
 /// `GET /nodes`.
-pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&FILTERS)?;
+pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&FILTERS)?;
     let roles = filters.values("role").iter().map(|role| convert::node::role(role));
     let roles = roles.collect::<Result<Vec<_>, _>>()?;
     let view = engine.view()?;
-    let shown = view.nodes.iter().filter(|(node, _)| {
+    let nodes = view.nodes.iter().filter(|(node, _)| {
         let role = if node.manager.is_some() { Role::Manager } else { Role::Worker };
         filters.prefix("id", &node.id.to_string())
             && filters.prefix("name", &node.description.hostname)
@@ -30,15 +30,15 @@ pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiErr
             && filters.labels("node.label", &node.spec.labels)
     });
     let tls = tls_info(engine);
-    let shown = shown.map(|(node, state)| convert::node::node(node, *state, &view, tls.clone()));
-    let shown: Vec<_> = shown.collect();
-    Ok(Reply::json(&shown))
+    let nodes = nodes.map(|(node, state)| convert::node::node(node, *state, &view, tls.clone()));
+    let nodes: Vec<_> = nodes.collect();
+    Ok(Reply::json(&nodes))
 }
 
 /// `GET /nodes/{id}`.
-pub(super) fn inspect(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiError> {
+pub(super) fn inspect(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let node = lookup(&view, typed)?;
+    let node = lookup(&view, name_or_id)?;
     let state = view.nodes.iter().find(|(other, _)| other.id == node.id).map(|(_, state)| *state);
     let state = state.unwrap_or(NodeState::Unknown);
     Ok(Reply::json(&convert::node::node(node, state, &view, tls_info(engine))))
@@ -54,29 +54,29 @@ fn tls_info(engine: &dyn Engine) -> TlsInfo {
 /// `POST /nodes/{id}/update`.
 pub(super) fn update(
     engine: &dyn Engine,
-    typed: &str,
-    call: &mut Call<'_>,
+    name_or_id: &str,
+    request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let version = call.query.text("version");
+    let version = request.query.text("version");
     let version = version.parse().map_err(|_not_a_number| {
         ApiError::new(400, format!("invalid node version '{version}': it must be a number"))
     })?;
-    let asked: json::NodeSpec = call.json()?;
+    let body: json::NodeSpec = request.json()?;
     let view = engine.view()?;
-    let node = lookup(&view, typed)?;
+    let node = lookup(&view, name_or_id)?;
     let spec = NodeSpec {
-        labels: asked.labels,
-        role: convert::node::role(&asked.role)?,
-        availability: convert::node::availability(&asked.availability)?,
+        labels: body.labels,
+        role: convert::node::role(&body.role)?,
+        availability: convert::node::availability(&body.availability)?,
     };
-    let drains =
+    let starts_drain =
         spec.availability == Availability::Drain && node.spec.availability != Availability::Drain;
     engine.command(Command::UpdateNode { id: node.id, version, spec })?;
-    if !drains {
+    if !starts_drain {
         return Ok(Reply::empty(200));
     }
     let host = &node.description.hostname;
-    Ok(warn_of_waiting(
+    Ok(reply_with_volume_warnings(
         &view,
         node,
         &format!("It resumes after 'skep node update --availability active {host}'"),
@@ -84,11 +84,15 @@ pub(super) fn update(
 }
 
 /// `DELETE /nodes/{id}`.
-pub(super) fn remove(engine: &dyn Engine, typed: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn remove(
+    engine: &dyn Engine,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let node = lookup_among_all(&view, typed)?;
-    engine.command(Command::RemoveNode { id: node.id, force: call.query.flag("force") })?;
-    Ok(warn_of_waiting(
+    let node = lookup_among_all(&view, name_or_id)?;
+    engine.command(Command::RemoveNode { id: node.id, force: request.query.flag("force") })?;
+    Ok(reply_with_volume_warnings(
         &view,
         node,
         "To keep the data, first copy it to another node (see 'skep help storage')",
@@ -96,7 +100,7 @@ pub(super) fn remove(engine: &dyn Engine, typed: &str, call: &Call<'_>) -> Resul
 }
 
 /// A success with one warning for each service that cannot run without the node.
-fn warn_of_waiting(view: &View, node: &Node, remedy: &str) -> Reply {
+fn reply_with_volume_warnings(view: &View, node: &Node, remedy: &str) -> Reply {
     let host = &node.description.hostname;
     let warning = |(service, volume): (String, String)| {
         format!(
@@ -113,11 +117,11 @@ fn warn_of_waiting(view: &View, node: &Node, remedy: &str) -> Reply {
     }
 }
 
-/// Resolves `typed` to a node. A host that rejoins leaves a Down node with the same name, so a name
+/// Resolves `name_or_id` to a node. A host that rejoins leaves a Down node with the same name, so a name
 /// resolves to the only node with that name that is not Down, if there is one.
-pub(super) fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Node, ApiError> {
-    lookup_among_all(view, typed).or_else(|error| {
-        let named = view.nodes.iter().filter(|(node, _)| node.description.hostname == typed);
+pub(super) fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Node, ApiError> {
+    lookup_among_all(view, name_or_id).or_else(|error| {
+        let named = view.nodes.iter().filter(|(node, _)| node.description.hostname == name_or_id);
         let mut live = named.filter(|(_, state)| *state != NodeState::Down);
         match (live.next(), live.next()) {
             (Some((node, _)), None) => Ok(node.as_ref()),
@@ -126,15 +130,15 @@ pub(super) fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Node, ApiErr
     })
 }
 
-/// The node that `typed` means, without a preference. `node rm` uses this: with a shared name the
+/// The node that `name_or_id` means, without a preference. `node rm` uses this: with a shared name the
 /// user most likely means the Down node, and `--force` would remove the live one.
-fn lookup_among_all<'a>(view: &'a View, typed: &str) -> Result<&'a Node, ApiError> {
+fn lookup_among_all<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Node, ApiError> {
     let candidates = view.nodes.iter().map(|entry| Candidate {
         id: entry.0.id.to_string(),
         name: entry.0.description.hostname.clone(),
         object: entry,
     });
-    let found = find_described("node", typed, candidates, |candidate| {
+    let found = find_described("node", name_or_id, candidates, |candidate| {
         let (node, state) = candidate.object;
         format!("{}, {state:?}, {}", node.display_name(), node.address)
     });

@@ -2,12 +2,12 @@
 //!
 //! **Invariant:** no response contains a secret's data.
 
-use crate::api::call::Call;
 use crate::api::convert::payload::{TEMPLATE_DRIVER, parse};
 use crate::api::convert::service_spec::invalid;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::base64;
 use crate::base::id::{ConfigId, Id, SecretId};
@@ -21,7 +21,7 @@ const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
 
 /// A secret or a config in a view.
 #[derive(Clone, Copy)]
-struct Stored<'a> {
+struct PayloadRef<'a> {
     id: Id,
     meta: &'a Meta,
     name: &'a str,
@@ -34,9 +34,9 @@ struct Stored<'a> {
 pub(super) fn list(
     engine: &dyn Engine,
     kind: PayloadKind,
-    call: &Call<'_>,
+    request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&FILTERS)?;
+    let filters = request.query.filters(&FILTERS)?;
     let view = engine.view()?;
     let matching = all(&view, kind).into_iter().filter(|it| {
         filters.prefix("id", &it.id.to_string())
@@ -60,9 +60,9 @@ pub(super) fn inspect(
 pub(super) fn create(
     engine: &dyn Engine,
     kind: PayloadKind,
-    call: &mut Call<'_>,
+    request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let new = Box::new(parse(kind, call.confidential_json()?)?);
+    let new = Box::new(parse(kind, request.confidential_json()?)?);
     // The manager checks this too, but a follower cannot forward a request of any size.
     kind.check_size(new.data.len()).map_err(invalid)?;
     let command = match kind {
@@ -80,13 +80,13 @@ pub(super) fn update(
     engine: &dyn Engine,
     kind: PayloadKind,
     key: &str,
-    call: &mut Call<'_>,
+    request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let version = call.query.text("version");
+    let version = request.query.text("version");
     let version = version.parse().map_err(|_nan| {
         ApiError::invalid(format!("invalid {kind} version '{version}': not a whole number"))
     })?;
-    let new = parse(kind, call.confidential_json()?)?;
+    let new = parse(kind, request.confidential_json()?)?;
     let view = engine.view()?;
     let old = lookup(&view, kind, key)?;
     let omits_content = new.data.is_empty() && !new.templating;
@@ -120,19 +120,19 @@ pub(super) fn remove(engine: &dyn Engine, kind: PayloadKind, key: &str) -> Resul
 pub(super) fn compare(
     engine: &dyn Engine,
     key: &str,
-    call: &mut Call<'_>,
+    request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let new = parse(PayloadKind::Secret, call.confidential_json()?)?;
+    let new = parse(PayloadKind::Secret, request.confidential_json()?)?;
     let view = engine.view()?;
     let old = lookup(&view, PayloadKind::Secret, key)?;
     let equal = new.data == old.data && new.templating == old.templating;
     Ok(Reply::json(&PayloadComparison { equal }))
 }
 
-fn all(view: &View, kind: PayloadKind) -> Vec<Stored<'_>> {
+fn all(view: &View, kind: PayloadKind) -> Vec<PayloadRef<'_>> {
     macro_rules! stored {
         ($table:expr) => {
-            Vec::from_iter($table.iter().map(|it| Stored {
+            Vec::from_iter($table.iter().map(|it| PayloadRef {
                 id: it.id.0,
                 meta: &it.meta,
                 name: &it.name,
@@ -148,7 +148,7 @@ fn all(view: &View, kind: PayloadKind) -> Vec<Stored<'_>> {
     }
 }
 
-fn lookup<'a>(view: &'a View, kind: PayloadKind, key: &str) -> Result<Stored<'a>, ApiError> {
+fn lookup<'a>(view: &'a View, kind: PayloadKind, key: &str) -> Result<PayloadRef<'a>, ApiError> {
     let all = all(view, kind);
     let candidates = all.iter().map(|object| Candidate {
         id: object.id.to_string(),
@@ -158,7 +158,7 @@ fn lookup<'a>(view: &'a View, kind: PayloadKind, key: &str) -> Result<Stored<'a>
     find(&kind.to_string(), key, candidates).copied()
 }
 
-fn to_json(kind: PayloadKind, it: Stored<'_>) -> json::Payload {
+fn to_json(kind: PayloadKind, it: PayloadRef<'_>) -> json::Payload {
     let templating = || Driver { name: TEMPLATE_DRIVER.to_owned(), ..Driver::default() };
     json::Payload {
         id: it.id.to_string(),

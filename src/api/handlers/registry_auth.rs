@@ -1,12 +1,12 @@
 //! Registry credentials: the `X-Registry-Auth` header, logins, and the cluster's stored credentials.
 
-use crate::api::call::Call;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::base64;
 use crate::daemon::exports::ErrorKind;
-use crate::daemon::handle::{self, Command, CommandError, Failure, View};
+use crate::daemon::handle::{self, Command, CommandError, RequestError, View};
 use crate::model::delivery::LEVEL as DELIVERY_LEVEL;
 use crate::model::engine::image::{AuthConfig, RegistryAuthResponse};
 use crate::model::engine::system::AuthResponse;
@@ -15,8 +15,8 @@ use crate::model::registry_auth::{self, KIND, RegistryAuth};
 use crate::model::resource::Resource;
 
 /// The credentials in `X-Registry-Auth`. Docker's clients send an empty object if they have none.
-pub(super) fn from_header(call: &Call<'_>) -> Result<Option<RegistryAuth>, ApiError> {
-    let header = call.header("X-Registry-Auth");
+pub(super) fn from_header(request: &ApiRequest<'_>) -> Result<Option<RegistryAuth>, ApiError> {
+    let header = request.header("X-Registry-Auth");
     if header.is_empty() {
         return Ok(None);
     }
@@ -38,10 +38,10 @@ fn from_json(auth: AuthConfig) -> Option<RegistryAuth> {
 }
 
 /// `POST /auth`: verifies credentials with the registry and stores nothing.
-pub(super) fn login(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let given: AuthConfig = call.confidential_json()?;
-    let registry = registry_of(&given.serveraddress).to_owned();
-    let credentials = from_json(given)
+pub(super) fn login(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let auth: AuthConfig = request.confidential_json()?;
+    let registry = registry_of(&auth.serveraddress).to_owned();
+    let credentials = from_json(auth)
         .ok_or_else(|| ApiError::invalid("a user name or a token is needed to log in"))?;
     match engine.images().check_login(&registry, &credentials) {
         Ok(()) => Ok(Reply::json(&AuthResponse {
@@ -65,20 +65,20 @@ pub(super) fn stored(engine: &dyn Engine, image: &Reference) -> Option<RegistryA
 /// service. The first task must find the credentials, so they are written first.
 pub(super) fn write_service(
     engine: &dyn Engine,
-    call: &Call<'_>,
+    request: &ApiRequest<'_>,
     view: &View,
     image: &str,
     write: Command,
     warnings: &mut Vec<String>,
 ) -> Result<handle::Reply, ApiError> {
-    let Some(credentials) = from_header(call)? else {
+    let Some(credentials) = from_header(request)? else {
         return Ok(engine.command(write)?);
     };
     let image = reference(image)?;
     warnings.extend(store(engine, view, &image, credentials)?);
     let result = engine.command(write);
     // After other failures the service may still be written.
-    if matches!(&result, Err(Failure::Refused(error)) if *error != CommandError::Unavailable)
+    if matches!(&result, Err(RequestError::Refused(error)) if *error != CommandError::Unavailable)
         && let Err(error) = restore(engine, view, &image.name())
     {
         log::warn!("cannot restore the previous credentials for {}: {error}", image.name());
@@ -88,14 +88,16 @@ pub(super) fn write_service(
 
 /// `POST /skep/registry-auth`. With `image`, stores the header's credentials for that repository.
 /// With `registry`, replaces all credentials that are stored for that registry.
-pub(super) fn update(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn update(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let images = match call.query.text("image") {
-        "" => of_registry(&view, call)?.map(|it| reference(&it.name)).collect::<Result<_, _>>()?,
+    let images = match request.query.text("image") {
+        "" => registry_credentials(&view, request)?
+            .map(|it| reference(&it.name))
+            .collect::<Result<_, _>>()?,
         image => vec![reference(image)?],
     };
     let mut response = RegistryAuthResponse::default();
-    if let Some(credentials) = from_header(call)? {
+    if let Some(credentials) = from_header(request)? {
         for image in images {
             response.warnings.extend(store(engine, &view, &image, credentials.clone())?);
             response.repositories.push(image.name());
@@ -105,10 +107,10 @@ pub(super) fn update(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiE
 }
 
 /// `DELETE /skep/registry-auth?registry=`: removes all credentials of that registry.
-pub(super) fn remove(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn remove(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let view = engine.view()?;
     let mut response = RegistryAuthResponse::default();
-    for resource in of_registry(&view, call)? {
+    for resource in registry_credentials(&view, request)? {
         engine.command(Command::RemoveResource { id: resource.id })?;
         response.repositories.push(resource.name.clone());
     }
@@ -123,7 +125,7 @@ fn store(
     credentials: RegistryAuth,
 ) -> Result<Vec<String>, ApiError> {
     if view.cluster.as_ref().is_none_or(|cluster| cluster.feature_level < DELIVERY_LEVEL) {
-        engine.images().keep_credentials(image, credentials);
+        engine.images().cache_credentials(image, credentials);
         let warning = format!(
             "the credentials for {} stay on this node, in memory: other nodes pull without any \
              until the cluster reaches feature level {DELIVERY_LEVEL}; load the image there, or \
@@ -142,7 +144,7 @@ fn store(
 
 /// Undoes [`store`] after a refused write, because other services may rely on the credentials that
 /// the cluster had `before`.
-fn restore(engine: &dyn Engine, before: &View, name: &str) -> Result<(), Failure> {
+fn restore(engine: &dyn Engine, before: &View, name: &str) -> Result<(), RequestError> {
     let view = engine.view()?;
     if let Some((old, new)) = find(before, name).zip(find(&view, name)) {
         if old.payload != new.payload {
@@ -170,11 +172,11 @@ fn find<'a>(view: &'a View, name: &str) -> Option<&'a Resource> {
 }
 
 /// The stored credentials of the registry that the query names, sorted by repository.
-fn of_registry<'a>(
+fn registry_credentials<'a>(
     view: &'a View,
-    call: &Call<'_>,
+    request: &ApiRequest<'_>,
 ) -> Result<impl Iterator<Item = &'a Resource> + use<'a>, ApiError> {
-    let registry = match call.query.text("registry") {
+    let registry = match request.query.text("registry") {
         "" => return Err(ApiError::invalid("the query parameter 'registry' is missing")),
         address => registry_of(address),
     };

@@ -2,12 +2,12 @@
 
 use super::{registry_auth, service_image};
 use crate::api::Api;
-use crate::api::call::{Call, decode_json};
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::random_name;
+use crate::api::request::{ApiRequest, decode_json};
 use crate::api::respond::Reply;
 use crate::daemon::exports::volume_usage::{ambiguous_copy_warning, start_first_warning};
 use crate::daemon::handle::{self, Command, View};
@@ -18,18 +18,18 @@ use crate::model::service::Service;
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
 /// `GET /services`.
-pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&FILTERS)?;
-    let with_status = call.query.flag("status");
+pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&FILTERS)?;
+    let with_status = request.query.flag("status");
     let view = engine.view()?;
-    let shown = view.services.iter().filter(|service| {
+    let services = view.services.iter().filter(|service| {
         filters.prefix("id", &service.id.to_string())
             && filters.prefix("name", service.spec.name.as_str())
             && filters.labels("label", &service.spec.labels)
             && filters.exact("mode", convert::service::mode_name(service.spec.mode))
             && filters.exact("runtime", "container")
     });
-    let shown: Vec<_> = shown
+    let services: Vec<_> = services
         .map(|service| {
             let mut json = convert::service::service(service, &view);
             if with_status {
@@ -38,109 +38,119 @@ pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiErr
             json
         })
         .collect();
-    Ok(Reply::json(&shown))
+    Ok(Reply::json(&services))
 }
 
 /// `GET /services/{id}`.
 pub(super) fn inspect(
     engine: &dyn Engine,
-    typed: &str,
-    call: &Call<'_>,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let mut json = convert::service::service(lookup(&view, typed)?, &view);
-    if call.query.flag("insertDefaults") {
+    let mut json = convert::service::service(lookup(&view, name_or_id)?, &view);
+    if request.query.flag("insertDefaults") {
         convert::service::insert_defaults(&mut json.spec);
     }
     Ok(Reply::json(&json))
 }
 
 /// `POST /services/create`.
-pub(super) fn create(api: &Api, call: &mut Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let engine = api.engine.as_ref();
-    let mut asked: ServiceSpec = call.json()?;
+    let mut requested_spec: ServiceSpec = request.json()?;
     let view = engine.view()?;
-    if asked.name.is_empty() {
+    if requested_spec.name.is_empty() {
         let taken = view.services.iter().map(|service| service.spec.name.as_str()).collect();
         let bits = getrandom::u64().unwrap_or(view.index);
-        asked.name = random_name::pick(bits, &taken);
+        requested_spec.name = random_name::pick(bits, &taken);
     }
-    let mut warnings = service_image::resolve(api, call, &view, None, &mut asked.task_template)?;
-    let spec = convert::service_spec::parse(asked, &view.networks)?;
+    let mut warnings =
+        service_image::resolve(api, request, &view, None, &mut requested_spec.task_template)?;
+    let spec = convert::service_spec::parse(requested_spec, &view.networks)?;
     warnings.extend(start_first_warning(spec.as_spec()));
     warnings.extend(ambiguous_copy_warning(&view, spec.as_spec()));
     let image = spec.as_spec().task.container.image.clone();
     let command = Command::CreateService { spec: Box::new(spec) };
-    match registry_auth::write_service(engine, call, &view, &image, command, &mut warnings)? {
+    match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
         handle::Reply::Created { id } => {
             Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))
         }
-        handle::Reply::Done | handle::Reply::View(_) => Err(unexpected()),
+        handle::Reply::Done | handle::Reply::View(_) => Err(unexpected_reply()),
     }
 }
 
 /// `POST /services/{id}/update`.
-pub(super) fn update(api: &Api, typed: &str, call: &mut Call<'_>) -> Result<Reply, ApiError> {
+pub(super) fn update(
+    api: &Api,
+    name_or_id: &str,
+    request: &mut ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
     let engine = api.engine.as_ref();
-    let version = call.query.text("version");
+    let version = request.query.text("version");
     let version = version.parse().map_err(|_nan| {
         ApiError::invalid(format!("invalid service version '{version}': not a whole number"))
     })?;
-    let rollback = match call.query.text("rollback") {
+    let rollback = match request.query.text("rollback") {
         "" | "none" => false,
         "previous" => true,
         other => {
             return Err(ApiError::invalid(format!("unrecognized rollback option {other}")));
         }
     };
-    let body = call.json_bytes()?;
-    let mut asked: ServiceSpec = decode_json(&body)?;
+    let body = request.json_bytes()?;
+    let mut requested_spec: ServiceSpec = decode_json(&body)?;
     let view = engine.view()?;
-    let service = lookup(&view, typed)?;
+    let service = lookup(&view, name_or_id)?;
     let mut warnings = Vec::new();
     let spec = if rollback {
         None
     } else {
         // skep's own CLI knows the extensions and removes one by omitting it.
-        if !call.is_from_skep() {
+        if !request.is_from_skep() {
             let sent = decode_json(&body)?;
-            convert::extensions::preserve(&mut asked, &sent, &service.spec, call.version);
+            convert::extensions::preserve(
+                &mut requested_spec,
+                &sent,
+                &service.spec,
+                request.version,
+            );
         }
-        let template = &mut asked.task_template;
-        warnings = service_image::resolve(api, call, &view, Some(service), template)?;
-        Some(Box::new(convert::service_spec::parse(asked, &view.networks)?))
+        let template = &mut requested_spec.task_template;
+        warnings = service_image::resolve(api, request, &view, Some(service), template)?;
+        Some(Box::new(convert::service_spec::parse(requested_spec, &view.networks)?))
     };
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(start_first_warning));
     warnings.extend(next.and_then(|spec| ambiguous_copy_warning(&view, spec)));
     let image = next.unwrap_or(&service.spec).task.container.image.clone();
     let command = Command::UpdateService { id: service.id, version, spec };
-    match registry_auth::write_service(engine, call, &view, &image, command, &mut warnings)? {
+    match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
         handle::Reply::Done => Ok(Reply::json(&ServiceUpdateResponse { warnings })),
-        handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected()),
+        handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected_reply()),
     }
 }
 
 /// `DELETE /services/{id}`.
-pub(super) fn remove(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiError> {
+pub(super) fn remove(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let id = lookup(&view, typed)?.id;
+    let id = lookup(&view, name_or_id)?.id;
     match engine.command(Command::RemoveService { id })? {
         handle::Reply::Done => Ok(Reply::empty(200)),
-        handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected()),
+        handle::Reply::Created { .. } | handle::Reply::View(_) => Err(unexpected_reply()),
     }
 }
 
-fn unexpected() -> ApiError {
+fn unexpected_reply() -> ApiError {
     ApiError::new(500, "unexpected response from the manager")
 }
 
 /// Resolves a service by ID, name or ID prefix.
-pub(super) fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Service, ApiError> {
+pub(super) fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Service, ApiError> {
     let candidates = view.services.iter().map(|service| Candidate {
         id: service.id.to_string(),
         name: service.spec.name.to_string(),
         object: service.as_ref(),
     });
-    find("service", typed, candidates)
+    find("service", name_or_id, candidates)
 }

@@ -2,34 +2,36 @@
 
 use super::{registry_auth, service_image};
 use crate::api::Api;
-use crate::api::call::Call;
 use crate::api::convert;
 use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::exports::volume_usage::{ambiguous_copy_warning, start_first_warning};
 use crate::daemon::exports::{check_task_spec, preview};
-use crate::daemon::handle::Failure;
+use crate::daemon::handle::RequestError;
 use crate::model::delivery::clean_path;
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 use crate::model::image_ref::Reference;
 use crate::model::service::ContainerSpec;
 
 /// Treats the spec as an update if a service has its name, and otherwise as a new service.
-pub(super) fn check(api: &Api, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let mut request: ServiceSpec = call.json()?;
+pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let mut requested_spec: ServiceSpec = http_request.json()?;
     let view = api.engine.view()?;
-    let current = view.services.iter().find(|it| it.spec.name.as_str() == request.name);
-    let (current, template) = (current.map(AsRef::as_ref), &mut request.task_template);
-    let mut warnings = service_image::resolve(api, call, &view, current, template)?;
-    let spec = convert::service_spec::parse(request, &view.networks)?.into_spec();
+    let current = view.services.iter().find(|it| it.spec.name.as_str() == requested_spec.name);
+    let (current, template) = (current.map(AsRef::as_ref), &mut requested_spec.task_template);
+    let mut warnings = service_image::resolve(api, http_request, &view, current, template)?;
+    let spec = convert::service_spec::parse(requested_spec, &view.networks)?.into_spec();
     check_task_spec(&spec.task).map_err(|error| ApiError::invalid(error.to_string()))?;
-    let nodes = preview(&view, &spec).map_err(Failure::Refused)?;
+    let nodes = preview(&view, &spec).map_err(RequestError::Refused)?;
     warnings.extend(start_first_warning(&spec));
     warnings.extend(ambiguous_copy_warning(&view, &spec));
     let container = &spec.task.container;
-    let earlier = current.map(|service| &service.spec.task.container);
-    if earlier.is_none_or(|it| it.image != container.image || it.mounts != container.mounts) {
-        warnings.extend(unmounted_volumes_warning(api, call, container)?);
+    let current_container = current.map(|service| &service.spec.task.container);
+    if current_container
+        .is_none_or(|it| it.image != container.image || it.mounts != container.mounts)
+    {
+        warnings.extend(unmounted_volumes_warning(api, http_request, container)?);
     }
     let nodes = nodes.iter().map(ToString::to_string).collect();
     Ok(Reply::json(&ServiceCheck { spec: convert::service::spec(&spec), nodes, warnings }))
@@ -39,11 +41,11 @@ pub(super) fn check(api: &Api, call: &mut Call<'_>) -> Result<Reply, ApiError> {
 /// gets new ones. An image that cannot be inspected gets no warning.
 fn unmounted_volumes_warning(
     api: &Api,
-    call: &Call<'_>,
+    http_request: &ApiRequest<'_>,
     container: &ContainerSpec,
 ) -> Result<Option<String>, ApiError> {
     let Ok(image) = Reference::parse(&container.image) else { return Ok(None) };
-    let credentials = registry_auth::from_header(call)?
+    let credentials = registry_auth::from_header(http_request)?
         .or_else(|| registry_auth::stored(api.engine.as_ref(), &image));
     let declared = api.engine.images().declared_volumes(&image, credentials.as_ref());
     let mut paths = declared.unwrap_or_default();

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use crate::api::Api;
-use crate::api::call::Call;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
 use crate::base::id::{NodeId, TaskId};
 use crate::daemon::exports::{Distribution, ImageRecord};
 use crate::daemon::handle::View;
@@ -36,68 +36,68 @@ enum Fallback {
 /// `current` is the service that is being updated.
 pub(super) fn resolve(
     api: &Api,
-    call: &Call<'_>,
+    request: &ApiRequest<'_>,
     view: &View,
     current: Option<&Service>,
     template: &mut TaskSpec,
 ) -> Result<Vec<String>, ApiError> {
     let image = template.container_spec.as_ref().map(|spec| Reference::parse(&spec.image));
     // Validation of the spec reports a missing or invalid image.
-    let Some(Ok(wanted)) = image else { return Ok(Vec::new()) };
-    let wanted = wanted.with_default_tag();
+    let Some(Ok(requested)) = image else { return Ok(Vec::new()) };
+    let requested = requested.with_default_tag();
     let engine = api.engine.as_ref();
     let mut warnings = Vec::new();
-    let failed = if call.is_from_skep() {
-        match call.query.text("imageLookup") {
+    let failed = if request.is_from_skep() {
+        match request.query.text("imageLookup") {
             "" => return Ok(warnings),
             "failed" => true,
             "skipped" => false,
             other => return Err(ApiError::invalid(format!("invalid imageLookup '{other}'"))),
         }
     } else {
-        let Some(cause) = api.failed_lookups.take(Instant::now(), &wanted) else {
+        let Some(cause) = api.failed_lookups.take(Instant::now(), &requested) else {
             return Ok(warnings);
         };
-        warnings.push(format!("cannot resolve image {wanted}: {cause}"));
+        warnings.push(format!("cannot resolve image {requested}: {cause}"));
         true
     };
-    if wanted.digest().is_some() {
+    if requested.digest().is_some() {
         return Ok(warnings);
     }
     if failed {
-        match fall_back(engine, &wanted, current, template) {
+        match apply_fallback(engine, &requested, current, template) {
             Ok(Some(outcome)) => warnings.push(outcome),
             // Docker's client prints this by itself.
-            Ok(None) if call.is_from_skep() => warnings.push(format!(
-                "Each node will access {wanted} independently, possibly leading to different \
+            Ok(None) if request.is_from_skep() => warnings.push(format!(
+                "Each node will access {requested} independently, possibly leading to different \
                  nodes running different versions of the image."
             )),
             Ok(None) => {}
-            Err(refusal) => {
-                warnings.push(refusal);
+            Err(error) => {
+                warnings.push(error);
                 return Err(ApiError::new(503, warnings.join("\n")));
             }
         }
     }
     if let Some(service) = current {
-        warnings.extend(roll_out_reloaded(engine, view, service, template));
+        warnings.extend(force_update_if_image_changed(engine, view, service, template));
     }
     Ok(warnings)
 }
 
 /// Applies the [`Fallback`]. Returns a description of the pinned image, or of the refusal.
-fn fall_back(
+fn apply_fallback(
     engine: &dyn Engine,
-    wanted: &Reference,
+    requested: &Reference,
     service: Option<&Service>,
     template: &mut TaskSpec,
 ) -> Result<Option<String>, String> {
     let store = engine.images();
     let current = service.map_or("", |service| service.spec.task.container.image.as_str());
-    let local = store.resolve_for_task(&wanted.canonical()).ok();
+    let local = store.resolve_for_task(&requested.canonical()).ok();
     let running = store.resolve_for_task(current).ok();
     let remedy = "To use each node's own copy of the tag instead, pass --no-resolve-image.";
-    match choose(wanted, current, local.as_ref(), running.as_ref()) {
+    match choose_fallback(requested, current, local.as_ref(), running.as_ref()) {
         Fallback::KeepCurrent => {
             let task = service.map(|service| convert::container::task_spec(&service.spec.task));
             let platforms = task.and_then(|task| task.placement).unwrap_or_default().platforms;
@@ -105,11 +105,11 @@ fn fall_back(
             Ok(Some(format!("The service keeps its current image {current}. {remedy}")))
         }
         Fallback::Refuse => Err(format!(
-            "the service was not updated: the registry did not resolve {wanted}, and a node's \
+            "the service was not updated: the registry did not resolve {requested}, and a node's \
              copy may be older than the current image {current}. {remedy}"
         )),
-        Fallback::PinLocal => Ok(store.local_distribution(wanted).map(|pulled| {
-            let image = wanted.clone().with_digest(pulled.digest).to_string();
+        Fallback::PinLocal => Ok(store.local_distribution(requested).map(|pulled| {
+            let image = requested.clone().with_digest(pulled.digest).to_string();
             pin(template, image.clone(), platforms(pulled));
             format!("The service uses {image}, which this node pulled earlier.")
         })),
@@ -117,18 +117,18 @@ fn fall_back(
     }
 }
 
-/// `local` is this node's copy of `wanted`, and `running` its copy of the `current` image.
-fn choose(
-    wanted: &Reference,
+/// `local` is this node's copy of `requested`, and `running` its copy of the `current` image.
+fn choose_fallback(
+    requested: &Reference,
     current: &str,
     local: Option<&ImageRecord>,
     running: Option<&ImageRecord>,
 ) -> Fallback {
     let current = Reference::parse(current).map(Reference::with_default_tag);
-    let Some(current) = current.ok().filter(|current| current.name() == wanted.name()) else {
+    let Some(current) = current.ok().filter(|current| current.name() == requested.name()) else {
         return Fallback::PinLocal;
     };
-    let same_tag = current.tag() == wanted.tag();
+    let same_tag = current.tag() == requested.tag();
     if current.digest().is_none() {
         return if same_tag { Fallback::Unpinned } else { Fallback::PinLocal };
     }
@@ -156,7 +156,7 @@ fn platforms(image: Distribution) -> Vec<Platform> {
 
 /// Forces an update if the service keeps its unpinned tag, and a node that runs one of its tasks
 /// now has another image under that tag.
-fn roll_out_reloaded(
+fn force_update_if_image_changed(
     engine: &dyn Engine,
     view: &View,
     service: &Service,
@@ -221,13 +221,13 @@ mod tests {
     #[test]
     fn a_pinned_service_moves_only_to_a_newer_local_image() {
         use Fallback::{KeepCurrent, PinLocal, Refuse, Unpinned};
-        let (old, running, twin, new) =
+        let (old, running, same_age, new) =
             (image(1, 2020), image(2, 2021), image(3, 2021), image(4, 2022));
         let pinned = format!("app:2@{}", Digest([9; 32]));
         let pinned = pinned.as_str();
-        for (wanted, current, local, running, expected) in [
+        for (requested, current, local, running, expected) in [
             ("app:2", pinned, Some(&old), Some(&running), KeepCurrent),
-            ("app:2", pinned, Some(&twin), Some(&running), KeepCurrent),
+            ("app:2", pinned, Some(&same_age), Some(&running), KeepCurrent),
             ("app:2", pinned, Some(&new), None, KeepCurrent),
             ("app:2", pinned, None, None, KeepCurrent),
             ("app:2", pinned, Some(&new), Some(&running), PinLocal),
@@ -241,8 +241,9 @@ mod tests {
             ("app:1", "app:2", Some(&old), Some(&running), PinLocal),
             ("app:1", "", Some(&old), None, PinLocal),
         ] {
-            let chosen = choose(&Reference::parse(wanted).unwrap(), current, local, running);
-            assert_eq!(chosen, expected, "{current} to {wanted}: {local:?}, {running:?}");
+            let chosen =
+                choose_fallback(&Reference::parse(requested).unwrap(), current, local, running);
+            assert_eq!(chosen, expected, "{current} to {requested}: {local:?}, {running:?}");
         }
     }
 }

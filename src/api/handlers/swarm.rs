@@ -1,40 +1,40 @@
 //! The `/swarm` endpoints: inspect, `init`, `join`, `update`, `unlock`, `unlockkey`, `leave`.
 
-use crate::api::call::Call;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::time::Span;
 use crate::daemon::handle::{
-    Command, CommandError, Failure, InitRequest, JoinRequest, LockChange, SwarmState, Tokens,
+    Command, CommandError, InitRequest, JoinRequest, LockChange, RequestError, SwarmState, Tokens,
     TrustChange,
 };
 use crate::model::cluster::{BootstrapOptions, ClusterSpec, FEATURE_LEVEL};
 use crate::model::dispatcher::{Dispatcher, HEARTBEAT_MIN, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::engine::swarm as json;
-use crate::model::network::{BadSubnet, Subnet};
+use crate::model::network::{Subnet, SubnetError};
 use crate::model::node::{Availability, Role};
 use crate::model::unlock_key::BadUnlockKey;
 
 /// Maximum attempts at a CA or token change that conflicts with the steps of a root rotation.
-const TRUST_TRIES_MAX: u32 = 5;
+const TRUST_ATTEMPTS_MAX: u32 = 5;
 
 /// `GET /swarm`.
 pub(super) fn inspect(engine: &dyn Engine) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let cluster = view.cluster.as_ref().ok_or(Failure::NoSwarm)?;
+    let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
     let tokens = engine.tokens()?;
-    let shown = convert::node::swarm(cluster, view.dispatcher);
-    let swarm = with_trust(shown, &tokens, engine.unlock_key()?.is_some());
+    let base = convert::node::swarm(cluster, view.dispatcher);
+    let swarm = with_trust(base, &tokens, engine.unlock_key()?.is_some());
     let join_tokens = json::JoinTokens { worker: tokens.worker, manager: tokens.manager };
     Ok(Reply::json(&json::Swarm { join_tokens: Some(join_tokens), ..swarm }))
 }
 
 /// Adds the CA details and the autolock setting to `swarm`.
 pub(super) fn with_trust(mut swarm: json::Swarm, tokens: &Tokens, autolock: bool) -> json::Swarm {
-    let life = tokens.life.as_nanos();
-    swarm.spec.ca_config.node_cert_expiry = i64::try_from(life).unwrap_or(i64::MAX);
+    let lifetime = tokens.validity.as_nanos();
+    swarm.spec.ca_config.node_cert_expiry = i64::try_from(lifetime).unwrap_or(i64::MAX);
     swarm.tls_info = convert::node::tls_info(tokens);
     swarm.root_rotation_in_progress = tokens.rotating;
     swarm.spec.encryption_config.auto_lock_managers = autolock;
@@ -42,15 +42,18 @@ pub(super) fn with_trust(mut swarm: json::Swarm, tokens: &Tokens, autolock: bool
 }
 
 /// `POST /swarm/join`.
-pub(super) fn join(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let asked: json::JoinRequest = call.json()?;
-    check_data_path(&asked.data_path_addr, &asked.advertise_addr, 0)?;
-    let availability = convert::node::availability(&asked.availability)?;
+pub(super) fn join(
+    engine: &dyn Engine,
+    http_request: &mut ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let body: json::JoinRequest = http_request.json()?;
+    check_data_path(&body.data_path_addr, &body.advertise_addr, 0)?;
+    let availability = convert::node::availability(&body.availability)?;
     engine.join(JoinRequest {
-        managers: asked.remote_addrs,
-        token: asked.join_token,
-        advertise: asked.advertise_addr,
-        listen: asked.listen_addr,
+        managers: body.remote_addrs,
+        token: body.join_token,
+        advertise: body.advertise_addr,
+        listen: body.listen_addr,
         availability,
     })?;
     Ok(Reply::empty(200))
@@ -58,33 +61,36 @@ pub(super) fn join(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, Ap
 
 /// `POST /swarm/update`: rotates join tokens or the root CA, and sets the certificate lifetime,
 /// autolock, labels and task history limit.
-pub(super) fn update(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let version = call.query.text("version");
+pub(super) fn update(
+    engine: &dyn Engine,
+    http_request: &mut ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let version = http_request.query.text("version");
     let version = version.parse().map_err(|_not_a_number| {
         ApiError::new(400, format!("invalid swarm version '{version}': it must be a number"))
     })?;
     let mut roles = Vec::new();
     for (flag, role) in [("rotateWorkerToken", Role::Worker), ("rotateManagerToken", Role::Manager)]
     {
-        if call.query.flag(flag) {
+        if http_request.query.flag(flag) {
             roles.push(role);
         }
     }
-    let rotate = call.query.flag("rotateManagerUnlockKey");
-    let asked: json::SwarmSpec = call.json()?;
+    let rotate = http_request.query.flag("rotateManagerUnlockKey");
+    let body: json::SwarmSpec = http_request.json()?;
     let view = engine.view()?;
-    let cluster = view.cluster.as_ref().ok_or(Failure::NoSwarm)?;
-    check_known(&asked)?;
-    let dispatcher = dispatcher(&asked, view.dispatcher)?;
-    let had = engine.tokens()?.life;
-    let life = life(&asked.ca_config)?.filter(|life| *life != had);
-    let new_root = asked.ca_config.force_rotate > 0;
+    let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
+    reject_unsupported(&body)?;
+    let dispatcher = dispatcher(&body, view.dispatcher)?;
+    let current = engine.tokens()?.validity;
+    let lifetime = parse_cert_lifetime(&body.ca_config)?.filter(|lifetime| *lifetime != current);
+    let new_root = body.ca_config.force_rotate > 0;
     let mut spec = cluster.spec();
-    spec.labels = asked.labels;
-    if let Some(limit) = asked.orchestration.task_history_retention_limit {
+    spec.labels = body.labels;
+    if let Some(limit) = body.orchestration.task_history_retention_limit {
         spec.task_history_limit = limit;
     }
-    spec.rebalance = asked.orchestration.rebalance.unwrap_or(spec.rebalance);
+    spec.rebalance = body.orchestration.rebalance.unwrap_or(spec.rebalance);
     // Always run this first. Its version check covers the whole request, including the autolock and
     // certificate changes, so the second of two concurrent updates is rejected.
     engine.command(Command::UpdateCluster { version, spec: Box::new(spec) })?;
@@ -94,10 +100,10 @@ pub(super) fn update(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
     if !roles.is_empty() {
         change_trust(engine, &TrustChange::Tokens(roles))?;
     }
-    if life.is_some() || new_root {
-        change_trust(engine, &TrustChange::Certificates { life, new_root })?;
+    if lifetime.is_some() || new_root {
+        change_trust(engine, &TrustChange::Certificates { validity: lifetime, new_root })?;
     }
-    engine.change_lock(match (rotate, asked.encryption_config.auto_lock_managers) {
+    engine.change_lock(match (rotate, body.encryption_config.auto_lock_managers) {
         (true, _) => LockChange::Rotate,
         (false, true) => LockChange::On,
         (false, false) => LockChange::Off,
@@ -110,17 +116,19 @@ pub(super) fn update(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, 
 
 /// Applies a CA or token change, retrying if a root rotation step wins the race.
 fn change_trust(engine: &dyn Engine, change: &TrustChange) -> Result<(), ApiError> {
-    let mut tries = 1;
+    let mut attempts = 1;
     loop {
         match engine.change_trust(change.clone()) {
-            Err(Failure::Refused(CommandError::OutOfSequence)) if tries < TRUST_TRIES_MAX => {
-                tries += 1;
+            Err(RequestError::Refused(CommandError::OutOfSequence))
+                if attempts < TRUST_ATTEMPTS_MAX =>
+            {
+                attempts += 1;
                 // Barrier: after a read and one more round trip, this manager has the current
                 // state.
                 engine.view()?;
                 engine.tokens()?;
             }
-            done => return Ok(done?),
+            result => return Ok(result?),
         }
     }
 }
@@ -140,53 +148,58 @@ pub(super) fn unlock_key(engine: &dyn Engine) -> Result<Reply, ApiError> {
 }
 
 /// `POST /swarm/unlock`.
-pub(super) fn unlock(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let asked: json::UnlockKey = call.json()?;
-    match asked.unlock_key.parse() {
+pub(super) fn unlock(
+    engine: &dyn Engine,
+    http_request: &mut ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let body: json::UnlockKey = http_request.json()?;
+    match body.unlock_key.parse() {
         Ok(key) => engine.unlock(key)?,
         // A malformed key is a wrong key, but a node that is not locked reports that first.
         Err(BadUnlockKey) => match engine.swarm() {
-            SwarmState::Locked => return Err(Failure::WrongKey.into()),
-            SwarmState::Inactive => return Err(Failure::NoSwarm.into()),
-            SwarmState::Active { manager: true, .. } => return Err(Failure::NotLocked.into()),
-            SwarmState::Active { manager: false, .. } => return Err(Failure::NotManager.into()),
+            SwarmState::Locked => return Err(RequestError::WrongKey.into()),
+            SwarmState::Inactive => return Err(RequestError::NoSwarm.into()),
+            SwarmState::Active { manager: true, .. } => return Err(RequestError::NotLocked.into()),
+            SwarmState::Active { manager: false, .. } => {
+                return Err(RequestError::NotManager.into());
+            }
         },
     }
     Ok(Reply::empty(200))
 }
 
 /// Rejects unsupported settings that would otherwise be silently ignored.
-fn check_known(asked: &json::SwarmSpec) -> Result<(), ApiError> {
-    if asked.raft != json::RaftConfig::default() && asked.raft != convert::node::RAFT {
+fn reject_unsupported(body: &json::SwarmSpec) -> Result<(), ApiError> {
+    if body.raft != json::RaftConfig::default() && body.raft != convert::node::RAFT {
         return Err(ApiError::unimplemented("changing Raft settings"));
     }
-    let ca = &asked.ca_config;
+    let ca = &body.ca_config;
     if !ca.external_cas.is_empty() || !ca.signing_ca_key.is_empty() {
         return Err(ApiError::unimplemented("external certificate authorities"));
     }
-    if asked.task_defaults.log_driver.is_some() {
+    if body.task_defaults.log_driver.is_some() {
         return Err(ApiError::unimplemented("a default log driver for tasks"));
     }
     Ok(())
 }
 
 /// The command that stores the heartbeat period, if the request changes it.
-fn dispatcher(asked: &json::SwarmSpec, had: Dispatcher) -> Result<Option<Command>, ApiError> {
-    let heartbeat = u64::try_from(asked.dispatcher.heartbeat_period).map_err(|_negative| {
+fn dispatcher(body: &json::SwarmSpec, current: Dispatcher) -> Result<Option<Command>, ApiError> {
+    let heartbeat = u64::try_from(body.dispatcher.heartbeat_period).map_err(|_negative| {
         ApiError::invalid("heartbeat time period cannot be a negative duration".to_owned())
     })?;
-    let wanted = Dispatcher { heartbeat: Span::from_nanos(heartbeat).max(HEARTBEAT_MIN) };
-    if heartbeat == 0 || wanted == had {
+    let desired = Dispatcher { heartbeat: Span::from_nanos(heartbeat).max(HEARTBEAT_MIN) };
+    if heartbeat == 0 || desired == current {
         return Ok(None);
     }
-    let payload = wanted.encode().map_err(|err| ApiError::new(500, err.to_string()))?;
+    let payload = desired.encode().map_err(|err| ApiError::new(500, err.to_string()))?;
     let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());
     Ok(Some(Command::SetResource { kind, name, payload }))
 }
 
 /// The requested certificate lifetime, if any.
-fn life(asked: &json::CaConfig) -> Result<Option<Span>, ApiError> {
-    match u64::try_from(asked.node_cert_expiry) {
+fn parse_cert_lifetime(body: &json::CaConfig) -> Result<Option<Span>, ApiError> {
+    match u64::try_from(body.node_cert_expiry) {
         Ok(0) => Ok(None),
         Ok(nanos) => Ok(Some(Span::from_nanos(nanos))),
         Err(_) => {
@@ -196,35 +209,38 @@ fn life(asked: &json::CaConfig) -> Result<Option<Span>, ApiError> {
 }
 
 /// `POST /swarm/init`.
-pub(super) fn init(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let asked: json::InitRequest = call.json()?;
-    check_data_path(&asked.data_path_addr, &asked.advertise_addr, asked.data_path_port)?;
-    check_known(&asked.spec)?;
-    let (pools, subnet_prefix) = pools(&asked)?;
-    let certificate_life = life(&asked.spec.ca_config)?;
-    let dispatcher = dispatcher(&asked.spec, Dispatcher::default())?;
-    let request = InitRequest {
-        certificate_life,
-        autolock: asked.auto_lock_managers || asked.spec.encryption_config.auto_lock_managers,
-        advertise: asked.advertise_addr,
-        listen: asked.listen_addr,
-        founding: BootstrapOptions {
-            availability: availability(&asked.availability)?,
-            task_history_limit: asked.spec.orchestration.task_history_retention_limit,
-            rebalance: asked.spec.orchestration.rebalance.unwrap_or_default(),
+pub(super) fn init(
+    engine: &dyn Engine,
+    http_request: &mut ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let body: json::InitRequest = http_request.json()?;
+    check_data_path(&body.data_path_addr, &body.advertise_addr, body.data_path_port)?;
+    reject_unsupported(&body.spec)?;
+    let (pools, subnet_prefix) = pools(&body)?;
+    let cert_lifetime = parse_cert_lifetime(&body.spec.ca_config)?;
+    let dispatcher = dispatcher(&body.spec, Dispatcher::default())?;
+    let init_request = InitRequest {
+        certificate_validity: cert_lifetime,
+        autolock: body.auto_lock_managers || body.spec.encryption_config.auto_lock_managers,
+        advertise: body.advertise_addr,
+        listen: body.listen_addr,
+        bootstrap: BootstrapOptions {
+            availability: availability(&body.availability)?,
+            task_history_limit: body.spec.orchestration.task_history_retention_limit,
+            rebalance: body.spec.orchestration.rebalance.unwrap_or_default(),
             pools,
             subnet_prefix,
         },
-        force_new_cluster: asked.force_new_cluster,
+        force_new_cluster: body.force_new_cluster,
     };
-    let node = engine.init(request)?;
+    let node = engine.init(init_request)?;
     if let Some(command) = dispatcher {
         engine.command(command)?;
     }
-    if !asked.spec.labels.is_empty() {
+    if !body.spec.labels.is_empty() {
         let view = engine.view()?;
-        let cluster = view.cluster.as_ref().ok_or(Failure::NoSwarm)?;
-        let spec = Box::new(ClusterSpec { labels: asked.spec.labels, ..cluster.spec() });
+        let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
+        let spec = Box::new(ClusterSpec { labels: body.spec.labels, ..cluster.spec() });
         engine.command(Command::UpdateCluster { version: cluster.meta.version, spec })?;
     }
     Ok(Reply::json(&node.to_string()))
@@ -243,27 +259,35 @@ fn check_data_path(address: &str, advertised: &str, port: u32) -> Result<(), Api
 }
 
 /// Parses the default address pools and the subnet size. The daemon chooses whatever is unset.
-fn pools(asked: &json::InitRequest) -> Result<(Vec<Subnet>, Option<u8>), ApiError> {
-    let wrong = |text: String| ApiError::invalid(format!("invalid default address pool: {text}"));
+fn pools(body: &json::InitRequest) -> Result<(Vec<Subnet>, Option<u8>), ApiError> {
+    let invalid_pool =
+        |text: String| ApiError::invalid(format!("invalid default address pool: {text}"));
     let mut pools: Vec<Subnet> = Vec::new();
-    for text in &asked.default_addr_pool {
-        let pool: Subnet = text.parse().map_err(|bad: BadSubnet| wrong(bad.to_string()))?;
+    for text in &body.default_addr_pool {
+        let pool: Subnet =
+            text.parse().map_err(|bad: SubnetError| invalid_pool(bad.to_string()))?;
         if let Some(other) = pools.iter().find(|other| other.overlaps(pool)) {
-            return Err(wrong(format!("{pool} overlaps {other}")));
+            return Err(invalid_pool(format!("{pool} overlaps {other}")));
         }
         pools.push(pool);
     }
-    let prefix = match asked.subnet_size {
+    let prefix = match body.subnet_size {
         0 => None,
         size => Some(u8::try_from(size).ok().filter(|size| (16..=29).contains(size)).ok_or_else(
-            || wrong(format!("subnet size {size}: the length of the mask must be from 16 to 29")),
+            || {
+                invalid_pool(format!(
+                    "subnet size {size}: the length of the mask must be from 16 to 29"
+                ))
+            },
         )?),
     };
     let size = prefix.unwrap_or(24);
     // Two networks are allocated at init. The daemon makes the final check, because it knows the
     // host's routes.
     match pools.iter().find(|pool| pool.prefix > size) {
-        Some(pool) => Err(wrong(format!("{pool} is smaller than one subnet of length {size}"))),
+        Some(pool) => {
+            Err(invalid_pool(format!("{pool} is smaller than one subnet of length {size}")))
+        }
         None => Ok((pools, prefix)),
     }
 }
@@ -278,7 +302,7 @@ fn availability(text: &str) -> Result<Availability, ApiError> {
 }
 
 /// `POST /swarm/leave`.
-pub(super) fn leave(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    engine.leave(call.query.flag("force"))?;
+pub(super) fn leave(engine: &dyn Engine, http_request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    engine.leave(http_request.query.flag("force"))?;
     Ok(Reply::empty(200))
 }

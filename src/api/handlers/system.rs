@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::api::call::Call;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::api::version::{API_VERSION, API_VERSION_MIN};
 use crate::base::id::NodeId;
-use crate::daemon::handle::{Facts, SwarmState, View};
+use crate::daemon::handle::{HostInfo, SwarmState, View};
 use crate::daemon::sessions::addresses::Whereabouts;
 use crate::model::engine::Labels;
 use crate::model::engine::system::{
@@ -23,7 +23,7 @@ use crate::model::task::{Task, TaskState};
 const INDEX_SERVER: &str = "https://index.docker.io/v1/";
 
 /// `GET` and `HEAD /_ping`: reports the daemon's API version and swarm state in headers.
-pub(super) fn ping(engine: &dyn Engine, call: &Call<'_>) -> Reply {
+pub(super) fn ping(engine: &dyn Engine, request: &ApiRequest<'_>) -> Reply {
     let swarm = match engine.swarm() {
         SwarmState::Inactive => "inactive",
         SwarmState::Active { manager: true, .. } => "active/manager",
@@ -37,24 +37,24 @@ pub(super) fn ping(engine: &dyn Engine, call: &Call<'_>) -> Reply {
         ("Cache-Control", "no-cache, no-store, must-revalidate"),
         ("Pragma", "no-cache"),
     ];
-    Reply::Whole {
+    Reply::Buffered {
         status: 200,
         content_type: "text/plain; charset=utf-8",
         headers: headers.map(|(name, value)| (name, value.to_owned())).into(),
-        body: if call.method == "HEAD" { Vec::new() } else { b"OK".to_vec() },
+        body: if request.method == "HEAD" { Vec::new() } else { b"OK".to_vec() },
     }
 }
 
 /// `GET /version`.
 pub(super) fn version(engine: &dyn Engine) -> Reply {
-    let facts = engine.facts();
-    let skep = facts.description.engine_version.clone();
+    let host = engine.host_info();
+    let skep = host.description.engine_version.clone();
     let details = Labels::from([
         ("ApiVersion".to_owned(), API_VERSION.to_string()),
         ("MinAPIVersion".to_owned(), API_VERSION_MIN.to_string()),
         ("Os".to_owned(), "linux".to_owned()),
-        ("Arch".to_owned(), facts.description.platform.arch.clone()),
-        ("KernelVersion".to_owned(), facts.kernel.clone()),
+        ("Arch".to_owned(), host.description.platform.arch.clone()),
+        ("KernelVersion".to_owned(), host.kernel.clone()),
         ("Experimental".to_owned(), "false".to_owned()),
     ]);
     let component = |name: &str, version: &str, details: Labels| Component {
@@ -66,33 +66,33 @@ pub(super) fn version(engine: &dyn Engine) -> Reply {
         platform: PlatformName { name: "skep".to_owned() },
         components: vec![
             component("Engine", &skep, details),
-            component("runc", &facts.runc, Labels::new()),
+            component("runc", &host.runc, Labels::new()),
         ],
         version: skep,
         api_version: API_VERSION.to_string(),
         min_api_version: API_VERSION_MIN.to_string(),
         os: "linux".to_owned(),
-        arch: facts.description.platform.arch.clone(),
-        kernel_version: facts.kernel.clone(),
+        arch: host.description.platform.arch.clone(),
+        kernel_version: host.kernel.clone(),
         ..SystemVersion::default()
     })
 }
 
 /// `POST /skep/shutdown`: stops this node's tasks before the host shuts down.
 pub(super) fn shutdown(engine: &dyn Engine) -> Result<Reply, ApiError> {
-    engine.go_down()?;
+    engine.prepare_for_shutdown()?;
     Ok(Reply::empty(200))
 }
 
 /// Docker's warning, with its indentation.
-const TWO_MANAGERS: &str = "WARNING: Running Swarm in a two-manager configuration. This configuration provides\n         \
+const TWO_MANAGERS_WARNING: &str = "WARNING: Running Swarm in a two-manager configuration. This configuration provides\n         \
     no fault tolerance, and poses a high risk to lose control over the cluster.\n         \
     Add another manager, or demote one of the two.";
 
 /// `GET /info`.
 pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
-    let facts = engine.facts();
-    let mut info = machine(facts);
+    let host = engine.host_info();
+    let mut info = base_info(host);
     for name in engine.images().insecure_registries() {
         let index = IndexConfig { name: name.clone(), ..IndexConfig::default() };
         info.registry_config.index_configs.insert(name.clone(), index);
@@ -104,23 +104,23 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
             info.id = node.to_string();
             match engine.view() {
                 Ok(view) => {
-                    let mine = view.tasks.iter().filter(|task| task.node == Some(node));
-                    count_containers(&mut info, mine.map(|task| task.status.state));
+                    let local_tasks = view.tasks.iter().filter(|task| task.node == Some(node));
+                    count_containers(&mut info, local_tasks.map(|task| task.status.state));
                     info.swarm = swarm(engine, &view);
                     info.warnings.extend_from_slice(&info.swarm.warnings);
                 }
                 // There may be no leader. Still report the local information.
                 Err(failure) => {
-                    count_own(&mut info, engine);
-                    info.swarm = own(engine, node)?;
+                    count_local_containers(&mut info, engine);
+                    info.swarm = local_swarm_info(engine, node)?;
                     (info.swarm.control_available, info.swarm.error) = (true, failure.to_string());
                 }
             }
         }
         SwarmState::Active { node, manager: false, .. } => {
             info.id = node.to_string();
-            count_own(&mut info, engine);
-            info.swarm = own(engine, node)?;
+            count_local_containers(&mut info, engine);
+            info.swarm = local_swarm_info(engine, node)?;
         }
         SwarmState::Inactive => info.swarm.local_node_state = "inactive".to_owned(),
         SwarmState::Locked => info.swarm.local_node_state = "locked".to_owned(),
@@ -129,9 +129,9 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
 }
 
 /// The host information that does not depend on swarm membership.
-fn machine(facts: &Facts) -> Info {
-    let texts = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();
-    let description = &facts.description;
+fn base_info(host: &HostInfo) -> Info {
+    let strings = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();
+    let description = &host.description;
     let index = IndexConfig {
         name: "docker.io".to_owned(),
         mirrors: Vec::new(),
@@ -142,10 +142,10 @@ fn machine(facts: &Facts) -> Info {
         name: description.hostname.clone(),
         driver: "overlayfs".to_owned(),
         plugins: Plugins {
-            volume: texts(convert::node::VOLUME_DRIVERS),
-            network: texts(convert::node::NETWORK_DRIVERS),
+            volume: strings(convert::node::VOLUME_DRIVERS),
+            network: strings(convert::node::NETWORK_DRIVERS),
             authorization: Vec::new(),
-            log: texts(convert::node::LOG_DRIVERS),
+            log: strings(convert::node::LOG_DRIVERS),
         },
         memory_limit: true,
         swap_limit: true,
@@ -158,32 +158,32 @@ fn machine(facts: &Facts) -> Info {
         // skep does not use bridge netfilter, but clients print a warning if these are false.
         bridge_nf_iptables: true,
         bridge_nf_ip6tables: true,
-        oom_kill_disable: facts.cgroup_version == "1",
+        oom_kill_disable: host.cgroup_version == "1",
         logging_driver: "json-file".to_owned(),
         cgroup_driver: "cgroupfs".to_owned(),
-        cgroup_version: facts.cgroup_version.clone(),
-        kernel_version: facts.kernel.clone(),
-        operating_system: facts.os.clone(),
+        cgroup_version: host.cgroup_version.clone(),
+        kernel_version: host.kernel.clone(),
+        operating_system: host.os.clone(),
         os_type: "linux".to_owned(),
-        architecture: facts.machine.clone(),
+        architecture: host.machine.clone(),
         index_server_address: INDEX_SERVER.to_owned(),
         registry_config: RegistryConfig {
-            insecure_registry_cidrs: texts(&["::1/128", "127.0.0.0/8"]),
+            insecure_registry_cidrs: strings(&["::1/128", "127.0.0.0/8"]),
             index_configs: BTreeMap::from([("docker.io".to_owned(), index)]),
             mirrors: Vec::new(),
         },
         ncpu: convert::int(description.nano_cpus / 1_000_000_000),
         mem_total: convert::int(description.memory_bytes),
         generic_resources: description.generic.iter().map(convert::node::generic).collect(),
-        docker_root_dir: facts.data_root.clone(),
+        docker_root_dir: host.data_root.clone(),
         labels: description.engine_labels.iter().map(|(k, v)| format!("{k}={v}")).collect(),
         server_version: description.engine_version.clone(),
         runtimes: BTreeMap::from([("runc".to_owned(), Runtime { path: "runc".to_owned() })]),
         default_runtime: "runc".to_owned(),
         init_binary: "skep".to_owned(),
         // Clients report a mismatch between the two, and skep accepts any working runc.
-        runc_commit: Commit { id: facts.runc.clone(), expected: facts.runc.clone() },
-        security_options: texts(&["name=seccomp,profile=builtin"]),
+        runc_commit: Commit { id: host.runc.clone(), expected: host.runc.clone() },
+        security_options: strings(&["name=seccomp,profile=builtin"]),
         // Containers keep running while the daemon is stopped.
         live_restore_enabled: true,
         ..Info::default()
@@ -191,15 +191,15 @@ fn machine(facts: &Facts) -> Info {
 }
 
 /// Counts containers from the local task records, for when no manager view is available.
-fn count_own(info: &mut Info, engine: &dyn Engine) {
-    match engine.own_tasks() {
-        Ok(tasks) => count_containers(info, tasks.iter().map(|task| own_state(task))),
+fn count_local_containers(info: &mut Info, engine: &dyn Engine) {
+    match engine.stored_tasks() {
+        Ok(tasks) => count_containers(info, tasks.iter().map(|task| local_task_state(task))),
         Err(error) => info.warnings.push(format!("WARNING: {}", error.message)),
     }
 }
 
 /// A local record only shows whether the task has exited. Until then it counts as running.
-fn own_state(task: &Task) -> TaskState {
+fn local_task_state(task: &Task) -> TaskState {
     let state = task.status.state;
     if state.is_terminal() { state } else { TaskState::Running }
 }
@@ -219,8 +219,8 @@ fn count_containers(info: &mut Info, states: impl Iterator<Item = TaskState>) {
 }
 
 /// The swarm information that a node has without a manager.
-fn own(engine: &dyn Engine, node: NodeId) -> Result<SwarmInfo, ApiError> {
-    let Whereabouts { address, managers } = engine.whereabouts()?;
+fn local_swarm_info(engine: &dyn Engine, node: NodeId) -> Result<SwarmInfo, ApiError> {
+    let Whereabouts { address, managers } = engine.worker_addresses()?;
     let peer = |it: ManagerAddress| Peer { node_id: it.node.to_string(), addr: it.address };
     Ok(SwarmInfo {
         node_id: node.to_string(),
@@ -233,15 +233,15 @@ fn own(engine: &dyn Engine, node: NodeId) -> Result<SwarmInfo, ApiError> {
 
 fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
     let cluster = view.cluster.as_ref().map(|cluster| {
-        let shown = convert::node::swarm(cluster, view.dispatcher);
+        let swarm_json = convert::node::swarm(cluster, view.dispatcher);
         let trust = engine.tokens().and_then(|tokens| Ok((tokens, engine.unlock_key()?)));
         match trust {
-            Ok((tokens, key)) => super::swarm::with_trust(shown, &tokens, key.is_some()),
+            Ok((tokens, key)) => super::swarm::with_trust(swarm_json, &tokens, key.is_some()),
             // A manager that has just started has not loaded the CA state yet.
-            Err(_) => shown,
+            Err(_) => swarm_json,
         }
     });
-    let mine = view.nodes.iter().find(|(node, _)| Some(node.id) == view.node);
+    let local_node = view.nodes.iter().find(|(node, _)| Some(node.id) == view.node);
     let managers: Vec<_> = view
         .nodes
         .iter()
@@ -252,14 +252,18 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
         .collect();
     SwarmInfo {
         node_id: view.node.map(|id| id.to_string()).unwrap_or_default(),
-        node_addr: mine.map(|(node, _)| node.address.clone()).unwrap_or_default(),
+        node_addr: local_node.map(|(node, _)| node.address.clone()).unwrap_or_default(),
         local_node_state: "active".to_owned(),
         control_available: true,
         error: String::new(),
         nodes: view.nodes.len() as u64,
         managers: managers.len() as u64,
         // The client prints these below the host's warnings.
-        warnings: if managers.len() == 2 { vec![TWO_MANAGERS.to_owned()] } else { Vec::new() },
+        warnings: if managers.len() == 2 {
+            vec![TWO_MANAGERS_WARNING.to_owned()]
+        } else {
+            Vec::new()
+        },
         remote_managers: managers,
         cluster,
     }
@@ -275,7 +279,7 @@ mod tests {
         let mut task = sample::task();
         let states = [TaskState::Assigned, TaskState::Running, TaskState::Failed].map(|state| {
             task.status.state = state;
-            own_state(&task)
+            local_task_state(&task)
         });
         let mut info = Info::default();
         count_containers(&mut info, states.into_iter());

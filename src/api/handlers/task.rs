@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{node, service};
-use crate::api::call::Call;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::query::Filters;
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::base::id::{NodeId, ServiceId};
 use crate::daemon::handle::View;
@@ -20,13 +20,15 @@ const FILTERS: [&str; 8] =
     ["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
 
 /// `GET /tasks`.
-pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&FILTERS)?;
+pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&FILTERS)?;
     let view = engine.view()?;
-    let services =
-        ids(&filters, "service", |typed| service::lookup(&view, typed).map(|service| service.id))?;
-    let nodes: Vec<NodeId> =
-        ids(&filters, "node", |typed| node::lookup(&view, typed).map(|node| node.id))?;
+    let services = resolve_ids(&filters, "service", |name_or_id| {
+        service::lookup(&view, name_or_id).map(|service| service.id)
+    })?;
+    let nodes: Vec<NodeId> = resolve_ids(&filters, "node", |name_or_id| {
+        node::lookup(&view, name_or_id).map(|node| node.id)
+    })?;
     for state in filters.values("desired-state") {
         if !STATES.iter().any(|known| known.as_str() == state.to_ascii_lowercase()) {
             return Err(ApiError::invalid(format!("invalid filter 'desired-state=[{state}]'")));
@@ -35,11 +37,11 @@ pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiErr
     let up_to_date = filters.boolean("_up-to-date")?;
     let by_id: BTreeMap<ServiceId, &Service> =
         view.services.iter().map(|service| (service.id, service.as_ref())).collect();
-    let shown = view.tasks.iter().filter(|task| {
+    let tasks = view.tasks.iter().filter(|task| {
         let is_current = by_id.get(&task.service).is_some_and(|it| !task.is_outdated(it));
         (services.is_empty() || services.contains(&task.service))
             && (nodes.is_empty() || task.node.is_some_and(|node| nodes.contains(&node)))
-            && up_to_date.is_none_or(|wanted| wanted == is_current)
+            && up_to_date.is_none_or(|expected| expected == is_current)
             && filters.prefix("id", &task.id.to_string())
             && filters.prefix("name", &convert::task::name(task))
             && filters.labels("label", &task.service_labels)
@@ -47,8 +49,8 @@ pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiErr
             && filters
                 .any("desired-state", |state| state.eq_ignore_ascii_case(task.desired.as_str()))
     });
-    let shown: Vec<_> = shown.map(|task| convert::task::task(task, &view)).collect();
-    Ok(Reply::json(&shown))
+    let tasks: Vec<_> = tasks.map(|task| convert::task::task(task, &view)).collect();
+    Ok(Reply::json(&tasks))
 }
 
 const STATES: [TaskState; 14] = [
@@ -69,32 +71,35 @@ const STATES: [TaskState; 14] = [
 ];
 
 /// Resolves a filter's values to IDs.
-fn ids<T>(
+fn resolve_ids<T>(
     filters: &Filters,
     name: &str,
     mut lookup: impl FnMut(&str) -> Result<T, ApiError>,
 ) -> Result<Vec<T>, ApiError> {
-    filters.values(name).iter().map(|typed| lookup(typed)).collect()
+    filters.values(name).iter().map(|name_or_id| lookup(name_or_id)).collect()
 }
 
 /// `GET /tasks/{id}`.
-pub(super) fn inspect(engine: &dyn Engine, typed: &str) -> Result<Reply, ApiError> {
+pub(super) fn inspect(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let task = lookup(&view, typed)?;
+    let task = lookup(&view, name_or_id)?;
     Ok(Reply::json(&convert::task::task(task, &view)))
 }
 
 /// Resolves a task by ID, name or ID prefix.
-pub(super) fn lookup<'a>(view: &'a View, typed: &str) -> Result<&'a Task, ApiError> {
-    among(&view.tasks, typed)
+pub(super) fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Task, ApiError> {
+    lookup_in(&view.tasks, name_or_id)
 }
 
 /// Like `lookup`, but searches `tasks`.
-pub(super) fn among<'a>(tasks: &'a [Arc<Task>], typed: &str) -> Result<&'a Task, ApiError> {
+pub(super) fn lookup_in<'a>(
+    tasks: &'a [Arc<Task>],
+    name_or_id: &str,
+) -> Result<&'a Task, ApiError> {
     let candidates = tasks.iter().map(|task| Candidate {
         id: task.id.to_string(),
         name: convert::task::name(task),
         object: task.as_ref(),
     });
-    find("task", typed, candidates)
+    find("task", name_or_id, candidates)
 }

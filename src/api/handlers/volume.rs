@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::api::call::Call;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::exports::{Volume, volume_usage};
-use crate::daemon::handle::{Failure, SwarmState};
+use crate::daemon::handle::{RequestError, SwarmState};
 use crate::model::engine::volume as json;
 use crate::model::volume::is_anonymous;
 
@@ -17,56 +17,64 @@ const PRUNE_FILTERS: [&str; 3] = ["all", "label", "label!"];
 /// The only driver.
 const DRIVER: &str = "local";
 
-const UNKNOWN_USE: &str = "cannot ask a manager which volumes services use";
+const USAGE_UNKNOWN_MESSAGE: &str = "cannot ask a manager which volumes services use";
 
 /// `GET /volumes`.
-pub(super) fn list(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&FILTERS)?;
+pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&FILTERS)?;
     let mut warnings = Vec::new();
     let dangling = match filters.boolean("dangling")? {
-        Some(wanted) => {
+        Some(expected) => {
             let unused = unreferenced(engine, engine.unused_volumes()?).unwrap_or_else(|cause| {
-                warnings.push(format!("no volume counts as dangling: {UNKNOWN_USE}: {cause}"));
+                warnings.push(format!(
+                    "no volume counts as dangling: {USAGE_UNKNOWN_MESSAGE}: {cause}"
+                ));
                 BTreeSet::new()
             });
-            Some((wanted, unused))
+            Some((expected, unused))
         }
         None => None,
     };
-    let shown = engine.volumes()?.into_iter().filter(|volume| {
+    let matching = engine.volumes()?.into_iter().filter(|volume| {
         filters.pattern("name", &volume.name)
             && filters.exact("driver", DRIVER)
             && filters.labels("label", &volume.labels)
-            && dangling.as_ref().is_none_or(|(is, unused)| *is == unused.contains(&volume.name))
+            && dangling
+                .as_ref()
+                .is_none_or(|(expected, unused)| *expected == unused.contains(&volume.name))
     });
-    let volumes = shown.map(volume).collect();
+    let volumes = matching.map(volume).collect();
     Ok(Reply::json(&json::VolumeList { volumes, warnings }))
 }
 
 /// `GET /volumes/{name}`.
 pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError> {
-    Ok(Reply::json(&volume(found(engine, name)?)))
+    Ok(Reply::json(&volume(find_volume(engine, name)?)))
 }
 
 /// `POST /volumes/create`. Returns the existing volume if the name is taken.
-pub(super) fn create(engine: &dyn Engine, call: &mut Call<'_>) -> Result<Reply, ApiError> {
-    let asked: json::VolumeCreate = call.json()?;
-    if !matches!(asked.driver.as_str(), "" | DRIVER) {
+pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let body: json::VolumeCreate = request.json()?;
+    if !matches!(body.driver.as_str(), "" | DRIVER) {
         return Err(ApiError::not_found(format!(
             "error looking up volume plugin {}: plugin \"{}\" not found",
-            asked.driver, asked.driver
+            body.driver, body.driver
         )));
     }
-    let name = if asked.name.is_empty() { random_name()? } else { asked.name };
-    let made = engine.volume_create(&name, &asked.labels, &asked.driver_opts)?;
-    Ok(Reply::json_with(201, &volume(made)))
+    let name = if body.name.is_empty() { random_name()? } else { body.name };
+    let created = engine.volume_create(&name, &body.labels, &body.driver_opts)?;
+    Ok(Reply::json_with(201, &volume(created)))
 }
 
 /// `DELETE /volumes/{name}`. With `force`, a missing volume is not an error.
-pub(super) fn remove(engine: &dyn Engine, name: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
-    match found(engine, name) {
+pub(super) fn remove(
+    engine: &dyn Engine,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    match find_volume(engine, name) {
         Ok(_) => _ = engine.volume_remove(name)?,
-        Err(_) if call.query.flag("force") => {}
+        Err(_) if request.query.flag("force") => {}
         Err(error) => return Err(error),
     }
     Ok(Reply::empty(204))
@@ -74,21 +82,24 @@ pub(super) fn remove(engine: &dyn Engine, name: &str, call: &Call<'_>) -> Result
 
 /// `POST /volumes/prune`: removes the volumes that no container uses and no service refers to.
 /// Since API 1.42, only anonymous ones unless the filter `all` is set.
-pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let filters = call.query.filters(&PRUNE_FILTERS)?;
-    let all = filters.boolean("all")?.unwrap_or(call.version.0 < 42);
+pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let filters = request.query.filters(&PRUNE_FILTERS)?;
+    let all = filters.boolean("all")?.unwrap_or(request.version.0 < 42);
     let unused = engine.unused_volumes()?;
     let mut candidates = BTreeSet::new();
     for volume in engine.volumes()? {
-        let spared = !filters.labels("label", &volume.labels)
+        let is_excluded = !filters.labels("label", &volume.labels)
             || (!filters.values("label!").is_empty() && filters.labels("label!", &volume.labels));
-        if !spared && unused.contains(&volume.name) && (all || is_anonymous(&volume.name)) {
+        if !is_excluded && unused.contains(&volume.name) && (all || is_anonymous(&volume.name)) {
             candidates.insert(volume.name);
         }
     }
     let candidates = unreferenced(engine, candidates).map_err(|cause| {
         let remedy = "Try again later, or remove volumes by name with 'skep volume rm'";
-        ApiError::new(503, format!("no volume was removed: {UNKNOWN_USE}: {cause}\n{remedy}."))
+        ApiError::new(
+            503,
+            format!("no volume was removed: {USAGE_UNKNOWN_MESSAGE}: {cause}\n{remedy}."),
+        )
     })?;
     let mut report = json::VolumesPruneReport::default();
     for name in candidates {
@@ -104,11 +115,14 @@ pub(super) fn prune(engine: &dyn Engine, call: &Call<'_>) -> Result<Reply, ApiEr
 }
 
 /// Those of this node's volumes that no service refers to.
-fn unreferenced(engine: &dyn Engine, names: BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
+fn unreferenced(
+    engine: &dyn Engine,
+    names: BTreeSet<String>,
+) -> Result<BTreeSet<String>, RequestError> {
     let referenced = match engine.swarm() {
         _ if names.is_empty() => return Ok(names),
         SwarmState::Inactive => return Ok(names),
-        SwarmState::Locked => return Err(Failure::Locked),
+        SwarmState::Locked => return Err(RequestError::Locked),
         SwarmState::Active { manager: false, .. } => engine.query_volumes(names.clone())?,
         SwarmState::Active { manager: true, node, .. } => {
             volume_usage::referenced(engine.view()?.as_ref(), node, names.clone())
@@ -125,7 +139,7 @@ fn random_name() -> Result<String, ApiError> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-fn found(engine: &dyn Engine, name: &str) -> Result<Volume, ApiError> {
+fn find_volume(engine: &dyn Engine, name: &str) -> Result<Volume, ApiError> {
     let all = engine.volumes()?;
     all.into_iter()
         .find(|volume| volume.name == name)

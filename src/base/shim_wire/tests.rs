@@ -7,7 +7,7 @@ fn state() -> State {
         code: 137,
         signal: 9,
         oom_killed: true,
-        cut_off: false,
+        lease_expired: false,
         started_us: 0x0102_0304_0506_0708,
         finished_us: 0x1112_1314_1516_1718,
     };
@@ -39,8 +39,8 @@ fn golden_bytes_of_version_one() {
     ];
     let hex = |bytes: &[u8]| {
         let end = bytes.iter().rposition(|b| *b != 0).map_or(0, |n| n + 1);
-        let shown: String = bytes[..end].iter().map(|b| format!("{b:02x}")).collect();
-        format!("{shown} +{}", bytes.len() - end)
+        let digits: String = bytes[..end].iter().map(|b| format!("{b:02x}")).collect();
+        format!("{digits} +{}", bytes.len() - end)
     };
     let mut out = String::new();
     for request in requests {
@@ -54,7 +54,7 @@ fn golden_bytes_of_version_one() {
         out += &format!("{reply:?}\n{}\n", hex(packet.as_bytes()));
     }
     let exit = state().exit;
-    for exit in [exit, Exit { oom_killed: false, cut_off: true, ..exit }] {
+    for exit in [exit, Exit { oom_killed: false, lease_expired: true, ..exit }] {
         let record = exit.encode_record(0x1234_5678);
         assert_eq!(Exit::decode_record(&record, 0x1234_5678), Ok(exit));
         let packet = Reply::State(State { exit, ..state() }).encode();
@@ -72,12 +72,12 @@ fn golden_bytes_of_version_one() {
 fn corrupt_and_truncated_records_are_detected() {
     let good = state().exit.encode_record(7);
     assert_eq!(Exit::decode_record(&good, 7), Ok(state().exit));
-    assert_eq!(Exit::decode_record(&good, 8), Err(BadBytes::OtherTask));
-    for at in 0..RECORD_BYTES {
+    assert_eq!(Exit::decode_record(&good, 8), Err(DecodeError::OtherTask));
+    for offset in 0..RECORD_BYTES {
         let mut bad = good;
-        bad[at] ^= 1;
-        assert!(Exit::decode_record(&bad, 7).is_err(), "byte {at}");
-        assert_eq!(Exit::decode_record(&good[..at], 7), Err(BadBytes::Record));
+        bad[offset] ^= 1;
+        assert!(Exit::decode_record(&bad, 7).is_err(), "byte {offset}");
+        assert_eq!(Exit::decode_record(&good[..offset], 7), Err(DecodeError::Record));
     }
 }
 
@@ -90,10 +90,10 @@ fn malformed_packets_are_rejected() {
     }
     let mut long = good.clone();
     long.bytes[HEAD_BYTES + 56..HEAD_BYTES + 58].copy_from_slice(&u16::MAX.to_le_bytes());
-    assert_eq!(Reply::decode(long.as_bytes()), Err(BadBytes::Packet));
+    assert_eq!(Reply::decode(long.as_bytes()), Err(DecodeError::Packet));
     let mut newer = good;
     newer.bytes[2] = 2;
-    assert_eq!(Reply::decode(newer.as_bytes()), Err(BadBytes::Version(2)));
+    assert_eq!(Reply::decode(newer.as_bytes()), Err(DecodeError::Version(2)));
 }
 
 #[test]
@@ -107,10 +107,10 @@ fn text_is_truncated_at_a_char_boundary() {
 #[test]
 fn torn_lease_write_decodes_as_none() {
     let (old, new) = (encode_lease(1), encode_lease(0x0102_0304_0506_0708));
-    for at in 1..LEASE_BYTES {
+    for offset in 1..LEASE_BYTES {
         let mut torn = old;
-        torn[..at].copy_from_slice(&new[..at]);
-        assert_eq!(decode_lease(&torn), None, "{at}");
+        torn[..offset].copy_from_slice(&new[..offset]);
+        assert_eq!(decode_lease(&torn), None, "{offset}");
     }
     assert_eq!(decode_lease(&[0; LEASE_BYTES]), None, "never written");
 }

@@ -6,9 +6,9 @@
 
 pub mod create;
 pub mod exec;
+pub mod host;
 pub mod image;
 pub mod login;
-pub mod machine;
 pub mod network;
 pub mod node;
 pub mod payload;
@@ -39,8 +39,8 @@ pub struct Skep {
 #[allow(clippy::large_enum_variant, reason = "one value per run; argh cannot box")]
 pub enum Command {
     Ca(swarm::Ca),
-    Check(machine::Check),
-    Completion(machine::Completion),
+    Check(host::Check),
+    Completion(host::Completion),
     Config(payload::Config),
     Daemon(system::Daemon),
     Demo(system::Demo),
@@ -62,11 +62,11 @@ pub enum Command {
     Stack(stack::Stack),
     Swarm(swarm::Swarm),
     System(system::System),
-    Uninstall(machine::Uninstall),
+    Uninstall(host::Uninstall),
     Unlock(swarm::Unlock),
     UnlockKey(swarm::UnlockKey),
     Update(swarm::Update),
-    Upgrade(machine::Upgrade),
+    Upgrade(host::Upgrade),
     Version(system::Version),
     Volume(volume::Volume),
 }

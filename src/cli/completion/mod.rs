@@ -9,10 +9,10 @@ use argh::CommandInfoWithArgs;
 use super::argv::{self, ALIASES};
 use super::error::{CliError, plain};
 use super::manual;
-use super::query::title;
+use super::query::capitalize;
 
 /// The hidden command that the scripts run.
-pub const REQUEST: &str = "__complete";
+pub const COMPLETE_COMMAND: &str = "__complete";
 
 /// The completion script for `shell`.
 pub fn script(shell: &str) -> Result<&'static str, CliError> {
@@ -29,10 +29,14 @@ pub fn script(shell: &str) -> Result<&'static str, CliError> {
 pub fn complete(tree: &CommandInfoWithArgs, words: &[String]) -> String {
     let Some((prefix, before)) = words.split_last() else { return String::new() };
     let Some(position) = Position::after(tree, before) else { return String::new() };
-    let mut found = if prefix.starts_with('-') { position.flags() } else { position.arguments() };
-    found.retain(|(name, _)| name.starts_with(prefix));
-    found.sort_unstable();
-    found.iter().map(|(name, description)| format!("{name}\t{}\n", title(description))).collect()
+    let mut candidates =
+        if prefix.starts_with('-') { position.flags() } else { position.arguments() };
+    candidates.retain(|(name, _)| name.starts_with(prefix));
+    candidates.sort_unstable();
+    candidates
+        .iter()
+        .map(|(name, description)| format!("{name}\t{}\n", capitalize(description)))
+        .collect()
 }
 
 /// A word and its description.
@@ -49,26 +53,27 @@ struct Position<'a> {
 impl<'a> Position<'a> {
     /// `None` if the next word is free text, such as a flag's value or a container's command.
     fn after(tree: &'a CommandInfoWithArgs, words: &[String]) -> Option<Self> {
-        let mut at = Self { path: Vec::new(), command: tree, has_argument: false, is_help: false };
+        let mut position =
+            Self { path: Vec::new(), command: tree, has_argument: false, is_help: false };
         let mut words = words.iter().map(String::as_str);
         while let Some(word) = words.next() {
             if word == "--" {
                 return None;
             } else if word.starts_with('-') {
-                if at.expects_value(word) {
+                if position.expects_value(word) {
                     words.next()?;
                 }
-            } else if argv::synopsis(at.command).contains("COMMAND") {
+            } else if argv::synopsis(position.command).contains("COMMAND") {
                 return None;
-            } else if at.command.commands.is_empty() {
-                at.has_argument = true;
+            } else if position.command.commands.is_empty() {
+                position.has_argument = true;
             } else if word == "help" {
-                at.is_help = true;
+                position.is_help = true;
             } else {
-                at.descend(word)?;
+                position.descend(word)?;
             }
         }
-        Some(at)
+        Some(position)
     }
 
     fn descend(&mut self, word: &str) -> Option<()> {
@@ -94,29 +99,29 @@ impl<'a> Position<'a> {
 
     fn flags(&self) -> Vec<Candidate> {
         let visible = argv::flags(self.command).filter(|flag| !flag.hidden);
-        let mut found: Vec<_> = visible.map(|flag| (flag.long, flag.description)).collect();
-        found.push(("--help", "Print usage"));
+        let mut candidates: Vec<_> = visible.map(|flag| (flag.long, flag.description)).collect();
+        candidates.push(("--help", "Print usage"));
         if self.path.is_empty() {
-            found.push(("--version", "Print the version"));
+            candidates.push(("--version", "Print the version"));
         }
-        found
+        candidates
     }
 
     /// Subcommands, or the choices of a synopsis such as `(worker|manager)`.
     fn arguments(&self) -> Vec<Candidate> {
         let children = self.command.commands.iter();
-        let mut found: Vec<_> = children.map(|it| (it.name, it.command.description)).collect();
+        let mut candidates: Vec<_> = children.map(|it| (it.name, it.command.description)).collect();
         if self.path.is_empty() && self.is_help {
-            found.extend(manual::PAGES.iter().map(|page| (page.topic, page.title())));
+            candidates.extend(manual::PAGES.iter().map(|page| (page.topic, page.title())));
         } else if self.path.is_empty() {
-            found.push(("help", "Print help for a command or topic"));
+            candidates.push(("help", "Print help for a command or topic"));
         }
         if let Some(choices) = argv::synopsis(self.command).strip_prefix('(')
             && !self.has_argument
         {
-            found.extend(choices.trim_end_matches(')').split('|').map(|choice| (choice, "")));
+            candidates.extend(choices.trim_end_matches(')').split('|').map(|choice| (choice, "")));
         }
-        found
+        candidates
     }
 }
 

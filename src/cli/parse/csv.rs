@@ -9,8 +9,8 @@ pub fn fields(text: &str) -> Result<Vec<String>, String> {
             quoted_field(text, quoted)?
         } else {
             let end = rest.find(',').unwrap_or(rest.len());
-            if let Some(at) = rest[..end].find('"') {
-                return Err(error(text, rest, at, "bare \" in non-quoted field"));
+            if let Some(offset) = rest[..end].find('"') {
+                return Err(error(text, rest, offset, "bare \" in non-quoted field"));
             }
             (rest[..end].to_owned(), &rest[end..])
         };
@@ -44,8 +44,8 @@ fn quoted_field<'a>(text: &str, quoted: &'a str) -> Result<(String, &'a str), St
     }
 }
 
-fn error(text: &str, rest: &str, at: usize, why: &str) -> String {
-    format!("parse error on line 1, column {}: {why}", text.len() - rest.len() + at + 1)
+fn error(text: &str, rest: &str, offset: usize, reason: &str) -> String {
+    format!("parse error on line 1, column {}: {reason}", text.len() - rest.len() + offset + 1)
 }
 
 #[cfg(test)]

@@ -31,8 +31,8 @@ pub fn parse(text: &str) -> Result<DeviceMapping, String> {
 }
 
 fn is_mode(text: &str) -> bool {
-    let once = |c| text.matches(c).count() <= 1;
-    !text.is_empty() && text.chars().all(|c| "rwm".contains(c) && once(c))
+    let is_unique = |c| text.matches(c).count() <= 1;
+    !text.is_empty() && text.chars().all(|c| "rwm".contains(c) && is_unique(c))
 }
 
 #[cfg(test)]
@@ -52,14 +52,14 @@ mod tests {
             assert_eq!(device.path_in_container, container);
             assert_eq!(device.cgroup_permissions, mode);
         }
-        for (text, why) in [
+        for (text, expected) in [
             ("fb0", "fb0 is not an absolute path"),
             ("/dev/a:/dev/b:x", "bad mode specified: x"),
             ("/dev/a:/dev/b:rr", "bad mode specified: rr"),
             ("/dev/../a", "/dev/../a must not contain \"..\""),
             ("/a:/b:r:w", "invalid device specification: /a:/b:r:w"),
         ] {
-            assert_eq!(parse(text).unwrap_err(), why);
+            assert_eq!(parse(text).unwrap_err(), expected);
         }
     }
 }

@@ -80,10 +80,10 @@ mod tests {
                 "invalid mode specified: 5000; write it in octal, such as 0440",
             ),
         ] {
-            let shown = parse(text).map(|FileFlag { source, file }| {
+            let actual = parse(text).map(|FileFlag { source, file }| {
                 format!("{source} {} {}:{} {:o}", file.name, file.uid, file.gid, file.mode)
             });
-            assert_eq!(shown.unwrap_or_else(|error| error), expected, "{text}");
+            assert_eq!(actual.unwrap_or_else(|error| error), expected, "{text}");
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::model::engine::{Driver, Labels};
 use crate::model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
 /// Boolean keys that may appear without a value.
-const FLAGS: [&str; 7] = [
+const BOOLEAN_KEYS: [&str; 7] = [
     "readonly",
     "ro",
     "volume-nocopy",
@@ -43,21 +43,21 @@ pub fn parse(text: &str) -> Result<Mount, String> {
             _ => {}
         }
         let key = key.to_lowercase();
-        if value.is_none() && !FLAGS.contains(&key.as_str()) {
+        if value.is_none() && !BOOLEAN_KEYS.contains(&key.as_str()) {
             return Err(format!("invalid field '{field}' must be a key=value pair"));
         }
-        if !set(&mut mount, &key, value.unwrap_or("true"))? {
+        if !set_option(&mut mount, &key, value.unwrap_or("true"))? {
             return Err(format!("unexpected key '{key}' in '{field}'"));
         }
     }
-    check(&mount)?;
+    validate(&mount)?;
     Ok(mount)
 }
 
 /// Sets one option. Returns false for an unknown key.
-fn set(mount: &mut Mount, key: &str, value: &str) -> Result<bool, String> {
-    let bad = || format!("invalid value for {key}: {value}");
-    let flag = || value::boolean(value).map_err(|_why| bad());
+fn set_option(mount: &mut Mount, key: &str, value: &str) -> Result<bool, String> {
+    let invalid = || format!("invalid value for {key}: {value}");
+    let flag = || value::boolean(value).map_err(|_error| invalid());
     match key {
         "type" => mount.r#type = value.to_lowercase(),
         "source" | "src" => value.clone_into(&mut mount.source),
@@ -74,7 +74,7 @@ fn set(mount: &mut Mount, key: &str, value: &str) -> Result<bool, String> {
             "readonly" => bind(mount).read_only_force_recursive = true,
             _ => {
                 let allowed = r#"(must be "enabled", "disabled", "writable", or "readonly")"#;
-                return Err(format!("{} {allowed}", bad()));
+                return Err(format!("{} {allowed}", invalid()));
             }
         },
         "volume-subpath" => value.clone_into(&mut volume(mount).subpath),
@@ -84,9 +84,11 @@ fn set(mount: &mut Mount, key: &str, value: &str) -> Result<bool, String> {
         "volume-shareable" => set_label(mount, LABEL_SHAREABLE, flag()?),
         "volume-driver" => value.clone_into(&mut driver(mount).name),
         "volume-opt" => insert(&mut driver(mount).options, value),
-        "tmpfs-size" => tmpfs(mount).size_bytes = value::bytes(value).map_err(|_why| bad())?,
+        "tmpfs-size" => {
+            tmpfs(mount).size_bytes = value::bytes(value).map_err(|_error| invalid())?
+        }
         "tmpfs-mode" => {
-            tmpfs(mount).mode = u32::from_str_radix(value, 8).map_err(|_why| bad())?;
+            tmpfs(mount).mode = u32::from_str_radix(value, 8).map_err(|_error| invalid())?;
         }
         _ => return Ok(false),
     }
@@ -120,19 +122,19 @@ fn insert(map: &mut Labels, pair: &str) {
 }
 
 /// Validates the combination of options.
-fn check(mount: &Mount) -> Result<(), String> {
+fn validate(mount: &Mount) -> Result<(), String> {
     if mount.r#type.is_empty() {
         return Err("type is required".to_owned());
     }
     if mount.target.is_empty() {
         return Err("target is required".to_owned());
     }
-    for (prefix, kind, given) in [
+    for (prefix, kind, is_set) in [
         ("volume", "volume", mount.volume_options.is_some()),
         ("bind", "bind", mount.bind_options.is_some()),
         ("tmpfs", "tmpfs", mount.tmpfs_options.is_some()),
     ] {
-        if given && mount.r#type != kind {
+        if is_set && mount.r#type != kind {
             return Err(format!(
                 "cannot mix '{prefix}-*' options with mount type '{}'",
                 mount.r#type
@@ -140,10 +142,10 @@ fn check(mount: &Mount) -> Result<(), String> {
         }
     }
     let Some(bind) = &mount.bind_options else { return Ok(()) };
-    for (given, name) in
+    for (is_set, name) in
         [(bind.read_only_non_recursive, "writable"), (bind.read_only_force_recursive, "readonly")]
     {
-        if given && !mount.read_only {
+        if is_set && !mount.read_only {
             return Err(format!(
                 "option 'bind-recursive={name}' requires 'readonly' to be specified in conjunction"
             ));
@@ -192,7 +194,7 @@ mod tests {
 
     #[test]
     fn invalid_mounts_get_dockers_messages() {
-        for (text, why) in [
+        for (text, expected) in [
             ("", "value is empty"),
             ("foo", "invalid field 'foo' must be a key=value pair"),
             ("type=bind,target=a,bar=1", "unexpected key 'bar' in 'bar=1'"),
@@ -212,7 +214,7 @@ mod tests {
                 "option 'bind-recursive=readonly' requires 'readonly' to be specified in conjunction",
             ),
         ] {
-            assert_eq!(parse(text).unwrap_err(), why, "{text}");
+            assert_eq!(parse(text).unwrap_err(), expected, "{text}");
         }
     }
 }

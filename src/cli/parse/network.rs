@@ -6,7 +6,7 @@ use crate::model::engine::task::NetworkAttachmentConfig;
 /// Parses one network attachment.
 pub fn parse(text: &str) -> Result<NetworkAttachmentConfig, String> {
     let mut network = NetworkAttachmentConfig::default();
-    if !is_long(text) {
+    if !is_long_syntax(text) {
         text.clone_into(&mut network.target);
         return Ok(network);
     }
@@ -34,11 +34,11 @@ pub fn parse(text: &str) -> Result<NetworkAttachmentConfig, String> {
 }
 
 /// Docker's test for the long syntax: the text contains `word=word`.
-pub(super) fn is_long(text: &str) -> bool {
-    let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
+pub(super) fn is_long_syntax(text: &str) -> bool {
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     text.match_indices('=').any(|(at, _)| {
-        text[..at].chars().next_back().is_some_and(word)
-            && text[at + 1..].chars().next().is_some_and(word)
+        text[..at].chars().next_back().is_some_and(is_word_char)
+            && text[at + 1..].chars().next().is_some_and(is_word_char)
     })
 }
 

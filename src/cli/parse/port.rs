@@ -9,7 +9,11 @@ use crate::model::engine::service::PortConfig;
 
 /// Expands one `--publish` value into its ports.
 pub fn parse(text: &str) -> Result<Vec<PortConfig>, String> {
-    if network::is_long(text) { parse_long(text).map(|port| vec![port]) } else { parse_short(text) }
+    if network::is_long_syntax(text) {
+        parse_long(text).map(|port| vec![port])
+    } else {
+        parse_short(text)
+    }
 }
 
 /// Parses `--publish-rm`, which accepts any `--publish` syntax. Only the target port, the protocol
@@ -35,7 +39,7 @@ pub struct Removal {
 
 impl Removal {
     /// Whether `port` matches.
-    pub fn takes(&self, port: &PortConfig) -> bool {
+    pub fn matches(&self, port: &PortConfig) -> bool {
         self.target == port.target_port
             && self.protocol == port.protocol
             && self.mode.as_ref().is_none_or(|mode| *mode == port.publish_mode)
@@ -59,8 +63,8 @@ fn parse_long(text: &str) -> Result<PortConfig, String> {
             ("protocol", _) => return Err(format!("invalid protocol value {value}")),
             ("mode", "ingress" | "host") => value.clone_into(&mut port.publish_mode),
             ("mode", _) => return Err(format!("invalid publish mode value {value}")),
-            ("target", _) => port.target_port = number("target", value)?,
-            ("published", _) => port.published_port = number("published", value)?,
+            ("target", _) => port.target_port = parse_port("target", value)?,
+            ("published", _) => port.published_port = parse_port("published", value)?,
             ("host_ip" | "host-ip", _) => {
                 check_address(value)?;
                 value.clone_into(&mut port.host_ip);
@@ -85,8 +89,8 @@ fn parse_long(text: &str) -> Result<PortConfig, String> {
         return Err("source=client and proxy-protocol are mutually exclusive".to_owned());
     }
     // Omit the default, as the daemon does when it reports the service.
-    let usual = if port.publish_mode == "host" { "client" } else { "gateway" };
-    if port.source == usual || !port.proxy_protocol.is_empty() {
+    let default_source = if port.publish_mode == "host" { "client" } else { "gateway" };
+    if port.source == default_source || !port.proxy_protocol.is_empty() {
         port.source.clear();
     }
     if !port.interface.is_empty() && !port.host_ip.is_empty() {
@@ -98,17 +102,17 @@ fn parse_long(text: &str) -> Result<PortConfig, String> {
     Ok(port)
 }
 
-fn number(what: &str, text: &str) -> Result<u32, String> {
+fn parse_port(field: &str, text: &str) -> Result<u32, String> {
     text.parse::<u16>().map(u32::from).map_err(|error| {
-        let range = *error.kind() == std::num::IntErrorKind::PosOverflow;
-        let why = if range { "value out of range" } else { "invalid syntax" };
-        format!("invalid {what} port ({text}): value must be an integer: {why}")
+        let is_overflow = *error.kind() == std::num::IntErrorKind::PosOverflow;
+        let reason = if is_overflow { "value out of range" } else { "invalid syntax" };
+        format!("invalid {field} port ({text}): value must be an integer: {reason}")
     })
 }
 
 fn parse_short(text: &str) -> Result<Vec<PortConfig>, String> {
-    let (front, target) = text.rsplit_once(':').unwrap_or(("", text));
-    let (address, published) = front.rsplit_once(':').unwrap_or(("", front));
+    let (host_part, target) = text.rsplit_once(':').unwrap_or(("", text));
+    let (address, published) = host_part.rsplit_once(':').unwrap_or(("", host_part));
     let (target, protocol) = target.split_once('/').unwrap_or((target, "tcp"));
     let address = address.strip_prefix('[').and_then(|a| a.strip_suffix(']')).unwrap_or(address);
     if !address.is_empty() {
@@ -117,27 +121,27 @@ fn parse_short(text: &str) -> Result<Vec<PortConfig>, String> {
     if target.is_empty() {
         return Err(format!("No port specified: {text}<empty>"));
     }
-    let targets = range(target).ok_or_else(|| format!("Invalid containerPort: {target}"))?;
+    let targets = parse_range(target).ok_or_else(|| format!("Invalid containerPort: {target}"))?;
     if targets.0 == 0 {
         return Err(format!("Invalid containerPort: {target}"));
     }
     let publish = match published {
         "" => (0, 0),
-        _ => range(published).ok_or_else(|| format!("Invalid hostPort: {published}"))?,
+        _ => parse_range(published).ok_or_else(|| format!("Invalid hostPort: {published}"))?,
     };
-    let (wide, wide_publish) = (targets.1 - targets.0, publish.1 - publish.0);
-    if !published.is_empty() && wide != wide_publish && wide != 0 {
+    let (target_span, published_span) = (targets.1 - targets.0, publish.1 - publish.0);
+    if !published.is_empty() && target_span != published_span && target_span != 0 {
         return Err(format!(
             "Invalid ranges specified for container and host Ports: {target} and {published}"
         ));
     }
     check_protocol(protocol)?;
-    let pairs = 0..=wide.max(wide_publish);
+    let pairs = 0..=target_span.max(published_span);
     Ok(pairs
-        .map(|step| PortConfig {
+        .map(|offset| PortConfig {
             protocol: protocol.to_lowercase(),
-            target_port: u32::from(if wide == 0 { targets.0 } else { targets.0 + step }),
-            published_port: u32::from(if published.is_empty() { 0 } else { publish.0 + step }),
+            target_port: u32::from(if target_span == 0 { targets.0 } else { targets.0 + offset }),
+            published_port: u32::from(if published.is_empty() { 0 } else { publish.0 + offset }),
             publish_mode: "ingress".to_owned(),
             host_ip: address.to_owned(),
             ..PortConfig::default()
@@ -146,10 +150,10 @@ fn parse_short(text: &str) -> Result<Vec<PortConfig>, String> {
 }
 
 /// Parses `80` or an ascending range such as `80-89`.
-fn range(text: &str) -> Option<(u16, u16)> {
+fn parse_range(text: &str) -> Option<(u16, u16)> {
     let digits = |text: &str| -> Option<u16> {
-        let plain = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        if plain { text.parse().ok() } else { None }
+        let is_numeric = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+        if is_numeric { text.parse().ok() } else { None }
     };
     match text.split_once('-') {
         None => digits(text).map(|port| (port, port)),
@@ -168,15 +172,15 @@ fn check_protocol(text: &str) -> Result<(), String> {
 }
 
 fn check_address(text: &str) -> Result<(), String> {
-    text.parse::<IpAddr>().map(drop).map_err(|_why| format!("Invalid ip address: {text}"))
+    text.parse::<IpAddr>().map(drop).map_err(|_error| format!("Invalid ip address: {text}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn shown(text: &str) -> String {
-        let show = |port: &PortConfig| {
+    fn describe(text: &str) -> String {
+        let format_port = |port: &PortConfig| {
             format!(
                 "{}:{}>{}/{} {}",
                 port.host_ip,
@@ -187,8 +191,8 @@ mod tests {
             )
         };
         match parse(text) {
-            Ok(ports) => ports.iter().map(show).collect::<Vec<_>>().join(", "),
-            Err(why) => why,
+            Ok(ports) => ports.iter().map(format_port).collect::<Vec<_>>().join(", "),
+            Err(reason) => reason,
         }
     }
 
@@ -230,7 +234,7 @@ mod tests {
                 "invalid target port (70000): value must be an integer: value out of range",
             ),
         ] {
-            assert_eq!(shown(text), expected, "{text}");
+            assert_eq!(describe(text), expected, "{text}");
         }
     }
 
@@ -244,7 +248,7 @@ mod tests {
         assert_eq!(port("source=gateway,proxy-protocol=v1").unwrap().source, "");
         assert_eq!(port("proxy-protocol=V2").unwrap().proxy_protocol, "v2");
         assert_eq!(port("interface=enP4p65s0").unwrap().interface, "enP4p65s0");
-        for (text, why) in [
+        for (text, reason) in [
             ("source=me", "invalid source value me (use gateway or client)"),
             ("proxy-protocol=3", "invalid proxy-protocol value 3 (use v1 or v2)"),
             (
@@ -256,14 +260,14 @@ mod tests {
                 "a port is published on an address or on an interface, not both",
             ),
         ] {
-            assert_eq!(port(text).unwrap_err(), why);
+            assert_eq!(port(text).unwrap_err(), reason);
         }
     }
 
     #[test]
     fn removal_matches_by_target_port() {
         let port = &parse("target=80,published=8080,mode=host").unwrap()[0];
-        for (text, takes) in [
+        for (text, matches) in [
             ("80", true),
             ("80/UDP", false),
             ("8080", false),
@@ -272,7 +276,7 @@ mod tests {
             ("target=80,mode=host", true),
             ("target=80,mode=ingress", false),
         ] {
-            assert_eq!(parse_removal(text).unwrap()[0].takes(port), takes, "{text}");
+            assert_eq!(parse_removal(text).unwrap()[0].matches(port), matches, "{text}");
         }
         assert_eq!(parse_removal("x").unwrap_err(), "Invalid containerPort: x");
     }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crate::base::{duration, units};
 use crate::compose::stack::ResolveImage;
 use crate::model::engine::container_spec::Ulimit;
-use crate::model::network::{BadSubnet, Subnet};
+use crate::model::network::{Subnet, SubnetError};
 use crate::model::service::HOST_GATEWAY;
 
 /// `key=value` of `--filter`.
@@ -98,10 +98,10 @@ pub fn host(text: &str) -> Result<(String, String), String> {
 pub fn pools(text: &str) -> Result<Vec<String>, String> {
     let pool = |text: &str| match text.trim().parse::<Subnet>() {
         Ok(pool) => Ok(pool.to_string()),
-        Err(BadSubnet::Shape(text)) => {
+        Err(SubnetError::Format(text)) => {
             Err(format!("invalid string being converted to CIDR: {text}"))
         }
-        Err(bad) => Err(bad.to_string()),
+        Err(error) => Err(error.to_string()),
     };
     text.split(',').map(pool).collect()
 }
@@ -109,7 +109,7 @@ pub fn pools(text: &str) -> Result<Vec<String>, String> {
 /// An IP address.
 pub fn ip(text: &str) -> Result<(), String> {
     let parsed = text.trim().parse::<IpAddr>();
-    parsed.map(drop).map_err(|_why| format!("IP address is not correctly formatted: {text}"))
+    parsed.map(drop).map_err(|_error| format!("IP address is not correctly formatted: {text}"))
 }
 
 /// A DNS search domain; `.` switches searching off.
@@ -122,8 +122,8 @@ pub fn domain(text: &str) -> Result<(), String> {
             && !part.starts_with('-')
             && !part.ends_with('-')
     };
-    let letters = name.bytes().any(|b| b.is_ascii_alphabetic());
-    if name == "." || (letters && name.len() < 255 && labels.into_iter().all(label)) {
+    let has_letter = name.bytes().any(|b| b.is_ascii_alphabetic());
+    if name == "." || (has_letter && name.len() < 255 && labels.into_iter().all(label)) {
         Ok(())
     } else {
         Err(format!("{name} is not a valid domain"))
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn invalid_values_get_dockers_messages() {
-        for (error, why) in [
+        for (error, expected) in [
             (env("=x").unwrap_err(), "invalid environment variable: =x"),
             (label("=x").unwrap_err(), "invalid label '=x': empty name"),
             (label("a b=x").unwrap_err(), "label 'a b' contains whitespaces"),
@@ -233,7 +233,7 @@ mod tests {
                 "placement preference must be of the format \"<strategy>=<arg>\"",
             ),
         ] {
-            assert_eq!(error, why);
+            assert_eq!(error, expected);
         }
     }
 

@@ -22,24 +22,24 @@ use crate::model::spec_check::check_port_count;
 
 /// Creates a service and, unless detached, waits until it converges.
 pub fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
-    refuse(&unsupported(&args))?;
+    reject_unsupported(&unsupported(&args))?;
     let (detach, quiet, resolve) = (args.detach, args.quiet, !args.no_resolve_image);
     let (secrets, configs) = (args.secret.clone(), args.config.clone());
     let with_auth = args.with_registry_auth;
     let env_flags = args.env.clone();
     let mut spec = spec(args)?;
-    port_count(&spec)?;
+    validate_port_count(&spec)?;
     let container = spec.task_template.container_spec.get_or_insert_default();
     update::warn(ctx, &environment::warnings(&container.env, &env_flags))?;
-    payloads::change(ctx, &mut container.secrets, &[], &secrets)?;
-    payloads::change(ctx, &mut container.configs, &[], &configs)?;
+    payloads::apply_changes(ctx, &mut container.secrets, &[], &secrets)?;
+    payloads::apply_changes(ctx, &mut container.configs, &[], &configs)?;
     let auth = if with_auth { requested_header(ctx, &container.image)? } else { None };
     let lookup = image::pin(ctx, &mut spec.task_template, resolve, auth.as_deref())?;
     let client = ctx.client.with_registry_auth(auth.as_deref());
     let created: Created =
-        client.post_for(&format!("/services/create{}", lookup.parameter('?')), &spec)?;
+        client.post_json(&format!("/services/create{}", lookup.parameter('?')), &spec)?;
     update::warn(ctx, &created.warnings)?;
-    ctx.line(&created.id)?;
+    ctx.print_line(&created.id)?;
     if detach {
         return Ok(());
     }
@@ -55,8 +55,8 @@ fn unsupported(args: &Create) -> Vec<(&'static str, bool)> {
 }
 
 /// Fails on the first of these flags that was given.
-pub fn refuse(flags: &[(&'static str, bool)]) -> Result<(), CliError> {
-    match flags.iter().find(|(_, given)| *given) {
+pub fn reject_unsupported(flags: &[(&'static str, bool)]) -> Result<(), CliError> {
+    match flags.iter().find(|(_, is_set)| *is_set) {
         Some((flag, _)) => Err(plain(format!("{flag} is not yet supported by skep"))),
         None => Ok(()),
     }
@@ -97,36 +97,38 @@ pub fn spec(args: Create) -> Result<ServiceSpec, CliError> {
 
 fn mode(args: &Create) -> Result<ServiceMode, CliError> {
     let mode = args.mode.as_deref().unwrap_or("replicated");
-    let only = |flag: &str, given: bool, modes: &str| match given {
+    let reject_if_set = |flag: &str, is_set: bool, modes: &str| match is_set {
         true => Err(plain(format!("{flag} can only be used with {modes} mode"))),
         false => Ok(()),
     };
     if matches!(mode, "global" | "global-job") {
-        only("replicas", args.replicas.is_some(), "replicated or replicated-job")?;
-        let most = args.replicas_max_per_node.is_some_and(|most| most > 0);
-        only("replicas-max-per-node", most, "replicated or replicated-job")?;
+        reject_if_set("replicas", args.replicas.is_some(), "replicated or replicated-job")?;
+        let has_limit = args.replicas_max_per_node.is_some_and(|has_limit| has_limit > 0);
+        reject_if_set("replicas-max-per-node", has_limit, "replicated or replicated-job")?;
     }
     if mode != "replicated-job" {
-        only("max-concurrent", args.max_concurrent.is_some(), "replicated-job")?;
+        reject_if_set("max-concurrent", args.max_concurrent.is_some(), "replicated-job")?;
     }
-    let mut made = ServiceMode::default();
+    let mut service_mode = ServiceMode::default();
     match mode {
-        "replicated" => made.replicated = Some(ReplicatedService { replicas: args.replicas }),
-        "global" => made.global = Some(Empty::default()),
+        "replicated" => {
+            service_mode.replicated = Some(ReplicatedService { replicas: args.replicas })
+        }
+        "global" => service_mode.global = Some(Empty::default()),
         "replicated-job" => {
-            made.replicated_job = Some(ReplicatedJob {
+            service_mode.replicated_job = Some(ReplicatedJob {
                 max_concurrent: args.max_concurrent.or(args.replicas),
                 total_completions: args.replicas,
             });
         }
-        "global-job" => made.global_job = Some(Empty::default()),
+        "global-job" => service_mode.global_job = Some(Empty::default()),
         _ => {
             return Err(plain(format!(
                 "Unknown mode: {mode}, only replicated and global supported"
             )));
         }
     }
-    Ok(made)
+    Ok(service_mode)
 }
 
 /// `vip` or `dnsrr`; the daemon refuses others.
@@ -145,7 +147,7 @@ fn container(args: Create) -> Result<ContainerSpec, CliError> {
         command: args.entrypoint.unwrap_or_default(),
         args: args.command,
         hostname: args.hostname.unwrap_or_default(),
-        env: environment::merged(&args.env_file, &args.env)?,
+        env: environment::merge(&args.env_file, &args.env)?,
         dir: args.workdir.unwrap_or_default(),
         user: args.user.unwrap_or_default(),
         groups: args.group,
@@ -153,7 +155,7 @@ fn container(args: Create) -> Result<ContainerSpec, CliError> {
         stop_signal: args.stop_signal.unwrap_or_default(),
         tty: args.tty.unwrap_or_default(),
         read_only: args.read_only.unwrap_or_default(),
-        mounts: args.mount.into_iter().map(from_here).chain(args.tmpfs).collect(),
+        mounts: args.mount.into_iter().map(resolve_relative_source).chain(args.tmpfs).collect(),
         stop_grace_period: args.stop_grace_period,
         healthcheck,
         hosts: args.host.iter().filter_map(|text| host(text)).collect(),
@@ -173,9 +175,9 @@ fn container(args: Create) -> Result<ContainerSpec, CliError> {
 }
 
 /// Rejects too many ports early, before a registry lookup and a request of several megabytes.
-pub fn port_count(spec: &ServiceSpec) -> Result<(), CliError> {
+pub fn validate_port_count(spec: &ServiceSpec) -> Result<(), CliError> {
     let count = spec.endpoint_spec.as_ref().map_or(0, |endpoint| endpoint.ports.len());
-    check_port_count(count).map_err(|bad| plain(bad.0))
+    check_port_count(count).map_err(|error| plain(error.0))
 }
 
 /// Converts `--host host:ip` to the API's `ip host`.
@@ -185,7 +187,7 @@ pub fn host(text: &str) -> Option<String> {
 
 /// Makes a relative mount source absolute. As in Docker, only a source that starts with a dot is
 /// relative; anything else may be a volume name.
-pub fn from_here(mut mount: Mount) -> Mount {
+pub fn resolve_relative_source(mut mount: Mount) -> Mount {
     if mount.source.starts_with('.')
         && let Ok(mut path) = std::env::current_dir()
     {
@@ -242,15 +244,15 @@ fn restart_policy(args: &Create) -> Option<RestartPolicy> {
 fn placement(args: &Create) -> Placement {
     Placement {
         constraints: args.constraint.clone(),
-        preferences: args.placement_pref.iter().map(|over| spread(over)).collect(),
+        preferences: args.placement_pref.iter().map(|descriptor| spread(descriptor)).collect(),
         max_replicas: args.replicas_max_per_node.unwrap_or_default(),
         ..Placement::default()
     }
 }
 
 /// A preference for spreading over a label.
-pub fn spread(over: &str) -> PlacementPreference {
-    PlacementPreference { spread: Some(SpreadOver { spread_descriptor: over.to_owned() }) }
+pub fn spread(descriptor: &str) -> PlacementPreference {
+    PlacementPreference { spread: Some(SpreadOver { spread_descriptor: descriptor.to_owned() }) }
 }
 
 /// The log driver, if a driver or a log option was given.
@@ -262,13 +264,13 @@ pub fn log_driver(name: Option<&str>, options: &[String]) -> Option<Driver> {
 }
 
 fn update_config(args: &Create) -> Option<UpdateConfig> {
-    let given = args.update_parallelism.is_some()
+    let is_set = args.update_parallelism.is_some()
         || args.update_delay.is_some()
         || args.update_monitor.is_some()
         || args.update_failure_action.is_some()
         || args.update_max_failure_ratio.is_some()
         || args.update_order.is_some();
-    given.then(|| UpdateConfig {
+    is_set.then(|| UpdateConfig {
         parallelism: args.update_parallelism.unwrap_or(1),
         delay: args.update_delay.unwrap_or_default(),
         failure_action: args.update_failure_action.clone().unwrap_or_default(),
@@ -279,13 +281,13 @@ fn update_config(args: &Create) -> Option<UpdateConfig> {
 }
 
 fn rollback_config(args: &Create) -> Option<UpdateConfig> {
-    let given = args.rollback_parallelism.is_some()
+    let is_set = args.rollback_parallelism.is_some()
         || args.rollback_delay.is_some()
         || args.rollback_monitor.is_some()
         || args.rollback_failure_action.is_some()
         || args.rollback_max_failure_ratio.is_some()
         || args.rollback_order.is_some();
-    given.then(|| UpdateConfig {
+    is_set.then(|| UpdateConfig {
         parallelism: args.rollback_parallelism.unwrap_or(1),
         delay: args.rollback_delay.unwrap_or_default(),
         failure_action: args.rollback_failure_action.clone().unwrap_or_default(),
@@ -301,17 +303,18 @@ mod tests {
 
     #[test]
     fn source_starting_with_a_dot_is_relative_to_the_current_directory() {
-        let here = std::env::current_dir().unwrap();
-        let above = here.parent().unwrap();
+        let cwd = std::env::current_dir().unwrap();
+        let parent = cwd.parent().unwrap();
         for (source, expected) in [
-            (".", here.clone()),
-            ("./conf/a/", here.join("conf/a")),
-            (".env", here.join(".env")),
-            ("../x/./../y", above.join("y")),
+            (".", cwd.clone()),
+            ("./conf/a/", cwd.join("conf/a")),
+            (".env", cwd.join(".env")),
+            ("../x/./../y", parent.join("y")),
             ("/srv/./a", "/srv/./a".into()),
             ("data", "data".into()),
         ] {
-            let mount = from_here(Mount { source: source.to_owned(), ..Mount::default() });
+            let mount =
+                resolve_relative_source(Mount { source: source.to_owned(), ..Mount::default() });
             assert_eq!(mount.source, expected.to_str().unwrap(), "{source}");
         }
     }

@@ -3,25 +3,25 @@
 use std::collections::BTreeSet;
 
 use crate::cli::CliError;
-use crate::cli::text_input::{self, Problem, is_blank};
+use crate::cli::text_input::{self, ContentError, is_blank};
 
 /// Maximum size of an env file.
 const ENV_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Characters of an invalid name that an error shows.
-const SHOWN_CHARS_MAX: usize = 60;
+const ERROR_NAME_CHARS_MAX: usize = 60;
 
 /// Merges the variables from files, then flags. For a repeated name, the last value wins.
-pub fn merged(files: &[String], flags: &[String]) -> Result<Vec<String>, CliError> {
+pub fn merge(files: &[String], flags: &[String]) -> Result<Vec<String>, CliError> {
     let mut all = Vec::new();
     for path in files {
         let text = text_input::read(path, ENV_FILE_BYTES_MAX, is_comment)?;
-        let variables = lines(&text, |name| std::env::var(name).ok());
+        let variables = parse_env_file(&text, |name| std::env::var(name).ok());
         all.extend(variables.map_err(|problem| problem.in_file(path))?);
     }
     for flag in flags {
-        let own = || std::env::var(flag).ok().map(|value| format!("{flag}={value}"));
-        let variable = if flag.contains('=') { None } else { own() };
+        let inherit = || std::env::var(flag).ok().map(|value| format!("{flag}={value}"));
+        let variable = if flag.contains('=') { None } else { inherit() };
         all.push(variable.unwrap_or_else(|| flag.clone()));
     }
     let mut seen = BTreeSet::new();
@@ -31,7 +31,7 @@ pub fn merged(files: &[String], flags: &[String]) -> Result<Vec<String>, CliErro
 }
 
 /// Warns about the values from files that a shell would read differently. `variables` is the
-/// result of [`merged`]. Values can be secret, so a warning does not show them.
+/// result of [`merge`]. Values can be secret, so a warning does not show them.
 pub fn warnings(variables: &[String], flags: &[String]) -> Vec<String> {
     let from_files = variables.iter().filter(|it| flags.iter().all(|flag| name(flag) != name(it)));
     let warning = |(name, value): (&str, &str)| {
@@ -51,7 +51,7 @@ pub fn warnings(variables: &[String], flags: &[String]) -> Vec<String> {
 }
 
 /// Replaces the variable of the same name in place, or appends it.
-pub fn put(variables: &mut Vec<String>, new: String) {
+pub fn upsert(variables: &mut Vec<String>, new: String) {
     let name = name(&new).to_owned();
     let mut new = Some(new);
     variables.retain_mut(|old| {
@@ -76,7 +76,10 @@ fn is_comment(line: &str) -> bool {
 
 /// Parses an env file: `K=V`, `K` alone to inherit the caller's value, and `#` comments. As in
 /// Docker, values are literal, including quotes.
-fn lines(text: &str, own: impl Fn(&str) -> Option<String>) -> Result<Vec<String>, Problem> {
+fn parse_env_file(
+    text: &str,
+    inherit: impl Fn(&str) -> Option<String>,
+) -> Result<Vec<String>, ContentError> {
     let mut out = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim_start_matches(is_blank);
@@ -89,17 +92,20 @@ fn lines(text: &str, own: impl Fn(&str) -> Option<String>) -> Result<Vec<String>
             Some((key, value)) => (key, Some(value.to_owned())),
             None => (line.trim_end_matches(is_blank), None),
         };
-        let invalid = |why: &str| {
-            Problem::at(number, format!("poorly formatted environment: {why}; write NAME=VALUE"))
+        let invalid = |reason: &str| {
+            ContentError::at(
+                number,
+                format!("poorly formatted environment: {reason}; write NAME=VALUE"),
+            )
         };
         if key.is_empty() {
             return Err(invalid("no variable name"));
         }
         if key.contains(is_blank) {
-            let shown: String = key.chars().take(SHOWN_CHARS_MAX).collect();
-            return Err(invalid(&format!("variable {shown:?} contains whitespace")));
+            let truncated: String = key.chars().take(ERROR_NAME_CHARS_MAX).collect();
+            return Err(invalid(&format!("variable {truncated:?} contains whitespace")));
         }
-        out.extend(value.or_else(|| own(key)).map(|value| format!("{key}={value}")));
+        out.extend(value.or_else(|| inherit(key)).map(|value| format!("{key}={value}")));
     }
     Ok(out)
 }
@@ -110,7 +116,7 @@ mod tests {
 
     #[test]
     fn parses_an_env_file() {
-        let own = |name: &str| (name == "HOME").then(|| "/root".to_owned());
+        let inherit = |name: &str| (name == "HOME").then(|| "/root".to_owned());
         for (text, variables) in [
             ("", &[][..]),
             (
@@ -123,15 +129,15 @@ mod tests {
             ),
             ("\u{a0}A='\u{a0}'\n\u{feff}# second file\n\u{200b}B=1", &["A='\u{a0}'", "B=1"]),
         ] {
-            assert_eq!(lines(text, own).unwrap(), variables, "{text:?}");
+            assert_eq!(parse_env_file(text, inherit).unwrap(), variables, "{text:?}");
         }
-        for (text, why) in [
+        for (text, reason) in [
             ("#\na b=c", "variable \"a b\" contains whitespace"),
             ("\na\u{a0}=c", "variable \"a\\u{a0}\" contains whitespace"),
             ("A=1\n=secret", "no variable name"),
         ] {
-            let cause = format!("poorly formatted environment: {why}; write NAME=VALUE");
-            assert_eq!(lines(text, own), Err(Problem::at(2, cause)));
+            let cause = format!("poorly formatted environment: {reason}; write NAME=VALUE");
+            assert_eq!(parse_env_file(text, inherit), Err(ContentError::at(2, cause)));
         }
     }
 
@@ -157,6 +163,6 @@ mod tests {
     #[test]
     fn last_value_of_a_name_wins() {
         let flags = ["A=1", "B=2", "A=3", "AB=4"].map(str::to_owned);
-        assert_eq!(merged(&[], &flags).unwrap(), ["B=2", "A=3", "AB=4"]);
+        assert_eq!(merge(&[], &flags).unwrap(), ["B=2", "A=3", "AB=4"]);
     }
 }

@@ -42,24 +42,25 @@ flags_of!(Update);
 /// Applies the flags to `check`, with Docker's rules.
 pub fn apply(check: &mut Option<HealthConfig>, flags: &Flags<'_>) -> Result<(), CliError> {
     let times = [flags.interval, flags.timeout, flags.start_period, flags.start_interval];
-    let given =
+    let has_health_flags =
         flags.command.is_some() || flags.retries.is_some() || times.iter().any(Option::is_some);
     if flags.off == Some(true) {
-        if given {
+        if has_health_flags {
             return Err(plain("--no-healthcheck conflicts with --health-* options"));
         }
         *check = Some(HealthConfig { test: vec!["NONE".to_owned()], ..HealthConfig::default() });
         return Ok(());
     }
-    let is_off = |check: &HealthConfig| check.test.first().is_some_and(|first| first == "NONE");
-    if flags.off == Some(false) && check.as_ref().is_some_and(is_off) {
+    let is_disabled =
+        |check: &HealthConfig| check.test.first().is_some_and(|first| first == "NONE");
+    if flags.off == Some(false) && check.as_ref().is_some_and(is_disabled) {
         *check = None;
     }
-    if !given {
+    if !has_health_flags {
         return Ok(());
     }
     let check = check.get_or_insert_default();
-    if is_off(check) {
+    if is_disabled(check) {
         check.test.clear();
     }
     if let Some(command) = flags.command {
@@ -84,7 +85,7 @@ pub fn apply(check: &mut Option<HealthConfig>, flags: &Flags<'_>) -> Result<(), 
 mod tests {
     use super::*;
 
-    const NOTHING: Flags<'_> = Flags {
+    const NO_FLAGS: Flags<'_> = Flags {
         command: None,
         interval: None,
         timeout: None,
@@ -97,27 +98,27 @@ mod tests {
     #[test]
     fn flags_edit_the_check() {
         let mut check = None;
-        apply(&mut check, &NOTHING).unwrap();
+        apply(&mut check, &NO_FLAGS).unwrap();
         assert_eq!(check, None);
-        let flags = Flags { command: Some("true"), retries: Some(3), ..NOTHING };
+        let flags = Flags { command: Some("true"), retries: Some(3), ..NO_FLAGS };
         apply(&mut check, &flags).unwrap();
         let test = vec!["CMD-SHELL".to_owned(), "true".to_owned()];
-        let wanted = HealthConfig { test, retries: 3, ..HealthConfig::default() };
-        assert_eq!(check, Some(wanted.clone()));
-        apply(&mut check, &Flags { interval: Some(5), ..NOTHING }).unwrap();
-        let wanted = Some(HealthConfig { interval: 5, ..wanted });
-        assert_eq!(check, wanted);
-        let on = Flags { off: Some(false), ..NOTHING };
-        apply(&mut check, &on).unwrap();
-        assert_eq!(check, wanted, "an enabled check is unchanged");
-        apply(&mut check, &Flags { off: Some(true), ..NOTHING }).unwrap();
+        let expected = HealthConfig { test, retries: 3, ..HealthConfig::default() };
+        assert_eq!(check, Some(expected.clone()));
+        apply(&mut check, &Flags { interval: Some(5), ..NO_FLAGS }).unwrap();
+        let expected = Some(HealthConfig { interval: 5, ..expected });
+        assert_eq!(check, expected);
+        let enable = Flags { off: Some(false), ..NO_FLAGS };
+        apply(&mut check, &enable).unwrap();
+        assert_eq!(check, expected, "an enabled check is unchanged");
+        apply(&mut check, &Flags { off: Some(true), ..NO_FLAGS }).unwrap();
         assert_eq!(check.as_ref().unwrap().test, ["NONE"]);
-        let mut back = check.clone();
-        apply(&mut back, &on).unwrap();
-        assert_eq!(back, None, "the image's health check applies again");
-        apply(&mut check, &Flags { timeout: Some(7), ..NOTHING }).unwrap();
+        let mut reenabled = check.clone();
+        apply(&mut reenabled, &enable).unwrap();
+        assert_eq!(reenabled, None, "the image's health check applies again");
+        apply(&mut check, &Flags { timeout: Some(7), ..NO_FLAGS }).unwrap();
         assert_eq!(check, Some(HealthConfig { timeout: 7, ..HealthConfig::default() }));
-        let both = Flags { off: Some(true), timeout: Some(7), ..NOTHING };
+        let both = Flags { off: Some(true), timeout: Some(7), ..NO_FLAGS };
         let text = apply(&mut check, &both).unwrap_err().to_string();
         assert_eq!(text, "--no-healthcheck conflicts with --health-* options");
     }

@@ -10,7 +10,7 @@ use crate::model::image_ref::Reference;
 
 /// The image that each node builds from its own skep binary. It differs between nodes, so it is
 /// never pinned.
-const OWN_IMAGE: &str = "skep/hello";
+const BUILTIN_IMAGE: &str = "skep/hello";
 
 /// The outcome of [`pin`]. The daemon needs it to choose an image for a tag without a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,22 +56,22 @@ pub fn pin(
         placement.platforms.clear();
     }
     let name = container.image.split([':', '@']).next();
-    if !resolve || name == Some(OWN_IMAGE) || container.image.is_empty() {
+    if !resolve || name == Some(BUILTIN_IMAGE) || container.image.is_empty() {
         return Ok(Lookup::Skipped);
     }
-    let found = match look_up(ctx, &container.image, auth) {
-        Ok(found) => found,
+    let distribution = match query_registry(ctx, &container.image, auth) {
+        Ok(distribution) => distribution,
         Err(CliError::Daemon { message, .. }) => return warn(ctx, &container.image, &message),
         Err(error @ CliError::BadJson(_)) => {
             return warn(ctx, &container.image, &error.to_string());
         }
         Err(error) => return Err(error),
     };
-    if !container.image.contains('@') && !found.descriptor.digest.is_empty() {
-        container.image = format!("{}@{}", container.image, found.descriptor.digest);
+    if !container.image.contains('@') && !distribution.descriptor.digest.is_empty() {
+        container.image = format!("{}@{}", container.image, distribution.descriptor.digest);
     }
     let placement = template.placement.get_or_insert_with(Placement::default);
-    placement.platforms = found
+    placement.platforms = distribution
         .platforms
         .into_iter()
         .filter(|platform| platform.os != "unknown")
@@ -82,35 +82,36 @@ pub fn pin(
 
 /// Queries the registry with the credentials that nodes will have. If the registry refuses, tries
 /// the user's login and warns that nodes lack it.
-fn look_up(
+fn query_registry(
     ctx: &mut Context,
     image: &str,
     auth: Option<&str>,
 ) -> Result<DistributionInspect, CliError> {
     let path = format!("/distribution/{}/json", encode(image));
-    let refusal = match ctx.client.with_registry_auth(auth).get(&path) {
+    let denied = match ctx.client.with_registry_auth(auth).get(&path) {
         Err(error) if auth.is_none() && registry_auth::may_need_login(&error) => error,
         result => return result,
     };
     let Some(login) = registry_auth::header_or_warn(ctx, image)? else {
-        return Err(registry_auth::with_advice(refusal, image));
+        return Err(registry_auth::with_advice(denied, image));
     };
-    let found = ctx.client.with_registry_auth(Some(&login)).get(&path)?;
-    ctx.error(&format!(
+    let distribution = ctx.client.with_registry_auth(Some(&login)).get(&path)?;
+    ctx.print_error(&format!(
         "warning: {image} needs your login, so nodes cannot pull it; add --with-registry-auth to \
          store the login in the cluster"
     ))?;
-    Ok(found)
+    Ok(distribution)
 }
 
 /// Copies an earlier [`pin`] result into a refetched spec, so that a retry neither queries the
 /// registry nor warns again.
-pub fn pin_as(template: &mut TaskSpec, before: &TaskSpec) {
-    if let (Some(container), Some(pinned)) = (&mut template.container_spec, &before.container_spec)
+pub fn copy_pin(template: &mut TaskSpec, previous: &TaskSpec) {
+    if let (Some(container), Some(pinned)) =
+        (&mut template.container_spec, &previous.container_spec)
     {
         container.image.clone_from(&pinned.image);
     }
-    if let Some(pinned) = &before.placement {
+    if let Some(pinned) = &previous.placement {
         let placement = template.placement.get_or_insert_default();
         placement.platforms.clone_from(&pinned.platforms);
     }
@@ -127,7 +128,7 @@ fn with_tag(image: &str) -> String {
 
 /// Prints the start of Docker's warning and the cause. The daemon's response adds the consequence.
 fn warn(ctx: &mut Context, image: &str, cause: &str) -> Result<Lookup, CliError> {
-    ctx.error(&format!(
+    ctx.print_error(&format!(
         "image {image} could not be accessed on a registry to record\nits digest: {cause}"
     ))?;
     Ok(Lookup::Failed)
@@ -155,9 +156,9 @@ mod tests {
             }),
             ..TaskSpec::default()
         };
-        let mut again = task("web:2", "arm64", "new");
-        pin_as(&mut again, &task("web:2@sha256:ab", "amd64", "old"));
-        assert_eq!(again, task("web:2@sha256:ab", "amd64", "new"));
+        let mut refetched = task("web:2", "arm64", "new");
+        copy_pin(&mut refetched, &task("web:2@sha256:ab", "amd64", "old"));
+        assert_eq!(refetched, task("web:2@sha256:ab", "amd64", "new"));
     }
 
     #[test]

@@ -26,8 +26,8 @@ pub fn run(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
         }
         for text in &found {
             let mut service: Service = format::decode_for_display(text)?;
-            networks::name(&ctx.client, &mut service.spec);
-            ctx.print(&pretty::text(&service, crate::cli::age::now_micros()))?;
+            networks::resolve_names(&ctx.client, &mut service.spec);
+            ctx.print(&pretty::render(&service, crate::cli::age::now_micros()))?;
         }
     } else {
         ctx.print(&format::inspect("Service", &found, args.format.as_deref())?)?;

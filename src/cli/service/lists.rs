@@ -26,9 +26,9 @@ pub fn map(map: &mut Labels, remove: &[String], add: &[String]) {
 /// Edits environment variables, keyed by name.
 pub fn env(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     for variable in add {
-        let own = std::env::var(variable).ok().map(|value| format!("{variable}={value}"));
-        let new = if variable.contains('=') { None } else { own };
-        environment::put(list, new.unwrap_or_else(|| variable.clone()));
+        let inherited = std::env::var(variable).ok().map(|value| format!("{variable}={value}"));
+        let new = if variable.contains('=') { None } else { inherited };
+        environment::upsert(list, new.unwrap_or_else(|| variable.clone()));
     }
     list.retain(|variable| {
         let name = environment::name(variable);
@@ -47,10 +47,10 @@ pub fn values(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     list.retain(|value| !remove.contains(value));
 }
 
-/// Replaces the entry for which `same` holds with `new`, or appends `new`.
-fn put<T>(list: &mut Vec<T>, new: T, same: impl Fn(&T, &T) -> bool) {
-    match list.iter().position(|old| same(old, &new)) {
-        Some(at) => list[at] = new,
+/// Replaces the entry for which `is_same` holds with `new`, or appends `new`.
+fn upsert<T>(list: &mut Vec<T>, new: T, is_same: impl Fn(&T, &T) -> bool) {
+    match list.iter().position(|old| is_same(old, &new)) {
+        Some(index) => list[index] = new,
         None => list.push(new),
     }
 }
@@ -58,7 +58,7 @@ fn put<T>(list: &mut Vec<T>, new: T, same: impl Fn(&T, &T) -> bool) {
 /// Edits mounts, keyed by target.
 pub fn mounts(list: &mut Vec<Mount>, remove: &[String], add: &[Mount]) {
     for new in add {
-        put(list, new.clone(), |old, new| old.target == new.target);
+        upsert(list, new.clone(), |old, new| old.target == new.target);
     }
     list.retain(|mount| !remove.contains(&mount.target));
 }
@@ -70,19 +70,19 @@ pub fn ports(
     remove: &[Vec<Removal>],
     add: &[Vec<PortConfig>],
 ) -> Result<(), String> {
-    list.retain(|port| !remove.iter().flatten().any(|removal| removal.takes(port)));
+    list.retain(|port| !remove.iter().flatten().any(|removal| removal.matches(port)));
     for new in add.iter().flatten() {
         if list.contains(new) {
             continue;
         }
-        let same = |old: &&PortConfig| {
+        let is_same = |old: &&PortConfig| {
             new.published_port != 0
                 && old.published_port == new.published_port
                 && old.protocol == new.protocol
                 && old.host_ip == new.host_ip
                 && old.interface == new.interface
         };
-        if let Some(old) = list.iter().find(same) {
+        if let Some(old) = list.iter().find(is_same) {
             return Err(format!(
                 "conflicting port mapping between {}:{}/{} and {}:{}/{}",
                 new.published_port,
@@ -102,7 +102,7 @@ pub fn ports(
 pub fn ulimits(list: &mut Vec<Ulimit>, remove: &[String], add: &[Ulimit]) {
     list.retain(|limit| !remove.contains(&limit.name));
     for new in add {
-        put(list, new.clone(), |old, new| old.name == new.name);
+        upsert(list, new.clone(), |old, new| old.name == new.name);
     }
 }
 
@@ -110,7 +110,7 @@ pub fn ulimits(list: &mut Vec<Ulimit>, remove: &[String], add: &[Ulimit]) {
 pub fn devices(list: &mut Vec<DeviceMapping>, remove: &[String], add: &[DeviceMapping]) {
     list.retain(|device| !remove.contains(&device.path_in_container));
     for new in add {
-        put(list, new.clone(), |old, new| old.path_in_container == new.path_in_container);
+        upsert(list, new.clone(), |old, new| old.path_in_container == new.path_in_container);
     }
 }
 
@@ -120,7 +120,7 @@ pub fn generic(
     remove: &[String],
     add: &[String],
 ) -> Result<(), String> {
-    let is = |resource: &GenericResource, kind: &str| {
+    let has_kind = |resource: &GenericResource, kind: &str| {
         resource.discrete_resource_spec.as_ref().is_some_and(|counted| counted.kind == kind)
     };
     let parsed = Generic::parse(add)
@@ -136,13 +136,17 @@ pub fn generic(
             }
         };
         let value = i64::try_from(count).unwrap_or(i64::MAX);
-        let same = |old: &_, _: &_| is(old, &kind);
+        let is_same = |old: &_, _: &_| has_kind(old, &kind);
         let discrete_resource_spec = Some(DiscreteGenericResource { kind: kind.clone(), value });
-        put(list, GenericResource { discrete_resource_spec, ..GenericResource::default() }, same);
+        upsert(
+            list,
+            GenericResource { discrete_resource_spec, ..GenericResource::default() },
+            is_same,
+        );
     }
     for kind in remove {
         let before = list.len();
-        list.retain(|old| !is(old, kind));
+        list.retain(|old| !has_kind(old, kind));
         if list.len() == before {
             return Err(format!("could not find generic-resource `{kind}` to remove it"));
         }
@@ -163,11 +167,11 @@ pub fn hosts(list: &mut Vec<String>, remove: &[String], add: &[String]) {
             if ip.is_some_and(|ip| ip != address) {
                 return true;
             }
-            let left: Vec<&str> = words.filter(|word| *word != name).collect();
-            let kept = !left.is_empty();
-            let new = format!("{address} {}", left.join(" "));
+            let remaining: Vec<&str> = words.filter(|word| *word != name).collect();
+            let has_names = !remaining.is_empty();
+            let new = format!("{address} {}", remaining.join(" "));
             *line = new;
-            kept
+            has_names
         });
     }
     for text in add {
@@ -236,11 +240,15 @@ mod tests {
         assert_eq!((list.len(), list[0].published_port), (1, 8081));
         ports(&mut list, &[], &[port::parse("8081:80").unwrap()]).unwrap();
         assert_eq!(list.len(), 1);
-        let clash = ports(&mut list, &[], &[port::parse("8081:90").unwrap()]).unwrap_err();
-        assert_eq!(clash, "conflicting port mapping between 8081:90/tcp and 8081:80/tcp");
+        let conflict = ports(&mut list, &[], &[port::parse("8081:90").unwrap()]).unwrap_err();
+        assert_eq!(conflict, "conflicting port mapping between 8081:90/tcp and 8081:80/tcp");
         for _ in 0..2 {
             ports(&mut list, &[], &[port::parse("80").unwrap()]).unwrap();
-            assert_eq!((list.len(), list[1].published_port), (2, 0), "the cluster assigns the port");
+            assert_eq!(
+                (list.len(), list[1].published_port),
+                (2, 0),
+                "the cluster assigns the port"
+            );
         }
     }
 }

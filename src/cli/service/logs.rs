@@ -15,8 +15,8 @@ use crate::cli::args::service::Logs;
 use crate::cli::client::{Client, Payload, encode};
 use crate::cli::context::Context;
 use crate::cli::error::plain;
-use crate::cli::query::short;
-use crate::cli::tasks::{LOCAL_PATH, Names};
+use crate::cli::query::short_id;
+use crate::cli::tasks::{LOCAL_PATH, NameResolver};
 use crate::model::engine::service::Service;
 use crate::model::engine::stream::{
     DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, FRAME_HEADER, StdStream,
@@ -33,7 +33,7 @@ const NO_LEADER: &str = "The swarm does not have a leader";
 pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     let target = &args.target;
     let mut local = false;
-    let (base, tty, width) = match ctx.client.get::<Service>(&path(target)) {
+    let (base, tty, slot_width) = match ctx.client.get::<Service>(&path(target)) {
         Ok(service) => {
             let template = &service.spec.task_template;
             let tty = template.container_spec.as_ref().is_some_and(|spec| spec.tty);
@@ -43,8 +43,12 @@ pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
         Err(error) if error.is_not_found() => {
             let task: Task =
                 ctx.client.get(&format!("/tasks/{}", encode(target))).map_err(|error| {
-                    let none = error.is_not_found();
-                    if none { plain(format!("no such task or service: {target}")) } else { error }
+                    let is_missing = error.is_not_found();
+                    if is_missing {
+                        plain(format!("no such task or service: {target}"))
+                    } else {
+                        error
+                    }
                 })?;
             let tty = task.spec.container_spec.as_ref().is_some_and(|spec| spec.tty);
             (format!("/tasks/{}", encode(&task.id)), tty, 1)
@@ -59,44 +63,49 @@ pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     if tty && !args.raw {
         return Err(plain("tty service logs only supported with --raw"));
     }
-    stream(ctx, &format!("{base}/logs?"), args, Source { tty, local, width })
+    stream(ctx, &format!("{base}/logs?"), args, StreamOptions { tty, local, slot_width })
 }
 
 /// Streams the merged logs of several services. `args.target` is not used.
 pub fn run_merged(ids: &[&str], args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     let route = format!("/skep/logs?service={}&", ids.join(","));
-    stream(ctx, &route, args, Source { tty: false, local: false, width: 1 })
+    stream(ctx, &route, args, StreamOptions { tty: false, local: false, slot_width: 1 })
 }
 
 /// How a log stream is displayed.
 #[derive(Clone, Copy)]
-struct Source {
+struct StreamOptions {
     /// The stream has no frames.
     tty: bool,
     /// The cluster has no quorum, so names come from the local tasks.
     local: bool,
     /// Digits of the highest slot.
-    width: usize,
+    slot_width: usize,
 }
 
 /// `route` ends where a query parameter can follow.
-fn stream(ctx: &mut Context, route: &str, args: &Logs, source: Source) -> Result<(), CliError> {
-    let Source { tty, local, width } = source;
-    let answer = ctx.client.stream("GET", &request(route, args)?, Payload::None)?;
+fn stream(
+    ctx: &mut Context,
+    route: &str,
+    args: &Logs,
+    options: StreamOptions,
+) -> Result<(), CliError> {
+    let StreamOptions { tty, local, slot_width } = options;
+    let response = ctx.client.stream("GET", &request_path(route, args)?, Payload::None)?;
     let client = ctx.client.clone();
     let mut prefixes = Prefixes {
-        names: Names::new(&client, !args.no_resolve),
-        known: BTreeMap::new(),
+        names: NameResolver::new(&client, !args.no_resolve),
+        cache: BTreeMap::new(),
         tasks: BTreeMap::new(),
         local: local.then_some(&client),
-        width,
+        slot_width,
         args,
     };
-    let mut body = BufReader::new(answer.body);
+    let mut body = BufReader::new(response.body);
     if tty {
-        return copy(&mut body, ctx);
+        return copy_raw(&mut body, ctx);
     }
-    frames(&mut body, ctx, &mut prefixes)
+    copy_frames(&mut body, ctx, &mut prefixes)
 }
 
 /// The path, terminal flag and slot width of a local task or its service.
@@ -115,74 +124,81 @@ fn find_local(local: &LocalTasks, target: &str) -> Option<(String, bool, usize)>
     Some((format!("/tasks/{}", encode(target)), tty(task), 1))
 }
 
-fn request(route: &str, args: &Logs) -> Result<String, CliError> {
-    let mut request = format!("{route}stdout=1&stderr=1");
+fn request_path(route: &str, args: &Logs) -> Result<String, CliError> {
+    let mut url = format!("{route}stdout=1&stderr=1");
     if args.follow {
-        request.push_str("&follow=1");
+        url.push_str("&follow=1");
     }
     if !args.raw {
-        request.push_str("&details=1");
+        url.push_str("&details=1");
     }
     if args.timestamps {
-        request.push_str("&timestamps=1");
+        url.push_str("&timestamps=1");
     }
     if let Some(tail) = &args.tail {
-        request.push_str(&format!("&tail={}", encode(tail)));
+        url.push_str(&format!("&tail={}", encode(tail)));
     }
     if let Some(since) = &args.since {
-        request.push_str(&format!("&since={}", encode(&moment(since, age::now(), age::zone)?)));
+        url.push_str(&format!(
+            "&since={}",
+            encode(&parse_since(since, age::now(), age::local_zone)?)
+        ));
     }
-    Ok(request)
+    Ok(url)
 }
 
 /// Converts an RFC 3339 time, a date, a Unix time or a duration such as `42m` to Unix seconds. A
 /// time without a zone is local. `0` means the epoch, not a zero duration.
-fn moment(text: &str, now: u64, own: impl FnOnce() -> TimeZone) -> Result<String, CliError> {
+fn parse_since(
+    text: &str,
+    now: u64,
+    local_zone: impl FnOnce() -> TimeZone,
+) -> Result<String, CliError> {
     if text != "0"
         && let Ok(nanos) = parse_duration(text)
     {
-        let at = i128::from(now) * 1_000_000_000 - i128::from(nanos);
-        return Ok(seconds(at));
+        let offset = i128::from(now) * 1_000_000_000 - i128::from(nanos);
+        return Ok(format_seconds(offset));
     }
     if let Ok(time) = text.parse::<jiff::Timestamp>() {
-        return Ok(seconds(time.as_nanosecond()));
+        return Ok(format_seconds(time.as_nanosecond()));
     }
     let number = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     if number && text.parse::<f64>().is_ok() {
         return Ok(text.to_owned());
     }
-    if let Ok(time) = text.parse::<DateTime>().and_then(|time| time.to_zoned(own())) {
-        return Ok(seconds(time.timestamp().as_nanosecond()));
+    if let Ok(time) = text.parse::<DateTime>().and_then(|time| time.to_zoned(local_zone())) {
+        return Ok(format_seconds(time.timestamp().as_nanosecond()));
     }
     Err(plain(format!(
         "invalid value for \"since\": failed to parse value as time or duration: {text:?}"
     )))
 }
 
-fn seconds(nanos: i128) -> String {
+fn format_seconds(nanos: i128) -> String {
     let nanos = nanos.max(0);
     format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000)
 }
 
-fn copy(body: &mut impl BufRead, ctx: &mut Context) -> Result<(), CliError> {
+fn copy_raw(body: &mut impl BufRead, ctx: &mut Context) -> Result<(), CliError> {
     loop {
-        let bytes = body.fill_buf().map_err(broken)?;
+        let bytes = body.fill_buf().map_err(connection_error)?;
         let length = bytes.len();
         if length == 0 {
             return Ok(());
         }
-        ctx.bytes(bytes)?;
+        ctx.write_bytes(bytes)?;
         ctx.flush()?;
         body.consume(length);
     }
 }
 
-fn broken(source: io::Error) -> CliError {
-    CliError::Connection { request: "read logs".to_owned(), source }
+fn connection_error(error: io::Error) -> CliError {
+    CliError::Connection { request: "read logs".to_owned(), source: error }
 }
 
 /// Prints each frame on the stream it came from.
-fn frames(
+fn copy_frames(
     body: &mut BufReader<impl Read>,
     ctx: &mut Context,
     prefixes: &mut Prefixes<'_>,
@@ -191,20 +207,20 @@ fn frames(
         if body.buffer().is_empty() {
             ctx.flush()?;
         }
-        if body.fill_buf().map_err(broken)?.is_empty() {
+        if body.fill_buf().map_err(connection_error)?.is_empty() {
             return Ok(());
         }
         let mut header = [0; FRAME_HEADER];
-        body.read_exact(&mut header).map_err(broken)?;
+        body.read_exact(&mut header).map_err(connection_error)?;
         let (stream, length) =
             StdStream::parse(header).map_err(|error| plain(error.to_string()))?;
         if length > FRAME_BYTES_MAX {
             return Err(plain(format!("a log frame of {length} bytes is too long")));
         }
         let mut payload = vec![0; length as usize];
-        body.read_exact(&mut payload).map_err(broken)?;
+        body.read_exact(&mut payload).map_err(connection_error)?;
         match stream {
-            StdStream::Stdin | StdStream::Stdout => ctx.bytes(&prefixes.line(&payload))?,
+            StdStream::Stdin | StdStream::Stdout => ctx.write_bytes(&prefixes.line(&payload))?,
             StdStream::Stderr => {
                 ctx.flush()?;
                 let line = prefixes.line(&payload);
@@ -220,12 +236,12 @@ fn frames(
 
 /// Builds and caches each task's `web.1.TASKID@node | ` prefix.
 struct Prefixes<'a> {
-    names: Names<'a>,
-    known: BTreeMap<(String, String, String), String>,
+    names: NameResolver<'a>,
+    cache: BTreeMap<(String, String, String), String>,
     tasks: BTreeMap<String, u64>,
     /// Set without a quorum: names and slots then come from the list of local tasks.
     local: Option<&'a Client>,
-    width: usize,
+    slot_width: usize,
     args: &'a Logs,
 }
 
@@ -235,8 +251,9 @@ impl Prefixes<'_> {
         if self.args.raw {
             return payload.to_vec();
         }
-        let (time, rest) = if self.args.timestamps { word(payload) } else { (&[][..], payload) };
-        let (details, message) = word(rest);
+        let (time, rest) =
+            if self.args.timestamps { split_word(payload) } else { (&[][..], payload) };
+        let (details, message) = split_word(rest);
         let mut fields: BTreeMap<String, String> = String::from_utf8_lossy(details)
             .split(',')
             .filter_map(|pair| pair.split_once('='))
@@ -261,21 +278,21 @@ impl Prefixes<'_> {
     }
 
     fn prefix(&mut self, context: (String, String, String)) -> String {
-        if let Some(known) = self.known.get(&context) {
-            return known.clone();
+        if let Some(cached) = self.cache.get(&context) {
+            return cached.clone();
         }
         let (service, task, node) = &context;
         let slot = self.slot(task);
         let mut name = format!("{}.{slot}", self.names.service(service));
         if !self.args.no_task_ids {
-            let id = if self.args.no_trunc { task.clone() } else { short(task) };
+            let id = if self.args.no_trunc { task.clone() } else { short_id(task) };
             name.push_str(&format!(".{id}"));
         }
         let node = self.names.node(node);
-        let pad = self.width.saturating_sub(slot.to_string().len());
+        let pad = self.slot_width.saturating_sub(slot.to_string().len());
         let prefix = format!("{name}@{node}{}    | ", " ".repeat(pad));
         let prefix = escape::single_line(&prefix).into_owned();
-        self.known.insert(context, prefix.clone());
+        self.cache.insert(context, prefix.clone());
         prefix
     }
 
@@ -297,9 +314,9 @@ impl Prefixes<'_> {
 }
 
 /// Splits at the first space.
-fn word(text: &[u8]) -> (&[u8], &[u8]) {
+fn split_word(text: &[u8]) -> (&[u8], &[u8]) {
     match text.iter().position(|byte| *byte == b' ') {
-        Some(at) => (&text[..at], &text[at + 1..]),
+        Some(offset) => (&text[..offset], &text[offset + 1..]),
         None => (&[], text),
     }
 }
@@ -308,19 +325,19 @@ fn word(text: &[u8]) -> (&[u8], &[u8]) {
 fn decode(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::new();
-    let mut at = 0;
-    while at < bytes.len() {
-        let hex = text.get(at + 1..at + 3).and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        match (bytes[at], hex) {
+    let mut offset = 0;
+    while offset < bytes.len() {
+        let hex = text.get(offset + 1..offset + 3).and_then(|hex| u8::from_str_radix(hex, 16).ok());
+        match (bytes[offset], hex) {
             (b'%', Some(byte)) => {
                 out.push(byte);
-                at += 3;
+                offset += 3;
                 continue;
             }
             (b'+', _) => out.push(b' '),
             (byte, _) => out.push(byte),
         }
-        at += 1;
+        offset += 1;
     }
     String::from_utf8_lossy(&out).into_owned()
 }
@@ -339,10 +356,10 @@ mod tests {
             ("1234.5", "1234.5"),
             ("0", "0"),
         ] {
-            assert_eq!(moment(text, 10_000, || TimeZone::UTC).unwrap(), expected, "{text}");
+            assert_eq!(parse_since(text, 10_000, || TimeZone::UTC).unwrap(), expected, "{text}");
         }
-        let wrong = moment("yesterday", 0, || TimeZone::UTC).unwrap_err().to_string();
-        assert!(wrong.contains("\"yesterday\""), "{wrong}");
+        let error = parse_since("yesterday", 0, || TimeZone::UTC).unwrap_err().to_string();
+        assert!(error.contains("\"yesterday\""), "{error}");
     }
 
     #[test]
@@ -354,7 +371,7 @@ mod tests {
             ("1970-01-02T01:00:00Z", "90000.000000000"),
             ("1970-01-02T01:00:00+01:00", "86400.000000000"),
         ] {
-            assert_eq!(moment(text, 0, east).unwrap(), expected, "{text}");
+            assert_eq!(parse_since(text, 0, east).unwrap(), expected, "{text}");
         }
     }
 

@@ -4,8 +4,8 @@ use crate::cli::CliError;
 use crate::cli::args::service::Ls;
 use crate::cli::context::Context;
 use crate::cli::format::{Listing, Row, row};
-use crate::cli::query::{Filters, short, tagged};
-use crate::cli::table::natural;
+use crate::cli::query::{Filters, short_id, strip_digest};
+use crate::cli::table::natural_cmp;
 use crate::model::engine::service::{PortConfig, Service};
 
 const LISTING: Listing<'_> = Listing {
@@ -23,7 +23,7 @@ const LISTING: Listing<'_> = Listing {
 
 /// Lists services.
 pub fn run(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
-    let path = Filters::new(&args.filter).on("/services?status=true")?;
+    let path = Filters::new(&args.filter).append_to("/services?status=true")?;
     let services = ctx.client.get(&path)?;
     print(ctx, services, args.format.as_deref(), args.quiet)
 }
@@ -35,20 +35,20 @@ pub fn print(
     format: Option<&str>,
     quiet: bool,
 ) -> Result<(), CliError> {
-    services.sort_by(|a, b| natural(&a.spec.name, &b.spec.name));
-    let rows: Vec<Row> = services.iter().map(line).collect();
+    services.sort_by(|a, b| natural_cmp(&a.spec.name, &b.spec.name));
+    let rows: Vec<Row> = services.iter().map(service_row).collect();
     ctx.print(&LISTING.text(&rows, format, quiet)?)
 }
 
-fn line(service: &Service) -> Row {
+fn service_row(service: &Service) -> Row {
     let template = &service.spec.task_template;
     let image = template.container_spec.as_ref().map_or("", |spec| spec.image.as_str());
     row([
-        ("ID", short(&service.id)),
+        ("ID", short_id(&service.id)),
         ("Name", service.spec.name.clone()),
         ("Mode", mode(service).to_owned()),
         ("Replicas", replicas(service)),
-        ("Image", tagged(image).to_owned()),
+        ("Image", strip_digest(image).to_owned()),
         ("Ports", ports(&service.endpoint.ports)),
     ])
 }
@@ -71,17 +71,17 @@ fn replicas(service: &Service) -> String {
     let status = service.service_status.clone().unwrap_or_default();
     let mut text = format!("{}/{}", status.running_tasks, status.desired_tasks);
     let placement = service.spec.task_template.placement.as_ref();
-    let most = placement.map_or(0, |placement| placement.max_replicas);
-    if service.spec.mode.replicated.is_some() && most > 0 {
-        text.push_str(&format!(" (max {most} per node)"));
+    let max_per_node = placement.map_or(0, |placement| placement.max_replicas);
+    if service.spec.mode.replicated.is_some() && max_per_node > 0 {
+        text.push_str(&format!(" (max {max_per_node} per node)"));
     }
     if let Some(job) = &service.spec.mode.replicated_job {
         let total = job.total_completions.unwrap_or(0);
         text.push_str(&format!(" ({}/{total} completed)", status.completed_tasks));
     }
     if service.spec.mode.global_job.is_some() {
-        let (done, left) = (status.completed_tasks, status.desired_tasks);
-        text.push_str(&format!(" ({done}/{} completed)", done + left));
+        let (done, remaining) = (status.completed_tasks, status.desired_tasks);
+        text.push_str(&format!(" ({done}/{} completed)", done + remaining));
     }
     text
 }
@@ -94,27 +94,28 @@ fn ports(ports: &[PortConfig]) -> String {
     let mut ranges: Vec<(&PortConfig, u32)> = Vec::new();
     for port in sorted {
         match ranges.last_mut() {
-            Some((first, more))
+            Some((first, extra))
                 if first.protocol == port.protocol
                     && first.host_ip == port.host_ip
-                    && port.published_port == first.published_port + *more + 1
-                    && port.target_port == first.target_port + *more + 1 =>
+                    && port.published_port == first.published_port + *extra + 1
+                    && port.target_port == first.target_port + *extra + 1 =>
             {
-                *more += 1;
+                *extra += 1;
             }
             _ => ranges.push((port, 0)),
         }
     }
-    let span = |from: u32, more: u32| match more {
+    let format_range = |from: u32, extra: u32| match extra {
         0 => from.to_string(),
-        _ => format!("{from}-{}", from + more),
+        _ => format!("{from}-{}", from + extra),
     };
-    let shown = ranges.iter().map(|(port, more)| {
+    let formatted = ranges.iter().map(|(port, extra)| {
         let ip = if port.host_ip.is_empty() { "*" } else { &port.host_ip };
-        let (published, target) = (span(port.published_port, *more), span(port.target_port, *more));
+        let (published, target) =
+            (format_range(port.published_port, *extra), format_range(port.target_port, *extra));
         format!("{ip}:{published}->{target}/{}", port.protocol)
     });
-    shown.collect::<Vec<_>>().join(", ")
+    formatted.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -58,9 +58,9 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     let mut failed = false;
     for name in &args.services {
         match ctx.client.delete(&path(name)) {
-            Ok(_) => ctx.line(name)?,
+            Ok(_) => ctx.print_line(name)?,
             Err(error) => {
-                ctx.error(&not_found(error, name).to_string())?;
+                ctx.print_error(&not_found(error, name).to_string())?;
                 failed = true;
             }
         }
@@ -78,7 +78,7 @@ fn rollback(args: &Rollback, ctx: &mut Context) -> Result<(), CliError> {
         "&rollback=previous",
     )
     .and_then(|warnings| update::warn(ctx, &warnings))?;
-    ctx.line(&args.service)?;
+    ctx.print_line(&args.service)?;
     if args.detach {
         return Ok(());
     }

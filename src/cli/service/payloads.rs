@@ -51,7 +51,7 @@ impl Reference for ConfigReference {
 
 /// Removes the references to the names in `remove`, then adds `add`. An added reference replaces an
 /// old one with the same target.
-pub fn change<R: Reference>(
+pub fn apply_changes<R: Reference>(
     ctx: &mut Context,
     references: &mut Vec<R>,
     remove: &[String],
@@ -59,14 +59,14 @@ pub fn change<R: Reference>(
 ) -> Result<(), CliError> {
     let kind = R::KIND;
     for name in remove.iter().filter(|name| references.iter().all(|it| it.source() != *name)) {
-        ctx.error(&format!("warning: the service has no {kind} {name} to remove"))?;
+        ctx.print_error(&format!("warning: the service has no {kind} {name} to remove"))?;
     }
     references.retain(|it| !remove.iter().any(|name| name == it.source()));
     if add.is_empty() {
         return Ok(());
     }
     let filters = add.iter().fold(Filters::default(), |all, it| all.with("name", &it.source));
-    let existing: Vec<Payload> = ctx.client.get(&filters.on(&format!("/{kind}s"))?)?;
+    let existing: Vec<Payload> = ctx.client.get(&filters.append_to(&format!("/{kind}s"))?)?;
     let mut added = Vec::new();
     for FileFlag { source, file } in add {
         let found = existing.iter().find(|it| it.spec.name == *source);

@@ -6,14 +6,14 @@ use super::{ls, payloads};
 use crate::base::duration::format_duration;
 use crate::base::units::{bytes_size, format_cpus};
 use crate::cli::age;
-use crate::cli::query::title;
+use crate::cli::query::capitalize;
 use crate::model::engine::Labels;
 use crate::model::engine::container_spec::{ContainerSpec, HealthConfig};
 use crate::model::engine::service::{PortConfig, Service, UpdateConfig};
 use crate::model::engine::task::{ResourceRequirements, TaskSpec};
 
 /// Renders a service in Docker's `--pretty` layout. `now` is in Unix microseconds.
-pub fn text(service: &Service, now: i64) -> String {
+pub fn render(service: &Service, now: i64) -> String {
     let mut out = String::new();
     match write(&mut out, service, now) {
         Ok(()) => out,
@@ -25,8 +25,8 @@ pub fn text(service: &Service, now: i64) -> String {
 fn write(out: &mut String, service: &Service, now: i64) -> fmt::Result {
     let spec = &service.spec;
     writeln!(out, "\nID:\t\t{}\nName:\t\t{}", service.id, spec.name)?;
-    pairs(out, "Labels:", &spec.labels)?;
-    writeln!(out, "Service Mode:\t{}", title(ls::mode(service)))?;
+    write_pairs(out, "Labels:", &spec.labels)?;
+    writeln!(out, "Service Mode:\t{}", capitalize(ls::mode(service)))?;
     if let Some(mode) = &spec.mode.replicated {
         writeln!(out, " Replicas:\t{}", mode.replicas.unwrap_or(1))?;
     }
@@ -40,12 +40,12 @@ fn write(out: &mut String, service: &Service, now: i64) -> fmt::Result {
         }
         writeln!(out, " Message:\t{}", status.message)?;
     }
-    placement(out, &spec.task_template)?;
+    write_placement(out, &spec.task_template)?;
     if let Some(config) = &spec.update_config {
-        update(out, "UpdateConfig", "Update order:     ", config)?;
+        write_update_config(out, "UpdateConfig", "Update order:     ", config)?;
     }
     if let Some(config) = &spec.rollback_config {
-        update(out, "RollbackConfig", "Rollback order:   ", config)?;
+        write_update_config(out, "RollbackConfig", "Rollback order:   ", config)?;
     }
     if let Some(container) = &spec.task_template.container_spec {
         self::container(out, container)?;
@@ -70,19 +70,19 @@ fn write(out: &mut String, service: &Service, now: i64) -> fmt::Result {
         writeln!(out)?;
     }
     write!(out, "Endpoint Mode:\t{}", service.endpoint.spec.mode)?;
-    ports(out, &service.endpoint.ports)?;
+    write_ports(out, &service.endpoint.ports)?;
     let container = spec.task_template.container_spec.as_ref();
     if let Some(check) = container.and_then(|container| container.healthcheck.as_ref()) {
-        health(out, check)?;
+        write_health(out, check)?;
     }
     writeln!(out, "\n")
 }
 
-fn ports(out: &mut String, ports: &[PortConfig]) -> fmt::Result {
-    if !ports.is_empty() {
+fn write_ports(out: &mut String, port_configs: &[PortConfig]) -> fmt::Result {
+    if !port_configs.is_empty() {
         write!(out, "\nPorts:")?;
     }
-    for port in ports {
+    for port in port_configs {
         write!(out, "\n PublishedPort = {}\n  Protocol = {}", port.published_port, port.protocol)?;
         write!(
             out,
@@ -102,10 +102,10 @@ fn ports(out: &mut String, ports: &[PortConfig]) -> fmt::Result {
         }
     }
     // Docker's template leaves a space after the last port.
-    write!(out, "{}", if ports.is_empty() { "" } else { " " })
+    write!(out, "{}", if port_configs.is_empty() { "" } else { " " })
 }
 
-fn health(out: &mut String, check: &HealthConfig) -> fmt::Result {
+fn write_health(out: &mut String, check: &HealthConfig) -> fmt::Result {
     let time = format_duration;
     write!(out, "\n Healthcheck:\n  Interval = {}", time(check.interval))?;
     write!(out, "\n  Retries = {}", check.retries)?;
@@ -120,36 +120,41 @@ fn health(out: &mut String, check: &HealthConfig) -> fmt::Result {
     write!(out, " ")
 }
 
-fn pairs(out: &mut String, heading: &str, pairs: &Labels) -> fmt::Result {
-    if pairs.is_empty() {
+fn write_pairs(out: &mut String, heading: &str, entries: &Labels) -> fmt::Result {
+    if entries.is_empty() {
         return Ok(());
     }
     writeln!(out, "{heading}")?;
-    pairs.iter().try_for_each(|(key, value)| match value.as_str() {
+    entries.iter().try_for_each(|(key, value)| match value.as_str() {
         "" => writeln!(out, " {key}"),
         value => writeln!(out, " {key}={value}"),
     })
 }
 
-fn placement(out: &mut String, template: &TaskSpec) -> fmt::Result {
+fn write_placement(out: &mut String, template: &TaskSpec) -> fmt::Result {
     writeln!(out, "Placement:")?;
-    let Some(placement) = &template.placement else { return Ok(()) };
-    if !placement.constraints.is_empty() {
-        writeln!(out, " Constraints:\t[{}]", placement.constraints.join(" "))?;
+    let Some(rules) = &template.placement else { return Ok(()) };
+    if !rules.constraints.is_empty() {
+        writeln!(out, " Constraints:\t[{}]", rules.constraints.join(" "))?;
     }
-    if !placement.preferences.is_empty() {
-        let over = placement.preferences.iter().filter_map(|preference| preference.spread.as_ref());
-        let over: Vec<String> =
-            over.map(|over| format!("spread={}", over.spread_descriptor)).collect();
-        writeln!(out, " Preferences:   [{}]", over.join(" "))?;
+    if !rules.preferences.is_empty() {
+        let spreads = rules.preferences.iter().filter_map(|preference| preference.spread.as_ref());
+        let spreads: Vec<String> =
+            spreads.map(|spreads| format!("spread={}", spreads.spread_descriptor)).collect();
+        writeln!(out, " Preferences:   [{}]", spreads.join(" "))?;
     }
-    if placement.max_replicas > 0 {
-        writeln!(out, " Max Replicas Per Node:   {}", placement.max_replicas)?;
+    if rules.max_replicas > 0 {
+        writeln!(out, " Max Replicas Per Node:   {}", rules.max_replicas)?;
     }
     Ok(())
 }
 
-fn update(out: &mut String, heading: &str, order: &str, config: &UpdateConfig) -> fmt::Result {
+fn write_update_config(
+    out: &mut String,
+    heading: &str,
+    order: &str,
+    config: &UpdateConfig,
+) -> fmt::Result {
     writeln!(out, "{heading}:\n Parallelism:\t{}", config.parallelism)?;
     if config.delay > 0 {
         writeln!(out, " Delay:\t\t{}", format_duration(config.delay))?;
@@ -201,8 +206,12 @@ fn container(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
     if !spec.devices.is_empty() {
         writeln!(out, "Devices:")?;
         for device in &spec.devices {
-            let inside = &device.path_in_container;
-            writeln!(out, " {}:{inside}:{}", device.path_on_host, device.cgroup_permissions)?;
+            let container_path = &device.path_in_container;
+            writeln!(
+                out,
+                " {}:{container_path}:{}",
+                device.path_on_host, device.cgroup_permissions
+            )?;
         }
     }
     if !spec.mounts.is_empty() {
@@ -257,7 +266,7 @@ mod tests {
     #[test]
     fn a_health_check_is_dockers_last_section() {
         let mut service = Service::default();
-        let without = text(&service, 0);
+        let without = render(&service, 0);
         assert!(without.ends_with("Endpoint Mode:\t\n\n"), "{without:?}");
         let check = HealthConfig {
             test: vec!["CMD-SHELL".to_owned(), "true".to_owned()],
@@ -269,7 +278,7 @@ mod tests {
         service.spec.task_template.container_spec = Some(container);
         let section = "Endpoint Mode:\t\n Healthcheck:\n  Interval = 5s\n  Retries = 2\n  \
             StartPeriod =\t0s\n  Timeout =\t0s\n  Tests:\n\t Test = CMD-SHELL\n\t Test = true \n\n";
-        let with = text(&service, 0);
+        let with = render(&service, 0);
         assert!(with.ends_with(section), "{with:?}");
     }
 }

@@ -5,8 +5,8 @@ use crate::cli::CliError;
 use crate::cli::args::service::Ps;
 use crate::cli::client::Client;
 use crate::cli::context::Context;
-use crate::cli::query::{Filters, node_reference};
-use crate::cli::tasks::{self, LISTING, Names};
+use crate::cli::query::{Filters, resolve_node};
+use crate::cli::tasks::{self, LISTING, NameResolver};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
@@ -16,18 +16,18 @@ pub fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     let (ids, missing) = resolve(&ctx.client, &args.services)?;
     if !ids.is_empty() {
         let filters = filters(&ctx.client, args, &ids)?;
-        let found: Vec<Task> = ctx.client.get(&filters.on("/tasks")?)?;
+        let listed: Vec<Task> = ctx.client.get(&filters.append_to("/tasks")?)?;
         let text = {
-            let mut names = Names::new(&ctx.client, !args.no_resolve);
-            let plain = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
-            let short = !args.no_trunc && !args.quiet;
-            let rows = tasks::rows(found, &mut names, !args.no_trunc, short, plain);
+            let mut names = NameResolver::new(&ctx.client, !args.no_resolve);
+            let is_table = args.format.as_deref().is_none_or(|format| format.starts_with("table"));
+            let truncate_ids = !args.no_trunc && !args.quiet;
+            let rows = tasks::rows(listed, &mut names, !args.no_trunc, truncate_ids, is_table);
             LISTING.text(&rows, args.format.as_deref(), args.quiet)?
         };
         ctx.print(&text)?;
     }
     for name in &missing {
-        ctx.error(&format!("no such service: {name}"))?;
+        ctx.print_error(&format!("no such service: {name}"))?;
     }
     if missing.is_empty() { Ok(()) } else { Err(CliError::Reported) }
 }
@@ -49,7 +49,7 @@ fn resolve(client: &Client, names: &[String]) -> Result<(Vec<String>, Vec<String
 fn filters(client: &Client, args: &Ps, ids: &[String]) -> Result<Filters, CliError> {
     let mut filters = Filters::new(&args.filter);
     for name in filters.take("node") {
-        let name = node_reference(client, &name)?;
+        let name = resolve_node(client, &name)?;
         let node: Node = client.get(&format!("/nodes/{}", crate::cli::client::encode(&name)))?;
         filters = filters.with("node", &node.id);
     }

@@ -4,7 +4,7 @@ use super::{find, progress, update};
 use crate::base::units::parse_uint;
 use crate::cli::CliError;
 use crate::cli::args::service::Scale;
-use crate::cli::client::on_the_newest;
+use crate::cli::client::retry_on_conflict;
 use crate::cli::context::Context;
 use crate::cli::error::plain;
 
@@ -23,9 +23,9 @@ pub fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for text in &args.scales {
         let (name, count) = text.split_once('=').unwrap_or((text, ""));
-        match on_the_newest(|| scale(ctx, name, count)) {
+        match retry_on_conflict(|| scale(ctx, name, count)) {
             Ok(id) => {
-                ctx.line(&format!("{name} scaled to {count}"))?;
+                ctx.print_line(&format!("{name} scaled to {count}"))?;
                 scaled.push((id, name));
             }
             Err(CliError::Output(error)) => return Err(CliError::Output(error)),

@@ -1,11 +1,11 @@
 //! `service update`: reads the service, edits its spec by the flags, sends it back.
 
-use super::create::{self, endpoint_mode, refuse, spread};
+use super::create::{self, endpoint_mode, reject_unsupported, spread};
 use super::{find, health, image, lists, networks, options, path, payloads, progress};
 use crate::cli::CliError;
 use crate::cli::args::service::Rollback;
 use crate::cli::args::update::Update;
-use crate::cli::client::{Client, on_the_newest};
+use crate::cli::client::{Client, retry_on_conflict};
 use crate::cli::context::Context;
 use crate::cli::error::plain;
 use crate::cli::registry_auth::requested_header;
@@ -15,7 +15,7 @@ use crate::model::engine::task::TaskSpec;
 
 /// Updates a service and, without `--detach`, waits until it converges.
 pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
-    refuse(&unsupported(&args))?;
+    reject_unsupported(&unsupported(&args))?;
     if args.rollback {
         // Never retried on a version conflict: a second rollback would undo the first.
         let Update { detach, quiet, service, .. } = args;
@@ -23,21 +23,34 @@ pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
     }
     let mut pinned: Option<TaskSpec> = None;
     let mut lookup = image::Lookup::Done;
-    let (id, warnings) = on_the_newest(|| {
+    let (id, warnings) = retry_on_conflict(|| {
         let service = find(&ctx.client, &args.service)?;
         let mut spec = service.spec;
         apply(&mut spec, &args)?;
-        networks::change(&ctx.client, &mut spec, &args.network_rm, &args.network_add)?;
-        create::port_count(&spec)?;
-        let container = spec.task_template.container_spec.get_or_insert_default();
-        payloads::change(ctx, &mut container.secrets, &args.secret_rm, &args.secret_add)?;
-        payloads::change(ctx, &mut container.configs, &args.config_rm, &args.config_add)?;
-        let auth =
-            if args.with_registry_auth { requested_header(ctx, &container.image)? } else { None };
+        networks::apply_changes(&ctx.client, &mut spec, &args.network_rm, &args.network_add)?;
+        create::validate_port_count(&spec)?;
+        let container_spec = spec.task_template.container_spec.get_or_insert_default();
+        payloads::apply_changes(
+            ctx,
+            &mut container_spec.secrets,
+            &args.secret_rm,
+            &args.secret_add,
+        )?;
+        payloads::apply_changes(
+            ctx,
+            &mut container_spec.configs,
+            &args.config_rm,
+            &args.config_add,
+        )?;
+        let auth = if args.with_registry_auth {
+            requested_header(ctx, &container_spec.image)?
+        } else {
+            None
+        };
         if args.image.is_some() {
             let template = &mut spec.task_template;
             if let Some(before) = &pinned {
-                image::pin_as(template, before);
+                image::copy_pin(template, before);
             } else {
                 lookup = image::pin(ctx, template, !args.no_resolve_image, auth.as_deref())?;
                 pinned = Some(template.clone());
@@ -49,7 +62,7 @@ pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
         Ok((service.id, warnings))
     })?;
     warn(ctx, &warnings)?;
-    ctx.line(&args.service)?;
+    ctx.print_line(&args.service)?;
     if args.detach {
         return Ok(());
     }
@@ -65,17 +78,18 @@ pub fn send(
     options: &str,
 ) -> Result<Vec<String>, CliError> {
     let target = format!("{}/update?version={version}&registryAuthFrom=spec{options}", path(id));
-    let answer = client.post(&target, spec)?;
-    if answer.trim().is_empty() {
+    let response = client.post(&target, spec)?;
+    if response.trim().is_empty() {
         return Ok(Vec::new());
     }
-    let answer: ServiceUpdateResponse = serde_json::from_str(&answer).map_err(CliError::BadJson)?;
-    Ok(answer.warnings)
+    let response: ServiceUpdateResponse =
+        serde_json::from_str(&response).map_err(CliError::BadJson)?;
+    Ok(response.warnings)
 }
 
 /// Prints warnings on standard error.
 pub fn warn(ctx: &mut Context, warnings: &[String]) -> Result<(), CliError> {
-    warnings.iter().try_for_each(|warning| ctx.error(warning))
+    warnings.iter().try_for_each(|warning| ctx.print_error(warning))
 }
 
 fn unsupported(args: &Update) -> Vec<(&'static str, bool)> {
@@ -95,21 +109,21 @@ pub fn apply(spec: &mut ServiceSpec, args: &Update) -> Result<(), CliError> {
             (None, None) => return Err(plain("replicas can only be used with replicated mode")),
         }
     }
-    if let Some(most) = args.max_concurrent {
+    if let Some(limit) = args.max_concurrent {
         match &mut spec.mode.replicated_job {
-            Some(job) => job.max_concurrent = Some(most),
+            Some(job) => job.max_concurrent = Some(limit),
             None => return Err(plain("max-concurrent can only be used with replicated-job mode")),
         }
     }
-    task(&mut spec.task_template, args);
+    apply_task_flags(&mut spec.task_template, args);
     let resources = spec.task_template.resources.get_or_insert_default();
     let reserved = &mut resources.reservations.get_or_insert_default().generic_resources;
     lists::generic(reserved, &args.generic_resource_rm, &args.generic_resource_add)
         .map_err(plain)?;
-    let spec_of_container = spec.task_template.container_spec.get_or_insert_default();
-    health::apply(&mut spec_of_container.healthcheck, &health::Flags::from(args))?;
-    container(spec_of_container, args);
-    options::update(spec_of_container, args)?;
+    let container_spec = spec.task_template.container_spec.get_or_insert_default();
+    health::apply(&mut container_spec.healthcheck, &health::Flags::from(args))?;
+    apply_container_flags(container_spec, args);
+    options::update(container_spec, args)?;
     let endpoint = spec.endpoint_spec.get_or_insert_default();
     if args.endpoint_mode.is_some() {
         endpoint.mode = endpoint_mode(args.endpoint_mode.as_deref());
@@ -132,8 +146,8 @@ fn set_some<T: Clone>(field: &mut Option<T>, value: &Option<T>) {
     }
 }
 
-fn task(task: &mut TaskSpec, args: &Update) {
-    let resources = task.resources.get_or_insert_default();
+fn apply_task_flags(template: &mut TaskSpec, args: &Update) {
+    let resources = template.resources.get_or_insert_default();
     let limits = resources.limits.get_or_insert_default();
     set(&mut limits.nano_cpus, &args.limit_cpu);
     set(&mut limits.memory_bytes, &args.limit_memory);
@@ -146,31 +160,34 @@ fn task(task: &mut TaskSpec, args: &Update) {
         || args.restart_max_attempts.is_some()
         || args.restart_window.is_some()
     {
-        let restart = task.restart_policy.get_or_insert_default();
+        let restart = template.restart_policy.get_or_insert_default();
         set(&mut restart.condition, &args.restart_condition);
         set_some(&mut restart.delay, &args.restart_delay);
         set_some(&mut restart.max_attempts, &args.restart_max_attempts);
         set_some(&mut restart.window, &args.restart_window);
     }
-    let placement = task.placement.get_or_insert_default();
+    let placement = template.placement.get_or_insert_default();
     lists::values(&mut placement.constraints, &args.constraint_rm, &args.constraint_add);
-    let removed: Vec<_> = args.placement_pref_rm.iter().map(|over| spread(over)).collect();
+    let removed: Vec<_> =
+        args.placement_pref_rm.iter().map(|descriptor| spread(descriptor)).collect();
     placement.preferences.retain(|old| !removed.contains(old));
-    placement.preferences.extend(args.placement_pref_add.iter().map(|over| spread(over)));
+    placement
+        .preferences
+        .extend(args.placement_pref_add.iter().map(|descriptor| spread(descriptor)));
     set(&mut placement.max_replicas, &args.replicas_max_per_node);
     // Without `--log-driver`, the options apply to the current driver.
     let driver =
-        args.log_driver.clone().or_else(|| task.log_driver.as_ref().map(|it| it.name.clone()));
+        args.log_driver.clone().or_else(|| template.log_driver.as_ref().map(|it| it.name.clone()));
     if args.log_driver.is_some() || !args.log_opt.is_empty() {
-        task.log_driver = create::log_driver(driver.as_deref(), &args.log_opt);
+        template.log_driver = create::log_driver(driver.as_deref(), &args.log_opt);
     }
-    set(&mut task.on_disconnect, &args.on_disconnect);
+    set(&mut template.on_disconnect, &args.on_disconnect);
     if args.force {
-        task.force_update = task.force_update.wrapping_add(1);
+        template.force_update = template.force_update.wrapping_add(1);
     }
 }
 
-fn container(spec: &mut ContainerSpec, args: &Update) {
+fn apply_container_flags(spec: &mut ContainerSpec, args: &Update) {
     set(&mut spec.image, &args.image);
     set(&mut spec.args, &args.args);
     set(&mut spec.command, &args.entrypoint);
@@ -187,7 +204,8 @@ fn container(spec: &mut ContainerSpec, args: &Update) {
     lists::map(&mut spec.sysctls, &args.sysctl_rm, &args.sysctl_add);
     lists::env(&mut spec.env, &args.env_rm, &args.env_add);
     lists::values(&mut spec.groups, &args.group_rm, &args.group_add);
-    let mounts: Vec<_> = args.mount_add.iter().cloned().map(create::from_here).collect();
+    let mounts: Vec<_> =
+        args.mount_add.iter().cloned().map(create::resolve_relative_source).collect();
     lists::mounts(&mut spec.mounts, &args.mount_rm, &mounts);
     lists::ulimits(&mut spec.ulimits, &args.ulimit_rm, &args.ulimit_add);
     lists::devices(&mut spec.devices, &args.device_rm, &args.device_add);
@@ -203,13 +221,13 @@ fn container(spec: &mut ContainerSpec, args: &Update) {
 
 /// Adding a dropped capability only cancels the drop, and vice versa. `RESET` clears the list.
 fn change_capabilities(spec: &mut ContainerSpec, add: &[String], drop: &[String]) {
-    let (mut add, mut drop) = (named(add), named(drop));
-    if let Some(at) = add.iter().position(|name| name == "RESET") {
-        add.remove(at);
+    let (mut add, mut drop) = (normalize_capabilities(add), normalize_capabilities(drop));
+    if let Some(index) = add.iter().position(|name| name == "RESET") {
+        add.remove(index);
         spec.capability_add.clear();
     }
-    if let Some(at) = drop.iter().position(|name| name == "RESET") {
-        drop.remove(at);
+    if let Some(index) = drop.iter().position(|name| name == "RESET") {
+        drop.remove(index);
         spec.capability_drop.clear();
     }
     drop.retain(|name| !add.contains(name));
@@ -238,16 +256,16 @@ pub fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String
     let all = |list: Vec<String>| {
         if list.iter().any(|name| name == "ALL") { vec!["ALL".to_owned()] } else { list }
     };
-    let (add, mut drop) = (all(named(add)), all(named(drop)));
+    let (add, mut drop) = (all(normalize_capabilities(add)), all(normalize_capabilities(drop)));
     drop.retain(|name| !add.contains(name) || name == "ALL");
     (add, drop)
 }
 
-fn named(list: &[String]) -> Vec<String> {
+fn normalize_capabilities(list: &[String]) -> Vec<String> {
     let name = |text: &String| {
         let upper = text.trim().to_uppercase();
-        let plain = upper == "ALL" || upper == "RESET" || upper.starts_with("CAP_");
-        if plain { upper } else { format!("CAP_{upper}") }
+        let is_normalized = upper == "ALL" || upper == "RESET" || upper.starts_with("CAP_");
+        if is_normalized { upper } else { format!("CAP_{upper}") }
     };
     let mut names: Vec<String> = list.iter().map(name).collect();
     names.sort();
@@ -256,14 +274,14 @@ fn named(list: &[String]) -> Vec<String> {
 }
 
 fn update_config(config: &mut Option<UpdateConfig>, args: &Update) {
-    let given = args.update_parallelism.is_some()
+    let has_flags = args.update_parallelism.is_some()
         || args.update_delay.is_some()
         || args.update_monitor.is_some()
         || args.update_failure_action.is_some()
         || args.update_max_failure_ratio.is_some()
         || args.update_order.is_some();
-    if given {
-        let config = config.get_or_insert_with(one_by_one);
+    if has_flags {
+        let config = config.get_or_insert_with(default_update_config);
         set(&mut config.parallelism, &args.update_parallelism);
         set(&mut config.delay, &args.update_delay);
         set(&mut config.monitor, &args.update_monitor);
@@ -274,14 +292,14 @@ fn update_config(config: &mut Option<UpdateConfig>, args: &Update) {
 }
 
 fn rollback_config(config: &mut Option<UpdateConfig>, args: &Update) {
-    let given = args.rollback_parallelism.is_some()
+    let has_flags = args.rollback_parallelism.is_some()
         || args.rollback_delay.is_some()
         || args.rollback_monitor.is_some()
         || args.rollback_failure_action.is_some()
         || args.rollback_max_failure_ratio.is_some()
         || args.rollback_order.is_some();
-    if given {
-        let config = config.get_or_insert_with(one_by_one);
+    if has_flags {
+        let config = config.get_or_insert_with(default_update_config);
         set(&mut config.parallelism, &args.rollback_parallelism);
         set(&mut config.delay, &args.rollback_delay);
         set(&mut config.monitor, &args.rollback_monitor);
@@ -292,6 +310,6 @@ fn rollback_config(config: &mut Option<UpdateConfig>, args: &Update) {
 }
 
 /// Swarm's default: one task at a time.
-fn one_by_one() -> UpdateConfig {
+fn default_update_config() -> UpdateConfig {
     UpdateConfig { parallelism: 1, ..UpdateConfig::default() }
 }

@@ -4,12 +4,12 @@ use super::*;
 use crate::model::engine::Empty;
 use crate::model::engine::service::{ReplicatedJob, ReplicatedService, ServiceMode, UpdateStatus};
 
-fn replicated(replicas: u64, states: &[&str]) -> Seen {
-    let mut seen = Seen::default();
-    "svc".clone_into(&mut seen.service.id);
-    seen.service.spec.mode.replicated = Some(ReplicatedService { replicas: Some(replicas) });
-    for (at, state) in states.iter().enumerate() {
-        let mut task = Task { slot: at as u64 + 1, ..Task::default() };
+fn replicated(replicas: u64, states: &[&str]) -> ServiceSnapshot {
+    let mut snapshot = ServiceSnapshot::default();
+    "svc".clone_into(&mut snapshot.service.id);
+    snapshot.service.spec.mode.replicated = Some(ReplicatedService { replicas: Some(replicas) });
+    for (index, state) in states.iter().enumerate() {
+        let mut task = Task { slot: index as u64 + 1, ..Task::default() };
         "running".clone_into(&mut task.desired_state);
         match state.strip_prefix("error ") {
             Some(error) => {
@@ -18,12 +18,12 @@ fn replicated(replicas: u64, states: &[&str]) -> Seen {
             }
             None => (*state).clone_into(&mut task.status.state),
         }
-        seen.tasks.push(task);
+        snapshot.tasks.push(task);
     }
-    seen
+    snapshot
 }
 
-fn piped(watch: &Watch) -> String {
+fn piped_output(watch: &Watch) -> String {
     watch.lines(false, 80).join("|")
 }
 
@@ -31,18 +31,21 @@ fn piped(watch: &Watch) -> String {
 fn a_service_converges_after_five_stable_seconds() {
     let mut watch = Watch::new("svc");
     assert_eq!(watch.step(0, &replicated(2, &[])), None);
-    assert_eq!(piped(&watch), "overall progress: 0 out of 2 tasks|1/2:  |2/2:  ");
+    assert_eq!(piped_output(&watch), "overall progress: 0 out of 2 tasks|1/2:  |2/2:  ");
     assert_eq!(watch.step(200, &replicated(2, &["running", "starting"])), None);
-    assert_eq!(piped(&watch), "overall progress: 1 out of 2 tasks");
+    assert_eq!(piped_output(&watch), "overall progress: 1 out of 2 tasks");
     let both = replicated(2, &["running", "running"]);
     assert_eq!(watch.step(400, &both), None);
     let waiting = "overall progress: 2 out of 2 tasks|verify: Waiting 5 seconds to verify that \
                    tasks are stable...";
-    assert_eq!(piped(&watch), waiting);
+    assert_eq!(piped_output(&watch), waiting);
     assert_eq!(watch.step(4_500, &both), None);
-    assert!(piped(&watch).contains("Waiting 1 seconds"));
-    assert_eq!(watch.step(5_400, &both), Some(End::Converged));
-    assert_eq!(piped(&watch), "overall progress: 2 out of 2 tasks|verify: Service svc converged");
+    assert!(piped_output(&watch).contains("Waiting 1 seconds"));
+    assert_eq!(watch.step(5_400, &both), Some(WaitOutcome::Converged));
+    assert_eq!(
+        piped_output(&watch),
+        "overall progress: 2 out of 2 tasks|verify: Service svc converged"
+    );
 }
 
 #[test]
@@ -54,8 +57,8 @@ fn a_job_converges_when_all_tasks_complete() {
         ..ServiceMode::default()
     };
     assert_eq!(watch.step(0, &job), None);
-    let shown = "job progress: 1 out of 3 complete|active tasks: 1 out of 2 tasks|3/3: exit";
-    assert_eq!(piped(&watch), shown);
+    let expected = "job progress: 1 out of 3 complete|active tasks: 1 out of 2 tasks|3/3: exit";
+    assert_eq!(piped_output(&watch), expected);
     // The failed task is replaced in its slot.
     let next = Task { created_at: "2026-01-01T00:00:00Z".to_owned(), ..job.tasks[2].clone() };
     job.tasks.push(next);
@@ -63,18 +66,18 @@ fn a_job_converges_when_all_tasks_complete() {
         "complete".clone_into(&mut task.status.state);
     }
     "failed".clone_into(&mut job.tasks[2].status.state);
-    assert_eq!(watch.step(200, &job), Some(End::Converged));
-    let shown = "job progress: 3 out of 3 complete|active tasks: 0 out of 0 tasks|job complete";
-    assert_eq!(piped(&watch), shown);
+    assert_eq!(watch.step(200, &job), Some(WaitOutcome::Converged));
+    let expected = "job progress: 3 out of 3 complete|active tasks: 0 out of 0 tasks|job complete";
+    assert_eq!(piped_output(&watch), expected);
 
     let mut watch = Watch::new("svc");
     job.service.spec.mode =
         ServiceMode { global_job: Some(Empty::default()), ..ServiceMode::default() };
-    assert_eq!(watch.step(0, &Seen { tasks: Vec::new(), ..job.clone() }), None);
-    assert_eq!(piped(&watch), "job progress: waiting for tasks");
+    assert_eq!(watch.step(0, &ServiceSnapshot { tasks: Vec::new(), ..job.clone() }), None);
+    assert_eq!(piped_output(&watch), "job progress: waiting for tasks");
     job.tasks.truncate(2);
     "n1".clone_into(&mut job.tasks[0].node_id);
-    assert_eq!(watch.step(200, &job), Some(End::Converged));
+    assert_eq!(watch.step(200, &job), Some(WaitOutcome::Converged));
 }
 
 #[test]
@@ -82,10 +85,10 @@ fn a_failure_restarts_the_monitor_period() {
     let mut watch = Watch::new("svc");
     watch.step(0, &replicated(1, &["running"]));
     assert_eq!(watch.step(4_000, &replicated(1, &["ready"])), None);
-    assert!(piped(&watch).contains("verify: Detected task failure"));
+    assert!(piped_output(&watch).contains("verify: Detected task failure"));
     watch.step(5_000, &replicated(1, &["running"]));
     assert_eq!(watch.step(9_900, &replicated(1, &["running"])), None);
-    assert_eq!(watch.step(10_000, &replicated(1, &["running"])), Some(End::Converged));
+    assert_eq!(watch.step(10_000, &replicated(1, &["running"])), Some(WaitOutcome::Converged));
 }
 
 #[test]
@@ -93,24 +96,27 @@ fn errors_are_shown_and_truncated() {
     let mut watch = Watch::new("svc");
     let long = format!("error {}", "x".repeat(100));
     watch.step(0, &replicated(2, &["error No such image: a:1", &long]));
-    let cut = format!("1/2: No such image: a:1|2/2: {}...", "x".repeat(72));
-    assert_eq!(piped(&watch), format!("overall progress: 0 out of 2 tasks|{cut}"));
+    let truncated = format!("1/2: No such image: a:1|2/2: {}...", "x".repeat(72));
+    assert_eq!(piped_output(&watch), format!("overall progress: 0 out of 2 tasks|{truncated}"));
 }
 
 #[test]
 fn a_replacement_task_shows_the_previous_error() {
-    let mut seen = replicated(1, &["ready"]);
+    let mut snapshot = replicated(1, &["ready"]);
     let mut before = Task { slot: 1, ..Task::default() };
     "shutdown".clone_into(&mut before.desired_state);
     "failed".clone_into(&mut before.status.state);
     "task: non-zero exit (3)".clone_into(&mut before.status.err);
-    seen.tasks.push(before);
+    snapshot.tasks.push(before);
     let mut watch = Watch::new("svc");
-    watch.step(0, &seen);
-    assert_eq!(piped(&watch), "overall progress: 0 out of 1 tasks|1/1: task: non-zero exit (3)");
-    "running".clone_into(&mut seen.tasks[0].status.state);
-    watch.step(0, &seen);
-    assert!(piped(&watch).starts_with("overall progress: 1 out of 1 tasks|verify"));
+    watch.step(0, &snapshot);
+    assert_eq!(
+        piped_output(&watch),
+        "overall progress: 0 out of 1 tasks|1/1: task: non-zero exit (3)"
+    );
+    "running".clone_into(&mut snapshot.tasks[0].status.state);
+    watch.step(0, &snapshot);
+    assert!(piped_output(&watch).starts_with("overall progress: 1 out of 1 tasks|verify"));
 }
 
 #[test]
@@ -128,28 +134,30 @@ fn progress_bars_match_docker() {
 fn zero_replicas_and_many_replicas() {
     let mut watch = Watch::new("svc");
     watch.step(0, &replicated(0, &[]));
-    assert!(piped(&watch).starts_with("overall progress: 0 out of 0 tasks|verify: Waiting 5"));
+    assert!(
+        piped_output(&watch).starts_with("overall progress: 0 out of 0 tasks|verify: Waiting 5")
+    );
     watch.step(0, &replicated(21, &[]));
-    assert_eq!(watch.tasks.len(), 0);
+    assert_eq!(watch.task_lines.len(), 0);
 }
 
 #[test]
 fn a_global_service_waits_for_its_nodes() {
-    let mut seen = Seen::default();
-    seen.service.spec.mode = ServiceMode { global: Some(Empty {}), ..ServiceMode::default() };
+    let mut snapshot = ServiceSnapshot::default();
+    snapshot.service.spec.mode = ServiceMode { global: Some(Empty {}), ..ServiceMode::default() };
     let mut watch = Watch::new("svc");
-    assert_eq!(watch.step(0, &seen), None);
-    assert_eq!(piped(&watch), "overall progress: waiting for new tasks");
+    assert_eq!(watch.step(0, &snapshot), None);
+    assert_eq!(piped_output(&watch), "overall progress: waiting for new tasks");
     for node in ["aaaaaaaaaaaaaaaa", "bbbbbbbbbbbbbbbb"] {
         let mut task = Task { node_id: node.to_owned(), ..Task::default() };
         "running".clone_into(&mut task.desired_state);
         "running".clone_into(&mut task.status.state);
-        seen.tasks.push(task);
+        snapshot.tasks.push(task);
     }
     let mut down = Node { id: "bbbbbbbbbbbbbbbb".to_owned(), ..Node::default() };
     "down".clone_into(&mut down.status.state);
-    seen.nodes.push(down);
-    watch.step(0, &seen);
+    snapshot.nodes.push(down);
+    watch.step(0, &snapshot);
     assert!(watch.lines(true, 80)[0].ends_with("1 out of 1 tasks"));
     assert!(watch.lines(true, 80)[1].starts_with("aaaaaaaaaaaa: running "));
 }
@@ -157,24 +165,27 @@ fn a_global_service_waits_for_its_nodes() {
 #[test]
 fn update_status_determines_the_outcome() {
     let status = |state: &str, message: &str| {
-        let mut seen = replicated(1, &["running"]);
-        seen.service.update_status = Some(UpdateStatus {
+        let mut snapshot = replicated(1, &["running"]);
+        snapshot.service.update_status = Some(UpdateStatus {
             state: state.to_owned(),
             message: message.to_owned(),
             ..UpdateStatus::default()
         });
-        seen
+        snapshot
     };
     let mut watch = Watch::new("svc");
     assert_eq!(watch.step(0, &status("completed", "")), None, "status of an earlier update");
     assert_eq!(watch.step(0, &status("updating", "")), None);
-    assert_eq!(watch.step(0, &status("completed", "")), Some(End::Converged));
+    assert_eq!(watch.step(0, &status("completed", "")), Some(WaitOutcome::Converged));
     let mut watch = Watch::new("svc");
-    let why = "service update paused: task x failed".to_owned();
-    assert_eq!(watch.step(0, &status("paused", "task x failed")), Some(End::Failed(why)));
+    let reason = "service update paused: task x failed".to_owned();
+    assert_eq!(
+        watch.step(0, &status("paused", "task x failed")),
+        Some(WaitOutcome::Failed(reason))
+    );
     let mut watch = Watch::new("svc");
     watch.step(0, &status("rollback_started", "manually requested rollback"));
-    let text = piped(&watch);
+    let text = piped_output(&watch);
     assert!(
         text.starts_with("rollback: manually requested rollback|overall progress: rolling back")
     );
@@ -182,55 +193,55 @@ fn update_status_determines_the_outcome() {
 
 #[test]
 fn creation_times_are_compared_numerically() {
-    let mut seen = replicated(1, &["pending", "pending"]);
+    let mut snapshot = replicated(1, &["pending", "pending"]);
     for (task, (created, error)) in
-        seen.tasks.iter_mut().zip([("00.51Z", "newer"), ("00.5Z", "older")])
+        snapshot.tasks.iter_mut().zip([("00.51Z", "newer"), ("00.5Z", "older")])
     {
         task.slot = 1;
         task.created_at = format!("2026-11-22T10:00:{created}");
         error.clone_into(&mut task.status.err);
     }
     let mut watch = Watch::new("svc");
-    watch.step(0, &seen);
-    assert!(piped(&watch).contains("1/1: newer"), "{}", piped(&watch));
+    watch.step(0, &snapshot);
+    assert!(piped_output(&watch).contains("1/1: newer"), "{}", piped_output(&watch));
 }
 
 #[test]
 fn a_quiet_wait_reports_each_new_error_once() {
-    let mut seen = replicated(3, &["error old", "preparing", "pending"]);
-    "db".clone_into(&mut seen.service.spec.name);
-    for task in &mut seen.tasks {
+    let mut snapshot = replicated(3, &["error old", "preparing", "pending"]);
+    "db".clone_into(&mut snapshot.service.spec.name);
+    for task in &mut snapshot.tasks {
         task.id = task.slot.to_string();
     }
-    "shutdown".clone_into(&mut seen.tasks[0].desired_state);
-    "no suitable node".clone_into(&mut seen.tasks[2].status.err);
+    "shutdown".clone_into(&mut snapshot.tasks[0].desired_state);
+    "no suitable node".clone_into(&mut snapshot.tasks[2].status.err);
     let (mut quiet, mut verbose) = (Watch::new("db"), Watch::new("db"));
-    let mut messages = |now, seen: &Seen| {
-        assert_eq!((quiet.step(now, seen), verbose.step(now, seen)), (None, None));
+    let mut messages = |now, snapshot: &ServiceSnapshot| {
+        assert_eq!((quiet.step(now, snapshot), verbose.step(now, snapshot)), (None, None));
         assert_eq!(verbose.take_messages(false), [""; 0], "the progress lines show them");
         quiet.take_messages(true)
     };
-    assert_eq!(messages(0, &seen), [""; 0]);
-    "rejected".clone_into(&mut seen.tasks[1].status.state);
-    "disk is full".clone_into(&mut seen.tasks[1].status.err);
-    assert_eq!(messages(200, &seen), ["task db.2 was rejected: disk is full"]);
-    assert_eq!(messages(2_000, &seen), ["task db.3 is pending: no suitable node"]);
-    assert_eq!(messages(9_000, &seen), [""; 0]);
+    assert_eq!(messages(0, &snapshot), [""; 0]);
+    "rejected".clone_into(&mut snapshot.tasks[1].status.state);
+    "disk is full".clone_into(&mut snapshot.tasks[1].status.err);
+    assert_eq!(messages(200, &snapshot), ["task db.2 was rejected: disk is full"]);
+    assert_eq!(messages(2_000, &snapshot), ["task db.3 is pending: no suitable node"]);
+    assert_eq!(messages(9_000, &snapshot), [""; 0]);
 }
 
 #[test]
 fn a_rollback_reports_the_failure_that_caused_it() {
-    let mut seen = replicated(1, &["running"]);
-    "db".clone_into(&mut seen.service.spec.name);
-    seen.failed = replicated(1, &["error bad\x1b"]).tasks.pop();
-    seen.service.update_status = Some(UpdateStatus {
+    let mut snapshot = replicated(1, &["running"]);
+    "db".clone_into(&mut snapshot.service.spec.name);
+    snapshot.failed = replicated(1, &["error bad\x1b"]).tasks.pop();
+    snapshot.service.update_status = Some(UpdateStatus {
         state: "rollback_started".to_owned(),
         message: "update rolled back".to_owned(),
         ..UpdateStatus::default()
     });
     let mut watch = Watch::new("db");
     for expected in [&[r"task db.1 was rejected: bad\u001b"][..], &[]] {
-        watch.step(0, &seen);
+        watch.step(0, &snapshot);
         assert_eq!(watch.take_messages(false), expected);
     }
 }

@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cli::CliError;
 use crate::cli::client::Client;
-use crate::cli::query::{Filters, node_reference};
+use crate::cli::query::{Filters, resolve_node};
 use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::Labels;
 use crate::model::engine::network::NetworkResource;
@@ -27,7 +27,7 @@ impl Cluster {
     pub(super) fn fetch(client: &Client) -> Result<Self, CliError> {
         Ok(Self {
             nodes: client.get("/nodes")?,
-            local_node: node_reference(client, "self")?,
+            local_node: resolve_node(client, "self")?,
             services: client.get("/services")?,
             networks: client.get("/networks")?,
             volumes: client.get::<ClusterVolumeList>("/skep/volumes")?.volumes,
@@ -67,5 +67,5 @@ pub(super) fn list<T: DeserializeOwned>(
     path: &str,
     stack: &str,
 ) -> Result<Vec<T>, CliError> {
-    client.get(&Filters::default().with("label", &label_filter(stack)).on(path)?)
+    client.get(&Filters::default().with("label", &label_filter(stack)).append_to(path)?)
 }

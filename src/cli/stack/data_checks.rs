@@ -25,10 +25,10 @@ pub(super) fn check(
     for service in services {
         if service.eligible_nodes.is_empty() {
             let message = "no node satisfies the constraints, so the service will wait";
-            service.wanted.origin.warning(diagnostics, message);
+            service.desired.origin.warning(diagnostics, message);
             continue;
         }
-        for volume in local_volumes(&service.wanted.spec) {
+        for volume in local_volumes(&service.desired.spec) {
             check_copies(service, &volume, external.contains(&volume), cluster, diagnostics);
             check_sharing(service, &volume, services, diagnostics);
         }
@@ -50,7 +50,7 @@ fn check_copies(
     let lacks = |node: &&String| copies().all(|copy| copy.node_id != **node);
     let lacking = service.eligible_nodes.iter().filter(lacks);
     let lacking: Vec<&str> = lacking.map(|node| cluster.node_name(node)).collect();
-    let (origin, nodes) = (&service.wanted.origin, lacking.join(", "));
+    let (origin, nodes) = (&service.desired.origin, lacking.join(", "));
     if lacking.len() == service.eligible_nodes.len() && (is_external || service.is_pinned) {
         let message = format!(
             "volume {volume} is on {}, but the service must run on {nodes}: deploy on the node with \
@@ -58,7 +58,7 @@ fn check_copies(
             copy.node_name
         );
         origin.error(diagnostics, message);
-    } else if is_external && !lacking.is_empty() && task_count(&service.wanted.spec) != Some(1) {
+    } else if is_external && !lacking.is_empty() && task_count(&service.desired.spec) != Some(1) {
         origin.warning(diagnostics, format!("tasks on {nodes} will get an empty volume {volume}"));
     }
 }
@@ -70,32 +70,32 @@ fn check_sharing(
     all: &[ServicePlan],
     diagnostics: &mut Diagnostics,
 ) {
-    if service.eligible_nodes.len() < 2 || task_count(&service.wanted.spec) <= Some(1) {
+    if service.eligible_nodes.len() < 2 || task_count(&service.desired.spec) <= Some(1) {
         return;
     }
     let mut others = all.iter().filter(|other| other.name() != service.name());
-    if let Some(other) = others.find(|it| local_volumes(&it.wanted.spec).contains(volume)) {
+    if let Some(other) = others.find(|it| local_volumes(&it.desired.spec).contains(volume)) {
         let message = format!(
             "each node has its own volume {volume}, so replicas on different nodes do not share it \
              with {}: constrain both to one node, or use NFS",
             other.name()
         );
-        service.wanted.origin.warning(diagnostics, message);
+        service.desired.origin.warning(diagnostics, message);
     }
 }
 
 fn check_absolute_binds(service: &ServicePlan, cluster: &Cluster, diagnostics: &mut Diagnostics) {
-    let wanted = &service.wanted;
+    let desired = &service.desired;
     let is_unconstrained = service.eligible_nodes.len() == cluster.nodes.len();
-    let is_global = task_count(&wanted.spec).is_none();
-    if is_global || !is_unconstrained || cluster.nodes.len() < 2 || wanted.shared_binds {
+    let is_global = task_count(&desired.spec).is_none();
+    if is_global || !is_unconstrained || cluster.nodes.len() < 2 || desired.shared_binds {
         return;
     }
-    for mount in mounts(&wanted.spec).iter().filter(|mount| mount.r#type == "bind") {
+    for mount in mounts(&desired.spec).iter().filter(|mount| mount.r#type == "bind") {
         let source = &mount.source;
         let is_below = |paths: &[&str]| paths.iter().any(|it| Path::new(source).starts_with(it));
         let is_created = mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint);
-        let is_relative = wanted.local_paths.iter().any(|path| path == Path::new(source));
+        let is_relative = desired.local_paths.iter().any(|path| path == Path::new(source));
         let message = if is_relative || source == "/" || is_below(&SYSTEM_PATHS) {
             continue;
         } else if !mount.read_only {
@@ -111,6 +111,6 @@ fn check_absolute_binds(service: &ServicePlan, cluster: &Cluster, diagnostics: &
         } else {
             continue;
         };
-        wanted.origin.warning(diagnostics, message);
+        desired.origin.warning(diagnostics, message);
     }
 }

@@ -30,19 +30,19 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
     let (stack, diagnostics) = translate(&project, &HostFiles);
     load::report(diagnostics)?;
     let mut plan = Plan::new(ctx, stack, args)?;
-    plan.notes.iter().try_for_each(|note| ctx.line(note))?;
+    plan.notes.iter().try_for_each(|note| ctx.print_line(note))?;
     if args.dry_run {
-        return plan.describe().iter().try_for_each(|line| ctx.line(line));
+        return plan.describe().iter().try_for_each(|line| ctx.print_line(line));
     }
     for network in &plan.networks {
-        ctx.line(&format!("Creating network {}", network.name))?;
+        ctx.print_line(&format!("Creating network {}", network.name))?;
         let created = ctx.client.post("/networks/create", network);
         created.map_err(failed_to("create", "network", &network.name))?;
     }
     let secrets = write_payloads(ctx, &plan.secrets)?;
     let configs = write_payloads(ctx, &plan.configs)?;
     for service in &mut plan.services {
-        let container = container(&mut service.wanted.spec);
+        let container = container(&mut service.desired.spec);
         for secret in &mut container.secrets {
             secrets.get(&secret.secret_name).inspect(|id| secret.secret_id.clone_from(id));
         }
@@ -68,12 +68,12 @@ fn write_payloads(
     let kind = plan.kind;
     let mut ids = BTreeMap::new();
     for spec in &plan.create {
-        ctx.line(&format!("Creating {kind} {}", spec.name))?;
-        let created = ctx.client.post_for::<Created>(&format!("/{kind}s/create"), spec);
+        ctx.print_line(&format!("Creating {kind} {}", spec.name))?;
+        let created = ctx.client.post_json::<Created>(&format!("/{kind}s/create"), spec);
         ids.insert(spec.name.clone(), created.map_err(failed_to("create", kind, &spec.name))?.id);
     }
     for payload in &plan.relabel {
-        ctx.line(&format!("Updating {kind} {}", payload.spec.name))?;
+        ctx.print_line(&format!("Updating {kind} {}", payload.spec.name))?;
         let path = format!("/{kind}s/{}/update?version={}", payload.id, payload.version.index);
         ctx.client.post(&path, &payload.spec).map_err(failed_to(
             "update",
@@ -86,8 +86,10 @@ fn write_payloads(
 
 /// Adds the object, and the way to continue, to the error of a write.
 pub(super) fn failed_to(verb: &str, kind: &str, name: &str) -> impl FnOnce(CliError) -> CliError {
-    let what = format!("failed to {verb} {kind} {name}");
+    let operation = format!("failed to {verb} {kind} {name}");
     move |error| {
-        plain(format!("{what}: {error}\nFix the cause, and deploy again to complete the stack."))
+        plain(format!(
+            "{operation}: {error}\nFix the cause, and deploy again to complete the stack."
+        ))
     }
 }

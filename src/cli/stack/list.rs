@@ -9,7 +9,7 @@ use crate::cli::context::Context;
 use crate::cli::error::plain;
 use crate::cli::format::{Listing, Row, row};
 use crate::cli::query::Filters;
-use crate::cli::table::natural;
+use crate::cli::table::natural_cmp;
 use crate::cli::{CliError, service};
 use crate::model::engine::service::Service;
 
@@ -26,7 +26,7 @@ pub(super) fn stacks(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
         *counts.entry(stack).or_default() += 1;
     }
     let mut counts: Vec<_> = counts.into_iter().collect();
-    counts.sort_by(|a, b| natural(a.0, b.0));
+    counts.sort_by(|a, b| natural_cmp(a.0, b.0));
     let line = |(name, count): (&str, usize)| {
         row([("Name", name.to_owned()), ("Services", count.to_string())])
     };
@@ -36,9 +36,9 @@ pub(super) fn stacks(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
 
 pub(super) fn services(args: &Services, ctx: &mut Context) -> Result<(), CliError> {
     let filters = Filters::new(&args.filter).with("label", &cluster::label_filter(&args.stack));
-    let services: Vec<Service> = ctx.client.get(&filters.on("/services?status=true")?)?;
+    let services: Vec<Service> = ctx.client.get(&filters.append_to("/services?status=true")?)?;
     if services.is_empty() {
-        return ctx.error(&format!("Nothing found in stack: {}", args.stack));
+        return ctx.print_error(&format!("Nothing found in stack: {}", args.stack));
     }
     service::ls::print(ctx, services, args.format.as_deref(), args.quiet)
 }

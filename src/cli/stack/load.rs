@@ -54,7 +54,7 @@ pub fn load(options: &LoadOptions) -> Result<Project, CliError> {
     let files: Vec<String> = files.map(str::to_owned).collect();
     let standard_input = match files.iter().filter(|file| *file == STANDARD_INPUT).count() {
         0 => None,
-        1 => Some(read_limited(io::stdin(), limits::FILE_BYTES).map_err(CliError::Input)?),
+        1 => Some(read_limited(io::stdin(), limits::FILE_BYTES_MAX).map_err(CliError::Input)?),
         _ => return Err(plain("standard input can be read only once: give \"-c -\" once")),
     };
     let working_directory = std::env::current_dir()
@@ -80,14 +80,14 @@ pub fn load(options: &LoadOptions) -> Result<Project, CliError> {
 
 /// Prints the warnings to standard error, and returns the errors as one.
 pub fn report(diagnostics: Diagnostics) -> Result<(), CliError> {
-    for line in lines(&diagnostics.warnings, "warnings") {
+    for line in format_diagnostics(&diagnostics.warnings, "warnings") {
         error_line(&format!("WARNING: {line}"))?;
     }
-    let errors = lines(&diagnostics.errors, "errors");
+    let errors = format_diagnostics(&diagnostics.errors, "errors");
     if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
 }
 
-fn lines(diagnostics: &[Diagnostic], noun: &str) -> Vec<String> {
+fn format_diagnostics(diagnostics: &[Diagnostic], noun: &str) -> Vec<String> {
     let line = |diagnostic: &Diagnostic| {
         let mut text = diagnostic.to_string();
         if text.len() > LINE_BYTES_MAX {
@@ -95,9 +95,9 @@ fn lines(diagnostics: &[Diagnostic], noun: &str) -> Vec<String> {
         }
         escape::single_line(&text).into_owned()
     };
-    let mut lines: Vec<String> = diagnostics.iter().take(PRINTED_MAX).map(line).collect();
+    let mut formatted: Vec<String> = diagnostics.iter().take(PRINTED_MAX).map(line).collect();
     if diagnostics.len() > PRINTED_MAX {
-        lines.push(format!("only the first {PRINTED_MAX} {noun} are shown"));
+        formatted.push(format!("only the first {PRINTED_MAX} {noun} are shown"));
     }
-    lines
+    formatted
 }

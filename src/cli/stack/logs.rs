@@ -10,7 +10,8 @@ use crate::cli::{CliError, service};
 use crate::model::engine::service::Service;
 
 pub(super) fn run(args: Logs, ctx: &mut Context) -> Result<(), CliError> {
-    let Logs { follow, no_task_ids, raw, since, tail, timestamps, stack, services: named } = args;
+    let Logs { follow, no_task_ids, raw, since, tail, timestamps, stack, services: requested } =
+        args;
     let services: Vec<Service> = cluster::list(&ctx.client, "/services", &stack)?;
     if services.is_empty() {
         return Err(plain(format!("nothing found in stack: {stack}")));
@@ -19,11 +20,12 @@ pub(super) fn run(args: Logs, ctx: &mut Context) -> Result<(), CliError> {
     let short_names =
         services.iter().map(|it| it.spec.name.strip_prefix(&prefix).unwrap_or(&it.spec.name));
     let mut ids = Vec::new();
-    for name in &named {
+    for name in &requested {
         let mut all = services.iter().zip(short_names.clone());
         let Some((service, _)) = all.find(|(it, short)| short == name || it.spec.name == *name)
         else {
-            let hint = nearest(name, short_names).map(|near| format!(" (did you mean {near}?)"));
+            let hint = nearest(name, short_names)
+                .map(|suggestion| format!(" (did you mean {suggestion}?)"));
             return Err(plain(format!(
                 "stack {stack} has no service {name}{}",
                 hint.unwrap_or_default()
@@ -31,7 +33,7 @@ pub(super) fn run(args: Logs, ctx: &mut Context) -> Result<(), CliError> {
         };
         ids.push(service.id.as_str());
     }
-    if named.is_empty() {
+    if requested.is_empty() {
         ids.extend(services.iter().map(|service| service.id.as_str()));
     }
     let options = ServiceLogs {

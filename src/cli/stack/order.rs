@@ -24,22 +24,22 @@ pub(super) fn check_ports(
         }
     }
     for service in services {
-        let ports = service.wanted.spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
+        let ports = service.desired.spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
         let mut reported = BTreeSet::new();
         for port in ports.filter(|port| port.published_port != 0) {
             let others = holders.entry(port.published_port).or_default();
-            let name = &service.wanted.spec.name;
+            let name = &service.desired.spec.name;
             for (other, _, is_planned) in
-                others.iter().filter(|it| it.0 != *name && conflict(port, &it.1))
+                others.iter().filter(|it| it.0 != *name && ports_conflict(port, &it.1))
             {
                 if !is_planned && in_file.contains(other) {
-                    service.after.insert(other.clone());
+                    service.port_predecessors.insert(other.clone());
                 } else if reported.insert(other.clone()) {
                     let (number, protocol) = (port.published_port, &port.protocol);
                     let message = format!(
                         "port {number}/{protocol} is also published by service {other}: change one"
                     );
-                    service.wanted.origin.error(diagnostics, message);
+                    service.desired.origin.error(diagnostics, message);
                 }
             }
             others.push((name.clone(), port.clone(), true));
@@ -48,13 +48,14 @@ pub(super) fn check_ports(
 }
 
 /// Whether the manager refuses two services with these ports of the same number.
-fn conflict(a: &PortConfig, b: &PortConfig) -> bool {
+fn ports_conflict(a: &PortConfig, b: &PortConfig) -> bool {
     let address =
         |it: &PortConfig| it.host_ip.parse::<IpAddr>().ok().filter(|it| !it.is_unspecified());
-    let on_addresses = address(a).zip(address(b)).is_some_and(|(a, b)| a != b);
-    let on_links = !a.interface.is_empty() && !b.interface.is_empty() && a.interface != b.interface;
+    let addresses_differ = address(a).zip(address(b)).is_some_and(|(a, b)| a != b);
+    let interfaces_differ =
+        !a.interface.is_empty() && !b.interface.is_empty() && a.interface != b.interface;
     let both_host = a.publish_mode == "host" && b.publish_mode == "host";
-    a.protocol == b.protocol && !on_addresses && !on_links && !both_host
+    a.protocol == b.protocol && !addresses_differ && !interfaces_differ && !both_host
 }
 
 /// Sorts `services` so that each follows those that it waits for.
@@ -67,20 +68,22 @@ pub(super) fn sort(
     while !services.is_empty() {
         let before = sorted.len();
         sorted.extend(services.extract_if(.., |service| {
-            let dependencies = service.wanted.depends_on.iter().map(|it| &it.service);
-            let is_free = !dependencies.chain(&service.after).any(|name| waiting.contains(name));
-            is_free && waiting.remove(service.name())
+            let dependencies = service.desired.depends_on.iter().map(|it| &it.service);
+            let is_unblocked =
+                !dependencies.chain(&service.port_predecessors).any(|name| waiting.contains(name));
+            is_unblocked && waiting.remove(service.name())
         }));
         if sorted.len() == before {
             // The loader has refused cycles of `depends_on` alone.
-            let service = services.iter().find(|it| !it.after.is_empty()).unwrap_or(&services[0]);
-            let others: Vec<&str> = service.after.iter().map(String::as_str).collect();
+            let service =
+                services.iter().find(|it| !it.port_predecessors.is_empty()).unwrap_or(&services[0]);
+            let others: Vec<&str> = service.port_predecessors.iter().map(String::as_str).collect();
             let message = format!(
                 "the service takes a port from {}, which has to wait for it in turn: remove the \
                  port in one deploy, and add it in the next",
                 others.join(", ")
             );
-            service.wanted.origin.error(diagnostics, message);
+            service.desired.origin.error(diagnostics, message);
             break;
         }
     }
@@ -111,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_port_is_released_before_it_is_taken() {
-        for (existing, wanted, expected) in [
+        for (existing, desired, expected) in [
             ("a=80 b=81", "a=80 b=81", "a b"),
             ("a=81 b=80", "a=80 b=82", "b a"),
             ("other=80,127.0.0.1", "a=80,127.0.0.2", "a"),
@@ -122,10 +125,10 @@ mod tests {
             let existing: Vec<Service> = existing.split(' ').map(service).collect();
             let plan = |text| {
                 let mut plan = ServicePlan::default();
-                plan.wanted.spec = service(text).spec;
+                plan.desired.spec = service(text).spec;
                 plan
             };
-            let mut plans: Vec<ServicePlan> = wanted.split(' ').map(plan).collect();
+            let mut plans: Vec<ServicePlan> = desired.split(' ').map(plan).collect();
             let mut diagnostics = Diagnostics::default();
             check_ports(&mut plans, &existing.iter().collect::<Vec<_>>(), &mut diagnostics);
             let sorted = sort(plans, &mut diagnostics);
@@ -134,7 +137,7 @@ mod tests {
                     let names: Vec<&str> = sorted.iter().map(ServicePlan::name).collect();
                     assert_eq!(names.join(" "), expected);
                 }
-                [error] => assert!(error.message.starts_with(expected), "{wanted}: {error}"),
+                [error] => assert!(error.message.starts_with(expected), "{desired}: {error}"),
                 errors => panic!("{errors:?}"),
             }
         }

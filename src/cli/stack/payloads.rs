@@ -21,7 +21,7 @@ use crate::model::payload::NAME_CHARS_MAX;
 const LABEL_VERSION_OF: &str = "skep.stack.version-of";
 
 /// Stands for the ID of an object until the deploy has created it.
-const NEW_ID: &str = "0000000000000000000000000";
+const PLACEHOLDER_ID: &str = "0000000000000000000000000";
 
 /// The changes to the objects of one kind.
 #[derive(Default)]
@@ -40,39 +40,39 @@ impl PayloadPlan {
     pub(super) fn new(
         client: &Client,
         kind: &'static str,
-        wanted: &[Wanted],
+        desired: &[Wanted],
         diagnostics: &mut Diagnostics,
     ) -> Result<Self, CliError> {
         let mut plan = Self { kind, ..Self::default() };
-        if wanted.is_empty() {
+        if desired.is_empty() {
             return Ok(plan);
         }
         let existing: Vec<Payload> = client.get(&format!("/{kind}s"))?;
-        for wanted in wanted {
-            let name = &wanted.name;
-            match (&wanted.data, existing.iter().find(|it| it.spec.name == *name)) {
-                (Some(_), _) if plan.versions.contains_key(name) => wanted.origin.error(
+        for desired in desired {
+            let name = &desired.name;
+            match (&desired.data, existing.iter().find(|it| it.spec.name == *name)) {
+                (Some(_), _) if plan.versions.contains_key(name) => desired.origin.error(
                     diagnostics,
                     format!("another {kind} in the file is also named {name:?}: rename one"),
                 ),
                 (Some(data), first) => {
-                    let version = plan.add(client, wanted, data, &existing)?;
-                    if version != *name && first.is_some_and(|first| is_shared(wanted, first)) {
+                    let version = plan.add(client, desired, data, &existing)?;
+                    if version != *name && first.is_some_and(|first| is_shared(desired, first)) {
                         let message = format!(
                             "this stack uses the changed content as {version}; other users of \
                              {kind} {name} keep the old content"
                         );
-                        wanted.origin.warning(diagnostics, message);
+                        desired.origin.warning(diagnostics, message);
                     }
                 }
-                (None, Some(found)) => plan.choose(name, name, &found.id),
+                (None, Some(found)) => plan.select_version(name, name, &found.id),
                 (None, None) => {
                     let message = format!(
                         "the external {kind} {name:?} does not exist: create it with \
                          'skep {kind} create {name} FILE'"
                     );
-                    wanted.origin.error(diagnostics, message);
-                    plan.choose(name, name, NEW_ID);
+                    desired.origin.error(diagnostics, message);
+                    plan.select_version(name, name, PLACEHOLDER_ID);
                 }
             }
         }
@@ -83,46 +83,46 @@ impl PayloadPlan {
     fn add(
         &mut self,
         client: &Client,
-        wanted: &Wanted,
+        desired: &Wanted,
         data: &[u8],
         existing: &[Payload],
     ) -> Result<String, CliError> {
         let mut spec = PayloadSpec {
-            name: wanted.name.clone(),
-            labels: wanted.labels.clone(),
+            name: desired.name.clone(),
+            labels: desired.labels.clone(),
             data: base64::encode(data),
             driver: None,
-            templating: wanted
+            templating: desired
                 .templating
                 .then(|| Driver { name: "golang".into(), ..<_>::default() }),
         };
-        let is_own = |it: &Payload| stack_of(&it.spec.labels) == stack_of(&wanted.labels);
+        let is_in_stack = |it: &Payload| stack_of(&it.spec.labels) == stack_of(&desired.labels);
         let is_version = |it: &&Payload| match it.spec.labels.get(LABEL_VERSION_OF) {
-            Some(first) => *first == wanted.name && is_own(it),
-            None => it.spec.name == wanted.name,
+            Some(first) => *first == desired.name && is_in_stack(it),
+            None => it.spec.name == desired.name,
         };
         let versions: Vec<&Payload> = existing.iter().filter(is_version).collect();
         let mut current = None;
         for version in &versions {
             if current.is_none() && self.has_content(client, version, &spec)? {
                 current = Some(*version);
-            } else if is_own(version) && !is_shared(wanted, version) {
+            } else if is_in_stack(version) && !is_shared(desired, version) {
                 let (name, id) = (version.spec.name.clone(), version.id.clone());
                 self.superseded.push(Removal { kind: self.kind, name, id });
             }
         }
         spec.name = match current {
             Some(current) => current.spec.name.clone(),
-            None => next_name(&wanted.name, &versions, existing),
+            None => next_name(&desired.name, &versions, existing),
         };
-        if spec.name != wanted.name {
-            spec.labels.insert(LABEL_VERSION_OF.to_owned(), wanted.name.clone());
+        if spec.name != desired.name {
+            spec.labels.insert(LABEL_VERSION_OF.to_owned(), desired.name.clone());
         }
-        self.choose(&wanted.name, &spec.name, current.map_or(NEW_ID, |it| &it.id));
+        self.select_version(&desired.name, &spec.name, current.map_or(PLACEHOLDER_ID, |it| &it.id));
         let name = spec.name.clone();
         match current {
             None => self.create.push(spec),
-            Some(current) if is_own(current) && current.spec.labels != spec.labels => {
+            Some(current) if is_in_stack(current) && current.spec.labels != spec.labels => {
                 let spec = PayloadSpec { labels: spec.labels, ..current.spec.clone() };
                 self.relabel.push(Payload { spec, ..current.clone() });
             }
@@ -134,18 +134,18 @@ impl PayloadPlan {
     fn has_content(
         &self,
         client: &Client,
-        of: &Payload,
+        stored: &Payload,
         spec: &PayloadSpec,
     ) -> Result<bool, CliError> {
         if self.kind == "config" {
-            let same_templating = of.spec.templating.is_some() == spec.templating.is_some();
-            return Ok(of.spec.data == spec.data && same_templating);
+            let same_templating = stored.spec.templating.is_some() == spec.templating.is_some();
+            return Ok(stored.spec.data == spec.data && same_templating);
         }
-        let path = format!("/skep/secrets/{}/compare", of.id);
-        Ok(client.post_for::<PayloadComparison>(&path, spec)?.equal)
+        let path = format!("/skep/secrets/{}/compare", stored.id);
+        Ok(client.post_json::<PayloadComparison>(&path, spec)?.equal)
     }
 
-    fn choose(&mut self, source: &str, name: &str, id: &str) {
+    fn select_version(&mut self, source: &str, name: &str, id: &str) {
         self.versions.insert(source.to_owned(), (name.to_owned(), id.to_owned()));
     }
 
@@ -163,9 +163,9 @@ impl PayloadPlan {
 }
 
 /// Whether other stacks may know `version` by its name, which the file then sets with `name`.
-fn is_shared(wanted: &Wanted, version: &Payload) -> bool {
-    let prefix = format!("{}_", stack_of(&wanted.labels).unwrap_or_default());
-    version.spec.name == wanted.name && !wanted.name.starts_with(&prefix)
+fn is_shared(desired: &Wanted, version: &Payload) -> bool {
+    let prefix = format!("{}_", stack_of(&desired.labels).unwrap_or_default());
+    version.spec.name == desired.name && !desired.name.starts_with(&prefix)
 }
 
 /// The name for the version after `versions`.

@@ -24,7 +24,7 @@ pub(super) fn pin(
 ) -> Vec<String> {
     let mut pins: BTreeMap<usize, (String, String)> = BTreeMap::new();
     for (index, service) in services.iter().enumerate() {
-        if let Some(path) = service.wanted.local_paths.first()
+        if let Some(path) = service.desired.local_paths.first()
             && let Some(node) = node_with_paths(service, cluster, diagnostics)
         {
             pins.insert(index, (node, format!("it mounts {}", path.display())));
@@ -35,14 +35,15 @@ pub(super) fn pin(
         if pinned.is_none() && group.has_common_volume {
             continue;
         }
-        let members: Vec<&ServicePlan> = group.members.iter().map(|at| &services[*at]).collect();
+        let members: Vec<&ServicePlan> =
+            group.members.iter().map(|member_index| &services[*member_index]).collect();
         let Some(node) = node_for_group(&members, &group, pinned, cluster) else {
             let names: Vec<&str> = members.iter().map(|it| it.name()).collect();
             let message = format!(
                 "{} share volumes, but no node suits them all; each node has its own copy of a volume",
                 names.join(", ")
             );
-            members[0].wanted.origin.warning(diagnostics, message);
+            members[0].desired.origin.warning(diagnostics, message);
             continue;
         };
         for index in group.members {
@@ -57,10 +58,10 @@ pub(super) fn pin(
         notes.push(format!("Pinning service {} to node {name}: {reason}", service.name()));
         if cluster.node(&node).is_some_and(|it| it.spec.availability != "active") {
             let message = format!("the service is pinned to {name}, which accepts no new tasks");
-            service.wanted.origin.warning(diagnostics, message);
+            service.desired.origin.warning(diagnostics, message);
         }
         (service.is_pinned, service.eligible_nodes) = (true, vec![node.clone()]);
-        let spec = &mut service.wanted.spec;
+        let spec = &mut service.desired.spec;
         let placement = spec.task_template.placement.get_or_insert_default();
         placement.constraints.push(format!("node.id=={node}"));
         spec.labels.insert(LABEL_NODE.to_owned(), node);
@@ -72,7 +73,7 @@ fn driver_option<'a>(mount: &'a Mount, key: &str) -> Option<&'a String> {
     mount.volume_options.as_ref()?.driver_config.as_ref()?.options.get(key)
 }
 
-fn earlier_pin(service: &ServicePlan) -> Option<&String> {
+fn previous_pin(service: &ServicePlan) -> Option<&String> {
     service.current.as_ref()?.spec.labels.get(LABEL_NODE)
 }
 
@@ -82,8 +83,8 @@ fn node_with_paths(
     cluster: &Cluster,
     diagnostics: &mut Diagnostics,
 ) -> Option<String> {
-    let (origin, paths) = (&service.wanted.origin, &service.wanted.local_paths);
-    if let Some(node) = earlier_pin(service).filter(|it| !service.eligible_nodes.contains(it)) {
+    let (origin, paths) = (&service.desired.origin, &service.desired.local_paths);
+    if let Some(node) = previous_pin(service).filter(|it| !service.eligible_nodes.contains(it)) {
         let problem = cluster.node(node).map_or("was removed", |_| "the constraints exclude");
         let message = format!(
             "the service has its files on node {}, which {problem}: to move it, copy the files and \
@@ -94,7 +95,7 @@ fn node_with_paths(
         origin.error(diagnostics, message);
         return None;
     }
-    if let Some(node) = earlier_pin(service).filter(|it| **it != cluster.local_node) {
+    if let Some(node) = previous_pin(service).filter(|it| **it != cluster.local_node) {
         let current = service.current.iter().flat_map(|current| mounts(&current.spec));
         let sources: Vec<&String> =
             current.map(|mount| driver_option(mount, "device").unwrap_or(&mount.source)).collect();
@@ -148,23 +149,30 @@ pub(super) fn local_volumes(spec: &ServiceSpec) -> BTreeSet<String> {
 /// The groups with at least two services.
 fn volume_groups(services: &[ServicePlan]) -> Vec<Group> {
     // Other services have a copy on each node that runs one of their tasks.
-    let stays = |it: &ServicePlan| {
-        task_count(&it.wanted.spec).is_some_and(|count| count <= 1)
-            || !it.wanted.local_paths.is_empty()
+    let is_single_node = |it: &ServicePlan| {
+        task_count(&it.desired.spec).is_some_and(|count| count <= 1)
+            || !it.desired.local_paths.is_empty()
     };
-    let own = |it| if stays(it) { local_volumes(&it.wanted.spec) } else { BTreeSet::new() };
-    let volumes: Vec<_> = services.iter().map(own).collect();
+    let service_volumes =
+        |it| if is_single_node(it) { local_volumes(&it.desired.spec) } else { BTreeSet::new() };
+    let volumes: Vec<_> = services.iter().map(service_volumes).collect();
     let mut groups: Vec<Group> = Vec::new();
-    for (index, own) in volumes.iter().enumerate().filter(|(_, own)| !own.is_empty()) {
-        let mut group =
-            Group { members: vec![index], volumes: own.clone(), has_common_volume: true };
-        for other in groups.extract_if(.., |other| !other.volumes.is_disjoint(own)) {
+    for (index, service_volumes) in
+        volumes.iter().enumerate().filter(|(_, service_volumes)| !service_volumes.is_empty())
+    {
+        let mut group = Group {
+            members: vec![index],
+            volumes: service_volumes.clone(),
+            has_common_volume: true,
+        };
+        for other in groups.extract_if(.., |other| !other.volumes.is_disjoint(service_volumes)) {
             group.members.extend(other.members);
             group.volumes.extend(other.volumes);
         }
         group.members.sort_unstable();
-        let is_common = |name| group.members.iter().all(|at| volumes[*at].contains(name));
-        group.has_common_volume = own.iter().any(is_common);
+        let is_common =
+            |name| group.members.iter().all(|member_index| volumes[*member_index].contains(name));
+        group.has_common_volume = service_volumes.iter().any(is_common);
         groups.push(group);
     }
     groups.retain(|group| group.members.len() > 1);
@@ -184,24 +192,24 @@ fn node_for_group(
     let is_claimed = |name: &str| copies().any(|copy| copy.name == name && copy.claimed);
     let has_data = |node: &str| {
         copies().all(|copy| {
-            let mut here = copies().filter(|it| it.name == copy.name && it.node_id == node);
-            here.any(|it| it.claimed || !is_claimed(&it.name))
+            let mut on_node = copies().filter(|it| it.name == copy.name && it.node_id == node);
+            on_node.any(|it| it.claimed || !is_claimed(&it.name))
         })
     };
-    let suits = |node: &String| {
+    let is_suitable = |node: &String| {
         has_data(node) && members.iter().all(|member| member.eligible_nodes.contains(node))
     };
     if pinned.is_some() {
-        return pinned.filter(suits);
+        return pinned.filter(is_suitable);
     }
-    let earlier = members.iter().filter_map(|member| earlier_pin(member));
+    let previous = members.iter().filter_map(|member| previous_pin(member));
     let is_usable = |id: &&String| {
         cluster
             .node(id)
             .is_some_and(|it| it.spec.availability == "active" && it.status.state == "ready")
     };
     let all = || std::iter::once(&cluster.local_node).chain(cluster.nodes.iter().map(|it| &it.id));
-    earlier.chain(all().filter(is_usable)).chain(all()).find(|node| suits(node)).cloned()
+    previous.chain(all().filter(is_usable)).chain(all()).find(|node| is_suitable(node)).cloned()
 }
 
 #[cfg(test)]

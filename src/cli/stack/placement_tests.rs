@@ -33,26 +33,26 @@ fn cluster(claims: &str) -> Cluster {
 
 /// Words: a volume (`ext` is external), `./relative`, `/absolute[:ro]`, `only:NODE`, `replicas:N`,
 /// and `was:NODE:PATH` for an earlier pin.
-fn service(words: &str) -> ServicePlan {
+fn service(description: &str) -> ServicePlan {
     let eligible_nodes = ["here", "n2", "n3"].map(str::to_owned).into();
     let mut plan = ServicePlan { eligible_nodes, ..ServicePlan::default() };
-    words.clone_into(&mut plan.wanted.spec.name);
-    plan.wanted.spec.mode.replicated = Some(ReplicatedService { replicas: Some(1) });
+    description.clone_into(&mut plan.desired.spec.name);
+    plan.desired.spec.mode.replicated = Some(ReplicatedService { replicas: Some(1) });
     let add = |spec: &mut ServiceSpec, source: &str| {
         let kind = if source.contains('/') { "bind" } else { "volume" };
         let mount = Mount { r#type: kind.into(), source: source.into(), ..Mount::default() };
         container(spec).mounts.push(mount);
     };
-    for word in words.split(' ') {
-        match word.split(':').collect::<Vec<_>>()[..] {
+    for token in description.split(' ') {
+        match token.split(':').collect::<Vec<_>>()[..] {
             ["only", node] => plan.eligible_nodes = vec![node.to_owned()],
             ["replicas", count] => {
                 let replicas = count.parse().ok();
-                plan.wanted.spec.mode.replicated = Some(ReplicatedService { replicas });
+                plan.desired.spec.mode.replicated = Some(ReplicatedService { replicas });
             }
             [path, "ro"] => {
-                add(&mut plan.wanted.spec, path);
-                let mount = container(&mut plan.wanted.spec).mounts.last_mut().unwrap();
+                add(&mut plan.desired.spec, path);
+                let mount = container(&mut plan.desired.spec).mounts.last_mut().unwrap();
                 mount.read_only = true;
                 mount.bind_options.get_or_insert_default().create_mountpoint = true;
             }
@@ -62,8 +62,8 @@ fn service(words: &str) -> ServicePlan {
                 add(&mut current.spec, path);
             }
             _ => {
-                add(&mut plan.wanted.spec, word);
-                plan.wanted.local_paths.extend(word.starts_with('.').then(|| word.into()));
+                add(&mut plan.desired.spec, token);
+                plan.desired.local_paths.extend(token.starts_with('.').then(|| token.into()));
             }
         }
     }
@@ -101,7 +101,7 @@ fn services_are_pinned_to_their_data() {
         let notes = pin(&mut plans, &cluster(claims), &mut diagnostics);
         data_checks::check(&plans, &["ext".to_owned()].into(), &cluster(claims), &mut diagnostics);
         let node = |plan: &ServicePlan| {
-            let placement = plan.wanted.spec.task_template.placement.clone().unwrap_or_default();
+            let placement = plan.desired.spec.task_template.placement.clone().unwrap_or_default();
             placement.constraints.first().map_or("-".to_owned(), |it| it.replace("node.id==", ""))
         };
         let found: Vec<String> = plans.iter().map(node).collect();

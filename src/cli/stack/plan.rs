@@ -51,7 +51,7 @@ impl Plan {
         let is_orphan = |it: &Service| {
             stack_of(&it.spec.labels) == Some(&stack.name) && !in_file.contains(&it.spec.name)
         };
-        let (pruned, kept): (Vec<&Service>, Vec<&Service>) =
+        let (pruned, retained): (Vec<&Service>, Vec<&Service>) =
             cluster.services.iter().partition(|it| args.prune && is_orphan(it));
         let mut planner = Planner {
             cluster: &cluster,
@@ -62,23 +62,23 @@ impl Plan {
             lookups: BTreeMap::new(),
         };
         let mut services = Vec::new();
-        for wanted in stack.services {
-            services.extend(planner.plan(ctx, wanted, &mut diagnostics)?);
+        for desired in stack.services {
+            services.extend(planner.plan(ctx, desired, &mut diagnostics)?);
         }
         let mut notes = placement::pin(&mut services, &cluster, &mut diagnostics);
         let external = stack.external_volumes.into_iter().map(|(name, _)| name).collect();
         data_checks::check(&services, &external, &cluster, &mut diagnostics);
-        order::check_ports(&mut services, &kept, &mut diagnostics);
+        order::check_ports(&mut services, &retained, &mut diagnostics);
         let mut services = order::sort(services, &mut diagnostics);
         load::report(diagnostics)?;
         if args.with_registry_auth && services.iter().all(|it| it.registry_auth.is_none()) {
             // Warns that there is no login, with one image as the example.
-            let images = services.iter().map(|it| image_of(&it.wanted.spec));
+            let images = services.iter().map(|it| image_of(&it.desired.spec));
             let image = images.max_by_key(|image| image.matches('/').count());
             registry_auth::requested_header(ctx, image.unwrap_or_default())?;
         }
         add_restarts(&mut services, &Snapshot::fetch(&ctx.client, &stack.name)?);
-        notes.extend(kept.iter().filter(|it| is_orphan(it)).map(|it| {
+        notes.extend(retained.iter().filter(|it| is_orphan(it)).map(|it| {
             format!(
                 "Keeping service {}, which is not in the file: --prune removes it",
                 it.spec.name
@@ -86,7 +86,7 @@ impl Plan {
         }));
         let mut obsolete = Vec::new();
         if args.prune || services.iter().any(ServicePlan::needs_write) {
-            let used = used_payloads(&services, &kept);
+            let used = used_payloads(&services, &retained);
             obsolete = [secrets.obsolete(&used), configs.obsolete(&used)].concat();
         }
         let prune = pruned.into_iter().map(Removal::of_service).collect();
@@ -123,28 +123,29 @@ impl Plan {
 fn add_restarts(services: &mut [ServicePlan], snapshot: &Snapshot) {
     let checksums: BTreeMap<String, u32> = services
         .iter()
-        .map(|it| (it.name().to_owned(), checksum(it.wanted.spec.clone())))
+        .map(|it| (it.name().to_owned(), checksum(it.desired.spec.clone())))
         .collect();
     for service in services {
-        let watched = service.wanted.depends_on.iter().filter(|it| it.restart);
+        let watched = service.desired.depends_on.iter().filter(|it| it.restart);
         let sum =
             watched.filter_map(|it| checksums.get(&it.service).copied()).reduce(u32::wrapping_add);
         let label = sum.map(|sum| format!("{sum:08x}"));
         service
-            .wanted
+            .desired
             .spec
             .labels
             .extend(label.clone().map(|it| (LABEL_DEPENDENCIES.to_owned(), it)));
         let Some(current) = &service.current else { continue };
-        let earlier = current.spec.labels.get(LABEL_DEPENDENCIES);
-        let mut restart = earlier.zip(label.as_ref()).is_some_and(|(earlier, now)| earlier != now);
+        let previous = current.spec.labels.get(LABEL_DEPENDENCIES);
+        let mut restart =
+            previous.zip(label.as_ref()).is_some_and(|(previous, now)| previous != now);
         if !service.needs_write() {
             let is_paused = current.update_status.as_ref().is_some_and(|it| it.state == "paused");
             let has_given_up = progress::has_given_up(current, snapshot);
             service.retry = is_paused || has_given_up;
             restart = has_given_up && !is_paused;
         }
-        let template = &mut service.wanted.spec.task_template;
+        let template = &mut service.desired.spec.task_template;
         if restart && *template == current.spec.task_template {
             template.force_update = template.force_update.wrapping_add(1);
         }
@@ -160,11 +161,11 @@ fn checksum(mut spec: ServiceSpec) -> u32 {
 }
 
 /// The IDs of the secrets and configs in any current or previous spec after the deploy.
-fn used_payloads<'a>(planned: &'a [ServicePlan], kept: &[&'a Service]) -> BTreeSet<&'a str> {
+fn used_payloads<'a>(planned: &'a [ServicePlan], retained: &[&'a Service]) -> BTreeSet<&'a str> {
     let is_changed =
         |name: &str| planned.iter().any(|it| it.name() == name && !it.changed_fields().is_empty());
-    let mut specs: Vec<&ServiceSpec> = planned.iter().map(|it| &it.wanted.spec).collect();
-    for service in kept {
+    let mut specs: Vec<&ServiceSpec> = planned.iter().map(|it| &it.desired.spec).collect();
+    for service in retained {
         specs.push(&service.spec);
         specs.extend(service.previous_spec.iter().filter(|_| !is_changed(&service.spec.name)));
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster;
 use crate::base::escape;
-use crate::cli::age::micros;
+use crate::cli::age::parse_micros;
 use crate::cli::client::Client;
 use crate::cli::query::Filters;
 use crate::cli::{CliError, cause};
@@ -19,10 +19,10 @@ const ATTEMPTS_MAX: usize = 3;
 const RESTART_DELAY_NANOS: i64 = 5_000_000_000;
 
 /// How long a task may wait with an error, such as "no suitable node", before it fails its service.
-const WAIT_MILLIS_MAX: u64 = 15_000;
+const PENDING_TIMEOUT_MILLIS: u64 = 15_000;
 
 /// How long a failed task may be without a successor before it fails its service.
-const SUCCESSOR_MILLIS: u64 = 1_000;
+const REPLACEMENT_TIMEOUT_MILLIS: u64 = 1_000;
 
 /// How long new tasks must run before their service counts as converged.
 const STABLE_MILLIS: u64 = 5_000;
@@ -44,8 +44,8 @@ impl Snapshot {
             filters.clone().with("_up-to-date", "false").with("desired-state", "running");
         Ok(Self {
             services: cluster::list(client, "/services", stack)?,
-            outdated: client.get(&outdated.on("/tasks")?)?,
-            tasks: client.get(&filters.with("_up-to-date", "true").on("/tasks")?)?,
+            outdated: client.get(&outdated.append_to("/tasks")?)?,
+            tasks: client.get(&filters.with("_up-to-date", "true").append_to("/tasks")?)?,
         })
     }
 
@@ -55,7 +55,7 @@ impl Snapshot {
 
     /// A global service wants at least one task, and one on each node that the manager has given
     /// one. `latest` is the newest task of each slot.
-    fn wanted_tasks(&self, service: &Service, latest: &[&Task]) -> u64 {
+    fn desired_tasks(&self, service: &Service, latest: &[&Task]) -> u64 {
         let mode = &service.spec.mode;
         let replicas = mode.replicated.as_ref().and_then(|it| it.replicas);
         let total = mode.replicated_job.as_ref().and_then(|it| it.total_completions);
@@ -75,16 +75,16 @@ impl Snapshot {
             service.spec.mode.global.is_some() || service.spec.mode.global_job.is_some();
         let mut slots: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
         for task in self.tasks.iter().filter(|task| task.service_id == service.id) {
-            let own_run = task.job_iteration.as_ref().map_or(0, |run| run.index);
+            let task_run = task.job_iteration.as_ref().map_or(0, |run| run.index);
             let is_leaving = task.desired_state == "remove"
                 || (task.desired_state == "shutdown" && !has_ended(task));
-            if run.is_none_or(|run| run == own_run) && !is_leaving {
+            if run.is_none_or(|run| run == task_run) && !is_leaving {
                 let node = if is_global { task.node_id.as_str() } else { "" };
                 slots.entry((task.slot, node)).or_default().push(task);
             }
         }
         for tasks in slots.values_mut() {
-            tasks.sort_by_key(|task| (!has_ended(task), micros(&task.created_at)));
+            tasks.sort_by_key(|task| (!has_ended(task), parse_micros(&task.created_at)));
         }
         slots
     }
@@ -111,7 +111,7 @@ pub(super) struct Progress {
     /// This deploy has created or updated the service.
     is_written: bool,
     /// Tasks that had ended before the deploy.
-    history: BTreeSet<String>,
+    preexisting: BTreeSet<String>,
     /// The other tasks of each slot. The manager may delete them before the deploy ends.
     attempts: BTreeMap<(u64, String), BTreeSet<String>>,
     /// When each task, or the service without tasks, was first seen in a state that must not last.
@@ -131,9 +131,10 @@ impl Progress {
     /// Call this before a deploy writes the service. `before` is the state at the deploy's start.
     pub(super) fn new(is_written: bool, service: Option<&Service>, before: &Snapshot) -> Self {
         let tasks =
-            before.tasks.iter().filter(|it| service.is_some_and(|of| of.id == it.service_id));
-        let history = tasks.filter(|task| has_ended(task)).map(|task| task.id.clone()).collect();
-        Self { is_written, history, ..Self::default() }
+            before.tasks.iter().filter(|it| service.is_some_and(|owner| owner.id == it.service_id));
+        let preexisting =
+            tasks.filter(|task| has_ended(task)).map(|task| task.id.clone()).collect();
+        Self { is_written, preexisting, ..Self::default() }
     }
 
     pub(super) const fn satisfies(&self, condition: Condition) -> bool {
@@ -162,19 +163,19 @@ impl Progress {
             may_exit && last_run.is_some_and(|task| task.status.state == "complete")
         };
         let done = slots.values().filter(has_exited).count() as u64;
-        let wanted = snapshot.wanted_tasks(service, &latest);
-        self.completed = done >= wanted;
-        self.ready = running + done >= wanted;
-        self.started = self.started || running + done + count("starting") >= wanted;
+        let desired = snapshot.desired_tasks(service, &latest);
+        self.completed = done >= desired;
+        self.ready = running + done >= desired;
+        self.started = self.started || running + done + count("starting") >= desired;
         self.summary = match (is_job, done) {
-            (true, _) => format!("{done}/{wanted} complete"),
-            (false, 0) => format!("{running}/{wanted} running"),
-            (false, _) => format!("{running}/{wanted} running, {done} exited"),
+            (true, _) => format!("{done}/{desired} complete"),
+            (false, 0) => format!("{running}/{desired} running"),
+            (false, _) => format!("{running}/{desired} running, {done} exited"),
         };
         let waiting = slots.values().find(|it| it.last().is_some_and(|it| !is_settled(it)));
         if let Some(tasks) = waiting.filter(|_| !self.ready) {
             let failed = tasks.iter().rfind(|task| !task.status.err.is_empty());
-            let failed = failed.filter(|task| !self.history.contains(&task.id));
+            let failed = failed.filter(|task| !self.preexisting.contains(&task.id));
             self.summary.push_str(&match (failed, tasks.last()) {
                 (Some(task), _) => format!(", {}", describe(task, service)),
                 (None, task) => format!(", {}", task.map_or("", |task| &task.status.state)),
@@ -185,20 +186,21 @@ impl Progress {
                 slots.iter().find_map(|(slot, tasks)| self.slot_failure(now, *slot, tasks, service))
             });
         }
-        if wanted > 0 && slots.is_empty() {
+        if desired > 0 && slots.is_empty() {
             let since = *self.stuck_since.entry(service.id.clone()).or_insert(now);
-            if now - since >= WAIT_MILLIS_MAX && !snapshot.has_outdated(service) {
+            if now - since >= PENDING_TIMEOUT_MILLIS && !snapshot.has_outdated(service) {
                 self.failure.get_or_insert_with(|| "no node can run the service".to_owned());
             }
         }
         let ids: Vec<String> = latest.iter().map(|task| task.id.clone()).collect();
-        let kept = self.ready_since.take().filter(|(_, earlier)| *earlier == ids);
-        self.ready_since = self.ready.then(|| kept.unwrap_or((now, ids)));
+        let unchanged = self.ready_since.take().filter(|(_, previous)| *previous == ids);
+        self.ready_since = self.ready.then(|| unchanged.unwrap_or((now, ids)));
         let update = service.update_status.as_ref().map_or("", |status| &status.state);
         // The manager has already monitored the tasks of a completed update.
-        let is_proven = self.completed || update == "completed" || (!self.is_written && now == 0);
+        let is_verified = self.completed || update == "completed" || (!self.is_written && now == 0);
         let is_stable = self.ready_since.as_ref().is_some_and(|it| now - it.0 >= STABLE_MILLIS);
-        let is_done = if is_job { self.completed } else { self.ready && (is_proven || is_stable) };
+        let is_done =
+            if is_job { self.completed } else { self.ready && (is_verified || is_stable) };
         self.converged = self.converged || (is_done && (self.completed || update != "updating"));
     }
 
@@ -216,8 +218,9 @@ impl Progress {
         service: &Service,
     ) -> Option<String> {
         let attempts = self.attempts.entry((slot, node.to_owned())).or_default();
-        attempts
-            .extend(tasks.iter().map(|it| it.id.clone()).filter(|it| !self.history.contains(it)));
+        attempts.extend(
+            tasks.iter().map(|it| it.id.clone()).filter(|it| !self.preexisting.contains(it)),
+        );
         let latest = *tasks.last().filter(|_| !self.ready)?;
         if attempts.len() > ATTEMPTS_MAX {
             let failed = tasks.iter().rfind(|task| has_failed(task));
@@ -225,8 +228,8 @@ impl Progress {
             return Some(format!("{cause} ({ATTEMPTS_MAX} attempts)"));
         }
         let limit = match (has_failed(latest), latest.status.err.is_empty()) {
-            (true, _) => SUCCESSOR_MILLIS,
-            (false, false) if !has_ended(latest) => WAIT_MILLIS_MAX,
+            (true, _) => REPLACEMENT_TIMEOUT_MILLIS,
+            (false, false) if !has_ended(latest) => PENDING_TIMEOUT_MILLIS,
             (false, _) => return None,
         };
         let since = *self.stuck_since.entry(latest.id.clone()).or_insert(now);
@@ -243,7 +246,7 @@ pub(super) fn describe(task: &Task, service: &Service) -> String {
     let slot = if task.slot == 0 { String::new() } else { format!(".{}", task.slot) };
     let state = &task.status.state;
     let verb = if state == "failed" { "" } else { "is " };
-    let error = cause::first(&task.status.err);
+    let error = cause::lead_with_cause(&task.status.err);
     format!("task {}{slot} {verb}{state}: {}", service.spec.name, escape::single_line(&error))
 }
 

@@ -14,10 +14,10 @@ fn outcomes(restart: &str, snapshots: &[&str]) -> Vec<String> {
     service.spec.task_template.restart_policy = Some(policy);
     let mut progress = Progress::new(true, None, &Snapshot::default());
     let mut step = |text: &&str| {
-        let (second, words) = text.split_once(": ").unwrap();
+        let (second, tokens) = text.split_once(": ").unwrap();
         let mut snapshot = Snapshot::default();
-        for word in words.split(' ') {
-            let mut parts = word.split('=').map(str::to_owned);
+        for token in tokens.split(' ') {
+            let mut parts = token.split('=').map(str::to_owned);
             let (id, state) = (parts.next().unwrap(), parts.next().unwrap());
             let detail = parts.next().unwrap_or_default();
             if id == "update" {

@@ -14,7 +14,7 @@ use crate::model::engine::payload::Payload;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An object to remove.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl Removal {
     /// Announces and removes the object. It may already be gone.
     pub(super) fn apply(&self, ctx: &mut Context) -> Result<(), CliError> {
         let Self { kind, name, id } = self;
-        ctx.line(&format!("Removing {kind} {name}"))?;
+        ctx.print_line(&format!("Removing {kind} {name}"))?;
         match ctx.client.delete(&format!("/{kind}s/{id}")) {
             Err(error @ CliError::Daemon { .. }) if !error.is_not_found() => {
                 Err(plain(format!("Failed to remove {kind} {name}: {error}")))
@@ -47,14 +47,14 @@ impl Removal {
 pub(super) fn run(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     let mut incomplete = Vec::new();
     for stack in &args.stacks {
-        let removals = objects(&ctx.client, stack)?;
+        let removals = list_removals(&ctx.client, stack)?;
         if removals.is_empty() {
-            ctx.error(&format!("Nothing found in stack: {stack}"))?;
+            ctx.print_error(&format!("Nothing found in stack: {stack}"))?;
         }
         let mut failed = false;
         for removal in removals {
             if let Err(error) = removal.apply(ctx) {
-                ctx.error(&error.to_string())?;
+                ctx.print_error(&error.to_string())?;
                 failed = true;
             }
         }
@@ -68,7 +68,7 @@ pub(super) fn run(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// The stack's objects in removal order: services before the objects that they use.
-fn objects(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
+fn list_removals(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
     let services: Vec<Service> = cluster::list(client, "/services", stack)?;
     let mut groups = vec![services.iter().map(Removal::of_service).collect::<Vec<_>>()];
     for kind in ["secret", "config"] {
@@ -99,6 +99,6 @@ pub(super) fn wait_until_stopped(
         if tasks.all(super::progress::has_ended) {
             return Ok(());
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -33,15 +33,15 @@ pub(super) fn plan_networks(
         } else if create.iter().all(|planned| planned.name != *name) {
             let existing = cluster.networks.iter().map(|it| (&it.name, subnet(Some(&it.ipam))));
             let planned = create.iter().map(|it| (&it.name, subnet(it.ipam.as_ref())));
-            let wanted = subnet(request.ipam.as_ref());
+            let desired = subnet(request.ipam.as_ref());
             let overlaps =
-                |other: Option<Subnet>| wanted.zip(other).is_some_and(|(a, b)| a.overlaps(b));
+                |other: Option<Subnet>| desired.zip(other).is_some_and(|(a, b)| a.overlaps(b));
             if let Some((other, _)) = existing.chain(planned).find(|(_, it)| overlaps(*it)) {
                 let message = format!("the subnet overlaps network {other}: change or remove it");
                 origin.error(diagnostics, message);
             }
             let is_inside = |address: &str| {
-                wanted.zip(address.parse().ok()).is_some_and(|(subnet, it)| subnet.contains(it))
+                desired.zip(address.parse().ok()).is_some_and(|(subnet, it)| subnet.contains(it))
             };
             if let Some(node) = cluster.nodes.iter().find(|node| is_inside(&node.status.addr)) {
                 let node = &node.description.hostname;
@@ -69,14 +69,14 @@ fn compare(network: &Network, existing: &NetworkResource, diagnostics: &mut Diag
     }
     let name = &request.name;
     let pool = request.ipam.as_ref().and_then(|ipam| ipam.config.first());
-    let differs = |wanted: &str, current: &str| !wanted.is_empty() && wanted != current;
-    let other_pool = pool.zip(existing.ipam.config.first()).is_some_and(|(wanted, current)| {
-        differs(&wanted.subnet, &current.subnet)
-            || differs(&wanted.gateway, &current.gateway)
-            || differs(&wanted.ip_range, &current.ip_range)
+    let differs = |desired: &str, current: &str| !desired.is_empty() && desired != current;
+    let pool_differs = pool.zip(existing.ipam.config.first()).is_some_and(|(desired, current)| {
+        differs(&desired.subnet, &current.subnet)
+            || differs(&desired.gateway, &current.gateway)
+            || differs(&desired.ip_range, &current.ip_range)
     });
-    if other_pool || request.internal != existing.internal {
-        let setting = if other_pool { "addresses" } else { "`internal` setting" };
+    if pool_differs || request.internal != existing.internal {
+        let setting = if pool_differs { "addresses" } else { "`internal` setting" };
         let message = format!(
             "network {name} exists, and its {setting} cannot change: give the network a new name, \
              or remove the stack first (its volumes are kept)"

@@ -9,7 +9,7 @@ use super::progress::{self, Progress, Snapshot};
 use super::services::{ServicePlan, image_of};
 use crate::cli::CliError;
 use crate::cli::args::stack::Deploy;
-use crate::cli::client::{encode, on_the_newest};
+use crate::cli::client::{encode, retry_on_conflict};
 use crate::cli::context::{Context, columns};
 use crate::cli::error::plain;
 use crate::cli::query::ellipsis;
@@ -18,7 +18,7 @@ use crate::cli::service::{self, update};
 use crate::compose::stack::Condition;
 use crate::model::engine::service::Service;
 
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whether a service can be written.
 enum Readiness {
@@ -77,7 +77,7 @@ impl<'a> Rollout<'a> {
                 break;
             }
             if self.pending.iter().all(|it| matches!(self.readiness(it), Readiness::Waiting(..))) {
-                std::thread::sleep(POLL);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
         self.result()
@@ -103,8 +103,8 @@ impl<'a> Rollout<'a> {
         if !service.needs_write() {
             return Readiness::Ready;
         }
-        let ports = service.after.iter().map(|name| (name, None, true));
-        let dependencies = service.wanted.depends_on.iter();
+        let ports = service.port_predecessors.iter().map(|name| (name, None, true));
+        let dependencies = service.desired.depends_on.iter();
         let dependencies = dependencies.map(|it| (&it.service, Some(it.condition), it.required));
         let mut readiness = Readiness::Ready;
         for (name, condition, required) in ports.chain(dependencies) {
@@ -144,7 +144,7 @@ impl<'a> Rollout<'a> {
                         .get(dependency.as_str())
                         .is_some_and(|it| !it.summary.is_empty());
                     if is_underway && !self.quiet && self.announced.insert(message.clone()) {
-                        self.say(ctx, &message)?;
+                        self.print_line(ctx, &message)?;
                     }
                     self.pending.push(service);
                 }
@@ -156,26 +156,26 @@ impl<'a> Rollout<'a> {
 
     /// The plan has printed the daemon's warnings about the spec, so they are not printed again.
     fn write(&mut self, ctx: &mut Context, service: &ServicePlan) -> Result<(), CliError> {
-        let (name, spec) = (service.name(), &service.wanted.spec);
+        let (name, spec) = (service.name(), &service.desired.spec);
         let client = ctx.client.with_registry_auth(service.registry_auth.as_deref());
         match &service.current {
             None => {
-                self.say(ctx, &format!("Creating service {name}"))?;
+                self.print_line(ctx, &format!("Creating service {name}"))?;
                 client
                     .post("/services/create", spec)
                     .map_err(failed_to("create", "service", name))?;
             }
             Some(Service { id, .. }) if service.needs_write() => {
-                self.say(ctx, &format!("Updating service {name} (id: {id})"))?;
+                self.print_line(ctx, &format!("Updating service {name} (id: {id})"))?;
                 // The version also changes with the service's status.
-                let written = on_the_newest(|| {
+                let written = retry_on_conflict(|| {
                     let newest: Service = client.get(&format!("/services/{id}"))?;
                     update::send(&client, id, newest.version.index, spec, "")
                 });
                 written.map_err(failed_to("update", "service", name))?;
             }
             Some(_) => {
-                self.say(ctx, &format!("Service {name} is up to date"))?;
+                self.print_line(ctx, &format!("Service {name} is up to date"))?;
                 if service.registry_auth.is_some() {
                     let path = format!("/skep/registry-auth?image={}", encode(image_of(spec)));
                     client.post_empty(&path).map_err(failed_to("store", "the login of", name))?;
@@ -186,18 +186,18 @@ impl<'a> Rollout<'a> {
     }
 
     /// Prints a line above the progress lines.
-    fn say(&mut self, ctx: &mut Context, line: &str) -> Result<(), CliError> {
-        if ctx.terminal {
+    fn print_line(&mut self, ctx: &mut Context, line: &str) -> Result<(), CliError> {
+        if ctx.is_terminal {
             self.screen.draw(ctx, &[])?;
         }
-        ctx.line(line)
+        ctx.print_line(line)
     }
 
     fn draw(&mut self, ctx: &mut Context) -> Result<(), CliError> {
         if self.quiet || !self.attached {
             return Ok(());
         }
-        let width = if ctx.terminal { columns().max(2) - 1 } else { usize::MAX };
+        let width = if ctx.is_terminal { columns().max(2) - 1 } else { usize::MAX };
         let line = |(name, progress): (&&str, &Progress)| {
             let outcome = match (&progress.failure, progress.converged) {
                 (Some(_), _) => "failed: ",

@@ -8,7 +8,7 @@ use super::cluster::{Cluster, stack_of};
 use super::payloads::PayloadPlan;
 use crate::cli::client::Client;
 use crate::cli::context::Context;
-use crate::cli::query::tagged;
+use crate::cli::query::strip_digest;
 use crate::cli::service::image::{self, Lookup};
 use crate::cli::{CliError, registry_auth};
 use crate::compose::diagnostic::Diagnostics;
@@ -22,7 +22,7 @@ use crate::model::network::PREDEFINED;
 #[derive(Clone, Default)]
 pub(super) struct ServicePlan {
     /// The service from the file. Its spec has all defaults, so it compares with the current one.
-    pub wanted: Wanted,
+    pub desired: Wanted,
     pub current: Option<Service>,
     /// The IDs of the nodes that satisfy its constraints.
     pub eligible_nodes: Vec<String>,
@@ -31,18 +31,18 @@ pub(super) struct ServicePlan {
     /// The `X-Registry-Auth` value for its image.
     pub registry_auth: Option<String>,
     /// Services that must be written first, because they give up a port that this one takes.
-    pub after: BTreeSet<String>,
+    pub port_predecessors: BTreeSet<String>,
     /// The spec is written even if it is unchanged, because its last rollout failed.
     pub retry: bool,
 }
 
 impl ServicePlan {
     pub(super) fn name(&self) -> &str {
-        &self.wanted.spec.name
+        &self.desired.spec.name
     }
 
     pub(super) fn needs_write(&self) -> bool {
-        self.retry || self.current.as_ref().is_none_or(|it| it.spec != self.wanted.spec)
+        self.retry || self.current.as_ref().is_none_or(|it| it.spec != self.desired.spec)
     }
 
     /// The fields of the current spec that change. Their values may be confidential.
@@ -50,18 +50,18 @@ impl ServicePlan {
         let json = |spec: &ServiceSpec| serde_json::to_value(spec).unwrap_or_default();
         let mut fields = Vec::new();
         if let Some(current) = &self.current {
-            differences(&json(&current.spec), &json(&self.wanted.spec), &mut fields);
+            collect_differences(&json(&current.spec), &json(&self.desired.spec), &mut fields);
         }
         fields
     }
 }
 
-fn differences(old: &Value, new: &Value, fields: &mut Vec<String>) {
+fn collect_differences(old: &Value, new: &Value, fields: &mut Vec<String>) {
     let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
     for key in keys.collect::<BTreeSet<_>>() {
         match key.as_str() {
             _ if old[key] == new[key] => {}
-            "TaskTemplate" | "ContainerSpec" => differences(&old[key], &new[key], fields),
+            "TaskTemplate" | "ContainerSpec" => collect_differences(&old[key], &new[key], fields),
             _ => fields.push(key.clone()),
         }
     }
@@ -97,27 +97,27 @@ impl Planner<'_> {
     pub(super) fn plan(
         &mut self,
         ctx: &mut Context,
-        mut wanted: Wanted,
+        mut desired: Wanted,
         diagnostics: &mut Diagnostics,
     ) -> Result<Option<ServicePlan>, CliError> {
-        let current = self.cluster.service(&wanted.spec.name).cloned();
+        let current = self.cluster.service(&desired.spec.name).cloned();
         if let Some(current) = &current {
-            if stack_of(&current.spec.labels) != stack_of(&wanted.spec.labels) {
+            if stack_of(&current.spec.labels) != stack_of(&desired.spec.labels) {
                 let name = &current.spec.name;
                 let message =
                     format!("service {name} exists outside this stack: rename or remove one");
-                wanted.origin.error(diagnostics, message);
+                desired.origin.error(diagnostics, message);
                 return Ok(None);
             }
-            wanted.spec.task_template.force_update = current.spec.task_template.force_update;
+            desired.spec.task_template.force_update = current.spec.task_template.force_update;
         }
         let registry_auth = match self.with_registry_auth {
-            true => registry_auth::header(image_of(&wanted.spec))?,
+            true => registry_auth::header(image_of(&desired.spec))?,
             false => None,
         };
         let lookup =
-            self.pin_image(ctx, &mut wanted, current.as_ref(), registry_auth.as_deref())?;
-        let references = container(&mut wanted.spec);
+            self.pin_image(ctx, &mut desired, current.as_ref(), registry_auth.as_deref())?;
+        let references = container(&mut desired.spec);
         for secret in &mut references.secrets {
             self.secrets.resolve(&mut secret.secret_name, &mut secret.secret_id);
         }
@@ -126,13 +126,13 @@ impl Planner<'_> {
         }
         let check = match self.check(
             &ctx.client.with_registry_auth(registry_auth.as_deref()),
-            &wanted.spec,
+            &desired.spec,
             lookup,
         ) {
             Ok(check) => check,
             Err(CliError::Daemon { message, .. }) => {
                 let cause = message.split_once(" desc = ").map_or(&*message, |(_, cause)| cause);
-                wanted.origin.error(diagnostics, cause);
+                desired.origin.error(diagnostics, cause);
                 return Ok(None);
             }
             Err(error) => return Err(error),
@@ -140,36 +140,37 @@ impl Planner<'_> {
         // Services with the same image get the same warning.
         for warning in check.warnings {
             if diagnostics.warnings.iter().all(|earlier| earlier.message != warning) {
-                wanted.origin.warning(diagnostics, warning);
+                desired.origin.warning(diagnostics, warning);
             }
         }
-        wanted.spec = check.spec;
+        desired.spec = check.spec;
         let eligible_nodes = check.nodes;
-        Ok(Some(ServicePlan { wanted, current, eligible_nodes, registry_auth, ..<_>::default() }))
+        Ok(Some(ServicePlan { desired, current, eligible_nodes, registry_auth, ..<_>::default() }))
     }
 
     fn pin_image(
         &mut self,
         ctx: &mut Context,
-        wanted: &mut Wanted,
+        desired: &mut Wanted,
         current: Option<&Service>,
         auth: Option<&str>,
     ) -> Result<Lookup, CliError> {
-        let policy = self.resolve_image.or(wanted.resolve_image).unwrap_or(ResolveImage::Always);
-        let lookup = image::pin(ctx, &mut wanted.spec.task_template, false, auth)?;
-        let name = image_of(&wanted.spec).to_owned();
-        let template = &mut wanted.spec.task_template;
-        let is_same =
-            |it: &&Service| [image_of(&it.spec), tagged(image_of(&it.spec))].contains(&&*name);
+        let policy = self.resolve_image.or(desired.resolve_image).unwrap_or(ResolveImage::Always);
+        let lookup = image::pin(ctx, &mut desired.spec.task_template, false, auth)?;
+        let name = image_of(&desired.spec).to_owned();
+        let template = &mut desired.spec.task_template;
+        let is_same = |it: &&Service| {
+            [image_of(&it.spec), strip_digest(image_of(&it.spec))].contains(&&*name)
+        };
         if let Some(current) = current.filter(is_same).filter(|_| policy != ResolveImage::Always) {
-            image::pin_as(template, &current.spec.task_template);
+            image::copy_pin(template, &current.spec.task_template);
             return Ok(lookup);
         }
         if policy == ResolveImage::Never {
             return Ok(lookup);
         }
         if let Some((pinned, lookup)) = self.lookups.get(&name) {
-            image::pin_as(template, pinned);
+            image::copy_pin(template, pinned);
             return Ok(*lookup);
         }
         let lookup = image::pin(ctx, template, true, auth)?;
@@ -189,7 +190,7 @@ impl Planner<'_> {
             |name: &str| PREDEFINED.contains(&name) || self.cluster.network(name).is_some();
         request.task_template.networks.retain(|network| exists(&network.target));
         let path = format!("/skep/services/check{}", lookup.parameter('?'));
-        let mut check: ServiceCheck = client.post_for(&path, &request)?;
+        let mut check: ServiceCheck = client.post_json(&path, &request)?;
         if request.task_template.networks != spec.task_template.networks {
             check.spec.task_template.networks.clone_from(&spec.task_template.networks);
         }

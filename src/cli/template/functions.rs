@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-use super::types::{Typed, left_out};
+use super::types::{TypedValue, zero_value};
 
 /// Upper limit for the width in `printf` and `pad`, and for the precision in `printf`.
 const COLUMNS_MAX: usize = 1_000;
@@ -14,56 +14,59 @@ pub(in crate::cli) fn keeps_headings(name: &str) -> bool {
     ["json", "join", "split", "lower", "upper", "title", "truncate", "slice"].contains(&name)
 }
 
-pub(in crate::cli) fn call(name: &str, values: &[Typed]) -> Result<Typed, String> {
-    let text = |text: String| Ok(Typed::from(Value::from(text)));
-    let truth = |truth: bool| Ok(Typed::from(Value::from(truth)));
+pub(in crate::cli) fn call(name: &str, values: &[TypedValue]) -> Result<TypedValue, String> {
+    let text = |text: String| Ok(TypedValue::from(Value::from(text)));
+    let boolean = |boolean: bool| Ok(TypedValue::from(Value::from(boolean)));
     match (name, values) {
         ("json", [value]) => text(value.value.to_string()),
-        ("lower", [value]) => text(value.shown().to_lowercase()),
-        ("upper", [value]) => text(value.shown().to_uppercase()),
-        ("title", [value]) => text(title(&value.shown())),
-        ("join", [list, by]) if matches!(list.value, Value::Array(_) | Value::Null) => {
+        ("lower", [value]) => text(value.to_go_string().to_lowercase()),
+        ("upper", [value]) => text(value.to_go_string().to_uppercase()),
+        ("title", [value]) => text(title(&value.to_go_string())),
+        ("join", [list, separator]) if matches!(list.value, Value::Array(_) | Value::Null) => {
             let items = list.items().unwrap_or_default();
-            let texts: Vec<String> = items.iter().map(|(_, item)| item.shown()).collect();
-            text(texts.join(&by.shown()))
+            let texts: Vec<String> = items.iter().map(|(_, item)| item.to_go_string()).collect();
+            text(texts.join(&separator.to_go_string()))
         }
-        ("split", [value, by]) => {
-            let parts: Vec<Value> = value.shown().split(&by.shown()).map(Value::from).collect();
+        ("split", [value, separator]) => {
+            let parts: Vec<Value> =
+                value.to_go_string().split(&separator.to_go_string()).map(Value::from).collect();
             Ok(Value::from(parts).into())
         }
-        ("truncate", [value, most]) => {
-            text(value.shown().chars().take(count(most)?).collect::<String>())
+        ("truncate", [value, limit]) => {
+            text(value.to_go_string().chars().take(count(limit)?).collect::<String>())
         }
-        ("pad", [value, before, after]) => text(match value.shown() {
+        ("pad", [value, before, after]) => text(match value.to_go_string() {
             empty if empty.is_empty() => empty,
-            shown => format!("{}{shown}{}", blanks(before)?, blanks(after)?),
+            content => format!("{}{content}{}", spaces(before)?, spaces(after)?),
         }),
         ("len", [value]) => Ok(Value::from(length(&value.value)?).into()),
         ("index", [value, keys @ ..]) => index(value, keys),
-        ("slice", [value, places @ ..]) if places.len() <= 2 => slice(value, places),
+        ("slice", [value, bounds @ ..]) if bounds.len() <= 2 => slice(value, bounds),
         ("println", values) => {
-            let texts: Vec<String> = values.iter().map(Typed::shown).collect();
+            let texts: Vec<String> = values.iter().map(TypedValue::to_go_string).collect();
             text(texts.join(" ") + "\n")
         }
         ("print", values) => text(print(values)),
-        ("printf", [format, values @ ..]) => text(printf(&format.shown(), values)?),
-        ("eq", [first, others @ ..]) => truth(others.iter().any(|it| it.value == first.value)),
-        ("ne", [a, b]) => truth(a.value != b.value),
-        ("lt", [a, b]) => truth(order(a, b)?.is_lt()),
-        ("le", [a, b]) => truth(order(a, b)?.is_le()),
-        ("gt", [a, b]) => truth(order(a, b)?.is_gt()),
-        ("ge", [a, b]) => truth(order(a, b)?.is_ge()),
-        ("not", [value]) => truth(!value.truth()),
+        ("printf", [format, values @ ..]) => text(printf(&format.to_go_string(), values)?),
+        ("eq", [first, others @ ..]) => boolean(others.iter().any(|it| it.value == first.value)),
+        ("ne", [a, b]) => boolean(a.value != b.value),
+        ("lt", [a, b]) => boolean(order(a, b)?.is_lt()),
+        ("le", [a, b]) => boolean(order(a, b)?.is_le()),
+        ("gt", [a, b]) => boolean(order(a, b)?.is_gt()),
+        ("ge", [a, b]) => boolean(order(a, b)?.is_ge()),
+        ("not", [value]) => boolean(!value.is_truthy()),
         ("and", [.., last]) => {
-            Ok(values.iter().find(|value| !value.truth()).unwrap_or(last).clone())
+            Ok(values.iter().find(|value| !value.is_truthy()).unwrap_or(last).clone())
         }
-        ("or", [.., last]) => Ok(values.iter().find(|value| value.truth()).unwrap_or(last).clone()),
+        ("or", [.., last]) => {
+            Ok(values.iter().find(|value| value.is_truthy()).unwrap_or(last).clone())
+        }
         _ => Err(format!("wrong number or type of args for {name}: got {}", values.len())),
     }
 }
 
 /// Compares two numbers or two strings.
-fn order(a: &Typed, b: &Typed) -> Result<Ordering, String> {
+fn order(a: &TypedValue, b: &TypedValue) -> Result<Ordering, String> {
     let order = match (&a.value, &b.value) {
         (Value::Number(a), Value::Number(b)) => a.as_f64().partial_cmp(&b.as_f64()),
         (Value::String(a), Value::String(b)) => Some(a.cmp(b)),
@@ -73,43 +76,43 @@ fn order(a: &Typed, b: &Typed) -> Result<Ordering, String> {
 }
 
 /// Converts a value to a non-negative integer.
-fn count(value: &Typed) -> Result<usize, String> {
+fn count(value: &TypedValue) -> Result<usize, String> {
     let number = value.value.as_u64().and_then(|number| usize::try_from(number).ok());
-    number.ok_or_else(|| format!("expected a number, not {}", value.shown()))
+    number.ok_or_else(|| format!("expected a number, not {}", value.to_go_string()))
 }
 
-fn blanks(number: &Typed) -> Result<String, String> {
+fn spaces(number: &TypedValue) -> Result<String, String> {
     Ok(" ".repeat(count(number)?.min(COLUMNS_MAX)))
 }
 
 /// Go's `Sprint`: adds a space between operands only if neither is a string.
-fn print(values: &[Typed]) -> String {
+fn print(values: &[TypedValue]) -> String {
     let mut out = String::new();
-    let mut is_behind_text = true;
+    let mut previous_is_text = true;
     for value in values {
         let is_text = value.value.is_string() && !value.kind.ends_with("time");
-        if !is_text && !is_behind_text {
+        if !is_text && !previous_is_text {
             out.push(' ');
         }
-        out.push_str(&value.shown());
-        is_behind_text = is_text;
+        out.push_str(&value.to_go_string());
+        previous_is_text = is_text;
     }
     out
 }
 
 /// Supports Go's `%s`, `%v`, `%d`, `%q`, `%t`, `%f` and `%%`, with width and precision. Unlike in
 /// Go, every verb accepts every type.
-fn printf(format: &str, values: &[Typed]) -> Result<String, String> {
+fn printf(format: &str, values: &[TypedValue]) -> Result<String, String> {
     let mut out = String::new();
     let mut values = values.iter();
     let mut rest = format;
     while let Some((before, verb)) = rest.split_once('%') {
         out.push_str(before);
         let end = verb.find(|c: char| !c.is_ascii_digit() && !"-.".contains(c));
-        let (how, verb) = verb.split_at(end.ok_or("printf: a verb is missing after %")?);
-        let mut letters = verb.chars();
-        let letter = letters.next().unwrap_or_default();
-        rest = letters.as_str();
+        let (flags, verb) = verb.split_at(end.ok_or("printf: a verb is missing after %")?);
+        let mut chars = verb.chars();
+        let letter = chars.next().unwrap_or_default();
+        rest = chars.as_str();
         if letter == '%' {
             out.push('%');
             continue;
@@ -118,16 +121,16 @@ fn printf(format: &str, values: &[Typed]) -> Result<String, String> {
             out.push_str(&format!("%!{letter}(MISSING)"));
             continue;
         };
-        let (width, precision) = how.split_once('.').unwrap_or((how, ""));
+        let (width, precision) = flags.split_once('.').unwrap_or((flags, ""));
         let precision = precision.parse::<usize>().ok();
         let text = match (letter, value.value.as_f64()) {
             ('f', Some(number)) => {
                 format!("{number:.*}", precision.unwrap_or(6).min(COLUMNS_MAX))
             }
             ('d', Some(_)) => value.value.to_string(),
-            ('q', _) => Value::from(value.shown()).to_string(),
+            ('q', _) => Value::from(value.to_go_string()).to_string(),
             ('s' | 'v' | 'd' | 't' | 'f', _) => {
-                value.shown().chars().take(precision.unwrap_or(usize::MAX)).collect()
+                value.to_go_string().chars().take(precision.unwrap_or(usize::MAX)).collect()
             }
             _ => return Err(format!("printf: %{letter} is not supported")),
         };
@@ -168,19 +171,19 @@ fn length(value: &Value) -> Result<usize, String> {
     }
 }
 
-fn index(value: &Typed, keys: &[Typed]) -> Result<Typed, String> {
+fn index(value: &TypedValue, keys: &[TypedValue]) -> Result<TypedValue, String> {
     let mut found = value.clone();
     for key in keys {
         let next = match (&found.value, &key.value) {
             (Value::Object(_) | Value::Null, Value::String(name)) => {
                 let kind = found.kind_of(name);
                 let entry = found.value.get(name).cloned();
-                Typed { value: entry.unwrap_or_else(|| left_out(kind)), kind }
+                TypedValue { value: entry.unwrap_or_else(|| zero_value(kind)), kind }
             }
-            (Value::Array(items), Value::Number(at)) => {
-                let item = count(key).ok().and_then(|at| items.get(at));
-                let item = item.ok_or_else(|| format!("index out of range: {at}"))?;
-                Typed { value: item.clone(), kind: found.kind_of("") }
+            (Value::Array(items), Value::Number(position)) => {
+                let item = count(key).ok().and_then(|position| items.get(position));
+                let item = item.ok_or_else(|| format!("index out of range: {position}"))?;
+                TypedValue { value: item.clone(), kind: found.kind_of("") }
             }
             (_, key) => return Err(format!("can't index item with {key}")),
         };
@@ -190,29 +193,30 @@ fn index(value: &Typed, keys: &[Typed]) -> Result<Typed, String> {
 }
 
 /// Slices a string or a list, as in `slice x 1 2`.
-fn slice(value: &Typed, places: &[Typed]) -> Result<Typed, String> {
-    let place = |at: usize, usual: usize| places.get(at).map_or(Ok(usual), count);
-    let (from, to) = (place(0, 0)?, place(1, length(&value.value)?)?);
+fn slice(value: &TypedValue, bounds: &[TypedValue]) -> Result<TypedValue, String> {
+    let bound = |position: usize, default: usize| bounds.get(position).map_or(Ok(default), count);
+    let (from, to) = (bound(0, 0)?, bound(1, length(&value.value)?)?);
     let part = match &value.value {
         Value::String(text) => text.get(from..to).map(Value::from),
         Value::Array(items) => items.get(from..to).map(Value::from),
         _ => return Err("can't slice a value that is not a string or list".to_owned()),
     };
     let part = part.ok_or_else(|| format!("index out of range: {from} to {to}"))?;
-    Ok(Typed { value: part, kind: value.kind })
+    Ok(TypedValue { value: part, kind: value.kind })
 }
 
 /// Capitalizes each word.
 fn title(text: &str) -> String {
     let mut out = String::new();
-    let mut begins = true;
+    let mut is_word_start = true;
     for c in text.chars() {
-        if begins {
+        if is_word_start {
             out.extend(c.to_uppercase());
         } else {
             out.push(c);
         }
-        begins = if c.is_ascii() { !c.is_alphanumeric() && c != '_' } else { c.is_whitespace() };
+        is_word_start =
+            if c.is_ascii() { !c.is_alphanumeric() && c != '_' } else { c.is_whitespace() };
     }
     out
 }
@@ -223,11 +227,11 @@ mod tests {
     use serde_json::json;
 
     /// Calls a function and returns its printed result or its error.
-    fn called(name: &str, values: Value) -> String {
-        let values: Vec<Typed> =
-            Typed::from(values).items().unwrap().into_iter().map(|it| it.1).collect();
+    fn call_to_string(name: &str, values: Value) -> String {
+        let values: Vec<TypedValue> =
+            TypedValue::from(values).items().unwrap().into_iter().map(|it| it.1).collect();
         match call(name, &values) {
-            Ok(value) => value.shown(),
+            Ok(value) => value.to_go_string(),
             Err(error) => error,
         }
     }
@@ -257,14 +261,14 @@ mod tests {
             ("join", json!([["a", 1], "-"]), "a-1"),
             ("split", json!(["a,b", ","]), "[a b]"),
         ] {
-            assert_eq!(called(name, values.clone()), expected, "{name} {values}");
+            assert_eq!(call_to_string(name, values.clone()), expected, "{name} {values}");
         }
     }
 
     #[test]
     fn printf_matches_go() {
         let printf = |format: &str, values: Vec<Value>| {
-            printf(format, &values.into_iter().map(Typed::from).collect::<Vec<_>>())
+            printf(format, &values.into_iter().map(TypedValue::from).collect::<Vec<_>>())
         };
         for (format, values, expected) in [
             ("%s-%5d|%-5s|", vec![json!("web"), json!(3), json!("ab")], "web-    3|ab   |"),
@@ -288,7 +292,7 @@ mod tests {
         assert_eq!(long.len(), COLUMNS_MAX + 2, "the precision is capped");
         assert_eq!(printf("%x", vec![json!(1)]).unwrap_err(), "printf: %x is not supported");
         assert!(printf("100%", vec![]).is_err());
-        let delay = Typed { value: json!(10_000_000_000u64), kind: "span" };
+        let delay = TypedValue { value: json!(10_000_000_000u64), kind: "span" };
         let both = super::printf("%v %d", &[delay.clone(), delay]).unwrap();
         assert_eq!(both, "10s 10000000000");
     }

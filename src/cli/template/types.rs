@@ -7,7 +7,7 @@ use crate::base::base64;
 use crate::base::duration::format_duration;
 
 /// The type name of a table row.
-pub(in crate::cli) const LINE: &str = "Line";
+pub(in crate::cli) const ROW: &str = "Line";
 
 /// The type name of a table heading.
 pub(in crate::cli) const HEADING: &str = "Heading";
@@ -136,7 +136,7 @@ ImageMetadata LastTagTime:time";
 
 /// A JSON value with its Go type.
 #[derive(Clone, Debug, Default)]
-pub(in crate::cli) struct Typed {
+pub(in crate::cli) struct TypedValue {
     pub(in crate::cli) value: Value,
     /// `text`, `number`, `truth` (bool), `time`, `span` (duration), `bytes` or a struct name,
     /// prefixed with `*` for a pointer, `[]` for a slice or `{}` for a map. Empty if the type is
@@ -144,13 +144,13 @@ pub(in crate::cli) struct Typed {
     pub(in crate::cli) kind: &'static str,
 }
 
-impl From<Value> for Typed {
+impl From<Value> for TypedValue {
     fn from(value: Value) -> Self {
         Self { value, kind: "" }
     }
 }
 
-impl Typed {
+impl TypedValue {
     /// Looks up a struct field or map entry. Returns `None` if it is missing from a map or from a
     /// value of unknown type.
     pub(in crate::cli) fn field(&self, name: &str) -> Result<Option<Self>, String> {
@@ -161,17 +161,17 @@ impl Typed {
             // Map keys are user-defined, so they are case-sensitive.
             return Ok(self.value.get(name).map(|value| Self { value: value.clone(), kind }));
         }
-        let found = self.value.get(name).or_else(|| as_in_go(&self.value, name));
-        let kind = field_of(self.kind.trim_start_matches('*'), name).unwrap_or_default();
-        let may_have_more =
+        let found = self.value.get(name).or_else(|| get_ignoring_case(&self.value, name));
+        let kind = field_type(self.kind.trim_start_matches('*'), name).unwrap_or_default();
+        let is_untyped =
             self.kind.is_empty() && matches!(self.value, Value::Null | Value::Object(_));
         match (found, kind) {
             (Some(value), "") => Ok(Some(value.clone().into())),
             (Some(value), _) if !value.is_null() => Ok(Some(Self { value: value.clone(), kind })),
             (None, "@") => Ok(Some(self.clone())),
-            (None, "") if may_have_more => Ok(None),
+            (None, "") if is_untyped => Ok(None),
             (None, "") => Err(format!("can't evaluate field {name}")),
-            _ => Ok(Some(Self { value: left_out(kind), kind })),
+            _ => Ok(Some(Self { value: zero_value(kind), kind })),
         }
     }
 
@@ -179,7 +179,7 @@ impl Typed {
     pub(in crate::cli) fn kind_of(&self, name: &str) -> &'static str {
         let kind = self.kind.trim_start_matches('*');
         let item = kind.strip_prefix("[]").or_else(|| kind.strip_prefix("{}"));
-        item.or_else(|| field_of(kind, name)).unwrap_or_default()
+        item.or_else(|| field_type(kind, name)).unwrap_or_default()
     }
 
     /// The keys and values of a list or map, or `None` for other types.
@@ -189,9 +189,12 @@ impl Typed {
         };
         match &self.value {
             Value::Null => Some(Vec::new()),
-            Value::Array(items) => {
-                Some((0u64..).zip(items).map(|(at, value)| item(at.into(), "", value)).collect())
-            }
+            Value::Array(items) => Some(
+                (0u64..)
+                    .zip(items)
+                    .map(|(position, value)| item(position.into(), "", value))
+                    .collect(),
+            ),
             Value::Object(map) => {
                 let entries = map.iter();
                 Some(entries.map(|(key, value)| item(key.as_str().into(), key, value)).collect())
@@ -201,7 +204,7 @@ impl Typed {
     }
 
     /// Go's truthiness: not nil, zero or empty. Structs and non-nil pointers are always true.
-    pub(in crate::cli) fn truth(&self) -> bool {
+    pub(in crate::cli) fn is_truthy(&self) -> bool {
         match &self.value {
             Value::Null => false,
             _ if self.kind.starts_with('*') || self.kind == "time" => true,
@@ -216,14 +219,14 @@ impl Typed {
     }
 
     /// Formats the value like Go's `%v`.
-    pub(in crate::cli) fn shown(&self) -> String {
+    pub(in crate::cli) fn to_go_string(&self) -> String {
         match (&self.value, self.kind.trim_start_matches('*')) {
             (Value::Null, kind) if kind.starts_with("[]") => "[]".to_owned(),
             (Value::Null, kind) if kind.starts_with("{}") => "map[]".to_owned(),
             (Value::Null, _) => "<nil>".to_owned(),
             (Value::Number(nanos), "span") => format_duration(nanos.as_i64().unwrap_or(i64::MAX)),
             (Value::Bool(_) | Value::Number(_), _) => self.value.to_string(),
-            (Value::String(time), "time") => date(time),
+            (Value::String(time), "time") => format_time(time),
             // As with `%s`, which is how users print a config.
             (Value::String(text), "bytes") => {
                 String::from_utf8_lossy(&base64::decode(text).unwrap_or_default()).into_owned()
@@ -231,13 +234,15 @@ impl Typed {
             (Value::String(text), _) => text.clone(),
             (Value::Array(_), _) => {
                 let items = self.items().unwrap_or_default();
-                let texts: Vec<String> = items.iter().map(|(_, item)| item.shown()).collect();
+                let texts: Vec<String> =
+                    items.iter().map(|(_, item)| item.to_go_string()).collect();
                 format!("[{}]", texts.join(" "))
             }
             (Value::Object(_), _) => {
                 let items = self.items().unwrap_or_default();
-                let pairs =
-                    items.iter().map(|(key, item)| format!("{}:{}", key.shown(), item.shown()));
+                let pairs = items
+                    .iter()
+                    .map(|(key, item)| format!("{}:{}", key.to_go_string(), item.to_go_string()));
                 format!("map[{}]", pairs.collect::<Vec<_>>().join(" "))
             }
         }
@@ -245,21 +250,23 @@ impl Typed {
 }
 
 /// The type of a struct's field, or `None` if there is no such field.
-fn field_of(of: &str, name: &str) -> Option<&'static str> {
+fn field_type(struct_name: &str, name: &str) -> Option<&'static str> {
     let lines = TYPES.lines().filter_map(|line| line.split_once(' '));
-    let fields = lines.filter(|(known, _)| *known == of).flat_map(|(_, fields)| fields.split(' '));
+    let fields = lines
+        .filter(|(declared, _)| *declared == struct_name)
+        .flat_map(|(_, fields)| fields.split(' '));
     let mut fields = fields.map(|field| field.split_once(':').unwrap_or((field, "text")));
-    fields.find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, kind)| kind)
+    fields.find(|(declared, _)| declared.eq_ignore_ascii_case(name)).map(|(_, kind)| kind)
 }
 
 /// Looks up a field ignoring case, because Go and the API sometimes differ, as in `ID` and `Id`.
-fn as_in_go<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
+fn get_ignoring_case<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
     let mut fields = value.as_object()?.iter();
     fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
 /// The zero value for a field that the JSON omits.
-pub(in crate::cli) fn left_out(kind: &str) -> Value {
+pub(in crate::cli) fn zero_value(kind: &str) -> Value {
     match kind {
         "" | "text" | "bytes" => "".into(),
         "number" | "span" => Value::from(0),
@@ -271,7 +278,7 @@ pub(in crate::cli) fn left_out(kind: &str) -> Value {
 }
 
 /// `2026-11-22 10:21:42.29 +0000 UTC`, as Go prints a time.
-fn date(time: &str) -> String {
+fn format_time(time: &str) -> String {
     match time.strip_suffix('Z') {
         Some(time) => time.replacen('T', " ", 1) + " +0000 UTC",
         None => time.to_owned(),
@@ -294,7 +301,7 @@ mod tests {
     impl<'de> serde::Deserializer<'de> for Fields {
         type Error = serde::de::value::Error;
 
-        fn deserialize_any<V: Visitor<'de>>(self, _to: V) -> Result<V::Value, Self::Error> {
+        fn deserialize_any<V: Visitor<'de>>(self, _visitor: V) -> Result<V::Value, Self::Error> {
             Err(Error::custom("no struct"))
         }
 
@@ -302,7 +309,7 @@ mod tests {
             self,
             name: &'static str,
             fields: &'static [&'static str],
-            _to: V,
+            _visitor: V,
         ) -> Result<V::Value, Self::Error> {
             Err(Error::custom(format!("{name} {}", fields.join(" "))))
         }
@@ -323,7 +330,7 @@ mod tests {
 
     #[test]
     fn type_table_covers_all_api_fields() {
-        for told in [
+        for expected in [
             fields::<service::Service>(),
             fields::<service::ServiceSpec>(),
             fields::<service::ServiceMode>(),
@@ -359,9 +366,9 @@ mod tests {
             fields::<volume::Volume>(),
             fields::<image::RootFs>(),
         ] {
-            let (name, fields) = told.split_once(' ').unwrap();
+            let (name, fields) = expected.split_once(' ').unwrap();
             for field in fields.split(' ') {
-                assert!(field_of(name, field).is_some(), "{name} has no {field}");
+                assert!(field_type(name, field).is_some(), "{name} has no {field}");
             }
         }
     }
@@ -374,14 +381,14 @@ mod tests {
             let kind = kind.trim_start_matches(['*', '[', ']', '{', '}']);
             let simple =
                 ["text", "number", "truth", "time", "span", "bytes", "@", "Empty"].contains(&kind);
-            let known = TYPES.lines().any(|line| line.split(' ').next() == Some(kind));
-            assert!(simple || known, "{kind}");
+            let declared = TYPES.lines().any(|line| line.split(' ').next() == Some(kind));
+            assert!(simple || declared, "{kind}");
         }
     }
 
     fn check(kind: &'static str, value: &Value, cases: &[(&str, &str)]) {
         for (text, expected) in cases {
-            let filled = Template::parse(text).and_then(|it| it.fill(value.clone(), kind));
+            let filled = Template::parse(text).and_then(|it| it.execute(value.clone(), kind));
             assert_eq!(filled.unwrap_or_else(|error| error.to_string()), *expected, "{text}");
         }
     }
@@ -428,19 +435,21 @@ mod tests {
 
     #[test]
     fn unknown_fields_fail_but_omitted_fields_do_not() {
-        let error = |at: &str, why: &str| {
-            format!("template parsing error: template: :1: executing \"\" at <{at}>: {why}")
+        let error = |position: &str, reason: &str| {
+            format!(
+                "template parsing error: template: :1: executing \"\" at <{position}>: {reason}"
+            )
         };
         let service = json!({"Spec": {"Name": "web"}, "Endpoint": {}});
-        for (at, why) in [
+        for (position, reason) in [
             (".Spec.Nmae", "can't evaluate field Nmae"),
             (".Spec.Leader", "can't evaluate field Leader"),
             (".Spec.Name.First", "can't evaluate field First"),
             (".Endpoint.Ports.TargetPort", "can't evaluate field TargetPort"),
             (".UpdateStatus.State", "nil pointer evaluating *UpdateStatus.State"),
         ] {
-            let (text, told) = (format!("{{{{{at}}}}}"), error(at, why));
-            check("Service", &service, &[(text.as_str(), told.as_str())]);
+            let (text, expected) = (format!("{{{{{position}}}}}"), error(position, reason));
+            check("Service", &service, &[(text.as_str(), expected.as_str())]);
         }
         let guarded = [
             ("{{if and .UpdateStatus .UpdateStatus.State}}a{{else}}b{{end}}", "b"),

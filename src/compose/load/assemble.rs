@@ -111,9 +111,9 @@ impl Assembler<'_, '_> {
             self.session.error(&entry.location, "include", "the key \"path\" is missing or empty");
             return None;
         };
-        if self.including.len() > limits::REFERENCE_DEPTH {
+        if self.including.len() > limits::REFERENCE_DEPTH_MAX {
             let message =
-                format!("includes exceed the limit of {} levels", limits::REFERENCE_DEPTH);
+                format!("includes exceed the limit of {} levels", limits::REFERENCE_DEPTH_MAX);
             self.session.stop(&entry.location, "include", message);
             return None;
         }
@@ -165,13 +165,14 @@ impl Assembler<'_, '_> {
         let Some(sections) = project.map_mut() else { return };
         sections.retain(|section, _| SECTIONS.contains(&section.as_str()));
         for (section, definitions) in sections {
-            let (Some(known), Some(definitions)) = (included.get(section), definitions.map_mut())
+            let (Some(existing), Some(definitions)) =
+                (included.get(section), definitions.map_mut())
             else {
                 continue;
             };
             // A file that is included twice adds its definitions once.
             definitions.retain(|name, definition| {
-                let Some(earlier) = known.get(name) else { return true };
+                let Some(earlier) = existing.get(name) else { return true };
                 if earlier != definition {
                     let Location { file, line } = &earlier.location;
                     let message = format!("merged with another definition at {file}:{line}");

@@ -112,9 +112,11 @@ fn check_service(name: &str, service: &Node, session: &mut Session) {
         let deploy = service.get("deploy");
         let other =
             deploy.and_then(|deploy| path.iter().try_fold(deploy, |node, key| node.get(key)));
-        if let Some((own, _)) = service.get(key).zip(other).filter(|(own, other)| own != other) {
+        if let Some((service_value, _)) =
+            service.get(key).zip(other).filter(|(service_value, other)| service_value != other)
+        {
             let message = format!("differs from deploy.{}; remove one", path.join("."));
-            error(own, &format!(".{key}"), &message);
+            error(service_value, &format!(".{key}"), &message);
         }
     }
     for mount in service.items_at("volumes") {
@@ -129,8 +131,8 @@ fn check_content_source(section: &str, name: &str, definition: &Node, session: &
         "secrets" => &["file", "environment", "external"],
         _ => &["file", "environment", "content", "external"],
     };
-    let given = keys.iter().filter(|key| definition.get(key).is_some()).count();
-    if given > 1 || (given == 0 && definition.get("driver").is_none()) {
+    let source_count = keys.iter().filter(|key| definition.get(key).is_some()).count();
+    if source_count > 1 || (source_count == 0 && definition.get("driver").is_none()) {
         let message = format!("needs exactly one of: {}", keys.join(", "));
         session.error(&definition.location, &format!("{section}.{name}"), message);
     }

@@ -173,16 +173,19 @@ impl Converter<'_> {
     fn check_names(&mut self, node: &Node) {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         for (name, entry) in node.entries() {
-            if name.is_empty() || name.len() > limits::NAME_BYTES || !name.chars().all(is_allowed) {
+            if name.is_empty()
+                || name.len() > limits::NAME_BYTES_MAX
+                || !name.chars().all(is_allowed)
+            {
                 self.path.push_key(name);
                 let message = format!(
                     "invalid name; use at most {} letters, digits, \".\", \"_\" and \"-\"",
-                    limits::NAME_BYTES
+                    limits::NAME_BYTES_MAX
                 );
                 self.error(&entry.location, message);
                 self.path.pop();
                 // Later steps would copy the name once for each of its references.
-                self.session.is_incomplete |= name.len() > limits::NAME_BYTES;
+                self.session.is_incomplete |= name.len() > limits::NAME_BYTES_MAX;
             }
         }
     }

@@ -63,7 +63,9 @@ struct Builder<'a> {
 impl<'a> Builder<'a> {
     fn node(&mut self, yaml: &'a Yaml) -> Node {
         let value = match &*yaml.content {
-            Content::Plain(text) => plain(text).unwrap_or_else(|| self.string(text, yaml.line)),
+            Content::Plain(text) => {
+                parse_plain_scalar(text).unwrap_or_else(|| self.string(text, yaml.line))
+            }
             Content::Quoted(text) => self.string(text, yaml.line),
             Content::List(items) => self.list(items),
             Content::Map(entries) => self.map(entries),
@@ -133,7 +135,7 @@ impl<'a> Builder<'a> {
 
 /// Reads an unquoted null, boolean or number, but only if printing it gives the same text. So `1.10`,
 /// `007` and `True` remain strings, and no spelling is lost before the schema decides on the type.
-fn plain(text: &str) -> Option<Value> {
+fn parse_plain_scalar(text: &str) -> Option<Value> {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Some(Value::Null),
         "true" | "false" => Some(Value::Bool(text == "true")),

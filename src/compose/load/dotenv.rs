@@ -17,7 +17,7 @@ pub(super) enum Format {
 }
 
 /// A value before interpolation.
-enum Assigned {
+enum RawValue {
     /// The line has only a name.
     Inherited,
     Literal(String),
@@ -42,26 +42,27 @@ pub(super) fn parse(
         }
         let location = source.line(number);
         session.charge(Size::value(0), &location)?;
-        let (name, assigned) = match statement(line, format, &mut lines.by_ref().map(|it| it.0)) {
-            Ok(statement) => statement,
-            Err(message) => {
-                session.error(&location, "", message);
-                continue;
-            }
-        };
+        let (name, raw_value) =
+            match parse_assignment(line, format, &mut lines.by_ref().map(|it| it.0)) {
+                Ok(assignment) => assignment,
+                Err(message) => {
+                    session.error(&location, "", message);
+                    continue;
+                }
+            };
         if format == Format::Compose && looks_like_comment_only(line) {
             let message = "the text from \"#\" on is the value, as in Compose, and not a comment; \
                            write \"\" before the comment for an empty value";
             session.warning(&location, name, message);
         }
-        let text = match assigned {
-            Assigned::Inherited => {
+        let text = match raw_value {
+            RawValue::Inherited => {
                 let Some(text) = outer(name) else { continue };
                 session.charge(Size::text(text.len()), &location)?;
                 text.to_owned()
             }
-            Assigned::Literal(text) => text,
-            Assigned::Template(template) => {
+            RawValue::Literal(text) => text,
+            RawValue::Template(template) => {
                 let lookup = |name: &str| outer(name).or_else(|| variables.get(name)?.as_str());
                 expand(&template, &lookup, (&location, name), session)
             }
@@ -88,11 +89,11 @@ fn expand(
 }
 
 /// Parses one assignment. A quoted value may continue in `more_lines`.
-fn statement<'a>(
+fn parse_assignment<'a>(
     line: &'a str,
     format: Format,
     more_lines: &mut dyn Iterator<Item = &'a str>,
-) -> Result<(&'a str, Assigned), &'static str> {
+) -> Result<(&'a str, RawValue), &'static str> {
     let line = match line.strip_prefix("export") {
         Some(rest) if rest.starts_with([' ', '\t']) && !rest.trim_start().starts_with('=') => rest,
         _ => line,
@@ -107,18 +108,18 @@ fn statement<'a>(
                     start a comment with \"#\"",
         );
     }
-    let Some(value) = value else { return Ok((name, Assigned::Inherited)) };
+    let Some(value) = value else { return Ok((name, RawValue::Inherited)) };
     let start = value.trim_start();
-    let assigned = if format == Format::Raw {
-        Assigned::Literal(value.to_owned())
+    let raw_value = if format == Format::Raw {
+        RawValue::Literal(value.to_owned())
     } else if let Some(rest) = start.strip_prefix('\'') {
-        Assigned::Literal(quoted('\'', rest, more_lines)?)
+        RawValue::Literal(parse_quoted('\'', rest, more_lines)?)
     } else if let Some(rest) = start.strip_prefix('"') {
-        Assigned::Template(quoted('"', rest, more_lines)?)
+        RawValue::Template(parse_quoted('"', rest, more_lines)?)
     } else {
-        Assigned::Template(without_comment(start).trim_end().to_owned())
+        RawValue::Template(without_comment(start).trim_end().to_owned())
     };
-    Ok((name, assigned))
+    Ok((name, raw_value))
 }
 
 /// Whether the line is like `NAME= # comment`.
@@ -129,12 +130,12 @@ fn looks_like_comment_only(line: &str) -> bool {
 
 /// Removes a comment, which starts at a `#` after a blank.
 fn without_comment(text: &str) -> &str {
-    let mut signs = text.match_indices('#').map(|(index, _)| &text[..index]);
-    signs.find(|before| before.ends_with([' ', '\t'])).unwrap_or(text)
+    let mut prefixes = text.match_indices('#').map(|(index, _)| &text[..index]);
+    prefixes.find(|before| before.ends_with([' ', '\t'])).unwrap_or(text)
 }
 
 /// Reads up to the closing `quote` and resolves escapes. `\$` becomes the `$$` of interpolation.
-fn quoted<'a>(
+fn parse_quoted<'a>(
     quote: char,
     first_line: &'a str,
     more_lines: &mut dyn Iterator<Item = &'a str>,

@@ -67,8 +67,8 @@ impl Environment<'_> {
             for (files_key, key) in [("env_file", "environment"), ("label_file", "labels")] {
                 let Some(files) = service.remove(files_key) else { continue };
                 let key_path = format!("services.{name}.{files_key}");
-                let own = service.remove(key);
-                let lookup = |name: &str| self.get(name).or_else(|| own.as_ref()?.str_at(name));
+                let inline = service.remove(key);
+                let lookup = |name: &str| self.get(name).or_else(|| inline.as_ref()?.str_at(name));
                 let mut entries = BTreeMap::new();
                 for file in files.items() {
                     let Some(path) = file.str_at("path").or(file.as_str()) else { continue };
@@ -82,7 +82,7 @@ impl Environment<'_> {
                         dotenv::parse(&source, format, &lookup, &mut entries, session);
                     }
                 }
-                let mut merged = own.unwrap_or(files);
+                let mut merged = inline.unwrap_or(files);
                 entries.append(merged.map_mut().unwrap_or(&mut BTreeMap::new()));
                 if let Some(service) = service.map_mut().filter(|_| !entries.is_empty()) {
                     service

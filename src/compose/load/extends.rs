@@ -48,11 +48,11 @@ impl Services {
 }
 
 /// Copies a service, unless that makes the project too large.
-fn copy(service: &Node, at: &Location, session: &mut Session) -> Option<Node> {
+fn copy(service: &Node, location: &Location, session: &mut Session) -> Option<Node> {
     if session.is_stopped() {
         return None;
     }
-    session.charge(Size::of(service), at).map(|()| service.clone())
+    session.charge(Size::of(service), location).map(|()| service.clone())
 }
 
 pub(super) struct Extends<'a, 'b> {
@@ -105,16 +105,16 @@ impl<'a, 'b> Extends<'a, 'b> {
         services.discard_from(&mut base, name);
         let service = services.definitions.get_mut(name)?;
         base.location = service.location.clone();
-        let own = std::mem::replace(service, base);
-        merge(service, own, schema::SERVICE);
+        let local = std::mem::replace(service, base);
+        merge(service, local, schema::SERVICE);
         Some(())
     }
 
     /// Returns a resolved copy of the service that `extends` names, or `None` after an error.
     fn base(&mut self, file: &Path, extends: &Node, key: &str, included: &Node) -> Option<Node> {
-        let at = &extends.location;
+        let location = &extends.location;
         let Some(name) = extends.str_at("service") else {
-            self.session.error(at, key, "the key \"service\" is missing or empty");
+            self.session.error(location, key, "the key \"service\" is missing or empty");
             return None;
         };
         let file = match extends.get("file") {
@@ -125,13 +125,13 @@ impl<'a, 'b> Extends<'a, 'b> {
             let names: Vec<&str> = self.chain.iter().map(|link| link.1.as_str()).collect();
             let message =
                 format!("extends has a cycle: {} -> {name}; remove it", names.join(" -> "));
-            self.session.error(at, key, message);
+            self.session.error(location, key, message);
             return None;
         }
-        if self.chain.len() > limits::REFERENCE_DEPTH {
+        if self.chain.len() > limits::REFERENCE_DEPTH_MAX {
             let message =
-                format!("extends exceeds the limit of {} levels", limits::REFERENCE_DEPTH);
-            self.session.stop(at, key, message);
+                format!("extends exceeds the limit of {} levels", limits::REFERENCE_DEPTH_MAX);
+            self.session.stop(location, key, message);
             return None;
         }
         self.resolve_service(&file, name, included);
@@ -139,20 +139,25 @@ impl<'a, 'b> Extends<'a, 'b> {
         let imported = included.get("services").filter(|_| extends.get("file").is_none());
         let imported = imported.and_then(|services| services.get(name));
         let services = self.files.get(&file)?;
-        let own = services.definitions.get(name);
-        if imported.or(own).is_none() {
+        let local = services.definitions.get(name);
+        if imported.or(local).is_none() {
             let remedy =
                 self.session.suggestion(name, services.definitions.keys().map(String::as_str));
             let remedy = remedy.as_deref().unwrap_or("check \"service\" and \"file\"");
-            self.session.error(at, key, format!("the file has no service \"{name}\"; {remedy}"));
+            self.session.error(
+                location,
+                key,
+                format!("the file has no service \"{name}\"; {remedy}"),
+            );
             return None;
         }
-        let mut base = imported.map_or(Some(Node::default()), |it| copy(it, at, self.session))?;
-        if let Some(own) = own {
+        let mut base =
+            imported.map_or(Some(Node::default()), |it| copy(it, location, self.session))?;
+        if let Some(local) = local {
             if imported.is_some() {
                 services.discard_from(&mut base, name);
             }
-            merge(&mut base, copy(own, at, self.session)?, schema::SERVICE);
+            merge(&mut base, copy(local, location, self.session)?, schema::SERVICE);
         }
         Some(base)
     }

@@ -46,10 +46,16 @@ pub(super) fn interpolate<'a>(
             format!("required variable {name} has no value: {reason}")
         }
         Err(Failure::TooDeep) => {
-            format!("variables exceed the limit of {} levels of nesting", limits::REFERENCE_DEPTH)
+            format!(
+                "variables exceed the limit of {} levels of nesting",
+                limits::REFERENCE_DEPTH_MAX
+            )
         }
         Err(Failure::TooLong) => {
-            format!("the interpolated value exceeds the limit of {} MiB", limits::FILE_BYTES >> 20)
+            format!(
+                "the interpolated value exceeds the limit of {} MiB",
+                limits::FILE_BYTES_MAX >> 20
+            )
         }
     };
     session.error(location, key, message);
@@ -77,13 +83,13 @@ impl<'a> Scanner<'a, '_> {
         if is_used {
             self.output.text.push_str(text);
         }
-        if self.output.text.len() > limits::FILE_BYTES { Err(Failure::TooLong) } else { Ok(()) }
+        if self.output.text.len() > limits::FILE_BYTES_MAX { Err(Failure::TooLong) } else { Ok(()) }
     }
 
     /// Scans to the end, or past the closing brace if `depth` is not zero. Text that is not used,
     /// such as the default of a variable that is set, is only checked for its syntax.
     fn text(&mut self, is_used: bool, depth: usize) -> Result<(), Failure<'a>> {
-        if depth > limits::REFERENCE_DEPTH {
+        if depth > limits::REFERENCE_DEPTH_MAX {
             return Err(Failure::TooDeep);
         }
         let mut open_braces = 0usize;

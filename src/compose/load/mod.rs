@@ -95,8 +95,8 @@ fn load_project(
         Some(name) => name.clone(),
         None => default_name(&files, &directory, &environment),
     };
-    if name.len() > limits::NAME_BYTES {
-        let message = format!("the name exceeds the limit of {} bytes", limits::NAME_BYTES);
+    if name.len() > limits::NAME_BYTES_MAX {
+        let message = format!("the name exceeds the limit of {} bytes", limits::NAME_BYTES_MAX);
         session.fail(&first_file, "name", message);
     }
     environment.variables.insert(NAME_VARIABLE.to_owned(), name.clone());

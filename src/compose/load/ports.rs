@@ -7,7 +7,8 @@ use super::limits;
 use super::short::mapping;
 use crate::compose::node::{Node, Value};
 
-const PORTS: &str = "expected a port from 1 to 65535, or an ascending range such as 8000-8010";
+const ERR_INVALID_PORT: &str =
+    "expected a port from 1 to 65535, or an ascending range such as 8000-8010";
 
 /// Expands `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]` into one mapping for each target port.
 pub(super) fn expand(text: &str, node: &Node) -> Result<Value, String> {
@@ -16,16 +17,17 @@ pub(super) fn expand(text: &str, node: &Node) -> Result<Value, String> {
     let transport = protocol(transport, node)?;
     let mut parts = text.rsplitn(3, ':');
     let targets = parts.next().and_then(range).filter(|range| *range.start() > 0);
-    let targets = targets.ok_or_else(|| invalid(PORTS))?;
+    let targets = targets.ok_or_else(|| invalid(ERR_INVALID_PORT))?;
     let published = parts.next().filter(|part| !part.is_empty());
-    let published = published.map(|part| range(part).ok_or_else(|| invalid(PORTS))).transpose()?;
+    let published =
+        published.map(|part| range(part).ok_or_else(|| invalid(ERR_INVALID_PORT))).transpose()?;
     let address = parts.next().filter(|part| !part.is_empty());
     let address =
-        address.map(|part| host_ip(part, node).map_err(|why| invalid(&why))).transpose()?;
-    if targets.len() > limits::PORT_RANGE {
+        address.map(|part| host_ip(part, node).map_err(|reason| invalid(&reason))).transpose()?;
+    if targets.len() > limits::PORT_RANGE_MAX {
         return Err(format!(
             "the range exceeds the limit of {} ports; use network_mode: host instead",
-            limits::PORT_RANGE
+            limits::PORT_RANGE_MAX
         ));
     }
     if targets.len() > 1 && published.as_ref().is_some_and(|range| range.len() != targets.len()) {
@@ -63,7 +65,7 @@ pub(super) fn published(text: &str, _: &Node) -> Result<Value, String> {
     if text.is_empty() {
         return Ok(text.into());
     }
-    range(text).as_ref().map(range_text).ok_or_else(|| PORTS.into())
+    range(text).as_ref().map(range_text).ok_or_else(|| ERR_INVALID_PORT.into())
 }
 
 pub(super) fn protocol(text: &str, _: &Node) -> Result<Value, String> {

@@ -30,8 +30,8 @@ impl Source {
     /// Decodes `bytes`. After reporting an error, returns the source with no text.
     pub(super) fn decode(path: PathBuf, name: &str, bytes: &[u8], session: &mut Session) -> Self {
         let mut source = Self { path, name: name.into(), text: "".into() };
-        if bytes.len() > limits::FILE_BYTES {
-            let limit = limits::FILE_BYTES >> 20;
+        if bytes.len() > limits::FILE_BYTES_MAX {
+            let limit = limits::FILE_BYTES_MAX >> 20;
             let message = format!("the file exceeds the limit of {limit} MiB; split it");
             session.stop(&source.line(0), "", message);
         } else if session.charge(Size::text(bytes.len()), &source.line(0)).is_some() {
@@ -76,14 +76,14 @@ impl<'a> Reader<'a> {
             return Ok(source.clone());
         }
         let name = self.name(&path);
-        if self.cache.len() >= limits::FILES {
-            let message = format!("the project exceeds the limit of {} files", limits::FILES);
+        if self.cache.len() >= limits::FILES_MAX {
+            let message = format!("the project exceeds the limit of {} files", limits::FILES_MAX);
             session.stop(&Location { file: name.as_str().into(), line: 0 }, "", message);
         }
         if session.is_stopped() {
             return Err(io::Error::other("a limit was exceeded"));
         }
-        let bytes = self.files.read(&path, limits::FILE_BYTES)?;
+        let bytes = self.files.read(&path, limits::FILE_BYTES_MAX)?;
         let source = Source::decode(path.clone(), &name, &bytes, session);
         self.cache.insert(path, source.clone());
         Ok(source)

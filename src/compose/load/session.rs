@@ -13,7 +13,7 @@ const SUGGESTION_BYTES_MAX: usize = 64;
 /// Only this many known names are searched for a suggestion.
 const SUGGESTION_CANDIDATES_MAX: usize = 500;
 
-/// An amount of data, as [`limits::VALUES`] and [`limits::TEXT_BYTES`] count it.
+/// An amount of data, as [`limits::VALUES_MAX`] and [`limits::TEXT_BYTES_MAX`] count it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Size {
     pub(super) values: usize,
@@ -84,13 +84,13 @@ impl Session {
     }
 
     pub(super) fn warning(&mut self, location: &Location, key: &str, message: impl Into<String>) {
-        if self.diagnostics.warnings.len() < limits::DIAGNOSTICS {
+        if self.diagnostics.warnings.len() < limits::DIAGNOSTICS_MAX {
             self.diagnostics.warning(location, key, message);
         }
     }
 
     fn accepts_errors(&self) -> bool {
-        !self.is_stopped && self.diagnostics.errors.len() < limits::DIAGNOSTICS
+        !self.is_stopped && self.diagnostics.errors.len() < limits::DIAGNOSTICS_MAX
     }
 
     /// Records an error that leaves a part of the project unread.
@@ -115,10 +115,10 @@ impl Session {
             return None;
         }
         self.size.add(size);
-        let limit = if self.size.values > limits::VALUES {
-            format!("{} values", limits::VALUES)
-        } else if self.size.bytes > limits::TEXT_BYTES {
-            format!("{} MiB of text", limits::TEXT_BYTES >> 20)
+        let limit = if self.size.values > limits::VALUES_MAX {
+            format!("{} values", limits::VALUES_MAX)
+        } else if self.size.bytes > limits::TEXT_BYTES_MAX {
+            format!("{} MiB of text", limits::TEXT_BYTES_MAX >> 20)
         } else {
             return Some(());
         };
@@ -167,7 +167,7 @@ impl KeyPath {
         if !self.text.is_empty() {
             self.text.push('.');
         }
-        self.text.push_str(&key[..key.floor_char_boundary(limits::NAME_BYTES)]);
+        self.text.push_str(&key[..key.floor_char_boundary(limits::NAME_BYTES_MAX)]);
     }
 
     pub(super) fn push_index(&mut self, index: usize) {

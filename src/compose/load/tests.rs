@@ -11,18 +11,18 @@ use crate::base::rng::Rng;
 use crate::compose::print::{Format, print, remove_profiles};
 
 /// Files by their path relative to [`DIRECTORY`].
-struct Memory(BTreeMap<PathBuf, Vec<u8>>);
+struct MemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
 
 const DIRECTORY: &str = "/home/app";
 
-impl Memory {
+impl MemoryFiles {
     fn new(files: &[(&str, impl AsRef<[u8]>)]) -> Self {
         let path = |name| paths::clean(&Path::new(DIRECTORY).join(name));
         Self(files.iter().map(|(name, bytes)| (path(name), bytes.as_ref().to_vec())).collect())
     }
 }
 
-impl Files for Memory {
+impl Files for MemoryFiles {
     fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
         let bytes = self.0.get(path).ok_or(io::ErrorKind::NotFound)?;
         Ok(bytes[..bytes.len().min(limit + 1)].to_vec())
@@ -43,7 +43,7 @@ fn with_variables(variables: &[(&str, &str)]) -> Options {
 }
 
 fn project(options: &Options, files: &[(&str, impl AsRef<[u8]>)]) -> Project {
-    let (project, diagnostics) = load(options, &Memory::new(files));
+    let (project, diagnostics) = load(options, &MemoryFiles::new(files));
     project.unwrap_or_else(|| panic!("{:#?}", diagnostics.errors))
 }
 
@@ -53,7 +53,7 @@ fn as_json(project: Project) -> serde_json::Value {
 
 /// The errors and warnings, one on each line.
 fn report(options: &Options, files: &[(&str, impl AsRef<[u8]>)]) -> String {
-    let (project, diagnostics) = load(options, &Memory::new(files));
+    let (project, diagnostics) = load(options, &MemoryFiles::new(files));
     assert_eq!(project.is_some(), diagnostics.errors.is_empty());
     let errors = diagnostics.errors.iter().map(|error| format!("{error}\n"));
     errors.chain(diagnostics.warnings.iter().map(|it| format!("warning: {it}\n"))).collect()
@@ -415,10 +415,10 @@ fn input_past_a_limit_is_refused() {
     let included: Vec<_> =
         (0..40).map(|n| (format!("{n}.yaml"), format!("include: [{}.yaml]", n + 1))).collect();
     let env_files: Vec<_> =
-        (0..limits::FILES).map(|n| (format!("{n}.env"), String::new())).collect();
+        (0..limits::FILES_MAX).map(|n| (format!("{n}.env"), String::new())).collect();
     let doubling = format!("A={}\n{}", "x".repeat(1 << 16), "A=$A$A\n".repeat(7));
     for (text, others, limit) in [
-        ("#".repeat(limits::FILE_BYTES + 1), vec![], "file exceeds the limit of 4 MiB"),
+        ("#".repeat(limits::FILE_BYTES_MAX + 1), vec![], "file exceeds the limit of 4 MiB"),
         ("[".repeat(100_000), vec![], "64 levels"),
         ("- ".repeat(100_000), vec![], "64 levels"),
         (aliases(70, &|n| format!("*a{n}")), vec![], "64 levels"),
@@ -440,7 +440,7 @@ fn input_past_a_limit_is_refused() {
         (
             service_with(&format!(
                 "env_file: [{}]",
-                repeated(limits::FILES, |n| format!("{n}.env,"))
+                repeated(limits::FILES_MAX, |n| format!("{n}.env,"))
             )),
             env_files,
             "1000 files",
@@ -456,7 +456,7 @@ fn input_past_a_limit_is_refused() {
 
 #[test]
 fn mutated_input_never_panics_and_what_loads_can_be_printed() {
-    const PIECES: [&str; 24] = [
+    const FRAGMENTS: [&str; 24] = [
         "[", "]", "{", "}", ": ", ":", "- ", "\n", "  ", "'", "\"", "\\", "$", "${", "&a ", "*a",
         "!reset ", "<<: ", "é", "null", "0", "-", "\n---\n", "#",
     ];
@@ -471,10 +471,10 @@ fn mutated_input_never_panics_and_what_loads_can_be_printed() {
             let text = &mut files[below(sample.len())].1;
             let start = text.floor_char_boundary(below(text.len() + 1));
             let end = text.floor_char_boundary(start + below(6));
-            text.replace_range(start..end, PIECES[below(PIECES.len())]);
+            text.replace_range(start..end, FRAGMENTS[below(FRAGMENTS.len())]);
         }
         let options = Options { skip_interpolation: seed % 8 == 0, ..defaults() };
-        match load(&options, &Memory::new(&files)) {
+        match load(&options, &MemoryFiles::new(&files)) {
             (Some(project), _) => {
                 let yaml = print(project, Format::Yaml, !options.skip_interpolation);
                 let report = report(&options, &[("compose.yaml", &yaml)]);

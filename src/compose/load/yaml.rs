@@ -88,7 +88,7 @@ impl<'a> Builder<'a> {
                 let scalar = if is_plain { Content::Plain } else { Content::Quoted };
                 (scalar(value.into_owned()), anchor_id, tag)
             }
-            _ if depth >= limits::NESTING => return self.fail(line, too_deep()),
+            _ if depth >= limits::NESTING_MAX => return self.fail(line, too_deep()),
             Event::SequenceStart { anchor_id, tag, .. } => (self.list(depth + 1)?, anchor_id, tag),
             Event::MappingStart { anchor_id, tag, .. } => (self.map(depth + 1)?, anchor_id, tag),
             _ => return self.fail(line, "invalid YAML: expected a value"),
@@ -104,8 +104,8 @@ impl<'a> Builder<'a> {
                 return self.fail(line, message);
             }
         };
-        let (own, size, height) = measure(&content);
-        self.session.charge(own, &self.source.line(line))?;
+        let (shallow_size, size, height) = measure(&content);
+        self.session.charge(shallow_size, &self.source.line(line))?;
         let value = Yaml { content: Rc::new(content), line, tag, size, height };
         if anchor != 0 {
             self.anchors.insert(anchor, value.clone());
@@ -117,7 +117,7 @@ impl<'a> Builder<'a> {
         let Some(target) = self.anchors.get(&anchor).cloned() else {
             return self.fail(line, "the alias is inside the value that it refers to; move it");
         };
-        if depth + target.height > limits::NESTING {
+        if depth + target.height > limits::NESTING_MAX {
             return self.fail(line, too_deep());
         }
         self.session.charge(target.size, &self.source.line(line))?;
@@ -206,7 +206,7 @@ fn measure(content: &Content) -> (Size, Size, usize) {
 }
 
 fn too_deep() -> String {
-    format!("mappings and lists exceed the limit of {} levels of nesting", limits::NESTING)
+    format!("mappings and lists exceed the limit of {} levels of nesting", limits::NESTING_MAX)
 }
 
 fn syntax_error(error: &ScanError, text: &str) -> String {

@@ -92,8 +92,8 @@ fn command(service: &Field<'_>) -> (Vec<String>, Vec<String>) {
 }
 
 fn hostname(service: &Field<'_>) -> String {
-    let of_node = service.choice("uts", &["host"]).map(|_| "{{.Node.Hostname}}".to_owned());
-    let hostname = service.text("hostname").or(of_node).unwrap_or_default();
+    let node_hostname = service.choice("uts", &["host"]).map(|_| "{{.Node.Hostname}}".to_owned());
+    let hostname = service.text("hostname").or(node_hostname).unwrap_or_default();
     let Some(field) = service.get("domainname") else { return hostname };
     let domain = field.as_text().unwrap_or_default();
     if hostname.is_empty() {

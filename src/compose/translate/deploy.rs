@@ -57,9 +57,9 @@ pub(super) fn restart_policy(service: &Field<'_>, is_job: bool) -> RestartPolicy
             ..Default::default()
         };
     };
-    let given = policy.choice("condition", &["any", "on-failure", "none"]);
+    let explicit = policy.choice("condition", &["any", "on-failure", "none"]);
     RestartPolicy {
-        condition: given.or(short.map(|_| condition)).unwrap_or("any").to_owned(),
+        condition: explicit.or(short.map(|_| condition)).unwrap_or("any").to_owned(),
         delay: policy.duration("delay"),
         max_attempts: policy.number("max_attempts").or(max_attempts),
         window: policy.duration("window"),
@@ -144,10 +144,11 @@ fn generic_resource(item: &Field<'_>) -> Option<GenericResource> {
 
 pub(super) fn placement(service: &Field<'_>) -> Placement {
     let mut placement = Placement::default();
-    if let Some(given) = service.get("deploy").and_then(|deploy| deploy.get("placement")) {
-        placement.constraints = given.texts("constraints");
-        placement.max_replicas = given.number("max_replicas_per_node").unwrap_or_default();
-        for spread_descriptor in given.list("preferences").iter().filter_map(|it| it.text("spread"))
+    if let Some(explicit) = service.get("deploy").and_then(|deploy| deploy.get("placement")) {
+        placement.constraints = explicit.texts("constraints");
+        placement.max_replicas = explicit.number("max_replicas_per_node").unwrap_or_default();
+        for spread_descriptor in
+            explicit.list("preferences").iter().filter_map(|it| it.text("spread"))
         {
             let spread = Some(SpreadOver { spread_descriptor });
             placement.preferences.push(PlacementPreference { spread });

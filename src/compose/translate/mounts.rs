@@ -70,10 +70,10 @@ impl Builder<'_> {
         Some(mount)
     }
 
-    fn host_path(&mut self, field: &Field<'_>, written: &str) -> String {
-        let path = self.scope.resolve(field, written);
+    fn host_path(&mut self, field: &Field<'_>, source: &str) -> String {
+        let path = self.scope.resolve(field, source);
         let text = path.to_string_lossy().into_owned();
-        if !written.starts_with('/') {
+        if !source.starts_with('/') {
             self.local_paths.push(path);
         }
         text
@@ -103,10 +103,10 @@ impl Builder<'_> {
 
     fn volume(&mut self, item: &Field<'_>, mount: &mut Mount) {
         let mut options = VolumeOptions::default();
-        if let Some(given) = item.get("volume") {
-            options.no_copy = given.flag("nocopy");
-            options.subpath = given.text("subpath").unwrap_or_default();
-            options.labels = given.text_map("labels");
+        if let Some(settings) = item.get("volume") {
+            options.no_copy = settings.flag("nocopy");
+            options.subpath = settings.text("subpath").unwrap_or_default();
+            options.labels = settings.text_map("labels");
         }
         match self.scope.definition("volumes", &mount.source) {
             Some((definition, name)) => {

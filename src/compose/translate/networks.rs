@@ -24,11 +24,15 @@ impl Links {
             for link in service.list("links") {
                 let text = link.as_text().unwrap_or_default();
                 let (key, alias) = text.split_once(':').unwrap_or((&text, &text));
-                let own = service.node.get("networks");
+                let service_networks = service.node.get("networks");
                 let target = scope.root.node.get("services").and_then(|all| all.get(key));
-                let mut theirs = target.and_then(|it| it.get("networks")).into_iter();
-                let is_shared = |name| own.is_some_and(|it| it.entries().any(|(it, _)| it == name));
-                if !theirs.any(|networks| networks.entries().any(|(name, _)| is_shared(name))) {
+                let mut target_networks = target.and_then(|it| it.get("networks")).into_iter();
+                let is_shared = |name| {
+                    service_networks.is_some_and(|it| it.entries().any(|(it, _)| it == name))
+                };
+                if !target_networks
+                    .any(|networks| networks.entries().any(|(name, _)| is_shared(name)))
+                {
                     link.error(format!(
                         "the service shares no network with {key}: attach both to one, and remove \
                          their network_mode"
@@ -188,8 +192,8 @@ fn address_pool(ipam: &Field<'_>) -> Option<Ipam> {
     for other in others {
         other.refuse("a network has one IPv4 subnet: remove this entry");
     }
-    let block = |key| pool.get(key)?.parse(str::parse::<Subnet>);
-    let (subnet, range) = (block("subnet"), block("ip_range"));
+    let parse_subnet = |key| pool.get(key)?.parse(str::parse::<Subnet>);
+    let (subnet, range) = (parse_subnet("subnet"), parse_subnet("ip_range"));
     let gateway = pool.get("gateway").and_then(|it| it.parse(str::parse::<std::net::Ipv4Addr>));
     let mut inner = gateway.into_iter().chain(range.map(|range| range.base));
     if inner.any(|address| !subnet.is_some_and(|subnet| subnet.contains(address))) {

@@ -15,22 +15,22 @@ pub(super) const fn section(kind: PayloadKind) -> &'static str {
     }
 }
 
-pub(super) fn secrets(scope: &Scope<'_>, of: &Field<'_>) -> Vec<SecretReference> {
+pub(super) fn secrets(scope: &Scope<'_>, service: &Field<'_>) -> Vec<SecretReference> {
     let reference = |(secret_name, mut file): (String, FileTarget)| {
         // Templates name a secret by its target, which Docker keeps relative.
         file.name = file.name.strip_prefix("/run/secrets/").unwrap_or(&file.name).to_owned();
         SecretReference { file: Some(file), secret_name, secret_id: String::new() }
     };
-    references(scope, PayloadKind::Secret, of).into_iter().map(reference).collect()
+    references(scope, PayloadKind::Secret, service).into_iter().map(reference).collect()
 }
 
-pub(super) fn configs(scope: &Scope<'_>, of: &Field<'_>) -> Vec<ConfigReference> {
+pub(super) fn configs(scope: &Scope<'_>, service: &Field<'_>) -> Vec<ConfigReference> {
     let reference = |(config_name, file)| ConfigReference {
         file: Some(file),
         config_name,
         ..ConfigReference::default()
     };
-    references(scope, PayloadKind::Config, of).into_iter().map(reference).collect()
+    references(scope, PayloadKind::Config, service).into_iter().map(reference).collect()
 }
 
 fn references(

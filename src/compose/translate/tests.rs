@@ -38,7 +38,7 @@ fn run(text: &str) -> (Stack, Diagnostics) {
     translate(&project.unwrap(), &Directory(text))
 }
 
-/// The service `web` with these keys, after the top-level keys that follow a `|`.
+/// The service `start_web` with these keys, after the top-level keys that follow a `|`.
 fn file(keys: &str) -> String {
     let (keys, top) = keys.split_once(" | ").unwrap_or((keys, ""));
     format!("services:\n  web: {{image: app, {keys}}}\n{top}")

@@ -5,7 +5,7 @@ use crate::base::nearest::nearest;
 use crate::compose::node::Value;
 
 /// Keys that do not change what an application does, and why they have no effect.
-const HARMLESS: &[(&[&str], &str)] = &[
+const IGNORED_KEYS: &[(&[&str], &str)] = &[
     (&["build"], "skep does not build images; it runs the one that `image` names"),
     (&["develop", "attach"], "it applies only to Docker Compose's own commands"),
     (&["annotations"], "skep passes no annotations to the runtime; use labels"),
@@ -21,7 +21,7 @@ const HARMLESS: &[(&[&str], &str)] = &[
 ];
 
 /// Keys that change what an application does, and the remedy.
-const REFUSED: &[(&[&str], &str)] = &[
+const REJECTED_KEYS: &[(&[&str], &str)] = &[
     (
         &["ipv4_address", "ipv6_address", "link_local_ips", "aux_addresses"],
         "static addresses are not supported: remove the key, and reach the service by its name",
@@ -63,15 +63,20 @@ pub(super) fn report(field: &Field<'_>) {
         if child.was_read() || key == "x-skep" {
             report(&child);
         } else if is_extension {
-            let near = nearest(key, EXTENSIONS.into_iter()).filter(|near| *near != key);
-            let hint = near.map(|near| format!(" (did you mean {near:?}?)")).unwrap_or_default();
+            let suggestion =
+                nearest(key, EXTENSIONS.into_iter()).filter(|suggestion| *suggestion != key);
+            let hint = suggestion
+                .map(|suggestion| format!(" (did you mean {suggestion:?}?)"))
+                .unwrap_or_default();
             child.error(format!("skep has no such setting here{hint}: see 'skep help stacks'"));
         } else if key.starts_with("x-") || is_unset(&child) {
             // Other tools' extensions, and values that ask for nothing.
-        } else if let Some(reason) = lookup(HARMLESS, key) {
+        } else if let Some(reason) = lookup(IGNORED_KEYS, key) {
             child.ignore(reason);
         } else {
-            child.error(lookup(REFUSED, key).unwrap_or("not supported by skep: remove the key"));
+            child.error(
+                lookup(REJECTED_KEYS, key).unwrap_or("not supported by skep: remove the key"),
+            );
         }
     }
 }

@@ -14,63 +14,64 @@ use crate::daemon::event_loop::EventLoop;
 use crate::host::address;
 
 /// Delay before the first lookup. Nodes that kept their address are found by then.
-const FIRST: Span = Span::from_secs(10);
+const INITIAL_DELAY: Span = Span::from_secs(10);
 
 /// Initial interval between lookups. It doubles, since a node may be off permanently.
-const WAIT_MIN: Span = Span::from_secs(20);
+const INTERVAL_MIN: Span = Span::from_secs(20);
 
-const WAIT_MAX: Span = Span::from_secs(3_600);
+const INTERVAL_MAX: Span = Span::from_secs(3_600);
 
 /// Maximum number of names per lookup.
 const NAMES_MAX: usize = 64;
 
 /// The state of the hostname lookups.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct Names {
+pub(in crate::daemon) struct HostnameLookups {
     /// When to look up next.
-    pub(in crate::daemon) at: Option<Time>,
-    wait: Span,
+    pub(in crate::daemon) next_at: Option<Time>,
+    interval: Span,
     /// The addresses from the last lookup.
-    pub(in crate::daemon) found: Vec<IpAddr>,
+    pub(in crate::daemon) resolved: Vec<IpAddr>,
 }
 
-impl Names {
+impl HostnameLookups {
     /// Schedules the first lookup after gossip has started.
-    pub(in crate::daemon) fn begin(&mut self, now: Time) {
-        (self.at, self.wait) = (Some(now + FIRST), WAIT_MIN);
+    pub(in crate::daemon) fn start(&mut self, now: Time) {
+        (self.next_at, self.interval) = (Some(now + INITIAL_DELAY), INTERVAL_MIN);
     }
 }
 
 impl EventLoop {
     /// When due, looks up the hostnames of nodes that are not alive in gossip.
-    pub(in crate::daemon) fn look_for_names(&mut self, now: Time) {
-        if self.gossip.names.at.is_none_or(|at| at > now) {
+    pub(in crate::daemon) fn poll_hostname_lookup(&mut self, now: Time) {
+        if self.gossip.lookups.next_at.is_none_or(|at| at > now) {
             return;
         }
-        self.gossip.names.at = None;
-        let Some(seat) = &self.node.seat else { return };
+        self.gossip.lookups.next_at = None;
+        let Some(manager_state) = &self.node.seat else { return };
         let alive = self.gossip.alive();
-        let silent = seat.manager.store().nodes();
-        let silent = silent.filter(|node| node.id != self.node.id && !alive.contains(&node.id));
-        let names = silent.map(|node| node.description.hostname.clone());
+        let unreachable = manager_state.manager.store().nodes();
+        let unreachable =
+            unreachable.filter(|node| node.id != self.node.id && !alive.contains(&node.id));
+        let names = unreachable.map(|node| node.description.hostname.clone());
         let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).collect();
         if names.is_empty() {
             return;
         }
         let names: Vec<String> = names.into_iter().take(NAMES_MAX).collect();
         log::debug!("resolving the hostnames of unreachable nodes: {}", names.join(", "));
-        self.node.links.find(names);
-        let wait = self.gossip.names.wait;
-        self.gossip.names.at = Some(now + wait);
-        self.gossip.names.wait = Span(wait.0.saturating_mul(2)).min(WAIT_MAX);
+        self.node.links.resolve(names);
+        let interval = self.gossip.lookups.interval;
+        self.gossip.lookups.next_at = Some(now + interval);
+        self.gossip.lookups.interval = Span(interval.0.saturating_mul(2)).min(INTERVAL_MAX);
     }
 
     /// Handles a lookup result, ignoring this host's own addresses.
-    pub(in crate::daemon) fn found_names(&mut self, mut found: Vec<IpAddr>) {
-        found.retain(|ip| !address::is_own(*ip));
-        if self.gossip.names.found != found {
-            self.gossip.names.found = found;
-            self.tell_gossip_of_nodes();
+    pub(in crate::daemon) fn on_hostnames_resolved(&mut self, mut resolved: Vec<IpAddr>) {
+        resolved.retain(|ip| !address::is_local(*ip));
+        if self.gossip.lookups.resolved != resolved {
+            self.gossip.lookups.resolved = resolved;
+            self.update_gossip_peers();
         }
     }
 }

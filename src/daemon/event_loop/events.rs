@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::event_loop::EventLoop;
-use crate::daemon::handle::{Failure, Tokens};
+use crate::daemon::handle::{RequestError, Tokens};
 use crate::daemon::rpc::RpcEvent;
 use crate::daemon::security::rotation::NOT_READY;
 use crate::host::address;
@@ -20,59 +20,68 @@ impl EventLoop {
     pub(in crate::daemon) fn heard(&mut self, heard: RpcEvent) {
         let now = self.clock.now().mono;
         match heard {
-            RpcEvent::Peer { from, bytes } => match codec::decode_message(&bytes) {
+            RpcEvent::Raft { from, bytes } => match codec::decode_message(&bytes) {
                 Ok(message) => {
                     self.to_manager.push_back(manager::io::Input::Peer { from, message });
                 }
-                Err(err) => log::warn!("the manager of node {from}: {}", chain::text(&err)),
+                Err(err) => log::warn!("the manager of node {from}: {}", error_chain::format(&err)),
             },
             RpcEvent::Reachable { peer } => {
                 self.to_manager.push_back(manager::io::Input::Reachable { peer });
             }
-            RpcEvent::Began { .. } => self.began(now, heard),
+            RpcEvent::SessionRequested { .. } => self.began(now, heard),
             RpcEvent::Report { node, number, report } => {
                 if self.session_heard(now, node, number) {
                     match manager::wire::decode_report(&report.bytes) {
                         Ok(report) => {
                             self.to_manager.push_back(manager::io::Input::Report { node, report })
                         }
-                        Err(err) => log::warn!("a report of node {node}: {}", chain::text(&err)),
+                        Err(err) => {
+                            log::warn!("a report of node {node}: {}", error_chain::format(&err))
+                        }
                     }
                 }
             }
             RpcEvent::Described { node, number, description } => {
                 self.update_description(now, node, number, &description);
             }
-            RpcEvent::Alive { node, number, .. } => {
+            RpcEvent::Heartbeat { node, number, .. } => {
                 if self.session_heard(now, node, number) {
-                    self.to_manager.push_back(manager::io::Input::Heard { node });
+                    self.to_manager.push_back(manager::io::Input::WorkerResponded { node });
                     self.look_at_role(now, node);
                 }
             }
-            RpcEvent::Ended { node, number, parting } => {
+            RpcEvent::SessionClosed { node, number, reason: parting } => {
                 self.session_ended(node, number, parting);
             }
             RpcEvent::Withdrawn { node } => self.withdraw(node),
-            RpcEvent::Opened { number, leader, outbox } => self.opened(number, leader, outbox),
+            RpcEvent::Connected { number, leader, outbox } => self.opened(number, leader, outbox),
             RpcEvent::Assigned { number, bytes } => self.assigned(number, &bytes),
             RpcEvent::Mesh { number, bytes } => self.mesh_told(number, bytes),
-            RpcEvent::Leader { number, at } => self.leader_heard(number, at),
-            RpcEvent::SessionUpdate { number, told } => self.told(number, told),
-            RpcEvent::Lost { number } => self.lost(number),
+            RpcEvent::HeartbeatAck { number, at } => self.leader_heard(number, at),
+            RpcEvent::SessionUpdate { number, update: told } => self.told(number, told),
+            RpcEvent::Disconnected { number } => self.lost(number),
             RpcEvent::Refused { refusal } => self.refused_by_leader(&refusal),
-            RpcEvent::ForwardAsked { from, bytes, answer } => {
+            RpcEvent::ForwardRequest { from, bytes, responder: answer } => {
                 self.forward_asked(from, &bytes, answer);
             }
-            RpcEvent::Forwarded { request, answer } => self.forwarded(request, answer.as_deref()),
-            RpcEvent::JoinAsked { join, from, answer } => self.join_asked(*join, from, answer),
-            RpcEvent::RenewAsked { node, csr, answer } => self.renew_asked(node, &csr, &answer),
-            RpcEvent::Host { node } => self.host_heard(now, node),
-            RpcEvent::Machine => {
-                self.to_worker.push_back(worker::io::Input::Links(address::links()));
-                self.look_at_addresses();
+            RpcEvent::ForwardResponse { request, response: answer } => {
+                self.forwarded(request, answer.as_deref())
+            }
+            RpcEvent::JoinRequest { join, from, responder: answer } => {
+                self.join_asked(*join, from, answer)
+            }
+            RpcEvent::RenewRequest { node, csr, responder: answer } => {
+                self.renew_asked(node, &csr, &answer)
+            }
+            RpcEvent::ProbeAnswered { node } => self.host_heard(now, node),
+            RpcEvent::HostChanged => {
+                self.to_worker
+                    .push_back(worker::io::Input::Interfaces(address::interface_addresses()));
+                self.refresh_address();
                 self.look_at_self();
             }
-            RpcEvent::Found { addresses } => self.found_names(addresses),
+            RpcEvent::Resolved { addresses } => self.on_hostnames_resolved(addresses),
             RpcEvent::Renewed { role } => self.renewed(role),
         }
     }
@@ -86,15 +95,16 @@ impl EventLoop {
         }
         // The store may have a change pending, so the manager does the comparison.
         let node = self.node.id;
-        self.to_manager.push_back(manager::io::Input::Described { node, description });
+        self.to_manager.push_back(manager::io::Input::DescriptionChanged { node, description });
     }
 
     /// Returns the join tokens and the root CA.
-    pub(in crate::daemon) fn tokens(&self) -> Result<Tokens, Failure> {
+    pub(in crate::daemon) fn tokens(&self) -> Result<Tokens, RequestError> {
         if self.node.seat.is_none() {
-            return Err(Failure::NotManager);
+            return Err(RequestError::NotManager);
         }
-        let issuer = self.issuer.as_ref().ok_or_else(|| Failure::Host(NOT_READY.to_owned()))?;
+        let issuer =
+            self.issuer.as_ref().ok_or_else(|| RequestError::Host(NOT_READY.to_owned()))?;
         let [worker, manager] =
             [Role::Worker, Role::Manager].map(|role| issuer.token(role).to_string());
         let trust = &issuer.trust;
@@ -108,7 +118,7 @@ impl EventLoop {
             root_public_key: public_key.to_owned(),
             root,
             rotating: trust.is_rotating(),
-            life: trust.life,
+            validity: trust.cert_lifetime,
         })
     }
 
@@ -117,12 +127,14 @@ impl EventLoop {
         let mut workers = BTreeMap::new();
         if let Some(seat) = &self.node.seat {
             let nodes = seat.manager.store().nodes();
-            self.node.links.expect(nodes.filter_map(|node| node.address.parse().ok()).collect());
+            self.node
+                .links
+                .set_node_addresses(nodes.filter_map(|node| node.address.parse().ok()).collect());
             let raft = seat.manager.raft();
             let nodes = seat.manager.store().nodes();
             let nodes = nodes.filter(|node| node.spec.role == Role::Worker);
             // A demoted node counts as a manager until it has left the Raft group.
-            let nodes = nodes.filter(|node| !raft.takes_part(node.id));
+            let nodes = nodes.filter(|node| !raft.is_participant(node.id));
             workers.extend(nodes.map(|node| (node.id, node.meta.updated)));
         }
         self.node.links.endpoint().trust().set_workers(workers);
@@ -131,21 +143,22 @@ impl EventLoop {
     /// Returns the reason why this node may not leave without `--force`. As in Docker, a manager
     /// never may. The message depends on whether the remaining reachable managers would have
     /// quorum.
-    pub(in crate::daemon) fn must_stay(&self) -> Option<Failure> {
+    pub(in crate::daemon) fn must_stay(&self) -> Option<RequestError> {
         let seat = self.node.seat.as_ref()?;
         let (raft, store) = (seat.manager.raft(), seat.manager.store());
         let own = store.node(self.node.id);
-        if own.is_some_and(|node| node.spec.role == Role::Worker) && !raft.takes_part(self.node.id)
+        if own.is_some_and(|node| node.spec.role == Role::Worker)
+            && !raft.is_participant(self.node.id)
         {
             // Already demoted; only the worker certificate is outstanding.
             return None;
         }
         if self.is_alone() {
-            return Some(Failure::LastManager);
+            return Some(RequestError::LastManager);
         }
         if raft.leader().is_none() {
             let text = "Doing so may lose the consensus of your cluster. ";
-            return Some(Failure::Manager(text.to_owned()));
+            return Some(RequestError::Manager(text.to_owned()));
         }
         let states: BTreeMap<_, _> = match &self.lead {
             Some(_) => seat.manager.node_states().into_iter().collect(),
@@ -156,7 +169,7 @@ impl EventLoop {
             **voter == self.node.id || states.get(*voter) == Some(&NodeState::Ready)
         };
         let reachable = voters.iter().filter(answers).count();
-        Some(Failure::Manager(loss_of_quorum(reachable, voters.len())))
+        Some(RequestError::Manager(loss_of_quorum(reachable, voters.len())))
     }
 }
 

@@ -20,21 +20,21 @@ use async_channel::{Receiver, Sender};
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time};
-use crate::daemon::discovery::gossip::Gossiping;
+use crate::daemon::discovery::gossip::GossipState;
 use crate::daemon::event_loop::proposals::Waiting;
 use crate::daemon::event_loop::wait::{Sources, Wake, wait};
-use crate::daemon::executor::pool::Acts;
-use crate::daemon::handle::{Event, Failure, Shared, SwarmState};
-use crate::daemon::lifecycle::init::Beginner;
+use crate::daemon::executor::pool::ActionPool;
+use crate::daemon::handle::{Event, RequestError, Shared, SwarmState};
+use crate::daemon::lifecycle::init::PendingInit;
 use crate::daemon::lifecycle::node::Host;
-use crate::daemon::proxy_client::PlaneThread;
-use crate::daemon::rpc::Links;
+use crate::daemon::proxy_client::ProxyClient;
+use crate::daemon::rpc::Rpc;
 use crate::daemon::security::autolock::Locking;
 use crate::daemon::security::credentials::Issuer;
 use crate::daemon::sessions::leader::Leading;
 use crate::daemon::sessions::worker::Own;
 use crate::daemon::storage::identity::Identity;
-use crate::daemon::storage::log_thread::{LogThread, Persist, Write};
+use crate::daemon::storage::log_thread::{LogRequest, LogThread, Persist};
 use crate::host::address;
 use crate::host::os::alarm::Alarm;
 use crate::host::os::clock::Clock;
@@ -44,7 +44,7 @@ use crate::host::vault::Vault;
 use crate::logic::manager::{self, Manager};
 use crate::logic::worker::{self, Worker};
 use crate::model::peer::ManagerAddress;
-use crate::model::validity::CERTIFICATE_LIFE;
+use crate::model::validity::CERTIFICATE_LIFETIME;
 
 /// Maximum number of events handled before the state machines are stepped.
 const BATCH_EVENTS_MAX: usize = 256;
@@ -73,9 +73,9 @@ pub(super) struct Node {
     /// None on a worker.
     pub(super) seat: Option<ManagerState>,
     pub(super) worker: Worker,
-    pub(super) plane: PlaneThread,
-    pub(super) acts: Acts,
-    pub(super) links: Links,
+    pub(super) plane: ProxyClient,
+    pub(super) acts: ActionPool,
+    pub(super) links: Rpc,
 }
 
 /// The manager state machine and its Raft log thread.
@@ -116,7 +116,7 @@ pub(super) struct EventLoop {
     /// Present while this node's manager is the leader.
     pub(super) lead: Option<Leading>,
     pub(super) own: Own,
-    pub(super) gossip: Gossiping,
+    pub(super) gossip: GossipState,
     /// The certificate issuer, once the store has the cluster's CA state.
     pub(super) issuer: Option<Issuer>,
     pub(super) founding: Option<Authority>,
@@ -137,7 +137,7 @@ pub(super) struct EventLoop {
     pub(super) keep_known_at: Option<Time>,
     exits: Receiver<ExitEvent>,
     /// The pending `init` request, answered once the cluster is persisted.
-    pub(super) init: Option<Beginner>,
+    pub(super) init: Option<PendingInit>,
     /// A fatal error that terminates the loop.
     pub(super) broken: Option<String>,
 }
@@ -156,10 +156,10 @@ impl EventLoop {
             node,
             lead: None,
             own: Own::new(managers),
-            gossip: Gossiping::default(),
+            gossip: GossipState::default(),
             issuer: None,
             founding,
-            certificate_life: CERTIFICATE_LIFE,
+            certificate_life: CERTIFICATE_LIFETIME,
             lock: Locking::new(vault),
             seen: 0,
             leader: None,
@@ -192,8 +192,8 @@ impl EventLoop {
         }
         self.node.links.set_managers(&self.own.managers, self.node.seat.is_some());
         self.tell_api();
-        self.begin_gossip();
-        self.to_worker.push_back(worker::io::Input::Links(address::links()));
+        self.load_gossip_state();
+        self.to_worker.push_back(worker::io::Input::Interfaces(address::interface_addresses()));
         self.to_worker.push_back(worker::io::Input::Tick);
         self.turn();
         let mut alarm = Alarm::default();
@@ -253,66 +253,70 @@ impl EventLoop {
     /// Dispatches an event. Returns `Some` if the loop must exit.
     fn take(&mut self, event: Event) -> Option<Ended> {
         match event {
-            Event::Command { command, answer } => self.ask(command, answer),
-            Event::Init { request, answer } => self.init_again(&request, answer),
-            Event::Join { answer, .. } => reply(&answer, Err(Failure::AlreadySwarm)),
-            Event::LocalTasks { answer } => reply(&answer, Ok(self.node.worker.tasks())),
-            Event::Tokens { answer } => reply(&answer, self.tokens()),
-            Event::ChangeTrust { change, answer } => self.change_trust(change, answer),
-            Event::UnlockKey { answer } => reply(&answer, self.unlock_key()),
-            Event::ChangeLock { change, answer } => self.change_lock(change, answer),
-            Event::Unlock { answer, .. } => reply(&answer, Err(self.not_locked())),
-            Event::Leave { force, answer } => {
+            Event::Command { command, reply_tx: answer } => self.ask(command, answer),
+            Event::Init { request, reply_tx: answer } => self.reinit(&request, answer),
+            Event::Join { reply_tx: answer, .. } => reply(&answer, Err(RequestError::AlreadySwarm)),
+            Event::LocalTasks { reply_tx: answer } => reply(&answer, Ok(self.node.worker.tasks())),
+            Event::Tokens { reply_tx: answer } => reply(&answer, self.tokens()),
+            Event::ChangeTrust { change, reply_tx: answer } => self.change_trust(change, answer),
+            Event::UnlockKey { reply_tx: answer } => reply(&answer, self.unlock_key()),
+            Event::ChangeLock { change, reply_tx: answer } => self.change_lock(change, answer),
+            Event::Unlock { reply_tx: answer, .. } => reply(&answer, Err(self.not_locked())),
+            Event::Leave { force, reply_tx: answer } => {
                 if let Some(refused) = self.must_stay().filter(|_| !force) {
                     reply(&answer, Err(refused));
                     return None;
                 }
                 if self.stopping.is_some() {
-                    reply(&answer, Err(Failure::Stopping));
+                    reply(&answer, Err(RequestError::Stopping));
                     return None;
                 }
                 // The response is sent after the loop has exited and cleanup is complete.
-                self.node.acts.leaving(answer);
+                self.node.acts.set_leave_reply(answer);
                 self.leaves = true;
                 self.say_goodbye(GOODBYE_MAX);
             }
             Event::Persisted { ticket } => {
                 self.to_manager.push_back(manager::io::Input::Persisted { ticket });
             }
-            Event::PersistRefused { ticket, reason } => {
-                self.refuse_init(&reason);
+            Event::PersistFailed { ticket, reason } => {
+                self.fail_init(&reason);
                 self.to_manager.push_back(manager::io::Input::PersistRefused { ticket, reason });
             }
             Event::SnapshotSaved { index } => {
                 self.to_manager.push_back(manager::io::Input::SnapshotSaved { index });
             }
-            Event::SnapshotRefused { index } => {
+            Event::SnapshotFailed { index } => {
                 self.to_manager.push_back(manager::io::Input::SnapshotRefused { index });
             }
-            Event::Acted { task, outcome } => {
-                let outcome = self.node.acts.ended(task, outcome);
-                self.to_worker.push_back(worker::io::Input::Acted { task, outcome });
+            Event::ActionFinished { task, outcome } => {
+                let outcome = self.node.acts.action_finished(task, outcome);
+                self.to_worker.push_back(worker::io::Input::ActionFinished { task, outcome });
             }
-            Event::Absent { image, task, work } => self.node.acts.absent(image, task, work),
-            Event::Pulled { image, pulled } => {
-                self.to_worker.extend(self.node.acts.pulled(&image, &pulled));
+            Event::ImageMissing { image, task, work } => {
+                self.node.acts.wait_for_image(image, task, work)
+            }
+            Event::PullFinished { image, pulled } => {
+                self.to_worker.extend(self.node.acts.pull_finished(&image, &pulled));
             }
             Event::Mounted { point } => self.to_worker.extend(self.node.acts.mounted(&point)),
-            Event::Probed { task, probed } => {
-                self.node.acts.probed();
-                self.to_worker.push_back(worker::io::Input::Probed { task, probed });
+            Event::ProbeFinished { task, probed } => {
+                self.node.acts.probe_finished();
+                self.to_worker.push_back(worker::io::Input::ProbeFinished { task, result: probed });
             }
             Event::Exited { task, exit } => {
                 self.to_worker.push_back(worker::io::Input::Exited { task, exit });
             }
             Event::RoutesApplied { generation, refused } => {
-                self.shared.note_refused(&refused);
+                self.shared.set_refused_ports(&refused);
                 self.to_worker.push_back(worker::io::Input::RoutesApplied { generation, refused });
             }
-            Event::Link(heard) => self.heard(heard),
-            Event::GoDown { answer } => self.go_down(answer),
+            Event::Rpc(heard) => self.heard(heard),
+            Event::HostShutdown { reply_tx: answer } => self.go_down(answer),
             Event::Gossip => self.gossip_changed(),
-            Event::Logs { node, asked, said } => self.ask_logs(node, asked, said),
+            Event::Logs { node, request: asked, messages: said } => {
+                self.ask_logs(node, asked, said)
+            }
             Event::CheckImages { node, tasks, reply } => self.check_images(node, tasks, reply),
             Event::Exec { node, work } => self.exec(node, work),
             Event::Volumes(query) => self.node.links.query_volumes(query),
@@ -345,7 +349,7 @@ impl EventLoop {
                 if matches!(input, manager::io::Input::PersistRefused { .. }) {
                     // The manager is about to roll back its proposals, so discard their writes.
                     self.writes.clear();
-                    seat.log.write(Write::Resume);
+                    seat.log.write(LogRequest::Resume);
                 }
                 seat.manager.step(now, input, &mut managed);
                 for output in managed.drain(..) {
@@ -365,17 +369,19 @@ impl EventLoop {
             }
         }
         self.log_changes(now.mono);
-        self.look_at_gossip(now.mono);
+        self.reconcile_gossip(now.mono);
         self.hand_over_writes();
-        self.tell_begun();
-        self.keep_known(now.mono);
+        self.complete_init();
+        self.poll_mesh_cache(now.mono);
     }
 
     /// Passes tasks found without a record to the worker before the assignments that name them.
     fn find_late(&mut self, now: Now, input: &worker::io::Input) {
         let worker::io::Input::Assignments(assignments) = input else { return };
         if self.node.worker.accepts(assignments) {
-            self.node.worker.find(now, &self.node.acts.found_late(assignments));
+            self.node
+                .worker
+                .add_recovered(now, &self.node.acts.recover_from_assignments(assignments));
         }
     }
 
@@ -391,13 +397,13 @@ impl EventLoop {
             } else {
                 self.stop_leading()
             }
-            self.tell_gossip_who_leads();
+            self.publish_leadership();
             self.node.links.set_leader(leader, leads);
         } else if leader != self.leader {
             self.node.links.set_leader(leader, leads);
         }
         self.leader = leader;
-        self.shared.note_leaderless(leader.is_none());
+        self.shared.set_leaderless(leader.is_none());
         if index != self.seen {
             self.seen = index;
             self.watch_nodes(now.mono);
@@ -405,9 +411,9 @@ impl EventLoop {
                 self.note_managers(managers.clone());
                 self.tell_all(crate::model::peer::SessionUpdate::Managers(managers), false);
             }
-            self.tell_gossip_of_nodes();
+            self.update_gossip_peers();
             self.tell_trust_of_nodes();
-            self.place_self();
+            self.store_leader_address();
         }
         self.look_at_trust();
         self.look_at_rotation(now);
@@ -422,7 +428,7 @@ impl EventLoop {
             seat.log.set_feature_level(cluster.feature_level);
         }
         if !self.writes.is_empty() {
-            seat.log.write(Write::Batch(std::mem::take(&mut self.writes)));
+            seat.log.write(LogRequest::Batch(std::mem::take(&mut self.writes)));
         }
     }
 
@@ -434,7 +440,7 @@ impl EventLoop {
             manager::io::Output::SaveSnapshot { snapshot } => {
                 self.hand_over_writes();
                 if let Some(seat) = &self.node.seat {
-                    seat.log.write(Write::Snapshot(snapshot));
+                    seat.log.write(LogRequest::Snapshot(snapshot));
                 }
             }
             manager::io::Output::Reply { request, reply } => self.answered(request, reply),
@@ -443,7 +449,7 @@ impl EventLoop {
             manager::io::Output::Leader { term, leader } => {
                 log::debug!("term {term}: leader {leader:?}");
             }
-            manager::io::Output::Broken { reason } => self.broken = Some(reason),
+            manager::io::Output::Fatal { reason } => self.broken = Some(reason),
             manager::io::Output::Send { to, message } => self.node.links.raft(to, &message),
             // Not authoritative: a re-added manager replays its earlier removal. The session
             // decides.
@@ -453,21 +459,21 @@ impl EventLoop {
 
     fn perform_worker(&mut self, output: worker::io::Output) {
         match output {
-            worker::io::Output::Act { task, action, record } => {
-                self.node.acts.begin(task, action, record);
+            worker::io::Output::RunAction { task, action, record } => {
+                self.node.acts.submit(task, action, record);
             }
-            worker::io::Output::Unwanted { task } => {
-                self.to_worker.extend(self.node.acts.unwanted(task));
+            worker::io::Output::CancelPrepare { task } => {
+                self.to_worker.extend(self.node.acts.cancel_prepare(task));
             }
             worker::io::Output::Probe { task, probe } => self.node.acts.probe(task, probe),
             worker::io::Output::Lease { until } => self.node.acts.renew_lease(until),
             worker::io::Output::Seal(contents) => self.node.acts.seal(contents),
             worker::io::Output::Waiting { task, reason } => log::warn!("task {task}: {reason}"),
-            worker::io::Output::KeepFence { fence } => self.node.acts.keep_fence(fence),
-            worker::io::Output::Routes { generation, table, left_out } => {
+            worker::io::Output::PersistFence { fence } => self.node.acts.persist_fence(fence),
+            worker::io::Output::Routes { generation, table, first_error: left_out } => {
                 self.identify_proxy();
-                self.node.plane.set(generation, table, left_out);
-                self.keep_known_soon();
+                self.node.plane.set_routes(generation, table, left_out);
+                self.schedule_mesh_cache_write();
             }
             worker::io::Output::Report(report) => {
                 if self.lead.is_some() {
@@ -483,9 +489,9 @@ impl EventLoop {
 
 /// Publishes the node's swarm state to the API.
 pub(super) fn publish(shared: &Arc<Shared>, state: SwarmState) {
-    shared.note_leaderless(false);
+    shared.set_leaderless(false);
     if state == SwarmState::Inactive {
-        shared.note_refusal(None);
+        shared.set_session_rejection(None);
     }
     match shared.swarm.write() {
         Ok(mut swarm) => *swarm = state,
@@ -494,7 +500,10 @@ pub(super) fn publish(shared: &Arc<Shared>, state: SwarmState) {
 }
 
 /// Sends a response. A caller that has disconnected is not an error.
-pub(super) fn reply<T>(answer: &SyncSender<Result<T, Failure>>, result: Result<T, Failure>) {
+pub(super) fn reply<T>(
+    answer: &SyncSender<Result<T, RequestError>>,
+    result: Result<T, RequestError>,
+) {
     if answer.try_send(result).is_err() {
         log::debug!("a caller went away before its answer");
     }

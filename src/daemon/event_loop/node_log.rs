@@ -50,16 +50,16 @@ impl NodeLog {
         let line = |(node, state, parting)| {
             let (level, text) = match (state, parting) {
                 (NodeState::Ready, _) => (Level::Info, "Ready"),
-                (NodeState::Unknown, CloseReason::Restarts) => {
+                (NodeState::Unknown, CloseReason::Restart) => {
                     (Level::Info, "Unknown: its daemon stopped; its tasks keep running")
                 }
-                (NodeState::Unknown, CloseReason::Silent | CloseReason::GoesDown) => {
+                (NodeState::Unknown, CloseReason::Silent | CloseReason::Shutdown) => {
                     (Level::Warn, "Unknown: the connection to its daemon was lost")
                 }
-                (NodeState::Down, CloseReason::GoesDown) => {
+                (NodeState::Down, CloseReason::Shutdown) => {
                     (Level::Info, "Down: it shut down or left")
                 }
-                (NodeState::Down, CloseReason::Silent | CloseReason::Restarts) => {
+                (NodeState::Down, CloseReason::Silent | CloseReason::Restart) => {
                     (Level::Warn, "Down: it does not respond")
                 }
             };

@@ -10,18 +10,18 @@ use std::sync::mpsc::SyncSender;
 
 use async_channel::Sender;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId, TaskId};
 use crate::base::time::{Span, Time};
 use crate::daemon::event_loop::{EventLoop, reply};
-use crate::daemon::executor::execs::ExecWork;
-use crate::daemon::executor::logs::Said;
-use crate::daemon::handle::{COMMAND_SECS_MAX, Failure};
+use crate::daemon::executor::execs::ExecServer;
+use crate::daemon::executor::logs::LogMessage;
+use crate::daemon::handle::{COMMAND_TIMEOUT_SECS, RequestError};
 use crate::daemon::security::admission::Joining;
 use crate::logic::codec::CodecError;
 use crate::logic::manager::io::{Command, CommandError, Input, Reply};
-use crate::logic::manager::wire::{self, Answer, Asked};
-use crate::model::peer::AskedLogs;
+use crate::logic::manager::wire::{self, CommandResponse, ForwardedCommand};
+use crate::model::peer::LogsRequest;
 use crate::model::schema::BASE_LEVEL;
 use crate::model::wire::WireError;
 
@@ -35,13 +35,13 @@ const AGAIN: Span = Span::from_millis(200);
 pub(in crate::daemon) const LEADERLESS: Span = Span::from_secs(6);
 
 /// How long a command is retried in total.
-const TRIES: Span = Span::from_secs(COMMAND_SECS_MAX - 2);
+const TRIES: Span = Span::from_secs(COMMAND_TIMEOUT_SECS - 2);
 
 /// The recipient of a command's result.
 #[derive(Debug)]
 pub(in crate::daemon) enum Waiter {
     /// A user of this node.
-    User { command: Box<Command>, answer: SyncSender<Result<Reply, Failure>>, since: Time },
+    User { command: Box<Command>, answer: SyncSender<Result<Reply, RequestError>>, since: Time },
     /// Another manager that forwarded a user's command.
     Manager { answer: Sender<Vec<u8>> },
     /// A joining node.
@@ -82,13 +82,13 @@ impl EventLoop {
     pub(in crate::daemon) fn ask(
         &mut self,
         command: Command,
-        answer: SyncSender<Result<Reply, Failure>>,
+        answer: SyncSender<Result<Reply, RequestError>>,
     ) {
         if self.node.seat.is_none() {
-            return reply(&answer, Err(Failure::NotManager));
+            return reply(&answer, Err(RequestError::NotManager));
         }
         if self.waiting.is_full() {
-            return reply(&answer, Err(Failure::Refused(CommandError::Busy(BUSY.to_owned()))));
+            return reply(&answer, Err(RequestError::Refused(CommandError::Busy(BUSY.to_owned()))));
         }
         let since = self.clock.now().mono;
         let waiter = Waiter::User { command: Box::new(command.clone()), answer, since };
@@ -127,9 +127,9 @@ impl EventLoop {
         if !member {
             return refuse(CommandError::Precondition("this node is not a manager".to_owned()));
         }
-        let asked = match wire::decode_asked(bytes) {
+        let asked = match wire::decode_command(bytes) {
             Ok(asked) => asked,
-            Err(err) => return refuse(CommandError::Invalid(chain::text(&err))),
+            Err(err) => return refuse(CommandError::Invalid(error_chain::format(&err))),
         };
         // A repeated request id replaces the earlier waiter, whose connection has broken.
         if self.waiting.is_full() {
@@ -145,19 +145,21 @@ impl EventLoop {
 
     /// Sends the response to a forwarded command.
     fn respond_to_manager(&self, to: &Sender<Vec<u8>>, result: Result<Reply, CommandError>) {
-        match wire::encode_answer(&Answer::new(result), self.cluster_level()) {
+        match wire::encode_response(&CommandResponse::new(result), self.cluster_level()) {
             Ok(bytes) => tell(to, bytes),
-            Err(err) => log::warn!("cannot respond to another manager: {}", chain::text(&err)),
+            Err(err) => {
+                log::warn!("cannot respond to another manager: {}", error_chain::format(&err))
+            }
         }
     }
 
     /// Handles the leader's response to a forwarded command. `None` means that it was unreachable.
     pub(in crate::daemon) fn forwarded(&mut self, request: RequestId, answer: Option<&[u8]>) {
-        let result = match answer.map(wire::decode_answer) {
+        let result = match answer.map(wire::decode_response) {
             Some(Ok(answer)) => answer.into_reply(),
             Some(Err(err)) => Err(CommandError::Busy(format!(
                 "the leader's answer cannot be used: {}",
-                chain::text(&err)
+                error_chain::format(&err)
             ))),
             None => Err(CommandError::NotLeader { leader: None }),
         };
@@ -203,9 +205,9 @@ impl EventLoop {
                 };
                 let failure = |error| match error {
                     CommandError::NotLeader { leader: None } => {
-                        Failure::NoQuorum(format!("{error} {}", self.quorum_advice()))
+                        RequestError::NoQuorum(format!("{error} {}", self.quorum_advice()))
                     }
-                    error => Failure::Refused(error),
+                    error => RequestError::Refused(error),
                 };
                 reply(&answer, result.map_err(failure));
             }
@@ -240,9 +242,9 @@ impl EventLoop {
             _other => None,
         };
         if let Some(leader) = leader.filter(|_| now < since + TRIES) {
-            let asked = Asked { request, command: command.clone() };
+            let asked = ForwardedCommand { request, command: command.clone() };
             let negotiated = self.own.level_of(leader);
-            match wire::encode_asked(&asked, negotiated.unwrap_or(self.cluster_level())) {
+            match wire::encode_command(&asked, negotiated.unwrap_or(self.cluster_level())) {
                 Ok(bytes) => {
                     if self.node.links.forward(request, leader, bytes) {
                         return None;
@@ -258,7 +260,7 @@ impl EventLoop {
                         )));
                     }
                 }
-                Err(err) => return Some(CommandError::Invalid(chain::text(&err))),
+                Err(err) => return Some(CommandError::Invalid(error_chain::format(&err))),
             }
         }
         let known = self.node.seat.as_ref().is_some_and(|it| it.manager.raft().leader().is_some());
@@ -289,13 +291,18 @@ impl EventLoop {
         let waiting = std::mem::take(&mut self.waiting);
         for waiter in waiting.all.into_values() {
             if let Waiter::User { answer, .. } = waiter {
-                reply(&answer, Err(Failure::NotManager));
+                reply(&answer, Err(RequestError::NotManager));
             }
         }
     }
 
     /// Requests logs from a node at its known address.
-    pub(in crate::daemon) fn ask_logs(&self, node: NodeId, asked: AskedLogs, said: Sender<Said>) {
+    pub(in crate::daemon) fn ask_logs(
+        &self,
+        node: NodeId,
+        asked: LogsRequest,
+        said: Sender<LogMessage>,
+    ) {
         // Without an address `said` is dropped, which the requester sees as a closed channel.
         if let Some(address) = self.address_of(node) {
             self.node.links.ask_logs(node, address, asked, said);
@@ -315,7 +322,7 @@ impl EventLoop {
     }
 
     /// Runs a process in a container of a node.
-    pub(in crate::daemon) fn exec(&self, node: NodeId, work: Box<ExecWork>) {
+    pub(in crate::daemon) fn exec(&self, node: NodeId, work: Box<ExecServer>) {
         // A worker knows no node addresses, and a local exec needs none.
         let here = (node == self.node.id).then(String::new);
         if let Some(address) = here.or_else(|| self.address_of(node)) {

@@ -12,7 +12,7 @@ impl EventLoop {
     /// Names the missing managers and the remedy. Follows Docker's "no leader" message.
     pub(in crate::daemon) fn quorum_advice(&self) -> String {
         let Some(seat) = &self.node.seat else { return advice(&[]) };
-        let (now, heard) = (self.clock.mono(), self.gossip.heard());
+        let (now, heard) = (self.clock.mono(), self.gossip.last_seen());
         let is_online = |id: &NodeId| {
             *id == self.node.id || heard.get(id).is_some_and(|at| now.since(*at) < MISSING_AFTER)
         };

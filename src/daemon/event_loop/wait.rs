@@ -6,8 +6,8 @@ use smol::future::FutureExt;
 
 use crate::base::time::Time;
 use crate::daemon::event_loop::reply;
-use crate::daemon::executor::steps::exit;
-use crate::daemon::handle::{Event, Failure};
+use crate::daemon::executor::actions::to_exit;
+use crate::daemon::handle::{Event, RequestError};
 use crate::host::os::alarm::Alarm;
 use crate::host::os::clock::Clock;
 use crate::host::runtime::ExitEvent;
@@ -43,7 +43,9 @@ pub(in crate::daemon) async fn wait(
     };
     let exit = async {
         match exits.recv().await {
-            Ok(event) => Wake::Event(Event::Exited { task: event.task, exit: exit(&event.exit) }),
+            Ok(event) => {
+                Wake::Event(Event::Exited { task: event.task, exit: to_exit(&event.exit) })
+            }
             Err(_) => Wake::Closed,
         }
     };
@@ -60,7 +62,7 @@ pub(in crate::daemon) async fn wait(
         None => event.await,
         Some(deadline) => {
             let timer = async {
-                alarm.ring(clock.instant(deadline)).await;
+                alarm.wait_until(clock.instant(deadline)).await;
                 Wake::Deadline
             };
             event.or(timer).await
@@ -83,8 +85,8 @@ pub(in crate::daemon) async fn idle(events: &Receiver<Event>) -> Option<Event> {
 pub(in crate::daemon) async fn joining(events: &Receiver<Event>) {
     loop {
         match events.recv().await {
-            Ok(Event::Init { answer, .. }) => reply(&answer, Err(Failure::Joining)),
-            Ok(Event::Join { answer, .. }) => reply(&answer, Err(Failure::Joining)),
+            Ok(Event::Init { reply_tx: answer, .. }) => reply(&answer, Err(RequestError::Joining)),
+            Ok(Event::Join { reply_tx: answer, .. }) => reply(&answer, Err(RequestError::Joining)),
             Ok(Event::Stop) | Err(_) => return,
             Ok(event) => without_swarm(event),
         }
@@ -93,35 +95,35 @@ pub(in crate::daemon) async fn joining(events: &Receiver<Event>) {
 
 fn without_swarm(event: Event) {
     match event {
-        Event::Tokens { answer } => reply(&answer, Err(Failure::NoSwarm)),
-        Event::Volumes(query) => reply(&query.answer, Err(Failure::NoSwarm)),
-        Event::Command { answer, .. }
-        | Event::ChangeTrust { answer, .. }
-        | Event::ChangeLock { answer, .. } => reply(&answer, Err(Failure::NoSwarm)),
-        Event::LocalTasks { answer } => reply(&answer, Err(Failure::NotInSwarm)),
-        Event::UnlockKey { answer } => reply(&answer, Err(Failure::NoSwarm)),
-        Event::Unlock { answer, .. } => reply(&answer, Err(Failure::NoSwarm)),
-        Event::Leave { answer, .. } => reply(&answer, Err(Failure::NotInSwarm)),
+        Event::Tokens { reply_tx: answer } => reply(&answer, Err(RequestError::NoSwarm)),
+        Event::Volumes(query) => reply(&query.answer, Err(RequestError::NoSwarm)),
+        Event::Command { reply_tx: answer, .. }
+        | Event::ChangeTrust { reply_tx: answer, .. }
+        | Event::ChangeLock { reply_tx: answer, .. } => reply(&answer, Err(RequestError::NoSwarm)),
+        Event::LocalTasks { reply_tx: answer } => reply(&answer, Err(RequestError::NotInSwarm)),
+        Event::UnlockKey { reply_tx: answer } => reply(&answer, Err(RequestError::NoSwarm)),
+        Event::Unlock { reply_tx: answer, .. } => reply(&answer, Err(RequestError::NoSwarm)),
+        Event::Leave { reply_tx: answer, .. } => reply(&answer, Err(RequestError::NotInSwarm)),
         // Nothing runs here.
-        Event::GoDown { answer } => reply(&answer, Ok(())),
+        Event::HostShutdown { reply_tx: answer } => reply(&answer, Ok(())),
         // Late events from a previous swarm are ignored.
         Event::Init { .. }
         | Event::Join { .. }
         | Event::Persisted { .. }
-        | Event::PersistRefused { .. }
+        | Event::PersistFailed { .. }
         | Event::SnapshotSaved { .. }
-        | Event::SnapshotRefused { .. }
-        | Event::Acted { .. }
-        | Event::Absent { .. }
-        | Event::Pulled { .. }
+        | Event::SnapshotFailed { .. }
+        | Event::ActionFinished { .. }
+        | Event::ImageMissing { .. }
+        | Event::PullFinished { .. }
         | Event::Mounted { .. }
-        | Event::Probed { .. }
+        | Event::ProbeFinished { .. }
         | Event::Exited { .. }
         | Event::RoutesApplied { .. }
         | Event::Logs { .. }
         | Event::CheckImages { .. }
         | Event::Exec { .. }
-        | Event::Link(_)
+        | Event::Rpc(_)
         | Event::Gossip
         | Event::Stop => {}
     }

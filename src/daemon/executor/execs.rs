@@ -12,133 +12,145 @@ use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use smol::future::or;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::host::runtime::Runtime;
-use crate::host::runtime::exec::{End, ExecError, Input, Output, Piece, Process, Terminal};
-use crate::model::peer::{AskedExec, ExecFailure, ExecWord};
+use crate::host::runtime::exec::{
+    ExecError, ExitHandle, Input, Output, OutputChunk, Process, Terminal,
+};
+use crate::model::peer::{ExecFailure, ExecMessage, ExecRequest};
 
 /// Channel capacity in each direction.
-const WORDS_MAX: usize = 2;
+const MESSAGES_MAX: usize = 2;
 
 /// Capacity for control messages. When the channel is full, new resizes are dropped.
 const CONTROLS_MAX: usize = 8;
 
 /// After the process exits, output is drained until it has been idle this long. A terminal delivers
 /// output slightly late, and child processes may keep the streams open.
-const REST_WAIT: Duration = Duration::from_millis(50);
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Limit on the output drained after exit, since child processes may write forever. Exceeds the
 /// size of pipe and terminal buffers.
-const REST_BYTES_MAX: usize = 256 << 10;
+const DRAIN_BYTES_MAX: usize = 256 << 10;
 
 /// The user's end of an exec session.
 #[derive(Debug)]
-pub struct ExecLine {
+pub struct ExecClient {
     /// Standard input.
-    pub input: Sender<ExecWord>,
+    pub input: Sender<ExecMessage>,
     /// Terminal resize and detach messages.
-    pub control: Sender<ExecWord>,
+    pub control: Sender<ExecMessage>,
     /// The process's output. The last message reports how it exited.
-    pub said: Receiver<ExecWord>,
+    pub output: Receiver<ExecMessage>,
 }
 
 /// The process's end of an exec session.
 #[derive(Debug)]
-pub(in crate::daemon) struct ExecWork {
-    pub(in crate::daemon) asked: AskedExec,
-    pub(in crate::daemon) input: Receiver<ExecWord>,
-    pub(in crate::daemon) control: Receiver<ExecWord>,
-    pub(in crate::daemon) said: Sender<ExecWord>,
+pub(in crate::daemon) struct ExecServer {
+    pub(in crate::daemon) request: ExecRequest,
+    pub(in crate::daemon) input: Receiver<ExecMessage>,
+    pub(in crate::daemon) control: Receiver<ExecMessage>,
+    pub(in crate::daemon) output: Sender<ExecMessage>,
 }
 
 /// Creates both ends of an exec session.
-pub(in crate::daemon) fn line(asked: AskedExec) -> (ExecLine, ExecWork) {
-    let (input, inputs) = async_channel::bounded(WORDS_MAX);
-    let (control, controls) = async_channel::bounded(CONTROLS_MAX);
-    let (says, said) = async_channel::bounded(WORDS_MAX);
-    let work = ExecWork { asked, input: inputs, control: controls, said: says };
-    (ExecLine { input, control, said }, work)
+pub(in crate::daemon) fn channel(request: ExecRequest) -> (ExecClient, ExecServer) {
+    let (input, input_rx) = async_channel::bounded(MESSAGES_MAX);
+    let (control, control_rx) = async_channel::bounded(CONTROLS_MAX);
+    let (output_tx, output) = async_channel::bounded(MESSAGES_MAX);
+    let server = ExecServer { request, input: input_rx, control: control_rx, output: output_tx };
+    (ExecClient { input, control, output }, server)
 }
 
 /// Runs a process on this node until it exits or the user disconnects.
-pub(in crate::daemon) async fn run(runtime: Arc<Runtime>, work: ExecWork) {
-    let ExecWork { asked, input, control, said } = work;
-    let (task, detached) = (asked.task, asked.detached);
-    let started = smol::unblock(move || runtime.exec(&asked)).await;
-    let Process { stdin, terminal, output, end } = match started {
+pub(in crate::daemon) async fn run(runtime: Arc<Runtime>, server: ExecServer) {
+    let ExecServer { request, input, control, output: output_tx } = server;
+    let (task, detached) = (request.task, request.detached);
+    let started = smol::unblock(move || runtime.exec(&request)).await;
+    let Process { stdin, terminal, output, exit } = match started {
         Ok(process) => process,
         Err(err) => {
-            let why = match err {
+            let failure = match err {
                 ExecError::NotRunning => ExecFailure::NotRunning(task),
                 ExecError::Runc(text) => ExecFailure::Runtime(text),
-                ExecError::Runtime(err) => ExecFailure::Invalid(chain::text(&err)),
+                ExecError::Runtime(err) => ExecFailure::Invalid(error_chain::format(&err)),
             };
-            return tell(&said, ExecWord::Failed(why)).await;
+            return send(&output_tx, ExecMessage::Failed(failure)).await;
         }
     };
     // Closed when the user detaches. Output is discarded from then on.
-    let (left, leaves) = async_channel::bounded::<()>(1);
+    let (detach_tx, detach_rx) = async_channel::bounded::<()>(1);
     if detached {
-        end.keep();
-        left.close();
+        exit.detach();
+        detach_tx.close();
     }
-    tell(&said, ExecWord::Started).await;
-    let heard = or(feed(stdin, &input), obey(terminal, &end, &control, &left));
-    or(serve(output, &end, &said, &leaves), heard).await;
+    send(&output_tx, ExecMessage::Started).await;
+    let client_messages =
+        or(forward_input(stdin, &input), handle_control(terminal, &exit, &control, &detach_tx));
+    or(forward_output(output, &exit, &output_tx, &detach_rx), client_messages).await;
 }
 
 /// Forwards the process's output until it exits.
-async fn serve(mut output: Output, end: &End, said: &Sender<ExecWord>, left: &Receiver<()>) {
+async fn forward_output(
+    mut output: Output,
+    exit: &ExitHandle,
+    output_tx: &Sender<ExecMessage>,
+    detach_rx: &Receiver<()>,
+) {
     let status = loop {
-        let piece = async {
+        let chunk = async {
             match output.next().await {
-                Some(piece) => Ok(piece),
+                Some(chunk) => Ok(chunk),
                 None => std::future::pending().await,
             }
         };
-        match or(async { Err(end.status().await) }, piece).await {
-            Ok(piece) => pass(piece, said, left).await,
+        match or(async { Err(exit.status().await) }, chunk).await {
+            Ok(chunk) => forward_chunk(chunk, output_tx, detach_rx).await,
             Err(status) => break status,
         }
     };
-    let mut rest = 0;
-    while rest < REST_BYTES_MAX {
-        let quiet = async {
-            Timer::after(REST_WAIT).await;
+    let mut drained = 0;
+    while drained < DRAIN_BYTES_MAX {
+        let idle = async {
+            Timer::after(DRAIN_IDLE_TIMEOUT).await;
             None
         };
-        let Some(piece) = or(output.next(), quiet).await else { break };
-        let (Piece::Out(bytes) | Piece::Err(bytes)) = &piece;
-        rest += bytes.len();
-        pass(piece, said, left).await;
+        let Some(chunk) = or(output.next(), idle).await else { break };
+        let (OutputChunk::Stdout(bytes) | OutputChunk::Stderr(bytes)) = &chunk;
+        drained += bytes.len();
+        forward_chunk(chunk, output_tx, detach_rx).await;
     }
-    tell(said, ExecWord::Exited(status)).await;
+    send(output_tx, ExecMessage::Exited(status)).await;
 }
 
-async fn pass(piece: Piece, said: &Sender<ExecWord>, left: &Receiver<()>) {
-    let word = match piece {
-        Piece::Out(bytes) => ExecWord::Bytes(bytes),
-        Piece::Err(bytes) => ExecWord::Errors(bytes),
+async fn forward_chunk(
+    chunk: OutputChunk,
+    output_tx: &Sender<ExecMessage>,
+    detach_rx: &Receiver<()>,
+) {
+    let message = match chunk {
+        OutputChunk::Stdout(bytes) => ExecMessage::Data(bytes),
+        OutputChunk::Stderr(bytes) => ExecMessage::Stderr(bytes),
     };
-    let gone = async {
+    let detached = async {
         // Nothing is ever sent, so this waits for the channel to close.
-        while left.recv().await.is_ok() {}
+        while detach_rx.recv().await.is_ok() {}
     };
-    or(gone, tell(said, word)).await;
+    or(detached, send(output_tx, message)).await;
 }
 
-async fn tell(said: &Sender<ExecWord>, word: ExecWord) {
-    if said.send(word).await.is_err() {
+async fn send(output_tx: &Sender<ExecMessage>, message: ExecMessage) {
+    if output_tx.send(message).await.is_err() {
         log::trace!("the exec client has disconnected");
     }
 }
 
 /// Forwards the user's input to the process.
-async fn feed(stdin: Option<Input>, input: &Receiver<ExecWord>) {
-    while let Ok(word) = input.recv().await {
-        match (word, &stdin) {
-            (ExecWord::Bytes(bytes), Some(stdin)) => stdin.write(&bytes).await,
-            (ExecWord::End, _) => break,
+async fn forward_input(stdin: Option<Input>, input: &Receiver<ExecMessage>) {
+    while let Ok(message) = input.recv().await {
+        match (message, &stdin) {
+            (ExecMessage::Data(bytes), Some(stdin)) => stdin.write(&bytes).await,
+            (ExecMessage::StdinClosed, _) => break,
             _ => {}
         }
     }
@@ -148,23 +160,23 @@ async fn feed(stdin: Option<Input>, input: &Receiver<ExecWord>) {
 
 /// Handles control messages. Returns if the user disconnects without detaching, which hangs up the
 /// process.
-async fn obey(
+async fn handle_control(
     terminal: Option<Terminal>,
-    end: &End,
-    control: &Receiver<ExecWord>,
-    left: &Sender<()>,
+    exit: &ExitHandle,
+    control: &Receiver<ExecMessage>,
+    detach_tx: &Sender<()>,
 ) {
-    while let Ok(word) = control.recv().await {
-        match (word, &terminal) {
-            (ExecWord::Resize(window), Some(terminal)) => terminal.resize(window),
-            (ExecWord::Detach, _) => {
-                end.keep();
-                left.close();
+    while let Ok(message) = control.recv().await {
+        match (message, &terminal) {
+            (ExecMessage::Resize(window), Some(terminal)) => terminal.resize(window),
+            (ExecMessage::Detach, _) => {
+                exit.detach();
+                detach_tx.close();
             }
             _ => {}
         }
     }
-    if left.is_closed() {
+    if detach_tx.is_closed() {
         std::future::pending().await
     }
 }

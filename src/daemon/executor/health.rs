@@ -1,24 +1,28 @@
 //! Resolves a task's health check and runs its probes.
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::base::time::Span;
-use crate::daemon::executor::steps::Steps;
+use crate::daemon::executor::actions::ActionRunner;
 use crate::host::images::{Healthcheck, ImageRecord};
-use crate::host::runtime::Look;
-use crate::logic::worker::Check;
-use crate::logic::worker::io::{Probe, Probed};
+use crate::host::runtime;
+use crate::logic::worker::HealthCheck;
+use crate::logic::worker::io::{Probe, ProbeResult};
 use crate::model::service::Health;
 use crate::model::task::Task;
 
 /// Merges the service's health check with that of `image`, if there is one.
-pub(in crate::daemon) fn check(task: &Task, image: Option<&ImageRecord>) -> Option<Check> {
-    let image = image.and_then(|image| image.config.healthcheck.as_ref()).map(health);
-    Check::resolve(task.spec.container.health.as_ref(), image.as_ref())
+pub(in crate::daemon) fn resolve_check(
+    task: &Task,
+    image: Option<&ImageRecord>,
+) -> Option<HealthCheck> {
+    let image =
+        image.and_then(|image| image.config.healthcheck.as_ref()).map(from_image_healthcheck);
+    HealthCheck::resolve(task.spec.container.health.as_ref(), image.as_ref())
 }
 
 /// Converts an image's health check to the service's form. Zero means unset.
-fn health(image: &Healthcheck) -> Health {
+fn from_image_healthcheck(image: &Healthcheck) -> Health {
     let time = |nanos: u64| Some(Span::from_nanos(nanos)).filter(|span| *span > Span::ZERO);
     Health {
         test: image.test.clone(),
@@ -30,19 +34,22 @@ fn health(image: &Healthcheck) -> Health {
     }
 }
 
-impl Steps {
+impl ActionRunner {
     /// Runs a probe in a task's container.
-    pub(in crate::daemon) fn probe(&self, task: TaskId, probe: &Probe) -> Probed {
-        match self.runtime.look(task, &probe.argv, probe.timeout.as_std()) {
-            Ok(Look::Exited { code, output }) => {
+    pub(in crate::daemon) fn probe(&self, task: TaskId, probe: &Probe) -> ProbeResult {
+        match self.runtime.run_health_check(task, &probe.argv, probe.timeout.as_std()) {
+            Ok(runtime::ProbeResult::Exited { code, output }) => {
                 log::debug!("task {task}: its health check exited with {code}: {output}");
-                Probed::Exited { code, output }
+                ProbeResult::Exited { code, output }
             }
-            Ok(Look::Late) => Probed::Late,
-            Ok(Look::Ended) => Probed::NotRun,
+            Ok(runtime::ProbeResult::TimedOut) => ProbeResult::TimedOut,
+            Ok(runtime::ProbeResult::ContainerExited) => ProbeResult::NotRun,
             Err(err) => {
-                log::warn!("cannot run the health check of task {task}: {}", chain::text(&err));
-                Probed::NotRun
+                log::warn!(
+                    "cannot run the health check of task {task}: {}",
+                    error_chain::format(&err)
+                );
+                ProbeResult::NotRun
             }
         }
     }

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use async_channel::{Receiver, TryRecvError};
 use async_io::Timer;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::host::runtime::logs::{LogLine, LogNext, LogQuery, LogReader};
 use crate::host::runtime::{Runtime, RuntimeError};
-use crate::model::peer::{AskedLogs, TaskLine};
+use crate::model::peer::{LogsRequest, TaskLine};
 
 /// Number of remote batches buffered for the client.
 pub(in crate::daemon) const BATCHES_MAX: usize = 4;
@@ -27,7 +27,7 @@ const BATCH_LINES_MAX: usize = 512;
 
 /// Timeout for a remote node's first response. Lookup, connect, TLS and handshake have their own,
 /// much shorter timeouts.
-const FIRST_WORD_MAX: Duration = Duration::from_secs(20);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of reading the next line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,29 +53,29 @@ pub enum LogsError {
 /// Logs of tasks of this node, merged by time.
 #[derive(Debug)]
 pub struct LocalLogs {
-    open: Vec<Open>,
+    open: Vec<OpenLog>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenLog {
     task: TaskId,
     reader: LogReader,
     /// The buffered next line.
-    ahead: Option<LogLine>,
+    peeked: Option<LogLine>,
 }
 
 impl LocalLogs {
     /// Opens the logs.
-    pub fn open(runtime: &Runtime, asked: &AskedLogs) -> Result<Self, LogsError> {
+    pub fn open(runtime: &Runtime, request: &LogsRequest) -> Result<Self, LogsError> {
         let query = LogQuery {
-            follow: asked.follow,
-            tail: asked.tail,
-            since_ns: asked.since_ns,
-            until_ns: asked.until_ns,
+            follow: request.follow,
+            tail: request.tail,
+            since_ns: request.since_ns,
+            until_ns: request.until_ns,
         };
-        let open = asked.tasks.iter().map(|task| {
+        let open = request.tasks.iter().map(|task| {
             let reader = runtime.logs(*task, query)?;
-            Ok(Open { task: *task, reader, ahead: None })
+            Ok(OpenLog { task: *task, reader, peeked: None })
         });
         Ok(Self { open: open.collect::<Result<_, LogsError>>()? })
     }
@@ -85,35 +85,35 @@ impl LocalLogs {
         if !self.read_ahead(Duration::ZERO)? && !self.read_ahead(wait)? {
             return Ok(if self.open.is_empty() { LinesNext::End } else { LinesNext::Idle });
         }
-        let lines = self.open.iter_mut().filter(|open| open.ahead.is_some());
-        let oldest = lines.min_by_key(|open| open.ahead.as_ref().map(|line| line.time_ns));
-        let line = oldest.and_then(|open| open.ahead.take().map(|line| (open.task, line)));
+        let lines = self.open.iter_mut().filter(|open| open.peeked.is_some());
+        let oldest = lines.min_by_key(|open| open.peeked.as_ref().map(|line| line.time_ns));
+        let line = oldest.and_then(|open| open.peeked.take().map(|line| (open.task, line)));
         Ok(line.map_or(LinesNext::Idle, |(task, line)| {
-            let LogLine { is_stderr, time_ns, text } = line;
-            LinesNext::Line(TaskLine { task, is_stderr, time_ns, text })
+            let LogLine { is_stderr, time_ns, text: error_text } = line;
+            LinesNext::Line(TaskLine { task, is_stderr, time_ns, text: error_text })
         }))
     }
 
     /// Buffers the next line of each log. Returns whether any line is buffered.
     fn read_ahead(&mut self, mut wait: Duration) -> Result<bool, LogsError> {
-        let (mut found, mut at) = (false, 0);
-        while let Some(open) = self.open.get_mut(at) {
-            if open.ahead.is_none() {
+        let (mut has_line, mut index) = (false, 0);
+        while let Some(open) = self.open.get_mut(index) {
+            if open.peeked.is_none() {
                 match open.reader.next(wait)? {
-                    LogNext::Line(line) => open.ahead = Some(line),
+                    LogNext::Line(line) => open.peeked = Some(line),
                     LogNext::Idle => {}
                     LogNext::End => {
-                        self.open.swap_remove(at);
+                        self.open.swap_remove(index);
                         continue;
                     }
                 }
                 // Wait on the first log only, and poll the others.
                 wait = Duration::ZERO;
             }
-            found |= open.ahead.is_some();
-            at += 1;
+            has_line |= open.peeked.is_some();
+            index += 1;
         }
-        Ok(found)
+        Ok(has_line)
     }
 
     /// Reads up to one batch of available lines, waiting up to `wait` for the first.
@@ -125,12 +125,12 @@ impl LocalLogs {
                     bytes += line.text.len();
                     lines.push(line);
                 }
-                LinesNext::Idle => return Ok(Batch { lines, then: Then::Idle }),
-                LinesNext::End => return Ok(Batch { lines, then: Then::Over }),
+                LinesNext::Idle => return Ok(Batch { lines, status: BatchStatus::Idle }),
+                LinesNext::End => return Ok(Batch { lines, status: BatchStatus::Finished }),
             }
             wait = Duration::ZERO;
         }
-        Ok(Batch { lines, then: Then::More })
+        Ok(Batch { lines, status: BatchStatus::More })
     }
 }
 
@@ -138,28 +138,28 @@ impl LocalLogs {
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct Batch {
     pub(in crate::daemon) lines: Vec<TaskLine>,
-    pub(in crate::daemon) then: Then,
+    pub(in crate::daemon) status: BatchStatus,
 }
 
 /// What follows a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::daemon) enum Then {
+pub(in crate::daemon) enum BatchStatus {
     /// More lines are available.
     #[default]
     More,
     /// No more lines for now.
     Idle,
     /// All logs have ended.
-    Over,
+    Finished,
 }
 
 /// A message in a remote log stream.
 #[derive(Debug)]
-pub(in crate::daemon) enum Said {
+pub(in crate::daemon) enum LogMessage {
     /// Lines in timestamp order. Empty if there are no more for now.
     Lines(Vec<TaskLine>),
     /// All logs have ended.
-    Over,
+    Finished,
     /// The node is unreachable or the connection failed.
     Failed(String),
 }
@@ -167,15 +167,15 @@ pub(in crate::daemon) enum Said {
 /// Logs of tasks of another node.
 #[derive(Debug)]
 pub struct RemoteLogs {
-    said: Receiver<Said>,
+    messages: Receiver<LogMessage>,
     lines: VecDeque<TaskLine>,
     /// Whether the backlog has been received, so that further lines are live.
     is_live: bool,
 }
 
 impl RemoteLogs {
-    pub(in crate::daemon) const fn new(said: Receiver<Said>) -> Self {
-        Self { said, lines: VecDeque::new(), is_live: false }
+    pub(in crate::daemon) const fn new(messages: Receiver<LogMessage>) -> Self {
+        Self { messages, lines: VecDeque::new(), is_live: false }
     }
 
     /// Returns the next line. Waits for the node's backlog, so that it can be merged with those of
@@ -184,49 +184,50 @@ impl RemoteLogs {
     /// # Errors
     /// If the node is unreachable or the connection fails.
     pub fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
-        let until = Instant::now() + if self.is_live { wait } else { FIRST_WORD_MAX };
+        let deadline = Instant::now() + if self.is_live { wait } else { FIRST_RESPONSE_TIMEOUT };
         loop {
             if let Some(line) = self.lines.pop_front() {
                 return Ok(LinesNext::Line(line));
             }
-            match self.hear(until) {
-                Some(Said::Lines(lines)) if lines.is_empty() => {
+            match self.receive(deadline) {
+                Some(LogMessage::Lines(lines)) if lines.is_empty() => {
                     self.is_live = true;
                     return Ok(LinesNext::Idle);
                 }
-                Some(Said::Lines(lines)) => self.lines.extend(lines),
-                Some(Said::Over) => return Ok(LinesNext::End),
-                Some(Said::Failed(why)) => return Err(LogsError::Node(why)),
+                Some(LogMessage::Lines(lines)) => self.lines.extend(lines),
+                Some(LogMessage::Finished) => return Ok(LinesNext::End),
+                Some(LogMessage::Failed(reason)) => return Err(LogsError::Node(reason)),
                 None if self.is_live => return Ok(LinesNext::Idle),
                 None => return Err(LogsError::Node("the node did not respond".to_owned())),
             }
         }
     }
 
-    /// Receives the next message, or `None` if there is none by `until`.
-    fn hear(&self, until: Instant) -> Option<Said> {
-        match self.said.try_recv() {
-            Ok(said) => return Some(said),
-            Err(TryRecvError::Closed) => return Some(closed()),
+    /// Receives the next message, or `None` if there is none by `deadline`.
+    fn receive(&self, deadline: Instant) -> Option<LogMessage> {
+        match self.messages.try_recv() {
+            Ok(message) => return Some(message),
+            Err(TryRecvError::Closed) => return Some(closed_message()),
             Err(TryRecvError::Empty) => {}
         }
-        if until <= Instant::now() {
+        if deadline <= Instant::now() {
             return None;
         }
-        let late = async {
-            Timer::at(until).await;
+        let timeout = async {
+            Timer::at(deadline).await;
             None
         };
-        let said = async { Some(self.said.recv().await.unwrap_or_else(|_closed| closed())) };
-        smol::future::block_on(smol::future::or(said, late))
+        let message =
+            async { Some(self.messages.recv().await.unwrap_or_else(|_closed| closed_message())) };
+        smol::future::block_on(smol::future::or(message, timeout))
     }
 }
 
-fn closed() -> Said {
-    Said::Failed("the daemon's connections are busy".to_owned())
+fn closed_message() -> LogMessage {
+    LogMessage::Failed("the daemon's connections are busy".to_owned())
 }
 
 /// Formats an error for sending to another node.
-pub(in crate::daemon) fn text(err: &LogsError) -> String {
-    chain::text(err)
+pub(in crate::daemon) fn error_text(err: &LogsError) -> String {
+    error_chain::format(err)
 }

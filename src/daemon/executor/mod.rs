@@ -1,5 +1,6 @@
 //! Performs the worker's actions on this host: containers, health checks, exec and logs.
 
+pub(super) mod actions;
 pub mod execs;
 pub(super) mod health;
 pub(super) mod lanes;
@@ -7,5 +8,4 @@ pub mod logs;
 pub(super) mod mount_waits;
 pub(super) mod pool;
 pub(super) mod stale_images;
-pub(super) mod steps;
 pub(super) mod task_net;

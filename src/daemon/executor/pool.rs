@@ -14,19 +14,19 @@ use async_channel::Receiver;
 use crate::base::id::TaskId;
 use crate::base::time::Time;
 use crate::daemon::event_loop::{Events, reply};
-use crate::daemon::executor::lanes::{Absent, Begin, Kind, Lanes};
+use crate::daemon::executor::actions::{ActionResult, ActionRunner, Work};
+use crate::daemon::executor::lanes::{Job, LaneKind, Lanes, MissingImage};
 use crate::daemon::executor::mount_waits::MountWaits;
-use crate::daemon::executor::steps::{Performed, Steps, Work};
-use crate::daemon::handle::{Event, Failure};
+use crate::daemon::handle::{Event, RequestError};
 use crate::daemon::node_info;
 use crate::host::images::Lease;
 use crate::logic::manager::io::{Assignments, Fence};
-use crate::logic::worker::io::{Action, Found, Input, Outcome, Probe, Record};
+use crate::logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe, RecoveredTask};
 use crate::model::delivery::Contents;
 use crate::model::node::NodeDescription;
 
 /// How long a leaving node waits for running actions. Shorter than the CLI's timeout.
-const GIVE_UP_WAIT: std::time::Duration = std::time::Duration::from_secs(20);
+const CANCEL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// Maximum concurrent health check probes; further ones are queued. Each costs a thread and a 2 MiB
 /// runc process, possibly for its whole timeout. `host::runtime` limits how many start at once.
@@ -34,27 +34,27 @@ const PROBES_MAX: usize = 64;
 
 /// The action executor.
 #[derive(Debug)]
-pub(in crate::daemon) struct Acts {
-    steps: Arc<Steps>,
+pub(in crate::daemon) struct ActionPool {
+    steps: Arc<ActionRunner>,
     events: Events,
     lanes: Lanes<Work>,
     /// Running pulls. Setting the flag cancels a pull that no task needs any more.
-    pulls: BTreeMap<Absent, Arc<AtomicBool>>,
+    pulls: BTreeMap<MissingImage, Arc<AtomicBool>>,
     mount_waits: MountWaits,
-    probing: usize,
+    running_probes: usize,
     /// Queued probes, at most one per task.
     probes: VecDeque<(TaskId, Probe)>,
     /// Tasks found without a record. They are left untouched until a leader sends its assignments.
-    unread: BTreeSet<TaskId>,
-    leaving: Option<SyncSender<Result<(), Failure>>>,
+    unrecorded: BTreeSet<TaskId>,
+    set_leave_reply: Option<SyncSender<Result<(), RequestError>>>,
     /// The daemon received a stop request while the node was leaving.
     stop_after: bool,
 }
 
-impl Acts {
+impl ActionPool {
     pub(in crate::daemon) fn new(
-        steps: Arc<Steps>,
-        unread: BTreeSet<TaskId>,
+        steps: Arc<ActionRunner>,
+        unrecorded: BTreeSet<TaskId>,
         events: Events,
     ) -> Self {
         Self {
@@ -63,32 +63,37 @@ impl Acts {
             lanes: Lanes::new(),
             pulls: BTreeMap::new(),
             mount_waits: MountWaits::default(),
-            probing: 0,
+            running_probes: 0,
             probes: VecDeque::new(),
-            unread,
-            leaving: None,
+            unrecorded,
+            set_leave_reply: None,
             stop_after: false,
         }
     }
 
     pub(in crate::daemon) fn current_description(&self) -> NodeDescription {
-        node_info::as_of_now(self.steps.description(), &self.steps.runtime)
+        node_info::current_description(self.steps.description(), &self.steps.runtime)
     }
 
     /// Stores the channel that is notified when cleanup is complete.
-    pub(in crate::daemon) fn leaving(&mut self, answer: SyncSender<Result<(), Failure>>) {
-        self.leaving = Some(answer);
+    pub(in crate::daemon) fn set_leave_reply(
+        &mut self,
+        reply_tx: SyncSender<Result<(), RequestError>>,
+    ) {
+        self.set_leave_reply = Some(reply_tx);
     }
 
-    pub(in crate::daemon) fn take_leaving(&mut self) -> Option<SyncSender<Result<(), Failure>>> {
-        self.leaving.take()
+    pub(in crate::daemon) fn take_leave_reply(
+        &mut self,
+    ) -> Option<SyncSender<Result<(), RequestError>>> {
+        self.set_leave_reply.take()
     }
 
     /// Discards queued work, cancels pulls and prevents new resources from being created.
     pub(in crate::daemon) fn close(&mut self) {
         self.steps.close();
         self.lanes.clear();
-        self.pulls.values().for_each(|unwanted| unwanted.store(true, Ordering::Relaxed));
+        self.pulls.values().for_each(|cancelled| cancelled.store(true, Ordering::Relaxed));
         // Running probes exit with their containers.
         self.probes.clear();
     }
@@ -100,44 +105,56 @@ impl Acts {
     }
 
     /// Cancels all work because the node is leaving. Running actions stop at their next step. Waits
-    /// for them up to `GIVE_UP_WAIT`; an action that takes longer, such as a pull from an
+    /// for them up to `CANCEL_TIMEOUT`; an action that takes longer, such as a pull from an
     /// unresponsive registry, creates nothing afterwards.
-    pub(in crate::daemon) async fn give_up(&mut self, events: &Receiver<Event>) {
+    pub(in crate::daemon) async fn cancel_all(&mut self, events: &Receiver<Event>) {
         self.close();
-        let all = async {
+        let drain = async {
             while !self.lanes.is_idle() {
                 match events.recv().await {
-                    Ok(Event::Acted { task, .. } | Event::Absent { task, .. }) => {
-                        self.lanes.ended(task);
+                    Ok(Event::ActionFinished { task, .. } | Event::ImageMissing { task, .. }) => {
+                        self.lanes.action_finished(task);
                     }
-                    Ok(Event::Pulled { image, .. }) => {
-                        self.lanes.pulled(&image);
+                    Ok(Event::PullFinished { image, .. }) => {
+                        self.lanes.pull_finished(&image);
                     }
                     Ok(
-                        Event::Command { answer, .. }
-                        | Event::ChangeTrust { answer, .. }
-                        | Event::ChangeLock { answer, .. },
-                    ) => reply(&answer, Err(Failure::NoSwarm)),
-                    Ok(Event::UnlockKey { answer }) => reply(&answer, Err(Failure::NoSwarm)),
-                    Ok(Event::Unlock { answer, .. }) => reply(&answer, Err(Failure::NoSwarm)),
-                    Ok(Event::Leave { answer, .. }) => reply(&answer, Err(Failure::NotInSwarm)),
-                    Ok(Event::Init { answer, .. }) => reply(&answer, Err(Failure::AlreadySwarm)),
-                    Ok(Event::Join { answer, .. }) => reply(&answer, Err(Failure::AlreadySwarm)),
-                    Ok(Event::Tokens { answer }) => reply(&answer, Err(Failure::NoSwarm)),
-                    Ok(Event::GoDown { answer }) => reply(&answer, Err(Failure::NoSwarm)),
+                        Event::Command { reply_tx, .. }
+                        | Event::ChangeTrust { reply_tx, .. }
+                        | Event::ChangeLock { reply_tx, .. },
+                    ) => reply(&reply_tx, Err(RequestError::NoSwarm)),
+                    Ok(Event::UnlockKey { reply_tx }) => {
+                        reply(&reply_tx, Err(RequestError::NoSwarm))
+                    }
+                    Ok(Event::Unlock { reply_tx, .. }) => {
+                        reply(&reply_tx, Err(RequestError::NoSwarm))
+                    }
+                    Ok(Event::Leave { reply_tx, .. }) => {
+                        reply(&reply_tx, Err(RequestError::NotInSwarm))
+                    }
+                    Ok(Event::Init { reply_tx, .. }) => {
+                        reply(&reply_tx, Err(RequestError::AlreadySwarm))
+                    }
+                    Ok(Event::Join { reply_tx, .. }) => {
+                        reply(&reply_tx, Err(RequestError::AlreadySwarm))
+                    }
+                    Ok(Event::Tokens { reply_tx }) => reply(&reply_tx, Err(RequestError::NoSwarm)),
+                    Ok(Event::HostShutdown { reply_tx }) => {
+                        reply(&reply_tx, Err(RequestError::NoSwarm))
+                    }
                     Ok(Event::Stop) => self.stop_after_leaving(),
                     Ok(_) => {}
                     Err(_) => return,
                 }
             }
         };
-        let late = async {
-            smol::Timer::after(GIVE_UP_WAIT).await;
+        let timeout = async {
+            smol::Timer::after(CANCEL_TIMEOUT).await;
             log::warn!(
                 "some tasks are still being prepared; the next start removes their leftovers"
             );
         };
-        smol::future::or(all, late).await;
+        smol::future::or(drain, timeout).await;
         if self.stop_after && self.events.send(Event::Stop).await.is_err() {
             log::debug!("cannot requeue the stop request: the event queue is closed");
         }
@@ -145,63 +162,66 @@ impl Acts {
 
     /// Resolves the tasks without a record once complete assignments arrive: returns those that are
     /// still assigned and removes the others.
-    pub(in crate::daemon) fn found_late(&mut self, assignments: &Assignments) -> Vec<Found> {
-        if self.unread.is_empty() || !assignments.complete {
+    pub(in crate::daemon) fn recover_from_assignments(
+        &mut self,
+        assignments: &Assignments,
+    ) -> Vec<RecoveredTask> {
+        if self.unrecorded.is_empty() || !assignments.complete {
             return Vec::new();
         }
-        let unread = std::mem::take(&mut self.unread);
-        let found = self.steps.found_late(&unread, assignments);
-        let named: BTreeSet<_> = found.iter().map(|found| found.task.id).collect();
-        for task in &unread - &named {
+        let unrecorded = std::mem::take(&mut self.unrecorded);
+        let recovered = self.steps.recover_from_assignments(&unrecorded, assignments);
+        let assigned: BTreeSet<_> = recovered.iter().map(|recovered| recovered.task.id).collect();
+        for task in &unrecorded - &assigned {
             let steps = Arc::clone(&self.steps);
-            smol::unblock(move || steps.discard(task)).detach();
+            smol::unblock(move || steps.remove_orphan(task)).detach();
         }
-        found
+        recovered
     }
 
     /// Starts or queues an action.
-    pub(in crate::daemon) fn begin(
+    pub(in crate::daemon) fn submit(
         &mut self,
         task: TaskId,
         action: Action,
-        record: Option<Box<Record>>,
+        record: Option<Box<PersistedTask>>,
     ) {
-        let kind = match action {
-            Action::Prepare(_) => Kind::Making,
-            Action::Stop | Action::Kill if record.is_none() => Kind::Signal,
+        let lane = match action {
+            Action::Prepare(_) => LaneKind::Create,
+            Action::Stop | Action::Kill if record.is_none() => LaneKind::Signal,
             Action::Start { .. }
             | Action::Stop
             | Action::Kill
             | Action::Clean
             | Action::Remove
-            | Action::Remember => Kind::Quick,
+            | Action::Persist => LaneKind::Other,
         };
-        self.lanes.push(kind, task, Work { action, record, lease: None });
-        self.next();
+        self.lanes.push(lane, task, Work { action, record, lease: None });
+        self.dispatch();
     }
 
     /// Starts or queues a probe.
     pub(in crate::daemon) fn probe(&mut self, task: TaskId, probe: Probe) {
         self.probes.push_back((task, probe));
-        self.next_probe();
+        self.dispatch_probe();
     }
 
     /// Records that a probe finished and starts the next one.
-    pub(in crate::daemon) fn probed(&mut self) {
-        self.probing = self.probing.saturating_sub(1);
-        self.next_probe();
+    pub(in crate::daemon) fn probe_finished(&mut self) {
+        self.running_probes = self.running_probes.saturating_sub(1);
+        self.dispatch_probe();
     }
 
-    fn next_probe(&mut self) {
-        if self.probing >= PROBES_MAX {
+    fn dispatch_probe(&mut self) {
+        if self.running_probes >= PROBES_MAX {
             return;
         }
         let Some((task, probe)) = self.probes.pop_front() else { return };
-        self.probing += 1;
+        self.running_probes += 1;
         let (steps, events) = (Arc::clone(&self.steps), self.events.clone());
         smol::unblock(move || {
-            let probed = steps.probe(task, &probe);
-            if events.send_blocking(Event::Probed { task, probed }).is_err() {
+            let result = steps.probe(task, &probe);
+            if events.send_blocking(Event::ProbeFinished { task, probed: result }).is_err() {
                 log::debug!("task {task}: a probe ended after the daemon stopped");
             }
         })
@@ -209,9 +229,9 @@ impl Acts {
     }
 
     /// Persists a fence in the background. The result is not reported.
-    pub(in crate::daemon) fn keep_fence(&self, fence: Fence) {
+    pub(in crate::daemon) fn persist_fence(&self, fence: Fence) {
         let steps = Arc::clone(&self.steps);
-        smol::unblock(move || steps.keep_fence(fence)).detach();
+        smol::unblock(move || steps.persist_fence(fence)).detach();
     }
 
     /// Replaces the encrypted copies on disk in the background.
@@ -227,9 +247,9 @@ impl Acts {
     }
 
     /// Records that an action finished and starts the next one. Returns the outcome for the worker.
-    pub(in crate::daemon) fn ended(&mut self, task: TaskId, outcome: Outcome) -> Outcome {
-        self.lanes.ended(task);
-        self.next();
+    pub(in crate::daemon) fn action_finished(&mut self, task: TaskId, outcome: Outcome) -> Outcome {
+        self.lanes.action_finished(task);
+        self.dispatch();
         self.mount_waits.update(task, outcome, &self.events)
     }
 
@@ -239,72 +259,83 @@ impl Acts {
     }
 
     /// Parks an action until its missing image has been pulled.
-    pub(in crate::daemon) fn absent(&mut self, image: Absent, task: TaskId, work: Work) {
-        self.lanes.absent(image, task, work);
-        self.next();
+    pub(in crate::daemon) fn wait_for_image(
+        &mut self,
+        image: MissingImage,
+        task: TaskId,
+        work: Work,
+    ) {
+        self.lanes.wait_for_image(image, task, work);
+        self.dispatch();
     }
 
     /// Cancels the preparation of a task if it is waiting for its image. Returns the failure to
     /// pass to the worker.
-    pub(in crate::daemon) fn unwanted(&mut self, task: TaskId) -> Option<Input> {
-        let (_, image) = self.lanes.withdraw(task)?;
-        if let Some(unwanted) = image.and_then(|image| self.pulls.get(&image)) {
-            unwanted.store(true, Ordering::Relaxed);
+    pub(in crate::daemon) fn cancel_prepare(&mut self, task: TaskId) -> Option<Input> {
+        let (_, image) = self.lanes.cancel_wait(task)?;
+        if let Some(cancelled) = image.and_then(|image| self.pulls.get(&image)) {
+            cancelled.store(true, Ordering::Relaxed);
         }
         let err = "the task is no longer needed".to_owned();
         let outcome = Outcome::Failed { err, temporary: true, starting: false };
-        Some(Input::Acted { task, outcome })
+        Some(Input::ActionFinished { task, outcome })
     }
 
     /// Handles a finished pull: requeues the actions that waited for it, or returns their failures.
-    pub(in crate::daemon) fn pulled(
+    pub(in crate::daemon) fn pull_finished(
         &mut self,
-        image: &Absent,
+        image: &MissingImage,
         pulled: &Result<Arc<Lease>, Outcome>,
     ) -> Vec<Input> {
-        let mut told = Vec::new();
-        let unwanted = self.pulls.remove(image).is_some_and(|it| it.load(Ordering::Relaxed));
-        for (task, work) in self.lanes.pulled(image) {
+        let mut failures = Vec::new();
+        let cancelled = self.pulls.remove(image).is_some_and(|it| it.load(Ordering::Relaxed));
+        for (task, work) in self.lanes.pull_finished(image) {
             match pulled {
                 Ok(lease) => {
                     let work = Work { lease: Some(Arc::clone(lease)), ..work };
-                    self.lanes.push(Kind::Making, task, work);
+                    self.lanes.push(LaneKind::Create, task, work);
                 }
                 // The action arrived after the pull was cancelled, so pull again.
-                Err(_) if unwanted => self.lanes.absent(image.clone(), task, work),
-                Err(outcome) => told.push(Input::Acted { task, outcome: outcome.clone() }),
+                Err(_) if cancelled => self.lanes.wait_for_image(image.clone(), task, work),
+                Err(outcome) => {
+                    failures.push(Input::ActionFinished { task, outcome: outcome.clone() })
+                }
             }
         }
-        self.next();
-        told
+        self.dispatch();
+        failures
     }
 
     /// Starts all work that the queues allow.
-    fn next(&mut self) {
-        while let Some(begin) = self.lanes.next() {
+    fn dispatch(&mut self) {
+        while let Some(job) = self.lanes.next_job() {
             let (steps, events) = (Arc::clone(&self.steps), self.events.clone());
-            let unwanted = Arc::new(AtomicBool::new(false));
+            let cancelled = Arc::new(AtomicBool::new(false));
             let mut credentials = None;
-            if let Begin::Pull(image) = &begin {
+            if let Job::Pull(image) = &job {
                 credentials = self.lanes.newest_waiting(image).and_then(Work::credentials);
-                self.pulls.insert(image.clone(), Arc::clone(&unwanted));
+                self.pulls.insert(image.clone(), Arc::clone(&cancelled));
             }
             smol::unblock(move || {
-                let (what, event) = match begin {
-                    Begin::Act(task, work) => {
+                let (description, event) = match job {
+                    Job::Action(task, work) => {
                         let event = match steps.perform(task, work) {
-                            Performed::Ended(outcome) => Event::Acted { task, outcome },
-                            Performed::Absent(image, work) => Event::Absent { image, task, work },
+                            ActionResult::Finished(outcome) => {
+                                Event::ActionFinished { task, outcome }
+                            }
+                            ActionResult::NeedsImage(image, work) => {
+                                Event::ImageMissing { image, task, work }
+                            }
                         };
                         (format!("an action of task {task}"), event)
                     }
-                    Begin::Pull(image) => {
-                        let pulled = steps.pull(&image.name, credentials.as_ref(), &unwanted);
-                        (format!("a pull of {}", image.name), Event::Pulled { image, pulled })
+                    Job::Pull(image) => {
+                        let pulled = steps.pull(&image.name, credentials.as_ref(), &cancelled);
+                        (format!("a pull of {}", image.name), Event::PullFinished { image, pulled })
                     }
                 };
                 if events.send_blocking(event).is_err() {
-                    log::debug!("{what} ended after the daemon stopped");
+                    log::debug!("{description} ended after the daemon stopped");
                 }
             })
             .detach();

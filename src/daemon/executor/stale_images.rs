@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::daemon::storage::records::TaskRecord;
 use crate::host::disk::layout::DataRoot;
@@ -22,7 +22,8 @@ impl StaleImages {
     /// Whether a restart would give one of `tasks` a different image.
     pub(in crate::daemon) fn any(&self, tasks: &[TaskId]) -> Result<bool, String> {
         for task in tasks {
-            let record = TaskRecord::read(&self.data, *task).map_err(|err| chain::text(&err))?;
+            let record =
+                TaskRecord::read(&self.data, *task).map_err(|err| error_chain::format(&err))?;
             // A task without a record has not chosen its image yet.
             let Some(record) = record else { continue };
             let current = self.images.resolve_for_task(&record.task.spec.container.image);

@@ -6,17 +6,17 @@ use std::sync::mpsc::SyncSender;
 use async_channel::Receiver;
 use smol::future::or;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::daemon::event_loop::reply;
 use crate::daemon::event_loop::wait;
-use crate::daemon::handle::{Event, Failure, InitRequest};
+use crate::daemon::handle::{Event, InitRequest, RequestError};
 use crate::daemon::lifecycle::node::Host;
 use crate::daemon::node_info;
 use crate::daemon::security::autolock::new_key;
 use crate::daemon::storage::identity::Identity;
-use crate::host::vault::{Found, Vault, VaultError};
+use crate::host::vault::{Vault, VaultError, VaultStatus};
 use crate::logic::allocator::subnets;
 use crate::model::cluster::BootstrapOptions;
 use crate::model::network::Subnet;
@@ -24,76 +24,81 @@ use crate::model::node::Role;
 use crate::model::unlock_key::UnlockKey;
 
 /// A version lower than any in the store.
-const FIRST: u64 = 1;
+const INITIAL_VERSION: u64 = 1;
 
 /// How the node entered the swarm, with the pending response.
-pub(in crate::daemon) enum Entry {
+pub(in crate::daemon) enum SwarmEntry {
     /// The node created the swarm. The response is sent once that is persisted.
-    Made {
-        founding: BootstrapOptions,
-        certificate_life: Option<Span>,
+    Created {
+        bootstrap: BootstrapOptions,
+        certificate_validity: Option<Span>,
         /// With autolock: the vault, whose keys are already encrypted, and its unlock key.
         unlock: Option<(Vault, UnlockKey)>,
-        answer: SyncSender<Result<NodeId, Failure>>,
+        reply_tx: SyncSender<Result<NodeId, RequestError>>,
     },
     /// The node joined with this role. The response is sent once it is running.
-    Joined { role: Role, answer: SyncSender<Result<Role, Failure>> },
+    Joined { role: Role, reply_tx: SyncSender<Result<Role, RequestError>> },
 }
 
-impl Entry {
+impl SwarmEntry {
     /// Fails the request because the node cannot start.
-    pub(in crate::daemon) fn refuse(self, failure: Failure) {
+    pub(in crate::daemon) fn fail(self, failure: RequestError) {
         match self {
-            Self::Made { answer, .. } => reply(&answer, Err(failure)),
-            Self::Joined { answer, .. } => reply(&answer, Err(failure)),
+            Self::Created { reply_tx, .. } => reply(&reply_tx, Err(failure)),
+            Self::Joined { reply_tx, .. } => reply(&reply_tx, Err(failure)),
         }
     }
 }
 
 /// Rejects address pools that cannot fit the initial networks without overlapping the host's
 /// routes.
-fn check_pools(founding: &BootstrapOptions, routes: &[Subnet]) -> Result<(), Failure> {
-    let prefix = founding.subnet_prefix.unwrap_or(subnets::PREFIX);
-    if founding.pools.is_empty() || subnets::first(&founding.pools, prefix, routes).is_some() {
+fn check_pools(bootstrap: &BootstrapOptions, routes: &[Subnet]) -> Result<(), RequestError> {
+    let prefix = bootstrap.subnet_prefix.unwrap_or(subnets::PREFIX);
+    if bootstrap.pools.is_empty()
+        || subnets::initial_subnets(&bootstrap.pools, prefix, routes).is_some()
+    {
         return Ok(());
     }
     let text =
         |blocks: &[Subnet]| blocks.iter().map(Subnet::to_string).collect::<Vec<_>>().join(", ");
-    Err(Failure::Invalid(format!(
+    Err(RequestError::Invalid(format!(
         "the default address pool {} has no free /{prefix} subnets outside this \
          host's routes ({}); choose another with --default-addr-pool",
-        text(&founding.pools),
+        text(&bootstrap.pools),
         text(routes)
     )))
 }
 
 /// Waits until this host has become a node. Returns `None` if the daemon is stopping.
-pub(in crate::daemon) async fn enter(
+pub(in crate::daemon) async fn wait_for_swarm(
     host: &Arc<Host>,
     events: &Receiver<Event>,
-) -> Option<(Identity, Entry)> {
+) -> Option<(Identity, SwarmEntry)> {
     let mut attempt = None;
     loop {
         match wait::idle(events).await? {
-            Event::Init { request, answer } => match make(host, &request) {
-                Ok((made, unlock)) => {
-                    let InitRequest { founding, certificate_life, .. } = request;
-                    let entry = Entry::Made { founding, certificate_life, unlock, answer };
-                    return Some((made, entry));
+            Event::Init { request, reply_tx } => match create_identity(host, &request) {
+                Ok((identity, unlock)) => {
+                    let InitRequest { bootstrap, certificate_validity, .. } = request;
+                    let entry =
+                        SwarmEntry::Created { bootstrap, certificate_validity, unlock, reply_tx };
+                    return Some((identity, entry));
                 }
-                Err(failure) => reply(&answer, Err(failure)),
+                Err(failure) => reply(&reply_tx, Err(failure)),
             },
-            Event::Join { request, answer } => {
+            Event::Join { request, reply_tx } => {
                 let stopped = async {
                     wait::joining(events).await;
                     None
                 };
                 match or(async { Some(host.join(&request, &mut attempt).await) }, stopped).await {
-                    Some(Ok((made, role))) => return Some((made, Entry::Joined { role, answer })),
-                    Some(Err(failure)) => reply(&answer, Err(failure)),
+                    Some(Ok((identity, role))) => {
+                        return Some((identity, SwarmEntry::Joined { role, reply_tx }));
+                    }
+                    Some(Err(failure)) => reply(&reply_tx, Err(failure)),
                     // Safe to cancel: nothing is written before a manager responds.
                     None => {
-                        reply(&answer, Err(Failure::Stopping));
+                        reply(&reply_tx, Err(RequestError::Stopping));
                         return None;
                     }
                 }
@@ -107,32 +112,32 @@ pub(in crate::daemon) async fn enter(
 /// Creates the identity of a new swarm's first node and, with autolock, its unlock key. With
 /// autolock no key is ever on disk in plaintext. The unlock key is not revealed until the store has
 /// it, so an `init` interrupted before then must be cleaned up with `leave --force`.
-fn make(
+fn create_identity(
     host: &Host,
     request: &InitRequest,
-) -> Result<(Identity, Option<(Vault, UnlockKey)>), Failure> {
+) -> Result<(Identity, Option<(Vault, UnlockKey)>), RequestError> {
     check_pools(
-        &request.founding,
-        &node_info::as_of_now(&host.facts.description, &host.runtime).routes,
+        &request.bootstrap,
+        &node_info::current_description(&host.info.description, &host.runtime).routes,
     )?;
     let key = request.autolock.then(new_key).transpose()?;
-    let made = host.make_identity(request)?;
+    let identity = host.create_identity(request)?;
     let locked = key.map(|key| {
-        let vault = match Vault::find(&host.data)? {
-            Found::Open(vault) => vault,
+        let vault = match Vault::load(&host.data)? {
+            VaultStatus::Open(vault) => vault,
             // Not expected: the vault was just removed.
-            Found::Locked(_) => return Ok(None),
+            VaultStatus::Locked(_) => return Ok(None),
         };
-        vault.turn(FIRST, Some(&key))?;
+        vault.set_autolock(INITIAL_VERSION, Some(&key))?;
         Ok::<_, VaultError>(Some((vault, key)))
     });
     match locked.transpose() {
-        Ok(unlock) => Ok((made, unlock.flatten())),
+        Ok(unlock) => Ok((identity, unlock.flatten())),
         Err(err) => {
             if let Err(err) = host.remove_swarm() {
-                log::error!("{} (the next start tries again)", chain::text(&err));
+                log::error!("{} (the next start tries again)", error_chain::format(&err));
             }
-            Err(Failure::Host(chain::text(&err)))
+            Err(RequestError::Host(error_chain::format(&err)))
         }
     }
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use async_io::Timer;
 
-use crate::base::chain;
-use crate::daemon::discovery::gossip::Kept;
-use crate::daemon::handle::{Failure, JoinRequest};
+use crate::base::error_chain;
+use crate::daemon::discovery::gossip::StoredGossip;
+use crate::daemon::handle::{JoinRequest, RequestError};
 use crate::daemon::lifecycle::node::Host;
 use crate::daemon::node_info;
 use crate::daemon::security::credentials;
@@ -18,7 +18,7 @@ use crate::daemon::storage::identity::{self, Identity};
 use crate::host::address;
 use crate::host::os::clock;
 use crate::host::peers::{
-    self, Clocks, DialError, Endpoint, Expected, JoinCredentials, PORT, resolve,
+    self, Clocks, DialError, Endpoint, ExpectedPeer, JoinCredentials, PORT, resolve,
 };
 use crate::host::pki::{Credentials, NodeKey, Trust};
 use crate::logic::manager::wire;
@@ -28,160 +28,172 @@ use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
 use crate::model::schema::BASE_LEVEL;
 
 /// Join timeout, the same as Docker's.
-const JOIN_MAX: Duration = Duration::from_secs(20);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum number of leader redirects to follow per manager.
-const HOPS_MAX: usize = 4;
+const REDIRECTS_MAX: usize = 4;
 
 /// Timeout for notifying the cluster that the node failed to start.
-const WITHDRAW_MAX: Duration = Duration::from_secs(5);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retry delay while the managers have no leader.
-const BUSY_WAIT: Duration = Duration::from_millis(500);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The token and key of a join, reused across retries. If a manager added the node but its response
 /// was lost, a retry with the same key maps to the same node and leaves no orphan.
 #[derive(Debug)]
-pub(in crate::daemon) struct Attempt {
+pub(in crate::daemon) struct JoinAttempt {
     token: String,
     key: NodeKey,
 }
 
-impl Attempt {
-    /// Reuses `before` if it has the same token, otherwise generates a new key.
-    fn with(token: &str, before: Option<Self>) -> Result<Self, Failure> {
-        if let Some(before) = before.filter(|it| it.token == token) {
-            return Ok(before);
+impl JoinAttempt {
+    /// Reuses `previous` if it has the same token, otherwise generates a new key.
+    fn reuse_or_new(token: &str, previous: Option<Self>) -> Result<Self, RequestError> {
+        if let Some(previous) = previous.filter(|it| it.token == token) {
+            return Ok(previous);
         }
         Ok(Self { token: token.to_owned(), key: new_key()? })
     }
 }
 
-fn new_key() -> Result<NodeKey, Failure> {
-    NodeKey::generate().map_err(|err| Failure::Host(err.to_string()))
+fn new_key() -> Result<NodeKey, RequestError> {
+    NodeKey::generate().map_err(|err| RequestError::Host(err.to_string()))
 }
 
 impl Host {
     /// Joins a cluster. `attempt` carries state from one try to the next.
     ///
     /// # Errors
-    /// [`Failure::Invalid`] for invalid input, [`Failure::Join`] if no manager admits the node.
+    /// [`RequestError::Invalid`] for invalid input, [`RequestError::Join`] if no manager admits the node.
     pub(in crate::daemon) async fn join(
         &self,
         request: &JoinRequest,
-        attempt: &mut Option<Attempt>,
-    ) -> Result<(Identity, Role), Failure> {
+        attempt: &mut Option<JoinAttempt>,
+    ) -> Result<(Identity, Role), RequestError> {
         let token: JoinToken =
-            request.token.parse().map_err(|err| Failure::Invalid(format!("{err}")))?;
+            request.token.parse().map_err(|err| RequestError::Invalid(format!("{err}")))?;
         let chosen = identity::join_addresses(&request.advertise, &request.listen);
-        let (advertise, listen) = chosen.map_err(|why| {
+        let (advertise, listen) = chosen.map_err(|reason| {
             // Just after boot the interface may have no address yet, so that error is retryable.
             let mut given = [&request.advertise, &request.listen].into_iter();
-            match given.find_map(|text| address::without_address(text)) {
-                Some(link) => Failure::Join(format!("interface {link} has no address yet")),
-                None => Failure::Invalid(why),
+            match given.find_map(|text| address::interface_without_address(text)) {
+                Some(interface) => {
+                    RequestError::Join(format!("interface {interface} has no address yet"))
+                }
+                None => RequestError::Invalid(reason),
             }
         })?;
         if request.managers.is_empty() {
-            return Err(Failure::Invalid("specify a manager to join, as HOST:PORT".to_owned()));
+            return Err(RequestError::Invalid(
+                "specify a manager to join, as HOST:PORT".to_owned(),
+            ));
         }
-        let asks = Attempt::with(&request.token, attempt.take())?;
-        let key = &mut attempt.insert(asks).key;
+        let current = JoinAttempt::reuse_or_new(&request.token, attempt.take())?;
+        let key = &mut attempt.insert(current).key;
         // Clean up first: a failure after the join would require withdrawing the node.
-        self.end_last_swarm()?;
-        let asked = peers::JoinRequest {
+        self.remove_previous_swarm()?;
+        let peer_request = peers::JoinRequest {
             advertise: advertise.clone(),
             availability: request.availability,
             // The manager's level is unknown. The first session sends the full description.
             description: wire::encode_description(
-                &node_info::as_of_now(&self.facts.description, &self.runtime),
+                &node_info::current_description(&self.info.description, &self.runtime),
                 BASE_LEVEL,
             )
-            .map_err(|err| Failure::Host(err.to_string()))?,
+            .map_err(|err| RequestError::Host(err.to_string()))?,
         };
-        let last = Cell::new(String::new());
-        let ask = async { Ok(ask_all(&request.managers, &token, key, &asked, &last).await) };
-        let late = async {
-            Timer::after(JOIN_MAX).await;
-            Err(Failure::Join(format!(
+        let last_error = Cell::new(String::new());
+        let joining = async {
+            Ok(join_any(&request.managers, &token, key, &peer_request, &last_error).await)
+        };
+        let timeout = async {
+            Timer::after(JOIN_TIMEOUT).await;
+            Err(RequestError::Join(format!(
                 "Timeout was reached before node joined{}. Nothing was changed on this machine: try \
                  again",
-                last.take()
+                last_error.take()
             )))
         };
-        let answer = smol::future::or(ask, late).await.flatten();
-        if !matches!(answer, Err(Failure::Join(_))) {
+        let response = smol::future::or(joining, timeout).await.flatten();
+        if !matches!(response, Err(RequestError::Join(_))) {
             *attempt = None;
         }
-        let papers = answer?;
-        let verified = papers.credentials.verified().identity;
-        let made = Identity {
+        let issued = response?;
+        let verified = issued.credentials.verified().identity;
+        let node_identity = Identity {
             node: verified.node,
             cluster: verified.cluster,
             listen,
             leaving: false,
-            foreign: identity::is_foreign(&advertise),
+            external_address: identity::is_external_address(&advertise),
             advertise,
         };
-        if let Err(failure) = self.keep(&made, &papers) {
+        if let Err(failure) = self.persist_join(&node_identity, &issued) {
             if let Err(err) = credentials::remove(&self.data) {
                 log::warn!(
                     "cannot remove node credentials after a failed join: {}",
-                    chain::text(&err)
+                    error_chain::format(&err)
                 );
             }
-            withdraw(&papers.credentials, &papers.managers).await;
+            withdraw(&issued.credentials, &issued.managers).await;
             return Err(failure);
         }
-        Ok((made, verified.role))
+        Ok((node_identity, verified.role))
     }
 
     /// Notifies the cluster that this node, which has just joined, cannot start.
     pub(in crate::daemon) async fn withdraw(&self) {
-        let papers = Credentials::read(self.data.path(), None);
-        match (papers, credentials::read_managers(&self.data)) {
+        let issued = Credentials::read(self.data.path(), None);
+        match (issued, credentials::read_managers(&self.data)) {
             (Ok(Some(credentials)), Ok(managers)) => withdraw(&credentials, &managers).await,
             (_, _) => log::warn!("cannot notify the swarm that this node abandoned its join"),
         }
     }
 
-    fn keep(&self, made: &Identity, papers: &JoinCredentials) -> Result<(), Failure> {
-        let failed = |err: &dyn std::error::Error| Failure::Host(chain::text(err));
-        self.empty_log().map_err(|err| failed(&err))?;
-        credentials::write_managers(&self.data, &papers.managers).map_err(|err| failed(&err))?;
-        let kept = Kept { keys: papers.gossip_keys.clone(), ..Kept::default() };
-        credentials::write_gossip(&self.data, &kept).map_err(|err| failed(&err))?;
-        papers.credentials.write(self.data.path(), None).map_err(|err| failed(&err))?;
-        self.keep_identity(made)
+    fn persist_join(
+        &self,
+        node_identity: &Identity,
+        issued: &JoinCredentials,
+    ) -> Result<(), RequestError> {
+        let failed = |err: &dyn std::error::Error| RequestError::Host(error_chain::format(err));
+        self.clear_raft_log().map_err(|err| failed(&err))?;
+        credentials::write_managers(&self.data, &issued.managers).map_err(|err| failed(&err))?;
+        let gossip = StoredGossip { keys: issued.gossip_keys.clone(), ..StoredGossip::default() };
+        credentials::write_gossip(&self.data, &gossip).map_err(|err| failed(&err))?;
+        issued.credentials.write(self.data.path(), None).map_err(|err| failed(&err))?;
+        self.persist_identity(node_identity)
     }
 }
 
 /// Tries each manager in turn and follows leader redirects. Retries while there is no leader,
-/// recording the reason in `last`. Replaces `key` if its node has been removed.
-async fn ask_all(
+/// recording the reason in `last_error`. Replaces `key` if its node has been removed.
+async fn join_any(
     managers: &[String],
     token: &JoinToken,
     key: &mut NodeKey,
     request: &peers::JoinRequest,
-    last: &Cell<String>,
-) -> Result<JoinCredentials, Failure> {
+    last_error: &Cell<String>,
+) -> Result<JoinCredentials, RequestError> {
     loop {
-        let (mut failed, mut busy, mut hope) = (None, false, false);
+        let (mut failed, mut busy, mut retryable) = (None, false, false);
         for manager in managers {
-            match ask(manager, token, key, request).await {
-                Ok(papers) => return Ok(papers),
-                Err(AskError::Resolve(err)) => {
-                    hope |= !matches!(err, peers::ResolveError::Form(_));
-                    failed = failed.or(Some(chain::text(&err)));
+            match join_via(manager, token, key, request).await {
+                Ok(issued) => return Ok(issued),
+                Err(JoinError::Resolve(err)) => {
+                    retryable |= !matches!(err, peers::ResolveError::InvalidAddress(_));
+                    failed = failed.or(Some(error_chain::format(&err)));
                 }
                 // An earlier attempt succeeded but its response was lost, and its node has since
                 // been removed.
-                Err(AskError::Dial(err @ DialError::Refused { refusal: Refusal::Removed, .. })) => {
+                Err(JoinError::Dial(
+                    err @ DialError::Refused { refusal: Refusal::Removed, .. },
+                )) => {
                     *key = new_key()?;
                     busy = true;
-                    failed = Some(chain::text(&err));
+                    failed = Some(error_chain::format(&err));
                 }
-                Err(AskError::Dial(err)) => {
+                Err(JoinError::Dial(err)) => {
                     busy |= matches!(
                         err,
                         DialError::Refused {
@@ -189,17 +201,21 @@ async fn ask_all(
                             ..
                         }
                     );
-                    hope |= !is_final(&err);
-                    failed = Some(chain::text(&err));
+                    retryable |= !is_final(&err);
+                    failed = Some(error_chain::format(&err));
                 }
             }
         }
         if !busy {
-            let why = failed.unwrap_or_default();
-            return Err(if hope { Failure::Join(why) } else { Failure::JoinRefused(why) });
+            let reason = failed.unwrap_or_default();
+            return Err(if retryable {
+                RequestError::Join(reason)
+            } else {
+                RequestError::JoinRefused(reason)
+            });
         }
-        last.set(failed.map_or_else(String::new, |why| format!(" ({why})")));
-        Timer::after(BUSY_WAIT).await;
+        last_error.set(failed.map_or_else(String::new, |reason| format!(" ({reason})")));
+        Timer::after(BUSY_RETRY_DELAY).await;
     }
 }
 
@@ -216,80 +232,85 @@ const fn is_final(err: &DialError) -> bool {
 /// Asks the leader to remove a node that joined but cannot start. If this fails, an operator must
 /// remove the node.
 async fn withdraw(credentials: &Credentials, managers: &[ManagerAddress]) {
-    let told = async {
+    let notify = async {
         for manager in managers {
-            match tell_leaving(credentials, manager).await {
+            match send_going_down(credentials, manager).await {
                 Ok(()) => return true,
                 Err(err) => log::debug!("node {}: {err}", manager.node),
             }
         }
         false
     };
-    let late = async {
-        Timer::after(WITHDRAW_MAX).await;
+    let timeout = async {
+        Timer::after(WITHDRAW_TIMEOUT).await;
         false
     };
-    if !smol::future::or(told, late).await {
+    if !smol::future::or(notify, timeout).await {
         log::warn!("cannot notify the swarm that this node abandoned its join: remove it there");
     }
 }
 
-async fn tell_leaving(credentials: &Credentials, manager: &ManagerAddress) -> Result<(), String> {
-    let trust = Trust::new(credentials.roots().to_vec()).map_err(|err| chain::text(&err))?;
+async fn send_going_down(
+    credentials: &Credentials,
+    manager: &ManagerAddress,
+) -> Result<(), String> {
+    let trust =
+        Trust::new(credentials.roots().to_vec()).map_err(|err| error_chain::format(&err))?;
     let endpoint = Endpoint::new(credentials, trust, Clocks::default());
-    let endpoint = endpoint.map_err(|err| chain::text(&err))?;
-    let addresses = resolve(&manager.address).await.map_err(|err| chain::text(&err))?;
+    let endpoint = endpoint.map_err(|err| error_chain::format(&err))?;
+    let addresses = resolve(&manager.address).await.map_err(|err| error_chain::format(&err))?;
     let address = addresses.first().ok_or("no address")?;
-    let dialled = endpoint.dial(*address, Expected::Node(manager.node), Call::Session);
-    let mut connection = Box::pin(dialled).await.map_err(|err| chain::text(&err))?.connection;
-    let sent = connection.sender.send(&Message::GoingDown).await;
-    sent.map_err(|err| chain::text(&err))?;
+    let dialled = endpoint.dial(*address, ExpectedPeer::Node(manager.node), Call::Session);
+    let mut connection =
+        Box::pin(dialled).await.map_err(|err| error_chain::format(&err))?.connection;
+    let sent = connection.sender.send(&Message::ShuttingDown).await;
+    sent.map_err(|err| error_chain::format(&err))?;
     connection.sender.close().await;
     Ok(())
 }
 
-enum AskError {
+enum JoinError {
     Resolve(peers::ResolveError),
     Dial(DialError),
 }
 
-async fn ask(
+async fn join_via(
     manager: &str,
     token: &JoinToken,
     key: &NodeKey,
     request: &peers::JoinRequest,
-) -> Result<JoinCredentials, AskError> {
-    let mut addresses = resolve(manager).await.map_err(AskError::Resolve)?;
-    let mut hops = 0;
+) -> Result<JoinCredentials, JoinError> {
+    let mut addresses = resolve(manager).await.map_err(JoinError::Resolve)?;
+    let mut redirects = 0;
     loop {
         let mut failed = None;
         let mut next = None;
         for address in &addresses {
             let joining = peers::join(*address, token, key, request.clone(), clock::wall());
             match Box::pin(joining).await {
-                Ok(papers) => return Ok(papers),
+                Ok(issued) => return Ok(issued),
                 Err(DialError::Refused {
                     refusal: Refusal::NotLeader { leader: Some(leader) },
                     ..
-                }) if hops < HOPS_MAX => {
+                }) if redirects < REDIRECTS_MAX => {
                     next = Some(leader.address);
                     break;
                 }
                 Err(err @ DialError::Refused { refusal: Refusal::Removed, .. }) => {
-                    return Err(AskError::Dial(err));
+                    return Err(JoinError::Dial(err));
                 }
                 Err(err) => failed = Some(err),
             }
         }
         match (next, failed) {
             (Some(leader), _) => {
-                hops += 1;
-                addresses = resolve(&leader).await.map_err(AskError::Resolve)?;
+                redirects += 1;
+                addresses = resolve(&leader).await.map_err(JoinError::Resolve)?;
             }
-            (None, Some(err)) => return Err(AskError::Dial(err)),
+            (None, Some(err)) => return Err(JoinError::Dial(err)),
             (None, None) => {
                 let name = format!("{manager} (port {PORT})");
-                return Err(AskError::Resolve(peers::ResolveError::Form(name)));
+                return Err(JoinError::Resolve(peers::ResolveError::InvalidAddress(name)));
             }
         }
     }
@@ -302,7 +323,7 @@ mod tests {
     use super::*;
     use crate::base::id::{ClusterId, NodeId};
     use crate::host::peers::Listener;
-    use crate::host::pki::Request;
+    use crate::host::pki::SigningRequest;
     use crate::model::join_token::JoinSecret;
     use crate::model::node::Availability;
     use crate::model::peer::Joined;
@@ -311,18 +332,20 @@ mod tests {
     #[test]
     fn removed_node_rejoins_with_a_new_id() {
         let authority = credentials::new_authority(ClusterId::new(1)).unwrap();
-        let own = credentials::found(&authority, NodeId::new(1)).unwrap();
-        let trust = Trust::new(own.roots().to_vec()).unwrap();
-        let endpoint = Endpoint::new(&own, trust, Clocks::default()).unwrap();
+        let manager_credentials = credentials::found(&authority, NodeId::new(1)).unwrap();
+        let trust = Trust::new(manager_credentials.roots().to_vec()).unwrap();
+        let endpoint = Endpoint::new(&manager_credentials, trust, Clocks::default()).unwrap();
         let listener = Listener::bind((Ipv4Addr::LOCALHOST, 0).into(), endpoint).unwrap();
-        let answers = async {
+        let server = async {
             let mut nodes = Vec::new();
             while nodes.len() < 2 {
-                let accepted = listener.accept().await.greet().await.unwrap();
+                let accepted = listener.accept().await.handshake().await.unwrap();
                 let mut welcomed = accepted.welcome().await.unwrap();
-                let Message::Join(join) = welcomed.question().await.unwrap() else { continue };
-                let request = Request::parse(&join.csr).unwrap();
-                let (node, validity) = (request.node(), own.verified().validity);
+                let Message::Join(join) = welcomed.receive_request().await.unwrap() else {
+                    continue;
+                };
+                let request = SigningRequest::parse(&join.csr).unwrap();
+                let (node, validity) = (request.node(), manager_credentials.verified().validity);
                 let issued = authority.issue(&request, node, Role::Worker, validity).unwrap();
                 let joined = Joined {
                     certificate: issued,
@@ -330,34 +353,34 @@ mod tests {
                     managers: Vec::new(),
                     gossip_keys: Vec::new(),
                 };
-                let forgotten = nodes.is_empty();
+                let is_removed = nodes.is_empty();
                 nodes.push(node);
-                let answer = Some(Message::Refused(Refusal::Removed)).filter(|_| forgotten);
-                welcomed.answer(&answer.unwrap_or(Message::Joined(joined))).await.unwrap();
+                let response = Some(Message::Refused(Refusal::Removed)).filter(|_| is_removed);
+                welcomed.respond(&response.unwrap_or(Message::Joined(joined))).await.unwrap();
             }
             nodes
         };
         let managers = [listener.address().unwrap().to_string()];
         let token = JoinToken { root: authority.root().digest(), secret: JoinSecret(5) };
-        let asked = peers::JoinRequest {
+        let peer_request = peers::JoinRequest {
             advertise: String::new(),
             availability: Availability::Active,
             description: Vec::new(),
         };
-        let (mut key, last) = (new_key().unwrap(), Cell::new(String::new()));
-        let joins = ask_all(&managers, &token, &mut key, &asked, &last);
-        let (nodes, papers) = smol::future::block_on(smol::future::zip(answers, joins));
-        assert_eq!(papers.unwrap().credentials.verified().identity.node, nodes[1]);
+        let (mut key, last_error) = (new_key().unwrap(), Cell::new(String::new()));
+        let client = join_any(&managers, &token, &mut key, &peer_request, &last_error);
+        let (nodes, issued) = smol::future::block_on(smol::future::zip(server, client));
+        assert_eq!(issued.unwrap().credentials.verified().identity.node, nodes[1]);
         assert_ne!(nodes[0], nodes[1]);
     }
 
     #[test]
     fn retry_with_the_same_token_reuses_the_key() {
-        let first = Attempt::with("a", None).unwrap();
+        let first = JoinAttempt::reuse_or_new("a", None).unwrap();
         let key = first.key.pkcs8().to_vec();
-        let again = Attempt::with("a", Some(first)).unwrap();
-        assert_eq!(again.key.pkcs8(), key);
-        let other = Attempt::with("b", Some(again)).unwrap();
+        let retried = JoinAttempt::reuse_or_new("a", Some(first)).unwrap();
+        assert_eq!(retried.key.pkcs8(), key);
+        let other = JoinAttempt::reuse_or_new("b", Some(retried)).unwrap();
         assert_ne!(other.key.pkcs8(), key, "the token may belong to another swarm");
     }
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::{ClusterId, NodeId};
 use crate::daemon::Fatal;
 use crate::daemon::event_loop::Node;
-use crate::daemon::executor::pool::Acts;
-use crate::daemon::handle::{Facts, Failure, InitRequest};
+use crate::daemon::executor::pool::ActionPool;
+use crate::daemon::handle::{HostInfo, InitRequest, RequestError};
 use crate::daemon::node_info;
 use crate::daemon::options::Options;
 use crate::daemon::security::credentials;
@@ -33,19 +33,19 @@ use crate::host::runtime::{Runtime, RuntimeConfig};
 use crate::host::sealed_copies::SealedCopies;
 
 /// Timeout for the proxy to start or to apply a routing table.
-const PLANE_DEADLINE: Duration = Duration::from_secs(10);
+const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The components that a daemon has whether or not it is in a swarm.
 #[derive(Debug)]
 pub(in crate::daemon) struct Host {
-    pub(in crate::daemon) facts: Facts,
+    pub(in crate::daemon) info: HostInfo,
     pub(in crate::daemon) images: Arc<ImageStore>,
     pub(in crate::daemon) runtime: Arc<Runtime>,
     pub(in crate::daemon) net: Arc<Net>,
     pub(in crate::daemon) data: DataRoot,
-    pub(in crate::daemon) files: StateWriter,
+    pub(in crate::daemon) state_writer: StateWriter,
     pub(in crate::daemon) sealed: Arc<SealedCopies>,
-    pub(in crate::daemon) plane: DataplaneConfig,
+    pub(in crate::daemon) proxy_config: DataplaneConfig,
     pub(in crate::daemon) clock: Clock,
     /// Whether this process found an identity at startup or created one, and so owns the swarm
     /// state on disk.
@@ -58,7 +58,7 @@ impl Host {
     /// Locks the data and exec roots and opens the host components.
     pub(in crate::daemon) fn open(options: &Options) -> Result<Self, Fatal> {
         if !nix::unistd::geteuid().is_root() {
-            return Err(Fatal::told("the daemon needs root (sudo skep daemon)"));
+            return Err(Fatal::message("the daemon needs root (sudo skep daemon)"));
         }
         arm_failpoint(options)?;
         let data = DataRoot::prepare(&options.data_root)
@@ -66,31 +66,33 @@ impl Host {
         let exec = ExecRoot::prepare(&options.exec_root)
             .map_err(|err| Fatal::new("cannot use the exec root", err))?;
         if data.path().canonicalize().ok() == exec.path().canonicalize().ok() {
-            return Err(Fatal::told("the data root and the exec root must be different directories"));
+            return Err(Fatal::message(
+                "the data root and the exec root must be different directories",
+            ));
         }
         // Lock before touching their contents, since another daemon's containers may depend on
         // both.
         let lock = |what, path| {
-            RootLock::take(what, path)
+            RootLock::acquire(what, path)
                 .map_err(|err| Fatal::new(format!("cannot lock the {what} root"), err))
         };
         let locks = [lock("data", data.path())?, lock("exec", exec.path())?];
-        let home = cgroup_home::enter(data.path())
+        let cgroups = cgroup_home::enter(data.path())
             .map_err(|err| Fatal::new("cannot set up the cgroups", err))?;
         let exe = std::env::current_exe()
             .map_err(|err| Fatal::new("cannot find the path of this executable", err))?;
         let runtime = Runtime::open(RuntimeConfig {
             data_root: data.path().to_owned(),
             exec_root: exec.path().to_owned(),
-            cgroup_parent: home.tasks.clone(),
+            cgroup_parent: cgroups.tasks.clone(),
             runc: PathBuf::from("runc"),
             exe: exe.clone(),
         })
         .map_err(|err| Fatal::new("cannot use runc", err))?;
-        let facts = node_info::read(options, runtime.runc_version());
+        let info = node_info::read(options, runtime.runc_version());
         let images = ImageStore::open(
             &data.images(),
-            platform(&facts.description.platform),
+            platform(&info.description.platform),
             RegistryConfig {
                 insecure: options.insecure_registry.clone(),
                 ca_files: options.registry_ca.iter().cloned().collect(),
@@ -105,25 +107,25 @@ impl Host {
         })
         .map_err(|err| Fatal::new("cannot set up networking", err))?;
         let net = Arc::new(net);
-        net.keep_table().map_err(|err| Fatal::new("cannot monitor the nftables rules", err))?;
-        let plane = DataplaneConfig {
+        net.watch_table().map_err(|err| Fatal::new("cannot monitor the nftables rules", err))?;
+        let proxy_config = DataplaneConfig {
             exec_root: exec.path().to_owned(),
             data_root: Some(data.path().to_owned()),
-            build: build(&exe)?,
+            build: build_id(&exe)?,
             binary: exe,
-            cgroup_procs: home.daemon_procs.clone(),
-            deadline: PLANE_DEADLINE,
+            cgroup_procs: cgroups.daemon_procs.clone(),
+            timeout: PROXY_TIMEOUT,
         };
         Ok(Self {
-            facts,
+            info,
             images: Arc::new(images),
             runtime: Arc::new(runtime),
             net,
-            files: StateWriter::new(data.clone()),
+            state_writer: StateWriter::new(data.clone()),
             sealed: Arc::new(SealedCopies::new(data.path())),
             had_swarm: AtomicBool::new(Identity::path(data.path()).exists()),
             data,
-            plane,
+            proxy_config,
             clock: Clock::new(),
             _locks: locks,
         })
@@ -132,7 +134,7 @@ impl Host {
     /// Removes the kernel network state of a daemon that is not in a swarm.
     pub(in crate::daemon) fn close(&self) {
         if let Err(err) = self.net.teardown_all() {
-            log::warn!("cannot remove the nftables rules: {}", chain::text(&err));
+            log::warn!("cannot remove the nftables rules: {}", error_chain::format(&err));
         }
     }
 
@@ -141,139 +143,152 @@ impl Host {
     ///
     /// # Errors
     /// If there is a Raft log but no identity. Only an operator can decide to remove it.
-    pub(in crate::daemon) fn sweep(&self, leaving: bool) -> Result<(), Fatal> {
+    pub(in crate::daemon) fn remove_leftovers(&self, leaving: bool) -> Result<(), Fatal> {
         let raft = self.data.raft();
         if !leaving && std::fs::read_dir(&raft).is_ok_and(|mut files| files.next().is_some()) {
-            return Err(Fatal::told(format!(
+            return Err(Fatal::message(format!(
                 "{} is missing but a Raft log exists in {} (restore it from a backup; or, to abandon the \
                  swarm, remove the log)",
                 Identity::path(self.data.path()).display(),
                 raft.display()
             )));
         }
-        let none = self.runtime.found().is_ok_and(|found| found.is_empty())
-            && records::folders(&self.data).is_ok_and(|tasks| tasks.is_empty());
-        if !leaving && none {
+        let is_clean = self.runtime.discover().is_ok_and(|found| found.is_empty())
+            && records::task_ids(&self.data).is_ok_and(|tasks| tasks.is_empty());
+        if !leaving && is_clean {
             return Ok(());
         }
         log::info!("removing the leftovers of this node's previous swarm");
         if let Err(err) = self.remove_swarm() {
-            log::error!("leave: {} (the next start or init tries again)", chain::text(&err));
+            log::error!(
+                "leave: {} (the next start or init tries again)",
+                error_chain::format(&err)
+            );
         }
         Ok(())
     }
 
     /// Creates the identity of a new cluster's first node.
-    pub(in crate::daemon) fn make_identity(
+    pub(in crate::daemon) fn create_identity(
         &self,
         request: &InitRequest,
-    ) -> Result<Identity, Failure> {
-        request.certificate_life.map_or(Ok(()), check_life)?;
-        let (advertise, listen) = identity::addresses(request).map_err(Failure::Invalid)?;
-        self.end_last_swarm()?;
+    ) -> Result<Identity, RequestError> {
+        request.certificate_validity.map_or(Ok(()), check_life)?;
+        let (advertise, listen) = identity::addresses(request).map_err(RequestError::Invalid)?;
+        self.remove_previous_swarm()?;
         let random = |what: &str| {
-            entropy::u128().map_err(|err| Failure::Host(format!("cannot generate {what} id: {err}")))
+            entropy::u128()
+                .map_err(|err| RequestError::Host(format!("cannot generate {what} id: {err}")))
         };
-        let made = Identity {
+        let new_identity = Identity {
             node: NodeId::new(random("a node")?),
             cluster: ClusterId::new(random("a cluster")?),
-            foreign: identity::is_foreign(&advertise),
+            external_address: identity::is_external_address(&advertise),
             advertise,
             listen,
             leaving: false,
         };
         // Credentials left by an interrupted join belong to another cluster.
         credentials::remove(&self.data).map_err(|err| {
-            Failure::Host(format!("cannot remove an old certificate: {}", chain::text(&err)))
+            RequestError::Host(format!(
+                "cannot remove an old certificate: {}",
+                error_chain::format(&err)
+            ))
         })?;
-        self.keep_identity(&made)?;
-        Ok(made)
+        self.persist_identity(&new_identity)?;
+        Ok(new_identity)
     }
 
     /// Persists the node's identity.
-    pub(in crate::daemon) fn keep_identity(&self, made: &Identity) -> Result<(), Failure> {
+    pub(in crate::daemon) fn persist_identity(
+        &self,
+        new_identity: &Identity,
+    ) -> Result<(), RequestError> {
         self.had_swarm.store(true, Ordering::Relaxed);
-        made.write(self.data.path()).map_err(|err| {
-            Failure::Host(format!("cannot persist the node identity: {}", chain::text(&err)))
+        new_identity.write(self.data.path()).map_err(|err| {
+            RequestError::Host(format!(
+                "cannot persist the node identity: {}",
+                error_chain::format(&err)
+            ))
         })
     }
 
     /// Completes a failed cleanup before entering a new swarm, which must not inherit the old log.
     /// Refuses if the identity appeared after this process started: its disk was mounted late, and
     /// that swarm must not be removed.
-    pub(in crate::daemon) fn end_last_swarm(&self) -> Result<(), Failure> {
+    pub(in crate::daemon) fn remove_previous_swarm(&self) -> Result<(), RequestError> {
         let path = Identity::path(self.data.path());
         if !path.exists() {
             return Ok(());
         }
         if !self.had_swarm.load(Ordering::Relaxed) {
-            return Err(Failure::Host(format!(
+            return Err(RequestError::Host(format!(
                 "{} did not exist when the daemon started: this host is in a swarm, but its disk was \
                  mounted late. Nothing was changed; restart the daemon (sudo systemctl restart skep) to \
                  rejoin that swarm",
                 path.display()
             )));
         }
-        self.remove_swarm().map_err(|err| Failure::Host(chain::text(&err)))
+        self.remove_swarm().map_err(|err| RequestError::Host(error_chain::format(&err)))
     }
 
-    /// Leaves the swarm: stops the node's threads by calling `others`, removes its state and
+    /// Leaves the swarm: stops the node's threads by calling `stop_threads`, removes its state and
     /// responds to the request. Once the `leaving` flag is persisted, the next start resumes an
     /// interrupted cleanup. On a full disk the flag may not be written.
     pub(in crate::daemon) async fn leave(
         &self,
-        mut acts: Acts,
-        others: impl FnOnce(),
+        mut actions: ActionPool,
+        stop_threads: impl FnOnce(),
         mut identity: Identity,
         events: &async_channel::Receiver<crate::daemon::handle::Event>,
     ) {
-        let answer = acts.take_leaving();
+        let reply_tx = actions.take_leave_reply();
         identity.leaving = true;
         if let Err(err) = identity.write(self.data.path()) {
-            log::warn!("cannot mark the node as leaving: {}", chain::text(&err));
+            log::warn!("cannot mark the node as leaving: {}", error_chain::format(&err));
         }
         // Stop running actions first, or they could create resources during the cleanup.
-        acts.give_up(events).await;
-        others();
+        actions.cancel_all(events).await;
+        stop_threads();
         let removed = self.remove_swarm();
         if let Err(err) = &removed {
-            log::error!("leave: {}", chain::text(err));
+            log::error!("leave: {}", error_chain::format(err));
         }
-        if let Some(answer) = answer {
-            let result = removed.map_err(|err| Failure::Host(chain::text(&err)));
-            crate::daemon::event_loop::reply(&answer, result);
+        if let Some(reply_tx) = reply_tx {
+            let result = removed.map_err(|err| RequestError::Host(error_chain::format(&err)));
+            crate::daemon::event_loop::reply(&reply_tx, result);
         }
     }
 
     /// Removes the swarm's containers, networks, ports and state. Volumes and images remain, as in
     /// Docker. Safe to interrupt and repeat.
     pub(in crate::daemon) fn remove_swarm(&self) -> Result<(), Fatal> {
-        self.forget_known();
+        self.remove_mesh_cache();
         // Flush pending writes so that none lands after the removal.
-        self.files.finish();
+        self.state_writer.flush();
         self.sealed.clear().map_err(|err| Fatal::new("cannot remove the sealed secrets", err))?;
-        let tasks = records::folders(&self.data)
+        let tasks = records::task_ids(&self.data)
             .map_err(|err| Fatal::new("cannot list the task directories", err))?;
         for task in tasks {
             self.runtime
                 .remove(task)
                 .map_err(|err| Fatal::new(format!("cannot remove task {task}"), err))?;
         }
-        let running = Dataplane::connect(self.plane.clone());
+        let running = Dataplane::connect(self.proxy_config.clone());
         if let Some(dataplane) = running.map_err(|err| Fatal::new("cannot reach the proxy", err))? {
             dataplane.shutdown(false).map_err(|err| Fatal::new("cannot stop the proxy", err))?;
         }
         self.net.teardown_all().map_err(|err| Fatal::new("cannot remove the network", err))?;
         self.runtime.purge();
-        for folder in [self.data.raft(), self.data.tasks()] {
-            empty(&folder)?;
+        for dir in [self.data.raft(), self.data.tasks()] {
+            empty_dir(&dir)?;
         }
         records::remove_fence(&self.data)
             .map_err(|err| Fatal::new("cannot remove the fence", err))?;
         credentials::remove(&self.data)
             .map_err(|err| Fatal::new("cannot remove the certificate", err))?;
         // Removed last, because without it the node is not in a swarm.
-        crate::host::disk::ledger::remove(&Identity::path(self.data.path()))
+        crate::host::disk::state_file::remove(&Identity::path(self.data.path()))
             .map_err(|err| Fatal::new("cannot remove the identity", err))
     }
 }
@@ -291,27 +306,27 @@ fn arm_failpoint(options: &Options) -> Result<(), Fatal> {
 impl Node {
     /// Flushes the log and stops the threads. Containers and the proxy keep running.
     pub(in crate::daemon) fn stop(self) {
-        self.parts().1();
+        self.into_parts().1();
     }
 
     /// Splits the node into its action executor and a function that stops its threads.
-    pub(in crate::daemon) fn parts(self) -> (Acts, impl FnOnce()) {
-        let Self { seat, plane, links, acts, .. } = self;
+    pub(in crate::daemon) fn into_parts(self) -> (ActionPool, impl FnOnce()) {
+        let Self { seat: manager_state, plane: proxy, links: rpc, acts: actions, .. } = self;
         let stop = move || {
-            links.finish();
-            if let Some(seat) = seat {
-                seat.log.finish();
+            rpc.stop();
+            if let Some(manager_state) = manager_state {
+                manager_state.log.stop();
             }
-            plane.finish();
+            proxy.stop();
         };
-        (acts, stop)
+        (actions, stop)
     }
 }
 
 /// Removes the contents of a directory.
-pub(in crate::daemon) fn empty(folder: &std::path::Path) -> Result<(), Fatal> {
-    let failed = |err| Fatal::new(format!("cannot empty {}", folder.display()), err);
-    let entries = match std::fs::read_dir(folder) {
+pub(in crate::daemon) fn empty_dir(dir: &std::path::Path) -> Result<(), Fatal> {
+    let failed = |err| Fatal::new(format!("cannot empty {}", dir.display()), err);
+    let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(err) if err.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(err) => return Err(failed(err)),
@@ -324,7 +339,7 @@ pub(in crate::daemon) fn empty(folder: &std::path::Path) -> Result<(), Fatal> {
 }
 
 /// Identifies this executable, so that a proxy from a different build is replaced.
-fn build(exe: &std::path::Path) -> Result<String, Fatal> {
+fn build_id(exe: &std::path::Path) -> Result<String, Fatal> {
     use std::os::unix::fs::MetadataExt;
     let file =
         std::fs::metadata(exe).map_err(|err| Fatal::new("cannot stat this executable", err))?;
@@ -337,10 +352,10 @@ fn build(exe: &std::path::Path) -> Result<String, Fatal> {
     ))
 }
 
-fn platform(own: &crate::model::node::Platform) -> crate::host::images::Platform {
+fn platform(node_platform: &crate::model::node::Platform) -> crate::host::images::Platform {
     crate::host::images::Platform {
-        os: own.os.clone(),
-        architecture: own.arch.clone(),
-        variant: own.variant.clone(),
+        os: node_platform.os.clone(),
+        architecture: node_platform.arch.clone(),
+        variant: node_platform.variant.clone(),
     }
 }

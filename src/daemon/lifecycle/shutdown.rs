@@ -1,5 +1,5 @@
 //! Host shutdown: removes this node's tasks from the mesh, then stops their containers with their
-//! stop signal and grace period, all within [`DOWN_MAX`].
+//! stop signal and grace period, all within [`SHUTDOWN_TIMEOUT`].
 //!
 //! This runs after the leader has been notified, has marked the node Down and has started replacing
 //! its tasks. No status is reported, and each task is marked so that its exit is ignored. To the
@@ -13,33 +13,33 @@ use async_channel::Receiver;
 use async_io::Timer;
 use smol::future::or;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::daemon::event_loop::reply;
-use crate::daemon::executor::pool::Acts;
+use crate::daemon::executor::pool::ActionPool;
 use crate::daemon::handle::Event;
 use crate::daemon::lifecycle::node::Host;
-use crate::daemon::proxy_client::PlaneThread;
+use crate::daemon::proxy_client::ProxyClient;
 use crate::daemon::storage::records::TaskRecord;
-use crate::host::runtime::{ExitEvent, FoundState, RuntimeError};
+use crate::host::runtime::{DiscoveredState, ExitEvent, RuntimeError};
 
 /// Timeout for the whole shutdown. Shorter than the systemd unit's `TimeoutStopSec`.
-const DOWN_MAX: Duration = Duration::from_secs(50);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Timeout for the proxy to release its ports.
-const LEAVE_MESH_MAX: Duration = Duration::from_secs(3);
+const LEAVE_MESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Docker's default stop grace period.
-const GRACE: Duration = Duration::from_secs(10);
+const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 
 /// Poll interval for container state when no exit event arrives.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Higher than the generation of any routing table from the worker.
 const LAST_GENERATION: u64 = u64::MAX;
 
 /// The stop progress of one container.
-struct Stopping {
+struct StopProgress {
     /// When the grace period expires.
     kill_at: Instant,
     killed: bool,
@@ -47,52 +47,52 @@ struct Stopping {
 
 impl Host {
     /// Stops all tasks on this node, then responds to the shutdown request.
-    pub(in crate::daemon) async fn stop_what_runs(
+    pub(in crate::daemon) async fn stop_tasks_for_shutdown(
         &self,
-        acts: &mut Acts,
-        plane: &PlaneThread,
+        actions: &mut ActionPool,
+        proxy: &ProxyClient,
         events: &Receiver<Event>,
     ) {
-        let end = Instant::now() + DOWN_MAX;
-        let answer = acts.take_leaving();
-        acts.close();
-        plane.set(LAST_GENERATION, Arc::default(), None);
-        let left = async {
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        let reply_tx = actions.take_leave_reply();
+        actions.close();
+        proxy.set_routes(LAST_GENERATION, Arc::default(), None);
+        let ports_closed = async {
             while let Ok(event) = events.recv().await {
                 if matches!(event, Event::RoutesApplied { generation: LAST_GENERATION, .. }) {
                     return;
                 }
             }
         };
-        or(left, async {
-            Timer::after(LEAVE_MESH_MAX).await;
+        or(ports_closed, async {
+            Timer::after(LEAVE_MESH_TIMEOUT).await;
             log::warn!("the proxy did not close its ports");
         })
         .await;
         // Drop incoming requests. Their callers see that the daemon is stopping.
-        let refuse = async { while events.recv().await.is_ok() {} };
-        let stopped = self.stop_all(end);
+        let drop_requests = async { while events.recv().await.is_ok() {} };
+        let stopped = self.stop_all(deadline);
         or(stopped, async {
-            refuse.await;
+            drop_requests.await;
             std::future::pending().await
         })
         .await;
-        if let Some(answer) = answer {
-            reply(&answer, Ok(()));
+        if let Some(reply_tx) = reply_tx {
+            reply(&reply_tx, Ok(()));
         }
     }
 
-    /// Stops all containers, killing those that exceed their grace period. Gives up at `end`.
-    async fn stop_all(&self, end: Instant) {
+    /// Stops all containers, killing those that exceed their grace period. Gives up at `deadline`.
+    async fn stop_all(&self, deadline: Instant) {
         let exits = self.runtime.events();
-        let mut all: BTreeMap<TaskId, Stopping> = BTreeMap::new();
+        let mut progress: BTreeMap<TaskId, StopProgress> = BTreeMap::new();
         loop {
-            let running = match self.runtime.found() {
+            let running = match self.runtime.discover() {
                 Ok(found) => found,
                 Err(err) => {
                     return log::error!(
                         "cannot list the running containers: {}",
-                        chain::text(&err)
+                        error_chain::format(&err)
                     );
                 }
             };
@@ -102,11 +102,11 @@ impl Host {
             if running.is_empty() {
                 return;
             }
-            if now >= end {
+            if now >= deadline {
                 return log::error!("{} containers did not exit", running.len());
             }
             for task in running {
-                if let Some(stopping) = all.get_mut(&task) {
+                if let Some(stopping) = progress.get_mut(&task) {
                     if stopping.kill_at <= now && !stopping.killed {
                         stopping.killed = true;
                         log::info!("task {task} did not exit: killing it");
@@ -114,12 +114,16 @@ impl Host {
                     }
                     continue;
                 }
-                // Kill early enough for the container to be gone before `end`.
-                let kill_at = (now + self.grace(task)).min(end - LEAVE_MESH_MAX);
-                all.insert(task, Stopping { kill_at, killed: false });
-                self.signal(task, crate::daemon::handle::Runtime::go_down);
+                // Kill early enough for the container to be gone before `deadline`.
+                let kill_at = (now + self.grace(task)).min(deadline - LEAVE_MESH_TIMEOUT);
+                progress.insert(task, StopProgress { kill_at, killed: false });
+                self.signal(task, crate::daemon::handle::Runtime::stop_for_shutdown);
             }
-            wait(&exits, all.values().filter(|it| !it.killed).map(|it| it.kill_at).min()).await;
+            wait_for_exit(
+                &exits,
+                progress.values().filter(|it| !it.killed).map(|it| it.kill_at).min(),
+            )
+            .await;
         }
     }
 
@@ -127,10 +131,13 @@ impl Host {
         match TaskRecord::read(&self.data, task) {
             Ok(record) => record
                 .and_then(|record| record.task.spec.container.stop_grace)
-                .map_or(GRACE, |grace| grace.as_std()),
+                .map_or(DEFAULT_GRACE, |grace| grace.as_std()),
             Err(err) => {
-                log::warn!("cannot read the grace period of task {task}: {}", chain::text(&err));
-                GRACE
+                log::warn!(
+                    "cannot read the grace period of task {task}: {}",
+                    error_chain::format(&err)
+                );
+                DEFAULT_GRACE
             }
         }
     }
@@ -147,30 +154,32 @@ impl Host {
         let runtime = Arc::clone(&self.runtime);
         smol::unblock(move || {
             if let Err(err) = signal(&runtime, task) {
-                log::warn!("cannot stop task {task}: {}", chain::text(&err));
+                log::warn!("cannot stop task {task}: {}", error_chain::format(&err));
             }
         })
         .detach();
     }
 }
 
-const fn is_running(state: &FoundState) -> bool {
+const fn is_running(state: &DiscoveredState) -> bool {
     match state {
-        FoundState::Running { .. } | FoundState::Silent => true,
-        FoundState::Parts | FoundState::Created | FoundState::Exited(_) => false,
+        DiscoveredState::Running { .. } | DiscoveredState::Unresponsive => true,
+        DiscoveredState::Incomplete | DiscoveredState::Created | DiscoveredState::Exited(_) => {
+            false
+        }
     }
 }
 
 /// Waits for a container exit, the next kill deadline or the poll interval.
-async fn wait(exits: &Receiver<ExitEvent>, kill_at: Option<Instant>) {
-    let look = Instant::now() + LOOK_EVERY;
-    let until = kill_at.map_or(look, |at| at.min(look));
-    let ended = async {
+async fn wait_for_exit(exits: &Receiver<ExitEvent>, kill_at: Option<Instant>) {
+    let next_poll = Instant::now() + POLL_INTERVAL;
+    let until = kill_at.map_or(next_poll, |at| at.min(next_poll));
+    let exited = async {
         if exits.recv().await.is_err() {
             std::future::pending::<()>().await;
         }
     };
-    or(ended, async {
+    or(exited, async {
         Timer::at(until).await;
     })
     .await;

@@ -8,30 +8,30 @@ use nix::sys::signal::{SigSet, Signal};
 use crate::daemon::event_loop::Events;
 use crate::daemon::handle::Event;
 
-fn stopping() -> SigSet {
+fn stop_signals() -> SigSet {
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect()
 }
 
 /// Blocks the signals in this thread and in threads it spawns later. Call this before spawning any
 /// thread: a signal delivered to a thread that does not block it would kill the process.
 pub(in crate::daemon) fn block() -> io::Result<()> {
-    Ok(stopping().thread_block()?)
+    Ok(stop_signals().thread_block()?)
 }
 
 /// Waits for the blocked signals on a dedicated thread. A second signal aborts the process.
 pub(in crate::daemon) fn watch(events: Events) -> io::Result<()> {
-    let set = stopping();
+    let set = stop_signals();
     Builder::new().name("signals".to_owned()).stack_size(64 << 10).spawn(move || {
-        let mut asked = false;
+        let mut stop_requested = false;
         loop {
             match set.wait() {
-                Ok(signal) if asked => {
+                Ok(signal) if stop_requested => {
                     log::warn!("{signal} again: exiting immediately");
                     std::process::abort();
                 }
                 Ok(signal) => {
                     log::info!("{signal}: stopping");
-                    asked = true;
+                    stop_requested = true;
                     if events.send_blocking(Event::Stop).is_err() {
                         return;
                     }

@@ -1,25 +1,25 @@
 //! Node startup: opens the credentials and the Raft log, recovers running tasks and starts the
 //! threads.
 //!
-//! Running tasks ([`Hands`]) needs neither credentials nor the log. A locked manager runs only that
+//! Running tasks ([`TaskRunner`]) needs neither credentials nor the log. A locked manager runs only that
 //! part.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::base::rng::Rng;
 use crate::base::time::Span;
 use crate::daemon::Fatal;
 use crate::daemon::event_loop::{EventLoop, ManagerState, Node, Setting};
-use crate::daemon::executor::pool::Acts;
-use crate::daemon::executor::steps::{Findings, Steps};
+use crate::daemon::executor::actions::{ActionRunner, RecoveredTasks};
+use crate::daemon::executor::pool::ActionPool;
 use crate::daemon::handle::Shared;
-use crate::daemon::lifecycle::node::{Host, empty};
-use crate::daemon::proxy_client::PlaneThread;
-use crate::daemon::rpc::{Links, Setup};
+use crate::daemon::lifecycle::node::{Host, empty_dir};
+use crate::daemon::proxy_client::ProxyClient;
+use crate::daemon::rpc::{Rpc, RpcConfig};
 use crate::daemon::security::credentials;
 use crate::daemon::sessions::addresses::reached;
 use crate::daemon::storage::identity::Identity;
@@ -47,20 +47,20 @@ const SNAPSHOT_AFTER_BYTES: u64 = 4 << 20;
 
 /// The components that run a node's tasks. They need no credentials and no Raft log.
 #[derive(Debug)]
-pub(in crate::daemon) struct Hands {
+pub(in crate::daemon) struct TaskRunner {
     pub(in crate::daemon) worker: Worker,
-    pub(in crate::daemon) plane: PlaneThread,
-    pub(in crate::daemon) acts: Acts,
+    pub(in crate::daemon) proxy: ProxyClient,
+    pub(in crate::daemon) actions: ActionPool,
 }
 
 /// Node state that is only available once the node is unlocked.
-struct Opened {
+struct UnlockedState {
     credentials: Credentials,
     /// The root CA of a cluster that has none in its store yet.
-    founding: Option<Authority>,
+    bootstrap_ca: Option<Authority>,
     managers: Vec<ManagerAddress>,
     /// None on a worker.
-    seat: Option<ManagerState>,
+    manager_state: Option<ManagerState>,
     vault: Vault,
 }
 
@@ -72,12 +72,13 @@ impl Host {
         shared: &Arc<Shared>,
         vault: Vault,
     ) -> Result<EventLoop, Fatal> {
-        let opened = host.open_papers(identity, shared, vault)?;
-        let hands = Self::hands(host, identity, shared, |id| {
-            let store = opened.seat.as_ref().map(|seat| seat.manager.store());
+        let unlocked = host.open_unlocked_state(identity, shared, vault)?;
+        let runner = Self::start_task_runner(host, identity, shared, |id| {
+            let store =
+                unlocked.manager_state.as_ref().map(|manager_state| manager_state.manager.store());
             store.and_then(|store| store.task(id)).map(|task| (**task).clone())
         })?;
-        Self::event_loop(host, identity, shared, opened, hands).map_err(|failed| failed.0)
+        Self::build_event_loop(host, identity, shared, unlocked, runner).map_err(|failed| failed.0)
     }
 
     /// Completes the startup of a locked node. The task components in `hands` keep running
@@ -91,117 +92,125 @@ impl Host {
         identity: &Identity,
         shared: &Arc<Shared>,
         vault: Vault,
-        hands: Hands,
-    ) -> Result<EventLoop, Box<(Fatal, Hands)>> {
-        match host.open_papers(identity, shared, vault) {
-            Ok(opened) => Self::event_loop(host, identity, shared, opened, hands),
-            Err(fatal) => Err(Box::new((fatal, hands))),
+        runner: TaskRunner,
+    ) -> Result<EventLoop, Box<(Fatal, TaskRunner)>> {
+        match host.open_unlocked_state(identity, shared, vault) {
+            Ok(unlocked) => Self::build_event_loop(host, identity, shared, unlocked, runner),
+            Err(fatal) => Err(Box::new((fatal, runner))),
         }
     }
 
-    fn open_papers(
+    fn open_unlocked_state(
         &self,
         identity: &Identity,
         shared: &Arc<Shared>,
         vault: Vault,
-    ) -> Result<Opened, Fatal> {
-        if let Err(err) = vault.settle() {
-            log::error!("{} (will retry)", chain::text(&err));
+    ) -> Result<UnlockedState, Fatal> {
+        if let Err(err) = vault.finish_transition() {
+            log::error!("{} (will retry)", error_chain::format(&err));
         }
-        let (credentials, founding) = self.credentials(identity, &vault)?;
-        let managers = self.managers()?;
-        let seat = match credentials.verified().identity.role {
-            Role::Manager => Some(self.open_seat(identity, shared, &vault)?),
+        let (credentials, bootstrap_ca) = self.load_credentials(identity, &vault)?;
+        let managers = self.read_managers()?;
+        let manager_state = match credentials.verified().identity.role {
+            Role::Manager => Some(self.open_manager(identity, shared, &vault)?),
             Role::Worker => {
-                self.empty_log()?;
+                self.clear_raft_log()?;
                 None
             }
         };
-        Ok(Opened { credentials, founding, managers, seat, vault })
+        Ok(UnlockedState { credentials, bootstrap_ca, managers, manager_state, vault })
     }
 
-    fn managers(&self) -> Result<Vec<ManagerAddress>, Fatal> {
+    fn read_managers(&self) -> Result<Vec<ManagerAddress>, Fatal> {
         credentials::read_managers(&self.data)
             .map_err(|err| Fatal::new("cannot read the manager addresses", err))
     }
 
-    /// Recovers existing tasks and starts the worker. `known` looks up a task in the store when its
+    /// Recovers existing tasks and starts the worker. `stored_task` looks up a task in the store when its
     /// record is unreadable.
-    pub(in crate::daemon) fn hands(
+    pub(in crate::daemon) fn start_task_runner(
         host: &Arc<Self>,
         identity: &Identity,
         shared: &Arc<Shared>,
-        known: impl Fn(TaskId) -> Option<Task>,
-    ) -> Result<Hands, Fatal> {
+        stored_task: impl Fn(TaskId) -> Option<Task>,
+    ) -> Result<TaskRunner, Fatal> {
         let events = shared.event_loop.clone();
         let boot = clock::boot_id().map_err(|err| Fatal::new("cannot read the boot id", err))?;
-        let steps = Arc::new(Steps::new(host, boot));
+        let steps = Arc::new(ActionRunner::new(host, boot));
         let now = host.clock.now();
-        let Findings { found, unread, fence } = steps.found(known)?;
-        let keep: BTreeSet<TaskId> = found.iter().map(|found| found.task.id).collect();
-        let keep = &keep | &unread;
-        match host.net.retain(&keep) {
+        let RecoveredTasks { tasks: found, unrecorded, fence } =
+            steps.recover_tasks(stored_task)?;
+        let retained: BTreeSet<TaskId> = found.iter().map(|found| found.task.id).collect();
+        let retained = &retained | &unrecorded;
+        match host.net.retain(&retained) {
             Ok(removed) => removed.iter().for_each(|what| log::info!("removed leftover {what}")),
-            Err(err) => log::warn!("cannot remove leftovers: {}", chain::text(&err)),
+            Err(err) => log::warn!("cannot remove leftovers: {}", error_chain::format(&err)),
         }
         let worker = Worker::new(
             worker::io::Config {
                 node: identity.node,
-                description: host.facts.description.clone(),
+                description: host.info.description.clone(),
                 seed: seed()?,
-                found,
+                recovered: found,
                 fence,
                 // A node that joined a cluster has peers that can take over its tasks.
-                alone: host.managers()?.is_empty(),
-                earlier: host.known_earlier(),
+                single_manager: host.read_managers()?.is_empty(),
+                previous_mesh: host.take_mesh_cache(),
                 sealed: host.sealed.load(),
             },
             now,
         );
-        let plane = PlaneThread::start(host.plane.clone(), events.clone())
-            .map_err(|err| thread("proxy", err))?;
-        Ok(Hands { worker, plane, acts: Acts::new(steps, unread, events) })
+        let proxy = ProxyClient::start(host.proxy_config.clone(), events.clone())
+            .map_err(|err| spawn_error("proxy", err))?;
+        Ok(TaskRunner { worker, proxy, actions: ActionPool::new(steps, unrecorded, events) })
     }
 
-    fn event_loop(
+    fn build_event_loop(
         host: &Arc<Self>,
         identity: &Identity,
         shared: &Arc<Shared>,
-        opened: Opened,
-        hands: Hands,
-    ) -> Result<EventLoop, Box<(Fatal, Hands)>> {
-        let Opened { credentials, founding, managers, seat, vault } = opened;
-        let begun = host
-            .links(identity, credentials, managers.clone(), shared, &vault)
-            .and_then(|links| Ok((links, Rng::from_entropy(seed()?))));
-        let (links, requests) = match begun {
-            Ok(begun) => begun,
+        unlocked: UnlockedState,
+        runner: TaskRunner,
+    ) -> Result<EventLoop, Box<(Fatal, TaskRunner)>> {
+        let UnlockedState { credentials, bootstrap_ca, managers, manager_state, vault } = unlocked;
+        let started = host
+            .start_rpc(identity, credentials, managers.clone(), shared, &vault)
+            .and_then(|rpc| Ok((rpc, Rng::from_entropy(seed()?))));
+        let (rpc, requests) = match started {
+            Ok(started) => started,
             Err(fatal) => {
-                if let Some(seat) = seat {
-                    seat.log.finish();
+                if let Some(manager_state) = manager_state {
+                    manager_state.log.stop();
                 }
-                return Err(Box::new((fatal, hands)));
+                return Err(Box::new((fatal, runner)));
             }
         };
-        let Hands { worker, plane, acts } = hands;
-        let node = Node { id: identity.node, seat, worker, plane, acts, links };
-        let setting = Setting {
+        let TaskRunner { worker, proxy, actions } = runner;
+        let node = Node {
+            id: identity.node,
+            seat: manager_state,
+            worker,
+            plane: proxy,
+            acts: actions,
+            links: rpc,
+        };
+        let config = Setting {
             host: Arc::clone(host),
             shared: Arc::clone(shared),
             identity: identity.clone(),
             clock: host.clock,
             requests,
             managers,
-            founding,
+            founding: bootstrap_ca,
             vault,
         };
-        Ok(EventLoop::new(node, setting, host.runtime.events()))
+        Ok(EventLoop::new(node, config, host.runtime.events()))
     }
 
     /// Loads the node's credentials. A node that created its cluster and has none yet (including
     /// one upgraded from a release without certificates) generates them, along with a root CA for
     /// the store.
-    fn credentials(
+    fn load_credentials(
         &self,
         identity: &Identity,
         vault: &Vault,
@@ -214,30 +223,32 @@ impl Host {
         }
         let failed = |err| Fatal::new("cannot create this node's certificate", err);
         let authority = credentials::new_authority(identity.cluster).map_err(failed)?;
-        let made = credentials::found(&authority, identity.node).map_err(failed)?;
-        vault.keep(&made).map_err(|err| Fatal::new("cannot persist this node's certificate", err))?;
-        Ok((made, Some(authority)))
+        let generated = credentials::found(&authority, identity.node).map_err(failed)?;
+        vault
+            .persist_credentials(&generated)
+            .map_err(|err| Fatal::new("cannot persist this node's certificate", err))?;
+        Ok((generated, Some(authority)))
     }
 
     /// Starts the peer connection thread.
-    fn links(
+    fn start_rpc(
         &self,
         identity: &Identity,
         credentials: Credentials,
         managers: Vec<ManagerAddress>,
         shared: &Arc<Shared>,
         vault: &Vault,
-    ) -> Result<Links, Fatal> {
+    ) -> Result<Rpc, Fatal> {
         let failed = |err| Fatal::new("cannot use this node's certificate", err);
         let trust = Trust::new(credentials.roots().to_vec()).map_err(failed)?;
         let endpoint = Endpoint::new(&credentials, trust, Clocks::default()).map_err(failed)?;
-        let description = self.facts.description.clone();
+        let description = self.info.description.clone();
         wire::encode_description(&description, FEATURE_LEVEL)
             .map_err(|err| Fatal::new("cannot encode this node's description", err))?;
         let listen = identity.listen.parse().map_err(|err| {
             Fatal::new(format!("cannot listen at {}", identity.listen), std::io::Error::other(err))
         })?;
-        Links::start(Setup {
+        Rpc::start(RpcConfig {
             endpoint,
             credentials,
             listen,
@@ -254,7 +265,7 @@ impl Host {
     }
 
     /// Recovers a manager from its Raft log.
-    fn open_seat(
+    fn open_manager(
         &self,
         identity: &Identity,
         shared: &Arc<Shared>,
@@ -277,24 +288,24 @@ impl Host {
         )
         .map_err(|err| Fatal::new("cannot decode the Raft log", err))?;
         let log = LogThread::start(wal, self.data.raft(), shared.event_loop.clone())
-            .map_err(|err| thread("log", err))?;
+            .map_err(|err| spawn_error("log", err))?;
         Ok(ManagerState { manager, log })
     }
 
     /// Creates a manager with an empty log. The leader replicates the full state to it.
-    pub(in crate::daemon) fn new_seat(
+    pub(in crate::daemon) fn new_manager(
         &self,
         identity: &Identity,
         shared: &Arc<Shared>,
         vault: &Vault,
     ) -> Result<ManagerState, Fatal> {
-        self.empty_log()?;
-        self.open_seat(identity, shared, vault)
+        self.clear_raft_log()?;
+        self.open_manager(identity, shared, vault)
     }
 
     /// Deletes this node's Raft log.
-    pub(in crate::daemon) fn empty_log(&self) -> Result<(), Fatal> {
-        empty(&self.data.raft())
+    pub(in crate::daemon) fn clear_raft_log(&self) -> Result<(), Fatal> {
+        empty_dir(&self.data.raft())
     }
 
     fn open_log(&self, vault: &Vault) -> Result<(Wal, Recovered), Fatal> {
@@ -303,8 +314,8 @@ impl Host {
             vault.log_key().map_err(|err| Fatal::new("cannot load the Raft log's key", err))?;
         let (wal, found) =
             Wal::open(&raft, &key).map_err(|err| Fatal::new("cannot open the log", err))?;
-        if let Some(cut) = &found.cut {
-            log::warn!("{cut}");
+        if let Some(truncation) = &found.torn_tail {
+            log::warn!("{truncation}");
         }
         for damaged in &found.damaged_snapshots {
             log::warn!("{damaged}");
@@ -319,7 +330,7 @@ impl Host {
             hard_state: found.hard_state,
             snapshot: snapshot.transpose().map_err(unreadable)?,
             entries: entries.collect::<Result<_, _>>().map_err(unreadable)?,
-            doubt: found.doubt,
+            truncated_after: found.truncated_after,
         };
         Ok((wal, recovered))
     }
@@ -329,6 +340,6 @@ fn seed() -> Result<[u8; 32], Fatal> {
     entropy::bytes32().map_err(|err| Fatal::new("cannot read the system's entropy", err))
 }
 
-fn thread(what: &str, err: std::io::Error) -> Fatal {
+fn spawn_error(what: &str, err: std::io::Error) -> Fatal {
     Fatal::new(format!("cannot start the {what} thread"), err)
 }

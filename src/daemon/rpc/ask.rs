@@ -9,15 +9,15 @@ use smol::future::or;
 
 use super::peer::{self, CallError};
 use super::{RpcEvent, Shared};
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Span;
 use crate::host::os::clock;
-use crate::host::peers::{self, DialError, answers, resolve};
+use crate::host::peers::{self, DialError, is_host_up, resolve};
 use crate::host::pki::{Credentials, CredentialsError, NodeKey, PkiError, Root};
-use crate::model::hop;
 use crate::model::peer::{ManagerAddress, Refusal};
-use crate::model::validity::{Held, Times, renewal_due};
+use crate::model::tunnel;
+use crate::model::validity::{CurrentCertificate, TimeSources, is_renewal_due};
 
 /// Timeout for a forwarded command. The event loop retries it.
 const FORWARD_MAX: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ pub(super) async fn forward(
     leader: NodeId,
     bytes: Vec<u8>,
 ) {
-    let address = shared.book().managers.get(&leader).cloned();
+    let address = shared.directory().managers.get(&leader).cloned();
     let mut answer = None;
     if let Some(address) = address {
         let manager = ManagerAddress { node: leader, address };
@@ -49,22 +49,24 @@ pub(super) async fn forward(
             Ok(addresses) => {
                 for address in addresses {
                     let call = shared.forwarder.call(leader, address, bytes.clone(), FORWARD_MAX);
-                    match shared.unless(|book| book.has_other_leader(leader), Box::pin(call)).await
+                    match shared
+                        .unless_obsolete(|book| book.has_other_leader(leader), Box::pin(call))
+                        .await
                     {
                         Some(Ok(bytes)) => {
                             answer = Some(bytes);
                             break;
                         }
-                        Some(Err(err)) => log::debug!("a command: {}", chain::text(&err)),
+                        Some(Err(err)) => log::debug!("a command: {}", error_chain::format(&err)),
                         // The event loop sends the command again, to the new leader.
                         None => break,
                     }
                 }
             }
-            Err(err) => log::debug!("a command: {}", chain::text(&err)),
+            Err(err) => log::debug!("a command: {}", error_chain::format(&err)),
         }
     }
-    shared.tell(RpcEvent::Forwarded { request, answer }).await;
+    shared.send_event(RpcEvent::ForwardResponse { request, response: answer }).await;
 }
 
 /// Checks whether a node's host responds. Tries both the control port and the mesh port, since a
@@ -72,9 +74,9 @@ pub(super) async fn forward(
 pub(super) async fn probe(shared: Arc<Shared>, node: NodeId, address: String) {
     let Ok(addresses) = resolve(&address).await else { return };
     let Some(calls) = addresses.first() else { return };
-    let mesh = SocketAddr::new(calls.ip(), hop::PORT);
+    let mesh = SocketAddr::new(calls.ip(), tunnel::PORT);
     let answered = async |address| {
-        if !answers(address, PROBE_MAX).await {
+        if !is_host_up(address, PROBE_MAX).await {
             std::future::pending::<()>().await;
         }
         true
@@ -84,7 +86,7 @@ pub(super) async fn probe(shared: Arc<Shared>, node: NodeId, address: String) {
         false
     };
     if or(or(answered(*calls), answered(mesh)), late).await {
-        shared.tell(RpcEvent::Host { node }).await;
+        shared.send_event(RpcEvent::ProbeAnswered { node }).await;
     }
 }
 
@@ -95,7 +97,7 @@ pub(super) async fn knock(addresses: Vec<String>) {
     for address in addresses {
         let Ok(found) = resolve(&address).await else { continue };
         if let Some(address) = found.first()
-            && answers(*address, PROBE_MAX).await
+            && is_host_up(*address, PROBE_MAX).await
         {
             log::trace!("knocked at {address}");
         }
@@ -108,11 +110,11 @@ pub(super) async fn find(shared: Arc<Shared>, names: Vec<String>) {
     for name in names {
         match resolve(&name).await {
             Ok(found) => addresses.extend(found.iter().map(SocketAddr::ip)),
-            Err(err) => log::debug!("{}", chain::text(&err)),
+            Err(err) => log::debug!("{}", error_chain::format(&err)),
         }
     }
     let all = addresses.iter().map(ToString::to_string).collect();
-    shared.tell(RpcEvent::Found { addresses }).await;
+    shared.send_event(RpcEvent::Resolved { addresses }).await;
     knock(all).await;
 }
 
@@ -124,7 +126,7 @@ pub(super) async fn renew_in_time(shared: Arc<Shared>) {
         let held = {
             let credentials = shared.credentials();
             let (validity, received) = (credentials.verified().validity, credentials.received());
-            Held { validity, received, elapsed: Span::ZERO }
+            CurrentCertificate { validity, received, elapsed: Span::ZERO }
         };
         let now = shared.clock.mono();
         let since = match had {
@@ -133,9 +135,13 @@ pub(super) async fn renew_in_time(shared: Arc<Shared>) {
             None => began,
         };
         had = Some((held, since));
-        let times = Times { system: clock::wall(), build: clock::build(), ..Times::default() };
+        let times = TimeSources {
+            system: clock::wall(),
+            build: clock::build_time(),
+            ..TimeSources::default()
+        };
         let seed = u64::try_from(shared.node.0.0 & u128::from(u64::MAX)).unwrap_or_default();
-        if renewal_due(&Held { elapsed: now.since(since), ..held }, seed, &times) {
+        if is_renewal_due(&CurrentCertificate { elapsed: now.since(since), ..held }, seed, &times) {
             let renewed = renew_now(&shared, Whom::Known).await;
             Timer::after(if renewed { RENEWAL_EVERY } else { RENEWAL_AGAIN }).await;
         } else {
@@ -163,8 +169,8 @@ pub(super) async fn renew(shared: Arc<Shared>) {
 pub(super) async fn keep(shared: Arc<Shared>) {
     let _one_at_a_time = shared.writing.lock().await;
     let (vault, kept) = (shared.vault.clone(), shared.credentials().clone());
-    if let Err(err) = smol::unblock(move || vault.keep(&kept)).await {
-        log::error!("cannot persist the swarm's root certificates: {}", chain::text(&err));
+    if let Err(err) = smol::unblock(move || vault.persist_credentials(&kept)).await {
+        log::error!("cannot persist the swarm's root certificates: {}", error_chain::format(&err));
     }
 }
 
@@ -174,13 +180,13 @@ pub(super) async fn renew_now(shared: &Shared, whom: Whom) -> bool {
     match Box::pin(renewed(shared, whom)).await {
         Ok(role) => {
             log::info!("this node has a new certificate");
-            shared.book().renewals += 1;
+            shared.directory().renewals += 1;
             shared.wake();
-            shared.tell(RpcEvent::Renewed { role }).await;
+            shared.send_event(RpcEvent::Renewed { role }).await;
             true
         }
         Err(err) => {
-            log::warn!("cannot renew the certificate: {}", chain::text(&err));
+            log::warn!("cannot renew the certificate: {}", error_chain::format(&err));
             false
         }
     }
@@ -188,11 +194,13 @@ pub(super) async fn renew_now(shared: &Shared, whom: Whom) -> bool {
 
 async fn renewed(shared: &Shared, whom: Whom) -> Result<crate::model::node::Role, RenewError> {
     let key = NodeKey::generate()?;
-    let leads = shared.book().leads;
+    let leads = shared.directory().leads;
     let credentials = if leads {
-        let csr = key.request()?;
+        let csr = key.create_csr()?;
         let (answer, comes) = async_channel::bounded(1);
-        shared.tell(RpcEvent::RenewAsked { node: shared.node, csr, answer }).await;
+        shared
+            .send_event(RpcEvent::RenewRequest { node: shared.node, csr, responder: answer })
+            .await;
         let renewed = comes.recv().await.map_err(|_gone| RenewError::Gone)??;
         let roots = renewed.roots.into_iter().map(Root::parse).collect::<Result<_, _>>()?;
         Credentials::new(key, renewed.certificate, roots, clock::wall())?
@@ -203,9 +211,9 @@ async fn renewed(shared: &Shared, whom: Whom) -> Result<crate::model::node::Role
     // pool so that it does not block this thread's other connections.
     let _one_at_a_time = shared.writing.lock().await;
     let (vault, kept) = (shared.vault.clone(), credentials.clone());
-    smol::unblock(move || vault.keep(&kept)).await?;
+    smol::unblock(move || vault.persist_credentials(&kept)).await?;
     shared.endpoint.trust().set_roots(credentials.roots().to_vec())?;
-    shared.endpoint.replace(&credentials)?;
+    shared.endpoint.replace_credentials(&credentials)?;
     let role = credentials.verified().identity.role;
     *shared.credentials() = credentials;
     Ok(role)
@@ -213,7 +221,7 @@ async fn renewed(shared: &Shared, whom: Whom) -> Result<crate::model::node::Role
 
 /// Requests a certificate from the leader, using any manager to find it.
 async fn called(shared: &Shared, key: &NodeKey, whom: Whom) -> Result<Credentials, RenewError> {
-    let book = shared.book().clone();
+    let book = shared.directory().clone();
     let all = book.managers.iter();
     let all = all.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
     let mut failed = RenewError::Call(CallError::NoAddress);

@@ -36,7 +36,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
             return log::warn!("stopped watching this host for changes: {err}");
         }
         Timer::after(SETTLE).await;
-        shared.tell(RpcEvent::Machine).await;
+        shared.send_event(RpcEvent::HostChanged).await;
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
 pub(super) async fn watch_volumes(shared: Arc<Shared>) {
     loop {
         shared.runtime.volumes().index().changed().await;
-        shared.tell(RpcEvent::Machine).await;
+        shared.send_event(RpcEvent::HostChanged).await;
         Timer::after(SETTLE).await;
     }
 }

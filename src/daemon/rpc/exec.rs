@@ -1,7 +1,7 @@
 //! Remote exec, both client and server: carries the messages of an exec session over a connection
 //! between nodes.
 //!
-//! Stream data uses credit-based flow control: each end sends at most [`EXEC_PIECES_MAX`]
+//! Stream data uses credit-based flow control: each end sends at most [`EXEC_UNACKED_CHUNKS_MAX`]
 //! unacknowledged chunks. The connection therefore never stalls when a user or process stops
 //! reading, and keepalives still get through. Dropping the client's channels closes the connection,
 //! which closes the channels at the other end.
@@ -18,11 +18,13 @@ use smol::future::or;
 
 use super::Shared;
 use super::obey::Tasks;
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::NodeId;
-use crate::daemon::executor::execs::{self, ExecWork};
-use crate::host::peers::{self, Accepted, Connection, ConnectionError, within};
-use crate::model::peer::{Call, EXEC_PIECES_MAX, ExecFailure, ExecWord, Message, Refusal};
+use crate::daemon::executor::execs::{self, ExecServer};
+use crate::host::peers::{self, AuthorizedCall, Connection, ConnectionError, with_timeout};
+use crate::model::peer::{
+    Call, EXEC_UNACKED_CHUNKS_MAX, ExecFailure, ExecMessage, Message, Refusal,
+};
 
 /// Maximum concurrent attached processes that this node runs for other managers.
 const SERVED_MAX: usize = 16;
@@ -51,7 +53,7 @@ impl Permit {
     }
 
     fn taken(&self) -> &AtomicUsize {
-        if self.left { &self.shared.execs_left } else { &self.shared.execs_served }
+        if self.left { &self.shared.execs_detached } else { &self.shared.execs_served }
     }
 
     /// Exchanges this permit for a detached one, if one is available.
@@ -71,7 +73,7 @@ impl Drop for Permit {
 /// Runs a process for a user of another manager.
 pub(super) async fn serve(
     shared: Arc<Shared>,
-    accepted: Accepted,
+    accepted: AuthorizedCall,
     tasks: &Tasks,
 ) -> Result<(), ConnectionError> {
     let Some(mut place) = Permit::take(&shared, false) else {
@@ -81,34 +83,34 @@ pub(super) async fn serve(
         return Ok(());
     };
     let mut welcomed = accepted.welcome().await?;
-    let Message::AskExec(asked) = welcomed.question().await? else { return Ok(()) };
+    let Message::ExecRequest(asked) = welcomed.receive_request().await? else { return Ok(()) };
     if asked.detached {
         place.leave();
     }
-    let (line, work) = execs::line(asked);
+    let (line, work) = execs::channel(asked);
     let runtime = Arc::clone(&shared.runtime);
     // Spawned separately, because the process may outlive the connection.
     tasks.spawn(execs::run(runtime, work));
     let place = Some(RefCell::new(place));
     let heard = ExecReceiver { pieces: line.input, others: Some(line.control), place };
-    carry(welcomed.connection, Says { words: line.said, others: None }, heard).await
+    carry(welcomed.connection, Says { words: line.output, others: None }, heard).await
 }
 
 /// Runs a process on another node for a user of this one.
-pub(super) async fn ask(shared: Arc<Shared>, node: NodeId, address: String, work: ExecWork) {
-    let ExecWork { asked, input, control, said } = work;
+pub(super) async fn ask(shared: Arc<Shared>, node: NodeId, address: String, work: ExecServer) {
+    let ExecServer { request: asked, input, control, output: said } = work;
     let failed = async {
         let mut connection = super::logs::dial(&shared, node, &address, Call::Exec).await?;
-        let sent = connection.sender.send(&Message::AskExec(asked)).await;
-        sent.map_err(|err| chain::text(&err))?;
+        let sent = connection.sender.send(&Message::ExecRequest(asked)).await;
+        sent.map_err(|err| error_chain::format(&err))?;
         let heard = ExecReceiver { pieces: said.clone(), others: None, place: None };
         let carried = carry(connection, Says { words: input, others: Some(control) }, heard).await;
-        carried.map_err(|err| chain::text(&err))
+        carried.map_err(|err| error_chain::format(&err))
     };
     if let Err(why) = failed.await {
         let why = ExecFailure::Node(format!("node {node} is not available: {why}"));
         // Ignored if the final message was already delivered.
-        if said.send(ExecWord::Failed(why)).await.is_err() {
+        if said.send(ExecMessage::Failed(why)).await.is_err() {
             log::trace!("nobody waits for a process of node {node} any more");
         }
     }
@@ -117,16 +119,16 @@ pub(super) async fn ask(shared: Arc<Shared>, node: NodeId, address: String, work
 /// The sources of outgoing messages.
 struct Says {
     /// Stream messages, in order.
-    words: Receiver<ExecWord>,
+    words: Receiver<ExecMessage>,
     /// Control messages, which bypass flow control. Only on the user's end, where closing it means
     /// that the user disconnected.
-    others: Option<Receiver<ExecWord>>,
+    others: Option<Receiver<ExecMessage>>,
 }
 
 /// The destinations of incoming messages.
 struct ExecReceiver {
-    pieces: Sender<ExecWord>,
-    others: Option<Sender<ExecWord>>,
+    pieces: Sender<ExecMessage>,
+    others: Option<Sender<ExecMessage>>,
     /// The process's permit, on the node that runs it.
     place: Option<RefCell<Permit>>,
 }
@@ -139,7 +141,7 @@ struct Credit {
 
 impl Credit {
     fn new() -> Self {
-        Self { left: AtomicUsize::new(EXEC_PIECES_MAX), more: async_channel::bounded(1) }
+        Self { left: AtomicUsize::new(EXEC_UNACKED_CHUNKS_MAX), more: async_channel::bounded(1) }
     }
 
     fn give(&self) {
@@ -169,7 +171,7 @@ async fn carry(
     let credit = Credit::new();
     let (speak, words) = async_channel::bounded(1);
     // Flow control bounds this queue. Overflowing it is a protocol violation.
-    let (came, comes) = async_channel::bounded(EXEC_PIECES_MAX + 2);
+    let (came, comes) = async_channel::bounded(EXEC_UNACKED_CHUNKS_MAX + 2);
     let broken = Cell::new(None);
     let hearing = async {
         broken.set(Some(hear(&mut receiver, &heard, &credit, &came).await));
@@ -192,7 +194,7 @@ async fn carry(
         End::Spoken(Ok(())) => {
             sender.close().await;
             // Closing with unread data would reset the connection and discard the final message.
-            within(LAST_WORD_MAX, incoming).await;
+            with_timeout(LAST_WORD_MAX, incoming).await;
             Ok(())
         }
     }
@@ -210,14 +212,14 @@ async fn hear(
     receiver: &mut peers::Receiver,
     heard: &ExecReceiver,
     credit: &Credit,
-    came: &Sender<ExecWord>,
+    came: &Sender<ExecMessage>,
 ) -> ConnectionError {
     loop {
         match receiver.receive().await {
-            Ok(Message::Exec(ExecWord::Alive)) => {}
-            Ok(Message::Exec(ExecWord::Taken)) => credit.give(),
-            Ok(Message::Exec(word @ (ExecWord::Resize(_) | ExecWord::Detach))) => {
-                if let (ExecWord::Detach, Some(place)) = (&word, &heard.place) {
+            Ok(Message::Exec(ExecMessage::Keepalive)) => {}
+            Ok(Message::Exec(ExecMessage::Ack)) => credit.give(),
+            Ok(Message::Exec(word @ (ExecMessage::Resize(_) | ExecMessage::Detach))) => {
+                if let (ExecMessage::Detach, Some(place)) = (&word, &heard.place) {
                     place.borrow_mut().leave();
                 }
                 if heard.others.as_ref().is_some_and(|it| it.try_send(word).is_err()) {
@@ -237,28 +239,32 @@ async fn hear(
 }
 
 /// Delivers incoming messages and acknowledges each chunk. Returns true after the final message.
-async fn pass(comes: &Receiver<ExecWord>, heard: &ExecReceiver, speak: &Sender<ExecWord>) -> bool {
+async fn pass(
+    comes: &Receiver<ExecMessage>,
+    heard: &ExecReceiver,
+    speak: &Sender<ExecMessage>,
+) -> bool {
     while let Ok(word) = comes.recv().await {
-        let is_last = matches!(word, ExecWord::Exited(_) | ExecWord::Failed(_));
+        let is_last = matches!(word, ExecMessage::Exited(_) | ExecMessage::Failed(_));
         let is_piece = is_piece(&word);
         // The send fails if the process has exited, which is not an error.
         let taken = heard.pieces.send(word).await.is_ok();
         if is_last {
             return true;
         }
-        if is_piece && speak.send(ExecWord::Taken).await.is_err() {
+        if is_piece && speak.send(ExecMessage::Ack).await.is_err() {
             log::trace!("a piece was taken ({taken}) when all was said");
         }
     }
     false
 }
 
-const fn is_piece(word: &ExecWord) -> bool {
-    matches!(word, ExecWord::Bytes(_) | ExecWord::Errors(_))
+const fn is_piece(word: &ExecMessage) -> bool {
+    matches!(word, ExecMessage::Data(_) | ExecMessage::Stderr(_))
 }
 
 /// Queues outgoing messages until there are no more or the user disconnects.
-async fn say(says: &Says, credit: &Credit, speak: &Sender<ExecWord>) {
+async fn say(says: &Says, credit: &Credit, speak: &Sender<ExecMessage>) {
     let queue = async |word| {
         if speak.send(word).await.is_err() {
             log::trace!("the connection of a process has ended");
@@ -279,7 +285,7 @@ async fn say(says: &Says, credit: &Credit, speak: &Sender<ExecWord>) {
         }
         if says.others.is_some() {
             // Standard input is closed, but the user is still connected.
-            queue(ExecWord::End).await;
+            queue(ExecMessage::StdinClosed).await;
             std::future::pending().await
         }
     };
@@ -289,12 +295,12 @@ async fn say(says: &Says, credit: &Credit, speak: &Sender<ExecWord>) {
 /// Sends queued messages and keepalives.
 async fn speak_out(
     sender: &mut peers::Sender,
-    words: &Receiver<ExecWord>,
+    words: &Receiver<ExecMessage>,
 ) -> Result<(), ConnectionError> {
     loop {
         let sign = async {
             Timer::after(SIGN_EVERY).await;
-            Ok(ExecWord::Alive)
+            Ok(ExecMessage::Keepalive)
         };
         match or(words.recv(), sign).await {
             Ok(word) => sender.send(&Message::Exec(word)).await?,

@@ -4,21 +4,24 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use super::Shared;
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::{NodeId, TaskId};
-use crate::host::peers::{Accepted, ConnectionError};
+use crate::host::peers::{AuthorizedCall, ConnectionError};
 use crate::model::peer::{Call, Message, Refusal};
 
 /// Responds to one request.
-pub(super) async fn serve(shared: &Shared, accepted: Accepted) -> Result<(), ConnectionError> {
+pub(super) async fn serve(
+    shared: &Shared,
+    accepted: AuthorizedCall,
+) -> Result<(), ConnectionError> {
     let mut welcomed = accepted.welcome().await?;
-    let Message::CheckImages(tasks) = welcomed.question().await? else { return Ok(()) };
+    let Message::CheckImages(tasks) = welcomed.receive_request().await? else { return Ok(()) };
     let stale_images = shared.stale_images.clone();
     let response = match smol::unblock(move || stale_images.any(&tasks)).await {
         Ok(stale) => Message::ImagesStale(stale),
         Err(text) => Message::Refused(Refusal::Other(text)),
     };
-    welcomed.answer(&response).await
+    welcomed.respond(&response).await
 }
 
 /// Sends one request. `reply` receives nothing if it fails.
@@ -30,7 +33,7 @@ pub(super) async fn request(
     reply: SyncSender<(NodeId, bool)>,
 ) {
     let exchange = async {
-        let text = |err: ConnectionError| chain::text(&err);
+        let text = |err: ConnectionError| error_chain::format(&err);
         let mut connection = super::logs::dial(&shared, node, &address, Call::Images).await?;
         connection.sender.send(&Message::CheckImages(tasks)).await.map_err(text)?;
         let response = connection.receiver.receive().await.map_err(text)?;

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use async_channel::Sender;
 
 use super::Shared;
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::NodeId;
-use crate::daemon::executor::logs::{Batch, LocalLogs, Said, Then, text};
-use crate::host::peers::{Accepted, Connection, ConnectionError, Expected, resolve};
-use crate::model::peer::{AskedLogs, Call, LOG_TASKS_MAX, Message, Refusal};
+use crate::daemon::executor::logs::{Batch, BatchStatus, LocalLogs, LogMessage, error_text};
+use crate::host::peers::{AuthorizedCall, Connection, ConnectionError, ExpectedPeer, resolve};
+use crate::model::peer::{Call, LOG_TASKS_MAX, LogsRequest, Message, Refusal};
 
 /// Maximum concurrent log streams served. Each occupies a thread while it reads.
 const SERVED_MAX: usize = 8;
@@ -40,14 +40,17 @@ impl Drop for Permit {
 }
 
 /// Streams logs to a manager until they end or it disconnects.
-pub(super) async fn serve(shared: Arc<Shared>, accepted: Accepted) -> Result<(), ConnectionError> {
+pub(super) async fn serve(
+    shared: Arc<Shared>,
+    accepted: AuthorizedCall,
+) -> Result<(), ConnectionError> {
     let Some(_place) = Permit::take(&shared) else {
         let text = format!("this node reads logs for {SERVED_MAX} users already");
         accepted.refuse(Refusal::Busy(text)).await;
         return Ok(());
     };
     let mut welcomed = accepted.welcome().await?;
-    let Message::AskLogs(asked) = welcomed.question().await? else { return Ok(()) };
+    let Message::LogsRequest(asked) = welcomed.receive_request().await? else { return Ok(()) };
     let sender = &mut welcomed.connection.sender;
     if asked.tasks.len() > LOG_TASKS_MAX {
         let text = format!("logs of at most {LOG_TASKS_MAX} tasks are read at once");
@@ -61,7 +64,7 @@ pub(super) async fn serve(shared: Arc<Shared>, accepted: Accepted) -> Result<(),
         let (mut logs, _) = match next {
             Ok(next) => next,
             Err(err) => {
-                return sender.send(&Message::Refused(Refusal::Other(text(&err)))).await;
+                return sender.send(&Message::Refused(Refusal::Other(error_text(&err)))).await;
             }
         };
         next = smol::unblock(move || {
@@ -69,21 +72,21 @@ pub(super) async fn serve(shared: Arc<Shared>, accepted: Accepted) -> Result<(),
             Ok((logs, batch))
         })
         .await;
-        let Ok((_, Batch { lines, then })) = &mut next else { continue };
+        let Ok((_, Batch { lines, status: then })) = &mut next else { continue };
         if !lines.is_empty() {
             signed = Instant::now();
             sender.send(&Message::Logs(std::mem::take(lines))).await?;
         }
         match then {
-            Then::More => {}
+            BatchStatus::More => {}
             // The first empty batch marks the end of the backlog. Later ones are keepalives.
-            Then::Idle if is_live && signed.elapsed() < SIGN_EVERY => {}
-            Then::Idle => {
+            BatchStatus::Idle if is_live && signed.elapsed() < SIGN_EVERY => {}
+            BatchStatus::Idle => {
                 (is_live, signed) = (true, Instant::now());
                 sender.send(&Message::Logs(Vec::new())).await?;
             }
-            Then::Over => {
-                sender.send(&Message::LogsOver).await?;
+            BatchStatus::Finished => {
+                sender.send(&Message::LogsEnd).await?;
                 welcomed.connection.sender.close().await;
                 return Ok(());
             }
@@ -96,17 +99,17 @@ pub(super) async fn ask(
     shared: Arc<Shared>,
     node: NodeId,
     address: String,
-    asked: AskedLogs,
-    said: Sender<Said>,
+    asked: LogsRequest,
+    said: Sender<LogMessage>,
 ) {
     let heard = async {
         let mut connection = match dial(&shared, node, &address, Call::Logs).await {
             Ok(connection) => connection,
-            Err(why) => return Said::Failed(why),
+            Err(why) => return LogMessage::Failed(why),
         };
         match pass_on(&mut connection, asked, &said).await {
-            Ok(()) => Said::Over,
-            Err(err) => Said::Failed(chain::text(&err)),
+            Ok(()) => LogMessage::Finished,
+            Err(err) => LogMessage::Failed(error_chain::format(&err)),
         }
     };
     let last = heard.await;
@@ -123,11 +126,11 @@ pub(super) async fn dial(
     call: Call,
 ) -> Result<Connection, String> {
     let mut failed = "it has no address".to_owned();
-    for address in resolve(address).await.map_err(|err| chain::text(&err))? {
-        let dialled = shared.endpoint.dial(address, Expected::Member(node), call);
+    for address in resolve(address).await.map_err(|err| error_chain::format(&err))? {
+        let dialled = shared.endpoint.dial(address, ExpectedPeer::Member(node), call);
         match Box::pin(dialled).await {
             Ok(dialled) => return Ok(dialled.connection),
-            Err(err) => failed = chain::text(&err),
+            Err(err) => failed = error_chain::format(&err),
         }
     }
     Err(failed)
@@ -135,18 +138,18 @@ pub(super) async fn dial(
 
 async fn pass_on(
     connection: &mut Connection,
-    asked: AskedLogs,
-    said: &Sender<Said>,
+    asked: LogsRequest,
+    said: &Sender<LogMessage>,
 ) -> Result<(), ConnectionError> {
-    connection.sender.send(&Message::AskLogs(asked)).await?;
+    connection.sender.send(&Message::LogsRequest(asked)).await?;
     loop {
         match connection.receiver.receive().await? {
             Message::Logs(lines) => {
-                if said.send(Said::Lines(lines)).await.is_err() {
+                if said.send(LogMessage::Lines(lines)).await.is_err() {
                     return Ok(());
                 }
             }
-            Message::LogsOver => return Ok(()),
+            Message::LogsEnd => return Ok(()),
             other => return Err(ConnectionError::Unexpected(other.kind())),
         }
     }

@@ -1,7 +1,7 @@
 //! The connection thread. It serves other nodes' requests, connects to the managers, maintains the
 //! worker's session with the leader and renews the certificate.
 //!
-//! The event loop holds a [`Links`] and never blocks on it: outgoing messages go into bounded
+//! The event loop holds a [`Rpc`] and never blocks on it: outgoing messages go into bounded
 //! outboxes or the thread's command queue, and incoming ones arrive as [`RpcEvent`] events. This
 //! module knows only about connections; the event loop supplies the leader, the managers and the
 //! nodes. An unauthenticated host can reach the event loop only with a single join request, whose
@@ -39,19 +39,19 @@ pub(in crate::daemon) use self::volumes::VolumeQuery;
 use crate::base::id::{NodeId, RequestId, TaskId};
 use crate::base::time::Time;
 use crate::daemon::event_loop::Events;
-use crate::daemon::executor::execs::ExecWork;
-use crate::daemon::executor::logs::Said;
+use crate::daemon::executor::execs::ExecServer;
+use crate::daemon::executor::logs::LogMessage;
 use crate::daemon::executor::stale_images::StaleImages;
 use crate::daemon::handle::{Event, Runtime};
 use crate::host::os::clock::Clock;
-use crate::host::peers::{ConnectionLimits, Drain, Endpoint, Forwarder, Listener, Outbox};
+use crate::host::peers::{ConnectionLimits, Endpoint, Forwarder, Listener, Outbox, OutboxReceiver};
 use crate::host::pki::{Credentials, PkiError, Root};
 use crate::host::vault::Vault;
 use crate::logic::manager::wire;
 use crate::model::node::{NodeDescription, Role};
 use crate::model::peer::{
-    AskedLogs, Certified, CloseReason, Join, Joined, ManagerAddress, Message, Present, Refusal,
-    Renewed, SessionUpdate,
+    CertificateId, CloseReason, Join, Joined, LogsRequest, ManagerAddress, Message, Refusal,
+    Registration, Renewed, SessionUpdate,
 };
 use crate::model::schema::BASE_LEVEL;
 
@@ -61,23 +61,23 @@ const ORDERS_MAX: usize = 2_048;
 
 /// The response channel for a request from another host. Dropping it means that no response is
 /// available now.
-pub(in crate::daemon) type AnswerTo<T> = Sender<Result<T, Refusal>>;
+pub(in crate::daemon) type PeerResponder<T> = Sender<Result<T, Refusal>>;
 
 /// An event from the connection thread.
 #[derive(Debug)]
 pub(in crate::daemon) enum RpcEvent {
     /// A Raft message from another manager.
-    Peer { from: NodeId, bytes: Vec<u8> },
+    Raft { from: NodeId, bytes: Vec<u8> },
     /// The Raft connection to another manager is established.
     Reachable { peer: NodeId },
     /// A node opened a session with this leader. Dropping `outbox` closes it.
-    Began {
+    SessionRequested {
         node: NodeId,
         number: u64,
         /// The role in the node's certificate.
         role: Role,
-        certified: Certified,
-        present: Box<Present>,
+        certificate: CertificateId,
+        registration: Box<Registration>,
         from: SocketAddr,
         outbox: Outbox,
     },
@@ -86,39 +86,39 @@ pub(in crate::daemon) enum RpcEvent {
     /// A node's description changed.
     Described { node: NodeId, number: u64, description: Vec<u8> },
     /// A node sent a heartbeat.
-    Alive { node: NodeId, number: u64, _word: serve::Word },
+    Heartbeat { node: NodeId, number: u64, _permit: serve::Word },
     /// A node's session ended.
-    Ended { node: NodeId, number: u64, parting: CloseReason },
+    SessionClosed { node: NodeId, number: u64, reason: CloseReason },
     /// A node joined but failed to start.
     Withdrawn { node: NodeId },
     /// This node opened a session with the leader. Dropping `outbox` closes it.
-    Opened { number: u64, leader: NodeId, outbox: Outbox },
+    Connected { number: u64, leader: NodeId, outbox: Outbox },
     /// The leader sent assignments.
     Assigned { number: u64, bytes: Vec<u8> },
     /// The leader sent a mesh update.
     Mesh { number: u64, bytes: Vec<u8> },
     /// The leader acknowledged the heartbeat that was sent at `at`.
-    Leader { number: u64, at: Time },
+    HeartbeatAck { number: u64, at: Time },
     /// The leader sent another kind of session update.
-    SessionUpdate { number: u64, told: SessionUpdate },
+    SessionUpdate { number: u64, update: SessionUpdate },
     /// This node's session ended.
-    Lost { number: u64 },
+    Disconnected { number: u64 },
     /// The leader rejected this node's session, or a manager reported that it was removed.
     Refused { refusal: Refusal },
     /// Another manager forwarded a command.
-    ForwardAsked { from: NodeId, bytes: Vec<u8>, answer: Sender<Vec<u8>> },
+    ForwardRequest { from: NodeId, bytes: Vec<u8>, responder: Sender<Vec<u8>> },
     /// The leader's response to a forwarded command, or `None` if it was unreachable.
-    Forwarded { request: RequestId, answer: Option<Vec<u8>> },
+    ForwardResponse { request: RequestId, response: Option<Vec<u8>> },
     /// A join request.
-    JoinAsked { join: Box<Join>, from: SocketAddr, answer: AnswerTo<Joined> },
+    JoinRequest { join: Box<Join>, from: SocketAddr, responder: PeerResponder<Joined> },
     /// A certificate renewal request.
-    RenewAsked { node: NodeId, csr: Vec<u8>, answer: AnswerTo<Renewed> },
+    RenewRequest { node: NodeId, csr: Vec<u8>, responder: PeerResponder<Renewed> },
     /// An unresponsive node's host answered a probe.
-    Host { node: NodeId },
+    ProbeAnswered { node: NodeId },
     /// This host's addresses, routes, devices or volumes changed.
-    Machine,
+    HostChanged,
     /// The result of a hostname lookup.
-    Found { addresses: Vec<IpAddr> },
+    Resolved { addresses: Vec<IpAddr> },
     /// This node's certificate was renewed.
     Renewed { role: Role },
 }
@@ -127,9 +127,9 @@ pub(in crate::daemon) enum RpcEvent {
 #[derive(Debug)]
 enum Order {
     /// Send the Raft messages from `drain` to another manager.
-    Peer {
+    Raft {
         node: NodeId,
-        drain: Drain,
+        drain: OutboxReceiver,
     },
     /// Notify a former manager that still connects that its epoch has ended.
     GivenUp {
@@ -148,8 +148,8 @@ enum Order {
     Logs {
         node: NodeId,
         address: String,
-        asked: AskedLogs,
-        said: Sender<Said>,
+        asked: LogsRequest,
+        said: Sender<LogMessage>,
     },
     CheckImages {
         node: NodeId,
@@ -161,7 +161,7 @@ enum Order {
     Exec {
         node: NodeId,
         address: String,
-        work: Box<ExecWork>,
+        work: Box<ExecServer>,
     },
     /// Connect to nodes without a session so that they learn this node's address.
     Knock {
@@ -187,8 +187,8 @@ struct Shared {
     vault: Vault,
     /// The base of the node description that is sent at the start of a session.
     description: NodeDescription,
-    numbers: AtomicU64,
-    book: Mutex<ManagerDirectory>,
+    session_counter: AtomicU64,
+    directory: Mutex<ManagerDirectory>,
     /// Wakes the session when the book changes.
     changed: Sender<()>,
     /// Wakes the calls that a change of the book makes obsolete.
@@ -205,13 +205,13 @@ struct Shared {
     logs_served: AtomicUsize,
     /// Number of attached and of detached processes running for other managers.
     execs_served: AtomicUsize,
-    execs_left: AtomicUsize,
+    execs_detached: AtomicUsize,
     /// Limits the volume queries that are served at once.
     volume_queries: smol::lock::Semaphore,
 }
 
 /// The inputs for starting the connection thread.
-pub(in crate::daemon) struct Setup {
+pub(in crate::daemon) struct RpcConfig {
     pub(in crate::daemon) endpoint: Endpoint,
     pub(in crate::daemon) credentials: Credentials,
     pub(in crate::daemon) listen: SocketAddr,
@@ -238,22 +238,22 @@ pub(in crate::daemon) enum TrustError {
 
 /// The event loop's handle to the connection thread. Dropping it stops the thread.
 #[derive(Debug)]
-pub(in crate::daemon) struct Links {
+pub(in crate::daemon) struct Rpc {
     shared: Arc<Shared>,
-    seats: ConnectionLimits,
+    limits: ConnectionLimits,
     orders: Sender<Order>,
     /// The Raft message queue for each other manager.
     outboxes: BTreeMap<NodeId, Outbox>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Links {
+impl Rpc {
     /// Binds the listener and starts the thread.
     ///
     /// # Errors
     /// If the address is in use or not local, or the thread cannot be spawned.
-    pub(in crate::daemon) fn start(setup: Setup) -> io::Result<Self> {
-        let Setup {
+    pub(in crate::daemon) fn start(config: RpcConfig) -> io::Result<Self> {
+        let RpcConfig {
             endpoint,
             credentials,
             listen,
@@ -265,10 +265,10 @@ impl Links {
             managers,
             runtime,
             stale_images,
-        } = setup;
+        } = config;
         let node = endpoint.node();
         let listener = Listener::bind(listen, endpoint.clone())?;
-        let seats = listener.seats();
+        let limits = listener.limits();
         let (changed, changes) = async_channel::bounded(1);
         let managers = managers.into_iter().filter(|it| it.node != node);
         let managers = managers.map(|it| (it.node, it.address)).collect();
@@ -280,8 +280,8 @@ impl Links {
             clock,
             vault,
             description,
-            numbers: AtomicU64::new(0),
-            book: Mutex::new(ManagerDirectory {
+            session_counter: AtomicU64::new(0),
+            directory: Mutex::new(ManagerDirectory {
                 managers,
                 advertise,
                 ..ManagerDirectory::default()
@@ -295,64 +295,73 @@ impl Links {
             reports: Arc::default(),
             logs_served: AtomicUsize::new(0),
             execs_served: AtomicUsize::new(0),
-            execs_left: AtomicUsize::new(0),
+            execs_detached: AtomicUsize::new(0),
             volume_queries: smol::lock::Semaphore::new(volumes::SERVED_MAX),
         });
         let (orders, queue) = async_channel::bounded(ORDERS_MAX);
-        let own = Arc::clone(&shared);
+        let thread_shared = Arc::clone(&shared);
         let thread = Builder::new()
             .name("links".to_owned())
             .stack_size(1 << 20)
-            .spawn(move || obey::run(&own, listener, &queue, changes))?;
-        Ok(Self { shared, seats, orders, outboxes: BTreeMap::new(), thread: Some(thread) })
+            .spawn(move || obey::run(&thread_shared, listener, &queue, changes))?;
+        Ok(Self { shared, limits, orders, outboxes: BTreeMap::new(), thread: Some(thread) })
     }
 
     /// Tells the listener the addresses of the cluster's nodes.
-    pub(in crate::daemon) fn expect(&self, nodes: BTreeSet<IpAddr>) {
-        self.seats.expect(nodes);
+    pub(in crate::daemon) fn set_node_addresses(&self, nodes: BTreeSet<IpAddr>) {
+        self.limits.set_node_addresses(nodes);
     }
 
-    /// Sets the manager addresses. If `talk`, this node is a manager and maintains Raft connections
+    /// Sets the manager addresses. If `is_manager`, this node is a manager and maintains Raft connections
     /// to them.
-    pub(in crate::daemon) fn set_managers(&mut self, managers: &[ManagerAddress], talk: bool) {
+    pub(in crate::daemon) fn set_managers(
+        &mut self,
+        managers: &[ManagerAddress],
+        is_manager: bool,
+    ) {
         let others = managers.iter().filter(|it| it.node != self.shared.node);
         let managers: BTreeMap<NodeId, String> =
             others.map(|it| (it.node, it.address.clone())).collect();
         // Drop the connections to managers that moved or were removed.
-        let before = self.shared.book().managers.clone();
+        let before = self.shared.directory().managers.clone();
         self.outboxes.retain(|node, _| {
-            talk && managers.contains_key(node) && managers.get(node) == before.get(node)
+            is_manager && managers.contains_key(node) && managers.get(node) == before.get(node)
         });
-        let mut new: Vec<NodeId> = managers.keys().copied().filter(|_| talk).collect();
-        new.retain(|node| !self.outboxes.contains_key(node));
+        let mut added: Vec<NodeId> = managers.keys().copied().filter(|_| is_manager).collect();
+        added.retain(|node| !self.outboxes.contains_key(node));
         // Update the book first, because the tasks started below read their addresses from it.
-        self.change(|book| (book.managers, book.is_manager) = (managers, talk));
-        for node in new {
+        self.update_directory(|directory| {
+            (directory.managers, directory.is_manager) = (managers, is_manager)
+        });
+        for node in added {
             // The queue outlives connections. Raft entries are already at the cluster's level.
             let (outbox, drain) = Outbox::new(BASE_LEVEL);
-            if self.order(Order::Peer { node, drain }) {
+            if self.order(Order::Raft { node, drain }) {
                 self.outboxes.insert(node, outbox);
             }
         }
     }
 
     /// Sets the current leader, and whether it is this node.
-    pub(in crate::daemon) fn set_leader(&self, leader: Option<NodeId>, leads: bool) {
-        self.change(|book| (book.leader, book.leads) = (leader, leads));
+    pub(in crate::daemon) fn set_leader(&self, leader: Option<NodeId>, is_leader: bool) {
+        self.update_directory(|directory| {
+            (directory.leader, directory.leads) = (leader, is_leader)
+        });
     }
 
     /// Prevents new sessions because the daemon is stopping.
-    pub(in crate::daemon) fn part(&self) {
-        self.change(|book| book.parting = true);
+    pub(in crate::daemon) fn stop_reconnecting(&self) {
+        self.update_directory(|directory| directory.parting = true);
     }
 
     /// Resets the connections after this node's address changed. `advertise` is the new advertise
     /// address, unless peers take it from the connection's source.
-    pub(in crate::daemon) fn moved(&mut self, advertise: Option<String>) {
+    pub(in crate::daemon) fn address_changed(&mut self, advertise: Option<String>) {
         self.outboxes.clear();
-        self.change(|book| {
-            book.advertise = advertise.unwrap_or_else(|| std::mem::take(&mut book.advertise));
-            book.renewals += 1;
+        self.update_directory(|directory| {
+            directory.advertise =
+                advertise.unwrap_or_else(|| std::mem::take(&mut directory.advertise));
+            directory.renewals += 1;
         });
     }
 
@@ -363,36 +372,37 @@ impl Links {
         description: NodeDescription,
         session: Option<&Outbox>,
     ) {
-        let book = self.shared.book().clone();
-        if book.told.is_none_or(|sent| *sent == description) {
+        let directory = self.shared.directory().clone();
+        if directory.told.is_none_or(|sent| *sent == description) {
             return;
         }
         let sent = session.filter(|outbox| outbox.level() > BASE_LEVEL).is_some_and(|outbox| {
             wire::encode_description(&description, outbox.level()).is_ok_and(|description| {
-                let present = Present { description, advertise: book.advertise, restarted: false };
-                outbox.push(&Message::Present(present))
+                let registration =
+                    Registration { description, advertise: directory.advertise, restarted: false };
+                outbox.push(&Message::Register(registration))
             })
         });
         if sent {
-            self.shared.book().told = Some(Arc::new(description));
+            self.shared.directory().told = Some(Arc::new(description));
         } else {
-            self.change(|book| book.renewals += 1);
+            self.update_directory(|directory| directory.renewals += 1);
         }
     }
 
     /// Sets the hints from gossip.
     pub(in crate::daemon) fn set_hints(&self, hints: Hints) {
-        if self.shared.book().hints != hints {
-            self.change(|book| book.hints = hints);
+        if self.shared.directory().hints != hints {
+            self.update_directory(|directory| directory.hints = hints);
         }
     }
 
     /// The current leader and its address.
     pub(in crate::daemon) fn leader(&self) -> Option<ManagerAddress> {
-        self.shared.book().leader()
+        self.shared.directory().leader()
     }
 
-    /// Forwards a command. The response arrives as [`RpcEvent::Forwarded`]. Returns false if it cannot
+    /// Forwards a command. The response arrives as [`RpcEvent::ForwardResponse`]. Returns false if it cannot
     /// be queued.
     pub(in crate::daemon) fn forward(
         &self,
@@ -403,13 +413,13 @@ impl Links {
         self.order(Order::Forward { request, leader, bytes })
     }
 
-    /// Probes a node's host. A response arrives as [`RpcEvent::Host`].
+    /// Probes a node's host. A response arrives as [`RpcEvent::ProbeAnswered`].
     pub(in crate::daemon) fn probe(&self, node: NodeId, address: String) {
         self.order(Order::Probe { node, address });
     }
 
     /// Connects to these nodes without sending anything. A node without a session connects back.
-    pub(in crate::daemon) fn knock(&self, addresses: Vec<String>) {
+    pub(in crate::daemon) fn announce(&self, addresses: Vec<String>) {
         self.order(Order::Knock { addresses });
     }
 
@@ -419,8 +429,8 @@ impl Links {
         &self,
         node: NodeId,
         address: String,
-        asked: AskedLogs,
-        said: Sender<Said>,
+        asked: LogsRequest,
+        said: Sender<LogMessage>,
     ) {
         self.order(Order::Logs { node, address, asked, said });
     }
@@ -437,12 +447,12 @@ impl Links {
     }
 
     /// Runs a process for a user of this node: here, or on the node at `address`.
-    pub(in crate::daemon) fn exec(&self, node: NodeId, address: String, work: Box<ExecWork>) {
+    pub(in crate::daemon) fn exec(&self, node: NodeId, address: String, work: Box<ExecServer>) {
         self.order(Order::Exec { node, address, work });
     }
 
-    /// Resolves hostnames. The result arrives as [`RpcEvent::Found`].
-    pub(in crate::daemon) fn find(&self, names: Vec<String>) {
+    /// Resolves hostnames. The result arrives as [`RpcEvent::Resolved`].
+    pub(in crate::daemon) fn resolve(&self, names: Vec<String>) {
         self.order(Order::Find { names });
     }
 
@@ -453,15 +463,15 @@ impl Links {
 
     /// Replaces the trusted roots and persists them in the background. A node that restarts before
     /// the write receives them again.
-    pub(in crate::daemon) fn trust_roots(&self, roots: Vec<Root>) -> Result<(), TrustError> {
+    pub(in crate::daemon) fn set_roots(&self, roots: Vec<Root>) -> Result<(), TrustError> {
         self.shared.endpoint.trust().set_roots(roots.clone())?;
         let mut credentials = self.shared.credentials();
         // If these roots did not issue the current certificate, they are persisted with the next
         // one.
         if credentials.roots() != roots
-            && let Ok(next) = credentials.trusting(roots)
+            && let Ok(next) = credentials.with_trusted_roots(roots)
         {
-            self.shared.endpoint.replace(&next)?;
+            self.shared.endpoint.replace_credentials(&next)?;
             *credentials = next;
             self.order(Order::Keep);
         }
@@ -475,9 +485,9 @@ impl Links {
     }
 
     /// The root and issue time of the current certificate.
-    pub(in crate::daemon) fn certified(&self) -> Certified {
+    pub(in crate::daemon) fn certificate_id(&self) -> CertificateId {
         let verified = self.shared.credentials().verified();
-        Certified { root: verified.root, issued: verified.validity.not_before }
+        CertificateId { root: verified.root, issued: verified.validity.not_before }
     }
 
     pub(in crate::daemon) fn credentials(&self) -> Credentials {
@@ -485,7 +495,7 @@ impl Links {
     }
 
     /// Closes all connections and joins the thread.
-    pub(in crate::daemon) fn finish(mut self) {
+    pub(in crate::daemon) fn stop(mut self) {
         self.outboxes.clear();
         // Closing works even if the queue is full.
         self.orders.close();
@@ -495,7 +505,7 @@ impl Links {
             log::error!("the RPC thread panicked");
         }
         // Wait for a pending credentials write, which must not land after the caller's cleanup.
-        self.shared.vault.settled();
+        self.shared.vault.wait_for_writes();
     }
 
     fn order(&self, order: Order) -> bool {
@@ -506,15 +516,15 @@ impl Links {
         sent.is_ok()
     }
 
-    fn change(&self, change: impl FnOnce(&mut ManagerDirectory)) {
-        change(&mut self.shared.book());
+    fn update_directory(&self, update: impl FnOnce(&mut ManagerDirectory)) {
+        update(&mut self.shared.directory());
         self.shared.wake();
     }
 }
 
 impl Shared {
-    fn book(&self) -> MutexGuard<'_, ManagerDirectory> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn directory(&self) -> MutexGuard<'_, ManagerDirectory> {
+        self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn credentials(&self) -> MutexGuard<'_, Credentials> {
@@ -523,13 +533,13 @@ impl Shared {
 
     /// Runs `work`, but gives `None` as soon as the book makes it obsolete. A call to a lost node
     /// would otherwise last until its timeout.
-    async fn unless<T>(
+    async fn unless_obsolete<T>(
         &self,
         is_obsolete: impl Fn(&ManagerDirectory) -> bool,
         work: impl Future<Output = T>,
     ) -> Option<T> {
         let obsolete = async {
-            self.watch.until(|| is_obsolete(&self.book())).await;
+            self.watch.until(|| is_obsolete(&self.directory())).await;
             None
         };
         smol::future::or(async { Some(work.await) }, obsolete).await
@@ -543,24 +553,24 @@ impl Shared {
         }
     }
 
-    fn number(&self) -> u64 {
-        self.numbers.fetch_add(1, Ordering::Relaxed) + 1
+    fn next_session_number(&self) -> u64 {
+        self.session_counter.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Sends an event to the event loop, which stops this thread before it exits.
-    async fn tell(&self, heard: RpcEvent) {
-        if self.events.send(Event::Link(heard)).await.is_err() {
+    async fn send_event(&self, event: RpcEvent) {
+        if self.events.send(Event::Rpc(event)).await.is_err() {
             log::debug!("something was heard after the daemon stopped");
         }
     }
 
     /// Sends an event to the event loop without waiting. Returns false if that is not possible.
-    fn try_tell(&self, heard: RpcEvent) -> bool {
-        self.events.try_send(Event::Link(heard)).is_ok()
+    fn try_send_event(&self, event: RpcEvent) -> bool {
+        self.events.try_send(Event::Rpc(event)).is_ok()
     }
 
     /// A refusal that redirects to the leader.
     fn not_leader(&self) -> Refusal {
-        Refusal::NotLeader { leader: self.book().leader() }
+        Refusal::NotLeader { leader: self.directory().leader() }
     }
 }

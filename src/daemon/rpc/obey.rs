@@ -44,7 +44,7 @@ async fn obey(shared: &Arc<Shared>, orders: &Receiver<Order>, tasks: &Tasks) {
     while let Ok(order) = orders.recv().await {
         let shared = Arc::clone(shared);
         match order {
-            Order::Peer { node, drain } => tasks.spawn(peer::keep(shared, node, drain)),
+            Order::Raft { node, drain } => tasks.spawn(peer::keep(shared, node, drain)),
             Order::GivenUp { node, bytes } => {
                 tasks.spawn(peer::tell_given_up(shared, node, bytes));
             }

@@ -13,13 +13,13 @@ use smol::future::or;
 
 use super::peer::{self, CallError};
 use super::{ManagerDirectory, RpcEvent, Shared};
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::daemon::node_info;
-use crate::host::peers::{Connection, ConnectionError, DialError, Dialled, Outbox};
+use crate::host::peers::{Connection, ConnectionError, DialError, Outbox, OutgoingCall};
 use crate::logic::manager::wire::{self, ASSIGNMENTS_BYTES_MAX};
-use crate::model::peer::{Call, ManagerAddress, Message, Present, Refusal};
+use crate::model::peer::{Call, ManagerAddress, Message, Refusal, Registration};
 
 /// Delay between attempts to find the leader.
 const RETRY: Duration = Duration::from_millis(300);
@@ -42,8 +42,8 @@ const HOPS_MAX: usize = 4;
 /// Encodes the node's description for a new session. If it is too long, the leader rejects the
 /// session with an error.
 fn description(shared: &Shared, level: u32) -> Vec<u8> {
-    let description = node_info::as_of_now(&shared.description, &shared.runtime);
-    shared.book().told = Some(Arc::new(description.clone()));
+    let description = node_info::current_description(&shared.description, &shared.runtime);
+    shared.directory().told = Some(Arc::new(description.clone()));
     wire::encode_description(&description, level).unwrap_or_default()
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
     let (mut turn, mut refused, mut short) = (0, RETRY, 0);
     let (mut restarted, mut hinted) = (true, None);
     loop {
-        let book = shared.book().clone();
+        let book = shared.directory().clone();
         restarted &= !book.leads;
         if book.parting || book.leads || book.managers.is_empty() {
             if changes.recv().await.is_err() {
@@ -66,20 +66,21 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
         }
         let (mut wait, found) = (RETRY, find(&shared, &book, &mut turn).await);
         if let Err(refusal @ Refusal::Removed) = found {
-            shared.tell(RpcEvent::Refused { refusal }).await;
+            shared.send_event(RpcEvent::Refused { refusal }).await;
             wait = RETRY_REFUSED;
         } else if let Ok((leader, connection)) = found {
-            let number = shared.number();
+            let number = shared.next_session_number();
             let (outbox, drain) = Outbox::new(connection.level());
             let description = description(&shared, outbox.level());
-            let present = Present { description, advertise: book.advertise.clone(), restarted };
+            let present =
+                Registration { description, advertise: book.advertise.clone(), restarted };
             restarted = false;
-            if outbox.push(&Message::Present(present)) {
-                shared.tell(RpcEvent::Opened { number, leader, outbox }).await;
+            if outbox.push(&Message::Register(present)) {
+                shared.send_event(RpcEvent::Connected { number, leader, outbox }).await;
                 let (ended, end) = async_channel::bounded(1);
                 let mut ears = Ears::new(&shared, number, ended);
                 let carried = async {
-                    let ended = connection.carry(&drain, |message| ears.hear(message)).await;
+                    let ended = connection.drive(&drain, |message| ears.hear(message)).await;
                     ended.map(|()| true)
                 };
                 let stale = async {
@@ -97,16 +98,19 @@ pub(super) async fn keep(shared: Arc<Shared>, changes: Receiver<()>) {
                     }
                     Err(ConnectionError::Refused(refusal)) => {
                         log::warn!("the leader refuses this node's session: {refusal}");
-                        shared.tell(RpcEvent::Refused { refusal }).await;
+                        shared.send_event(RpcEvent::Refused { refusal }).await;
                         wait = refused;
                         refused = (refused * 2).min(RETRY_REFUSED);
                     }
                     Err(err) => {
-                        log::info!("the session with the leader is over: {}", chain::text(&err));
+                        log::info!(
+                            "the session with the leader is over: {}",
+                            error_chain::format(&err)
+                        );
                         refused = RETRY;
                     }
                 }
-                shared.tell(RpcEvent::Lost { number }).await;
+                shared.send_event(RpcEvent::Disconnected { number }).await;
             }
         }
         pause(&shared, &book, &changes, wait).await;
@@ -120,7 +124,7 @@ async fn pause(shared: &Shared, book: &ManagerDirectory, changes: &Receiver<()>,
     };
     let changed = async {
         while changes.recv().await.is_ok() {
-            let now = shared.book();
+            let now = shared.directory();
             if now.leads || now.leader != book.leader || now.hints != book.hints {
                 return;
             }
@@ -149,9 +153,9 @@ async fn find(
     for _hop in 0..HOPS_MAX {
         let manager = next.take().ok_or_else(none)?;
         let dial = peer::dial(shared, &manager, Call::Session);
-        let dialled = shared.unless(|now| now.has_new_leader(book), Box::pin(dial)).await;
+        let dialled = shared.unless_obsolete(|now| now.has_new_leader(book), Box::pin(dial)).await;
         match dialled.ok_or_else(none)? {
-            Ok(Dialled { answerer, connection }) => {
+            Ok(OutgoingCall { server: answerer, connection }) => {
                 let leader = answerer.identity.node;
                 log::info!("a session with the leader, node {leader}");
                 return Ok((leader, connection));
@@ -167,7 +171,7 @@ async fn find(
             Err(CallError::Dial(DialError::Refused { refusal: Refusal::Removed, .. })) => {
                 return Err(Refusal::Removed);
             }
-            Err(err) => log::debug!("node {}: {}", manager.node, chain::text(&err)),
+            Err(err) => log::debug!("node {}: {}", manager.node, error_chain::format(&err)),
         }
     }
     Err(none())
@@ -183,7 +187,7 @@ async fn until_stale(
 ) -> Result<(), ConnectionError> {
     let stale = async {
         while changes.recv().await.is_ok() {
-            let book = shared.book();
+            let book = shared.directory();
             let other = book.is_manager && book.leader.is_some_and(|leader| leader != with);
             if book.leads || book.renewals != renewals || other {
                 return;
@@ -221,7 +225,7 @@ impl<'a> Ears<'a> {
         let heard = match message {
             Message::Pong(asked) => {
                 let at = self.began + Span::from_millis(asked);
-                Some(RpcEvent::Leader { number, at: at.min(self.shared.clock.mono()) })
+                Some(RpcEvent::HeartbeatAck { number, at: at.min(self.shared.clock.mono()) })
             }
             Message::Part(bytes) => {
                 if self.parts.len() + bytes.len() > ASSIGNMENTS_BYTES_MAX {
@@ -240,7 +244,7 @@ impl<'a> Ears<'a> {
                 whole.extend_from_slice(&bytes);
                 Some(RpcEvent::Mesh { number, bytes: whole })
             }
-            Message::SessionUpdate(told) => Some(RpcEvent::SessionUpdate { number, told }),
+            Message::SessionUpdate(told) => Some(RpcEvent::SessionUpdate { number, update: told }),
             // These messages are not valid in this direction of a session.
             Message::Hello(_)
             | Message::Welcome(_)
@@ -250,23 +254,23 @@ impl<'a> Ears<'a> {
             | Message::Renew(_)
             | Message::Renewed(_)
             | Message::Raft(_)
-            | Message::Present(_)
+            | Message::Register(_)
             | Message::Report(_)
-            | Message::Ending
-            | Message::GoingDown
+            | Message::Restarting
+            | Message::ShuttingDown
             | Message::Ping(_)
             | Message::Forward(_)
             | Message::Forwarded(_)
-            | Message::AskLogs(_)
+            | Message::LogsRequest(_)
             | Message::Logs(_)
-            | Message::LogsOver
+            | Message::LogsEnd
             | Message::CheckImages(_)
             | Message::ImagesStale(_)
-            | Message::AskExec(_)
+            | Message::ExecRequest(_)
             | Message::VolumeNames(_)
             | Message::Exec(_) => None,
         };
-        if heard.is_some_and(|heard| !self.shared.try_tell(heard)) {
+        if heard.is_some_and(|heard| !self.shared.try_send_event(heard)) {
             self.end();
         }
     }

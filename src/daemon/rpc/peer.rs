@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use async_io::Timer;
 
-use super::{Links, ManagerDirectory, Order, RpcEvent, Shared};
-use crate::base::chain;
+use super::{ManagerDirectory, Order, Rpc, RpcEvent, Shared};
+use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
-use crate::host::peers::{DialError, Dialled, Drain, Expected, PORT, ResolveError, resolve};
+use crate::host::peers::{
+    DialError, ExpectedPeer, OutboxReceiver, OutgoingCall, PORT, ResolveError, resolve,
+};
 use crate::logic::raft::{codec, io as raft};
 use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
 
@@ -28,18 +30,21 @@ const TOLD_FOR: Span = Span::from_secs(60);
 /// The epoch of a new cluster. No manager can have an older one.
 const FIRST_EPOCH: u64 = 1;
 
-impl Links {
+impl Rpc {
     /// Sends a Raft message to another manager. Delivery is not guaranteed.
     pub(in crate::daemon) fn raft(&self, to: NodeId, message: &raft::Message) {
         let bytes = match codec::encode_message(message) {
             Ok(bytes) => bytes,
             Err(err) => {
-                return log::error!("cannot send a message to node {to}: {}", chain::text(&err));
+                return log::error!(
+                    "cannot send a message to node {to}: {}",
+                    error_chain::format(&err)
+                );
             }
         };
         let sent = match self.outboxes.get(&to) {
             Some(outbox) => outbox.push(&Message::Raft(bytes)),
-            None if message.body == raft::Body::GivenUp && message.epoch > FIRST_EPOCH => {
+            None if message.body == raft::Body::StaleEpoch && message.epoch > FIRST_EPOCH => {
                 self.order(Order::GivenUp { node: to, bytes })
             }
             None => false,
@@ -51,44 +56,48 @@ impl Links {
 }
 
 /// Sends the messages from `drain`, redialling as needed, until its outbox is dropped.
-pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: Drain) {
+pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: OutboxReceiver) {
     let (mut wait, mut hurried) = (RETRY_MIN, false);
-    while !drain.is_over() {
-        let address = shared.book().managers.get(&node).cloned();
+    while !drain.is_closed() {
+        let address = shared.directory().managers.get(&node).cloned();
         let Some(address) = address else { return };
         let manager = ManagerAddress { node, address };
         let dialled = Box::pin(dial(&shared, &manager, Call::Raft));
-        let mut opened = shared.book().incoming(node).opened;
+        let mut opened = shared.directory().incoming(node).opened;
         // An incoming connection shows that the manager is back, so a pending SYN or a retry wait
         // is cut short. Only once: two managers that dial at the same time must both finish.
         let has_called = |book: &ManagerDirectory| !hurried && book.incoming(node).opened != opened;
-        let dialled = shared.unless(has_called, dialled).await;
+        let dialled = shared.unless_obsolete(has_called, dialled).await;
         hurried = dialled.is_none();
         match dialled {
             None => continue,
-            Some(Ok(Dialled { connection, .. })) => {
+            Some(Ok(OutgoingCall { connection, .. })) => {
                 wait = RETRY_MIN;
                 drain.clear();
                 log::info!("connected to the manager of node {node}");
-                let losses = shared.book().incoming(node).after_loss;
-                shared.tell(RpcEvent::Reachable { peer: node }).await;
+                let losses = shared.directory().incoming(node).after_loss;
+                shared.send_event(RpcEvent::Reachable { peer: node }).await;
                 let is_stale = |book: &ManagerDirectory| book.incoming(node).after_loss != losses;
-                let carried = Box::pin(connection.carry(&drain, |_nothing| {}));
-                match shared.unless(is_stale, carried).await {
+                let carried = Box::pin(connection.drive(&drain, |_nothing| {}));
+                match shared.unless_obsolete(is_stale, carried).await {
                     None => continue,
                     Some(Ok(())) => return,
                     Some(Err(err)) => {
-                        log::info!("the manager of node {node}: {}", chain::text(&err));
+                        log::info!("the manager of node {node}: {}", error_chain::format(&err));
                     }
                 }
-                opened = shared.book().incoming(node).opened;
+                opened = shared.directory().incoming(node).opened;
             }
-            Some(Err(err)) => log::debug!("the manager of node {node}: {}", chain::text(&err)),
+            Some(Err(err)) => {
+                log::debug!("the manager of node {node}: {}", error_chain::format(&err))
+            }
         }
         // Queued messages would be stale by the time of the next connection.
         drain.clear();
         shared
-            .unless(|book| book.incoming(node).opened != opened, async { Timer::after(wait).await })
+            .unless_obsolete(|book| book.incoming(node).opened != opened, async {
+                Timer::after(wait).await
+            })
             .await;
         wait = (wait * 2).min(RETRY_MAX);
     }
@@ -102,7 +111,7 @@ pub(super) async fn addresses(
 ) -> Result<Vec<SocketAddr>, ResolveError> {
     let port = manager.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
     let (hint, knocked) = {
-        let book = shared.book();
+        let book = shared.directory();
         (book.hints.addresses.get(&manager.node).copied(), book.knocked)
     };
     let knocked = knocked.map(|ip| SocketAddr::new(ip, port.unwrap_or(PORT)));
@@ -124,7 +133,7 @@ pub(super) async fn dial(
     shared: &Shared,
     manager: &ManagerAddress,
     call: Call,
-) -> Result<Dialled, CallError> {
+) -> Result<OutgoingCall, CallError> {
     reach(shared, manager, call == Call::Session, async |address, expected| {
         shared.endpoint.dial(address, expected, call).await
     })
@@ -139,17 +148,17 @@ pub(super) async fn reach<T>(
     shared: &Shared,
     manager: &ManagerAddress,
     any: bool,
-    make: impl AsyncFn(SocketAddr, Expected) -> Result<T, DialError>,
+    make: impl AsyncFn(SocketAddr, ExpectedPeer) -> Result<T, DialError>,
 ) -> Result<T, CallError> {
     let mut failed = CallError::NoAddress;
     let mut places = addresses(shared, manager).await?;
-    for expected in [Expected::Node(manager.node), Expected::AnyManager] {
+    for expected in [ExpectedPeer::Node(manager.node), ExpectedPeer::AnyManager] {
         let mut others = Vec::new();
         for address in places {
             match Box::pin(make(address, expected)).await {
                 Ok(made) => return Ok(made),
                 Err(DialError::Refused { refusal: Refusal::Removed, .. })
-                    if matches!(expected, Expected::AnyManager) => {}
+                    if matches!(expected, ExpectedPeer::AnyManager) => {}
                 // The manager itself responded, so the other candidate addresses are irrelevant.
                 Err(err @ DialError::Refused { .. }) => return Err(err.into()),
                 Err(err) => {
@@ -170,7 +179,7 @@ pub(super) async fn reach<T>(
 /// any sender from an older epoch, so this injects a message from it with epoch 0.
 pub(super) fn hear_former(shared: &Shared, node: NodeId, from: IpAddr) {
     {
-        let (mut book, now) = (shared.book(), shared.clock.mono());
+        let (mut book, now) = (shared.directory(), shared.clock.mono());
         book.callers.insert(node, from);
         book.former.retain(|_, until| now < *until);
         if book.former.contains_key(&node) {
@@ -180,7 +189,7 @@ pub(super) fn hear_former(shared: &Shared, node: NodeId, from: IpAddr) {
     }
     let word = raft::Message { epoch: 0, term: 0, body: raft::Body::HeartbeatReply { read: 0 } };
     let Ok(bytes) = codec::encode_message(&word) else { return };
-    if !shared.try_tell(RpcEvent::Peer { from: node, bytes }) {
+    if !shared.try_send_event(RpcEvent::Raft { from: node, bytes }) {
         log::debug!("node {node} is a manager no more, and is told so when it calls again");
     }
 }
@@ -189,25 +198,25 @@ pub(super) fn hear_former(shared: &Shared, node: NodeId, from: IpAddr) {
 /// recipient's Raft decides whether that applies to it.
 pub(super) async fn tell_given_up(shared: Arc<Shared>, node: NodeId, bytes: Vec<u8>) {
     let address = {
-        let book = shared.book();
+        let book = shared.directory();
         let Some(ip) = book.callers.get(&node).copied() else { return };
         // Its port is no longer known, so assume the same as this node's.
         let port = book.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         SocketAddr::new(ip, port.unwrap_or(PORT))
     };
-    let dialled = shared.endpoint.dial(address, Expected::Former(node), Call::Raft);
+    let dialled = shared.endpoint.dial(address, ExpectedPeer::Former(node), Call::Raft);
     match Box::pin(dialled).await {
-        Ok(Dialled { mut connection, .. }) => {
+        Ok(OutgoingCall { mut connection, .. }) => {
             match connection.sender.send(&Message::Raft(bytes)).await {
                 Ok(()) => {
                     log::debug!("node {node} was a manager, and is told which epoch this is");
-                    shared.book().former.insert(node, shared.clock.mono() + TOLD_FOR);
+                    shared.directory().former.insert(node, shared.clock.mono() + TOLD_FOR);
                     connection.sender.close().await;
                 }
-                Err(err) => log::debug!("node {node}: {}", chain::text(&err)),
+                Err(err) => log::debug!("node {node}: {}", error_chain::format(&err)),
             }
         }
-        Err(err) => log::debug!("node {node}, which was a manager: {}", chain::text(&err)),
+        Err(err) => log::debug!("node {node}, which was a manager: {}", error_chain::format(&err)),
     }
 }
 

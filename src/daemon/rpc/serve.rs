@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::obey::Tasks;
 use super::{RpcEvent, Shared, peer};
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::host::peers::{
-    Accepted, ConnectionError, FORWARD_IDLE_MAX, GreetError, Incoming, Listener, Outbox, Welcomed,
+    AuthorizedCall, ConnectionError, FORWARD_IDLE_TIMEOUT, HandshakeError, Incoming, IncomingCall,
+    Listener, Outbox,
 };
 use crate::logic::manager::wire::REPORT_BYTES_MAX;
-use crate::model::peer::{Call, Caller, CloseReason, Message, Present, Refusal};
+use crate::model::peer::{Call, Caller, CloseReason, Message, Refusal, Registration};
 
 /// Limit on the total size of reports queued for the event loop; one report may overshoot it. A
 /// node that sends another loses its session and resends its full state in the next one.
@@ -67,14 +68,14 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: Listener, tasks: Tasks
 
 async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
     let from = incoming.address();
-    let accepted = match incoming.greet().await {
+    let accepted = match incoming.handshake().await {
         Ok(accepted) => accepted,
         Err(err) => {
-            shared.book().knock(from.ip().to_canonical());
-            if let GreetError::Former { node, .. } = err {
+            shared.directory().knock(from.ip().to_canonical());
+            if let HandshakeError::FormerManager { node, .. } = err {
                 peer::hear_former(&shared, node, from.ip());
             }
-            return log::debug!("{from}: {}", chain::text(&err));
+            return log::debug!("{from}: {}", error_chain::format(&err));
         }
     };
     let caller = accepted.caller.map(|it| (it.identity.node, it));
@@ -85,7 +86,7 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
         (Call::Session, Some((_, caller))) => session(&shared, accepted, caller, from).await,
         (Call::Forward, Some((node, _))) => forward(&shared, accepted, node).await,
         (Call::Logs | Call::Exec | Call::Images, Some((node, _)))
-            if !shared.book().is_known(node) =>
+            if !shared.directory().is_known(node) =>
         {
             accepted.refuse(Refusal::ManagerNeeded).await;
             Ok(())
@@ -100,13 +101,16 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
         }
     };
     if let Err(err) = served {
-        log::debug!("{from}: {}", chain::text(&err));
+        log::debug!("{from}: {}", error_chain::format(&err));
     }
 }
 
 /// Completes the handshake if this manager is the leader, otherwise redirects the caller.
-async fn led(shared: &Shared, accepted: Accepted) -> Result<Option<Welcomed>, ConnectionError> {
-    if shared.book().leads {
+async fn led(
+    shared: &Shared,
+    accepted: AuthorizedCall,
+) -> Result<Option<IncomingCall>, ConnectionError> {
+    if shared.directory().leads {
         return accepted.welcome().await.map(Some);
     }
     accepted.refuse(shared.not_leader()).await;
@@ -129,72 +133,92 @@ fn answered<T>(
 
 async fn join(
     shared: &Shared,
-    accepted: Accepted,
+    accepted: AuthorizedCall,
     from: SocketAddr,
 ) -> Result<(), ConnectionError> {
     let Some(mut welcomed) = led(shared, accepted).await? else { return Ok(()) };
-    let Message::Join(join) = welcomed.question().await? else { return Ok(()) };
+    let Message::Join(join) = welcomed.receive_request().await? else { return Ok(()) };
     let (answer, comes) = async_channel::bounded(1);
-    shared.tell(RpcEvent::JoinAsked { join: Box::new(join), from, answer }).await;
-    welcomed.answer(&answered(comes.recv().await, Message::Joined)).await
+    shared
+        .send_event(RpcEvent::JoinRequest { join: Box::new(join), from, responder: answer })
+        .await;
+    welcomed.respond(&answered(comes.recv().await, Message::Joined)).await
 }
 
-async fn renew(shared: &Shared, accepted: Accepted, node: NodeId) -> Result<(), ConnectionError> {
+async fn renew(
+    shared: &Shared,
+    accepted: AuthorizedCall,
+    node: NodeId,
+) -> Result<(), ConnectionError> {
     let Some(mut welcomed) = led(shared, accepted).await? else { return Ok(()) };
-    let Message::Renew(csr) = welcomed.question().await? else { return Ok(()) };
+    let Message::Renew(csr) = welcomed.receive_request().await? else { return Ok(()) };
     let (answer, comes) = async_channel::bounded(1);
-    shared.tell(RpcEvent::RenewAsked { node, csr, answer }).await;
-    welcomed.answer(&answered(comes.recv().await, Message::Renewed)).await
+    shared.send_event(RpcEvent::RenewRequest { node, csr, responder: answer }).await;
+    welcomed.respond(&answered(comes.recv().await, Message::Renewed)).await
 }
 
-async fn raft(shared: &Shared, accepted: Accepted, from: NodeId) -> Result<(), ConnectionError> {
-    if !shared.book().is_manager {
+async fn raft(
+    shared: &Shared,
+    accepted: AuthorizedCall,
+    from: NodeId,
+) -> Result<(), ConnectionError> {
+    if !shared.directory().is_manager {
         let text = "this node is not a manager".to_owned();
         accepted.refuse(Refusal::Other(text)).await;
         return Ok(());
     }
-    shared.book().callers.insert(from, accepted.address.ip());
+    shared.directory().callers.insert(from, accepted.address.ip());
     let welcomed = accepted.welcome().await?;
-    let number = shared.book().incoming.entry(from).or_default().open();
+    let number = shared.directory().incoming.entry(from).or_default().open();
     shared.watch.notify();
     // Nothing is sent in this direction. The outbox only keeps the connection open.
     let (outbox, drain) = Outbox::new(welcomed.connection.level());
-    let carried = welcomed.connection.carry(&drain, |message| {
+    let carried = welcomed.connection.drive(&drain, |message| {
         if let Message::Raft(bytes) = message
-            && !shared.try_tell(RpcEvent::Peer { from, bytes })
+            && !shared.try_send_event(RpcEvent::Raft { from, bytes })
         {
             log::debug!("what the consensus of node {from} says is dropped: too much waits");
         }
     });
     let carried = carried.await;
     drop(outbox);
-    if !matches!(carried, Err(ConnectionError::Silent(_))) {
-        shared.book().incoming.entry(from).or_default().close(number);
+    if !matches!(carried, Err(ConnectionError::Timeout(_))) {
+        shared.directory().incoming.entry(from).or_default().close(number);
     }
     carried
 }
 
 async fn session(
     shared: &Shared,
-    accepted: Accepted,
+    accepted: AuthorizedCall,
     caller: Caller,
     from: SocketAddr,
 ) -> Result<(), ConnectionError> {
     let (node, role) = (caller.identity.node, caller.identity.role);
-    let certified = caller.certified;
+    let certified = caller.certificate;
     let Some(mut welcomed) = led(shared, accepted).await? else { return Ok(()) };
     let present = match welcomed.connection.receiver.receive().await? {
-        Message::Present(present) => Box::new(present),
-        Message::GoingDown => {
-            shared.tell(RpcEvent::Withdrawn { node }).await;
+        Message::Register(present) => Box::new(present),
+        Message::ShuttingDown => {
+            shared.send_event(RpcEvent::Withdrawn { node }).await;
             return Ok(());
         }
         _other => return Ok(()),
     };
-    let number = shared.number();
+    let number = shared.next_session_number();
     let (outbox, drain) = Outbox::new(welcomed.connection.level());
     // The event loop owns the only outbox and closes the session by dropping it.
-    shared.tell(RpcEvent::Began { node, number, role, certified, present, from, outbox }).await;
+    shared
+        .send_event(RpcEvent::SessionRequested {
+            node,
+            number,
+            role,
+            certificate: certified,
+            registration: present,
+            from,
+            outbox,
+        })
+        .await;
     let (ended, end) = async_channel::bounded(1);
     let end_now = |why: &str| {
         log::warn!("closing the session of node {node}: {why}");
@@ -203,11 +227,11 @@ async fn session(
         }
     };
     let (mut parts, mut parting, word) = (Vec::new(), CloseReason::Silent, Word::default());
-    let carried = welcomed.connection.carry(&drain, |message| {
+    let carried = welcomed.connection.drive(&drain, |message| {
         let heard = match message {
             // A queued message already proves liveness.
             Message::Ping(_) if word.waiting() > 0 => return,
-            Message::Ping(_) => RpcEvent::Alive { node, number, _word: word.clone() },
+            Message::Ping(_) => RpcEvent::Heartbeat { node, number, _permit: word.clone() },
             Message::Part(bytes) if parts.len() + bytes.len() <= REPORT_BYTES_MAX => {
                 return parts.extend_from_slice(&bytes);
             }
@@ -218,14 +242,14 @@ async fn session(
                     None => return end_now("its reports wait already"),
                 }
             }
-            Message::Present(Present { description, .. }) => {
+            Message::Register(Registration { description, .. }) => {
                 RpcEvent::Described { node, number, description }
             }
-            Message::Ending => return parting = CloseReason::Restarts,
-            Message::GoingDown => return parting = CloseReason::GoesDown,
+            Message::Restarting => return parting = CloseReason::Restart,
+            Message::ShuttingDown => return parting = CloseReason::Shutdown,
             other => return end_now(&format!("it says what it may not, kind {}", other.kind().0)),
         };
-        if !shared.try_tell(heard) {
+        if !shared.try_send_event(heard) {
             end_now("too much waits");
         }
     });
@@ -236,20 +260,25 @@ async fn session(
         Ok(())
     };
     let carried = smol::future::or(carried, overrun).await;
-    shared.tell(RpcEvent::Ended { node, number, parting }).await;
+    shared.send_event(RpcEvent::SessionClosed { node, number, reason: parting }).await;
     carried
 }
 
-async fn forward(shared: &Shared, accepted: Accepted, from: NodeId) -> Result<(), ConnectionError> {
+async fn forward(
+    shared: &Shared,
+    accepted: AuthorizedCall,
+    from: NodeId,
+) -> Result<(), ConnectionError> {
     let mut welcomed = accepted.welcome().await?;
     loop {
         let connection = &mut welcomed.connection;
-        let Message::Forward(bytes) = connection.receiver.receive_within(FORWARD_IDLE_MAX).await?
+        let Message::Forward(bytes) =
+            connection.receiver.receive_within(FORWARD_IDLE_TIMEOUT).await?
         else {
             return Ok(());
         };
         let (answer, comes) = async_channel::bounded(1);
-        shared.tell(RpcEvent::ForwardAsked { from, bytes, answer }).await;
+        shared.send_event(RpcEvent::ForwardRequest { from, bytes, responder: answer }).await;
         let Ok(bytes) = comes.recv().await else { return Ok(()) };
         connection.sender.send(&Message::Forwarded(bytes)).await?;
     }

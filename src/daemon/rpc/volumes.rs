@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
-use super::{Links, Order, Shared, peer};
-use crate::base::chain;
+use super::{Order, Rpc, Shared, peer};
+use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::event_loop::reply;
-use crate::daemon::handle::{COMMAND_SECS_MAX, Command, Event, Failure, Reply};
-use crate::host::peers::{ANSWER_MAX, Accepted, ConnectionError, DialError};
+use crate::daemon::handle::{COMMAND_TIMEOUT_SECS, Command, Event, Reply, RequestError};
+use crate::host::peers::{AuthorizedCall, ConnectionError, DialError, RESPONSE_TIMEOUT};
 use crate::logic::volume_usage;
 use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
 
@@ -21,10 +21,10 @@ pub(super) const SERVED_MAX: usize = 8;
 #[derive(Debug)]
 pub(in crate::daemon) struct VolumeQuery {
     pub(in crate::daemon) names: BTreeSet<String>,
-    pub(in crate::daemon) answer: SyncSender<Result<BTreeSet<String>, Failure>>,
+    pub(in crate::daemon) answer: SyncSender<Result<BTreeSet<String>, RequestError>>,
 }
 
-impl Links {
+impl Rpc {
     /// Sends the query to a manager.
     pub(in crate::daemon) fn query_volumes(&self, query: VolumeQuery) {
         self.order(Order::Volumes(query));
@@ -34,11 +34,11 @@ impl Links {
 /// Sends the query to the leader, or to any manager if no leader is known.
 pub(super) async fn query(shared: Arc<Shared>, query: VolumeQuery) {
     let result = request(&shared, query.names).await;
-    reply(&query.answer, result.map_err(Failure::Host));
+    reply(&query.answer, result.map_err(RequestError::Host));
 }
 
 async fn request(shared: &Shared, names: BTreeSet<String>) -> Result<BTreeSet<String>, String> {
-    let book = shared.book().clone();
+    let book = shared.directory().clone();
     let any = book.managers.first_key_value();
     let any = any.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
     let manager = book.leader().or(any).ok_or("this node knows no manager")?;
@@ -47,12 +47,12 @@ async fn request(shared: &Shared, names: BTreeSet<String>) -> Result<BTreeSet<St
         Err(peer::CallError::Dial(DialError::Refused { refusal: Refusal::NoSuchCall, .. })) => {
             return Err(format!("the manager at {} runs an older release", manager.address));
         }
-        Err(error) => return Err(chain::text(&error)),
+        Err(error) => return Err(error_chain::format(&error)),
     };
-    match connection.ask(&Message::VolumeNames(names), ANSWER_MAX).await {
+    match connection.request(&Message::VolumeNames(names), RESPONSE_TIMEOUT).await {
         Ok(Message::VolumeNames(referenced)) => Ok(referenced),
         Ok(other) => Err(ConnectionError::Unexpected(other.kind()).to_string()),
-        Err(error) => Err(chain::text(&error)),
+        Err(error) => Err(error_chain::format(&error)),
     }
 }
 
@@ -60,7 +60,7 @@ async fn request(shared: &Shared, names: BTreeSet<String>) -> Result<BTreeSet<St
 /// guesses, but cannot list names.
 pub(super) async fn serve(
     shared: &Shared,
-    accepted: Accepted,
+    accepted: AuthorizedCall,
     node: NodeId,
 ) -> Result<(), ConnectionError> {
     let Some(_permit) = shared.volume_queries.try_acquire() else {
@@ -68,17 +68,22 @@ pub(super) async fn serve(
         return Ok(());
     };
     let mut welcomed = accepted.welcome().await?;
-    let Message::VolumeNames(names) = welcomed.question().await? else { return Ok(()) };
+    let Message::VolumeNames(names) = welcomed.receive_request().await? else { return Ok(()) };
     let (answer, read) = sync_channel(1);
-    if shared.events.send(Event::Command { command: Command::Read, answer }).await.is_err() {
+    if shared
+        .events
+        .send(Event::Command { command: Command::Read, reply_tx: answer })
+        .await
+        .is_err()
+    {
         return Ok(());
     }
     let response =
-        smol::unblock(move || match read.recv_timeout(Duration::from_secs(COMMAND_SECS_MAX)) {
+        smol::unblock(move || match read.recv_timeout(Duration::from_secs(COMMAND_TIMEOUT_SECS)) {
             Ok(Ok(Reply::View(view))) => {
                 Message::VolumeNames(volume_usage::referenced(&view, node, names))
             }
             Ok(_) | Err(_) => Message::Refused(Refusal::Busy("it has no leader".to_owned())),
         });
-    welcomed.answer(&response.await).await
+    welcomed.respond(&response.await).await
 }

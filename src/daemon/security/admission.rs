@@ -8,20 +8,20 @@
 
 use std::net::SocketAddr;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
 use crate::daemon::event_loop::EventLoop;
 use crate::daemon::event_loop::proposals::Waiter;
-use crate::daemon::rpc::{AnswerTo, TrustError};
+use crate::daemon::rpc::{PeerResponder, TrustError};
 use crate::daemon::security::credentials::{self, Issuer};
 use crate::daemon::sessions::addresses::{host_of, reached};
-use crate::host::pki::{Request, Root};
+use crate::host::pki::{Root, SigningRequest};
 use crate::logic::manager::io::{Command, CommandError, Reply};
 use crate::logic::manager::{TooOld, wire};
 use crate::model::cluster_trust::{RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::control::{Identity, REMOVED_MAX};
 use crate::model::node::{Availability, NodeDescription, NodeSpec, Role};
-use crate::model::peer::{Certified, Join, Joined, Refusal, Renewed, SessionUpdate};
+use crate::model::peer::{CertificateId, Join, Joined, Refusal, Renewed, SessionUpdate};
 
 /// A pending join request.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(in crate::daemon) struct Joining {
     role: Role,
     csr: Vec<u8>,
     availability: Availability,
-    answer: AnswerTo<Joined>,
+    answer: PeerResponder<Joined>,
 }
 
 impl EventLoop {
@@ -39,7 +39,7 @@ impl EventLoop {
         &mut self,
         join: Join,
         from: SocketAddr,
-        answer: AnswerTo<Joined>,
+        answer: PeerResponder<Joined>,
     ) {
         if self.lead.is_none() {
             let leader = self.node.links.leader();
@@ -58,15 +58,15 @@ impl EventLoop {
             Ok((it, known)) => {
                 (Box::new(NodeDescription { engine_version: String::new(), ..it }), known)
             }
-            Err(err) => return say(&answer, Err(Refusal::Other(chain::text(&err)))),
+            Err(err) => return say(&answer, Err(Refusal::Other(error_chain::format(&err)))),
         };
         let cluster = self.node.seat.as_ref().map_or(0, |it| it.manager.feature_level());
         if role == Role::Manager && known < cluster {
-            let old = TooOld { cluster, known };
+            let old = TooOld { cluster, supported: known };
             return say(&answer, Err(Refusal::Other(old.to_string())));
         }
         // The node id derives from the CSR, so a retry maps to the same node and request id.
-        let node = match Request::parse(&join.csr) {
+        let node = match SigningRequest::parse(&join.csr) {
             Ok(request) => request.node(),
             Err(err) => return say(&answer, Err(Refusal::Other(err.to_string()))),
         };
@@ -132,7 +132,7 @@ impl EventLoop {
         &mut self,
         node: NodeId,
         csr: &[u8],
-        answer: &AnswerTo<Renewed>,
+        answer: &PeerResponder<Renewed>,
     ) {
         let Some(seat) = self.node.seat.as_ref().filter(|_| self.lead.is_some()) else {
             let leader = self.node.links.leader();
@@ -142,7 +142,7 @@ impl EventLoop {
             return say(answer, Err(Refusal::Removed));
         };
         // A demoted manager keeps its role until it has left the Raft group.
-        let member = seat.manager.raft().takes_part(node);
+        let member = seat.manager.raft().is_participant(node);
         let role = if member { Role::Manager } else { stored.spec.role };
         let papers = self.papers(node, role, csr);
         say(answer, papers.map(|(certificate, roots)| Renewed { certificate, roots }));
@@ -178,15 +178,15 @@ impl EventLoop {
     /// Whether the store's roots predate this node's certificate, as happens while a manager
     /// catches up. The roots received with the certificate are then newer.
     fn is_of_long_ago(&self, issuer: &Issuer) -> bool {
-        let own = self.node.links.certified();
+        let own = self.node.links.certificate_id();
         issuer.roots().is_ok_and(|roots| !is_issued_by(&own, &roots))
     }
 
     fn trust(&mut self, issuer: Issuer) {
         let links = &self.node.links;
         let roots = issuer.roots().map_err(TrustError::from);
-        if let Err(err) = roots.and_then(|roots| links.trust_roots(roots)) {
-            log::error!("the swarm's roots cannot be used: {}", chain::text(&err));
+        if let Err(err) = roots.and_then(|roots| links.set_roots(roots)) {
+            log::error!("the swarm's roots cannot be used: {}", error_chain::format(&err));
         }
         links.endpoint().trust().set_removed(issuer.trust.removed.iter().copied().collect());
         let roots = issuer.trust.roots.clone();
@@ -198,7 +198,7 @@ impl EventLoop {
             links.renew();
         }
         self.identify_proxy();
-        self.take_gossip_keys(keys.clone());
+        self.install_gossip_keys(keys.clone());
         self.tell_all(SessionUpdate::Roots(roots), false);
         self.tell_all(SessionUpdate::GossipKeys(keys), false);
     }
@@ -234,7 +234,7 @@ impl EventLoop {
     pub(in crate::daemon) fn identify_proxy(&self) {
         let links = &self.node.links;
         let own = links.credentials();
-        self.node.plane.identify(Identity {
+        self.node.plane.set_identity(Identity {
             certificate: own.certificate().to_vec(),
             key: own.key().pkcs8().to_vec(),
             roots: own.roots().iter().map(|root| root.der().to_vec()).collect(),
@@ -252,11 +252,11 @@ impl EventLoop {
     }
 }
 
-fn is_issued_by(certified: &Certified, roots: &[Root]) -> bool {
+fn is_issued_by(certified: &CertificateId, roots: &[Root]) -> bool {
     roots.iter().any(|root| root.digest() == certified.root)
 }
 
-fn say<T>(answer: &AnswerTo<T>, result: Result<T, Refusal>) {
+fn say<T>(answer: &PeerResponder<T>, result: Result<T, Refusal>) {
     if answer.try_send(result).is_err() {
         log::debug!("who asked went away before the answer");
     }
@@ -272,7 +272,7 @@ mod tests {
     fn detects_roots_that_predate_the_node_certificate() {
         let root = || credentials::new_authority(ClusterId::new(1)).unwrap().root().clone();
         let (old, new) = (root(), root());
-        let own = Certified { root: new.digest(), issued: Wall(0) };
+        let own = CertificateId { root: new.digest(), issued: Wall(0) };
         assert!(!is_issued_by(&own, std::slice::from_ref(&old)), "a manager that catches up");
         assert!(is_issued_by(&own, &[old, new.clone()]) && is_issued_by(&own, &[new]));
     }

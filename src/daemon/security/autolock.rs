@@ -9,13 +9,13 @@ use std::sync::mpsc::SyncSender;
 
 use smol::Task;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::time::{Span, Time};
 use crate::daemon::event_loop::proposals::Waiter;
 use crate::daemon::event_loop::{EventLoop, reply};
-use crate::daemon::handle::{Failure, LockChange, Reply};
+use crate::daemon::handle::{LockChange, Reply, RequestError};
 use crate::host::os::entropy;
-use crate::host::vault::{Turned, Vault, VaultError};
+use crate::host::vault::{AutolockChange, Vault, VaultError};
 use crate::logic::manager::io::Command;
 use crate::model::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
 
@@ -33,7 +33,7 @@ pub(in crate::daemon) struct Locking {
     seen: u64,
     /// The running re-encryption. It is in the background because its fsyncs would delay
     /// heartbeats.
-    turning: Option<Task<Result<Turned, VaultError>>>,
+    turning: Option<Task<Result<AutolockChange, VaultError>>>,
     /// When to poll or retry.
     again: Option<Time>,
     /// A new cluster's unlock key, until the store has it.
@@ -53,7 +53,7 @@ impl Locking {
     }
 
     /// Polls the background write and returns its result once it has finished.
-    fn turned(&mut self, now: Time) -> Option<Result<Turned, VaultError>> {
+    fn turned(&mut self, now: Time) -> Option<Result<AutolockChange, VaultError>> {
         if !self.turning.as_ref()?.is_finished() {
             self.again = Some(now + LOOK);
             return None;
@@ -65,7 +65,7 @@ impl Locking {
     /// Waits for the background write, which must finish before the files are removed.
     fn settle(&mut self) {
         if let Some(Err(err)) = self.turning.take().map(smol::block_on) {
-            log::warn!("cannot seal the keys of this manager: {}", chain::text(&err));
+            log::warn!("cannot seal the keys of this manager: {}", error_chain::format(&err));
         }
     }
 
@@ -88,9 +88,11 @@ impl Drop for Locking {
 }
 
 /// Generates a random unlock key.
-pub(in crate::daemon) fn new_key() -> Result<UnlockKey, Failure> {
+pub(in crate::daemon) fn new_key() -> Result<UnlockKey, RequestError> {
     let bytes = entropy::bytes32();
-    bytes.map(UnlockKey).map_err(|err| Failure::Host(format!("cannot make an unlock key: {err}")))
+    bytes
+        .map(UnlockKey)
+        .map_err(|err| RequestError::Host(format!("cannot make an unlock key: {err}")))
 }
 
 impl EventLoop {
@@ -118,21 +120,21 @@ impl EventLoop {
         };
         (self.lock.seen, self.lock.again, self.lock.founding) = (version, Some(now + LOOK), None);
         let vault = self.lock.vault.clone();
-        self.lock.turning = Some(smol::unblock(move || vault.turn(version, key.as_ref())));
+        self.lock.turning = Some(smol::unblock(move || vault.set_autolock(version, key.as_ref())));
     }
 
-    fn lock_turned(&mut self, now: Time, turned: Result<Turned, VaultError>) {
+    fn lock_turned(&mut self, now: Time, turned: Result<AutolockChange, VaultError>) {
         match turned {
-            Ok(Turned::Nothing) => {}
-            Ok(Turned::On) => {
+            Ok(AutolockChange::Unchanged) => {}
+            Ok(AutolockChange::On) => {
                 log::info!("autolock is on: this manager needs the unlock key after a restart");
                 // The current private key has been on disk in plaintext, so replace it.
                 self.node.links.renew();
             }
-            Ok(Turned::Rotated) => log::info!("this manager now uses the new unlock key"),
-            Ok(Turned::Off) => log::info!("this manager needs no unlock key any more"),
+            Ok(AutolockChange::Rotated) => log::info!("this manager now uses the new unlock key"),
+            Ok(AutolockChange::Off) => log::info!("this manager needs no unlock key any more"),
             Err(err) => {
-                log::error!("cannot seal the keys of this manager: {}", chain::text(&err));
+                log::error!("cannot seal the keys of this manager: {}", error_chain::format(&err));
                 self.lock.again = Some(now + AGAIN);
             }
         }
@@ -169,40 +171,40 @@ impl EventLoop {
     pub(in crate::daemon) fn give_up_lock(&mut self) {
         self.lock.settle();
         (self.lock.seen, self.lock.again) = (0, None);
-        if let Err(err) = self.lock.vault.give_up() {
-            log::error!("cannot store this node's keys unlocked: {}", chain::text(&err));
+        if let Err(err) = self.lock.vault.disable_after_demotion() {
+            log::error!("cannot store this node's keys unlocked: {}", error_chain::format(&err));
         }
     }
 
     /// The cluster's unlock key, or `None` if autolock is off.
-    pub(in crate::daemon) fn unlock_key(&self) -> Result<Option<UnlockKey>, Failure> {
-        let seat = self.node.seat.as_ref().ok_or(Failure::NotManager)?;
+    pub(in crate::daemon) fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {
+        let seat = self.node.seat.as_ref().ok_or(RequestError::NotManager)?;
         match seat.manager.store().resource_named(RESOURCE_KIND, RESOURCE_NAME) {
             None => Ok(None),
             Some(resource) => Autolock::decode(&resource.payload)
                 .map(|autolock| autolock.key)
-                .map_err(|err| Failure::Host(err.to_string())),
+                .map_err(|err| RequestError::Host(err.to_string())),
         }
     }
 
     /// The error for `unlock` on a node that is not locked.
-    pub(in crate::daemon) fn not_locked(&self) -> Failure {
-        if self.node.seat.is_some() { Failure::NotLocked } else { Failure::NotManager }
+    pub(in crate::daemon) fn not_locked(&self) -> RequestError {
+        if self.node.seat.is_some() { RequestError::NotLocked } else { RequestError::NotManager }
     }
 
     /// Handles a request to turn autolock on or off or to rotate the key.
     pub(in crate::daemon) fn change_lock(
         &mut self,
         change: LockChange,
-        answer: SyncSender<Result<Reply, Failure>>,
+        answer: SyncSender<Result<Reply, RequestError>>,
     ) {
         let key = self.unlock_key().and_then(|key| match (change, key) {
             (LockChange::On, None) | (LockChange::Rotate, Some(_)) => new_key().map(Some).map(Some),
             (LockChange::Off, Some(_)) => Ok(Some(None)),
             (LockChange::On, Some(_)) | (LockChange::Off, None) => Ok(None),
-            (LockChange::Rotate, None) => {
-                Err(Failure::Invalid("cannot rotate because autolock is not turned on".to_owned()))
-            }
+            (LockChange::Rotate, None) => Err(RequestError::Invalid(
+                "cannot rotate because autolock is not turned on".to_owned(),
+            )),
         });
         match key.and_then(|key| key.map(set).transpose()) {
             Ok(Some(command)) => self.ask(command, answer),
@@ -212,8 +214,8 @@ impl EventLoop {
     }
 }
 
-fn set(key: Option<UnlockKey>) -> Result<Command, Failure> {
-    let payload = Autolock { key }.encode().map_err(|err| Failure::Host(err.to_string()))?;
+fn set(key: Option<UnlockKey>) -> Result<Command, RequestError> {
+    let payload = Autolock { key }.encode().map_err(|err| RequestError::Host(err.to_string()))?;
     let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());
     Ok(Command::SetResource { kind, name, payload })
 }

@@ -8,19 +8,19 @@ use std::path::PathBuf;
 
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::{Span, Wall};
-use crate::daemon::discovery::gossip::Kept;
+use crate::daemon::discovery::gossip::StoredGossip;
 use crate::host::disk::layout::DataRoot;
-use crate::host::disk::ledger::{self, LedgerError};
+use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::os::clock;
 use crate::host::os::entropy;
-use crate::host::pki::{Authority, Credentials, NodeKey, PkiError, Request, Root};
+use crate::host::pki::{Authority, Credentials, NodeKey, PkiError, Root, SigningRequest};
 use crate::host::vault;
 use crate::logic::store::Store;
 use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::join_token::{JoinSecret, JoinToken, RootDigest};
 use crate::model::node::Role;
-use crate::model::peer::{Certified, MANAGERS_MAX, ManagerAddress};
-use crate::model::validity::{CERTIFICATE_LIFE, Times, Validity};
+use crate::model::peer::{CertificateId, MANAGERS_MAX, ManagerAddress};
+use crate::model::validity::{CERTIFICATE_LIFETIME, TimeSources, Validity};
 use crate::model::wire::Kind;
 
 /// Format version of the manager addresses file.
@@ -83,8 +83,8 @@ impl Issuer {
         // Timestamps have whole seconds, so add one to make this later than all earlier
         // certificates.
         let base = Wall(self.base(store).0.saturating_add(SECOND.0));
-        let validity = Validity::from_base(base, self.trust.life);
-        self.authority.issue(&Request::parse(csr)?, node, role, validity)
+        let validity = Validity::from_base(base, self.trust.cert_lifetime);
+        self.authority.issue(&SigningRequest::parse(csr)?, node, role, validity)
     }
 
     /// The base time for new certificates, which is never before the store's node and trust
@@ -97,7 +97,7 @@ impl Issuer {
 
     /// Whether a certificate needs early renewal: another root issued it, or it may predate the
     /// last forced renewal.
-    pub(in crate::daemon) fn is_stale(&self, certified: &Certified) -> bool {
+    pub(in crate::daemon) fn is_stale(&self, certified: &CertificateId) -> bool {
         certified.root != self.digest || certified.issued <= self.renewed_from()
     }
 
@@ -111,7 +111,7 @@ impl Issuer {
     /// Whether the trust has been unchanged for `age`. False if the wall clock is before the build
     /// time.
     pub(in crate::daemon) fn is_older(&self, now: Wall, age: Span) -> bool {
-        now >= clock::build() && now.0.saturating_sub(self.updated.0) >= age.0
+        now >= clock::build_time() && now.0.saturating_sub(self.updated.0) >= age.0
     }
 
     /// The join token for a role.
@@ -121,10 +121,10 @@ impl Issuer {
     }
 }
 
-fn times(authority: &Authority, newest_in_log: Wall) -> Times {
-    Times {
+fn times(authority: &Authority, newest_in_log: Wall) -> TimeSources {
+    TimeSources {
         system: clock::wall(),
-        build: clock::build(),
+        build: clock::build_time(),
         root_not_before: authority.root().validity().not_before,
         newest_in_log,
     }
@@ -132,7 +132,7 @@ fn times(authority: &Authority, newest_in_log: Wall) -> Times {
 
 /// Generates the root CA for a new cluster.
 pub(in crate::daemon) fn new_authority(cluster: ClusterId) -> Result<Authority, PkiError> {
-    Authority::generate(cluster, clock::wall().max(clock::build()))
+    Authority::generate(cluster, clock::wall().max(clock::build_time()))
 }
 
 /// Creates the trust for a new root, with random join secrets and a gossip key.
@@ -146,7 +146,7 @@ pub(in crate::daemon) fn new_trust(
         worker_secret: entropy::u128()?,
         manager_secret: entropy::u128()?,
         gossip_keys: vec![entropy::bytes32()?],
-        life,
+        cert_lifetime: life,
         next_key: None,
         renew_since: Wall(0),
         removed: Vec::new(),
@@ -159,8 +159,8 @@ pub(in crate::daemon) fn found(
     node: NodeId,
 ) -> Result<Credentials, PkiError> {
     let key = NodeKey::generate()?;
-    let validity = Validity::from_base(times(authority, Wall(0)).base(), CERTIFICATE_LIFE);
-    let request = Request::parse(&key.request()?)?;
+    let validity = Validity::from_base(times(authority, Wall(0)).base(), CERTIFICATE_LIFETIME);
+    let request = SigningRequest::parse(&key.create_csr()?)?;
     let certificate = authority.issue(&request, node, Role::Manager, validity)?;
     Credentials::new(key, certificate, vec![authority.root().clone()], clock::wall())
 }
@@ -173,8 +173,8 @@ fn managers_path(data: &DataRoot) -> PathBuf {
 /// it.
 pub(in crate::daemon) fn read_managers(
     data: &DataRoot,
-) -> Result<Vec<ManagerAddress>, LedgerError> {
-    let kept = ledger::read(&managers_path(data), Kind::MANAGERS, MANAGERS_VERSION)?;
+) -> Result<Vec<ManagerAddress>, StateFileError> {
+    let kept = state_file::read(&managers_path(data), Kind::MANAGERS, MANAGERS_VERSION)?;
     Ok(kept.unwrap_or_default())
 }
 
@@ -182,9 +182,9 @@ pub(in crate::daemon) fn read_managers(
 pub(in crate::daemon) fn write_managers(
     data: &DataRoot,
     managers: &[ManagerAddress],
-) -> Result<(), LedgerError> {
+) -> Result<(), StateFileError> {
     let some = &managers[..managers.len().min(MANAGERS_MAX)];
-    ledger::write(&managers_path(data), Kind::MANAGERS, MANAGERS_VERSION, some)
+    state_file::write(&managers_path(data), Kind::MANAGERS, MANAGERS_VERSION, some)
 }
 
 fn gossip_path(data: &DataRoot) -> PathBuf {
@@ -192,29 +192,32 @@ fn gossip_path(data: &DataRoot) -> PathBuf {
 }
 
 /// Reads the persisted gossip state.
-pub(in crate::daemon) fn read_gossip(data: &DataRoot) -> Result<Kept, LedgerError> {
-    let kept = ledger::read(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION)?;
+pub(in crate::daemon) fn read_gossip(data: &DataRoot) -> Result<StoredGossip, StateFileError> {
+    let kept = state_file::read(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION)?;
     Ok(kept.unwrap_or_default())
 }
 
 /// Persists the gossip keys and peer addresses.
-pub(in crate::daemon) fn write_gossip(data: &DataRoot, kept: &Kept) -> Result<(), LedgerError> {
-    ledger::write(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, kept)
+pub(in crate::daemon) fn write_gossip(
+    data: &DataRoot,
+    kept: &StoredGossip,
+) -> Result<(), StateFileError> {
+    state_file::write(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, kept)
 }
 
 /// Like [`write_gossip`] but without syncing, for when only addresses changed.
 pub(in crate::daemon) fn write_gossip_lazily(
     data: &DataRoot,
-    kept: &Kept,
-) -> Result<(), LedgerError> {
-    ledger::write_lazily(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, kept)
+    kept: &StoredGossip,
+) -> Result<(), StateFileError> {
+    state_file::write_unsynced(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, kept)
 }
 
 /// Removes the credentials, keys and addresses.
-pub(in crate::daemon) fn remove(data: &DataRoot) -> Result<(), LedgerError> {
-    ledger::remove(&gossip_path(data))?;
-    ledger::remove(&managers_path(data))?;
-    ledger::remove(&Credentials::path(data.path()))?;
+pub(in crate::daemon) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
+    state_file::remove(&gossip_path(data))?;
+    state_file::remove(&managers_path(data))?;
+    state_file::remove(&Credentials::path(data.path()))?;
     vault::remove(data)
 }
 
@@ -225,17 +228,17 @@ mod tests {
     #[test]
     fn reissued_certificate_is_not_stale_when_the_clock_is_behind() {
         let authority = new_authority(ClusterId::new(1)).unwrap();
-        let mut trust = new_trust(&authority, CERTIFICATE_LIFE).unwrap();
+        let mut trust = new_trust(&authority, CERTIFICATE_LIFETIME).unwrap();
         // The leader's clock was ahead when the renewal was forced.
         trust.renew_since = Wall(clock::wall().0 + Span::from_secs(100_000).0 + 999_999);
         let (digest, updated) = (authority.root().digest(), Wall(0));
         let issuer = Issuer { trust, authority, digest, version: 1, updated };
-        let csr = NodeKey::generate().unwrap().request().unwrap();
+        let csr = NodeKey::generate().unwrap().create_csr().unwrap();
         let issued = issuer.issue(&csr, NodeId::new(1), Role::Worker, &Store::default()).unwrap();
         let issued = issuer.authority.root().verify(&issued).unwrap().validity.not_before;
-        let certified = Certified { root: digest, issued };
+        let certified = CertificateId { root: digest, issued };
         assert!(!issuer.is_stale(&certified), "{certified:?}");
-        let old = Certified { issued: issuer.trust.renew_since, ..certified };
+        let old = CertificateId { issued: issuer.trust.renew_since, ..certified };
         assert!(issuer.is_stale(&old));
     }
 }

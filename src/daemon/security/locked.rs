@@ -11,12 +11,12 @@ use std::sync::mpsc::SyncSender;
 
 use async_channel::Receiver;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::daemon::event_loop::wait::{Sources, Wake, wait};
 use crate::daemon::event_loop::{self, EventLoop, reply};
-use crate::daemon::handle::{Event, Failure, Shared, SwarmState};
+use crate::daemon::handle::{Event, RequestError, Shared, SwarmState};
 use crate::daemon::lifecycle::node::Host;
-use crate::daemon::lifecycle::start::Hands;
+use crate::daemon::lifecycle::start::TaskRunner;
 use crate::daemon::storage::identity::Identity;
 use crate::host::address;
 use crate::host::os::alarm::Alarm;
@@ -35,7 +35,7 @@ pub(in crate::daemon) enum After {
 
 /// A request that may end the locked state.
 enum Word {
-    Unlock { key: UnlockKey, answer: SyncSender<Result<(), Failure>> },
+    Unlock { key: UnlockKey, answer: SyncSender<Result<(), RequestError>> },
     Leave,
     GoDown,
     Stop,
@@ -46,7 +46,7 @@ struct Waiting {
     host: Arc<Host>,
     shared: Arc<Shared>,
     identity: Identity,
-    hands: Hands,
+    hands: TaskRunner,
     inputs: VecDeque<Input>,
 }
 
@@ -56,12 +56,12 @@ pub(in crate::daemon) async fn run(
     shared: &Arc<Shared>,
     identity: Identity,
     locked: Locked,
-    hands: Hands,
+    hands: TaskRunner,
     events: &Receiver<Event>,
 ) -> After {
     log::warn!("the keys of this manager are locked: unlock it with `skep unlock`");
     let (host, shared) = (Arc::clone(host), Arc::clone(shared));
-    let inputs = VecDeque::from([Input::Links(address::links()), Input::Tick]);
+    let inputs = VecDeque::from([Input::Interfaces(address::interface_addresses()), Input::Tick]);
     let mut node = Waiting { host, shared, identity, hands, inputs };
     let exits = node.host.runtime.events();
     let mut alarm = Alarm::default();
@@ -89,20 +89,20 @@ pub(in crate::daemon) async fn run(
             },
             Some(Word::Leave) => {
                 event_loop::publish(&node.shared, SwarmState::Inactive);
-                let Hands { plane, acts, .. } = node.hands;
-                node.host.leave(acts, || plane.finish(), node.identity, events).await;
+                let TaskRunner { proxy: plane, actions: acts, .. } = node.hands;
+                node.host.leave(acts, || plane.stop(), node.identity, events).await;
                 return After::Left;
             }
             Some(Word::GoDown) => {
-                node.host.keep_known(node.hands.worker.facts());
-                let Hands { plane, acts, .. } = &mut node.hands;
-                node.host.stop_what_runs(acts, plane, events).await;
-                node.hands.plane.finish();
+                node.host.write_mesh_cache(node.hands.worker.mesh_records());
+                let TaskRunner { proxy: plane, actions: acts, .. } = &mut node.hands;
+                node.host.stop_tasks_for_shutdown(acts, plane, events).await;
+                node.hands.proxy.stop();
                 return After::Stopped;
             }
             Some(Word::Stop) => {
-                node.host.keep_known(node.hands.worker.facts());
-                node.hands.plane.finish();
+                node.host.write_mesh_cache(node.hands.worker.mesh_records());
+                node.hands.proxy.stop();
                 return After::Stopped;
             }
         }
@@ -115,10 +115,10 @@ impl Waiting {
         self,
         locked: &Locked,
         key: &UnlockKey,
-    ) -> Result<Box<EventLoop>, Box<(Self, Failure)>> {
-        let Some(vault) = locked.open(key) else {
+    ) -> Result<Box<EventLoop>, Box<(Self, RequestError)>> {
+        let Some(vault) = locked.unlock(key) else {
             log::warn!("somebody tried to unlock this manager with another key");
-            return Err(Box::new((self, Failure::WrongKey)));
+            return Err(Box::new((self, RequestError::WrongKey)));
         };
         let Self { host, shared, identity, hands, inputs } = self;
         match Host::unlock_node(&host, &identity, &shared, vault, hands) {
@@ -128,7 +128,7 @@ impl Waiting {
             }
             Err(failed) => {
                 let (fatal, hands) = *failed;
-                let failure = Failure::Host(chain::text(&fatal));
+                let failure = RequestError::Host(error_chain::format(&fatal));
                 log::error!("cannot unlock this manager: {failure}");
                 Err(Box::new((Self { host, shared, identity, hands, inputs }, failure)))
             }
@@ -138,50 +138,56 @@ impl Waiting {
     /// Passes task events to the worker and rejects requests that need the store.
     fn take(&mut self, event: Event) -> Option<Word> {
         match event {
-            Event::Unlock { key, answer } => return Some(Word::Unlock { key, answer }),
-            Event::Leave { force: false, answer } => reply(&answer, Err(Failure::LockedLeave)),
-            Event::Leave { force: true, answer } => {
-                self.hands.acts.leaving(answer);
+            Event::Unlock { key, reply_tx: answer } => return Some(Word::Unlock { key, answer }),
+            Event::Leave { force: false, reply_tx: answer } => {
+                reply(&answer, Err(RequestError::LockedLeave))
+            }
+            Event::Leave { force: true, reply_tx: answer } => {
+                self.hands.actions.set_leave_reply(answer);
                 return Some(Word::Leave);
             }
-            Event::GoDown { answer } => {
+            Event::HostShutdown { reply_tx: answer } => {
                 log::info!("the machine goes down");
-                self.hands.acts.leaving(answer);
+                self.hands.actions.set_leave_reply(answer);
                 return Some(Word::GoDown);
             }
             Event::Stop => return Some(Word::Stop),
-            Event::Init { request, answer } => reply(
+            Event::Init { request, reply_tx: answer } => reply(
                 &answer,
                 Err(if request.force_new_cluster {
-                    Failure::Locked
+                    RequestError::Locked
                 } else {
-                    Failure::AlreadySwarm
+                    RequestError::AlreadySwarm
                 }),
             ),
-            Event::Join { answer, .. } => reply(&answer, Err(Failure::AlreadySwarm)),
-            Event::Command { answer, .. }
-            | Event::ChangeTrust { answer, .. }
-            | Event::ChangeLock { answer, .. } => reply(&answer, Err(Failure::Locked)),
-            Event::Tokens { answer } => reply(&answer, Err(Failure::Locked)),
-            Event::Volumes(query) => reply(&query.answer, Err(Failure::Locked)),
-            Event::LocalTasks { answer } => reply(&answer, Ok(self.hands.worker.tasks())),
-            Event::UnlockKey { answer } => reply(&answer, Err(Failure::Locked)),
-            Event::Acted { task, outcome } => {
-                let outcome = self.hands.acts.ended(task, outcome);
-                self.inputs.push_back(Input::Acted { task, outcome });
+            Event::Join { reply_tx: answer, .. } => reply(&answer, Err(RequestError::AlreadySwarm)),
+            Event::Command { reply_tx: answer, .. }
+            | Event::ChangeTrust { reply_tx: answer, .. }
+            | Event::ChangeLock { reply_tx: answer, .. } => {
+                reply(&answer, Err(RequestError::Locked))
             }
-            Event::Absent { image, task, work } => self.hands.acts.absent(image, task, work),
-            Event::Pulled { image, pulled } => {
-                self.inputs.extend(self.hands.acts.pulled(&image, &pulled));
+            Event::Tokens { reply_tx: answer } => reply(&answer, Err(RequestError::Locked)),
+            Event::Volumes(query) => reply(&query.answer, Err(RequestError::Locked)),
+            Event::LocalTasks { reply_tx: answer } => reply(&answer, Ok(self.hands.worker.tasks())),
+            Event::UnlockKey { reply_tx: answer } => reply(&answer, Err(RequestError::Locked)),
+            Event::ActionFinished { task, outcome } => {
+                let outcome = self.hands.actions.action_finished(task, outcome);
+                self.inputs.push_back(Input::ActionFinished { task, outcome });
             }
-            Event::Mounted { point } => self.inputs.extend(self.hands.acts.mounted(&point)),
-            Event::Probed { task, probed } => {
-                self.hands.acts.probed();
-                self.inputs.push_back(Input::Probed { task, probed });
+            Event::ImageMissing { image, task, work } => {
+                self.hands.actions.wait_for_image(image, task, work)
+            }
+            Event::PullFinished { image, pulled } => {
+                self.inputs.extend(self.hands.actions.pull_finished(&image, &pulled));
+            }
+            Event::Mounted { point } => self.inputs.extend(self.hands.actions.mounted(&point)),
+            Event::ProbeFinished { task, probed } => {
+                self.hands.actions.probe_finished();
+                self.inputs.push_back(Input::ProbeFinished { task, result: probed });
             }
             Event::Exited { task, exit } => self.inputs.push_back(Input::Exited { task, exit }),
             Event::RoutesApplied { generation, refused } => {
-                self.shared.note_refused(&refused);
+                self.shared.set_refused_ports(&refused);
                 self.inputs.push_back(Input::RoutesApplied { generation, refused });
             }
             // There are no connections. Log and exec requests are dropped, which closes their
@@ -189,12 +195,12 @@ impl Waiting {
             Event::Logs { .. }
             | Event::CheckImages { .. }
             | Event::Exec { .. }
-            | Event::Link(_)
+            | Event::Rpc(_)
             | Event::Gossip
             | Event::Persisted { .. }
-            | Event::PersistRefused { .. }
+            | Event::PersistFailed { .. }
             | Event::SnapshotSaved { .. }
-            | Event::SnapshotRefused { .. } => {}
+            | Event::SnapshotFailed { .. } => {}
         }
         None
     }
@@ -202,7 +208,7 @@ impl Waiting {
     /// Steps the worker until its input queue is empty.
     fn turn(&mut self) {
         let now = self.host.clock.now();
-        let Hands { worker, plane, acts } = &mut self.hands;
+        let TaskRunner { worker, proxy: plane, actions: acts } = &mut self.hands;
         if worker.deadline().is_some_and(|deadline| deadline <= now.mono) {
             self.inputs.push_back(Input::Tick);
         }
@@ -211,15 +217,15 @@ impl Waiting {
             worker.step(now, input, &mut out);
             for output in out.drain(..) {
                 match output {
-                    Output::Act { task, action, record } => acts.begin(task, action, record),
-                    Output::Unwanted { task } => self.inputs.extend(acts.unwanted(task)),
+                    Output::RunAction { task, action, record } => acts.submit(task, action, record),
+                    Output::CancelPrepare { task } => self.inputs.extend(acts.cancel_prepare(task)),
                     Output::Probe { task, probe } => acts.probe(task, probe),
                     Output::Lease { until } => acts.renew_lease(until),
                     Output::Seal(contents) => acts.seal(contents),
                     Output::Waiting { task, reason } => log::warn!("task {task}: {reason}"),
-                    Output::KeepFence { fence } => acts.keep_fence(fence),
-                    Output::Routes { generation, table, left_out } => {
-                        plane.set(generation, table, left_out);
+                    Output::PersistFence { fence } => acts.persist_fence(fence),
+                    Output::Routes { generation, table, first_error: left_out } => {
+                        plane.set_routes(generation, table, left_out);
                     }
                     // The status is reported at the start of the first session.
                     Output::Report(_) => {}

@@ -13,14 +13,14 @@ use std::sync::mpsc::SyncSender;
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::daemon::event_loop::EventLoop;
 use crate::daemon::event_loop::proposals::Waiter;
-use crate::daemon::handle::{Failure, TrustChange};
+use crate::daemon::handle::{RequestError, TrustChange};
 use crate::daemon::security::credentials;
 use crate::daemon::sessions::leader::STALE_AGAIN;
 use crate::host::os::entropy;
 use crate::logic::manager::io::{Command, Reply};
 use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::node::Role;
-use crate::model::validity::{CERTIFICATE_LIFE_MIN, clock_stepped};
+use crate::model::validity::{CERTIFICATE_LIFETIME_MIN, clock_stepped};
 use crate::model::wire::WireError;
 
 /// Gossip key rotation interval.
@@ -128,7 +128,7 @@ impl EventLoop {
                     || issuer.is_older(now.wall, KEY_EVERY)
             }
             [_, next, ..] => {
-                let known = self.gossip.knowing(next);
+                let known = self.gossip.nodes_with_key(next);
                 // A new leader has no sessions yet, which must not count as all nodes
                 // acknowledging.
                 let told = lead.in_session().next().is_some()
@@ -137,7 +137,7 @@ impl EventLoop {
             }
             [] => true,
         };
-        let own = self.node.links.certified();
+        let own = self.node.links.certificate_id();
         if issuer.is_stale(&own) && lead.rotation.own_again.is_none_or(|at| at <= now.mono) {
             lead.rotation.own_again = Some(now.mono + STALE_AGAIN);
             self.node.links.renew();
@@ -182,7 +182,7 @@ fn step_root(trust: &mut ClusterTrust, now: Wall) {
         trust.issue_from_next(now);
     } else {
         log::info!("all nodes have certificates from the new root CA; removing the old root");
-        trust.end_rotation();
+        trust.finish_rotation();
     }
 }
 
@@ -201,7 +201,7 @@ impl EventLoop {
     pub(in crate::daemon) fn change_trust(
         &mut self,
         change: TrustChange,
-        answer: SyncSender<Result<Reply, Failure>>,
+        answer: SyncSender<Result<Reply, RequestError>>,
     ) {
         match self.trust_with(change) {
             Ok(command) => self.ask(command, answer),
@@ -209,9 +209,9 @@ impl EventLoop {
         }
     }
 
-    fn trust_with(&self, change: TrustChange) -> Result<Command, Failure> {
-        let failed = |err: &dyn std::fmt::Display| Failure::Host(err.to_string());
-        let seat = self.node.seat.as_ref().ok_or(Failure::NotManager)?;
+    fn trust_with(&self, change: TrustChange) -> Result<Command, RequestError> {
+        let failed = |err: &dyn std::fmt::Display| RequestError::Host(err.to_string());
+        let seat = self.node.seat.as_ref().ok_or(RequestError::NotManager)?;
         let issuer = self.issuer.as_ref().ok_or_else(|| failed(&NOT_READY))?;
         let mut trust = issuer.trust.clone();
         match change {
@@ -224,17 +224,17 @@ impl EventLoop {
                     }
                 }
             }
-            TrustChange::Certificates { life, new_root } => {
+            TrustChange::Certificates { validity: life, new_root } => {
                 if let Some(life) = life {
                     check_life(life)?;
-                    trust.life = life;
+                    trust.cert_lifetime = life;
                 }
                 if new_root {
                     let root = credentials::new_authority(self.identity.cluster);
                     let root = root.map_err(|err| failed(&err))?;
                     let (der, key) = (root.root().der().to_vec(), root.key().pkcs8().to_vec());
-                    if !trust.begin_rotation(der, key, issuer.base(seat.manager.store())) {
-                        return Err(Failure::Invalid(
+                    if !trust.start_rotation(der, key, issuer.base(seat.manager.store())) {
+                        return Err(RequestError::Invalid(
                             "earlier CA rotations are in progress, and some nodes still use an old \
                              root: wait until they reconnect (skep node ls), or remove them from the \
                              swarm"
@@ -263,11 +263,11 @@ pub(in crate::daemon) const NOT_READY: &str =
 ///
 /// # Errors
 /// With Docker's text (swarmkit `manager/controlapi/cluster.go`).
-pub(in crate::daemon) fn check_life(life: Span) -> Result<(), Failure> {
-    if life >= CERTIFICATE_LIFE_MIN {
+pub(in crate::daemon) fn check_life(life: Span) -> Result<(), RequestError> {
+    if life >= CERTIFICATE_LIFETIME_MIN {
         return Ok(());
     }
-    Err(Failure::Invalid(
+    Err(RequestError::Invalid(
         "rpc error: code = InvalidArgument desc = minimum certificate expiry time must be 1h0m0s"
             .to_owned(),
     ))
@@ -285,7 +285,7 @@ mod tests {
             worker_secret: 1,
             manager_secret: 2,
             gossip_keys: vec![[9; 32]],
-            life: CERTIFICATE_LIFE_MIN,
+            cert_lifetime: CERTIFICATE_LIFETIME_MIN,
             next_key: None,
             renew_since: Wall(0),
             removed: Vec::new(),

@@ -3,8 +3,8 @@
 
 use std::net::SocketAddr;
 
-use crate::base::chain;
-use crate::daemon::handle::{Failure, Handle};
+use crate::base::error_chain;
+use crate::daemon::handle::{Handle, RequestError};
 use crate::daemon::security::credentials;
 use crate::daemon::storage::identity::Identity;
 use crate::host::address;
@@ -22,8 +22,8 @@ pub struct Whereabouts {
 
 impl Handle {
     /// Reads the addresses from this node's state files.
-    pub fn whereabouts(&self) -> Result<Whereabouts, Failure> {
-        let failed = |err: &dyn std::error::Error| Failure::Host(chain::text(err));
+    pub fn whereabouts(&self) -> Result<Whereabouts, RequestError> {
+        let failed = |err: &dyn std::error::Error| RequestError::Host(error_chain::format(err));
         let data = self.data();
         let managers = credentials::read_managers(data).map_err(|err| failed(&err))?;
         let identity = Identity::read(data.path()).map_err(|err| failed(&err))?;
@@ -31,7 +31,7 @@ impl Handle {
         let told = told.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
         let hosts = managers.iter().filter_map(|it| it.address.parse::<SocketAddr>().ok());
         // Without an advertise address, use the source address that managers see.
-        let seen = || address::towards(hosts.map(|it| it.ip())).map(|ip| ip.to_string());
+        let seen = || address::source_ip_for(hosts.map(|it| it.ip())).map(|ip| ip.to_string());
         let address = if told.is_empty() { seen().unwrap_or_default() } else { told };
         Ok(Whereabouts { address, managers })
     }

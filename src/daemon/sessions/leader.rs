@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Now, Span, Time};
 use crate::daemon::event_loop::EventLoop;
@@ -19,15 +19,15 @@ use crate::daemon::security::rotation::Rotation;
 use crate::daemon::sessions::addresses::{at, call_address, host_of, reached};
 use crate::daemon::sessions::clones::{self, Copies};
 use crate::host::peers::{Outbox, PORT};
+use crate::logic::failure_detector::{FailureDetector, PING_INTERVAL};
 use crate::logic::manager::io::{Assignments, Command, Input};
 use crate::logic::manager::wire;
-use crate::logic::membership::{Membership, PING};
 use crate::logic::mesh;
 use crate::logic::worker;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{Node, NodeDescription, NodeState, Role};
 use crate::model::peer::{
-    Certified, CloseReason, ManagerAddress, Message, Present, Refusal, SessionUpdate,
+    CertificateId, CloseReason, ManagerAddress, Message, Refusal, Registration, SessionUpdate,
 };
 
 /// Interval for contacting nodes without a session. Such a node may be back but not know the
@@ -46,7 +46,7 @@ pub(in crate::daemon) const STALE_AGAIN: Span = Span::from_millis(1_500);
 /// State that exists only on the leader.
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct Leading {
-    membership: Membership,
+    membership: FailureDetector,
     sessions: BTreeMap<NodeId, Session>,
     /// Each node's latest session number, even if that session has ended.
     numbers: BTreeMap<NodeId, u64>,
@@ -79,7 +79,7 @@ pub(in crate::daemon) struct Leading {
 struct Session {
     number: u64,
     role: Role,
-    certified: Certified,
+    certified: CertificateId,
     /// The connection's source address.
     from: IpAddr,
     /// `host:port` of the node.
@@ -99,14 +99,14 @@ impl Leading {
     }
 
     /// The certificate with which a node opened its session.
-    pub(in crate::daemon) fn certified(&self, node: NodeId) -> Option<Certified> {
+    pub(in crate::daemon) fn certified(&self, node: NodeId) -> Option<CertificateId> {
         self.sessions.get(&node).map(|session| session.certified)
     }
 
     /// The earliest timer deadline.
     pub(in crate::daemon) fn deadline(&self, now: Time) -> Option<Time> {
         let hear = (self.alone == Some(false)).then_some(self.hear_at);
-        let probe = self.membership.silent(now).next().map(|_| self.probe_at);
+        let probe = self.membership.nodes_to_probe(now).next().map(|_| self.probe_at);
         let rotation = self.rotation.deadline(now);
         let away = self.sessions.len() < self.watched.len();
         let knock = away.then_some(self.knock_at);
@@ -123,8 +123,8 @@ impl EventLoop {
         let index = self.node.seat.as_ref().map_or(0, |seat| seat.manager.store().index());
         self.lead = Some(Leading { task_log: TaskLog::new(index), ..Leading::default() });
         self.own.states.clear();
-        self.shared.note_refusal(None);
-        self.look_at_addresses();
+        self.shared.set_session_rejection(None);
+        self.refresh_address();
         self.watch_nodes(now.mono);
         let (node, description) = (self.node.id, self.node.acts.current_description());
         let feature_level = FEATURE_LEVEL;
@@ -155,22 +155,22 @@ impl EventLoop {
         let (id, links) = (self.node.id, &self.node.links);
         let Some(lead) = &mut self.lead else { return };
         if lead.alone != Some(alone) || (!alone && lead.hear_at <= now.mono) {
-            (lead.alone, lead.hear_at) = (Some(alone), now.mono + PING);
-            let heard = worker::io::Input::LeaderHeard { at: now.mono, alone };
+            (lead.alone, lead.hear_at) = (Some(alone), now.mono + PING_INTERVAL);
+            let heard = worker::io::Input::LeaderResponded { at: now.mono, single_manager: alone };
             self.to_worker.push_back(heard);
-            self.to_manager.push_back(Input::Heard { node: id });
+            self.to_manager.push_back(Input::WorkerResponded { node: id });
         }
-        if lead.membership.silent(now.mono).next().is_some() {
-            for (node, at) in self.gossip.heard() {
-                lead.membership.gossip_heard(at, node);
+        if lead.membership.nodes_to_probe(now.mono).next().is_some() {
+            for (node, at) in self.gossip.last_seen() {
+                lead.membership.record_gossip(at, node);
             }
         }
-        for (node, state) in lead.membership.judge(now.mono) {
-            let parting = lead.membership.parting(node);
+        for (node, state) in lead.membership.evaluate(now.mono) {
+            let parting = lead.membership.close_reason(node);
             lead.node_log.record(node, state, parting);
             self.to_manager.push_back(match parting {
-                CloseReason::GoesDown => Input::NodeShutDown { node },
-                CloseReason::Silent | CloseReason::Restarts => Input::Health { node, state },
+                CloseReason::Shutdown => Input::NodeShutDown { node },
+                CloseReason::Silent | CloseReason::Restart => Input::Health { node, state },
             });
         }
         if lead.knock_at <= now.mono && lead.sessions.len() < lead.watched.len() {
@@ -178,12 +178,12 @@ impl EventLoop {
             let Some(seat) = &self.node.seat else { return };
             let away = lead.watched.iter().filter(|node| !lead.sessions.contains_key(node));
             let away = away.filter_map(|node| seat.manager.store().node(*node));
-            links.knock(away.map(|node| call_address(node)).collect());
+            links.announce(away.map(|node| call_address(node)).collect());
         }
         if lead.probe_at <= now.mono {
-            let silent: Vec<NodeId> = lead.membership.silent(now.mono).collect();
+            let silent: Vec<NodeId> = lead.membership.nodes_to_probe(now.mono).collect();
             if !silent.is_empty() {
-                lead.probe_at = now.mono + PING;
+                lead.probe_at = now.mono + PING_INTERVAL;
             }
             let Some(seat) = &self.node.seat else { return };
             for node in silent {
@@ -223,7 +223,7 @@ impl EventLoop {
         let nodes = seat.manager.store().nodes().map(|node| node.id);
         let nodes: BTreeSet<NodeId> = nodes.filter(|id| *id != self.node.id).collect();
         for gone in lead.watched.difference(&nodes) {
-            lead.membership.forget(*gone);
+            lead.membership.untrack(*gone);
             lead.rotation.removed();
             lead.states.remove(gone);
             lead.stale_told.remove(gone);
@@ -232,20 +232,29 @@ impl EventLoop {
             lead.sessions.remove(gone);
             log::info!("node {gone} was removed from the swarm");
         }
-        let heard = self.gossip.heard();
+        let heard = self.gossip.last_seen();
         for new in nodes.difference(&lead.watched) {
             // A node unknown to gossip is assumed alive until it is probed.
-            lead.membership.watch(now, *new, heard.get(new).copied().unwrap_or(now));
+            lead.membership.track(now, *new, heard.get(new).copied().unwrap_or(now));
         }
         lead.watched = nodes;
     }
 
     /// Handles a new session from a node.
     pub(in crate::daemon) fn began(&mut self, now: Time, heard: RpcEvent) {
-        let RpcEvent::Began { node, number, role, certified, present, from, outbox } = heard else {
+        let RpcEvent::SessionRequested {
+            node,
+            number,
+            role,
+            certificate: certified,
+            registration: present,
+            from,
+            outbox,
+        } = heard
+        else {
             return;
         };
-        let Present { description, advertise, restarted } = *present;
+        let Registration { description, advertise, restarted } = *present;
         let managers = Message::SessionUpdate(SessionUpdate::Managers(self.own.managers.clone()));
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         if seat.manager.store().node(node).is_none() {
@@ -258,7 +267,7 @@ impl EventLoop {
         let (description, feature_level) = match wire::decode_description(&description) {
             Ok(said) => said,
             Err(err) => {
-                log::warn!("node {node}: {}", chain::text(&err));
+                log::warn!("node {node}: {}", error_chain::format(&err));
                 return refuse(&outbox, Refusal::Other(err.to_string()));
             }
         };
@@ -297,7 +306,7 @@ impl EventLoop {
             address_asked: false,
         };
         lead.sessions.insert(node, session);
-        lead.membership.begin(now, node);
+        lead.membership.session_opened(now, node);
         lead.node_log.record(node, NodeState::Ready, CloseReason::Silent);
         if restarted {
             self.to_manager.push_back(Input::NodeRestarted { node });
@@ -319,12 +328,14 @@ impl EventLoop {
         }
         let description = match wire::decode_description(bytes) {
             Ok((description, _level)) => description,
-            Err(err) => return log::warn!("the description of node {node}: {}", chain::text(&err)),
+            Err(err) => {
+                return log::warn!("the description of node {node}: {}", error_chain::format(&err));
+            }
         };
         if let Some(session) = self.lead.as_mut().and_then(|lead| lead.sessions.get_mut(&node)) {
             session.description = description.clone();
         }
-        self.to_manager.push_back(Input::Described { node, description });
+        self.to_manager.push_back(Input::DescriptionChanged { node, description });
     }
 
     /// Records activity in a session. Returns false if it is not the node's current session.
@@ -338,14 +349,14 @@ impl EventLoop {
         if lead.sessions.get(&node).is_none_or(|session| session.number != number) {
             return false;
         }
-        lead.membership.hear(now, node);
+        lead.membership.record_message(now, node);
         true
     }
 
     /// Records that a node's host responded to a probe.
     pub(in crate::daemon) fn host_heard(&mut self, now: Time, node: NodeId) {
         if let Some(lead) = &mut self.lead {
-            lead.membership.host_heard(now, node);
+            lead.membership.record_probe_response(now, node);
         }
     }
 
@@ -362,7 +373,7 @@ impl EventLoop {
         }
         // Apply the node's parting message even if its session was dropped before the message
         // arrived.
-        lead.membership.end(node, parting);
+        lead.membership.session_closed(node, parting);
         if lead.sessions.remove(&node).is_some() {
             log::debug!("the session of node {node} ended");
             self.to_manager.push_back(Input::WorkerLeft { node });
@@ -378,9 +389,9 @@ impl EventLoop {
         let Some(lead) = &mut self.lead else { return };
         let Some(session) = lead.sessions.get(&node) else { return };
         let said = match wire::encode_assignments(&assignments, session.outbox.level()) {
-            Ok(bytes) => session.outbox.push_long(bytes, Message::Assign),
+            Ok(bytes) => session.outbox.push_chunked(bytes, Message::Assign),
             Err(err) => {
-                log::error!("the assignments of node {node}: {}", chain::text(&err));
+                log::error!("the assignments of node {node}: {}", error_chain::format(&err));
                 false
             }
         };
@@ -400,7 +411,7 @@ impl EventLoop {
         let Some(session) = lead.sessions.get(&node) else { return };
         match wire::encode_mesh(&update, session.outbox.level()) {
             Ok(bytes) => {
-                if !session.outbox.push_long(bytes, Message::Mesh) {
+                if !session.outbox.push_chunked(bytes, Message::Mesh) {
                     let number = session.number;
                     self.session_ended(node, number, CloseReason::Silent);
                 }
@@ -408,7 +419,10 @@ impl EventLoop {
             // A new session would not make the update smaller, so the node keeps its current
             // records.
             Err(err) => {
-                log::error!("cannot encode the mesh update for node {node}: {}", chain::text(&err))
+                log::error!(
+                    "cannot encode the mesh update for node {node}: {}",
+                    error_chain::format(&err)
+                )
             }
         }
     }
@@ -419,7 +433,7 @@ impl EventLoop {
         let (Some(lead), Some(seat)) = (&mut self.lead, &self.node.seat) else { return };
         let Some(session) = lead.sessions.get_mut(&id) else { return };
         let Some(node) = seat.manager.store().node(id) else { return };
-        let member = seat.manager.raft().takes_part(id);
+        let member = seat.manager.raft().is_participant(id);
         let should = match node.spec.role {
             Role::Manager => Role::Manager,
             Role::Worker if member => session.role,

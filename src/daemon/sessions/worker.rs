@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc::SyncSender;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::daemon::event_loop::{EventLoop, publish, reply};
-use crate::daemon::handle::{Failure, SwarmState};
+use crate::daemon::handle::{RequestError, SwarmState};
 use crate::daemon::rpc::TrustError;
 use crate::host::peers::Outbox;
 use crate::host::pki::Root;
 use crate::logic::manager::io::Report;
 use crate::logic::manager::wire;
-use crate::logic::mesh::{Key, Update};
+use crate::logic::mesh::{RecordKey, Update};
 use crate::logic::worker::io::Input;
 use crate::model::node::{NodeDescription, NodeState, Role};
 use crate::model::peer::{MANAGERS_MAX, ManagerAddress, Message, Refusal, SessionUpdate};
@@ -93,7 +93,7 @@ impl EventLoop {
             self.own.session = Some((number, outbox));
             self.own.leader = Some(leader);
             self.own.early = if is_known { None } else { Some(Vec::new()) };
-            self.look_at_addresses();
+            self.refresh_address();
         }
     }
 
@@ -101,7 +101,7 @@ impl EventLoop {
         if !self.own.is(number) {
             return;
         }
-        self.shared.note_refusal(None);
+        self.shared.set_session_rejection(None);
         match wire::decode_assignments(bytes) {
             Ok(it) if self.own.early.is_some() && !self.node.worker.accepts(&it) => {
                 log::warn!("closing the session: the leader's epoch or term is outdated");
@@ -112,7 +112,10 @@ impl EventLoop {
                 self.own.early.take().into_iter().flatten().for_each(|early| self.believe(early));
             }
             Err(err) => {
-                log::error!("cannot decode the leader's assignments: {}", chain::text(&err));
+                log::error!(
+                    "cannot decode the leader's assignments: {}",
+                    error_chain::format(&err)
+                );
                 self.end_own_session();
             }
         }
@@ -134,7 +137,9 @@ impl EventLoop {
 
     fn believe(&mut self, early: Early) {
         match early {
-            Early::Leader(at) => self.to_worker.push_back(Input::LeaderHeard { at, alone: false }),
+            Early::Leader(at) => {
+                self.to_worker.push_back(Input::LeaderResponded { at, single_manager: false })
+            }
             Early::Mesh(bytes) => self.take_mesh(&bytes),
             Early::SessionUpdate(told) => self.take_told(told),
         }
@@ -153,7 +158,10 @@ impl EventLoop {
                 self.to_worker.push_back(Input::Mesh(update));
             }
             Err(err) => {
-                log::error!("cannot decode a mesh update from the leader: {}", chain::text(&err));
+                log::error!(
+                    "cannot decode a mesh update from the leader: {}",
+                    error_chain::format(&err)
+                );
                 self.end_own_session();
             }
         }
@@ -162,8 +170,9 @@ impl EventLoop {
     /// A node's mesh record is deleted only when the node is removed. Marks such nodes as removed,
     /// so that the proxy closes their streams.
     fn note_removed(&self, update: &Update) {
-        let node = |key: &Key| if let Key::Node(node) = key { Some(*node) } else { None };
-        let mut removed = update.gone.iter().filter_map(node).peekable();
+        let node =
+            |key: &RecordKey| if let RecordKey::Node(node) = key { Some(*node) } else { None };
+        let mut removed = update.removed.iter().filter_map(node).peekable();
         if removed.peek().is_some() {
             let endpoint = self.node.links.endpoint();
             removed.for_each(|node| endpoint.trust().add_removed(node));
@@ -187,7 +196,9 @@ impl EventLoop {
     /// Handles a rejected session. A removed node stops its tasks, because they now run elsewhere
     /// and must not run twice. Their data and logs remain until the user runs `leave`.
     pub(in crate::daemon) fn refused_by_leader(&mut self, refusal: &Refusal) {
-        if self.shared.note_refusal(Some(refusal.to_string())) && *refusal == Refusal::Removed {
+        if self.shared.set_session_rejection(Some(refusal.to_string()))
+            && *refusal == Refusal::Removed
+        {
             log::error!("{refusal}; its tasks are stopped");
             self.to_worker.push_back(Input::Removed);
         }
@@ -210,9 +221,9 @@ impl EventLoop {
     pub(in crate::daemon) fn report(&mut self, report: &Report) {
         let Some((_, outbox)) = &self.own.session else { return };
         let said = match wire::encode_report(report, outbox.level()) {
-            Ok(bytes) => outbox.push_long(bytes, Message::Report),
+            Ok(bytes) => outbox.push_chunked(bytes, Message::Report),
             Err(err) => {
-                log::error!("cannot encode a report: {}", chain::text(&err));
+                log::error!("cannot encode a report: {}", error_chain::format(&err));
                 false
             }
         };
@@ -238,15 +249,15 @@ impl EventLoop {
             SessionUpdate::Roots(roots) => {
                 let roots: Result<Vec<Root>, _> = roots.into_iter().map(Root::parse).collect();
                 let set = roots.map_err(TrustError::from);
-                if let Err(err) = set.and_then(|roots| self.node.links.trust_roots(roots)) {
-                    let err = chain::text(&err);
+                if let Err(err) = set.and_then(|roots| self.node.links.set_roots(roots)) {
+                    let err = error_chain::format(&err);
                     log::warn!("cannot use the root certificates from the leader: {err}");
                 }
                 self.identify_proxy();
             }
             // A manager takes the keys from its store.
             SessionUpdate::GossipKeys(_) if self.node.seat.is_some() => {}
-            SessionUpdate::GossipKeys(keys) => self.take_gossip_keys(keys),
+            SessionUpdate::GossipKeys(keys) => self.install_gossip_keys(keys),
             SessionUpdate::Renew => self.node.links.renew(),
             SessionUpdate::States(states) => self.own.states.extend(states),
         }
@@ -266,10 +277,10 @@ impl EventLoop {
         }
         let alone = managers.iter().all(|it| it.node == self.node.id);
         if !(alone && self.own.managers.is_empty()) {
-            self.host.files.managers(managers.clone());
+            self.host.state_writer.queue_managers(managers.clone());
         }
         self.own.managers = managers;
-        self.tell_gossip_of_nodes();
+        self.update_gossip_peers();
         self.gossip_changed();
         self.node.links.set_managers(&self.own.managers, self.node.seat.is_some());
     }
@@ -303,10 +314,10 @@ impl EventLoop {
     /// Promotes this node to manager. It starts with an empty log and receives the state from the
     /// leader.
     fn take_seat(&mut self) {
-        match self.host.new_seat(&self.identity, &self.shared, &self.lock.vault) {
+        match self.host.new_manager(&self.identity, &self.shared, &self.lock.vault) {
             Ok(seat) => self.node.seat = Some(seat),
             Err(err) => {
-                self.broken = Some(chain::text(&err));
+                self.broken = Some(error_chain::format(&err));
                 return;
             }
         }
@@ -323,10 +334,10 @@ impl EventLoop {
         }
         self.writes.clear();
         self.to_manager.clear();
-        seat.log.finish();
-        if let Err(err) = self.host.empty_log() {
+        seat.log.stop();
+        if let Err(err) = self.host.clear_raft_log() {
             // Not fatal: the log is also cleared before the next promotion.
-            log::warn!("{}", chain::text(&err));
+            log::warn!("{}", error_chain::format(&err));
         }
         self.give_up_lock();
         log::info!("this node is a worker now");
@@ -346,13 +357,13 @@ impl EventLoop {
     }
 
     /// Handles host shutdown: notifies the leader first, then stops the containers.
-    pub(in crate::daemon) fn go_down(&mut self, answer: SyncSender<Result<(), Failure>>) {
+    pub(in crate::daemon) fn go_down(&mut self, answer: SyncSender<Result<(), RequestError>>) {
         if self.stopping.is_some() {
-            return reply(&answer, Err(Failure::Stopping));
+            return reply(&answer, Err(RequestError::Stopping));
         }
         log::info!("the host is shutting down; notifying the swarm");
         self.goes_down = true;
-        self.node.acts.leaving(answer);
+        self.node.acts.set_leave_reply(answer);
         self.say_goodbye(GOODBYE_DOWN_MAX);
     }
 
@@ -384,8 +395,9 @@ impl EventLoop {
             // shutting down waits briefly to replace a session that it just lost.
             return !led && self.next_session_by().is_none();
         };
-        self.node.links.part();
-        let word = if self.goes_down || self.leaves { Message::GoingDown } else { Message::Ending };
+        self.node.links.stop_reconnecting();
+        let word =
+            if self.goes_down || self.leaves { Message::ShuttingDown } else { Message::Restarting };
         if outbox.push(&word) {
             self.own.ending = Some(number);
         }

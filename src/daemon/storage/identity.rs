@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{ClusterId, NodeId};
 use crate::daemon::handle::InitRequest;
 use crate::host::address;
-use crate::host::disk::ledger;
+use crate::host::disk::state_file;
 use crate::model::wire::{self, Kind};
 
-/// Format version of [`Identity`]. Version 1 lacked `foreign`.
+/// Format version of [`Identity`]. Version 1 lacked `external_address`.
 const IDENTITY_VERSION: u16 = 2;
 
 /// A node's identity, stored in `node/identity`.
@@ -27,12 +27,12 @@ pub(in crate::daemon) struct Identity {
     pub(in crate::daemon) leaving: bool,
     /// The advertise address did not belong to this host when it was configured. A router forwards
     /// it, so it stays valid when the host's own address changes.
-    pub(in crate::daemon) foreign: bool,
+    pub(in crate::daemon) external_address: bool,
 }
 
 /// Version 1 of [`Identity`].
 #[derive(Deserialize)]
-struct First {
+struct IdentityV1 {
     node: NodeId,
     cluster: ClusterId,
     advertise: String,
@@ -46,28 +46,33 @@ impl Identity {
     }
 
     /// Reads the identity. Returns `None` if the node is not in a swarm.
-    pub(in crate::daemon) fn read(data_root: &Path) -> Result<Option<Self>, ledger::LedgerError> {
+    pub(in crate::daemon) fn read(
+        data_root: &Path,
+    ) -> Result<Option<Self>, state_file::StateFileError> {
         let path = Self::path(data_root);
-        let Some((1, payload)) = ledger::load(&path, Kind::NODE)? else {
-            return ledger::read(&path, Kind::NODE, IDENTITY_VERSION);
+        let Some((1, payload)) = state_file::load(&path, Kind::NODE)? else {
+            return state_file::read(&path, Kind::NODE, IDENTITY_VERSION);
         };
         let frame = wire::Frame { kind: Kind::NODE, version: 1, payload: &payload };
-        let first = frame.decode(Kind::NODE, 1);
-        let First { node, cluster, advertise, listen, leaving } =
-            first.map_err(|source| ledger::LedgerError::Decode { path, source })?;
-        Ok(Some(Self { node, cluster, advertise, listen, leaving, foreign: false }))
+        let v1 = frame.decode(Kind::NODE, 1);
+        let IdentityV1 { node, cluster, advertise, listen, leaving } =
+            v1.map_err(|source| state_file::StateFileError::Decode { path, source })?;
+        Ok(Some(Self { node, cluster, advertise, listen, leaving, external_address: false }))
     }
 
     /// Persists the identity.
-    pub(in crate::daemon) fn write(&self, data_root: &Path) -> Result<(), ledger::LedgerError> {
-        ledger::write(&Self::path(data_root), Kind::NODE, IDENTITY_VERSION, self)
+    pub(in crate::daemon) fn write(
+        &self,
+        data_root: &Path,
+    ) -> Result<(), state_file::StateFileError> {
+        state_file::write(&Self::path(data_root), Kind::NODE, IDENTITY_VERSION, self)
     }
 }
 
 /// Whether `advertise` is an IP address that does not belong to this host.
-pub(in crate::daemon) fn is_foreign(advertise: &str) -> bool {
+pub(in crate::daemon) fn is_external_address(advertise: &str) -> bool {
     let ip = advertise.parse::<SocketAddr>().map(|address| address.ip());
-    ip.is_ok_and(|ip| !address::is_own(ip))
+    ip.is_ok_and(|ip| !address::is_local(ip))
 }
 
 /// Validates the advertise and listen addresses of an `init` and fills in defaults.
@@ -109,15 +114,15 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("skep-identity-{}", std::process::id()));
         std::fs::create_dir_all(dir.join("node")).unwrap();
         let (node, cluster) = (NodeId::new(1), ClusterId::new(2));
-        let first = (node, cluster, "10.0.0.1:2377", "0.0.0.0:2377", true);
-        ledger::write(&Identity::path(&dir), Kind::NODE, 1, &first).unwrap();
+        let v1 = (node, cluster, "10.0.0.1:2377", "0.0.0.0:2377", true);
+        state_file::write(&Identity::path(&dir), Kind::NODE, 1, &v1).unwrap();
         let read = Identity::read(&dir).unwrap().unwrap();
-        assert_eq!((read.node, read.leaving, read.foreign), (node, true, false));
-        let next = Identity { foreign: true, leaving: false, ..read };
+        assert_eq!((read.node, read.leaving, read.external_address), (node, true, false));
+        let next = Identity { external_address: true, leaving: false, ..read };
         next.write(&dir).unwrap();
         assert_eq!(Identity::read(&dir).unwrap(), Some(next));
         std::fs::remove_dir_all(&dir).unwrap();
-        assert!(is_foreign("192.0.2.1:2377"));
-        assert!(!is_foreign("127.0.0.1:2377") && !is_foreign(":2377"));
+        assert!(is_external_address("192.0.2.1:2377"));
+        assert!(!is_external_address("127.0.0.1:2377") && !is_external_address(":2377"));
     }
 }

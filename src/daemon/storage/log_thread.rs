@@ -14,7 +14,7 @@ use std::thread::{Builder, JoinHandle};
 
 use async_channel::Sender as Events;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::daemon::handle::Event;
 use crate::host::disk::wal::{APPEND_BYTES_MAX, Wal, WalError};
 use crate::host::install::stored_level;
@@ -24,7 +24,7 @@ use crate::model::wire::LogRecord;
 
 /// A request to the log thread.
 #[derive(Debug)]
-pub(in crate::daemon) enum Write {
+pub(in crate::daemon) enum LogRequest {
     /// Persist these writes in order.
     Batch(Vec<Persist>),
     /// Save this snapshot and compact the log up to it.
@@ -47,7 +47,7 @@ pub(in crate::daemon) struct Persist {
 /// The event loop's handle to the log thread. Dropping it lets the thread drain its queue and exit.
 #[derive(Debug)]
 pub(in crate::daemon) struct LogThread {
-    writes: Option<Sender<Write>>,
+    writes: Option<Sender<LogRequest>>,
     feature_level: u32,
     thread: Option<JoinHandle<()>>,
 }
@@ -67,7 +67,7 @@ impl LogThread {
     }
 
     /// Queues a request. The result arrives as an [`Event`].
-    pub(in crate::daemon) fn write(&self, write: Write) {
+    pub(in crate::daemon) fn write(&self, write: LogRequest) {
         if let Some(writes) = &self.writes
             && writes.send(write).is_err()
         {
@@ -78,12 +78,12 @@ impl LogThread {
     /// Sets the cluster's feature level for subsequent writes.
     pub(in crate::daemon) fn set_feature_level(&mut self, level: u32) {
         if std::mem::replace(&mut self.feature_level, level) != level {
-            self.write(Write::FeatureLevel(level));
+            self.write(LogRequest::FeatureLevel(level));
         }
     }
 
     /// Waits until everything queued is written.
-    pub(in crate::daemon) fn finish(mut self) {
+    pub(in crate::daemon) fn stop(mut self) {
         self.writes = None;
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
@@ -93,15 +93,15 @@ impl LogThread {
     }
 }
 
-fn run(wal: Wal, dir: &Path, queue: &Receiver<Write>, events: &Events<Event>) {
-    let mut writer = Writer { wal, refused: false };
+fn run(wal: Wal, dir: &Path, queue: &Receiver<LogRequest>, events: &Events<Event>) {
+    let mut writer = Writer { wal, failed: false };
     let mut next = queue.recv().ok();
     while let Some(write) = next.take() {
-        let told = match write {
-            Write::Batch(mut batch) => {
+        let results = match write {
+            LogRequest::Batch(mut batch) => {
                 loop {
                     match queue.try_recv() {
-                        Ok(Write::Batch(more)) => batch.extend(more),
+                        Ok(LogRequest::Batch(more)) => batch.extend(more),
                         Ok(other) => {
                             next = Some(other);
                             break;
@@ -111,20 +111,20 @@ fn run(wal: Wal, dir: &Path, queue: &Receiver<Write>, events: &Events<Event>) {
                 }
                 writer.persist(batch)
             }
-            Write::Snapshot(snapshot) => vec![writer.save(&snapshot)],
-            Write::FeatureLevel(level) => {
+            LogRequest::Snapshot(snapshot) => vec![writer.save(&snapshot)],
+            LogRequest::FeatureLevel(level) => {
                 writer.wal.set_feature_level(level);
                 if let Err(err) = stored_level::record(dir, level) {
-                    log::warn!("cannot record the feature level: {}", chain::text(&err));
+                    log::warn!("cannot record the feature level: {}", error_chain::format(&err));
                 }
                 Vec::new()
             }
-            Write::Resume => {
-                writer.refused = false;
+            LogRequest::Resume => {
+                writer.failed = false;
                 Vec::new()
             }
         };
-        for event in told {
+        for event in results {
             if events.send_blocking(event).is_err() {
                 return;
             }
@@ -138,7 +138,7 @@ fn run(wal: Wal, dir: &Path, queue: &Receiver<Write>, events: &Events<Event>) {
 struct Writer {
     wal: Wal,
     /// A batch failed and the manager has not acknowledged that yet.
-    refused: bool,
+    failed: bool,
 }
 
 /// Writes that are persisted atomically.
@@ -153,14 +153,14 @@ struct Group {
 
 impl Writer {
     fn persist(&mut self, batch: Vec<Persist>) -> Vec<Event> {
-        if self.refused {
+        if self.failed {
             return Vec::new();
         }
-        let mut told = Vec::new();
+        let mut events = Vec::new();
         let mut group: Option<Group> = None;
         for Persist { ticket, write, urgent } in batch {
             match write {
-                raft::Write::Log { hard_state, entries, healed } => {
+                raft::Write::Log { hard_state, entries, clears_truncation: healed } => {
                     let mut records: Vec<LogRecord> =
                         hard_state.map(LogRecord::HardState).into_iter().collect();
                     for entry in &entries {
@@ -169,20 +169,20 @@ impl Writer {
                             // Not expected: the entry was validated when it was proposed or
                             // received.
                             Err(error) => {
-                                self.refused = true;
+                                self.failed = true;
                                 let reason = error.to_string();
-                                told.push(Event::PersistRefused { ticket, reason });
-                                return told;
+                                events.push(Event::PersistFailed { ticket, reason });
+                                return events;
                             }
                         }
                     }
-                    records.extend(healed.then_some(LogRecord::CutHealed));
+                    records.extend(healed.then_some(LogRecord::TruncationRepaired));
                     let bytes = records.iter().map(LogRecord::size).sum::<usize>();
                     let full = |group: &mut Group| group.bytes + bytes > APPEND_BYTES_MAX;
                     if let Some(ready) = group.take_if(full)
-                        && !self.append(ready, &mut told)
+                        && !self.append(ready, &mut events)
                     {
-                        return told;
+                        return events;
                     }
                     let group = group.get_or_insert_with(|| Group {
                         first: ticket,
@@ -196,51 +196,51 @@ impl Writer {
                 }
                 raft::Write::Snapshot { snapshot, hard_state } => {
                     if let Some(ready) = group.take()
-                        && !self.append(ready, &mut told)
+                        && !self.append(ready, &mut events)
                     {
-                        return told;
+                        return events;
                     }
                     let written = self
                         .wal
                         .append(&[LogRecord::HardState(hard_state)])
                         .and_then(|()| self.install(&snapshot));
-                    if !self.tell(ticket, ticket, written, &mut told) {
-                        return told;
+                    if !self.report_result(ticket, ticket, written, &mut events) {
+                        return events;
                     }
                 }
             }
         }
         if let Some(ready) = group {
-            self.append(ready, &mut told);
+            self.append(ready, &mut events);
         }
-        told
+        events
     }
 
     /// Writes a group. Returns false if the write failed.
-    fn append(&mut self, group: Group, told: &mut Vec<Event>) -> bool {
+    fn append(&mut self, group: Group, events: &mut Vec<Event>) -> bool {
         let Group { first, last, records, urgent, .. } = group;
         let wal = &mut self.wal;
         let written = if urgent { wal.append_urgent(&records) } else { wal.append(&records) };
-        self.tell(first, last, written, told)
+        self.report_result(first, last, written, events)
     }
 
-    fn tell(
+    fn report_result(
         &mut self,
         first: Ticket,
         last: Ticket,
         written: Result<(), WalError>,
-        told: &mut Vec<Event>,
+        events: &mut Vec<Event>,
     ) -> bool {
         match written {
             Ok(()) => {
-                told.push(Event::Persisted { ticket: last });
+                events.push(Event::Persisted { ticket: last });
                 true
             }
             Err(err) => {
-                let reason = chain::text(&err);
+                let reason = error_chain::format(&err);
                 log::error!("cannot write the Raft log: {reason}");
-                self.refused = true;
-                told.push(Event::PersistRefused { ticket: first, reason });
+                self.failed = true;
+                events.push(Event::PersistFailed { ticket: first, reason });
                 false
             }
         }
@@ -261,8 +261,8 @@ impl Writer {
         match self.install(snapshot) {
             Ok(()) => Event::SnapshotSaved { index },
             Err(err) => {
-                log::error!("cannot save a snapshot: {}", chain::text(&err));
-                Event::SnapshotRefused { index }
+                log::error!("cannot save a snapshot: {}", error_chain::format(&err));
+                Event::SnapshotFailed { index }
             }
         }
     }

@@ -6,13 +6,13 @@
 
 use std::path::PathBuf;
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::base::time::{Span, Time};
 use crate::daemon::event_loop::EventLoop;
 use crate::daemon::lifecycle::node::Host;
 use crate::host::dataplane::SOCKET_NAME;
-use crate::host::disk::ledger;
-use crate::logic::mesh::{Facts, Update};
+use crate::host::disk::state_file;
+use crate::logic::mesh::{MeshRecords, Update};
 use crate::model::wire::Kind;
 
 const FILE: &str = "services";
@@ -20,51 +20,59 @@ const FILE: &str = "services";
 const VERSION: u16 = 1;
 
 /// Delay before writing, which batches changes.
-const KEEP_AFTER: Span = Span::from_secs(1);
+const WRITE_DELAY: Span = Span::from_secs(1);
 
 impl EventLoop {
     /// Schedules a write because the routes changed.
-    pub(in crate::daemon) fn keep_known_soon(&mut self) {
-        self.keep_known_at.get_or_insert(self.clock.now().mono + KEEP_AFTER);
+    pub(in crate::daemon) fn schedule_mesh_cache_write(&mut self) {
+        self.keep_known_at.get_or_insert(self.clock.now().mono + WRITE_DELAY);
     }
 
     /// Writes the cache when due. It cannot wait for shutdown, because the daemon may be killed.
-    pub(in crate::daemon) fn keep_known(&mut self, now: Time) {
+    pub(in crate::daemon) fn poll_mesh_cache(&mut self, now: Time) {
         if self.keep_known_at.is_some_and(|at| at <= now) {
             self.keep_known_at = None;
-            self.host.keep_known(self.node.worker.facts());
+            self.host.write_mesh_cache(self.node.worker.mesh_records());
         }
     }
 }
 
 impl Host {
-    fn known(&self) -> PathBuf {
-        self.plane.exec_root.join(FILE)
+    fn mesh_cache_path(&self) -> PathBuf {
+        self.proxy_config.exec_root.join(FILE)
     }
 
     /// Writes the cache.
-    pub(in crate::daemon) fn keep_known(&self, facts: &Facts) {
-        if let Err(err) = ledger::write_lazily(&self.known(), Kind::MESH, VERSION, &facts.whole()) {
-            log::warn!("cannot cache the mesh records for the next start: {}", chain::text(&err));
+    pub(in crate::daemon) fn write_mesh_cache(&self, records: &MeshRecords) {
+        if let Err(err) = state_file::write_unsynced(
+            &self.mesh_cache_path(),
+            Kind::MESH,
+            VERSION,
+            &records.full_update(),
+        ) {
+            log::warn!(
+                "cannot cache the mesh records for the next start: {}",
+                error_chain::format(&err)
+            );
         }
     }
 
     /// Reads and deletes the cache. Returns `None` if no proxy from an earlier run can exist.
-    pub(in crate::daemon) fn known_earlier(&self) -> Option<Facts> {
-        let mut facts = Facts::default();
-        match ledger::read::<Update>(&self.known(), Kind::MESH, VERSION) {
-            Ok(update) => facts.take(update.unwrap_or_default()),
-            Err(err) => log::warn!("{}", chain::text(&err)),
+    pub(in crate::daemon) fn take_mesh_cache(&self) -> Option<MeshRecords> {
+        let mut records = MeshRecords::default();
+        match state_file::read::<Update>(&self.mesh_cache_path(), Kind::MESH, VERSION) {
+            Ok(update) => records.apply(update.unwrap_or_default()),
+            Err(err) => log::warn!("{}", error_chain::format(&err)),
         }
         // Stale data is worse than none, so a cache must only ever come from the previous run.
-        self.forget_known();
-        self.plane.exec_root.join(SOCKET_NAME).exists().then_some(facts)
+        self.remove_mesh_cache();
+        self.proxy_config.exec_root.join(SOCKET_NAME).exists().then_some(records)
     }
 
     /// Deletes the cache.
-    pub(in crate::daemon) fn forget_known(&self) {
-        if let Err(err) = ledger::remove(&self.known()) {
-            log::warn!("{}", chain::text(&err));
+    pub(in crate::daemon) fn remove_mesh_cache(&self) {
+        if let Err(err) = state_file::remove(&self.mesh_cache_path()) {
+            log::warn!("{}", error_chain::format(&err));
         }
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::TaskId;
 use crate::host::disk::layout::DataRoot;
-use crate::host::disk::ledger::{self, LedgerError};
+use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::images::InUse;
 use crate::logic::manager::io::Fence;
 use crate::model::digest::Digest;
@@ -30,13 +30,13 @@ pub(in crate::daemon) struct TaskRecord {
     pub(in crate::daemon) networks: Vec<Network>,
     /// For a replacement task that this worker created itself, its sequence number until a manager
     /// adopts it.
-    pub(in crate::daemon) own: Option<u32>,
+    pub(in crate::daemon) local_sequence: Option<u32>,
     /// Fence of the assignment.
     pub(in crate::daemon) fence: Fence,
     /// Id of the container's image, which protects it from pruning.
     pub(in crate::daemon) image: Digest,
     /// The boot in which the container was created.
-    pub(in crate::daemon) boot: String,
+    pub(in crate::daemon) boot_id: String,
 }
 
 /// Version 2 of [`TaskRecord`].
@@ -44,21 +44,21 @@ pub(in crate::daemon) struct TaskRecord {
 struct TaskRecordV2 {
     task: v2::Task,
     networks: Vec<v2::Network>,
-    own: Option<u32>,
+    local_sequence: Option<u32>,
     fence: Fence,
     image: Digest,
-    boot: String,
+    boot_id: String,
 }
 
 impl From<TaskRecordV2> for TaskRecord {
     fn from(old: TaskRecordV2) -> Self {
         Self {
             task: old.task.into(),
-            networks: v2::all(old.networks),
-            own: old.own,
+            networks: v2::convert_all(old.networks),
+            local_sequence: old.local_sequence,
             fence: old.fence,
             image: old.image,
-            boot: old.boot,
+            boot_id: old.boot_id,
         }
     }
 }
@@ -69,16 +69,23 @@ struct TaskRecordV1 {
     task: v1::Task,
     fence: Fence,
     image: Digest,
-    boot: String,
+    boot_id: String,
 }
 
 impl From<TaskRecordV1> for TaskRecord {
     fn from(old: TaskRecordV1) -> Self {
         // Only single-node swarms wrote this version, so the networks arrive immediately from the
         // local manager.
-        let (networks, own) = (Vec::new(), None);
+        let (networks, local_sequence) = (Vec::new(), None);
         let task = old.task.into();
-        Self { task, networks, own, fence: old.fence, image: old.image, boot: old.boot }
+        Self {
+            task,
+            networks,
+            local_sequence,
+            fence: old.fence,
+            image: old.image,
+            boot_id: old.boot_id,
+        }
     }
 }
 
@@ -91,21 +98,23 @@ impl TaskRecord {
     pub(in crate::daemon) fn read(
         data: &DataRoot,
         task: TaskId,
-    ) -> Result<Option<Self>, LedgerError> {
+    ) -> Result<Option<Self>, StateFileError> {
         let path = Self::path(data, task);
-        let Some((version, payload)) = ledger::load(&path, Kind::TASK)? else { return Ok(None) };
+        let Some((version, payload)) = state_file::load(&path, Kind::TASK)? else {
+            return Ok(None);
+        };
         let frame = Frame { kind: Kind::TASK, version, payload: &payload };
         let record = match version {
             1 => frame.decode::<TaskRecordV1>(Kind::TASK, 1).map(Into::into),
             2 => frame.decode::<TaskRecordV2>(Kind::TASK, 2).map(Into::into),
             _ => frame.decode(Kind::TASK, RECORD_VERSION),
         };
-        record.map(Some).map_err(|source| LedgerError::Decode { path, source })
+        record.map(Some).map_err(|source| StateFileError::Decode { path, source })
     }
 
     /// Persists the record. The task's directory must exist.
-    pub(in crate::daemon) fn write(&self, data: &DataRoot) -> Result<(), LedgerError> {
-        ledger::write(&Self::path(data, self.task.id), Kind::TASK, RECORD_VERSION, self)
+    pub(in crate::daemon) fn write(&self, data: &DataRoot) -> Result<(), StateFileError> {
+        state_file::write(&Self::path(data, self.task.id), Kind::TASK, RECORD_VERSION, self)
     }
 }
 
@@ -117,23 +126,23 @@ fn fence_path(data: &DataRoot) -> PathBuf {
 }
 
 /// Reads the persisted fence, or the lowest one if there is none.
-pub(in crate::daemon) fn read_fence(data: &DataRoot) -> Result<Fence, LedgerError> {
-    let kept = ledger::read(&fence_path(data), Kind::WORKER, FENCE_VERSION)?;
-    Ok(kept.unwrap_or_default())
+pub(in crate::daemon) fn read_fence(data: &DataRoot) -> Result<Fence, StateFileError> {
+    let stored = state_file::read(&fence_path(data), Kind::WORKER, FENCE_VERSION)?;
+    Ok(stored.unwrap_or_default())
 }
 
 /// Persists the fence.
-pub(in crate::daemon) fn write_fence(data: &DataRoot, fence: Fence) -> Result<(), LedgerError> {
-    ledger::write(&fence_path(data), Kind::WORKER, FENCE_VERSION, &fence)
+pub(in crate::daemon) fn write_fence(data: &DataRoot, fence: Fence) -> Result<(), StateFileError> {
+    state_file::write(&fence_path(data), Kind::WORKER, FENCE_VERSION, &fence)
 }
 
 /// Removes the fence, since another cluster's epochs and terms start over.
-pub(in crate::daemon) fn remove_fence(data: &DataRoot) -> Result<(), LedgerError> {
-    ledger::remove(&fence_path(data))
+pub(in crate::daemon) fn remove_fence(data: &DataRoot) -> Result<(), StateFileError> {
+    state_file::remove(&fence_path(data))
 }
 
 /// Lists the tasks that have a directory, sorted. Ignores other entries.
-pub(in crate::daemon) fn folders(data: &DataRoot) -> std::io::Result<Vec<TaskId>> {
+pub(in crate::daemon) fn task_ids(data: &DataRoot) -> std::io::Result<Vec<TaskId>> {
     let entries = match std::fs::read_dir(data.tasks()) {
         Ok(entries) => entries,
         Err(err) if err.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -152,7 +161,7 @@ pub(in crate::daemon) fn folders(data: &DataRoot) -> std::io::Result<Vec<TaskId>
 /// Returns the images used by tasks, each with the id of one of those tasks. Fails if a record is
 /// unreadable; its image is then unknown, so the caller must not remove any.
 pub(in crate::daemon) fn images_in_use(data: &DataRoot) -> Result<InUse, RecordsError> {
-    let tasks = folders(data).map_err(RecordsError::List)?;
+    let tasks = task_ids(data).map_err(RecordsError::List)?;
     let mut used = InUse::new();
     for task in tasks {
         match TaskRecord::read(data, task) {
@@ -168,7 +177,7 @@ pub(in crate::daemon) fn images_in_use(data: &DataRoot) -> Result<InUse, Records
 
 /// Reads this node's tasks from their records.
 pub(in crate::daemon) fn tasks(data: &DataRoot) -> Result<Vec<Arc<Task>>, RecordsError> {
-    let tasks = folders(data).map_err(RecordsError::List)?.into_iter();
+    let tasks = task_ids(data).map_err(RecordsError::List)?.into_iter();
     let read = |task| match TaskRecord::read(data, task) {
         Ok(record) => Ok(record.map(|record| Arc::new(record.task))),
         Err(source) => Err(RecordsError::Read { task, source }),
@@ -185,7 +194,7 @@ pub(in crate::daemon) enum RecordsError {
     Read {
         task: TaskId,
         #[source]
-        source: LedgerError,
+        source: StateFileError,
     },
 }
 
@@ -196,10 +205,10 @@ mod tests {
     use super::*;
     use crate::model::sample;
 
-    fn record(task: Task, networks: Vec<Network>, own: Option<u32>) -> TaskRecord {
+    fn record(task: Task, networks: Vec<Network>, local_sequence: Option<u32>) -> TaskRecord {
         let fence = Fence { epoch: 1, term: 2, index: 300 };
-        let (image, boot) = (Digest([7; 32]), "boot".to_owned());
-        TaskRecord { task, networks, own, fence, image, boot }
+        let (image, boot_id) = (Digest([7; 32]), "boot".to_owned());
+        TaskRecord { task, networks, local_sequence, fence, image, boot_id }
     }
 
     fn bytes_of(file: &ExpectFile) -> Vec<u8> {
@@ -212,8 +221,8 @@ mod tests {
     /// instead.
     #[test]
     fn task_record_encoding_is_stable() {
-        let folder = std::env::temp_dir().join(format!("skep-records-{}", std::process::id()));
-        let data = DataRoot::prepare(&folder).unwrap();
+        let dir = std::env::temp_dir().join(format!("skep-records-{}", std::process::id()));
+        let data = DataRoot::prepare(&dir).unwrap();
         let written = record(sample::task(), vec![sample::network()], Some(3));
         let id = written.task.id;
         let path = TaskRecord::path(&data, id);
@@ -234,13 +243,13 @@ mod tests {
             std::fs::write(&path, bytes_of(&file)).unwrap();
             assert_eq!(TaskRecord::read(&data, id).unwrap(), Some(expected));
         }
-        std::fs::remove_dir_all(&folder).unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
     fn fence_encoding_is_stable() {
-        let folder = std::env::temp_dir().join(format!("skep-fence-{}", std::process::id()));
-        let data = DataRoot::prepare(&folder).unwrap();
+        let dir = std::env::temp_dir().join(format!("skep-fence-{}", std::process::id()));
+        let data = DataRoot::prepare(&dir).unwrap();
         assert_eq!(read_fence(&data).unwrap(), Fence::default());
         let fence = Fence { epoch: 1, term: 2, index: 300 };
         write_fence(&data, fence).unwrap();
@@ -251,6 +260,6 @@ mod tests {
         remove_fence(&data).unwrap();
         remove_fence(&data).unwrap();
         assert_eq!(read_fence(&data).unwrap(), Fence::default());
-        std::fs::remove_dir_all(&folder).unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

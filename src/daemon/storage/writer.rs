@@ -2,72 +2,74 @@
 //! the event loop's heartbeats.
 //!
 //! **Invariant:** each file's newest content is written last, and all pending writes are complete
-//! when [`StateWriter::finish`] returns.
+//! when [`StateWriter::flush`] returns.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::base::chain;
-use crate::daemon::discovery::gossip::Kept;
+use crate::base::error_chain;
+use crate::daemon::discovery::gossip::StoredGossip;
 use crate::daemon::security::credentials;
 use crate::host::disk::layout::DataRoot;
 use crate::model::peer::ManagerAddress;
 
 /// Pending writes. Newer content replaces what is pending.
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingWrites {
     managers: Option<Vec<ManagerAddress>>,
-    gossip: Option<Kept>,
+    gossip: Option<StoredGossip>,
     /// The gossip keys changed, so the write must be synced.
-    keys: bool,
+    keys_changed: bool,
 }
 
 /// The background writer. Clones share their state.
 #[derive(Clone, Debug)]
 pub(in crate::daemon) struct StateWriter {
     data: DataRoot,
-    waiting: Arc<Mutex<Waiting>>,
+    pending: Arc<Mutex<PendingWrites>>,
     /// Held while files are written.
     writing: Arc<Mutex<()>>,
 }
 
 impl StateWriter {
     pub(in crate::daemon) fn new(data: DataRoot) -> Self {
-        Self { data, waiting: Arc::default(), writing: Arc::default() }
+        Self { data, pending: Arc::default(), writing: Arc::default() }
     }
 
     /// Queues a write of the manager addresses.
-    pub(in crate::daemon) fn managers(&self, managers: Vec<ManagerAddress>) {
-        lock(&self.waiting).managers = Some(managers);
-        self.begin();
+    pub(in crate::daemon) fn queue_managers(&self, managers: Vec<ManagerAddress>) {
+        lock(&self.pending).managers = Some(managers);
+        self.spawn_flush();
     }
 
     /// Queues a write of the gossip state.
-    pub(in crate::daemon) fn gossip(&self, kept: Kept, new_keys: bool) {
-        let mut waiting = lock(&self.waiting);
-        waiting.gossip = Some(kept);
-        waiting.keys |= new_keys;
-        drop(waiting);
-        self.begin();
+    pub(in crate::daemon) fn queue_gossip(&self, state: StoredGossip, new_keys: bool) {
+        let mut pending = lock(&self.pending);
+        pending.gossip = Some(state);
+        pending.keys_changed |= new_keys;
+        drop(pending);
+        self.spawn_flush();
     }
 
-    fn begin(&self) {
-        let own = self.clone();
-        smol::unblock(move || own.finish()).detach();
+    fn spawn_flush(&self) {
+        let writer = self.clone();
+        smol::unblock(move || writer.flush()).detach();
     }
 
     /// Flushes the pending writes, blocking until they are done.
-    pub(in crate::daemon) fn finish(&self) {
-        let _one_at_a_time = lock(&self.writing);
-        let Waiting { managers, gossip, keys } = std::mem::take(&mut *lock(&self.waiting));
+    pub(in crate::daemon) fn flush(&self) {
+        let _guard = lock(&self.writing);
+        let PendingWrites { managers, gossip, keys_changed } =
+            std::mem::take(&mut *lock(&self.pending));
         if let Some(managers) = managers
             && let Err(err) = credentials::write_managers(&self.data, &managers)
         {
-            log::warn!("cannot persist the managers' addresses: {}", chain::text(&err));
+            log::warn!("cannot persist the managers' addresses: {}", error_chain::format(&err));
         }
-        let write = if keys { credentials::write_gossip } else { credentials::write_gossip_lazily };
-        let written = gossip.map(|kept| write(&self.data, &kept));
+        let write =
+            if keys_changed { credentials::write_gossip } else { credentials::write_gossip_lazily };
+        let written = gossip.map(|state| write(&self.data, &state));
         if let Some(Err(err)) = written {
-            log::warn!("cannot persist the gossip state: {}", chain::text(&err));
+            log::warn!("cannot persist the gossip state: {}", error_chain::format(&err));
         }
     }
 }

@@ -4,19 +4,19 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::ledger::{self, LedgerError};
-use super::seal::{self, LogKey};
+use super::crypto::{self, LogKey};
 use super::sealed::{Sealed, Secret};
-use super::{IoFailed, segment, snapshot};
+use super::state_file::{self, StateFileError};
+use super::{FileError, segment, snapshot};
 use crate::model::wire::{Frame, Kind};
 
 const FILE_NAME: &str = "log.key";
 
 /// Format version of a plaintext key.
-const OPEN: u16 = 1;
+const VERSION_PLAINTEXT: u16 = 1;
 
 /// Format version of a [`Sealed`] (encrypted) key.
-const SEALED: u16 = 2;
+const VERSION_SEALED: u16 = 2;
 
 const PURPOSE: &[u8] = b"skep log key 1";
 
@@ -25,10 +25,10 @@ const PURPOSE: &[u8] = b"skep log key 1";
 pub enum KeyError {
     /// The key's file cannot be read or written.
     #[error("cannot load the Raft log key")]
-    Ledger(#[from] LedgerError),
+    StateFile(#[from] StateFileError),
     /// The directory cannot be listed.
     #[error(transparent)]
-    Io(#[from] IoFailed),
+    Io(#[from] FileError),
     /// A log exists but its key file does not.
     #[error("{} is missing, so the Raft log cannot be decrypted (restore it from a backup; or, if other managers are running, move the data root away and join again)", path.display())]
     Missing { path: PathBuf },
@@ -49,14 +49,14 @@ pub fn open_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<LogKe
     if let Some((key, _was_sealed)) = read(&path, secret)? {
         return Ok(key);
     }
-    for entry in fs::read_dir(dir).map_err(|e| IoFailed::new("list", dir, e))? {
-        let name = entry.map_err(|e| IoFailed::new("list", dir, e))?.file_name();
+    for entry in fs::read_dir(dir).map_err(|e| FileError::new("list", dir, e))? {
+        let name = entry.map_err(|e| FileError::new("list", dir, e))?.file_name();
         let name = name.to_string_lossy();
         if segment::parse_name(&name).is_some() || snapshot::parse_name(&name).is_some() {
             return Err(KeyError::Missing { path });
         }
     }
-    let key = LogKey::new(seal::random());
+    let key = LogKey::new(crypto::random());
     write(&path, &key, secret.filter(|_| seal))?;
     Ok(key)
 }
@@ -75,26 +75,27 @@ pub fn reseal_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<(),
 
 /// The key, and whether it was encrypted.
 fn read(path: &Path, secret: Option<&Secret>) -> Result<Option<(LogKey, bool)>, KeyError> {
-    let Some((version, payload)) = ledger::load(path, Kind::LOG_KEY)? else { return Ok(None) };
+    let Some((version, payload)) = state_file::load(path, Kind::LOG_KEY)? else { return Ok(None) };
     let frame = Frame { kind: Kind::LOG_KEY, version, payload: &payload };
-    let shape = |source| LedgerError::Decode { path: path.to_owned(), source };
-    if version != SEALED {
-        let bytes: [u8; 32] = frame.decode(Kind::LOG_KEY, OPEN).map_err(shape)?;
+    let decode_error = |source| StateFileError::Decode { path: path.to_owned(), source };
+    if version != VERSION_SEALED {
+        let bytes: [u8; 32] =
+            frame.decode(Kind::LOG_KEY, VERSION_PLAINTEXT).map_err(decode_error)?;
         return Ok(Some((LogKey::new(bytes), false)));
     }
-    let sealed: Sealed = frame.decode(Kind::LOG_KEY, SEALED).map_err(shape)?;
-    let opened = secret.and_then(|secret| secret.open(PURPOSE, b"", &sealed));
-    let bytes = opened.and_then(|bytes| bytes.try_into().ok());
+    let sealed: Sealed = frame.decode(Kind::LOG_KEY, VERSION_SEALED).map_err(decode_error)?;
+    let decrypted = secret.and_then(|secret| secret.open(PURPOSE, b"", &sealed));
+    let bytes = decrypted.and_then(|bytes| bytes.try_into().ok());
     let bytes = bytes.ok_or_else(|| KeyError::Sealed { path: path.to_owned() })?;
     Ok(Some((LogKey::new(bytes), true)))
 }
 
 fn write(path: &Path, key: &LogKey, secret: Option<&Secret>) -> Result<(), KeyError> {
     match secret {
-        None => ledger::write(path, Kind::LOG_KEY, OPEN, key.bytes())?,
+        None => state_file::write(path, Kind::LOG_KEY, VERSION_PLAINTEXT, key.bytes())?,
         Some(secret) => {
             let sealed = secret.seal(PURPOSE, b"", key.bytes());
-            ledger::write(path, Kind::LOG_KEY, SEALED, &sealed)?;
+            state_file::write(path, Kind::LOG_KEY, VERSION_SEALED, &sealed)?;
         }
     }
     Ok(())
@@ -109,7 +110,9 @@ mod tests {
     fn encrypted_key_format_is_stable() {
         let secret = Secret::new([7; 32]);
         let sealed = secret.seal_with([0x22; 32], PURPOSE, b"", &[0x11; 32]);
-        let bytes = ledger::encode(Path::new("log.key"), Kind::LOG_KEY, SEALED, &sealed).unwrap();
+        let bytes =
+            state_file::encode(Path::new("log.key"), Kind::LOG_KEY, VERSION_SEALED, &sealed)
+                .unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../../tests/data/wire/log-key-2.hex"]
             .assert_eq(&(hex + "\n"));
@@ -119,24 +122,24 @@ mod tests {
     fn reseal_preserves_the_key_and_requires_the_secret() {
         let dir = std::env::temp_dir().join(format!("skep-log-key-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
-        let (secret, other) = (Secret::draw(), Secret::draw());
+        let (secret, other) = (Secret::generate(), Secret::generate());
         reseal_key(&dir, Some(&secret), true).unwrap();
         assert!(!dir.join(FILE_NAME).exists(), "resealing does not create a key");
-        let made = *load_or_create_key(&dir).unwrap().bytes();
+        let created = *load_or_create_key(&dir).unwrap().bytes();
         for seal in [true, true, false, false, true] {
             reseal_key(&dir, Some(&secret), seal).unwrap();
             let file = fs::read(dir.join(FILE_NAME)).unwrap();
-            assert_eq!(file.windows(32).any(|it| it == made), !seal);
-            assert_eq!(*open_key(&dir, Some(&secret), true).unwrap().bytes(), made);
+            assert_eq!(file.windows(32).any(|it| it == created), !seal);
+            assert_eq!(*open_key(&dir, Some(&secret), true).unwrap().bytes(), created);
         }
         for wrong in [None, Some(&other)] {
-            let refused = open_key(&dir, wrong, true).unwrap_err();
-            assert!(matches!(refused, KeyError::Sealed { .. }), "{refused}");
+            let error = open_key(&dir, wrong, true).unwrap_err();
+            assert!(matches!(error, KeyError::Sealed { .. }), "{error}");
         }
         fs::remove_file(dir.join(FILE_NAME)).unwrap();
-        let made = *open_key(&dir, Some(&secret), true).unwrap().bytes();
+        let created = *open_key(&dir, Some(&secret), true).unwrap().bytes();
         let file = fs::read(dir.join(FILE_NAME)).unwrap();
-        assert!(!file.windows(32).any(|it| it == made), "a new one is sealed from the start");
+        assert!(!file.windows(32).any(|it| it == created), "a new one is sealed from the start");
         fs::remove_dir_all(&dir).unwrap();
     }
 }

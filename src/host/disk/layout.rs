@@ -12,7 +12,7 @@ use nix::sys::statfs::{FsType, statfs};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
 
-use super::IoFailed;
+use super::FileError;
 use crate::base::id::TaskId;
 
 /// Persistent state; `/var/lib/skep` by default.
@@ -27,14 +27,14 @@ pub struct ExecRoot(PathBuf);
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {
     #[error(transparent)]
-    Io(#[from] IoFailed),
+    Io(#[from] FileError),
     /// The path or its file system is unsuitable.
-    #[error("{} cannot be the {what} root: {why} (choose another with --{what}-root)", path.display())]
+    #[error("{} cannot be the {what} root: {reason} (choose another with --{what}-root)", path.display())]
     Unsuitable {
         /// `data` or `exec`.
         what: &'static str,
         path: PathBuf,
-        why: &'static str,
+        reason: &'static str,
     },
 }
 
@@ -44,7 +44,7 @@ impl DataRoot {
         prepare("data", path)?;
         let root = Self(path.to_owned());
         for dir in [root.node(), root.raft(), root.tasks(), root.images(), root.volumes()] {
-            make_dir(&dir)?;
+            create_private_dir(&dir)?;
         }
         Ok(root)
     }
@@ -95,10 +95,10 @@ impl ExecRoot {
     pub fn prepare(path: &Path) -> Result<Self, LayoutError> {
         prepare("exec", path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o711))
-            .map_err(|e| IoFailed::new("set the mode of", path, e))?;
+            .map_err(|e| FileError::new("set the mode of", path, e))?;
         let root = Self(path.to_owned());
         for dir in [root.tasks(), root.netns()] {
-            make_dir(&dir)?;
+            create_private_dir(&dir)?;
         }
         Ok(root)
     }
@@ -146,7 +146,7 @@ impl ExecRoot {
 }
 
 fn prepare(what: &'static str, path: &Path) -> Result<(), LayoutError> {
-    let refuse = |why| Err(LayoutError::Unsuitable { what, path: path.to_owned(), why });
+    let refuse = |reason| Err(LayoutError::Unsuitable { what, path: path.to_owned(), reason });
     if !path.is_absolute() {
         return refuse("it is not an absolute path");
     }
@@ -156,19 +156,19 @@ fn prepare(what: &'static str, path: &Path) -> Result<(), LayoutError> {
     if path.parent().is_none() {
         return refuse("it is the root of the file system");
     }
-    make_dir(path)?;
-    let meta = fs::metadata(path).map_err(|e| IoFailed::new("stat", path, e))?;
+    create_private_dir(path)?;
+    let meta = fs::metadata(path).map_err(|e| FileError::new("stat", path, e))?;
     if meta.uid() != geteuid().as_raw() {
         return refuse("it belongs to another user");
     }
     if meta.permissions().mode() & 0o022 != 0 {
         return refuse("others may write to it");
     }
-    let kind = statfs(path).map_err(|e| IoFailed::new("stat", path, e.into()))?;
-    if let Some(why) = unsuitable(kind.filesystem_type()) {
-        return refuse(why);
+    let kind = statfs(path).map_err(|e| FileError::new("stat", path, e.into()))?;
+    if let Some(reason) = unsuitable_reason(kind.filesystem_type()) {
+        return refuse(reason);
     }
-    let mount = statvfs(path).map_err(|e| IoFailed::new("stat", path, e.into()))?;
+    let mount = statvfs(path).map_err(|e| FileError::new("stat", path, e.into()))?;
     if mount.flags().contains(FsFlags::ST_RDONLY) {
         return refuse("it is on a read-only file system");
     }
@@ -176,7 +176,7 @@ fn prepare(what: &'static str, path: &Path) -> Result<(), LayoutError> {
 }
 
 /// Rejects file systems that cannot store a log or an unpacked image.
-fn unsuitable(kind: FsType) -> Option<&'static str> {
+fn unsuitable_reason(kind: FsType) -> Option<&'static str> {
     const TABLE: &[(i64, &str)] = &[
         (0x4d44, "a FAT file system does not store owners or modes"),
         (0x2011_bab0, "an exFAT file system does not store owners or modes"),
@@ -191,18 +191,18 @@ fn unsuitable(kind: FsType) -> Option<&'static str> {
         (0x1cd1, "it is a devpts file system"),
     ];
     let found = TABLE.iter().find(|(magic, _)| i128::from(*magic) == i128::from(kind.0));
-    found.map(|(_, why)| *why)
+    found.map(|(_, reason)| *reason)
 }
 
 /// Creates an owner-only directory; an existing one is left unchanged.
-fn make_dir(path: &Path) -> Result<(), IoFailed> {
+fn create_private_dir(path: &Path) -> Result<(), FileError> {
     let mut builder = fs::DirBuilder::new();
     match builder.recursive(true).mode(0o700).create(path) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            Err(IoFailed::new("create directory", path, io::ErrorKind::NotADirectory.into()))
+            Err(FileError::new("create directory", path, io::ErrorKind::NotADirectory.into()))
         }
-        Err(error) => Err(IoFailed::new("create directory", path, error)),
+        Err(error) => Err(FileError::new("create directory", path, error)),
     }
 }
 
@@ -212,14 +212,14 @@ mod tests {
 
     #[test]
     fn bad_roots_are_refused_with_their_reason() {
-        for (path, why) in [
+        for (path, reason) in [
             ("var/lib/skep", "absolute"),
             ("/var/../lib", ".."),
             ("/", "root of the file system"),
             ("/proc/self", "/proc"),
         ] {
             let error = DataRoot::prepare(Path::new(path)).unwrap_err().to_string();
-            assert!(error.contains(why) && error.contains("--data-root"), "{path}: {error}");
+            assert!(error.contains(reason) && error.contains("--data-root"), "{path}: {error}");
         }
     }
 }

@@ -4,18 +4,18 @@
 //! of its content. The log does I/O through [`Disk`], whose test double drops unsynced data and can
 //! stop at any call, to simulate a crash between any two system calls.
 
+mod crypto;
 #[cfg(test)]
 mod golden;
 pub mod key;
 pub mod layout;
-pub mod ledger;
 pub mod lock;
 mod recover;
 mod replay;
-mod seal;
 pub mod sealed;
 mod segment;
 pub mod snapshot;
+pub mod state_file;
 pub mod wal;
 
 use std::fmt;
@@ -27,25 +27,25 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 
+pub use self::crypto::LogKey;
 pub use self::key::{KeyError, load_or_create_key};
-pub use self::recover::{Cut, Recovered};
-pub use self::seal::LogKey;
+pub use self::recover::{Recovered, TornTail};
 pub use self::wal::Wal;
 
 /// A failed file operation.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {doing} {path}")]
-pub struct IoFailed {
+#[error("cannot {operation} {path}")]
+pub struct FileError {
     /// The operation.
-    pub doing: &'static str,
+    pub operation: &'static str,
     pub path: PathBuf,
     #[source]
     pub source: io::Error,
 }
 
-impl IoFailed {
-    pub(crate) fn new(doing: &'static str, path: &Path, source: io::Error) -> Self {
-        Self { doing, path: path.to_owned(), source }
+impl FileError {
+    pub(crate) fn new(operation: &'static str, path: &Path, source: io::Error) -> Self {
+        Self { operation, path: path.to_owned(), source }
     }
 
     /// The file system is full or the quota is exceeded.
@@ -79,7 +79,7 @@ pub trait Disk: fmt::Debug {
     /// Makes the file's bytes and length durable.
     fn sync(&self, file: &Self::File) -> io::Result<()>;
     /// Drops the file from the page cache, so that the next read comes from the disk.
-    fn forget(&self, file: &Self::File) -> io::Result<()>;
+    fn drop_cache(&self, file: &Self::File) -> io::Result<()>;
     /// Renames a file, replacing the target.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file; a missing file is not an error.
@@ -141,7 +141,7 @@ impl Disk for HostDisk {
         file.sync_data()
     }
 
-    fn forget(&self, file: &File) -> io::Result<()> {
+    fn drop_cache(&self, file: &File) -> io::Result<()> {
         match posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED) {
             Ok(()) => Ok(()),
             Err(errno) => Err(errno.into()),
@@ -170,17 +170,18 @@ impl Disk for HostDisk {
         if len <= old {
             return file.set_len(len).map(|()| len);
         }
-        let range = |_range| io::Error::from(io::ErrorKind::InvalidInput);
-        let (from, more) = (i64::try_from(old).map_err(range)?, i64::try_from(len - old));
-        let taken = match fallocate(&file, FallocateFlags::empty(), from, more.map_err(range)?) {
-            // Without fallocate, writing zeros allocates the space.
-            Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => {
-                let zeros = vec![0; usize::try_from(len - old).unwrap_or(usize::MAX)];
-                self.write_at(&file, old, &zeros)
-            }
-            taken => taken.map_err(io::Error::from),
-        };
-        match taken {
+        let out_of_range = |_range| io::Error::from(io::ErrorKind::InvalidInput);
+        let (from, extra) = (i64::try_from(old).map_err(out_of_range)?, i64::try_from(len - old));
+        let allocated =
+            match fallocate(&file, FallocateFlags::empty(), from, extra.map_err(out_of_range)?) {
+                // Without fallocate, writing zeros allocates the space.
+                Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => {
+                    let zeros = vec![0; usize::try_from(len - old).unwrap_or(usize::MAX)];
+                    self.write_at(&file, old, &zeros)
+                }
+                allocated => allocated.map_err(io::Error::from),
+            };
+        match allocated {
             Ok(()) => Ok(len),
             Err(error) => {
                 file.set_len(old)?;

@@ -8,12 +8,12 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use super::crypto::LogKey;
 use super::replay::{LogPosition, Replay};
-use super::seal::LogKey;
-use super::segment::{self, Damage, Frames, Header, Previous};
+use super::segment::{self, Corruption, Frames, Header, PreviousSegment};
 use super::snapshot::{self, Snapshot};
-use super::wal::{Finished, SEGMENT_BYTES_MAX, Wal, WalError, WalFigures};
-use super::{Disk, HostDisk, IoFailed};
+use super::wal::{ClosedSegment, SEGMENT_BYTES_MAX, Wal, WalError, WalStats};
+use super::{Disk, FileError, HostDisk};
 use crate::model::wire::{Entry, HardState, LogRecord};
 
 /// The result of log recovery.
@@ -26,18 +26,18 @@ pub struct Recovered {
     /// The contiguous entries after the snapshot.
     pub entries: Vec<Entry>,
     /// A torn tail that this recovery dropped.
-    pub cut: Option<Cut>,
+    pub torn_tail: Option<TornTail>,
     /// The index after which this or an earlier recovery truncated the log, until
-    /// [`LogRecord::CutHealed`] is appended. A new log counts as truncated at 0. The vote of a
+    /// [`LogRecord::TruncationRepaired`] is appended. A new log counts as truncated at 0. The vote of a
     /// manager with a possibly truncated log counts only if all others agree.
-    pub doubt: Option<u64>,
+    pub truncated_after: Option<u64>,
     /// Errors from corrupt snapshots that were skipped.
     pub damaged_snapshots: Vec<String>,
 }
 
 /// A torn tail: the remains of an unacknowledged write after a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct TornTail {
     pub path: PathBuf,
     /// Where the torn part begins.
     pub offset: u64,
@@ -47,7 +47,7 @@ pub struct Cut {
     pub index: u64,
 }
 
-impl fmt::Display for Cut {
+impl fmt::Display for TornTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { path, offset, bytes, index } = self;
         let path = path.display();
@@ -67,37 +67,37 @@ impl<D: Disk> Wal<D> {
     /// Opens the log in `dir` on `disk`.
     pub fn open_on(disk: D, dir: &Path, key: &LogKey) -> Result<(Self, Recovered), WalError> {
         // A killed process may have left directory entries that are not durable yet.
-        disk.sync_dir(dir).map_err(|e| IoFailed::new("sync", dir, e))?;
-        let names = disk.list(dir).map_err(|e| IoFailed::new("list", dir, e))?;
+        disk.sync_dir(dir).map_err(|e| FileError::new("sync", dir, e))?;
+        let names = disk.list(dir).map_err(|e| FileError::new("list", dir, e))?;
         let reader = Reader { disk: &disk, dir, key };
-        let log = reader.segments(&names)?;
-        let (snapshot, snapshots, damaged) = reader.snapshots(&names, &log.replay)?;
+        let log = reader.read_segments(&names)?;
+        let (snapshot, snapshots, damaged) = reader.read_snapshots(&names, &log.replay)?;
 
-        let place = snapshot.as_ref().map_or((0, 0), Snapshot::place);
-        let (mut tail, entries, void) = log.replay.finish(place);
+        let position = snapshot.as_ref().map_or((0, 0), Snapshot::position);
+        let (mut tail, entries, log_discarded) = log.replay.finish(position);
         let mut pending = Vec::new();
-        if void && place != (0, 0) {
-            pending.push(LogRecord::SnapshotMark { index: place.0, term: place.1 });
+        if log_discarded && position != (0, 0) {
+            pending.push(LogRecord::SnapshotMark { index: position.0, term: position.1 });
         }
-        if let Some(cut) = &log.cut {
-            pending.push(LogRecord::Cut { index: cut.index });
-            tail.cut = Some(cut.index);
+        if let Some(torn_tail) = &log.torn_tail {
+            pending.push(LogRecord::Truncated { index: torn_tail.index });
+            tail.truncated_after = Some(torn_tail.index);
         } else if log.sequence == 0 && snapshot.is_none() {
             // A former manager may have acknowledged entries in an earlier log.
-            pending.push(LogRecord::Cut { index: 0 });
-            tail.cut = Some(0);
+            pending.push(LogRecord::Truncated { index: 0 });
+            tail.truncated_after = Some(0);
         }
         let hard_state = tail.hard_state;
         if hard_state.commit > tail.last.0 {
             let (last, committed) = (tail.last.0, hard_state.commit);
-            return Err(WalError::Lost { dir: dir.to_owned(), last, committed });
+            return Err(WalError::MissingCommitted { dir: dir.to_owned(), last, committed });
         }
         let recovered = Recovered {
             hard_state,
             snapshot,
             entries,
-            cut: log.cut,
-            doubt: tail.cut,
+            torn_tail: log.torn_tail,
+            truncated_after: tail.truncated_after,
             damaged_snapshots: damaged,
         };
         let mut wal = Self {
@@ -107,16 +107,16 @@ impl<D: Disk> Wal<D> {
             // The level that every release can read, until the store supplies the real one.
             feature_level: 1,
             tail,
-            finished: log.finished,
+            closed_segments: log.finished,
             active: None,
             sequence: log.sequence,
             end: log.end,
             pending,
             snapshots,
-            void: log.void,
+            empty_files: log.empty_files,
             poisoned: false,
             reserve: 0,
-            figures: WalFigures::default(),
+            stats: WalStats::default(),
         };
         if let Err(failed) = wal.restore_reserve() {
             log::warn!("{failed}: {}", failed.source);
@@ -129,15 +129,15 @@ impl<D: Disk> Wal<D> {
 #[derive(Default)]
 struct Segments {
     replay: Replay,
-    finished: Vec<Finished>,
+    finished: Vec<ClosedSegment>,
     sequence: u64,
-    end: Previous,
-    void: Vec<PathBuf>,
-    cut: Option<Cut>,
+    end: PreviousSegment,
+    empty_files: Vec<PathBuf>,
+    torn_tail: Option<TornTail>,
 }
 
 /// One segment as bytes.
-struct Raw {
+struct RawSegment {
     path: PathBuf,
     sequence: u64,
     first_index: u64,
@@ -150,7 +150,7 @@ struct Reader<'a, D: Disk> {
     key: &'a LogKey,
 }
 
-fn damaged(path: &Path, offset: usize, damage: Damage) -> WalError {
+fn damaged(path: &Path, offset: usize, damage: Corruption) -> WalError {
     if damage.is_newer() {
         return WalError::Newer { path: path.to_owned(), what: damage };
     }
@@ -159,81 +159,89 @@ fn damaged(path: &Path, offset: usize, damage: Damage) -> WalError {
 }
 
 impl<D: Disk> Reader<'_, D> {
-    fn segments(&self, names: &[String]) -> Result<Segments, WalError> {
+    fn read_segments(&self, names: &[String]) -> Result<Segments, WalError> {
         let mut order: Vec<_> =
             names.iter().filter_map(|name| Some((segment::parse_name(name)?, name))).collect();
         order.sort();
         let oldest = order.first().map_or(1, |((sequence, _), _)| *sequence);
         let mut log = Segments::default();
         // The previous segment, whose valid length is recorded in its successor's header.
-        let mut waiting: Option<(Raw, Header)> = None;
+        let mut pending_segment: Option<(RawSegment, Header)> = None;
         for (number, ((sequence, first_index), name)) in order.iter().enumerate() {
             let expected = oldest + u64::try_from(number).unwrap_or(u64::MAX);
             if *sequence != expected {
                 return Err(WalError::Missing { dir: self.dir.to_owned(), sequence: expected });
             }
             let last = number + 1 == order.len();
-            let unsettled = number + 2 >= order.len();
+            let needs_sync = number + 2 >= order.len();
             let path = self.dir.join(name);
-            let bytes = self.read(&path, unsettled)?;
-            let raw = Raw { path, sequence: *sequence, first_index: *first_index, bytes };
-            let header = match self.header(&raw) {
+            let bytes = self.read(&path, needs_sync)?;
+            let raw = RawSegment { path, sequence: *sequence, first_index: *first_index, bytes };
+            let header = match self.read_header(&raw) {
                 Ok(header) => header,
                 Err(damage) if last && is_torn_header(&raw.bytes, damage) => {
-                    log.void.push(raw.path.clone());
-                    log.cut = cut_at(&raw, 0, &log.replay);
+                    log.empty_files.push(raw.path.clone());
+                    log.torn_tail = torn_tail_at(&raw, 0, &log.replay);
                     break;
                 }
                 Err(damage) => return Err(damaged(&raw.path, 0, damage)),
             };
-            match waiting.take() {
-                Some((before, its_header)) => {
-                    self.finished_segment(&before, &its_header, &header, &raw.path, &mut log)?;
+            match pending_segment.take() {
+                Some((before, before_header)) => {
+                    self.replay_closed_segment(
+                        &before,
+                        &before_header,
+                        &header,
+                        &raw.path,
+                        &mut log,
+                    )?;
                 }
-                None => self.first_segment(&header, &mut log),
+                None => self.start_replay(&header, &mut log),
             }
-            waiting = Some((raw, header));
+            pending_segment = Some((raw, header));
         }
-        if let Some((raw, header)) = waiting {
-            self.newest_segment(&raw, &header, &mut log)?;
+        if let Some((raw, header)) = pending_segment {
+            self.replay_newest_segment(&raw, &header, &mut log)?;
         }
-        if let Some(cut) = &mut log.cut {
-            cut.index = log.replay.tail.last.0;
+        if let Some(torn_tail) = &mut log.torn_tail {
+            torn_tail.index = log.replay.tail.last.0;
         }
         Ok(log)
     }
 
-    fn read(&self, path: &Path, unsettled: bool) -> Result<Vec<u8>, WalError> {
+    fn read(&self, path: &Path, needs_sync: bool) -> Result<Vec<u8>, WalError> {
         const LIMIT: u64 = SEGMENT_BYTES_MAX * 4;
-        let file = self.disk.open(path).map_err(|e| IoFailed::new("open", path, e))?;
-        if unsettled {
+        let file = self.disk.open(path).map_err(|e| FileError::new("open", path, e))?;
+        if needs_sync {
             // Recovered data must be durable, and must come from the disk rather than the page
             // cache.
-            self.disk.sync(&file).map_err(|e| IoFailed::new("sync", path, e))?;
-            self.disk.forget(&file).map_err(|e| IoFailed::new("drop the page cache of", path, e))?;
+            self.disk.sync(&file).map_err(|e| FileError::new("sync", path, e))?;
+            self.disk
+                .drop_cache(&file)
+                .map_err(|e| FileError::new("drop the page cache of", path, e))?;
         }
-        Ok(self.disk.read(&file, LIMIT).map_err(|e| IoFailed::new("read", path, e))?)
+        Ok(self.disk.read(&file, LIMIT).map_err(|e| FileError::new("read", path, e))?)
     }
 
-    fn header(&self, raw: &Raw) -> Result<Header, Damage> {
+    fn read_header(&self, raw: &RawSegment) -> Result<Header, Corruption> {
         let (header, _, _) = Header::decode(&raw.bytes, self.key)?;
         if (header.sequence, header.first_index) != (raw.sequence, raw.first_index) {
-            return Err(Damage::Name);
+            return Err(Corruption::Name);
         }
         Ok(header)
     }
 
     /// The oldest segment's header defines where the log starts.
-    fn first_segment(&self, header: &Header, log: &mut Segments) {
+    fn start_replay(&self, header: &Header, log: &mut Segments) {
         let previous = &header.previous;
         log.replay = Replay::from_floor((previous.last_index, previous.last_term));
     }
 
     /// Replays a segment that has a successor. It must be intact up to the length the successor
     /// records.
-    fn finished_segment(
+    fn replay_closed_segment(
         &self,
-        raw: &Raw,
+        raw: &RawSegment,
         header: &Header,
         next: &Header,
         next_path: &Path,
@@ -241,31 +249,35 @@ impl<D: Disk> Reader<'_, D> {
     ) -> Result<(), WalError> {
         let length = usize::try_from(next.previous.length).unwrap_or(usize::MAX);
         let bytes = raw.bytes.get(..length);
-        let bytes = bytes.ok_or_else(|| damaged(&raw.path, raw.bytes.len(), Damage::Short))?;
+        let bytes =
+            bytes.ok_or_else(|| damaged(&raw.path, raw.bytes.len(), Corruption::Truncated))?;
         let end = self.replay(raw, header, bytes, log)?;
         if let Some((offset, damage)) = end.torn {
             return Err(damaged(&raw.path, offset, damage));
         }
         if end.previous != next.previous {
-            return Err(damaged(next_path, 0, Damage::Order));
+            return Err(damaged(next_path, 0, Corruption::Order));
         }
         Ok(())
     }
 
     /// The newest segment: may end in a torn frame.
-    fn newest_segment(
+    fn replay_newest_segment(
         &self,
-        raw: &Raw,
+        raw: &RawSegment,
         header: &Header,
         log: &mut Segments,
     ) -> Result<(), WalError> {
         let end = self.replay(raw, header, &raw.bytes, log)?;
         if let Some((offset, damage)) = end.torn {
-            if let Some(whole) = segment::next_frame(&raw.bytes, offset + 1) {
-                log::error!("an intact frame follows at byte {whole} of {}", raw.path.display());
+            if let Some(intact_offset) = segment::next_frame(&raw.bytes, offset + 1) {
+                log::error!(
+                    "an intact frame follows at byte {intact_offset} of {}",
+                    raw.path.display()
+                );
                 return Err(damaged(&raw.path, offset, damage));
             }
-            log.cut = cut_at(raw, offset, &log.replay).or(log.cut.take());
+            log.torn_tail = torn_tail_at(raw, offset, &log.replay).or(log.torn_tail.take());
         }
         log.sequence = header.sequence;
         log.end = end.previous;
@@ -276,11 +288,11 @@ impl<D: Disk> Reader<'_, D> {
     /// that is allowed.
     fn replay(
         &self,
-        raw: &Raw,
+        raw: &RawSegment,
         header: &Header,
         bytes: &[u8],
         log: &mut Segments,
-    ) -> Result<End, WalError> {
+    ) -> Result<SegmentEnd, WalError> {
         let at = |offset, damage| damaged(&raw.path, offset, damage);
         let (_, key, tag) = Header::decode(bytes, self.key).map_err(|damage| at(0, damage))?;
         let mut frames = Frames::new(bytes, &key, tag);
@@ -288,98 +300,103 @@ impl<D: Disk> Reader<'_, D> {
         let mut torn = None;
         while frames.offset() < bytes.len() {
             let offset = frames.offset();
-            if let Err(damage) = frames.is_whole() {
+            if let Err(damage) = frames.check_crc() {
                 torn = Some((offset, damage));
                 break;
             }
-            for record in frames.next().map_err(|damage| at(offset, damage))? {
+            for record in frames.read_frame().map_err(|damage| at(offset, damage))? {
                 let applied = log.replay.apply(record);
-                applied.map_err(|_out_of_order| at(offset, Damage::Order))?;
+                applied.map_err(|_out_of_order| at(offset, Corruption::Order))?;
             }
         }
         let length = u64::try_from(frames.offset()).unwrap_or(u64::MAX);
-        log.finished.push(Finished {
+        log.finished.push(ClosedSegment {
             path: raw.path.clone(),
             index_max: log.replay.index_max,
             bytes: length,
         });
         let (last_index, last_term) = log.replay.tail.last;
-        let previous = Previous { length, last_index, last_term, tag: frames.chain() };
+        let previous = PreviousSegment { length, last_index, last_term, tag: frames.chain() };
         debug_assert!(header.sequence == raw.sequence);
-        Ok(End { previous, torn })
+        Ok(SegmentEnd { previous, torn })
     }
 
     /// Returns the newest intact snapshot that connects to the log, the positions of all intact
     /// snapshots, and the errors of the others.
     #[allow(clippy::type_complexity, reason = "three results of one walk over the files")]
-    fn snapshots(
+    fn read_snapshots(
         &self,
         names: &[String],
         log: &Replay,
     ) -> Result<(Option<Snapshot>, Vec<LogPosition>, Vec<String>), WalError> {
-        let mut places: Vec<_> =
+        let mut positions: Vec<_> =
             names.iter().filter_map(|name| snapshot::parse_name(name)).collect();
-        places.sort_unstable();
-        let (mut chosen, mut whole, mut wrong) = (None, Vec::new(), Vec::new());
+        positions.sort_unstable();
+        let (mut chosen, mut intact, mut errors) = (None, Vec::new(), Vec::new());
         let mut newest_error = None;
-        for place in places.iter().rev() {
-            match self.snapshot(*place) {
+        for position in positions.iter().rev() {
+            match self.read_snapshot(*position) {
                 Ok(snapshot) => {
-                    whole.push(*place);
-                    if chosen.is_none() && log.is_reached_from(*place) {
+                    intact.push(*position);
+                    if chosen.is_none() && log.connects_to(*position) {
                         chosen = Some(snapshot);
                     }
                 }
                 // Falling back to an older snapshot would diverge from the cluster's state.
                 Err(error @ WalError::Newer { .. }) => return Err(error),
                 Err(error) => {
-                    let unreached = place.0 > log.tail.last.0 && chosen.is_none();
-                    wrong.push(format!("{error}: {}", source_of(&error)));
+                    let beyond_log = position.0 > log.tail.last.0 && chosen.is_none();
+                    errors.push(format!("{error}: {}", source_of(&error)));
                     newest_error.get_or_insert(error);
-                    if unreached {
+                    if beyond_log {
                         break;
                     }
                 }
             }
         }
         let floor = log.tail.floor.0;
-        let lost = newest_error.is_some() && places.last().is_some_and(|p| p.0 > log.tail.last.0);
+        let lost =
+            newest_error.is_some() && positions.last().is_some_and(|p| p.0 > log.tail.last.0);
         if chosen.is_none() && (floor > 0 || lost) {
             let (dir, newest) = (self.dir.to_owned(), newest_error.map(Box::new));
-            return Err(WalError::Unreached { dir, floor, newest });
+            return Err(WalError::SnapshotGap { dir, floor, newest });
         }
-        Ok((chosen, whole, wrong))
+        Ok((chosen, intact, errors))
     }
 
-    fn snapshot(&self, place: LogPosition) -> Result<Snapshot, WalError> {
-        let path = self.dir.join(snapshot::file_name(place));
-        let file = self.disk.open(&path).map_err(|e| IoFailed::new("open", &path, e))?;
+    fn read_snapshot(&self, position: LogPosition) -> Result<Snapshot, WalError> {
+        let path = self.dir.join(snapshot::file_name(position));
+        let file = self.disk.open(&path).map_err(|e| FileError::new("open", &path, e))?;
         let limit = snapshot::SNAPSHOT_BYTES_MAX + 4096;
         let bytes = self.disk.read(&file, u64::try_from(limit).unwrap_or(u64::MAX));
-        let bytes = bytes.map_err(|e| IoFailed::new("read", &path, e))?;
+        let bytes = bytes.map_err(|e| FileError::new("read", &path, e))?;
         let found = snapshot::decode(&bytes, self.key);
         let found = found.map_err(|(damage, offset)| damaged(&path, offset, damage))?;
-        if found.place() == place { Ok(found) } else { Err(damaged(&path, 0, Damage::Name)) }
+        if found.position() == position {
+            Ok(found)
+        } else {
+            Err(damaged(&path, 0, Corruption::Name))
+        }
     }
 }
 
 /// How a segment ends, and where its torn frame begins, if there is one.
-struct End {
-    previous: Previous,
-    torn: Option<(usize, Damage)>,
+struct SegmentEnd {
+    previous: PreviousSegment,
+    torn: Option<(usize, Corruption)>,
 }
 
 /// A crash during segment creation leaves no intact frame. Any other damage is real corruption.
-fn is_torn_header(bytes: &[u8], damage: Damage) -> bool {
-    matches!(damage, Damage::Short | Damage::Magic | Damage::Checksum)
+fn is_torn_header(bytes: &[u8], damage: Corruption) -> bool {
+    matches!(damage, Corruption::Truncated | Corruption::Magic | Corruption::Checksum)
         && segment::next_frame(bytes, 0).is_none()
 }
 
-fn cut_at(raw: &Raw, offset: usize, replay: &Replay) -> Option<Cut> {
+fn torn_tail_at(raw: &RawSegment, offset: usize, replay: &Replay) -> Option<TornTail> {
     let bytes = u64::try_from(raw.bytes.len().saturating_sub(offset)).unwrap_or(u64::MAX);
     let offset = u64::try_from(offset).unwrap_or(u64::MAX);
     let index = replay.tail.last.0;
-    (bytes > 0).then(|| Cut { path: raw.path.clone(), offset, bytes, index })
+    (bytes > 0).then(|| TornTail { path: raw.path.clone(), offset, bytes, index })
 }
 
 fn source_of(error: &WalError) -> String {

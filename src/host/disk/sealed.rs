@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::seal::{self, LogKey, SALT_BYTES};
+use super::crypto::{self, LogKey, SALT_BYTES};
 
 /// A key-encryption key.
 #[derive(Clone)]
@@ -29,8 +29,8 @@ impl Secret {
 
     /// Generates a random secret.
     #[must_use]
-    pub fn draw() -> Self {
-        Self::new(seal::random())
+    pub fn generate() -> Self {
+        Self::new(crypto::random())
     }
 
     /// The raw key, which decrypts everything sealed with it.
@@ -39,30 +39,30 @@ impl Secret {
         self.0.bytes()
     }
 
-    /// Encrypts `text` for one `purpose`, with `beside` as associated data.
+    /// Encrypts `plaintext` for one `purpose`, with `aad` as associated data.
     #[must_use]
-    pub fn seal(&self, purpose: &'static [u8], beside: &[u8], text: &[u8]) -> Sealed {
-        self.seal_with(seal::random(), purpose, beside, text)
+    pub fn seal(&self, purpose: &'static [u8], aad: &[u8], plaintext: &[u8]) -> Sealed {
+        self.seal_with(crypto::random(), purpose, aad, plaintext)
     }
 
     pub(crate) fn seal_with(
         &self,
         salt: [u8; SALT_BYTES],
         purpose: &'static [u8],
-        beside: &[u8],
-        text: &[u8],
+        aad: &[u8],
+        plaintext: &[u8],
     ) -> Sealed {
-        let mut bytes = text.to_vec();
-        self.0.for_file(&salt, purpose).seal(0, beside, &mut bytes);
+        let mut bytes = plaintext.to_vec();
+        self.0.for_file(&salt, purpose).seal(0, aad, &mut bytes);
         Sealed { salt, bytes }
     }
 
     /// Decrypts `sealed`; `None` unless the secret, purpose and associated data match.
     #[must_use]
-    pub fn open(&self, purpose: &'static [u8], beside: &[u8], sealed: &Sealed) -> Option<Vec<u8>> {
+    pub fn open(&self, purpose: &'static [u8], aad: &[u8], sealed: &Sealed) -> Option<Vec<u8>> {
         let mut bytes = sealed.bytes.clone();
         let key = self.0.for_file(&sealed.salt, purpose);
-        key.open(0, beside, &mut bytes).map(<[u8]>::to_vec)
+        key.open(0, aad, &mut bytes).map(<[u8]>::to_vec)
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(secret.open(b"test", b"beside", &sealed), Some(b"text".to_vec()));
         assert_eq!(secret.open(b"else", b"beside", &sealed), None);
         assert_eq!(secret.open(b"test", b"other", &sealed), None);
-        assert_eq!(Secret::draw().open(b"test", b"beside", &sealed), None);
+        assert_eq!(Secret::generate().open(b"test", b"beside", &sealed), None);
         assert_ne!(secret.seal(b"test", b"beside", b"text"), sealed, "each has its own salt");
         for n in 0..sealed.bytes.len() {
             let mut changed = sealed.clone();

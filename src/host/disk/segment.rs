@@ -12,14 +12,14 @@
 
 use std::ops::Range;
 
-use super::seal::{FileKey, LogKey, SALT_BYTES, TAG_BYTES, Tag};
+use super::crypto::{FileKey, LogKey, SALT_BYTES, TAG_BYTES, Tag};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::wire::{self, LogRecord, RECORD_BYTES_MAX};
 
 /// Bytes of a segment's header.
 pub(super) const HEADER_BYTES: usize = 128;
 /// Size of a frame's plaintext header.
-pub(super) const FRAME_HEAD_BYTES: usize = 20;
+pub(super) const FRAME_HEADER_BYTES: usize = 20;
 /// The most bytes of records that one frame holds; more goes into the next one.
 pub(super) const FRAME_BYTES_MAX: usize = 4 << 20;
 /// The format that this release writes and reads.
@@ -33,7 +33,7 @@ const HEADER_SIGNED: usize = 104;
 
 /// The end state of the previous segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Previous {
+pub(super) struct PreviousSegment {
     /// Valid length of the previous segment; anything after it was truncated.
     pub(super) length: u64,
     /// The last index in the log.
@@ -55,15 +55,15 @@ pub(super) struct Header {
     pub(super) sequence: u64,
     /// The index that the next new entry gets.
     pub(super) first_index: u64,
-    pub(super) previous: Previous,
+    pub(super) previous: PreviousSegment,
 }
 
 /// The kind of corruption or incompatibility found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum Corruption {
     /// The data is truncated.
     #[error("it is truncated")]
-    Short,
+    Truncated,
     /// It does not begin with its magic bytes or marker.
     #[error("it has the wrong magic bytes")]
     Magic,
@@ -72,7 +72,7 @@ pub enum Damage {
     Checksum,
     /// Authentication failed.
     #[error("authentication failed: the key is wrong or the file was modified")]
-    Seal,
+    Authentication,
     /// Written by a newer release.
     #[error("format {0} is not supported by this release")]
     Format(u32),
@@ -90,7 +90,7 @@ pub enum Damage {
     Name,
 }
 
-impl Damage {
+impl Corruption {
     /// Whether the data is intact but needs a newer release.
     pub(super) const fn is_newer(self) -> bool {
         matches!(self, Self::Format(_) | Self::FeatureLevel(_))
@@ -116,8 +116,8 @@ impl Header {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&previous.tag);
-        let mut nothing = Vec::new();
-        let tag = key.seal(HEADER_COUNTER, &out, &mut nothing);
+        let mut empty = Vec::new();
+        let tag = key.seal(HEADER_COUNTER, &out, &mut empty);
         out.extend_from_slice(&crc32fast::hash(&out).to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&tag);
@@ -127,43 +127,46 @@ impl Header {
     }
 
     /// Decodes a segment header, and returns the key for its frames.
-    pub(super) fn decode(bytes: &[u8], node: &LogKey) -> Result<(Self, FileKey, Tag), Damage> {
-        let head = bytes.first_chunk::<HEADER_BYTES>().ok_or(Damage::Short)?;
+    pub(super) fn decode(
+        bytes: &[u8],
+        log_key: &LogKey,
+    ) -> Result<(Self, FileKey, Tag), Corruption> {
+        let head = bytes.first_chunk::<HEADER_BYTES>().ok_or(Corruption::Truncated)?;
         if !head.starts_with(MAGIC) {
-            return Err(Damage::Magic);
+            return Err(Corruption::Magic);
         }
         let (signed, rest) = head.split_at(HEADER_SIGNED);
         if u32_at(rest, 0) != crc32fast::hash(signed) || u32_at(rest, 4) != 0 {
-            return Err(Damage::Checksum);
+            return Err(Corruption::Checksum);
         }
         if u32_at(head, 8) != FORMAT {
-            return Err(Damage::Format(u32_at(head, 8)));
+            return Err(Corruption::Format(u32_at(head, 8)));
         }
         let feature_level = u32_at(head, 12);
         if feature_level > FEATURE_LEVEL {
-            return Err(Damage::FeatureLevel(feature_level));
+            return Err(Corruption::FeatureLevel(feature_level));
         }
         let header = Self {
             feature_level,
             salt: array_at(head, 16),
             sequence: u64_at(head, 48),
             first_index: u64_at(head, 56),
-            previous: Previous {
+            previous: PreviousSegment {
                 length: u64_at(head, 64),
                 last_index: u64_at(head, 72),
                 last_term: u64_at(head, 80),
                 tag: array_at(head, 88),
             },
         };
-        let key = node.for_file(&header.salt, PURPOSE);
+        let key = log_key.for_file(&header.salt, PURPOSE);
         let tag: Tag = array_at(head, 112);
-        key.open(HEADER_COUNTER, signed, &mut tag.clone()).ok_or(Damage::Seal)?;
+        key.open(HEADER_COUNTER, signed, &mut tag.clone()).ok_or(Corruption::Authentication)?;
         Ok((header, key, tag))
     }
 
     /// The key that encrypts this segment.
-    pub(super) fn key(&self, node: &LogKey) -> FileKey {
-        node.for_file(&self.salt, PURPOSE)
+    pub(super) fn key(&self, log_key: &LogKey) -> FileKey {
+        log_key.for_file(&self.salt, PURPOSE)
     }
 }
 
@@ -191,24 +194,24 @@ pub(super) fn seal_frame(
 }
 
 /// The ciphertext range of the frame at `at`, if its CRC is valid.
-pub(super) fn frame_at(bytes: &[u8], at: usize) -> Result<Range<usize>, Damage> {
-    let frame = bytes.get(at..).ok_or(Damage::Short)?;
-    let (head, rest) = frame.split_at_checked(FRAME_HEAD_BYTES).ok_or(Damage::Short)?;
+pub(super) fn frame_at(bytes: &[u8], at: usize) -> Result<Range<usize>, Corruption> {
+    let frame = bytes.get(at..).ok_or(Corruption::Truncated)?;
+    let (head, rest) = frame.split_at_checked(FRAME_HEADER_BYTES).ok_or(Corruption::Truncated)?;
     if !head.starts_with(MARKER) {
-        return Err(Damage::Magic);
+        return Err(Corruption::Magic);
     }
     let length = usize::try_from(u32_at(head, 4)).unwrap_or(usize::MAX);
     if !(TAG_BYTES..=FRAME_BYTES_MAX + TAG_BYTES).contains(&length) {
-        return Err(Damage::Checksum);
+        return Err(Corruption::Checksum);
     }
-    let sealed = rest.get(..length).ok_or(Damage::Short)?;
+    let sealed = rest.get(..length).ok_or(Corruption::Truncated)?;
     let mut crc = crc32fast::Hasher::new();
     crc.update(&head[..16]);
     crc.update(sealed);
     if u32_at(head, 16) != crc.finalize() {
-        return Err(Damage::Checksum);
+        return Err(Corruption::Checksum);
     }
-    let start = at + FRAME_HEAD_BYTES;
+    let start = at + FRAME_HEADER_BYTES;
     Ok(start..start + length)
 }
 
@@ -252,27 +255,29 @@ impl<'a> Frames<'a> {
     }
 
     /// Checks the next frame's CRC.
-    pub(super) fn is_whole(&self) -> Result<(), Damage> {
+    pub(super) fn check_crc(&self) -> Result<(), Corruption> {
         frame_at(self.bytes, self.at).map(|_range| ())
     }
 
     /// The records of the next frame.
-    pub(super) fn next(&mut self) -> Result<Vec<LogRecord>, Damage> {
+    pub(super) fn read_frame(&mut self) -> Result<Vec<LogRecord>, Corruption> {
         let range = frame_at(self.bytes, self.at)?;
         let head = &self.bytes[self.at..self.at + 16];
         let counter = u64_at(head, 8);
         if counter <= self.counter {
-            return Err(Damage::Order);
+            return Err(Corruption::Order);
         }
         let mut sealed = self.bytes[range.clone()].to_vec();
         let tag: Tag = array_at(&sealed, sealed.len() - TAG_BYTES);
-        let text =
-            self.key.open(counter, &aad(head, &self.chain), &mut sealed).ok_or(Damage::Seal)?;
+        let text = self
+            .key
+            .open(counter, &aad(head, &self.chain), &mut sealed)
+            .ok_or(Corruption::Authentication)?;
         let mut records = Vec::new();
         let mut rest = text;
         while !rest.is_empty() {
-            let (frame, after) = wire::split(rest, RECORD_BYTES_MAX).map_err(Damage::Record)?;
-            records.push(LogRecord::decode(&frame).map_err(Damage::Record)?);
+            let (frame, after) = wire::split(rest, RECORD_BYTES_MAX).map_err(Corruption::Record)?;
+            records.push(LogRecord::decode(&frame).map_err(Corruption::Record)?);
             rest = after;
         }
         (self.at, self.counter, self.chain) = (range.end, counter, tag);

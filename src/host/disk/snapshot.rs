@@ -8,21 +8,21 @@
 
 use std::path::Path;
 
-use super::seal::{self, LogKey, SALT_BYTES, TAG_BYTES};
-use super::segment::{Damage, FORMAT, array_at, u32_at, u64_at};
-use super::{Disk, IoFailed};
+use super::crypto::{self, LogKey, SALT_BYTES, TAG_BYTES};
+use super::segment::{Corruption, FORMAT, array_at, u32_at, u64_at};
+use super::{Disk, FileError};
 use crate::host::failpoint::{self, Point};
 use crate::model::cluster::FEATURE_LEVEL;
 
 pub use crate::model::wire::SNAPSHOT_BYTES_MAX;
 
 /// Snapshots that are kept: the newest and the one before it.
-pub(super) const SNAPSHOTS_KEPT: usize = 2;
+pub(super) const SNAPSHOTS_RETAINED: usize = 2;
 
 pub(super) const HEADER_BYTES: usize = 80;
 
 const MAGIC: &[u8; 8] = b"skep-snp";
-const SIGNED: usize = 72;
+const AUTHENTICATED_BYTES: usize = 72;
 const PURPOSE: &[u8] = b"skep snapshot 1";
 
 /// The store's state at a log index.
@@ -37,7 +37,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn place(&self) -> (u64, u64) {
+    pub(super) fn position(&self) -> (u64, u64) {
         (self.index, self.term)
     }
 }
@@ -47,60 +47,62 @@ pub(super) fn encode(
     key: &LogKey,
     feature_level: u32,
     salt: [u8; SALT_BYTES],
-    place: (u64, u64),
+    position: (u64, u64),
     data: &[u8],
 ) -> Vec<u8> {
     let length = u64::try_from(data.len() + TAG_BYTES).unwrap_or(u64::MAX);
-    let mut head = Vec::with_capacity(HEADER_BYTES);
-    head.extend_from_slice(MAGIC);
-    head.extend_from_slice(&FORMAT.to_le_bytes());
-    head.extend_from_slice(&feature_level.to_le_bytes());
-    head.extend_from_slice(&salt);
-    for number in [place.0, place.1, length] {
-        head.extend_from_slice(&number.to_le_bytes());
+    let mut header = Vec::with_capacity(HEADER_BYTES);
+    header.extend_from_slice(MAGIC);
+    header.extend_from_slice(&FORMAT.to_le_bytes());
+    header.extend_from_slice(&feature_level.to_le_bytes());
+    header.extend_from_slice(&salt);
+    for number in [position.0, position.1, length] {
+        header.extend_from_slice(&number.to_le_bytes());
     }
     let mut sealed = data.to_vec();
-    key.for_file(&salt, PURPOSE).seal(0, &head, &mut sealed);
+    key.for_file(&salt, PURPOSE).seal(0, &header, &mut sealed);
     let mut crc = crc32fast::Hasher::new();
-    crc.update(&head);
+    crc.update(&header);
     crc.update(&sealed);
-    head.extend_from_slice(&crc.finalize().to_le_bytes());
-    head.extend_from_slice(&[0; 4]);
-    head.extend_from_slice(&sealed);
-    head
+    header.extend_from_slice(&crc.finalize().to_le_bytes());
+    header.extend_from_slice(&[0; 4]);
+    header.extend_from_slice(&sealed);
+    header
 }
 
 /// Decodes a snapshot file. Errors include the offset.
-pub(super) fn decode(bytes: &[u8], key: &LogKey) -> Result<Snapshot, (Damage, usize)> {
+pub(super) fn decode(bytes: &[u8], key: &LogKey) -> Result<Snapshot, (Corruption, usize)> {
     if bytes.len() < HEADER_BYTES {
-        return Err((Damage::Short, bytes.len()));
+        return Err((Corruption::Truncated, bytes.len()));
     }
     if !bytes.starts_with(MAGIC) {
-        return Err((Damage::Magic, 0));
+        return Err((Corruption::Magic, 0));
     }
-    let (head, sealed) = bytes.split_at(HEADER_BYTES);
+    let (header, sealed) = bytes.split_at(HEADER_BYTES);
     let mut crc = crc32fast::Hasher::new();
-    crc.update(&head[..SIGNED]);
+    crc.update(&header[..AUTHENTICATED_BYTES]);
     crc.update(sealed);
-    if u32_at(head, SIGNED) != crc.finalize() || u32_at(head, SIGNED + 4) != 0 {
-        return Err((Damage::Checksum, SIGNED));
+    if u32_at(header, AUTHENTICATED_BYTES) != crc.finalize()
+        || u32_at(header, AUTHENTICATED_BYTES + 4) != 0
+    {
+        return Err((Corruption::Checksum, AUTHENTICATED_BYTES));
     }
-    if u32_at(head, 8) != FORMAT {
-        return Err((Damage::Format(u32_at(head, 8)), 8));
+    if u32_at(header, 8) != FORMAT {
+        return Err((Corruption::Format(u32_at(header, 8)), 8));
     }
-    if u32_at(head, 12) > FEATURE_LEVEL {
-        return Err((Damage::FeatureLevel(u32_at(head, 12)), 12));
+    if u32_at(header, 12) > FEATURE_LEVEL {
+        return Err((Corruption::FeatureLevel(u32_at(header, 12)), 12));
     }
-    if u64_at(head, 64) != u64::try_from(sealed.len()).unwrap_or(u64::MAX) {
-        return Err((Damage::Short, 64));
+    if u64_at(header, 64) != u64::try_from(sealed.len()).unwrap_or(u64::MAX) {
+        return Err((Corruption::Truncated, 64));
     }
-    let salt: [u8; SALT_BYTES] = array_at(head, 16);
+    let salt: [u8; SALT_BYTES] = array_at(header, 16);
     let mut sealed = sealed.to_vec();
     let file_key = key.for_file(&salt, PURPOSE);
-    let opened = file_key.open(0, &head[..SIGNED], &mut sealed).map(<[u8]>::len);
-    let length = opened.ok_or((Damage::Seal, HEADER_BYTES))?;
+    let decrypted = file_key.open(0, &header[..AUTHENTICATED_BYTES], &mut sealed).map(<[u8]>::len);
+    let length = decrypted.ok_or((Corruption::Authentication, HEADER_BYTES))?;
     sealed.truncate(length);
-    Ok(Snapshot { index: u64_at(head, 48), term: u64_at(head, 56), data: sealed })
+    Ok(Snapshot { index: u64_at(header, 48), term: u64_at(header, 56), data: sealed })
 }
 
 /// Makes a snapshot durable under its final name.
@@ -109,33 +111,33 @@ pub(super) fn write<D: Disk>(
     dir: &Path,
     key: &LogKey,
     feature_level: u32,
-    place: (u64, u64),
+    position: (u64, u64),
     data: &[u8],
-) -> Result<u64, IoFailed> {
-    let bytes = encode(key, feature_level, seal::random(), place, data);
-    let path = dir.join(file_name(place));
-    let fresh = dir.join(FRESH_NAME);
+) -> Result<u64, FileError> {
+    let bytes = encode(key, feature_level, crypto::random(), position, data);
+    let path = dir.join(file_name(position));
+    let temp_path = dir.join(TEMP_NAME);
     failpoint::hit(Point::SnapshotBeforeWrite);
-    let file = disk.create(&fresh).map_err(|e| IoFailed::new("create", &fresh, e))?;
+    let file = disk.create(&temp_path).map_err(|e| FileError::new("create", &temp_path, e))?;
     let written = disk
         .write_at(&file, 0, &bytes)
-        .map_err(|e| IoFailed::new("write", &fresh, e))
-        .and_then(|()| disk.sync(&file).map_err(|e| IoFailed::new("sync", &fresh, e)));
+        .map_err(|e| FileError::new("write", &temp_path, e))
+        .and_then(|()| disk.sync(&file).map_err(|e| FileError::new("sync", &temp_path, e)));
     if let Err(failed) = written {
         // Frees space on a full disk; the next snapshot truncates the file anyway.
-        if let Err(error) = disk.remove(&fresh) {
-            log::warn!("cannot remove {}: {error}", fresh.display());
+        if let Err(error) = disk.remove(&temp_path) {
+            log::warn!("cannot remove {}: {error}", temp_path.display());
         }
         return Err(failed);
     }
     failpoint::hit(Point::SnapshotBeforeRename);
-    disk.rename(&fresh, &path).map_err(|e| IoFailed::new("rename", &fresh, e))?;
+    disk.rename(&temp_path, &path).map_err(|e| FileError::new("rename", &temp_path, e))?;
     failpoint::hit(Point::SnapshotAfterRename);
-    disk.sync_dir(dir).map_err(|e| IoFailed::new("sync", dir, e))?;
+    disk.sync_dir(dir).map_err(|e| FileError::new("sync", dir, e))?;
     Ok(u64::try_from(bytes.len()).unwrap_or(u64::MAX))
 }
 
-const FRESH_NAME: &str = "snapshot.tmp";
+const TEMP_NAME: &str = "snapshot.tmp";
 
 /// The name of a snapshot's file.
 pub(super) fn file_name((index, term): (u64, u64)) -> String {
@@ -145,6 +147,6 @@ pub(super) fn file_name((index, term): (u64, u64)) -> String {
 /// Index and term of a snapshot's file name.
 pub(super) fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (index, term) = name.strip_prefix("snapshot-")?.strip_suffix(".snap")?.split_once('-')?;
-    let place = (index.parse().ok()?, term.parse().ok()?);
-    (file_name(place) == name).then_some(place)
+    let position = (index.parse().ok()?, term.parse().ok()?);
+    (file_name(position) == name).then_some(position)
 }

@@ -10,11 +10,11 @@
 
 use std::path::{Path, PathBuf};
 
-use super::replay::{LogPosition, Tail};
-use super::seal::{self, FileKey, LogKey, Tag};
-use super::segment::{self, Damage, FRAME_BYTES_MAX, Header, Previous};
-use super::snapshot::{self, SNAPSHOT_BYTES_MAX, SNAPSHOTS_KEPT};
-use super::{Disk, HostDisk, IoFailed};
+use super::crypto::{self, FileKey, LogKey, Tag};
+use super::replay::{LogPosition, LogState};
+use super::segment::{self, Corruption, FRAME_BYTES_MAX, Header, PreviousSegment};
+use super::snapshot::{self, SNAPSHOT_BYTES_MAX, SNAPSHOTS_RETAINED};
+use super::{Disk, FileError, HostDisk};
 use crate::host::failpoint::{self, Point};
 use crate::model::wire::{LogRecord, WireError};
 
@@ -26,7 +26,7 @@ pub const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 pub const RESERVE_BYTES: u64 = 1 << 20;
 
 /// Reserve released per attempt, in addition to the size of the write.
-const GIVEN_UP_BYTES: u64 = 64 << 10;
+const RESERVE_RELEASE_BYTES: u64 = 64 << 10;
 
 /// Frame space kept for the records that start a new segment.
 const PREFIX_BYTES_MAX: usize = 4 << 10;
@@ -40,7 +40,7 @@ pub(super) const RESERVE_NAME: &str = "reserve";
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
     #[error(transparent)]
-    Io(#[from] IoFailed),
+    Io(#[from] FileError),
     /// The disk is full. The append had no effect and can be retried once there is space.
     #[error("no space left for the log {} (free some space: skep image prune)", path.display())]
     Full {
@@ -51,12 +51,12 @@ pub enum WalError {
     #[error("the log {} is closed: the disk failed to persist a write (look for I/O errors in dmesg, then restart skep)", dir.display())]
     Poisoned { dir: PathBuf },
     /// A file is corrupt.
-    #[error("{} is damaged at byte {offset} ({})", path.display(), REPAIR)]
+    #[error("{} is damaged at byte {offset} ({})", path.display(), REPAIR_HINT)]
     Damaged {
         path: PathBuf,
         offset: u64,
         #[source]
-        damage: Damage,
+        damage: Corruption,
     },
     /// The file is intact but needs a newer release.
     #[error("{} was written by a newer skep (reinstall that release; no data is lost)", path.display())]
@@ -64,14 +64,14 @@ pub enum WalError {
         path: PathBuf,
         /// The unsupported format or feature level.
         #[source]
-        what: Damage,
+        what: Corruption,
     },
     /// A segment is missing.
-    #[error("{} is missing a part of the log: segment {sequence} ({})", dir.display(), REPAIR)]
+    #[error("{} is missing a part of the log: segment {sequence} ({})", dir.display(), REPAIR_HINT)]
     Missing { dir: PathBuf, sequence: u64 },
     /// No intact snapshot connects to the start of the log.
-    #[error("the log in {} starts after index {floor}, and no intact snapshot covers the gap ({})", dir.display(), REPAIR)]
-    Unreached {
+    #[error("the log in {} starts after index {floor}, and no intact snapshot covers the gap ({})", dir.display(), REPAIR_HINT)]
+    SnapshotGap {
         dir: PathBuf,
         /// Where the log begins.
         floor: u64,
@@ -80,13 +80,13 @@ pub enum WalError {
         newest: Option<Box<Self>>,
     },
     /// The log ends before its commit index.
-    #[error("the log in {} ends at index {last}, but {committed} were committed ({})", dir.display(), REPAIR)]
-    Lost { dir: PathBuf, last: u64, committed: u64 },
+    #[error("the log in {} ends at index {last}, but {committed} were committed ({})", dir.display(), REPAIR_HINT)]
+    MissingCommitted { dir: PathBuf, last: u64, committed: u64 },
     /// The caller's records do not follow what is in the log.
-    #[error("record {place} of this append does not follow the log, which ends at index {last}")]
+    #[error("record {position} of this append does not follow the log, which ends at index {last}")]
     OutOfOrder {
         /// The record's position in the append.
-        place: usize,
+        position: usize,
         /// The last index in the log.
         last: u64,
     },
@@ -106,7 +106,7 @@ pub enum WalError {
     },
 }
 
-const REPAIR: &str = "restore it from a backup; or, if other managers are running, move the \
+const REPAIR_HINT: &str = "restore it from a backup; or, if other managers are running, move the \
                       data root away and join again";
 
 impl WalError {
@@ -115,7 +115,7 @@ impl WalError {
     pub fn is_full(&self) -> bool {
         match self {
             Self::Full { .. } => true,
-            Self::Io(failed) => failed.is_full(),
+            Self::Io(io_error) => io_error.is_full(),
             _ => false,
         }
     }
@@ -123,7 +123,7 @@ impl WalError {
 
 /// I/O counters since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WalFigures {
+pub struct WalStats {
     /// Bytes written, snapshots included.
     pub bytes: u64,
     /// Calls of fsync and fdatasync.
@@ -141,29 +141,29 @@ pub struct Wal<D: Disk = HostDisk> {
     /// The feature level written to new files.
     pub(super) feature_level: u32,
     /// What the log holds; also what the next append is checked against.
-    pub(super) tail: Tail,
+    pub(super) tail: LogState,
     /// Closed segments, oldest first.
-    pub(super) finished: Vec<Finished>,
-    pub(super) active: Option<Active<D::File>>,
+    pub(super) closed_segments: Vec<ClosedSegment>,
+    pub(super) active: Option<ActiveSegment<D::File>>,
     /// The newest segment's sequence, 0 when there is none.
     pub(super) sequence: u64,
     /// The end of the newest segment, to be recorded in the next segment's header.
-    pub(super) end: Previous,
+    pub(super) end: PreviousSegment,
     /// Records to write at the start of the next segment.
     pub(super) pending: Vec<LogRecord>,
     /// The intact snapshots, newest first.
     pub(super) snapshots: Vec<LogPosition>,
     /// Files without valid frames, to remove before creating the next segment.
-    pub(super) void: Vec<PathBuf>,
+    pub(super) empty_files: Vec<PathBuf>,
     pub(super) poisoned: bool,
     /// Bytes currently reserved.
     pub(super) reserve: u64,
-    pub(super) figures: WalFigures,
+    pub(super) stats: WalStats,
 }
 
 /// A closed segment awaiting compaction.
 #[derive(Debug)]
-pub(super) struct Finished {
+pub(super) struct ClosedSegment {
     pub(super) path: PathBuf,
     /// The highest index that was written in it.
     pub(super) index_max: u64,
@@ -172,7 +172,7 @@ pub(super) struct Finished {
 
 /// The segment that is written.
 #[derive(Debug)]
-pub(super) struct Active<F> {
+pub(super) struct ActiveSegment<F> {
     file: F,
     path: PathBuf,
     key: FileKey,
@@ -200,7 +200,7 @@ impl<D: Disk> Wal<D> {
         self.check_open()?;
         let mut tail = self.tail.clone();
         let mut frame = Vec::new();
-        for (place, record) in records.iter().enumerate() {
+        for (position, record) in records.iter().enumerate() {
             let before = frame.len();
             record.encode_into(&mut frame)?;
             if before > 0 && frame.len() > FRAME_BYTES_MAX - PREFIX_BYTES_MAX {
@@ -208,7 +208,7 @@ impl<D: Disk> Wal<D> {
                 self.write_frame(frame, &tail)?;
                 frame = next;
             }
-            let out_of_order = WalError::OutOfOrder { place, last: self.tail.last.0 };
+            let out_of_order = WalError::OutOfOrder { position, last: self.tail.last.0 };
             let newest = self.snapshots.first().map_or(0, |(index, _)| *index);
             if matches!(record, LogRecord::Entry(entry) if entry.index <= newest)
                 || tail.apply(record).is_err()
@@ -220,7 +220,7 @@ impl<D: Disk> Wal<D> {
             return Ok(());
         }
         self.write_frame(frame, &tail)?;
-        self.figures.appends += 1;
+        self.stats.appends += 1;
         Ok(())
     }
 
@@ -229,10 +229,10 @@ impl<D: Disk> Wal<D> {
     /// is space.
     pub fn append_urgent(&mut self, records: &[LogRecord]) -> Result<(), WalError> {
         let bytes = records.iter().map(LogRecord::size).sum::<usize>();
-        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_add(GIVEN_UP_BYTES);
+        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_add(RESERVE_RELEASE_BYTES);
         let mut written = self.write(records);
         while written.as_ref().is_err_and(WalError::is_full) && self.reserve > 0 {
-            self.hold(self.reserve.saturating_sub(bytes))?;
+            self.resize_reserve(self.reserve.saturating_sub(bytes))?;
             written = self.write(records);
         }
         written
@@ -252,17 +252,17 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Restores the reserve, as far as space allows.
-    pub(super) fn restore_reserve(&mut self) -> Result<(), IoFailed> {
-        if self.reserve < RESERVE_BYTES { self.hold(RESERVE_BYTES) } else { Ok(()) }
+    pub(super) fn restore_reserve(&mut self) -> Result<(), FileError> {
+        if self.reserve < RESERVE_BYTES { self.resize_reserve(RESERVE_BYTES) } else { Ok(()) }
     }
 
     /// Resizes the reserve file.
-    fn hold(&mut self, bytes: u64) -> Result<(), IoFailed> {
+    fn resize_reserve(&mut self, bytes: u64) -> Result<(), FileError> {
         let path = self.dir.join(RESERVE_NAME);
         self.reserve = match self.disk.reserve(&path, bytes) {
             Ok(bytes) => bytes,
             Err(error) if super::is_full(&error) => 0,
-            Err(error) => return Err(IoFailed::new("resize", &path, error)),
+            Err(error) => return Err(FileError::new("resize", &path, error)),
         };
         Ok(())
     }
@@ -284,25 +284,27 @@ impl<D: Disk> Wal<D> {
         }
         let (disk, key, level) = (&self.disk, &self.key, self.feature_level);
         let written = snapshot::write(disk, &self.dir, key, level, (index, term), data);
-        self.figures.bytes += written.map_err(|failed| self.full_or(failed))?;
-        self.figures.syncs += 2;
-        if !self.tail.holds((index, term)) {
+        self.stats.bytes += written.map_err(|io_error| self.classify_error(io_error))?;
+        self.stats.syncs += 2;
+        if !self.tail.contains((index, term)) {
             self.append(&[LogRecord::SnapshotMark { index, term }])?;
         }
         self.snapshots.insert(0, (index, term));
-        self.snapshots.truncate(SNAPSHOTS_KEPT);
+        self.snapshots.truncate(SNAPSHOTS_RETAINED);
         self.remove_old_snapshots()?;
         Ok(())
     }
 
     /// Removes every snapshot that is not one of the kept ones, damaged ones too.
-    fn remove_old_snapshots(&self) -> Result<(), IoFailed> {
+    fn remove_old_snapshots(&self) -> Result<(), FileError> {
         let dir = &self.dir;
-        let names = self.disk.list(dir).map_err(|e| IoFailed::new("list", dir, e))?;
+        let names = self.disk.list(dir).map_err(|e| FileError::new("list", dir, e))?;
         for name in names {
-            if snapshot::parse_name(&name).is_some_and(|place| !self.snapshots.contains(&place)) {
+            if snapshot::parse_name(&name)
+                .is_some_and(|position| !self.snapshots.contains(&position))
+            {
                 let path = dir.join(&name);
-                self.disk.remove(&path).map_err(|e| IoFailed::new("remove", &path, e))?;
+                self.disk.remove(&path).map_err(|e| FileError::new("remove", &path, e))?;
             }
         }
         Ok(())
@@ -312,19 +314,20 @@ impl<D: Disk> Wal<D> {
     /// the second-newest snapshot needs, so that a corrupt newest snapshot is recoverable.
     pub fn compact(&mut self, through: u64) -> Result<usize, WalError> {
         self.check_open()?;
-        if self.snapshots.len() < SNAPSHOTS_KEPT {
+        if self.snapshots.len() < SNAPSHOTS_RETAINED {
             return Ok(0);
         }
         let needed = self.snapshots.last().map_or(0, |(index, _)| *index);
         let through = through.min(needed);
         // The newest segment on disk holds the hard state and must stay.
         let spare = usize::from(self.active.is_none());
-        let removable = self.finished.len().saturating_sub(spare);
-        let old = self.finished[..removable].iter().take_while(|s| s.index_max <= through).count();
+        let removable = self.closed_segments.len().saturating_sub(spare);
+        let old =
+            self.closed_segments[..removable].iter().take_while(|s| s.index_max <= through).count();
         for _ in 0..old {
-            let path = self.finished[0].path.clone();
-            self.disk.remove(&path).map_err(|e| IoFailed::new("remove", &path, e))?;
-            self.finished.remove(0);
+            let path = self.closed_segments[0].path.clone();
+            self.disk.remove(&path).map_err(|e| FileError::new("remove", &path, e))?;
+            self.closed_segments.remove(0);
             failpoint::hit(Point::WalBetweenRemoves);
         }
         Ok(old)
@@ -334,31 +337,31 @@ impl<D: Disk> Wal<D> {
     #[must_use]
     pub fn size(&self) -> u64 {
         let active = self.active.as_ref().map_or(0, |active| active.len);
-        self.finished.iter().map(|segment| segment.bytes).sum::<u64>() + active
+        self.closed_segments.iter().map(|segment| segment.bytes).sum::<u64>() + active
     }
 
     /// Segments on disk. The first append after each start adds one; compaction removes them.
     #[must_use]
     pub fn segments(&self) -> usize {
-        self.finished.len() + usize::from(self.active.is_some())
+        self.closed_segments.len() + usize::from(self.active.is_some())
     }
 
     /// I/O counters since the log was opened.
     #[must_use]
-    pub fn figures(&self) -> WalFigures {
-        self.figures
+    pub fn stats(&self) -> WalStats {
+        self.stats
     }
 
     fn check_open(&self) -> Result<(), WalError> {
         if self.poisoned { Err(WalError::Poisoned { dir: self.dir.clone() }) } else { Ok(()) }
     }
 
-    fn full_or(&self, failed: IoFailed) -> WalError {
-        if failed.is_full() { WalError::Full { path: failed.path } } else { failed.into() }
+    fn classify_error(&self, io_error: FileError) -> WalError {
+        if io_error.is_full() { WalError::Full { path: io_error.path } } else { io_error.into() }
     }
 
     /// Writes one frame; `tail` is what the log is after it.
-    fn write_frame(&mut self, records: Vec<u8>, tail: &Tail) -> Result<(), WalError> {
+    fn write_frame(&mut self, records: Vec<u8>, tail: &LogState) -> Result<(), WalError> {
         let fits = self.active.as_ref().is_some_and(|active| active.len < SEGMENT_BYTES_MAX);
         if fits {
             self.extend_segment(records)?;
@@ -368,7 +371,7 @@ impl<D: Disk> Wal<D> {
         self.tail = tail.clone();
         if let Some(active) = &mut self.active {
             active.index_max = active.index_max.max(tail.last.0);
-            self.end = Previous {
+            self.end = PreviousSegment {
                 length: active.len,
                 last_index: tail.last.0,
                 last_term: tail.last.1,
@@ -380,14 +383,14 @@ impl<D: Disk> Wal<D> {
 
     fn extend_segment(&mut self, records: Vec<u8>) -> Result<(), WalError> {
         let Some(active) = &mut self.active else { return Ok(()) };
-        let mut bytes = Vec::with_capacity(records.len() + segment::FRAME_HEAD_BYTES + 16);
+        let mut bytes = Vec::with_capacity(records.len() + segment::FRAME_HEADER_BYTES + 16);
         // Increment before writing: a nonce that may have reached the disk is never reused.
         active.counter += 1;
         let chain =
             segment::seal_frame(&active.key, active.counter, &active.chain, records, &mut bytes);
         failpoint::hit(Point::WalBeforeWrite);
         if let Err(error) = self.disk.write_at(&active.file, active.len, &bytes) {
-            let failed = IoFailed::new("write", &active.path, error);
+            let io_error = FileError::new("write", &active.path, error);
             if let Err(error) = self.disk.set_len(&active.file, active.len) {
                 log::error!(
                     "cannot truncate {} after a failed write: {error}",
@@ -395,83 +398,83 @@ impl<D: Disk> Wal<D> {
                 );
                 self.poisoned = true;
             }
-            return Err(self.full_or(failed));
+            return Err(self.classify_error(io_error));
         }
         failpoint::hit(Point::WalAfterWrite);
-        self.figures.syncs += 1;
+        self.stats.syncs += 1;
         if let Err(error) = self.disk.sync(&active.file) {
             self.poisoned = true;
-            return Err(IoFailed::new("sync", &active.path, error).into());
+            return Err(FileError::new("sync", &active.path, error).into());
         }
         failpoint::hit(Point::WalAfterSync);
         let written = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         active.len += written;
         active.chain = chain;
-        self.figures.bytes += written;
+        self.stats.bytes += written;
         Ok(())
     }
 
     fn start_segment(&mut self, records: &[u8]) -> Result<(), WalError> {
-        for path in std::mem::take(&mut self.void) {
+        for path in std::mem::take(&mut self.empty_files) {
             if let Err(error) = self.disk.remove(&path) {
-                self.void.push(path.clone());
-                return Err(IoFailed::new("remove", &path, error).into());
+                self.empty_files.push(path.clone());
+                return Err(FileError::new("remove", &path, error).into());
             }
         }
         let header = Header {
             feature_level: self.feature_level,
-            salt: seal::random(),
+            salt: crypto::random(),
             sequence: self.sequence + 1,
             first_index: self.end.last_index.saturating_add(1),
             previous: self.end,
         };
         let key = header.key(&self.key);
-        let (head, header_tag) = header.encode(&key);
+        let (header_bytes, header_tag) = header.encode(&key);
         let mut first = Vec::new();
         LogRecord::HardState(self.tail.hard_state).encode_into(&mut first)?;
         for record in &self.pending {
             record.encode_into(&mut first)?;
         }
         first.extend_from_slice(records);
-        let mut bytes = head.to_vec();
+        let mut bytes = header_bytes.to_vec();
         let chain = segment::seal_frame(&key, 1, &header_tag, first, &mut bytes);
 
         let path = self.dir.join(segment::file_name(header.sequence, header.first_index));
         let file = self.write_new_file(&path, &bytes)?;
         if let Some(old) = self.active.take() {
-            let Active { path, index_max, len: bytes, .. } = old;
-            self.finished.push(Finished { path, index_max, bytes });
+            let ActiveSegment { path, index_max, len: bytes, .. } = old;
+            self.closed_segments.push(ClosedSegment { path, index_max, bytes });
         }
         let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         let index_max = self.tail.last.0;
-        self.active = Some(Active { file, path, key, chain, counter: 1, len, index_max });
+        self.active = Some(ActiveSegment { file, path, key, chain, counter: 1, len, index_max });
         self.sequence = header.sequence;
         self.pending.clear();
-        self.figures.bytes += len;
+        self.stats.bytes += len;
         Ok(())
     }
 
     /// Creates a file and syncs it and its directory.
     fn write_new_file(&mut self, path: &Path, bytes: &[u8]) -> Result<D::File, WalError> {
         failpoint::hit(Point::WalBeforeCreate);
-        let created = self.disk.create(path).map_err(|e| IoFailed::new("create", path, e));
-        let file = created.map_err(|failed| self.full_or(failed))?;
+        let created = self.disk.create(path).map_err(|e| FileError::new("create", path, e));
+        let file = created.map_err(|io_error| self.classify_error(io_error))?;
         if let Err(error) = self.disk.write_at(&file, 0, bytes) {
-            self.void.push(path.to_owned());
+            self.empty_files.push(path.to_owned());
             if let Err(error) = self.disk.remove(path) {
                 log::warn!("cannot remove {} yet: {error}", path.display());
             }
-            return Err(self.full_or(IoFailed::new("write", path, error)));
+            return Err(self.classify_error(FileError::new("write", path, error)));
         }
         failpoint::hit(Point::WalAfterCreate);
-        self.figures.syncs += 2;
+        self.stats.syncs += 2;
         let dir = &self.dir;
-        let synced = self.disk.sync(&file).map_err(|e| IoFailed::new("sync", path, e));
+        let synced = self.disk.sync(&file).map_err(|e| FileError::new("sync", path, e));
         let synced = synced
-            .and_then(|()| self.disk.sync_dir(dir).map_err(|e| IoFailed::new("sync", dir, e)));
-        if let Err(failed) = synced {
+            .and_then(|()| self.disk.sync_dir(dir).map_err(|e| FileError::new("sync", dir, e)));
+        if let Err(io_error) = synced {
             self.poisoned = true;
-            return Err(failed.into());
+            return Err(io_error.into());
         }
         Ok(file)
     }

@@ -12,7 +12,7 @@
 //! ```
 //! Counts, versions and lengths are LEB128, as in postcard. The cluster id is omitted, because the
 //! encryption key is bound to it. Messages that chitchat would never send, or would crash on, are
-//! rejected (see [`Deltas`]).
+//! rejected (see [`DeltaBuilder`]).
 //!
 //! Invariant: no input causes a panic or allocates more than a few times its own length.
 
@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use chitchat::ChitchatId;
 
 use super::MESSAGE_BYTES_MAX;
-use super::check::NODE_BYTES_MAX;
-use super::wire::{self, Deltas, Known, Message, Reader, Section, Value};
+use super::filter::NODE_BYTES_MAX;
+use super::wire::{self, DeltaBuilder, DigestEntry, Message, Reader, Section, Value};
 
 /// The short id of a node generation. On a collision the entry applies to both, which is harmless:
 /// a node's own report about itself takes precedence.
@@ -30,198 +30,202 @@ pub(super) type Tag = u32;
 
 pub(super) fn tag(id: &ChitchatId) -> Tag {
     let mut bytes = Vec::with_capacity(64);
-    full(&mut bytes, id);
+    write_full_id(&mut bytes, id);
     crc32fast::hash(&bytes)
 }
 
 /// A digest, indexed by tag.
-pub(super) type Named = BTreeMap<Tag, Said>;
+pub(super) type TaggedDigest = BTreeMap<Tag, DigestVersions>;
 
 /// A digest entry for one generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Said {
+pub(super) struct DigestVersions {
     heartbeat: u64,
     last_gc: u64,
     max_version: u64,
 }
 
 /// The number of peers that chitchat sends a Syn to in each round.
-const GREETED_MAX: usize = 3;
+const SYN_FANOUT: usize = 3;
 
 /// A decoded message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Read {
+pub(super) struct DecodedMessage {
     pub(super) message: Message,
     /// The sender's complete digest; `None` if the message has none.
-    pub(super) named: Option<Named>,
+    pub(super) tagged_digest: Option<TaggedDigest>,
 }
 
 /// Decodes a message, resolving tags against `known`. `None` if it is invalid.
 pub(super) fn read<'a>(
     message: &[u8],
     cluster: &str,
-    known: impl Iterator<Item = &'a ChitchatId>,
-) -> Option<Read> {
-    let mut names = Names(BTreeMap::new());
-    for id in known {
-        names.add(id);
+    known_ids: impl Iterator<Item = &'a ChitchatId>,
+) -> Option<DecodedMessage> {
+    let mut index = TagIndex(BTreeMap::new());
+    for id in known_ids {
+        index.add(id);
     }
-    let mut rest = Reader(message);
-    let kind = rest.u8()?;
-    let (mut named, mut digest) = (None, Vec::new());
+    let mut reader = Reader(message);
+    let kind = reader.u8()?;
+    let (mut tagged_digest, mut digest) = (None, Vec::new());
     if kind <= 1 {
-        let mut tags = Named::new();
-        for _ in 0..rest.number()? {
-            let (tag, ids) = names.read(&mut rest)?;
+        let mut tags = TaggedDigest::new();
+        for _ in 0..reader.varint()? {
+            let (tag, ids) = index.read(&mut reader)?;
             let (heartbeat, last_gc, max_version) =
-                (rest.number()?, rest.number()?, rest.number()?);
-            tags.insert(tag, Said { heartbeat, last_gc, max_version });
-            let entry = |id| Known { id, heartbeat, last_gc, max_version };
+                (reader.varint()?, reader.varint()?, reader.varint()?);
+            tags.insert(tag, DigestVersions { heartbeat, last_gc, max_version });
+            let entry = |id| DigestEntry { id, heartbeat, last_gc, max_version };
             digest.extend(ids.into_iter().map(entry));
         }
-        named = Some(tags);
+        tagged_digest = Some(tags);
     }
-    let mut deltas = Deltas::default();
+    let mut deltas = DeltaBuilder::default();
     if kind == 1 || kind == 2 {
-        while !rest.0.is_empty() {
-            operation(&mut rest, &mut names, &mut deltas)?;
+        while !reader.0.is_empty() {
+            read_operation(&mut reader, &mut index, &mut deltas)?;
         }
     }
-    let delta = deltas.done();
+    let delta = deltas.finish();
     let message = match kind {
         0 => Message::Syn { cluster: cluster.to_owned(), digest },
         1 => Message::SynAck { digest, delta },
         2 => Message::Ack { delta },
         3.. => return None,
     };
-    rest.0.is_empty().then_some(Read { message, named })
+    reader.0.is_empty().then_some(DecodedMessage { message, tagged_digest })
 }
 
-fn operation(rest: &mut Reader<'_>, names: &mut Names, deltas: &mut Deltas) -> Option<()> {
-    match rest.u8()? {
+fn read_operation(
+    reader: &mut Reader<'_>,
+    index: &mut TagIndex,
+    deltas: &mut DeltaBuilder,
+) -> Option<()> {
+    match reader.u8()? {
         0 => {
-            let (_, ids) = names.read(rest)?;
-            let (last_gc, from) = (rest.number()?, rest.number()?);
+            let (_, ids) = index.read(reader)?;
+            let (last_gc, from) = (reader.varint()?, reader.varint()?);
             // For an unknown tag, the following operations are parsed and dropped.
             deltas.section(ids.into_iter().next(), last_gc, from)
         }
         1 => {
-            let key = rest.long_text()?.to_owned();
-            let value = rest.long_text()?.to_owned();
-            deltas.value(Value { key, value, version: rest.number()?, status: rest.u8()? })
+            let key = reader.varint_text()?.to_owned();
+            let value = reader.varint_text()?.to_owned();
+            deltas.value(Value { key, value, version: reader.varint()?, status: reader.u8()? })
         }
-        2 => deltas.version(rest.number()?),
+        2 => deltas.version(reader.varint()?),
         3.. => None,
     }
 }
 
-/// Whether a SynAck carries nothing but routine heartbeats for a peer whose last digest is `said`.
+/// Whether a SynAck carries nothing but routine heartbeats for a peer whose last digest is `peer_digest`.
 /// In a cluster this small, the next Syn delivers those within half a second. A peer whose
 /// heartbeats lag further, because Syns were lost or do not reach it, still gets the reply.
-pub(super) fn is_no_news(message: &Message, said: &Named) -> bool {
+pub(super) fn is_redundant_syn_ack(message: &Message, peer_digest: &TaggedDigest) -> bool {
     let Message::SynAck { digest, delta } = message else { return false };
     // A node's heartbeat increments once per Syn received and once per round.
-    let beats_max = digest.len() as u64 + 1;
-    let is_said = |entry: &Known| {
-        said.get(&tag(&entry.id)).is_some_and(|it| {
+    let heartbeat_lag_max = digest.len() as u64 + 1;
+    let peer_has_entry = |entry: &DigestEntry| {
+        peer_digest.get(&tag(&entry.id)).is_some_and(|it| {
             (it.last_gc, it.max_version) == (entry.last_gc, entry.max_version)
-                && it.heartbeat.saturating_add(beats_max) >= entry.heartbeat
+                && it.heartbeat.saturating_add(heartbeat_lag_max) >= entry.heartbeat
         })
     };
     delta.is_empty()
-        && digest.len() <= GREETED_MAX + 1
-        && digest.len() == said.len()
-        && digest.iter().all(is_said)
+        && digest.len() <= SYN_FANOUT + 1
+        && digest.len() == peer_digest.len()
+        && digest.iter().all(peer_has_entry)
 }
 
 /// Encodes a message for a peer that knows the tags in `known`. An oversized delta is truncated;
 /// the rest is sent in a later round. `None` if there is nothing to send or the message exceeds
 /// chitchat's size limit.
-pub(super) fn write(message: &Message, known: &Named) -> Option<Vec<u8>> {
+pub(super) fn write(message: &Message, peer_tags: &TaggedDigest) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(512);
     match message {
         Message::Syn { digest, .. } => {
             out.push(0);
-            write_digest(&mut out, digest, known);
+            write_digest(&mut out, digest, peer_tags);
         }
         Message::SynAck { digest, delta } => {
             out.push(1);
-            write_digest(&mut out, digest, known);
-            write_delta(&mut out, delta, known);
+            write_digest(&mut out, digest, peer_tags);
+            write_delta(&mut out, delta, peer_tags);
         }
         // Skip empty Acks, which are a third of chitchat's idle traffic.
         Message::Ack { delta } if delta.is_empty() => return None,
         Message::Ack { delta } => {
             out.push(2);
-            write_delta(&mut out, delta, known);
+            write_delta(&mut out, delta, peer_tags);
         }
     }
     (out.len() <= MESSAGE_BYTES_MAX).then_some(out)
 }
 
-fn write_digest(out: &mut Vec<u8>, digest: &[Known], known: &Named) {
-    number(out, digest.len() as u64);
+fn write_digest(out: &mut Vec<u8>, digest: &[DigestEntry], peer_tags: &TaggedDigest) {
+    write_varint(out, digest.len() as u64);
     for entry in digest {
-        name(out, &entry.id, known);
+        write_id(out, &entry.id, peer_tags);
         for part in [entry.heartbeat, entry.last_gc, entry.max_version] {
-            number(out, part);
+            write_varint(out, part);
         }
     }
 }
 
-fn write_delta(out: &mut Vec<u8>, delta: &[Section], known: &Named) {
+fn write_delta(out: &mut Vec<u8>, delta: &[Section], peer_tags: &TaggedDigest) {
     for section in delta {
         let mut first = vec![0];
-        name(&mut first, &section.id, known);
-        number(&mut first, section.last_gc);
-        number(&mut first, section.from);
-        let (values, version) = section.what.parts();
+        write_id(&mut first, &section.id, peer_tags);
+        write_varint(&mut first, section.last_gc);
+        write_varint(&mut first, section.from);
+        let (values, version) = section.content.parts();
         let values = values.iter().map(|value| {
             let mut bytes = vec![1];
             for text in [&value.key, &value.value] {
-                number(&mut bytes, text.len() as u64);
+                write_varint(&mut bytes, text.len() as u64);
                 bytes.extend_from_slice(text.as_bytes());
             }
-            number(&mut bytes, value.version);
+            write_varint(&mut bytes, value.version);
             bytes.push(value.status);
             bytes
         });
         let version = version.map(|version| {
             let mut bytes = vec![2];
-            number(&mut bytes, version);
+            write_varint(&mut bytes, version);
             bytes
         });
-        for operation in std::iter::once(first).chain(values).chain(version) {
-            if out.len() + operation.len() > MESSAGE_BYTES_MAX {
+        for encoded in std::iter::once(first).chain(values).chain(version) {
+            if out.len() + encoded.len() > MESSAGE_BYTES_MAX {
                 return;
             }
-            out.extend(operation);
+            out.extend(encoded);
         }
     }
 }
 
-fn name(out: &mut Vec<u8>, id: &ChitchatId, known: &Named) {
+fn write_id(out: &mut Vec<u8>, id: &ChitchatId, peer_tags: &TaggedDigest) {
     let tag = tag(id);
-    if known.contains_key(&tag) {
+    if peer_tags.contains_key(&tag) {
         out.push(0);
         out.extend(tag.to_le_bytes());
     } else {
-        full(out, id);
+        write_full_id(out, id);
     }
 }
 
-fn full(out: &mut Vec<u8>, id: &ChitchatId) {
+fn write_full_id(out: &mut Vec<u8>, id: &ChitchatId) {
     // No member has a longer id, so truncation is safe.
     let node = id.node_id.as_bytes();
     let node = &node[..node.len().min(NODE_BYTES_MAX)];
     out.push(u8::try_from(node.len()).unwrap_or(u8::MAX));
     out.extend_from_slice(node);
-    number(out, id.generation_id);
+    write_varint(out, id.generation_id);
     wire::address(out, id.gossip_advertise_addr);
 }
 
 /// LEB128.
-fn number(out: &mut Vec<u8>, mut value: u64) {
+fn write_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value.to_le_bytes()[0] | 0x80);
         value >>= 7;
@@ -230,9 +234,9 @@ fn number(out: &mut Vec<u8>, mut value: u64) {
 }
 
 /// Maps tags to node generations.
-struct Names(BTreeMap<Tag, Vec<ChitchatId>>);
+struct TagIndex(BTreeMap<Tag, Vec<ChitchatId>>);
 
-impl Names {
+impl TagIndex {
     fn add(&mut self, id: &ChitchatId) -> Tag {
         let tag = tag(id);
         let ids = self.0.entry(tag).or_default();
@@ -243,17 +247,17 @@ impl Names {
     }
 
     /// Reads a name and returns the matching ids; none for an unknown tag.
-    fn read(&mut self, rest: &mut Reader<'_>) -> Option<(Tag, Vec<ChitchatId>)> {
-        let len = usize::from(rest.u8()?);
+    fn read(&mut self, reader: &mut Reader<'_>) -> Option<(Tag, Vec<ChitchatId>)> {
+        let len = usize::from(reader.u8()?);
         if len == 0 {
-            let tag = rest.u32()?;
+            let tag = reader.u32()?;
             return Some((tag, self.0.get(&tag).cloned().unwrap_or_default()));
         }
         if len > NODE_BYTES_MAX {
             return None;
         }
-        let node = std::str::from_utf8(rest.take(len)?).ok()?;
-        let (generation, address) = (rest.number()?, rest.address()?);
+        let node = std::str::from_utf8(reader.take(len)?).ok()?;
+        let (generation, address) = (reader.varint()?, reader.address()?);
         let id = ChitchatId::new(node, generation, address);
         Some((self.add(&id), vec![id]))
     }
@@ -261,7 +265,7 @@ impl Names {
 
 impl<'a> Reader<'a> {
     /// Reads LEB128; accepts non-minimal encodings.
-    fn number(&mut self) -> Option<u64> {
+    fn varint(&mut self) -> Option<u64> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
@@ -277,8 +281,8 @@ impl<'a> Reader<'a> {
         None
     }
 
-    fn long_text(&mut self) -> Option<&'a str> {
-        let len = usize::try_from(self.number()?).ok()?;
+    fn varint_text(&mut self) -> Option<&'a str> {
+        let len = usize::try_from(self.varint()?).ok()?;
         std::str::from_utf8(self.take(len)?).ok()
     }
 }

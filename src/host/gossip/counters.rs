@@ -10,7 +10,7 @@ pub enum Counter {
     /// Bytes sent, excluding UDP and IP headers.
     SentBytes,
     /// Datagrams that the kernel rejected: queue full or no route.
-    NotSent,
+    SendFailed,
     /// Datagrams received.
     Received,
     /// Bytes received.
@@ -18,7 +18,7 @@ pub enum Counter {
     /// Dropped: too short, too long, wrong version or an invalid fragment.
     Malformed,
     /// Dropped: addressed to another member, or to this one before a restart.
-    NotForUs,
+    WrongReceiver,
     /// Dropped: encrypted with a key that is not in use.
     UnknownKey,
     /// Dropped: authentication failed.
@@ -26,13 +26,13 @@ pub enum Counter {
     /// Dropped: a duplicate, or older than the replay window.
     Replayed,
     /// Authenticated messages that violate the protocol.
-    Refused,
+    ProtocolViolation,
     /// Message items dropped for exceeding a limit or referring to a node that is not admitted.
-    LeftOut,
+    ItemsDropped,
     /// The gossip loop exited and was restarted.
     Restarted,
     /// A new generation was started because peers had newer state for the current one.
-    Renewed,
+    GenerationRenewed,
 }
 
 const COUNT: usize = 14;
@@ -56,4 +56,4 @@ impl Counters {
     }
 }
 
-const _: () = assert!(Counter::Renewed as usize + 1 == COUNT);
+const _: () = assert!(Counter::GenerationRenewed as usize + 1 == COUNT);

@@ -30,23 +30,23 @@ use crate::base::time::Time;
 use crate::host::address;
 use crate::host::os::clock::Clock;
 
-mod carrier;
-mod check;
 mod compact;
 mod counters;
+mod filter;
+mod fragments;
 mod generation;
-pub mod link;
-mod parts;
-mod run;
 mod seal;
+pub mod session;
 mod shared;
+mod supervisor;
+mod transport;
 mod window;
 mod wire;
 
 pub use counters::{Counter, Counters};
 pub use seal::{KEY_BYTES, Key, Keys, Salt};
-pub use shared::Nodes;
-use shared::Shared;
+pub use shared::AdmittedNodes;
+use shared::SharedState;
 
 /// Maximum message size (chitchat's own limit).
 pub const MESSAGE_BYTES_MAX: usize = 65_507;
@@ -69,11 +69,11 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The address that peers send to; not `0.0.0.0`.
     pub advertise: SocketAddr,
-    /// Initial peers. [`Gossip::call`] replaces them.
+    /// Initial peers. [`Gossip::set_seeds`] replaces them.
     pub seeds: Vec<SocketAddr>,
     /// The directory of the generation file; created if missing.
-    pub folder: PathBuf,
-    /// The clock for [`Member::heard`].
+    pub state_dir: PathBuf,
+    /// The clock for [`Member::last_seen`].
     pub clock: Clock,
 }
 
@@ -120,7 +120,7 @@ pub struct Member {
     /// When its heartbeat last advanced, as reported by any peer; `None` before the second
     /// heartbeat. Reacts faster than `alive`, which waits for several missed heartbeats. For a live
     /// member it is at most a second or two old.
-    pub heard: Option<Time>,
+    pub last_seen: Option<Time>,
     /// The values it has published.
     pub values: BTreeMap<String, String>,
     /// Its generation, which increases with each start.
@@ -129,7 +129,7 @@ pub struct Member {
 
 /// A running gossip instance. Dropping it stops gossip.
 pub struct Gossip {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     changes: Receiver<()>,
     local: SocketAddr,
     thread: Option<JoinHandle<()>>,
@@ -141,19 +141,19 @@ impl Gossip {
     /// # Errors
     /// The address cannot be bound, or the configuration is invalid.
     pub fn start(config: Config, keys: Keys) -> Result<Self, StartError> {
-        if !check::is_node(&config.node) {
+        if !filter::is_valid_node_id(&config.node) {
             return Err(StartError::Config("the node id must be alphanumeric"));
         }
-        if !check::is_reachable(config.advertise) {
+        if !filter::is_unicast(config.advertise) {
             return Err(StartError::Config("the advertise address is not a unicast address"));
         }
         let listen = |source| StartError::Listen { address: config.listen, source };
-        let socket = address::open(config.listen, SockType::Datagram).map_err(listen)?;
+        let socket = address::bind_socket(config.listen, SockType::Datagram).map_err(listen)?;
         let socket = Async::new(UdpSocket::from(socket)).map_err(listen)?;
         let local = socket.get_ref().local_addr().map_err(listen)?;
-        let (shared, nudged, changes) = Shared::new(config, keys);
+        let (shared, wakeups, changes) = SharedState::new(config, keys);
         let shared = Arc::new(shared);
-        let thread = run::spawn(Arc::clone(&shared), socket, nudged);
+        let thread = supervisor::spawn(Arc::clone(&shared), socket, wakeups);
         let thread = thread.map_err(StartError::System)?;
         Ok(Self { shared, changes, local, thread: Some(thread) })
     }
@@ -169,14 +169,14 @@ impl Gossip {
     /// # Errors
     /// A limit is exceeded; nothing is changed.
     pub fn set(&self, key: &str, value: &str) -> Result<(), SetError> {
-        if !check::is_key(key) {
+        if !filter::is_valid_key(key) {
             return Err(SetError::Key);
         }
         if value.len() > VALUE_BYTES_MAX {
             return Err(SetError::Value);
         }
         self.shared.change_values(|values| {
-            if values.get(key).is_some_and(|before| before == value) {
+            if values.get(key).is_some_and(|previous| previous == value) {
                 return Ok(false);
             }
             let others = values.iter().filter(|(other, _)| *other != key);
@@ -206,7 +206,7 @@ impl Gossip {
         self.shared.members()
     }
 
-    /// Coalesced notifications of changes to [`Gossip::members`], ignoring [`Member::heard`].
+    /// Coalesced notifications of changes to [`Gossip::members`], ignoring [`Member::last_seen`].
     #[must_use]
     pub fn changes(&self) -> Receiver<()> {
         self.changes.clone()
@@ -218,13 +218,13 @@ impl Gossip {
     }
 
     /// Sets the admitted nodes. Others are no longer reported or accepted from peers.
-    pub fn admit(&self, nodes: Nodes) {
+    pub fn admit(&self, nodes: AdmittedNodes) {
         self.shared.set_nodes(nodes);
     }
 
     /// Replaces the seed addresses. Those without a live member are contacted periodically, which
     /// heals a partition after both sides have forgotten each other.
-    pub fn call(&self, addresses: Vec<SocketAddr>) {
+    pub fn set_seeds(&self, addresses: Vec<SocketAddr>) {
         self.shared.set_addresses(addresses);
     }
 
@@ -236,10 +236,10 @@ impl Gossip {
 
     /// Stops gossip. There is no leave message; peers detect the failure themselves.
     pub fn stop(mut self) {
-        self.end();
+        self.shutdown();
     }
 
-    fn end(&mut self) {
+    fn shutdown(&mut self) {
         self.shared.stop();
         if let Some(thread) = self.thread.take() {
             // The thread returns nothing, and a panic is already logged.
@@ -250,7 +250,7 @@ impl Gossip {
 
 impl Drop for Gossip {
     fn drop(&mut self) {
-        self.end();
+        self.shutdown();
     }
 }
 

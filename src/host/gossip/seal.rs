@@ -19,7 +19,7 @@ use ring::{digest, hkdf};
 /// Bytes of a cluster key.
 pub const KEY_BYTES: usize = 32;
 /// Header size.
-pub(super) const HEAD_BYTES: usize = 24;
+pub(super) const HEADER_BYTES: usize = 24;
 /// Authentication tag size.
 pub(super) const TAG_BYTES: usize = 16;
 /// The highest counter. A sender that exhausts it sends nothing until it restarts.
@@ -27,8 +27,8 @@ pub(super) const COUNTER_MAX: u64 = (1 << 48) - 1;
 
 const VERSION: u8 = 1;
 const SALT_BYTES: usize = 12;
-const PURPOSE: &[u8] = b"skep gossip 1";
-const NUMBER: &[u8] = b"skep gossip key number 1";
+const KEY_DERIVATION_LABEL: &[u8] = b"skep gossip 1";
+const KEY_NUMBER_LABEL: &[u8] = b"skep gossip key number 1";
 
 /// A numbered cluster key.
 #[derive(Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Key {
     #[must_use]
     pub fn new(secret: [u8; KEY_BYTES]) -> Self {
         let mut context = digest::Context::new(&digest::SHA256);
-        context.update(NUMBER);
+        context.update(KEY_NUMBER_LABEL);
         context.update(&secret);
         let digest = context.finish();
         let first = digest.as_ref().first_chunk().copied().unwrap_or_default();
@@ -60,19 +60,19 @@ impl fmt::Debug for Key {
 /// The keys in use: both decrypt, one encrypts.
 ///
 /// Rotation without downtime takes two steps, each completed on all nodes before the next: add the
-/// new key as `also`, then make it `primary` with the old key as `also`. A third step removes `also`,
+/// new key as `secondary`, then make it `primary` with the old key as `secondary`. A third step removes `secondary`,
 /// which locks out nodes that have only the old key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
     /// The primary key, used for encryption.
-    pub seal: Key,
+    pub primary: Key,
     /// A secondary key, used only for decryption.
-    pub also: Option<Key>,
+    pub secondary: Option<Key>,
 }
 
 impl Keys {
     pub(super) fn with_tag(&self, tag: u8) -> impl Iterator<Item = &Key> {
-        std::iter::once(&self.seal).chain(&self.also).filter(move |key| key.tag() == tag)
+        std::iter::once(&self.primary).chain(&self.secondary).filter(move |key| key.tag() == tag)
     }
 }
 
@@ -89,7 +89,7 @@ pub struct Salt(pub [u8; SALT_BYTES]);
 
 impl Salt {
     /// The receiver salt of a datagram that has no specific receiver.
-    pub(super) const NOBODY: Self = Self([0; SALT_BYTES]);
+    pub(super) const UNBOUND: Self = Self([0; SALT_BYTES]);
 
     fn tag(&self) -> [u8; 4] {
         let [a, b, c, d, ..] = self.0;
@@ -97,18 +97,18 @@ impl Salt {
     }
 
     /// Whether the header is addressed to this salt.
-    pub(super) fn is_named_by(&self, head: &Head) -> bool {
-        self.tag() == head.receiver
+    pub(super) fn is_receiver_of(&self, header: &Header) -> bool {
+        self.tag() == header.receiver
     }
 }
 
 /// The datagram type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum DatagramKind {
     /// A whole message.
     Data = 0,
     /// A message fragment.
-    Part = 1,
+    Fragment = 1,
     /// Requests the peer's salt. Has no payload and is not bound to a receiver.
     Hello = 2,
     /// The response to Hello, bound to the requester. The header carries the salt.
@@ -117,29 +117,29 @@ pub(super) enum Kind {
 
 /// The plaintext datagram header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Head {
-    pub(super) kind: Kind,
+pub(super) struct Header {
+    pub(super) kind: DatagramKind,
     pub(super) key: u8,
     receiver: [u8; 4],
     pub(super) salt: Salt,
     pub(super) counter: u64,
 }
 
-impl Head {
+impl Header {
     /// Parses the header; `None` if the datagram is too short or has an unknown version or type.
     pub(super) fn read(datagram: &[u8]) -> Option<Self> {
-        if datagram.len() < HEAD_BYTES + TAG_BYTES {
+        if datagram.len() < HEADER_BYTES + TAG_BYTES {
             return None;
         }
         let (first, rest) = datagram.split_first_chunk::<6>()?;
         let (salt, rest) = rest.split_first_chunk::<SALT_BYTES>()?;
         let (counter, _) = rest.split_first_chunk::<6>()?;
-        let [what, key, receiver @ ..] = *first;
-        let kind = match (what >> 4 == VERSION, what & 15) {
-            (true, 0) => Kind::Data,
-            (true, 1) => Kind::Part,
-            (true, 2) => Kind::Hello,
-            (true, 3) => Kind::Welcome,
+        let [version_and_kind, key, receiver @ ..] = *first;
+        let kind = match (version_and_kind >> 4 == VERSION, version_and_kind & 15) {
+            (true, 0) => DatagramKind::Data,
+            (true, 1) => DatagramKind::Fragment,
+            (true, 2) => DatagramKind::Hello,
+            (true, 3) => DatagramKind::Welcome,
             (true | false, _) => return None,
         };
         let [a, b, c, d, e, f] = *counter;
@@ -161,7 +161,7 @@ pub(super) struct SenderKey(LessSafeKey);
 impl SenderKey {
     /// The key of the sender with that salt.
     pub(super) fn derive(key: &Key, salt: &Salt, cluster: &str) -> Self {
-        let info = [PURPOSE, cluster.as_bytes()];
+        let info = [KEY_DERIVATION_LABEL, cluster.as_bytes()];
         let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, &salt.0).extract(&key.secret);
         let mut bytes = [0; KEY_BYTES];
         // These calls fail only on invalid lengths, which are constants here.
@@ -173,26 +173,30 @@ impl SenderKey {
         Self(LessSafeKey::new(key))
     }
 
-    /// Encrypts `text` into a datagram bound to `receiver`.
+    /// Encrypts `plaintext` into a datagram bound to `receiver`.
     pub(super) fn seal(
         &self,
-        (kind, key): (Kind, u8),
+        (kind, key): (DatagramKind, u8),
         (salt, counter): (Salt, u64),
         receiver: &Salt,
-        text: &[&[u8]],
+        plaintext: &[&[u8]],
     ) -> Vec<u8> {
-        let head = Head { kind, key, receiver: receiver.tag(), salt, counter };
-        let len: usize = text.iter().map(|part| part.len()).sum();
-        let mut datagram = Vec::with_capacity(HEAD_BYTES + len + TAG_BYTES);
-        head.write(&mut datagram);
-        let aad = bound(&datagram, receiver);
-        for part in text {
+        let header = Header { kind, key, receiver: receiver.tag(), salt, counter };
+        let len: usize = plaintext.iter().map(|part| part.len()).sum();
+        let mut datagram = Vec::with_capacity(HEADER_BYTES + len + TAG_BYTES);
+        header.write(&mut datagram);
+        let aad = associated_data(&datagram, receiver);
+        for part in plaintext {
             datagram.extend_from_slice(part);
         }
         // Fails only for a plaintext over 256 GiB.
         let tag = self
             .0
-            .seal_in_place_separate_tag(nonce(counter), Aad::from(aad), &mut datagram[HEAD_BYTES..])
+            .seal_in_place_separate_tag(
+                nonce(counter),
+                Aad::from(aad),
+                &mut datagram[HEADER_BYTES..],
+            )
             .expect("the plaintext is within ChaCha20's size limit");
         datagram.extend_from_slice(tag.as_ref());
         datagram
@@ -201,21 +205,21 @@ impl SenderKey {
     /// Decrypts a datagram; `None` unless this key encrypted it for `receiver`.
     pub(super) fn open<'a>(
         &self,
-        head: &Head,
+        header: &Header,
         receiver: &Salt,
         datagram: &'a mut [u8],
     ) -> Option<&'a [u8]> {
-        let (start, sealed) = datagram.split_at_mut_checked(HEAD_BYTES)?;
-        let aad = bound(start, receiver);
-        let text = self.0.open_in_place(nonce(head.counter), Aad::from(aad), sealed).ok()?;
-        Some(text)
+        let (start, sealed) = datagram.split_at_mut_checked(HEADER_BYTES)?;
+        let aad = associated_data(start, receiver);
+        let plaintext = self.0.open_in_place(nonce(header.counter), Aad::from(aad), sealed).ok()?;
+        Some(plaintext)
     }
 }
 
-fn bound(head: &[u8], receiver: &Salt) -> [u8; HEAD_BYTES + SALT_BYTES] {
-    let mut aad = [0; HEAD_BYTES + SALT_BYTES];
-    aad[..HEAD_BYTES].copy_from_slice(&head[..HEAD_BYTES]);
-    aad[HEAD_BYTES..].copy_from_slice(&receiver.0);
+fn associated_data(header: &[u8], receiver: &Salt) -> [u8; HEADER_BYTES + SALT_BYTES] {
+    let mut aad = [0; HEADER_BYTES + SALT_BYTES];
+    aad[..HEADER_BYTES].copy_from_slice(&header[..HEADER_BYTES]);
+    aad[HEADER_BYTES..].copy_from_slice(&receiver.0);
     aad
 }
 
@@ -229,48 +233,51 @@ fn nonce(counter: u64) -> Nonce {
 mod tests {
     use super::*;
 
-    const ME: Salt = Salt([1; SALT_BYTES]);
-    const YOU: Salt = Salt([2; SALT_BYTES]);
+    const SENDER: Salt = Salt([1; SALT_BYTES]);
+    const RECEIVER: Salt = Salt([2; SALT_BYTES]);
 
     fn key(number: u32) -> Key {
         Key { number, secret: [7; KEY_BYTES] }
     }
 
     fn sealed() -> Vec<u8> {
-        let sender = SenderKey::derive(&key(3), &ME, "swarm");
-        sender.seal((Kind::Part, 3), (ME, 77), &YOU, &[b"he", b"llo"])
+        let sender = SenderKey::derive(&key(3), &SENDER, "swarm");
+        sender.seal((DatagramKind::Fragment, 3), (SENDER, 77), &RECEIVER, &[b"he", b"llo"])
     }
 
     fn open(datagram: &[u8], key: &Key, cluster: &str, receiver: &Salt) -> Option<Vec<u8>> {
         let mut datagram = datagram.to_owned();
-        let head = Head::read(&datagram)?;
-        let sender = SenderKey::derive(key, &head.salt, cluster);
-        sender.open(&head, receiver, &mut datagram).map(<[u8]>::to_owned)
+        let header = Header::read(&datagram)?;
+        let sender = SenderKey::derive(key, &header.salt, cluster);
+        sender.open(&header, receiver, &mut datagram).map(<[u8]>::to_owned)
     }
 
     /// The layout is frozen, because other releases must read it.
     #[test]
     fn wire_format_is_stable() {
         let hex: String = sealed().iter().map(|byte| format!("{byte:02x}")).collect();
-        let want = "110302020202010101010101010101010101\
+        let expected = "110302020202010101010101010101010101\
                     00000000004d";
-        assert_eq!(&hex[..48], want);
+        assert_eq!(&hex[..48], expected);
         expect_test::expect!["8ed242b44caee1fca9f3963bd0cf871816ef09240b"].assert_eq(&hex[48..]);
     }
 
     #[test]
     fn decryption_requires_key_cluster_and_receiver() {
         let datagram = sealed();
-        let head = Head::read(&datagram).unwrap();
-        assert_eq!((head.kind, head.key, head.salt, head.counter), (Kind::Part, 3, ME, 77));
-        assert!(YOU.is_named_by(&head) && !ME.is_named_by(&head));
-        assert_eq!(open(&datagram, &key(3), "swarm", &YOU).unwrap(), b"hello");
+        let header = Header::read(&datagram).unwrap();
+        assert_eq!(
+            (header.kind, header.key, header.salt, header.counter),
+            (DatagramKind::Fragment, 3, SENDER, 77)
+        );
+        assert!(RECEIVER.is_receiver_of(&header) && !SENDER.is_receiver_of(&header));
+        assert_eq!(open(&datagram, &key(3), "swarm", &RECEIVER).unwrap(), b"hello");
         // The key number does not affect derivation; everything else does.
-        assert!(open(&datagram, &key(4), "swarm", &YOU).is_some());
-        assert_eq!(open(&datagram, &key(3), "swarn", &YOU), None);
-        assert_eq!(open(&datagram, &key(3), "swarm", &Salt::NOBODY), None);
+        assert!(open(&datagram, &key(4), "swarm", &RECEIVER).is_some());
+        assert_eq!(open(&datagram, &key(3), "swarn", &RECEIVER), None);
+        assert_eq!(open(&datagram, &key(3), "swarm", &Salt::UNBOUND), None);
         let other = Key { number: 3, secret: [8; KEY_BYTES] };
-        assert_eq!(open(&datagram, &other, "swarm", &YOU), None);
+        assert_eq!(open(&datagram, &other, "swarm", &RECEIVER), None);
     }
 
     #[test]
@@ -279,10 +286,10 @@ mod tests {
         for bit in 0..datagram.len() * 8 {
             let mut forged = datagram.clone();
             forged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(open(&forged, &key(3), "swarm", &YOU), None, "bit {bit}");
+            assert_eq!(open(&forged, &key(3), "swarm", &RECEIVER), None, "bit {bit}");
         }
         for len in 0..datagram.len() {
-            assert_eq!(open(&datagram[..len], &key(3), "swarm", &YOU), None, "{len} bytes");
+            assert_eq!(open(&datagram[..len], &key(3), "swarm", &RECEIVER), None, "{len} bytes");
         }
     }
 
@@ -296,7 +303,7 @@ mod tests {
 
     #[test]
     fn debug_output_hides_secrets() {
-        let keys = Keys { seal: key(258), also: Some(key(2)) };
+        let keys = Keys { primary: key(258), secondary: Some(key(2)) };
         assert_eq!(format!("{keys:?}"), "Keys { primary: Key(258), secondary: Some(Key(2)) }");
         assert_eq!(keys.with_tag(2).count(), 2);
         assert_eq!(keys.with_tag(3).count(), 0);

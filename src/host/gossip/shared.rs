@@ -14,17 +14,17 @@ use crate::base::time::{Span, Time};
 
 /// A longer gap between loop iterations (normally half a second) means the process was suspended or
 /// starved.
-const STALL: Span = Span::from_millis(1_200);
+const STALL_THRESHOLD: Span = Span::from_millis(1_200);
 
-/// When peers report newer state for our generation, it is replaced only after `DISOWNED_AFTER`,
-/// and once it has run for `DISOWNED_EVERY`. This stops a lying peer from keeping a node out of
+/// When peers report newer state for our generation, it is replaced only after `SUPERSEDED_DELAY`,
+/// and once it has run for `GENERATION_AGE_MIN`. This stops a lying peer from keeping a node out of
 /// gossip.
-const DISOWNED_AFTER: Span = Span::from_secs(1);
-const DISOWNED_EVERY: Span = Span::from_secs(6);
+const SUPERSEDED_DELAY: Span = Span::from_secs(1);
+const GENERATION_AGE_MIN: Span = Span::from_secs(6);
 
 /// The nodes that gossip admits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Nodes {
+pub enum AdmittedNodes {
     /// Any node with the key, up to a limit. Used when the cluster's membership is unknown.
     #[default]
     All,
@@ -32,10 +32,10 @@ pub enum Nodes {
     Only(BTreeSet<String>),
 }
 
-impl Nodes {
+impl AdmittedNodes {
     /// Whether a node is admitted.
     #[must_use]
-    pub fn admit(&self, node: &str) -> bool {
+    pub fn is_admitted(&self, node: &str) -> bool {
         match self {
             Self::All => true,
             Self::Only(nodes) => nodes.contains(node),
@@ -44,43 +44,43 @@ impl Nodes {
 }
 
 /// Desired and observed state, each behind a lock that is never held while waiting.
-pub(super) struct Shared {
+pub(super) struct SharedState {
     pub(super) config: Config,
     pub(super) counters: Counters,
-    wanted: Mutex<Wanted>,
-    known: Mutex<Known>,
-    nudge: Sender<()>,
+    desired: Mutex<DesiredState>,
+    observed: Mutex<ObservedState>,
+    wake_thread: Sender<()>,
     changed: Sender<()>,
 }
 
 /// The desired state, set by the owner.
-struct Wanted {
+struct DesiredState {
     values: BTreeMap<String, String>,
     keys: Keys,
-    nodes: Arc<Nodes>,
+    nodes: Arc<AdmittedNodes>,
     addresses: Vec<SocketAddr>,
     stop: bool,
 }
 
 /// The state observed by gossip.
 #[derive(Default)]
-struct Known {
+struct ObservedState {
     members: Arc<Vec<Member>>,
     /// When each generation's heartbeat last advanced.
-    beats: BTreeMap<ChitchatId, Time>,
-    turn: Option<Time>,
+    heartbeats: BTreeMap<ChitchatId, Time>,
+    last_iteration: Option<Time>,
     stalled: Option<Time>,
     /// When this chitchat run started, and when peers first reported newer state for it.
-    began: Time,
-    disowned: Option<Time>,
+    started_at: Time,
+    superseded_at: Option<Time>,
 }
 
-impl Shared {
+impl SharedState {
     /// Also returns two receivers: the thread's wake-ups and the change notifications.
     pub(super) fn new(config: Config, keys: Keys) -> (Self, Receiver<()>, Receiver<()>) {
-        let (nudge, nudged) = bounded(1);
+        let (wake_tx, wakeups) = bounded(1);
         let (changed, changes) = bounded(1);
-        let wanted = Wanted {
+        let desired = DesiredState {
             values: BTreeMap::new(),
             keys,
             nodes: Arc::default(),
@@ -90,34 +90,34 @@ impl Shared {
         let shared = Self {
             config,
             counters: Counters::default(),
-            wanted: Mutex::new(wanted),
-            known: Mutex::default(),
-            nudge,
+            desired: Mutex::new(desired),
+            observed: Mutex::default(),
+            wake_thread: wake_tx,
             changed,
         };
-        (shared, nudged, changes)
+        (shared, wakeups, changes)
     }
 
-    fn wanted(&self) -> MutexGuard<'_, Wanted> {
+    fn desired(&self) -> MutexGuard<'_, DesiredState> {
         // Poisoning is harmless: each change is a single assignment.
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.desired.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn observed(&self) -> MutexGuard<'_, ObservedState> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn nudge(&self) {
-        wake(&self.nudge);
+    fn wake_thread(&self) {
+        wake(&self.wake_thread);
     }
 
     pub(super) fn stop(&self) {
-        self.wanted().stop = true;
-        self.nudge();
+        self.desired().stop = true;
+        self.wake_thread();
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.wanted().stop
+        self.desired().stop
     }
 
     /// Applies `change`, and wakes the thread if it returns true.
@@ -125,132 +125,137 @@ impl Shared {
         &self,
         change: impl FnOnce(&mut BTreeMap<String, String>) -> Result<bool, E>,
     ) -> Result<(), E> {
-        if change(&mut self.wanted().values)? {
-            self.nudge();
+        if change(&mut self.desired().values)? {
+            self.wake_thread();
         }
         Ok(())
     }
 
     pub(super) fn values(&self) -> BTreeMap<String, String> {
-        self.wanted().values.clone()
+        self.desired().values.clone()
     }
 
     pub(super) fn set_keys(&self, keys: Keys) {
-        self.wanted().keys = keys;
-        self.nudge();
+        self.desired().keys = keys;
+        self.wake_thread();
     }
 
     pub(super) fn keys(&self) -> Keys {
-        self.wanted().keys.clone()
+        self.desired().keys.clone()
     }
 
-    pub(super) fn set_nodes(&self, nodes: Nodes) {
-        self.wanted().nodes = Arc::new(nodes);
-        self.nudge();
+    pub(super) fn set_nodes(&self, nodes: AdmittedNodes) {
+        self.desired().nodes = Arc::new(nodes);
+        self.wake_thread();
     }
 
-    pub(super) fn nodes(&self) -> Arc<Nodes> {
-        Arc::clone(&self.wanted().nodes)
+    pub(super) fn nodes(&self) -> Arc<AdmittedNodes> {
+        Arc::clone(&self.desired().nodes)
     }
 
     pub(super) fn set_addresses(&self, addresses: Vec<SocketAddr>) {
-        self.wanted().addresses = addresses;
+        self.desired().addresses = addresses;
     }
 
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        self.wanted().addresses.clone()
+        self.desired().addresses.clone()
     }
 
     /// Records a loop iteration, for stall detection.
-    pub(super) fn turn(&self) -> Time {
+    pub(super) fn record_iteration(&self) -> Time {
         let now = self.config.clock.mono();
-        self.turn_at(now);
+        self.record_iteration_at(now);
         now
     }
 
-    pub(super) fn turn_at(&self, now: Time) {
-        let mut known = self.known();
-        if known.turn.is_some_and(|last| now.since(last) > STALL) {
-            known.stalled = Some(now);
+    pub(super) fn record_iteration_at(&self, now: Time) {
+        let mut observed = self.observed();
+        if observed.last_iteration.is_some_and(|last| now.since(last) > STALL_THRESHOLD) {
+            observed.stalled = Some(now);
         }
-        known.turn = Some(now);
+        observed.last_iteration = Some(now);
     }
 
     /// Time since the last detected stall.
     pub(super) fn since_stall(&self, now: Time) -> Option<Span> {
-        self.known().stalled.map(|stalled| now.since(stalled))
+        self.observed().stalled.map(|stalled| now.since(stalled))
     }
 
     /// Records the start of a chitchat run.
-    pub(super) fn begin(&self) -> Time {
+    pub(super) fn record_start(&self) -> Time {
         let now = self.config.clock.mono();
-        let mut known = self.known();
-        known.began = now;
-        known.disowned = None;
+        let mut observed = self.observed();
+        observed.started_at = now;
+        observed.superseded_at = None;
         now
     }
 
     /// Records that peers have newer state for our generation than we do.
-    pub(super) fn disowned(&self) {
+    pub(super) fn record_superseded(&self) {
         let now = self.config.clock.mono();
-        let mut known = self.known();
-        known.disowned.get_or_insert(now);
-        drop(known);
-        if self.is_disowned() {
-            self.nudge();
+        let mut observed = self.observed();
+        observed.superseded_at.get_or_insert(now);
+        drop(observed);
+        if self.is_superseded() {
+            self.wake_thread();
         }
     }
 
     /// Whether to restart with a new generation.
-    pub(super) fn is_disowned(&self) -> bool {
+    pub(super) fn is_superseded(&self) -> bool {
         let now = self.config.clock.mono();
-        let known = self.known();
-        let lasted = now.since(known.began) >= DISOWNED_EVERY;
-        lasted && known.disowned.is_some_and(|first| now.since(first) >= DISOWNED_AFTER)
+        let observed = self.observed();
+        let is_old_enough = now.since(observed.started_at) >= GENERATION_AGE_MIN;
+        is_old_enough
+            && observed.superseded_at.is_some_and(|first| now.since(first) >= SUPERSEDED_DELAY)
     }
 
-    pub(super) fn beating(&self, ids: Vec<ChitchatId>) {
+    pub(super) fn record_heartbeats(&self, ids: Vec<ChitchatId>) {
         let now = self.config.clock.mono();
-        let mut known = self.known();
+        let mut observed = self.observed();
         for id in ids {
-            known.beats.insert(id, now);
+            observed.heartbeats.insert(id, now);
         }
     }
 
     /// Returns the last heartbeat times, after removing the ids that `keep` rejects.
-    pub(super) fn beats(&self, keep: impl Fn(&ChitchatId) -> bool) -> BTreeMap<ChitchatId, Time> {
-        let mut known = self.known();
-        known.beats.retain(|id, _| keep(id));
-        known.beats.clone()
+    pub(super) fn heartbeats(
+        &self,
+        keep: impl Fn(&ChitchatId) -> bool,
+    ) -> BTreeMap<ChitchatId, Time> {
+        let mut observed = self.observed();
+        observed.heartbeats.retain(|id, _| keep(id));
+        observed.heartbeats.clone()
     }
 
     pub(super) fn members(&self) -> Arc<Vec<Member>> {
-        let known = self.known();
-        let mut members = Arc::clone(&known.members);
-        let later = |member: &Member| {
-            let beat = known.beats.iter().find(|(id, _)| {
+        let observed = self.observed();
+        let mut members = Arc::clone(&observed.members);
+        let newer_heartbeat = |member: &Member| {
+            let heartbeat = observed.heartbeats.iter().find(|(id, _)| {
                 *id.node_id == *member.node && id.generation_id == member.generation
             });
-            beat.map(|(_, at)| *at).filter(|at| Some(*at) > member.heard)
+            heartbeat.map(|(_, at)| *at).filter(|at| Some(*at) > member.last_seen)
         };
-        if members.iter().any(|member| later(member).is_some()) {
+        if members.iter().any(|member| newer_heartbeat(member).is_some()) {
             for member in Arc::make_mut(&mut members) {
-                member.heard = later(member).or(member.heard);
+                member.last_seen = newer_heartbeat(member).or(member.last_seen);
             }
         }
         members
     }
 
     /// Publishes the member list, and notifies the owner if it changed.
-    pub(super) fn tell(&self, members: Vec<Member>) {
-        let mut known = self.known();
-        let same =
-            |one: &Member, other: &Member| one == &Member { heard: one.heard, ..other.clone() };
-        let before = std::mem::replace(&mut known.members, Arc::new(members));
-        let now = &known.members;
+    pub(super) fn publish_members(&self, members: Vec<Member>) {
+        let mut observed = self.observed();
+        let same = |one: &Member, other: &Member| {
+            one == &Member { last_seen: one.last_seen, ..other.clone() }
+        };
+        let previous = std::mem::replace(&mut observed.members, Arc::new(members));
+        let now = &observed.members;
         let unchanged =
-            before.len() == now.len() && before.iter().zip(now.iter()).all(|(a, b)| same(a, b));
-        drop(known);
+            previous.len() == now.len() && previous.iter().zip(now.iter()).all(|(a, b)| same(a, b));
+        drop(observed);
         if !unchanged {
             wake(&self.changed);
         }

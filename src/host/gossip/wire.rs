@@ -25,9 +25,9 @@ const BLOCK_BYTES_MAX: usize = 65_535;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Message {
     /// The sender's digest.
-    Syn { cluster: String, digest: Vec<Known> },
+    Syn { cluster: String, digest: Vec<DigestEntry> },
     /// The sender's digest, and the updates that the receiver lacks.
-    SynAck { digest: Vec<Known>, delta: Vec<Section> },
+    SynAck { digest: Vec<DigestEntry>, delta: Vec<Section> },
     /// The updates that the receiver lacks.
     Ack { delta: Vec<Section> },
 }
@@ -41,7 +41,7 @@ impl Message {
 
 /// A digest entry for one node generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct DigestEntry {
     pub(super) id: ChitchatId,
     pub(super) heartbeat: u64,
     pub(super) last_gc: u64,
@@ -54,12 +54,12 @@ pub(super) struct Section {
     pub(super) id: ChitchatId,
     pub(super) last_gc: u64,
     pub(super) from: u64,
-    pub(super) what: News,
+    pub(super) content: SectionContent,
 }
 
 /// The content of a section.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum News {
+pub(super) enum SectionContent {
     /// Zero or more values, in strictly increasing version order.
     Values(Vec<Value>),
     /// No values, only a new maximum version.
@@ -79,7 +79,7 @@ pub(super) struct Value {
     pub(super) status: u8,
 }
 
-impl News {
+impl SectionContent {
     /// The values, and the version if there are none.
     pub(super) fn parts(&self) -> (&[Value], Option<u64>) {
         match self {
@@ -92,13 +92,13 @@ impl News {
 /// Builds delta sections during decoding. Rejects what would crash chitchat: non-increasing
 /// versions, a version after values, or a duplicate node.
 #[derive(Default)]
-pub(super) struct Deltas {
+pub(super) struct DeltaBuilder {
     sections: Vec<Section>,
     /// The current section has an unknown id: it is validated and then dropped.
-    nobody: bool,
+    is_unknown_id: bool,
 }
 
-impl Deltas {
+impl DeltaBuilder {
     /// Starts a section. `None` from this or the following methods means that the message must be
     /// rejected.
     pub(super) fn section(
@@ -107,38 +107,46 @@ impl Deltas {
         last_gc: u64,
         from: u64,
     ) -> Option<()> {
-        self.forget();
-        self.nobody = id.is_none();
+        self.drop_unknown_section();
+        self.is_unknown_id = id.is_none();
         let id = id.unwrap_or_else(|| ChitchatId::new("", 0, ([0, 0, 0, 0], 0).into()));
-        let again = self.sections.iter().any(|other| other.id == id);
-        self.sections.push(Section { id, last_gc, from, what: News::Values(Vec::new()) });
-        (!again).then_some(())
+        let is_duplicate = self.sections.iter().any(|other| other.id == id);
+        self.sections.push(Section {
+            id,
+            last_gc,
+            from,
+            content: SectionContent::Values(Vec::new()),
+        });
+        (!is_duplicate).then_some(())
     }
 
     /// Adds a value to the current section.
     pub(super) fn value(&mut self, value: Value) -> Option<()> {
-        let News::Values(values) = &mut self.sections.last_mut()?.what else { return None };
-        let grows = values.last().map_or(0, |last| last.version) < value.version;
-        let legal = grows && value.status <= STATUS_MAX;
+        let SectionContent::Values(values) = &mut self.sections.last_mut()?.content else {
+            return None;
+        };
+        let is_increasing = values.last().map_or(0, |last| last.version) < value.version;
+        let is_valid = is_increasing && value.status <= STATUS_MAX;
         values.push(value);
-        legal.then_some(())
+        is_valid.then_some(())
     }
 
     /// The version of a section without values.
     pub(super) fn version(&mut self, version: u64) -> Option<()> {
         let last = self.sections.last_mut()?;
-        let alone = matches!(&last.what, News::Values(values) if values.is_empty());
-        last.what = News::Version(version);
-        (alone && version > 0).then_some(())
+        let has_no_values =
+            matches!(&last.content, SectionContent::Values(values) if values.is_empty());
+        last.content = SectionContent::Version(version);
+        (has_no_values && version > 0).then_some(())
     }
 
-    pub(super) fn done(mut self) -> Vec<Section> {
-        self.forget();
+    pub(super) fn finish(mut self) -> Vec<Section> {
+        self.drop_unknown_section();
         self.sections
     }
 
-    fn forget(&mut self) {
-        if self.nobody {
+    fn drop_unknown_section(&mut self) {
+        if self.is_unknown_id {
             self.sections.pop();
         }
     }
@@ -150,45 +158,45 @@ pub(super) fn read(message: &[u8]) -> Option<Message> {
     if message.len() > MESSAGE_BYTES_MAX {
         return None;
     }
-    let mut rest = Reader(message);
-    if rest.u16()? != MAGIC || rest.u8()? != VERSION {
+    let mut reader = Reader(message);
+    if reader.u16()? != MAGIC || reader.u8()? != VERSION {
         return None;
     }
-    let message = match rest.u8()? {
+    let message = match reader.u8()? {
         0 => {
-            let digest = digest(&mut rest)?;
-            Message::Syn { cluster: rest.text()?.to_owned(), digest }
+            let digest = digest(&mut reader)?;
+            Message::Syn { cluster: reader.text()?.to_owned(), digest }
         }
-        1 => Message::SynAck { digest: digest(&mut rest)?, delta: delta(&mut rest)? },
-        2 => Message::Ack { delta: delta(&mut rest)? },
+        1 => Message::SynAck { digest: digest(&mut reader)?, delta: delta(&mut reader)? },
+        2 => Message::Ack { delta: delta(&mut reader)? },
         3.. => return None,
     };
-    rest.0.is_empty().then_some(message)
+    reader.0.is_empty().then_some(message)
 }
 
-fn digest(rest: &mut Reader<'_>) -> Option<Vec<Known>> {
+fn digest(reader: &mut Reader<'_>) -> Option<Vec<DigestEntry>> {
     let mut entries = Vec::new();
-    for _ in 0..rest.u16()? {
-        let id = rest.id()?;
-        let (heartbeat, last_gc, max_version) = (rest.u64()?, rest.u64()?, rest.u64()?);
-        entries.push(Known { id, heartbeat, last_gc, max_version });
+    for _ in 0..reader.u16()? {
+        let id = reader.id()?;
+        let (heartbeat, last_gc, max_version) = (reader.u64()?, reader.u64()?, reader.u64()?);
+        entries.push(DigestEntry { id, heartbeat, last_gc, max_version });
     }
     Some(entries)
 }
 
-fn delta(rest: &mut Reader<'_>) -> Option<Vec<Section>> {
-    let stream = unpack(rest)?;
-    let mut deltas = Deltas::default();
-    let mut rest = Reader(&stream.bytes);
-    while !rest.0.is_empty() {
-        match operation(&mut rest) {
-            Some(operation) => operation.put(&mut deltas)?,
+fn delta(reader: &mut Reader<'_>) -> Option<Vec<Section>> {
+    let stream = decompress_blocks(reader)?;
+    let mut builder = DeltaBuilder::default();
+    let mut reader = Reader(&stream.bytes);
+    while !reader.0.is_empty() {
+        match operation(&mut reader) {
+            Some(operation) => operation.apply(&mut builder)?,
             // Each prefix is valid by itself; the rest comes in the next message.
-            None if stream.cut => break,
+            None if stream.truncated => break,
             None => return None,
         }
     }
-    Some(deltas.done())
+    Some(builder.finish())
 }
 
 /// One operation of a delta.
@@ -199,23 +207,23 @@ enum Operation {
 }
 
 impl Operation {
-    fn put(self, deltas: &mut Deltas) -> Option<()> {
+    fn apply(self, builder: &mut DeltaBuilder) -> Option<()> {
         match self {
-            Self::Section(id, last_gc, from) => deltas.section(Some(id), last_gc, from),
-            Self::Value(value) => deltas.value(value),
-            Self::Version(version) => deltas.version(version),
+            Self::Section(id, last_gc, from) => builder.section(Some(id), last_gc, from),
+            Self::Value(value) => builder.value(value),
+            Self::Version(version) => builder.version(version),
         }
     }
 }
 
-fn operation(rest: &mut Reader<'_>) -> Option<Operation> {
-    Some(match rest.u8()? {
-        0 => Operation::Section(rest.id()?, rest.u64()?, rest.u64()?),
+fn operation(reader: &mut Reader<'_>) -> Option<Operation> {
+    Some(match reader.u8()? {
+        0 => Operation::Section(reader.id()?, reader.u64()?, reader.u64()?),
         1 => {
-            let (key, value) = (rest.text()?.to_owned(), rest.text()?.to_owned());
-            Operation::Value(Value { key, value, version: rest.u64()?, status: rest.u8()? })
+            let (key, value) = (reader.text()?.to_owned(), reader.text()?.to_owned());
+            Operation::Value(Value { key, value, version: reader.u64()?, status: reader.u8()? })
         }
-        2 => Operation::Version(rest.u64()?),
+        2 => Operation::Version(reader.u64()?),
         3.. => return None,
     })
 }
@@ -224,20 +232,20 @@ fn operation(rest: &mut Reader<'_>) -> Option<Operation> {
 struct Stream {
     bytes: Vec<u8>,
     /// The stream was truncated at the limit.
-    cut: bool,
+    truncated: bool,
 }
 
-fn unpack(rest: &mut Reader<'_>) -> Option<Stream> {
+fn decompress_blocks(reader: &mut Reader<'_>) -> Option<Stream> {
     let mut bytes = Vec::new();
-    let mut cut = false;
+    let mut truncated = false;
     loop {
-        let kind = rest.u8()?;
+        let kind = reader.u8()?;
         if kind == 0 {
-            return Some(Stream { bytes, cut });
+            return Some(Stream { bytes, truncated });
         }
-        let len = usize::from(rest.u16()?);
-        let block = rest.take(len)?;
-        if cut {
+        let len = usize::from(reader.u16()?);
+        let block = reader.take(len)?;
+        if truncated {
             continue;
         }
         match kind {
@@ -251,7 +259,7 @@ fn unpack(rest: &mut Reader<'_>) -> Option<Stream> {
         }
         if bytes.len() > STREAM_BYTES_MAX {
             bytes.truncate(STREAM_BYTES_MAX);
-            cut = true;
+            truncated = true;
         }
     }
 }
@@ -281,27 +289,27 @@ pub(super) fn write(message: &Message) -> Vec<u8> {
     out
 }
 
-fn write_digest(out: &mut Vec<u8>, digest: &[Known]) {
+fn write_digest(out: &mut Vec<u8>, digest: &[DigestEntry]) {
     // `filter` limits a digest to far fewer entries.
     out.extend(u16::try_from(digest.len()).unwrap_or(u16::MAX).to_le_bytes());
-    for known in digest.iter().take(usize::from(u16::MAX)) {
-        id(out, &known.id);
-        for number in [known.heartbeat, known.last_gc, known.max_version] {
+    for entry in digest.iter().take(usize::from(u16::MAX)) {
+        id(out, &entry.id);
+        for number in [entry.heartbeat, entry.last_gc, entry.max_version] {
             out.extend(number.to_le_bytes());
         }
     }
 }
 
 fn write_delta(out: &mut Vec<u8>, delta: &[Section]) {
-    let room = MESSAGE_BYTES_MAX.saturating_sub(out.len());
+    let remaining = MESSAGE_BYTES_MAX.saturating_sub(out.len());
     let mut bytes = Vec::new();
     for operation in delta.iter().flat_map(operations) {
-        if blocks_bytes(bytes.len() + operation.len()) > room {
+        if blocks_bytes(bytes.len() + operation.len()) > remaining {
             break;
         }
         bytes.extend(operation);
     }
-    blocks(out, &bytes);
+    write_blocks(out, &bytes);
 }
 
 /// The operations of a section, each as bytes.
@@ -310,7 +318,7 @@ fn operations(section: &Section) -> impl Iterator<Item = Vec<u8>> {
     id(&mut first, &section.id);
     first.extend(section.last_gc.to_le_bytes());
     first.extend(section.from.to_le_bytes());
-    let (values, version) = section.what.parts();
+    let (values, version) = section.content.parts();
     let values = values.iter().map(|value| {
         let mut bytes = vec![1];
         text(&mut bytes, &value.key);
@@ -328,7 +336,7 @@ const fn blocks_bytes(len: usize) -> usize {
     len + len.div_ceil(BLOCK_BYTES_MAX) * 3 + 1
 }
 
-fn blocks(out: &mut Vec<u8>, bytes: &[u8]) {
+fn write_blocks(out: &mut Vec<u8>, bytes: &[u8]) {
     for block in bytes.chunks(BLOCK_BYTES_MAX) {
         out.push(2);
         out.extend(u16::try_from(block.len()).unwrap_or(u16::MAX).to_le_bytes());
@@ -369,21 +377,21 @@ pub(super) const fn id_bytes_max(name: usize) -> usize {
 }
 
 /// Bytes of an entry of a digest, without its id.
-pub(super) const KNOWN_BYTES: usize = 24;
+pub(super) const DIGEST_ENTRY_BYTES: usize = 24;
 
 /// A cursor over the remaining input.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {
     pub(super) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
+        let (taken, reader) = self.0.split_at_checked(len)?;
+        self.0 = reader;
         Some(taken)
     }
 
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
+        let (taken, reader) = self.0.split_first_chunk()?;
+        self.0 = reader;
         Some(*taken)
     }
 

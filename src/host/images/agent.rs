@@ -11,8 +11,8 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use super::error::{ImageError, Result};
 use super::registry::RegistryConfig;
 
-/// Whether a registry is insecure: loopback always, as in Docker, and others if listed in `named`.
-pub(super) fn is_insecure(host: &str, named: &[String]) -> bool {
+/// Whether a registry is insecure: loopback always, as in Docker, and others if listed in `insecure_hosts`.
+pub(super) fn is_insecure(host: &str, insecure_hosts: &[String]) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if !port.ends_with(']') => name,
         _ => host,
@@ -21,12 +21,16 @@ pub(super) fn is_insecure(host: &str, named: &[String]) -> bool {
         name.trim_start_matches('[').trim_end_matches(']').parse().ok();
     name == "localhost"
         || address.is_some_and(|address| address.is_loopback())
-        || named.iter().any(|entry| entry == host || entry == name)
+        || insecure_hosts.iter().any(|entry| entry == host || entry == name)
 }
 
 /// Builds a client that trusts the system's and the user's CAs. Uses the bundled roots instead if
 /// `bundled` is set or there are no others.
-pub(super) fn agent(config: &RegistryConfig, is_insecure: bool, bundled: bool) -> Result<Agent> {
+pub(super) fn build_agent(
+    config: &RegistryConfig,
+    is_insecure: bool,
+    bundled: bool,
+) -> Result<Agent> {
     let mut roots = Vec::new();
     let files = system_roots(config).into_iter().chain(&config.ca_files);
     for path in files.filter(|_| !bundled) {
@@ -79,7 +83,7 @@ mod tests {
 
     #[test]
     fn loopback_and_named_hosts_are_insecure() {
-        let named = ["pi-1:5000".to_owned(), "pi-2".to_owned()];
+        let insecure_hosts = ["pi-1:5000".to_owned(), "pi-2".to_owned()];
         for host in [
             "localhost",
             "localhost:5000",
@@ -90,10 +94,10 @@ mod tests {
             "pi-2",
             "pi-2:80",
         ] {
-            assert!(is_insecure(host, &named), "{host}");
+            assert!(is_insecure(host, &insecure_hosts), "{host}");
         }
         for host in ["pi-1", "pi-1:5001", "10.0.0.1", "localhost.example", "[::2]:1"] {
-            assert!(!is_insecure(host, &named), "{host}");
+            assert!(!is_insecure(host, &insecure_hosts), "{host}");
         }
     }
 }

@@ -6,18 +6,18 @@ use crate::base::base64;
 pub use crate::model::registry_auth::RegistryAuth as Credentials;
 
 /// Maximum repositories with cached credentials; the oldest entry is evicted.
-const KEPT_MAX: usize = 256;
+const CACHE_ENTRIES_MAX: usize = 256;
 
 /// Credentials submitted with a service, for this node's task pulls. Held in memory only: never
 /// persisted or sent to another node.
 #[derive(Debug, Default)]
-pub(super) struct Kept(VecDeque<(String, Credentials)>);
+pub(super) struct CredentialCache(VecDeque<(String, Credentials)>);
 
-impl Kept {
+impl CredentialCache {
     /// Stores or replaces the credentials of a repository (`registry/path`).
     pub(super) fn put(&mut self, repository: &str, credentials: Credentials) {
         self.0.retain(|(name, _)| name != repository);
-        if self.0.len() >= KEPT_MAX {
+        if self.0.len() >= CACHE_ENTRIES_MAX {
             self.0.pop_front();
         }
         self.0.push_back((repository.to_owned(), credentials));
@@ -36,7 +36,7 @@ pub(super) enum Challenge {
 }
 
 /// Parses the first challenge of a `WWW-Authenticate` header, if its scheme is supported.
-pub(super) fn read_challenge(header: &str) -> Option<Challenge> {
+pub(super) fn parse_challenge(header: &str) -> Option<Challenge> {
     let (scheme, rest) = header.trim().split_once(' ').unwrap_or((header.trim(), ""));
     if scheme.eq_ignore_ascii_case("basic") {
         return Some(Challenge::Basic);
@@ -87,12 +87,12 @@ impl<'a> Iterator for Parameters<'a> {
 }
 
 /// The value of an `Authorization` header for a name and a password.
-pub(super) fn basic(username: &str, password: &str) -> String {
+pub(super) fn basic_auth_header(username: &str, password: &str) -> String {
     format!("Basic {}", base64::encode(format!("{username}:{password}").as_bytes()))
 }
 
 /// Percent-encodes a value for a query or form.
-pub(super) fn percent(text: &str) -> String {
+pub(super) fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -113,43 +113,53 @@ mod tests {
     fn challenges_are_read() {
         let header = r#"Bearer realm="https://auth.docker.io/token",service="registry.docker.io",scope="repository:library/nginx:pull,push""#;
         assert_eq!(
-            read_challenge(header),
+            parse_challenge(header),
             Some(Challenge::Bearer {
                 realm: "https://auth.docker.io/token".to_owned(),
                 service: Some("registry.docker.io".to_owned()),
                 scope: Some("repository:library/nginx:pull,push".to_owned()),
             })
         );
-        let odd = read_challenge("bearer  realm=http://x/token , service=\"a \\\"b\\\"\"");
+        let odd = parse_challenge("bearer  realm=http://x/token , service=\"a \\\"b\\\"\"");
         let Some(Challenge::Bearer { realm, service, scope: None }) = odd else {
             panic!("{odd:?}")
         };
         assert_eq!((realm.as_str(), service.as_deref()), ("http://x/token", Some("a \"b\"")));
-        assert_eq!(read_challenge("Basic realm=\"x\""), Some(Challenge::Basic));
-        assert_eq!(read_challenge("Basic"), Some(Challenge::Basic));
+        assert_eq!(parse_challenge("Basic realm=\"x\""), Some(Challenge::Basic));
+        assert_eq!(parse_challenge("Basic"), Some(Challenge::Basic));
         for text in ["", "Digest x=y", "Bearer", "Bearer service=\"x\"", "Bearer realm=\"x"] {
-            assert_eq!(read_challenge(text), None, "{text}");
+            assert_eq!(parse_challenge(text), None, "{text}");
         }
     }
 
     #[test]
     fn credential_cache_replaces_and_evicts() {
-        let mut kept = Kept::default();
-        let of = |n: usize| Credentials::Identity(n.to_string());
-        kept.put("r/a", of(1));
-        kept.put("r/b", of(2));
-        kept.put("r/a", of(3));
-        assert_eq!((kept.get("r/a"), kept.get("r/b")), (Some(&of(3)), Some(&of(2))));
-        assert_eq!(kept.get("r"), None);
-        for n in 0..KEPT_MAX - 1 {
-            kept.put(&format!("other/{n}"), of(n));
+        let mut cache = CredentialCache::default();
+        let credentials = |n: usize| Credentials::Identity(n.to_string());
+        cache.put("r/a", credentials(1));
+        cache.put("r/b", credentials(2));
+        cache.put("r/a", credentials(3));
+        assert_eq!(
+            (cache.get("r/a"), cache.get("r/b")),
+            (Some(&credentials(3)), Some(&credentials(2)))
+        );
+        assert_eq!(cache.get("r"), None);
+        for n in 0..CACHE_ENTRIES_MAX - 1 {
+            cache.put(&format!("other/{n}"), credentials(n));
         }
-        assert_eq!((kept.get("r/a"), kept.get("r/b")), (Some(&of(3)), None), "the oldest is evicted");
+        assert_eq!(
+            (cache.get("r/a"), cache.get("r/b")),
+            (Some(&credentials(3)), None),
+            "the oldest is evicted"
+        );
     }
 
     #[test]
     fn headers_and_queries_are_encoded() {
-        assert_eq!(basic("Aladdin", "open sesame"), "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==");
-        assert_eq!(percent("a/b:c d~é"), "a%2Fb%3Ac%20d~%C3%A9");
+        assert_eq!(
+            basic_auth_header("Aladdin", "open sesame"),
+            "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ=="
+        );
+        assert_eq!(percent_encode("a/b:c d~é"), "a%2Fb%3Ac%20d~%C3%A9");
     }
 }

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use log::warn;
 use ring::digest::{Context, SHA256};
 
-use super::decode::{Hashing, digest_of, finish};
+use super::decode::{HashingReader, digest_of, finish};
 use super::error::{ImageError, Result};
 use super::limits::SpaceGuard;
-use super::store::{Inner, Temp};
+use super::store::{Inner, TempPath};
 use super::tar_stream::read_failed;
 use crate::model::digest::Digest;
 
@@ -53,8 +53,8 @@ impl Inner {
         let max = self.limits().document_bytes_max;
         File::open(&path).map_err(io)?.take(max).read_to_end(&mut bytes).map_err(io)?;
         if digest_of(&bytes) != *digest {
-            let why = "its bytes do not match its digest".to_owned();
-            return Err(ImageError::Damaged { path, why });
+            let reason = "its bytes do not match its digest".to_owned();
+            return Err(ImageError::Damaged { path, reason });
         }
         Ok(bytes)
     }
@@ -63,11 +63,11 @@ impl Inner {
     pub(super) fn verify_blob(&self, digest: &Digest) -> Result<()> {
         let path = self.blob_path(digest);
         let io = |e| ImageError::io("read", &path, e);
-        let mut hashing = Hashing::new(File::open(&path).map_err(io)?);
+        let mut hashing = HashingReader::new(File::open(&path).map_err(io)?);
         io::copy(&mut hashing, &mut io::sink()).map_err(io)?;
         if hashing.finish().0 != *digest {
-            let why = "its bytes do not match its digest".to_owned();
-            return Err(ImageError::Damaged { path, why });
+            let reason = "its bytes do not match its digest".to_owned();
+            return Err(ImageError::Damaged { path, reason });
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl Inner {
 
 /// A blob being written: a file in `tmp` and its running digest.
 pub(super) struct BlobWriter {
-    temp: Temp,
+    temp: TempPath,
     file: File,
     context: Context,
     bytes: u64,
@@ -107,7 +107,7 @@ impl BlobWriter {
     }
 
     pub(super) fn write(&mut self, data: &[u8]) -> Result<()> {
-        self.space.take(data.len() as u64)?;
+        self.space.consume(data.len() as u64)?;
         self.file.write_all(data).map_err(|e| ImageError::io("write", &self.temp.0, e))?;
         self.context.update(data);
         self.bytes += data.len() as u64;
@@ -152,9 +152,9 @@ impl BlobWriter {
         self,
         inner: &Inner,
         what: &str,
-        want: Option<(Digest, u64)>,
+        expected: Option<(Digest, u64)>,
     ) -> Result<Digest> {
-        self.stage().commit(inner, what, want)
+        self.stage().commit(inner, what, expected)
     }
 }
 
@@ -162,7 +162,7 @@ impl BlobWriter {
 pub(super) struct Staged {
     pub(super) digest: Digest,
     pub(super) bytes: u64,
-    temp: Temp,
+    temp: TempPath,
 }
 
 impl Staged {
@@ -171,10 +171,10 @@ impl Staged {
         &self,
         inner: &Inner,
         what: &str,
-        want: Option<(Digest, u64)>,
+        expected: Option<(Digest, u64)>,
     ) -> Result<Digest> {
-        if let Some((want, size)) = want {
-            verify(what, want, size, self.digest, self.bytes)?;
+        if let Some((expected, size)) = expected {
+            verify(what, expected, size, self.digest, self.bytes)?;
         }
         let path = inner.blob_path(&self.digest);
         if inner.verify_blob(&self.digest).is_err() {
@@ -199,17 +199,21 @@ impl Staged {
 /// Fails unless size and digest match the expected ones.
 pub(super) fn verify(
     what: &str,
-    want: Digest,
-    want_size: u64,
-    got: Digest,
-    got_size: u64,
+    expected: Digest,
+    expected_size: u64,
+    actual: Digest,
+    actual_size: u64,
 ) -> Result<()> {
     let what = || what.to_owned();
-    if want_size != got_size {
-        return Err(ImageError::SizeMismatch { what: what(), want: want_size, got: got_size });
+    if expected_size != actual_size {
+        return Err(ImageError::SizeMismatch {
+            what: what(),
+            expected: expected_size,
+            actual: actual_size,
+        });
     }
-    if want != got {
-        return Err(ImageError::DigestMismatch { what: what(), want, got });
+    if expected != actual {
+        return Err(ImageError::DigestMismatch { what: what(), expected, actual });
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ const MAGIC_BYTES: usize = 6;
 const BUFFER_BYTES: usize = 32 * 1024;
 
 /// Decompresses a gzip or zstd stream; passes an uncompressed one through.
-pub(super) fn plain<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub(super) fn decompress<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::with_capacity(MAGIC_BYTES);
     stream.by_ref().take(MAGIC_BYTES as u64).read_to_end(&mut magic)?;
     let unsupported = |name: &str| {
@@ -31,15 +31,15 @@ pub(super) fn plain<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read +
     }
     let is_gzip = magic.starts_with(b"\x1f\x8b");
     let is_zstd = magic.starts_with(b"\x28\xb5\x2f\xfd");
-    let whole = Cursor::new(magic).chain(stream);
+    let rewound = Cursor::new(magic).chain(stream);
     if is_gzip {
-        let buffered = BufReader::with_capacity(BUFFER_BYTES, whole);
+        let buffered = BufReader::with_capacity(BUFFER_BYTES, rewound);
         return Ok(Box::new(MultiGzDecoder::new(buffered)));
     }
     if is_zstd {
-        return Ok(Box::new(Zstd::new(BufReader::with_capacity(BUFFER_BYTES, whole))?));
+        return Ok(Box::new(Zstd::new(BufReader::with_capacity(BUFFER_BYTES, rewound))?));
     }
-    Ok(Box::new(whole))
+    Ok(Box::new(rewound))
 }
 
 /// A zstd decoder that handles concatenated frames (RFC 8878).
@@ -47,14 +47,14 @@ struct Zstd<R> {
     source: R,
     context: DCtx<'static>,
     /// The decoder is at a frame boundary.
-    whole: bool,
+    at_frame_boundary: bool,
 }
 
 impl<R: BufRead> Zstd<R> {
     fn new(source: R) -> io::Result<Self> {
         let mut context = DCtx::create();
-        context.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG_MAX)).map_err(damaged)?;
-        Ok(Self { source, context, whole: true })
+        context.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG_MAX)).map_err(zstd_error)?;
+        Ok(Self { source, context, at_frame_boundary: true })
     }
 }
 
@@ -63,18 +63,19 @@ impl<R: BufRead> Read for Zstd<R> {
         let mut output = OutBuffer::around(buffer);
         while output.pos() < output.capacity() {
             let bytes = self.source.fill_buf()?;
-            if bytes.is_empty() && self.whole {
+            if bytes.is_empty() && self.at_frame_boundary {
                 break;
             }
             let mut input = InBuffer::around(bytes);
-            let left = self.context.decompress_stream(&mut output, &mut input).map_err(damaged)?;
-            let (taken, ended) = (input.pos(), bytes.is_empty());
-            self.source.consume(taken);
-            self.whole = left == 0;
+            let remaining =
+                self.context.decompress_stream(&mut output, &mut input).map_err(zstd_error)?;
+            let (consumed, at_eof) = (input.pos(), bytes.is_empty());
+            self.source.consume(consumed);
+            self.at_frame_boundary = remaining == 0;
             if output.pos() > 0 {
                 break;
             }
-            if ended {
+            if at_eof {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
@@ -82,19 +83,19 @@ impl<R: BufRead> Read for Zstd<R> {
     }
 }
 
-fn damaged(code: usize) -> io::Error {
+fn zstd_error(code: usize) -> io::Error {
     let text = format!("the zstd stream cannot be read: {}", zstd_safe::get_error_name(code));
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
 /// A reader that hashes and counts the bytes read through it.
-pub(super) struct Hashing<R> {
+pub(super) struct HashingReader<R> {
     inner: R,
     context: Context,
     bytes: u64,
 }
 
-impl<R: Read> Hashing<R> {
+impl<R: Read> HashingReader<R> {
     pub(super) fn new(inner: R) -> Self {
         Self { inner, context: Context::new(&SHA256), bytes: 0 }
     }
@@ -105,7 +106,7 @@ impl<R: Read> Hashing<R> {
     }
 }
 
-impl<R: Read> Read for Hashing<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.context.update(&buffer[..count]);
@@ -136,7 +137,7 @@ mod tests {
 
     fn read(bytes: &[u8]) -> io::Result<Vec<u8>> {
         let mut out = Vec::new();
-        plain(bytes)?.read_to_end(&mut out)?;
+        decompress(bytes)?.read_to_end(&mut out)?;
         Ok(out)
     }
 
@@ -153,11 +154,14 @@ mod tests {
         assert_eq!(read(&gzip(&text)).unwrap(), text);
         let twice = [gzip(&text), gzip(b"more")].concat();
         assert_eq!(read(&twice).unwrap(), [&text[..], b"more"].concat());
-        let mut packed = Vec::with_capacity(zstd_safe::compress_bound(text.len()));
-        zstd_safe::compress(&mut packed, &text, 3).unwrap();
-        assert_eq!(read(&packed).unwrap(), text);
-        assert_eq!(read(&packed.repeat(3)).unwrap(), text.repeat(3), "concatenated frames");
-        assert!(read(&packed[..packed.len() - 1]).is_err(), "a truncated zstd stream is an error");
+        let mut compressed = Vec::with_capacity(zstd_safe::compress_bound(text.len()));
+        zstd_safe::compress(&mut compressed, &text, 3).unwrap();
+        assert_eq!(read(&compressed).unwrap(), text);
+        assert_eq!(read(&compressed.repeat(3)).unwrap(), text.repeat(3), "concatenated frames");
+        assert!(
+            read(&compressed[..compressed.len() - 1]).is_err(),
+            "a truncated zstd stream is an error"
+        );
         assert_eq!(read(b"").unwrap(), b"");
         assert!(read(b"\xfd7zXZ\0rest").unwrap_err().to_string().contains("xz"));
         assert!(read(&gzip(&text)[..50]).is_err(), "a truncated gzip stream is an error");
@@ -169,7 +173,7 @@ mod tests {
             digest_of(b"abc").hex(),
             "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
         );
-        let mut hashing = Hashing::new(&b"abc"[..]);
+        let mut hashing = HashingReader::new(&b"abc"[..]);
         io::copy(&mut hashing, &mut io::sink()).unwrap();
         assert_eq!(hashing.finish(), (digest_of(b"abc"), 3));
     }

@@ -42,10 +42,10 @@ impl ImageStore {
         credentials: Option<&Credentials>,
     ) -> Result<Distribution> {
         let reference = reference.clone().with_default_tag();
-        let once = self.single_attempt();
-        let session = Session::open(&once, &reference, credentials)?;
+        let config = self.single_attempt();
+        let session = Session::open(&config, &reference, credentials)?;
         let fetched = session.manifest(&reference)?;
-        let limits = &once.limits;
+        let limits = &config.limits;
         let what = format!("manifest of {reference}");
         let platforms = match manifest::read_document(&fetched.bytes, &what, limits)? {
             Document::Index(index) => index.into_iter().filter_map(|d| d.platform).collect(),
@@ -76,8 +76,8 @@ impl ImageStore {
         if local.is_ok() || reference.digest().is_none() {
             return local.map(|image| image.config.volumes);
         }
-        let once = self.single_attempt();
-        let session = Session::open(&once, reference, credentials)?;
+        let config = self.single_attempt();
+        let session = Session::open(&config, reference, credentials)?;
         let what = format!("manifest of {reference}");
         let (_, image) =
             self.inner.choose_manifest(&session, &session.manifest(reference)?, &what, None)?;
@@ -85,12 +85,12 @@ impl ImageStore {
     }
 
     fn single_attempt(&self) -> RegistryConfig {
-        let usual = &self.inner.registry;
+        let base = &self.inner.registry;
         RegistryConfig {
             attempts_max: 1,
-            connect_timeout: usual.connect_timeout.min(DISTRIBUTION_TIMEOUT),
-            read_timeout: usual.read_timeout.min(DISTRIBUTION_TIMEOUT),
-            ..usual.clone()
+            connect_timeout: base.connect_timeout.min(DISTRIBUTION_TIMEOUT),
+            read_timeout: base.read_timeout.min(DISTRIBUTION_TIMEOUT),
+            ..base.clone()
         }
     }
 
@@ -102,8 +102,8 @@ impl ImageStore {
         let id = state.find(&reference.canonical()).ok()?;
         let image = state.images.get(&id)?;
         let names = state.references(&id).into_iter();
-        let own = names.filter(|name| name.name() == reference.name());
-        let digest = own.filter_map(|name| name.digest()).next()?;
+        let same_repository = names.filter(|name| name.name() == reference.name());
+        let digest = same_repository.filter_map(|name| name.digest()).next()?;
         // The index is not stored, only the manifest chosen from it.
         let is_index = image.manifest != Some(digest);
         let size = self.inner.blob_path(&digest).metadata().map_or(0, |meta| meta.len());
@@ -120,9 +120,9 @@ impl ImageStore {
     }
 
     /// Caches a repository's credentials for [`pull_for_task`](Self::pull_for_task).
-    pub fn keep_credentials(&self, reference: &Reference, credentials: Credentials) {
-        let mut kept = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.put(&reference.name(), credentials);
+    pub fn cache_credentials(&self, reference: &Reference, credentials: Credentials) {
+        let mut cache = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.put(&reference.name(), credentials);
     }
 
     /// Pulls an image for a task with the credentials that the leader `delivered`. Below feature
@@ -134,13 +134,13 @@ impl ImageStore {
         &self,
         reference: &Reference,
         delivered: Option<Credentials>,
-        unwanted: &AtomicBool,
+        cancelled: &AtomicBool,
     ) -> Result<ImageRecord> {
         let credentials = delivered.or_else(|| {
-            let kept = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
-            kept.get(&reference.name()).cloned()
+            let cache = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+            cache.get(&reference.name()).cloned()
         });
-        self.pull_for(None, reference, credentials.as_ref(), unwanted, &mut |_| {})
+        self.pull_for(None, reference, credentials.as_ref(), cancelled, &mut |_| {})
     }
 
     /// Checks credentials against a registry, for `POST /auth`.
@@ -150,7 +150,7 @@ impl ImageStore {
     pub fn check_login(&self, host: &str, credentials: &Credentials) -> Result<()> {
         let probe = Reference::parse(&format!("{host}/login/probe"))?;
         let session = Session::open(&self.inner.registry, &probe, Some(credentials))?;
-        match session.log_in_only() {
+        match session.check_login() {
             Ok(()) => Ok(()),
             Err(ImageError::Denied { .. }) => {
                 Err(ImageError::Unauthorized { host: host.to_owned() })

@@ -10,9 +10,9 @@ use ureq::http::{Response, StatusCode};
 use super::blobs::{BlobWriter, COPY_BYTES};
 use super::error::{ImageError, Result};
 use super::manifest::Descriptor;
-use super::pace::{Pace, Seen};
 use super::pull::{Progress, Pull, PullEvent};
 use super::store::FetchSlot;
+use super::throughput::{Throughput, ThroughputMeter};
 
 /// Maximum attempts per blob, regardless of progress.
 const BLOB_ATTEMPTS_MAX: u32 = 100;
@@ -36,83 +36,91 @@ impl Pull<'_> {
         let mut writer = BlobWriter::new(inner)?;
         let mut progress = Progress::new(&blob.digest.short(), "Downloading", blob.size);
         let (mut without_progress, mut attempts) = (0, 0);
-        while let Err(error) = self.download_part(blob, &mut writer, &mut progress, slot) {
-            let is_passing = matches!(
+        while let Err(error) = self.download_attempt(blob, &mut writer, &mut progress, slot) {
+            let is_transient = matches!(
                 error,
-                Part::Broken(ImageError::Download { .. } | ImageError::Transport { .. })
+                AttemptError::Interrupted(
+                    ImageError::Download { .. } | ImageError::Transport { .. }
+                )
             );
-            let (Part::Broken(e) | Part::Refused(e)) = error else { continue };
+            let (AttemptError::Interrupted(e) | AttemptError::Fatal(e)) = error else { continue };
             attempts += 1;
-            let brought = writer.bytes() >= progress.mark + PROGRESS_BYTES;
-            without_progress = if brought { 0 } else { without_progress + 1 };
-            progress.mark = writer.bytes();
+            let made_progress = writer.bytes() >= progress.previous_bytes + PROGRESS_BYTES;
+            without_progress = if made_progress { 0 } else { without_progress + 1 };
+            progress.previous_bytes = writer.bytes();
             let is_last = without_progress >= inner.registry.attempts_max;
-            if !is_passing || is_last || attempts >= BLOB_ATTEMPTS_MAX || self.is_over() {
+            if !is_transient || is_last || attempts >= BLOB_ATTEMPTS_MAX || self.is_aborted() {
                 return Err(e);
             }
             debug!("download of {} stopped at {}: {e}", blob.digest, writer.bytes());
-            self.session.pause(without_progress, None);
+            self.session.backoff_sleep(without_progress, None);
         }
         let id = Some(blob.digest.short());
-        self.tell(PullEvent::new(id, "Verifying Checksum"));
+        self.send_event(PullEvent::new(id, "Verifying Checksum"));
         let what = format!("layer {}", blob.digest);
         writer.commit(inner, &what, Some((blob.digest, blob.size))).map(drop)
     }
 
-    fn download_part(
+    fn download_attempt(
         &self,
         blob: &Descriptor,
         writer: &mut BlobWriter,
         progress: &mut Progress,
         slot: &mut Option<FetchSlot<'_>>,
-    ) -> std::result::Result<(), Part> {
+    ) -> std::result::Result<(), AttemptError> {
         let start = writer.bytes();
         if start == blob.size {
             return Ok(());
         }
         let response = match self.session.blob(&blob.digest, start) {
             Err(ImageError::Status { status: 416, .. }) if start > 0 => {
-                writer.restart().map_err(Part::Refused)?;
-                return Err(Part::Restart);
+                writer.restart().map_err(AttemptError::Fatal)?;
+                return Err(AttemptError::Restart);
             }
             // The registry may be restarting; the partial download is worth waiting for.
-            Err(e @ ImageError::Transport { .. }) if start > 0 => return Err(Part::Broken(e)),
-            result => result.map_err(Part::Refused)?,
+            Err(e @ ImageError::Transport { .. }) if start > 0 => {
+                return Err(AttemptError::Interrupted(e));
+            }
+            result => result.map_err(AttemptError::Fatal)?,
         };
-        if start > 0 && !continues_at(&response, start) {
-            writer.restart().map_err(Part::Refused)?;
+        if start > 0 && !resumes_at(&response, start) {
+            writer.restart().map_err(AttemptError::Fatal)?;
             if response.status() == StatusCode::PARTIAL_CONTENT {
-                return Err(Part::Restart);
+                return Err(AttemptError::Restart);
             }
         }
         let mut body = response.into_body().into_reader();
         let mut buffer = vec![0; COPY_BYTES];
-        let stopped = |why: String| Part::Broken(ImageError::Download { what: blob.digest, why });
-        let limits = &self.inner.registry.pace;
-        let mut pace = Pace::new(Instant::now(), writer.bytes());
+        let interrupted = |reason: String| {
+            AttemptError::Interrupted(ImageError::Download { what: blob.digest, reason })
+        };
+        let limits = &self.inner.registry.throughput;
+        let mut pace = ThroughputMeter::new(Instant::now(), writer.bytes());
         while writer.bytes() < blob.size {
             let count = match body.read(&mut buffer) {
-                Ok(0) => return Err(stopped("the connection was closed too early".to_owned())),
+                Ok(0) => return Err(interrupted("the connection was closed too early".to_owned())),
                 Ok(count) => count,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                Err(e) => return Err(stopped(e.to_string())),
+                Err(e) => return Err(interrupted(e.to_string())),
             };
             if writer.bytes() + count as u64 > blob.size {
-                return Err(Part::Refused(ImageError::SizeMismatch {
+                return Err(AttemptError::Fatal(ImageError::SizeMismatch {
                     what: format!("layer {}", blob.digest),
-                    want: blob.size,
-                    got: writer.bytes() + count as u64,
+                    expected: blob.size,
+                    actual: writer.bytes() + count as u64,
                 }));
             }
-            writer.write(&buffer[..count]).map_err(Part::Refused)?;
-            match pace.look(limits, Instant::now(), writer.bytes()) {
-                Seen::Fine => {}
-                Seen::Slow => *slot = None,
-                Seen::Stopped(came) => return Err(stopped(self.session.too_slow(came))),
+            writer.write(&buffer[..count]).map_err(AttemptError::Fatal)?;
+            match pace.check(limits, Instant::now(), writer.bytes()) {
+                Throughput::Normal => {}
+                Throughput::Slow => *slot = None,
+                Throughput::Stalled(received) => {
+                    return Err(interrupted(self.session.stall_message(received)));
+                }
             }
-            progress.tell(self, writer.bytes());
-            if self.is_over() {
-                return Err(Part::Refused(self.given_up(blob)));
+            progress.report(self, writer.bytes());
+            if self.is_aborted() {
+                return Err(AttemptError::Fatal(self.aborted_error(blob)));
             }
         }
         Ok(())
@@ -120,16 +128,16 @@ impl Pull<'_> {
 }
 
 /// Why a download attempt failed.
-enum Part {
+enum AttemptError {
     /// The download may be resumed.
-    Broken(ImageError),
+    Interrupted(ImageError),
     /// A permanent failure.
-    Refused(ImageError),
+    Fatal(ImageError),
     /// The registry cannot resume; start from the beginning.
     Restart,
 }
 
-fn continues_at(response: &Response<Body>, start: u64) -> bool {
+fn resumes_at(response: &Response<Body>, start: u64) -> bool {
     let range = response.headers().get("content-range").and_then(|v| v.to_str().ok());
     response.status() == StatusCode::PARTIAL_CONTENT
         && range.is_some_and(|range| range.starts_with(&format!("bytes {start}-")))

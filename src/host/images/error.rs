@@ -6,10 +6,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::base::chain;
-use crate::host::disk::ledger::LedgerError;
+use crate::base::error_chain;
+use crate::host::disk::state_file::StateFileError;
 use crate::model::digest::Digest;
-use crate::model::image_ref::BadReference;
+use crate::model::image_ref::ReferenceError;
 
 pub type Result<T> = std::result::Result<T, ImageError>;
 
@@ -52,7 +52,7 @@ pub enum ImageError {
     Conflict(String),
     /// The name is not a reference.
     #[error(transparent)]
-    Reference(#[from] BadReference),
+    Reference(#[from] ReferenceError),
     /// The registry does not have the tag or digest.
     #[error("manifest for {name} not found: manifest unknown: manifest unknown")]
     ManifestUnknown { name: String },
@@ -76,21 +76,21 @@ pub enum ImageError {
     NoPlatform { platform: String },
     /// The named image is for a different platform than requested.
     #[error(
-        "image with reference {name} was found but its platform ({is}) does not match the specified \
-         platform ({asked})"
+        "image with reference {name} was found but its platform ({actual}) does not match the specified \
+         platform ({requested})"
     )]
-    OtherPlatform {
+    PlatformMismatch {
         name: String,
         /// The requested platform.
-        asked: String,
+        requested: String,
         /// The image's platform.
-        is: String,
+        actual: String,
     },
     /// The registry responded with an unexpected status.
-    #[error("cannot {doing} {url}: the registry answered {status}{detail}")]
+    #[error("cannot {operation} {url}: the registry answered {status}{detail}")]
     Status {
         /// The operation.
-        doing: &'static str,
+        operation: &'static str,
         url: String,
         /// HTTP status.
         status: u16,
@@ -98,66 +98,66 @@ pub enum ImageError {
         detail: String,
     },
     /// A connection failure, timeout or untrusted certificate.
-    #[error("cannot {doing} {url}")]
+    #[error("cannot {operation} {url}")]
     Transport {
         /// The operation.
-        doing: &'static str,
+        operation: &'static str,
         url: String,
         #[source]
         source: Box<ureq::Error>,
     },
     /// An interrupted download.
-    #[error("cannot download {what}: {why}")]
+    #[error("cannot download {what}: {reason}")]
     Download {
         /// The blob.
         what: Digest,
-        why: String,
+        reason: String,
     },
     /// A document download timed out.
     #[error(
-        "cannot {doing} {url}: timed out with {got} bytes received in {secs} s: check the \
+        "cannot {operation} {url}: timed out with {received} bytes received in {secs} s: check the \
          network between here and the registry, then try again"
     )]
     Slow {
         /// The operation.
-        doing: &'static str,
+        operation: &'static str,
         url: String,
         /// Bytes received.
-        got: usize,
+        received: usize,
         /// The timeout.
         secs: u64,
     },
     /// The content does not match the expected digest.
-    #[error("{what} failed verification: it should have digest {want} but has {got}")]
+    #[error("{what} failed verification: it should have digest {expected} but has {actual}")]
     DigestMismatch {
         /// What was read.
         what: String,
         /// The digest from the manifest or reference.
-        want: Digest,
-        got: Digest,
+        expected: Digest,
+        actual: Digest,
     },
     /// The content does not have the expected size.
-    #[error("{what} failed verification: it should have {want} bytes but has {got}")]
+    #[error("{what} failed verification: it should have {expected} bytes but has {actual}")]
     SizeMismatch {
         /// What was read.
         what: String,
         /// The size from the manifest.
-        want: u64,
-        got: u64,
+        expected: u64,
+        actual: u64,
     },
     /// An invalid manifest, configuration or index.
-    #[error("invalid {what}: {why}")]
+    #[error("invalid {what}: {reason}")]
     Manifest {
         /// Which document.
         what: String,
-        why: String,
+        reason: String,
     },
     /// An invalid tar stream.
-    #[error("invalid tar archive{at}: {why}")]
+    #[error("invalid tar archive{location}: {reason}")]
     Archive {
         /// ` at entry "name"`, or nothing.
-        at: String,
-        why: String,
+        location: String,
+        reason: String,
     },
     /// A limit was exceeded.
     #[error("{what} exceeds the limit of {limit} {unit}")]
@@ -168,17 +168,17 @@ pub enum ImageError {
         unit: &'static str,
     },
     /// The disk is full, or would be.
-    #[error("cannot {doing} {path}: no space left on device (remove images with `skep image prune`)", path = path.display())]
+    #[error("cannot {operation} {path}: no space left on device (remove images with `skep image prune`)", path = path.display())]
     NoSpace {
         /// The operation.
-        doing: &'static str,
+        operation: &'static str,
         path: PathBuf,
     },
     /// A system call failed.
-    #[error("cannot {doing} {path}", path = path.display())]
+    #[error("cannot {operation} {path}", path = path.display())]
     Io {
         /// The operation.
-        doing: &'static str,
+        operation: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,
@@ -192,18 +192,20 @@ pub enum ImageError {
         source: io::Error,
     },
     /// A store file is corrupt and has no good copy.
-    #[error("{path} is damaged: {why}", path = path.display())]
-    Damaged { path: PathBuf, why: String },
+    #[error("{path} is damaged: {reason}", path = path.display())]
+    Damaged { path: PathBuf, reason: String },
     /// A state file is from another release, or a value cannot be encoded.
     #[error(transparent)]
-    State(LedgerError),
+    State(StateFileError),
 }
 
-impl From<LedgerError> for ImageError {
-    fn from(error: LedgerError) -> Self {
+impl From<StateFileError> for ImageError {
+    fn from(error: StateFileError) -> Self {
         match error {
-            LedgerError::Io(failed) => Self::io(failed.doing, &failed.path, failed.source),
-            LedgerError::Damaged { path, what } => Self::Damaged { path, why: what.to_owned() },
+            StateFileError::Io(failed) => Self::io(failed.operation, &failed.path, failed.source),
+            StateFileError::Damaged { path, reason: what } => {
+                Self::Damaged { path, reason: what.to_owned() }
+            }
             other => Self::State(other),
         }
     }
@@ -211,35 +213,35 @@ impl From<LedgerError> for ImageError {
 
 impl ImageError {
     /// Wraps a failed system call; a full disk gets its own variant.
-    pub(super) fn io(doing: &'static str, path: &Path, source: impl Into<io::Error>) -> Self {
+    pub(super) fn io(operation: &'static str, path: &Path, source: impl Into<io::Error>) -> Self {
         let source = source.into();
         if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
-            return Self::NoSpace { doing, path: path.to_owned() };
+            return Self::NoSpace { operation, path: path.to_owned() };
         }
-        Self::Io { doing, path: path.to_owned(), source }
+        Self::Io { operation, path: path.to_owned(), source }
     }
 
     /// Describes a state file's corruption; the caller reports the path.
-    pub(super) fn damage(&self) -> String {
+    pub(super) fn corruption_reason(&self) -> String {
         match self {
-            Self::Damaged { why, .. } => why.clone(),
-            other => chain::text(other),
+            Self::Damaged { reason, .. } => reason.clone(),
+            other => error_chain::format(other),
         }
     }
 
     /// Creates an invalid-document error.
-    pub(super) fn manifest(what: impl Into<String>, why: impl ToString) -> Self {
-        Self::Manifest { what: what.into(), why: why.to_string() }
+    pub(super) fn manifest(what: impl Into<String>, reason: impl ToString) -> Self {
+        Self::Manifest { what: what.into(), reason: reason.to_string() }
     }
 
     /// Creates an invalid-archive error.
-    pub(super) fn archive(path: &[u8], why: impl ToString) -> Self {
-        let at = if path.is_empty() {
+    pub(super) fn archive(path: &[u8], reason: impl ToString) -> Self {
+        let location = if path.is_empty() {
             String::new()
         } else {
             format!(" at entry {:?}", String::from_utf8_lossy(path))
         };
-        Self::Archive { at, why: why.to_string() }
+        Self::Archive { location, reason: reason.to_string() }
     }
 
     /// The error's category.
@@ -247,7 +249,7 @@ impl ImageError {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::NotFound { .. } | Self::ManifestUnknown { .. } => ErrorKind::NotFound,
-            Self::NoPlatform { .. } | Self::OtherPlatform { .. } => ErrorKind::NotFound,
+            Self::NoPlatform { .. } | Self::PlatformMismatch { .. } => ErrorKind::NotFound,
             Self::Ambiguous { .. } | Self::Conflict(_) => ErrorKind::Conflict,
             Self::Denied { .. } | Self::Unauthorized { .. } => ErrorKind::Denied,
             Self::Reference(_)

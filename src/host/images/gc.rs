@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::error::{ImageError, Result};
 use super::record::{self, StoredImage};
-use super::store::{ImageStore, Inner, State, Temp};
+use super::store::{ImageStore, Inner, State, TempPath};
 use crate::host::failpoint::{self, Point};
 use crate::model::digest::Digest;
 use crate::model::image_ref::Reference;
@@ -49,7 +49,7 @@ pub struct PruneReport {
 /// Unreferenced data, moved to `tmp` and deleted on drop, outside the lock.
 #[derive(Default)]
 struct Orphans {
-    trash: Vec<Temp>,
+    trash: Vec<TempPath>,
     layers: Vec<Digest>,
     bytes: u64,
 }
@@ -142,15 +142,15 @@ impl Inner {
         let mut removed = Vec::new();
         if !is_last {
             let same_name = |other: &&Reference| other.name() == reference.name();
-            let mut gone = vec![reference.clone()];
+            let mut to_untag = vec![reference.clone()];
             // Removing a repository's last tag also removes its digest references.
             if !others.iter().filter(same_name).any(|other| other.tag().is_some()) {
-                gone.extend(others.iter().filter(same_name).cloned());
+                to_untag.extend(others.iter().filter(same_name).cloned());
             }
-            self.untag(state, &gone, &mut removed)?;
+            self.untag(state, &to_untag, &mut removed)?;
             return Ok(removed);
         }
-        if let Some(user) = self.user_of(state, id, in_use) {
+        if let Some(user) = self.describe_user(state, id, in_use) {
             if !force {
                 return Err(ImageError::Conflict(format!(
                     "unable to remove repository reference \"{reference}\" (must force) - {user} \
@@ -172,7 +172,7 @@ impl Inner {
         force: bool,
         in_use: &dyn Fn() -> InUse,
     ) -> Result<Vec<Removed>> {
-        if let Some(user) = self.user_of(state, id, in_use) {
+        if let Some(user) = self.describe_user(state, id, in_use) {
             return Err(ImageError::Conflict(format!(
                 "unable to delete {} (cannot be forced) - image is being used by {user}",
                 id.short()
@@ -192,7 +192,12 @@ impl Inner {
     }
 
     /// Describes what is using the image, for error messages.
-    fn user_of(&self, state: &State, id: Digest, in_use: &dyn Fn() -> InUse) -> Option<String> {
+    fn describe_user(
+        &self,
+        state: &State,
+        id: Digest,
+        in_use: &dyn Fn() -> InUse,
+    ) -> Option<String> {
         let leased = state.leases.contains_key(&id) || state.pins.contains_key(&id);
         let container = in_use().remove(&id).map(|container| {
             let short: String = container.chars().take(12).collect();

@@ -12,7 +12,7 @@ use std::sync::PoisonError;
 
 use serde_json::json;
 
-use super::decode::{Hashing, digest_of};
+use super::decode::{HashingReader, digest_of};
 use super::error::{ImageError, Result};
 use super::manifest::read_configuration;
 use super::record::{ImageRecord, LayerRecord, StoredImage};
@@ -23,21 +23,21 @@ use crate::model::image_ref::HELLO_NAME;
 
 /// The image that this process last built, and its source binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Hello {
-    binary: Binary,
+pub(super) struct HelloImage {
+    binary: BinaryVersion,
     id: Digest,
 }
 
 /// File metadata that identifies a version of the binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Binary {
+struct BinaryVersion {
     device: u64,
     inode: u64,
     bytes: u64,
     mtime: i64,
 }
 
-const BLOCK: u64 = 512;
+const TAR_BLOCK_BYTES: u64 = 512;
 
 impl ImageStore {
     /// Builds the image from the running binary, if needed.
@@ -45,28 +45,28 @@ impl ImageStore {
     /// # Errors
     /// The program cannot be read, or the disk is full.
     pub fn ensure_hello(&self) -> Result<ImageRecord> {
-        self.ensure_hello_of(Path::new("/proc/self/exe"))
+        self.ensure_hello_from(Path::new("/proc/self/exe"))
     }
 
     /// Builds the image from the binary at `path`, if needed.
     ///
     /// # Errors
     /// The program cannot be read, or the disk is full.
-    pub fn ensure_hello_of(&self, path: &Path) -> Result<ImageRecord> {
+    pub fn ensure_hello_from(&self, path: &Path) -> Result<ImageRecord> {
         let inner = &self.inner;
         let io = |e| ImageError::io("read the program", path, e);
         let file = File::open(path).map_err(io)?;
         let meta = file.metadata().map_err(io)?;
-        let binary = Binary {
+        let binary = BinaryVersion {
             device: meta.dev(),
             inode: meta.ino(),
             bytes: meta.len(),
             mtime: meta.mtime(),
         };
         // Held during the build, so that concurrent callers do not build twice.
-        let mut known = inner.hello.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = inner.hello.lock().unwrap_or_else(PoisonError::into_inner);
         let name = format!("{HELLO_NAME}:latest");
-        if let Some(hello) = known.filter(|hello| hello.binary == binary) {
+        if let Some(hello) = cached.filter(|hello| hello.binary == binary) {
             let state = inner.lock();
             let is_named = state.names.get(&name) == Some(&hello.id);
             if let Some(record) = state.record(&hello.id).filter(|_| is_named) {
@@ -74,7 +74,7 @@ impl ImageStore {
             }
         }
         // Hash first, so that an existing layer is not written again.
-        let mut hashing = Hashing::new(layer_of(file, binary.bytes));
+        let mut hashing = HashingReader::new(layer_tar(file, binary.bytes));
         std::io::copy(&mut hashing, &mut std::io::sink()).map_err(io)?;
         let (diff_id, _) = hashing.finish();
         let config = self.hello_config(&binary, diff_id);
@@ -86,7 +86,7 @@ impl ImageStore {
                 Some(layer) => layer,
                 None => {
                     let file = File::open(path).map_err(io)?;
-                    inner.make_layer(diff_id, layer_of(file, binary.bytes))?
+                    inner.unpack_layer(diff_id, layer_tar(file, binary.bytes))?
                 }
             }
         };
@@ -104,11 +104,11 @@ impl ImageStore {
         };
         let record = inner.commit(image, &[name])?;
         drop(pins);
-        *known = Some(Hello { binary, id });
+        *cached = Some(HelloImage { binary, id });
         Ok(record)
     }
 
-    fn hello_config(&self, binary: &Binary, diff_id: Digest) -> String {
+    fn hello_config(&self, binary: &BinaryVersion, diff_id: Digest) -> String {
         let seconds = u64::try_from(binary.mtime).unwrap_or(0);
         let platform = &self.inner.platform;
         let mut config = json!({
@@ -130,8 +130,8 @@ impl ImageStore {
 }
 
 /// A tar stream with the program as `/skep`.
-fn layer_of(file: File, bytes: u64) -> impl Read {
-    let padding = bytes.next_multiple_of(BLOCK) - bytes + 2 * BLOCK;
+fn layer_tar(file: File, bytes: u64) -> impl Read {
+    let padding = bytes.next_multiple_of(TAR_BLOCK_BYTES) - bytes + 2 * TAR_BLOCK_BYTES;
     // If the binary is replaced and the read ends early, zeros preserve the archive's length and
     // the digest check catches it.
     let content = file.chain(std::io::repeat(0)).take(bytes);
@@ -141,8 +141,9 @@ fn layer_of(file: File, bytes: u64) -> impl Read {
 /// One ustar header.
 fn header(bytes: u64) -> [u8; 512] {
     let mut block = [0u8; 512];
-    let mut put =
-        |at: usize, text: &str| block[at..at + text.len()].copy_from_slice(text.as_bytes());
+    let mut put = |offset: usize, text: &str| {
+        block[offset..offset + text.len()].copy_from_slice(text.as_bytes())
+    };
     put(0, "skep");
     put(100, "0000755");
     put(108, "0000000");

@@ -27,7 +27,7 @@ fn entry(name: &str, flag: u8, data: &[u8]) -> Vec<u8> {
     block
 }
 
-fn folder(name: &str) -> PathBuf {
+fn temp_dir(name: &str) -> PathBuf {
     let path = std::env::temp_dir().join(format!("skep-hostile-{name}-{}", std::process::id()));
     std::fs::create_dir_all(&path).unwrap();
     path
@@ -37,20 +37,20 @@ fn folder(name: &str) -> PathBuf {
 fn directories_of_a_layer_take_bounded_memory() {
     let limits =
         Limits { directories_bytes_max: 1_000, disk_reserve_bytes: 0, ..Limits::default() };
-    let root = folder("directories");
+    let root = temp_dir("directories");
     // A repeated directory counts once, however it is spelled.
-    let again: Vec<u8> = (0..100).flat_map(|n| entry(["a/", "./a"][n % 2], b'5', b"")).collect();
-    unpack(&again[..], &root, &limits).unwrap();
+    let repeated: Vec<u8> = (0..100).flat_map(|n| entry(["a/", "./a"][n % 2], b'5', b"")).collect();
+    unpack(&repeated[..], &root, &limits).unwrap();
     let many: Vec<u8> = (0..11).flat_map(|n| entry(&format!("d{n}/"), b'5', b"")).collect();
-    let refused = unpack(&many[..], &root, &limits).unwrap_err().to_string();
-    assert_eq!(refused, "the list of the layer's directories exceeds the limit of 1000 bytes");
+    let error = unpack(&many[..], &root, &limits).unwrap_err().to_string();
+    assert_eq!(error, "the list of the layer's directories exceeds the limit of 1000 bytes");
     std::fs::remove_dir_all(root).unwrap();
 }
 
 #[test]
 fn images_of_an_archive_are_counted_before_their_documents_are_read() {
     let limits = Limits { archive_images_max: 2, disk_reserve_bytes: 0, ..Limits::default() };
-    let root = folder("images");
+    let root = temp_dir("images");
     let config = RegistryConfig { limits, ..RegistryConfig::default() };
     let store = ImageStore::open(&root, Platform::host(), config).unwrap();
     let load = |images: usize| {

@@ -24,23 +24,23 @@ impl Inner {
             return Ok(None);
         }
         let path = fs_path.with_file_name("layer");
-        let why = match record::read::<StoredLayer>(&path) {
+        let reason = match record::read::<StoredLayer>(&path) {
             Ok(Some(layer)) if layer.diff_id == *diff_id => return Ok(Some(layer)),
             Ok(Some(_)) => "it belongs to another layer".to_owned(),
             Ok(None) => "it is missing".to_owned(),
-            Err(e) => e.damage(),
+            Err(e) => e.corruption_reason(),
         };
         // A published directory is complete; only its metadata file must be rebuilt.
-        warn!("{} is damaged ({why}): rebuilding it", path.display());
-        let bytes = measure(&fs_path).map_err(|e| ImageError::io("measure", &fs_path, e))?;
+        warn!("{} is damaged ({reason}): rebuilding it", path.display());
+        let bytes = directory_size(&fs_path).map_err(|e| ImageError::io("measure", &fs_path, e))?;
         let layer = StoredLayer { diff_id: *diff_id, bytes };
         record::write(&path, &layer)?;
         Ok(Some(layer))
     }
 
-    /// Unpacks an absent layer. The caller must hold its claim. `want` is the diff id from the
+    /// Unpacks an absent layer. The caller must hold its claim. `expected` is the diff id from the
     /// image configuration.
-    pub(super) fn make_layer(&self, want: Digest, source: impl Read) -> Result<StoredLayer> {
+    pub(super) fn unpack_layer(&self, expected: Digest, source: impl Read) -> Result<StoredLayer> {
         let temp = self.temp("layer");
         let fs_path = temp.0.join("fs");
         fs::create_dir_all(&fs_path).map_err(|e| ImageError::io("create", &fs_path, e))?;
@@ -48,19 +48,19 @@ impl Inner {
         let unpacked = unpack(source, &fs_path, self.limits())?;
         failpoint::hit(Point::ImageUnpacked);
         let diff_id = unpacked.diff_id;
-        if want != diff_id {
+        if expected != diff_id {
             let what = "the unpacked layer".to_owned();
-            return Err(ImageError::DigestMismatch { what, want, got: diff_id });
+            return Err(ImageError::DigestMismatch { what, expected, actual: diff_id });
         }
         let layer = StoredLayer { diff_id, bytes: unpacked.bytes };
-        record::write_lazily(&temp.0.join("layer"), &layer)?;
+        record::write_unsynced(&temp.0.join("layer"), &layer)?;
         let sync = || -> io::Result<()> { Ok(syncfs(File::open(&temp.0)?)?) };
         sync().map_err(|e| ImageError::io("sync", &temp.0, e))?;
         failpoint::hit(Point::ImageSynced);
         // Leftovers of a layer whose files are gone would block the rename.
         let path = self.root.join("layers").join(diff_id.hex());
-        let remains = self.temp("remains");
-        let moved = ignore_missing(fs::rename(&path, &remains.0));
+        let leftovers = self.temp("remains");
+        let moved = ignore_missing(fs::rename(&path, &leftovers.0));
         moved.map_err(|e| ImageError::io("move away", &path, e))?;
         self.publish(&temp.0, &path)?;
         Ok(layer)
@@ -72,13 +72,13 @@ impl Inner {
         if self.layer(&layer.diff_id)?.is_some() {
             return Ok(());
         }
-        let gone = || not_found(&format!("layer {}", layer.diff_id));
-        let blob = layer.blob.ok_or_else(gone)?;
+        let missing = || not_found(&format!("layer {}", layer.diff_id));
+        let blob = layer.blob.ok_or_else(missing)?;
         let path = self.blob_path(&blob);
         warn!("layer {} is missing: unpacking it again", layer.diff_id);
         self.verify_blob(&blob)?;
         let file = File::open(&path).map_err(|e| ImageError::io("open", &path, e))?;
-        self.make_layer(layer.diff_id, file).map(drop)
+        self.unpack_layer(layer.diff_id, file).map(drop)
     }
 }
 
@@ -97,7 +97,7 @@ fn set_mode(path: &Path, mode: u32) -> Result<()> {
 }
 
 /// Bytes of the regular files below a directory.
-fn measure(path: &Path) -> io::Result<u64> {
+fn directory_size(path: &Path) -> io::Result<u64> {
     let mut pending = vec![path.to_owned()];
     let mut bytes = 0;
     while let Some(directory) = pending.pop() {
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeated_layer_counts_once_at_its_topmost_place() {
+    fn repeated_layer_keeps_only_topmost_occurrence() {
         let layer = |n| LayerRecord { diff_id: Digest([n; 32]), blob: None, bytes: 0 };
         let order = |layers: &[u8]| -> Vec<u8> {
             let layers: Vec<_> = layers.iter().map(|n| layer(*n)).collect();

@@ -51,23 +51,23 @@ impl Default for Limits {
 
 /// A reader for an unpacked layer. Beyond the limit, it fails with an I/O error that wraps
 /// [`ImageError::Limit`].
-pub(super) struct Limited<R> {
+pub(super) struct LimitedReader<R> {
     inner: R,
-    left: u64,
+    remaining: u64,
     max: u64,
 }
 
-impl<R> Limited<R> {
+impl<R> LimitedReader<R> {
     pub(super) fn new(inner: R, max: u64) -> Self {
-        Self { inner, left: max, max }
+        Self { inner, remaining: max, max }
     }
 }
 
-impl<R: Read> Read for Limited<R> {
+impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
-        match self.left.checked_sub(count as u64) {
-            Some(left) => self.left = left,
+        match self.remaining.checked_sub(count as u64) {
+            Some(remaining) => self.remaining = remaining,
             None => {
                 let what = "the unpacked layer".to_owned();
                 let limit = ImageError::Limit { what, limit: self.max, unit: "bytes" };
@@ -79,7 +79,7 @@ impl<R: Read> Read for Limited<R> {
 }
 
 /// Bytes written between free space checks.
-const CHECK_EVERY_BYTES: u64 = 8 * MIB;
+const CHECK_INTERVAL_BYTES: u64 = 8 * MIB;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -96,12 +96,12 @@ impl SpaceGuard {
     /// Checks immediately, so that a full disk is reported before the first write.
     pub(super) fn new(directory: &Path, reserve: u64) -> Result<Self> {
         let mut guard = Self { directory: directory.to_owned(), reserve, until_check: 0 };
-        guard.take(0)?;
+        guard.consume(0)?;
         Ok(guard)
     }
 
     /// Accounts for `bytes` about to be written.
-    pub(super) fn take(&mut self, bytes: u64) -> Result<()> {
+    pub(super) fn consume(&mut self, bytes: u64) -> Result<()> {
         if bytes < self.until_check {
             self.until_check -= bytes;
             return Ok(());
@@ -113,9 +113,12 @@ impl SpaceGuard {
         let free =
             u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size()));
         let Some(spare) = free.checked_sub(self.reserve.saturating_add(bytes)) else {
-            return Err(ImageError::NoSpace { doing: "write to", path: self.directory.clone() });
+            return Err(ImageError::NoSpace {
+                operation: "write to",
+                path: self.directory.clone(),
+            });
         };
-        self.until_check = CHECK_EVERY_BYTES.min(spare.max(1));
+        self.until_check = CHECK_INTERVAL_BYTES.min(spare.max(1));
         Ok(())
     }
 }

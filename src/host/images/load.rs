@@ -65,13 +65,13 @@ struct Archive {
 }
 
 /// An image that an archive names; its documents have yet to be read.
-enum Wanted {
+enum ImageEntry {
     Docker(DockerManifest),
     Oci(Descriptor),
 }
 
 /// An image of an archive before it is in the store.
-struct Found {
+struct ParsedImage {
     manifest: Manifest,
     /// The original manifest, or a generated one for the `docker save` format, which has none.
     /// Other nodes and the recovery of a damaged record need it.
@@ -108,15 +108,15 @@ impl Inner {
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<Vec<LoadedName>> {
         let archive = self.stage(source)?;
-        let wanted = if archive.has("manifest.json") {
+        let image_entries = if archive.has("manifest.json") {
             self.docker_images(&archive)?
         } else if archive.has("index.json") {
             self.oci_images(&archive)?
         } else {
-            let why = "it has neither manifest.json (docker save) nor index.json (OCI layout)";
-            return Err(ImageError::archive(b"", why));
+            let reason = "it has neither manifest.json (docker save) nor index.json (OCI layout)";
+            return Err(ImageError::archive(b"", reason));
         };
-        if wanted.len() > self.limits().archive_images_max {
+        if image_entries.len() > self.limits().archive_images_max {
             return Err(ImageError::Limit {
                 what: "the archive".to_owned(),
                 limit: self.limits().archive_images_max as u64,
@@ -126,12 +126,12 @@ impl Inner {
         // Unpack all images before tagging any. Only one image's documents are in memory at a time,
         // so they are read twice.
         let mut pins = self.pin([]);
-        for one in &wanted {
-            self.make_layers(&archive, &self.found(&archive, one)?, &mut pins, progress)?;
+        for entry in &image_entries {
+            self.store_layers(&archive, &self.parse_image(&archive, entry)?, &mut pins, progress)?;
         }
         let mut loaded = Vec::new();
-        for one in &wanted {
-            self.publish_found(self.found(&archive, one)?, &mut loaded, progress)?;
+        for entry in &image_entries {
+            self.publish_image(self.parse_image(&archive, entry)?, &mut loaded, progress)?;
         }
         drop(pins);
         Ok(loaded)
@@ -140,8 +140,8 @@ impl Inner {
     /// Reads the whole archive into `tmp`.
     fn stage(&self, source: impl Read) -> Result<Archive> {
         let limits = self.limits();
-        let plain = decode::plain(source).map_err(read_failed)?;
-        let mut tar = TarStream::new(plain);
+        let decompressed = decode::decompress(source).map_err(read_failed)?;
+        let mut tar = TarStream::new(decompressed);
         let mut archive = Archive::default();
         let (mut entries, mut bytes, mut names) = (0, 0, 0);
         while let Some(entry) = tar.next_entry()? {
@@ -150,32 +150,38 @@ impl Inner {
                 let (what, limit) = ("the archive".to_owned(), limits.archive_entries_max);
                 return Err(ImageError::Limit { what, limit, unit: "entries" });
             }
-            let name = clean(&entry.path)?;
+            let name = normalize_path(&entry.path)?;
             names += name.len() + entry.link.len();
             if names > NAMES_BYTES_MAX {
                 let (what, limit) = ("the archive".to_owned(), NAMES_BYTES_MAX as u64);
                 return Err(ImageError::Limit { what, limit, unit: "bytes of names" });
             }
-            let is_known = archive.files.contains_key(&name) || archive.links.contains_key(&name);
+            let is_duplicate =
+                archive.files.contains_key(&name) || archive.links.contains_key(&name);
             match entry.kind {
                 Kind::Directory => {}
-                _ if is_known => {
+                _ if is_duplicate => {
                     return Err(ImageError::archive(&entry.path, "duplicate entry name"));
                 }
                 Kind::Regular => {
                     let mut writer = BlobWriter::new(self)?;
-                    let left = limits.archive_bytes_max - bytes;
-                    writer.copy_from(&mut tar, left.min(limits.blob_bytes_max), "the archive")?;
+                    let remaining = limits.archive_bytes_max - bytes;
+                    writer.copy_from(
+                        &mut tar,
+                        remaining.min(limits.blob_bytes_max),
+                        "the archive",
+                    )?;
                     bytes += writer.bytes();
                     archive.files.insert(name, writer.stage());
                 }
                 Kind::Symlink => {
-                    let target = relative(&name, &entry.link)
-                        .ok_or_else(|| ImageError::archive(&entry.path, "link escapes the archive"))?;
+                    let target = resolve_symlink(&name, &entry.link).ok_or_else(|| {
+                        ImageError::archive(&entry.path, "link escapes the archive")
+                    })?;
                     archive.links.insert(name, target);
                 }
                 Kind::HardLink => {
-                    archive.links.insert(name, clean(&entry.link)?);
+                    archive.links.insert(name, normalize_path(&entry.link)?);
                 }
                 Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => {
                     return Err(ImageError::archive(&entry.path, "it is a device"));
@@ -186,23 +192,23 @@ impl Inner {
     }
 
     /// The images that `manifest.json` names.
-    fn docker_images(&self, archive: &Archive) -> Result<Vec<Wanted>> {
+    fn docker_images(&self, archive: &Archive) -> Result<Vec<ImageEntry>> {
         let bytes = self.document(archive, "manifest.json")?;
         let list: Vec<DockerManifest> =
             serde_json::from_slice(&bytes).map_err(|e| ImageError::manifest("manifest.json", e))?;
-        Ok(list.into_iter().map(Wanted::Docker).collect())
+        Ok(list.into_iter().map(ImageEntry::Docker).collect())
     }
 
     /// Reads and checks the documents of one image.
-    fn found(&self, archive: &Archive, wanted: &Wanted) -> Result<Found> {
-        match wanted {
-            Wanted::Docker(manifest) => self.docker_image(archive, manifest),
-            Wanted::Oci(descriptor) => self.oci_image(archive, descriptor),
+    fn parse_image(&self, archive: &Archive, entry: &ImageEntry) -> Result<ParsedImage> {
+        match entry {
+            ImageEntry::Docker(manifest) => self.docker_image(archive, manifest),
+            ImageEntry::Oci(descriptor) => self.oci_image(archive, descriptor),
         }
     }
 
-    fn docker_image(&self, archive: &Archive, one: &DockerManifest) -> Result<Found> {
-        let config_bytes = self.document(archive, &one.config)?;
+    fn docker_image(&self, archive: &Archive, entry: &DockerManifest) -> Result<ParsedImage> {
+        let config_bytes = self.document(archive, &entry.config)?;
         let descriptor = |name: &str| {
             let staged = archive.file(name)?;
             Ok(Descriptor {
@@ -213,32 +219,32 @@ impl Inner {
                 annotations: BTreeMap::new(),
             })
         };
-        let mut config = descriptor(&one.config)?;
+        let mut config = descriptor(&entry.config)?;
         manifest::CONFIG_TYPE.clone_into(&mut config.media_type);
         // Docker names the file after its digest, so the two must match.
-        let stem = one.config.strip_suffix(".json").unwrap_or(&one.config);
+        let stem = entry.config.strip_suffix(".json").unwrap_or(&entry.config);
         let stem = stem.rsplit('/').next().unwrap_or_default();
-        if let Some(want) = Digest::from_hex(stem)
-            && want != config.digest
+        if let Some(expected) = Digest::from_hex(stem)
+            && expected != config.digest
         {
-            let what = format!("configuration {}", one.config);
-            return Err(ImageError::DigestMismatch { what, want, got: config.digest });
+            let what = format!("configuration {}", entry.config);
+            return Err(ImageError::DigestMismatch { what, expected, actual: config.digest });
         }
-        if one.layers.len() > self.limits().layers_max {
+        if entry.layers.len() > self.limits().layers_max {
             let limit = self.limits().layers_max as u64;
             let what = "manifest.json: the number of layers".to_owned();
             return Err(ImageError::Limit { what, limit, unit: "layers" });
         }
         let layers: Vec<_> =
-            one.layers.iter().map(|name| descriptor(name)).collect::<Result<_>>()?;
-        let names = one.repo_tags.as_deref().unwrap_or_default();
+            entry.layers.iter().map(|name| descriptor(name)).collect::<Result<_>>()?;
+        let names = entry.repo_tags.as_deref().unwrap_or_default();
         let names = names.iter().map(|name| Ok(Reference::parse(name)?.with_default_tag()));
         let manifest = Manifest { config, layers };
-        Ok(Found {
+        Ok(ParsedImage {
             manifest_bytes: manifest.to_json(),
             manifest,
             config_bytes,
-            layer_files: one.layers.clone(),
+            layer_files: entry.layers.clone(),
             names: names.collect::<Result<_>>()?,
         })
     }
@@ -255,7 +261,7 @@ impl Inner {
     }
 
     /// The images in `index.json`, for this host's platform.
-    fn oci_images(&self, archive: &Archive) -> Result<Vec<Wanted>> {
+    fn oci_images(&self, archive: &Archive) -> Result<Vec<ImageEntry>> {
         let bytes = self.document(archive, "index.json")?;
         let Document::Index(index) = manifest::read_document(&bytes, "index.json", self.limits())?
         else {
@@ -264,16 +270,16 @@ impl Inner {
         let is_named = |d: &Descriptor| name_of(d).is_some();
         // Without names, the index is one image for several platforms.
         if index.len() > 1 && !index.iter().any(is_named) {
-            return Ok(vec![Wanted::Oci(manifest::choose(&index, &self.platform)?.clone())]);
+            return Ok(vec![ImageEntry::Oci(manifest::choose(&index, &self.platform)?.clone())]);
         }
-        Ok(index.into_iter().map(Wanted::Oci).collect())
+        Ok(index.into_iter().map(ImageEntry::Oci).collect())
     }
 
-    fn oci_image(&self, archive: &Archive, descriptor: &Descriptor) -> Result<Found> {
+    fn oci_image(&self, archive: &Archive, descriptor: &Descriptor) -> Result<ParsedImage> {
         let (manifest, manifest_bytes) = self.oci_manifest(archive, descriptor)?;
         let config_bytes = self.blob_document(archive, &manifest.config)?;
         let layer_files = manifest.layers.iter().map(|layer| blob_name(&layer.digest));
-        Ok(Found {
+        Ok(ParsedImage {
             layer_files: layer_files.collect(),
             manifest,
             manifest_bytes,
@@ -302,10 +308,10 @@ impl Inner {
     }
 
     /// Stores and pins an image's blobs and layers.
-    fn make_layers(
+    fn store_layers(
         self: &Arc<Self>,
         archive: &Archive,
-        image: &Found,
+        image: &ParsedImage,
         pins: &mut Pins,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<()> {
@@ -324,7 +330,7 @@ impl Inner {
             if self.layer(diff_id)?.is_none() {
                 let id = Some(diff_id.short());
                 progress(PullEvent::new(id, "Loading layer"));
-                self.make_layer(*diff_id, staged.open(self)?)?;
+                self.unpack_layer(*diff_id, staged.open(self)?)?;
             }
             staged.commit(self, &what, None)?;
         }
@@ -332,9 +338,9 @@ impl Inner {
         self.store_blob(&decode::digest_of(&image.manifest_bytes), &image.manifest_bytes)
     }
 
-    fn publish_found(
+    fn publish_image(
         &self,
-        image: Found,
+        image: ParsedImage,
         loaded: &mut Vec<LoadedName>,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<()> {
@@ -353,7 +359,7 @@ impl Inner {
             }
         }
         let names: Vec<String> = image.names.iter().map(Reference::canonical).collect();
-        let stored = self.image_of(id, configuration, &image.manifest, manifest_digest)?;
+        let stored = self.build_record(id, configuration, &image.manifest, manifest_digest)?;
         self.commit(stored, &names)?;
         if image.names.is_empty() {
             loaded.push(LoadedName::Id(id));
@@ -398,13 +404,13 @@ impl Archive {
 
     /// Looks up a file by name, following the archive's links.
     fn file(&self, name: &str) -> Result<&Staged> {
-        let mut at = clean(name.as_bytes())?;
+        let mut current = normalize_path(name.as_bytes())?;
         for _ in 0..LINKS_MAX {
-            if let Some(staged) = self.files.get(&at) {
+            if let Some(staged) = self.files.get(&current) {
                 return Ok(staged);
             }
-            let Some(next) = self.links.get(&at) else { break };
-            at.clone_from(next);
+            let Some(next) = self.links.get(&current) else { break };
+            current.clone_from(next);
         }
         Err(ImageError::archive(b"", format!("it names the file {name:?}, which is not in it")))
     }
@@ -412,12 +418,12 @@ impl Archive {
 
 /// Normalizes an archive path by dropping `.` and empty components. Rejects `..`, invalid UTF-8 and
 /// overlong paths.
-fn clean(path: &[u8]) -> Result<String> {
+fn normalize_path(path: &[u8]) -> Result<String> {
     if path.len() > PATH_BYTES_MAX {
         return Err(ImageError::archive(&path[..64], "its name is too long"));
     }
     let text = std::str::from_utf8(path)
-        .map_err(|_odd| ImageError::archive(path, "its name is not UTF-8"))?;
+        .map_err(|_utf8_error| ImageError::archive(path, "its name is not UTF-8"))?;
     let parts: Vec<_> = text.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     if parts.contains(&"..") {
         return Err(ImageError::archive(path, "its path leaves the archive"));
@@ -426,7 +432,7 @@ fn clean(path: &[u8]) -> Result<String> {
 }
 
 /// Where a symbolic link at `name` leads within the archive.
-fn relative(name: &str, target: &[u8]) -> Option<String> {
+fn resolve_symlink(name: &str, target: &[u8]) -> Option<String> {
     let target = std::str::from_utf8(target).ok()?;
     if target.starts_with('/') || target.len() > PATH_BYTES_MAX {
         return None;
@@ -461,15 +467,18 @@ mod tests {
 
     #[test]
     fn paths_cannot_escape_the_archive() {
-        assert_eq!(clean(b"./a//b/./c").unwrap(), "a/b/c");
-        assert_eq!(clean(b"/a").unwrap(), "a");
-        assert!(clean(b"a/../../b").is_err());
-        assert!(clean(b"\xff").is_err());
-        assert_eq!(clean(&[b'a'; PATH_BYTES_MAX]).unwrap().len(), PATH_BYTES_MAX);
-        assert!(clean(&[b'a'; PATH_BYTES_MAX + 1]).is_err());
-        assert_eq!(relative("x", &[b'a'; PATH_BYTES_MAX + 1]), None);
-        assert_eq!(relative("x/layer.tar", b"../y/layer.tar").as_deref(), Some("y/layer.tar"));
-        assert_eq!(relative("x/layer.tar", b"../../etc/passwd"), None);
-        assert_eq!(relative("x", b"/etc/passwd"), None);
+        assert_eq!(normalize_path(b"./a//b/./c").unwrap(), "a/b/c");
+        assert_eq!(normalize_path(b"/a").unwrap(), "a");
+        assert!(normalize_path(b"a/../../b").is_err());
+        assert!(normalize_path(b"\xff").is_err());
+        assert_eq!(normalize_path(&[b'a'; PATH_BYTES_MAX]).unwrap().len(), PATH_BYTES_MAX);
+        assert!(normalize_path(&[b'a'; PATH_BYTES_MAX + 1]).is_err());
+        assert_eq!(resolve_symlink("x", &[b'a'; PATH_BYTES_MAX + 1]), None);
+        assert_eq!(
+            resolve_symlink("x/layer.tar", b"../y/layer.tar").as_deref(),
+            Some("y/layer.tar")
+        );
+        assert_eq!(resolve_symlink("x/layer.tar", b"../../etc/passwd"), None);
+        assert_eq!(resolve_symlink("x", b"/etc/passwd"), None);
     }
 }

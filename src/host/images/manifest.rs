@@ -51,12 +51,12 @@ pub(super) struct Descriptor {
 impl Manifest {
     /// Serializes this as an OCI manifest.
     pub(super) fn to_json(&self) -> Vec<u8> {
-        let one = |d: &Descriptor| json!({ "mediaType": d.media_type, "digest": d.digest.to_string(), "size": d.size });
-        let layers: Vec<_> = self.layers.iter().map(one).collect();
+        let descriptor_json = |d: &Descriptor| json!({ "mediaType": d.media_type, "digest": d.digest.to_string(), "size": d.size });
+        let layers: Vec<_> = self.layers.iter().map(descriptor_json).collect();
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": MANIFEST_TYPE,
-            "config": one(&self.config),
+            "config": descriptor_json(&self.config),
             "layers": layers,
         });
         manifest.to_string().into_bytes()
@@ -153,7 +153,7 @@ struct RawHealthcheck {
 }
 
 impl RawDescriptor {
-    fn checked(self, what: &str) -> Result<Descriptor> {
+    fn validate(self, what: &str) -> Result<Descriptor> {
         let digest = self.digest.parse();
         Ok(Descriptor {
             media_type: self.media_type,
@@ -167,31 +167,31 @@ impl RawDescriptor {
 
 /// Reads a manifest or an index; `what` names it in errors.
 pub(super) fn read_document(bytes: &[u8], what: &str, limits: &Limits) -> Result<Document> {
-    let bad = |why: &str| ImageError::manifest(what, why);
+    let invalid = |reason: &str| ImageError::manifest(what, reason);
     let raw: RawDocument =
         serde_json::from_slice(bytes).map_err(|e| ImageError::manifest(what, e))?;
     if raw.schema_version != Some(2) {
-        return Err(bad("only schema version 2 is supported"));
+        return Err(invalid("only schema version 2 is supported"));
     }
     let (manifests, config, layers) = match (raw.manifests, raw.config, raw.layers) {
         (Some(manifests), None, None) => (manifests, None, Vec::new()),
         (None, Some(config), Some(layers)) => (Vec::new(), Some(config), layers),
-        (Some(_), _, _) => return Err(bad("it is both a manifest and an index")),
-        _ => return Err(bad("it has neither manifests nor a config and layers")),
+        (Some(_), _, _) => return Err(invalid("it is both a manifest and an index")),
+        _ => return Err(invalid("it has neither manifests nor a config and layers")),
     };
     let is_index = config.is_none();
     if raw.media_type.as_deref().is_some_and(|t| is_index_type(t) != is_index) {
-        return Err(bad("its mediaType does not match its fields"));
+        return Err(invalid("its mediaType does not match its fields"));
     }
     let Some(config) = config else {
-        let manifests = manifests.into_iter().map(|raw| raw.checked(what));
+        let manifests = manifests.into_iter().map(|raw| raw.validate(what));
         return manifests.collect::<Result<_>>().map(Document::Index);
     };
-    let config = config.checked(what)?;
+    let config = config.validate(what)?;
     if !CONFIG_TYPES.contains(&config.media_type.as_str()) {
-        return Err(bad(&format!("{} is not an image's configuration", config.media_type)));
+        return Err(invalid(&format!("{} is not an image's configuration", config.media_type)));
     }
-    let layers: Vec<_> = layers.into_iter().map(|r| r.checked(what)).collect::<Result<_>>()?;
+    let layers: Vec<_> = layers.into_iter().map(|r| r.validate(what)).collect::<Result<_>>()?;
     if layers.len() > limits.layers_max {
         let (what, limit) = (format!("{what}: the number of layers"), limits.layers_max as u64);
         return Err(ImageError::Limit { what, limit, unit: "layers" });
@@ -221,7 +221,7 @@ pub(super) fn choose<'a>(index: &'a [Descriptor], host: &Platform) -> Result<&'a
 
 /// Reads an image configuration; `what` names it in errors.
 pub(super) fn read_configuration(bytes: &[u8], what: &str) -> Result<Configuration> {
-    let bad = |why: &str| ImageError::manifest(what, why);
+    let invalid = |reason: &str| ImageError::manifest(what, reason);
     let raw: RawConfiguration =
         serde_json::from_slice(bytes).map_err(|e| ImageError::manifest(what, e))?;
     let mut platform = raw.platform;
@@ -229,18 +229,18 @@ pub(super) fn read_configuration(bytes: &[u8], what: &str) -> Result<Configurati
         "linux".clone_into(&mut platform.os);
     }
     if platform.os != "linux" {
-        return Err(bad(&format!("it is for the operating system {:?}", platform.os)));
+        return Err(invalid(&format!("it is for the operating system {:?}", platform.os)));
     }
-    let rootfs = raw.rootfs.ok_or_else(|| bad("it has no rootfs"))?;
+    let rootfs = raw.rootfs.ok_or_else(|| invalid("it has no rootfs"))?;
     let diff_ids = rootfs.diff_ids.unwrap_or_default().into_iter();
     let diff_ids = diff_ids.map(|text| text.parse::<Digest>());
     let diff_ids: std::result::Result<Vec<_>, _> = diff_ids.collect();
     let diff_ids = diff_ids.map_err(|e| ImageError::manifest(what, e))?;
-    let config = config_of(raw.config.unwrap_or_default());
+    let config = convert_config(raw.config.unwrap_or_default());
     Ok(Configuration { platform, created: raw.created.unwrap_or_default(), config, diff_ids })
 }
 
-fn config_of(raw: RawConfig) -> ImageConfig {
+fn convert_config(raw: RawConfig) -> ImageConfig {
     let keys = |set: Option<Set>| set.unwrap_or_default().into_keys().collect();
     let healthcheck = raw.healthcheck.map(|h| Healthcheck {
         test: h.test.unwrap_or_default(),
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn ambiguous_and_invalid_documents_are_rejected() {
-        for (text, want) in [
+        for (text, expected) in [
             (r#"{"schemaVersion":1,"manifests":[]}"#, "schema version 2"),
             (r#"{"schemaVersion":2}"#, "neither"),
             (r#"{"schemaVersion":2,"manifests":[],"layers":[]}"#, "both"),
@@ -333,7 +333,7 @@ mod tests {
             ("[", "EOF"),
         ] {
             let error = read(text).unwrap_err();
-            assert!(error.contains(want), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
         let layers = vec![r#"{"digest":"sha256:HEX","size":9}"#; 128].join(",");
         let text = format!(

@@ -38,18 +38,18 @@ impl Platform {
         let (first, second, variant) = (parts.next()?, parts.next(), parts.next());
         let (os, architecture) = second.map_or(("linux", first), |second| (first, second));
         let given = [Some(os), Some(architecture), variant];
-        let is_word = |word: &str| {
-            !word.is_empty()
-                && word.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
+        let is_valid_part = |part: &str| {
+            !part.is_empty()
+                && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
         };
-        if parts.next().is_some() || !given.into_iter().flatten().all(is_word) {
+        if parts.next().is_some() || !given.into_iter().flatten().all(is_valid_part) {
             return None;
         }
         let os = os.to_ascii_lowercase();
         let architecture = architecture.to_ascii_lowercase();
         match variant {
             Some(variant) => Some(Self { os, architecture, variant: variant.to_ascii_lowercase() }),
-            None => Some(Self { os, architecture, variant: String::new() }.in_oci_words()),
+            None => Some(Self { os, architecture, variant: String::new() }.with_oci_names()),
         }
     }
 
@@ -57,42 +57,42 @@ impl Platform {
     #[must_use]
     pub fn host() -> Self {
         let machine = uname().ok().map(|name| name.machine().to_string_lossy().into_owned());
-        Self::of_kernel(machine.as_deref().unwrap_or(std::env::consts::ARCH))
+        Self::from_kernel(machine.as_deref().unwrap_or(std::env::consts::ARCH))
     }
 
     /// The platform that this binary can run if `uname -m` reports `machine`.
     #[must_use]
-    pub fn of_kernel(machine: &str) -> Self {
-        Self::for_program(std::env::consts::ARCH, machine)
+    pub fn from_kernel(machine: &str) -> Self {
+        Self::for_binary(std::env::consts::ARCH, machine)
     }
 
-    /// Like `of_kernel`, for a binary built for `built`. A 32-bit system such as Raspberry Pi OS
+    /// Like `from_kernel`, for a binary built for `built`. A 32-bit system such as Raspberry Pi OS
     /// may have a 64-bit kernel. Its containers must still be 32-bit, because skep only allows them
     /// the system calls of its own architecture.
-    fn for_program(built: &str, machine: &str) -> Self {
+    fn for_binary(built: &str, machine: &str) -> Self {
         match (built, machine) {
             ("arm", "aarch64" | "armv8l") => Self::linux("arm", "v7"),
-            _ => Self::of_machine(machine),
+            _ => Self::from_uname(machine),
         }
     }
 
     /// Whether this binary blocks an `image` that the host could run. False for foreign
     /// architectures, because an emulator may run them.
-    pub(super) fn shuts_out(&self, image: &Self) -> bool {
+    pub(super) fn blocks(&self, image: &Self) -> bool {
         self.architecture == "arm" && image.architecture == "arm64"
     }
 
     /// Converts a kernel architecture name to the OCI name.
     #[must_use]
-    pub fn in_oci_words(self) -> Self {
-        match Self::of_machine(&self.architecture) {
+    pub fn with_oci_names(self) -> Self {
+        match Self::from_uname(&self.architecture) {
             known if known.architecture != self.architecture => known,
             _ => self,
         }
     }
 
     /// Converts the output of `uname -m`.
-    fn of_machine(machine: &str) -> Self {
+    fn from_uname(machine: &str) -> Self {
         match machine {
             "x86_64" => Self::linux("amd64", ""),
             "aarch64" => Self::linux("arm64", "v8"),
@@ -111,16 +111,16 @@ impl Platform {
             return None;
         }
         let image = image.normalised();
-        self.runs().iter().position(|(architecture, variant)| {
+        self.compatible().iter().position(|(architecture, variant)| {
             *architecture == image.architecture && *variant == image.variant
         })
     }
 
     /// Compatible architectures and variants, best first.
-    fn runs(&self) -> Vec<(&str, &str)> {
+    fn compatible(&self) -> Vec<(&str, &str)> {
         let arm = [("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")];
-        let own = self.normalised();
-        match (own.architecture.as_str(), own.variant.as_str()) {
+        let host = self.normalised();
+        match (host.architecture.as_str(), host.variant.as_str()) {
             ("arm64", _) => [&[("arm64", "")], &arm[..]].concat(),
             ("arm", "v8") => arm.to_vec(),
             ("arm", "v7") => arm[1..].to_vec(),
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn parses_platforms() {
-        for (text, want) in [
+        for (text, expected) in [
             ("linux/amd64", Some("linux/amd64")),
             ("linux/arm/v7", Some("linux/arm/v7")),
             ("Linux/x86_64", Some("linux/amd64")),
@@ -177,7 +177,7 @@ mod tests {
             ("linux/a b", None),
         ] {
             let read = Platform::parse(text).map(|platform| platform.to_string());
-            assert_eq!(read.as_deref(), want, "{text}");
+            assert_eq!(read.as_deref(), expected, "{text}");
         }
     }
 
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_32_bit_program_on_a_64_bit_kernel_runs_32_bit_images() {
-        for (built, machine, want) in [
+        for (built, machine, expected) in [
             ("arm", "aarch64", "linux/arm/v7"),
             ("arm", "armv8l", "linux/arm/v7"),
             ("arm", "armv7l", "linux/arm/v7"),
@@ -208,22 +208,23 @@ mod tests {
             ("aarch64", "aarch64", "linux/arm64/v8"),
             ("x86_64", "x86_64", "linux/amd64"),
         ] {
-            let found = Platform::for_program(built, machine).to_string();
-            assert_eq!(found, want, "{built} on {machine}");
+            let found = Platform::for_binary(built, machine).to_string();
+            assert_eq!(found, expected, "{built} on {machine}");
         }
     }
 
     #[test]
     fn kernel_architecture_names_map_to_oci_names() {
-        assert_eq!(Platform::of_machine("armv6l").to_string(), "linux/arm/v6");
-        assert_eq!(Platform::of_machine("armv7l").to_string(), "linux/arm/v7");
-        assert_eq!(Platform::of_machine("aarch64").to_string(), "linux/arm64/v8");
-        assert_eq!(Platform::of_machine("x86_64").to_string(), "linux/amd64");
-        let words = |architecture, variant| Platform::linux(architecture, variant).in_oci_words();
-        assert_eq!(words("aarch64", "").to_string(), "linux/arm64/v8");
-        assert_eq!(words("armv6l", "").to_string(), "linux/arm/v6");
-        assert_eq!(words("arm", "v6").to_string(), "linux/arm/v6");
-        assert_eq!(words("arm64", "").to_string(), "linux/arm64");
-        assert_eq!(words("amd64", "").to_string(), "linux/amd64");
+        assert_eq!(Platform::from_uname("armv6l").to_string(), "linux/arm/v6");
+        assert_eq!(Platform::from_uname("armv7l").to_string(), "linux/arm/v7");
+        assert_eq!(Platform::from_uname("aarch64").to_string(), "linux/arm64/v8");
+        assert_eq!(Platform::from_uname("x86_64").to_string(), "linux/amd64");
+        let convert =
+            |architecture, variant| Platform::linux(architecture, variant).with_oci_names();
+        assert_eq!(convert("aarch64", "").to_string(), "linux/arm64/v8");
+        assert_eq!(convert("armv6l", "").to_string(), "linux/arm/v6");
+        assert_eq!(convert("arm", "v6").to_string(), "linux/arm/v6");
+        assert_eq!(convert("arm64", "").to_string(), "linux/arm64");
+        assert_eq!(convert("amd64", "").to_string(), "linux/amd64");
     }
 }

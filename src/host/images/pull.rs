@@ -21,7 +21,7 @@ use super::error::{ErrorKind, ImageError, Result};
 use super::manifest::{self, Configuration, Descriptor, Document, Manifest};
 use super::platform::Platform;
 use super::record::{ImageRecord, LayerRecord, StoredImage};
-use super::registry::{Fetched, Session};
+use super::registry::{FetchedManifest, Session};
 use super::store::{Claim, ImageStore, Inner};
 use crate::model::digest::Digest;
 use crate::model::image_ref::Reference;
@@ -41,7 +41,7 @@ pub struct PullEvent {
 const EVENTS_MAX: usize = 64;
 
 /// Minimum interval between progress events for one layer.
-const PROGRESS_EVERY: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 impl PullEvent {
     pub(super) fn new(id: Option<String>, status: impl Into<String>) -> Self {
@@ -56,7 +56,7 @@ pub(super) struct Pull<'a> {
     pub(super) session: &'a Session<'a>,
     events: Sender<PullEvent>,
     failed: &'a AtomicBool,
-    unwanted: &'a AtomicBool,
+    cancelled: &'a AtomicBool,
 }
 
 /// A layer to download and unpack.
@@ -80,7 +80,7 @@ impl ImageStore {
         self.pull_for(None, reference, credentials, &AtomicBool::new(false), progress)
     }
 
-    /// Pulls for a specific platform, like `pull --platform`. Aborts soon after `unwanted` is set.
+    /// Pulls for a specific platform, like `pull --platform`. Aborts soon after `cancelled` is set.
     ///
     /// # Errors
     /// As for [`pull`](Self::pull), or the image does not exist for that platform.
@@ -89,16 +89,16 @@ impl ImageStore {
         platform: Option<&Platform>,
         reference: &Reference,
         credentials: Option<&Credentials>,
-        unwanted: &AtomicBool,
+        cancelled: &AtomicBool,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
         let reference = reference.clone().with_default_tag();
         if reference.is_hello() {
             return self.pull_hello(platform, &reference, progress);
         }
-        let result = self.inner.pull(platform, &reference, credentials, unwanted, progress);
-        let may_go_on = |e: &ImageError| e.kind() == ErrorKind::Unavailable;
-        if result.as_ref().is_err_and(|e| !may_go_on(e)) {
+        let result = self.inner.pull(platform, &reference, credentials, cancelled, progress);
+        let is_resumable = |e: &ImageError| e.kind() == ErrorKind::Unavailable;
+        if result.as_ref().is_err_and(|e| !is_resumable(e)) {
             self.inner.collect_orphans()?;
         }
         result
@@ -115,7 +115,7 @@ impl ImageStore {
         if !record.repo_tags.contains(&reference.to_string()) {
             return Err(ImageError::ManifestUnknown { name: reference.to_string() });
         }
-        fits(platform, &record.platform, reference)?;
+        check_platform(platform, &record.platform, reference)?;
         let status = format!("Status: Image is up to date for {reference}");
         progress(PullEvent::new(None, status));
         Ok(record)
@@ -128,16 +128,16 @@ impl Inner {
         platform: Option<&Platform>,
         reference: &Reference,
         credentials: Option<&Credentials>,
-        unwanted: &AtomicBool,
+        cancelled: &AtomicBool,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
         let session = Session::open(&self.registry, reference, credentials)?;
         let top = session.manifest(reference)?;
-        let shown_tag = match (reference.digest(), reference.tag()) {
+        let display_tag = match (reference.digest(), reference.tag()) {
             (Some(digest), _) => digest.to_string(),
             (None, tag) => tag.unwrap_or_default().to_owned(),
         };
-        progress(PullEvent::new(Some(shown_tag), format!("Pulling from {}", reference.path())));
+        progress(PullEvent::new(Some(display_tag), format!("Pulling from {}", reference.path())));
         let what = format!("manifest of {reference}");
         let (manifest_bytes, manifest) = self.choose_manifest(&session, &top, &what, platform)?;
         let id = manifest.config.digest;
@@ -148,20 +148,20 @@ impl Inner {
         pins.add(manifest.layers.iter().map(|layer| layer.digest));
         let config_bytes = match self.read_blob(&id) {
             Ok(bytes) => bytes,
-            Err(_not_here) => session.document(&manifest.config)?,
+            Err(_missing) => session.document(&manifest.config)?,
         };
         let configuration = check_configuration(&config_bytes, &manifest, &what)?;
         if manifest_digest == top.digest {
             // There was no index, so the platform has not been checked yet.
-            fits(platform, &configuration.platform, reference)?;
+            check_platform(platform, &configuration.platform, reference)?;
         }
         pins.add(configuration.diff_ids.iter().copied());
-        self.fetch_layers(&session, &manifest, &configuration, unwanted, progress)?;
+        self.fetch_layers(&session, &manifest, &configuration, cancelled, progress)?;
 
         self.store_blob(&id, &config_bytes)?;
         self.store_blob(&manifest_digest, &manifest_bytes)?;
-        let image = self.image_of(id, configuration, &manifest, Some(manifest_digest))?;
-        let record = self.commit(image, &names_of(reference, top.digest))?;
+        let image = self.build_record(id, configuration, &manifest, Some(manifest_digest))?;
+        let record = self.commit(image, &pulled_names(reference, top.digest))?;
         drop(pins);
         progress(PullEvent::new(None, format!("Digest: {}", top.digest)));
         let status = if before == Some(id) {
@@ -177,7 +177,7 @@ impl Inner {
     pub(super) fn choose_manifest(
         &self,
         session: &Session<'_>,
-        top: &Fetched,
+        top: &FetchedManifest,
         what: &str,
         platform: Option<&Platform>,
     ) -> Result<(Vec<u8>, Manifest)> {
@@ -197,7 +197,7 @@ impl Inner {
     }
 
     /// Builds the record of an image whose layers are all stored.
-    pub(super) fn image_of(
+    pub(super) fn build_record(
         &self,
         id: Digest,
         configuration: Configuration,
@@ -207,8 +207,8 @@ impl Inner {
         let mut layers = Vec::with_capacity(configuration.diff_ids.len());
         for (diff_id, blob) in configuration.diff_ids.iter().zip(&manifest.layers) {
             let layer = self.layer(diff_id)?;
-            let gone = || super::store::not_found(&format!("layer {diff_id}"));
-            let bytes = layer.ok_or_else(gone)?.bytes;
+            let missing = || super::store::not_found(&format!("layer {diff_id}"));
+            let bytes = layer.ok_or_else(missing)?.bytes;
             let blob = self.has_blob(&blob.digest).then_some(blob.digest);
             layers.push(LayerRecord { diff_id: *diff_id, blob, bytes });
         }
@@ -229,7 +229,7 @@ impl Inner {
         session: &Session<'_>,
         manifest: &Manifest,
         configuration: &Configuration,
-        unwanted: &AtomicBool,
+        cancelled: &AtomicBool,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<()> {
         let mut tasks = Vec::new();
@@ -249,7 +249,7 @@ impl Inner {
         // Unbounded is safe: progress events are capped, and each layer sends only a few others.
         let (events, receiver) = async_channel::unbounded();
         let failed = AtomicBool::new(false);
-        let pull = Pull { inner: self, session, events, failed: &failed, unwanted };
+        let pull = Pull { inner: self, session, events, failed: &failed, cancelled };
         let next = AtomicUsize::new(0);
         let first_error = Mutex::new(None);
         let fail = |error: ImageError| {
@@ -268,10 +268,10 @@ impl Inner {
         };
         thread::scope(|scope| {
             for _ in 0..tasks.len().min(self.registry.parallel_max.max(1)) {
-                let own = pull.clone();
+                let worker_pull = pull.clone();
                 let work = &work;
                 let thread = thread::Builder::new().name("pull".to_owned());
-                if let Err(e) = thread.spawn_scoped(scope, move || work(&own)) {
+                if let Err(e) = thread.spawn_scoped(scope, move || work(&worker_pull)) {
                     fail(ImageError::io("start a thread for", &self.root, e));
                     break;
                 }
@@ -289,7 +289,7 @@ impl Inner {
 impl Session<'_> {
     /// Fetches and verifies a manifest listed in an index.
     fn child_manifest(&self, chosen: &Descriptor) -> Result<Vec<u8>> {
-        let fetched = self.manifest_of(&chosen.digest.to_string(), Some(chosen.digest))?;
+        let fetched = self.fetch_manifest(&chosen.digest.to_string(), Some(chosen.digest))?;
         let what = format!("manifest {}", chosen.digest);
         let size = fetched.bytes.len() as u64;
         super::blobs::verify(&what, chosen.digest, chosen.size, fetched.digest, size)?;
@@ -303,42 +303,42 @@ impl Pull<'_> {
         let inner = self.inner;
         let _claimed = inner.claim(Claim::Layer(task.diff_id));
         if inner.layer(&task.diff_id)?.is_some() {
-            self.tell(PullEvent::new(Some(id), "Already exists"));
+            self.send_event(PullEvent::new(Some(id), "Already exists"));
             return Ok(());
         }
         // Take the claims before the slot, so that a thread waiting for a claim never holds a slot.
         let _blob_claimed = inner.claim(Claim::Blob(task.blob.digest));
         let mut slot = Some(inner.fetch_slot());
-        if self.is_over() {
-            return Err(self.given_up(&task.blob));
+        if self.is_aborted() {
+            return Err(self.aborted_error(&task.blob));
         }
         self.download(&task.blob, &mut slot)?;
-        self.tell(PullEvent::new(Some(id.clone()), "Download complete"));
+        self.send_event(PullEvent::new(Some(id.clone()), "Download complete"));
         let path = inner.blob_path(&task.blob.digest);
         let file = File::open(&path).map_err(|e| ImageError::io("open", &path, e))?;
-        let source = Watched {
+        let source = ProgressReader {
             inner: file,
             pull: self,
             progress: Progress::new(&id, "Extracting", task.blob.size),
             done: 0,
         };
-        inner.make_layer(task.diff_id, source)?;
-        self.tell(PullEvent::new(Some(id), "Pull complete"));
+        inner.unpack_layer(task.diff_id, source)?;
+        self.send_event(PullEvent::new(Some(id), "Pull complete"));
         Ok(())
     }
 
-    pub(super) fn given_up(&self, blob: &Descriptor) -> ImageError {
+    pub(super) fn aborted_error(&self, blob: &Descriptor) -> ImageError {
         let failed = self.failed.load(Ordering::Relaxed);
-        let why = if failed { "another layer failed" } else { "the pull was cancelled" };
-        ImageError::Download { what: blob.digest, why: why.to_owned() }
+        let reason = if failed { "another layer failed" } else { "the pull was cancelled" };
+        ImageError::Download { what: blob.digest, reason: reason.to_owned() }
     }
 
     /// Whether the pull has failed or was cancelled.
-    pub(super) fn is_over(&self) -> bool {
-        self.failed.load(Ordering::Relaxed) || self.unwanted.load(Ordering::Relaxed)
+    pub(super) fn is_aborted(&self) -> bool {
+        self.failed.load(Ordering::Relaxed) || self.cancelled.load(Ordering::Relaxed)
     }
 
-    pub(super) fn tell(&self, event: PullEvent) {
+    pub(super) fn send_event(&self, event: PullEvent) {
         if event.progress.is_some() && self.events.len() >= EVENTS_MAX {
             return;
         }
@@ -356,49 +356,53 @@ pub(super) struct Progress {
     total: u64,
     last: Option<Instant>,
     /// Bytes downloaded as of the previous attempt.
-    pub(super) mark: u64,
+    pub(super) previous_bytes: u64,
 }
 
 impl Progress {
     pub(super) fn new(id: &str, status: &'static str, total: u64) -> Self {
-        Self { id: id.to_owned(), status, total, last: None, mark: 0 }
+        Self { id: id.to_owned(), status, total, last: None, previous_bytes: 0 }
     }
 
-    pub(super) fn tell(&mut self, pull: &Pull<'_>, done: u64) {
-        if self.last.is_some_and(|last| last.elapsed() < PROGRESS_EVERY) && done < self.total {
+    pub(super) fn report(&mut self, pull: &Pull<'_>, done: u64) {
+        if self.last.is_some_and(|last| last.elapsed() < PROGRESS_INTERVAL) && done < self.total {
             return;
         }
         self.last = Some(Instant::now());
         let progress = Some((done, self.total));
         let (id, status) = (Some(self.id.clone()), self.status.to_owned());
-        pull.tell(PullEvent { id, status, progress });
+        pull.send_event(PullEvent { id, status, progress });
     }
 }
 
 /// A blob reader that reports extraction progress.
-struct Watched<'a> {
+struct ProgressReader<'a> {
     inner: File,
     pull: &'a Pull<'a>,
     progress: Progress,
     done: u64,
 }
 
-impl Read for Watched<'_> {
+impl Read for ProgressReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.done += count as u64;
-        self.progress.tell(self.pull, self.done);
+        self.progress.report(self.pull, self.done);
         Ok(count)
     }
 }
 
 /// Rejects an image that does not match the requested platform.
-fn fits(asked: Option<&Platform>, is: &Platform, reference: &Reference) -> Result<()> {
-    match asked {
-        Some(asked) if asked.rank(is).is_none() => Err(ImageError::OtherPlatform {
+fn check_platform(
+    requested: Option<&Platform>,
+    actual: &Platform,
+    reference: &Reference,
+) -> Result<()> {
+    match requested {
+        Some(requested) if requested.rank(actual).is_none() => Err(ImageError::PlatformMismatch {
             name: reference.to_string(),
-            asked: asked.to_string(),
-            is: is.to_string(),
+            requested: requested.to_string(),
+            actual: actual.to_string(),
         }),
         _ => Ok(()),
     }
@@ -412,15 +416,15 @@ pub(super) fn check_configuration(
 ) -> Result<Configuration> {
     let configuration = manifest::read_configuration(bytes, what)?;
     if configuration.diff_ids.len() != manifest.layers.len() {
-        let (told, has) = (configuration.diff_ids.len(), manifest.layers.len());
-        let why = format!("its configuration names {told} layers, but it has {has}");
-        return Err(ImageError::manifest(what, why));
+        let (declared, actual) = (configuration.diff_ids.len(), manifest.layers.len());
+        let reason = format!("its configuration names {declared} layers, but it has {actual}");
+        return Err(ImageError::manifest(what, reason));
     }
     Ok(configuration)
 }
 
 /// The names a pulled image gets: its tag and the digest it was pulled by.
-fn names_of(reference: &Reference, digest: Digest) -> Vec<String> {
+fn pulled_names(reference: &Reference, digest: Digest) -> Vec<String> {
     let by_digest = reference.clone().without_tag().with_digest(digest).canonical();
     let by_tag = reference.clone().without_digest();
     let mut names = vec![by_digest];

@@ -1,6 +1,6 @@
 //! Image metadata and the state files that persist it.
 //!
-//! `host::disk::ledger` writes and verifies the files. The encoding of the `Stored*` types is
+//! `host::disk::state_file` writes and verifies the files. The encoding of the `Stored*` types is
 //! frozen: any change needs a new version.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{ImageError, Result};
 use super::platform::Platform;
-use crate::host::disk::ledger;
+use crate::host::disk::state_file;
 use crate::model::digest::Digest;
 use crate::model::wire::Kind;
 
@@ -131,28 +131,28 @@ impl Stored for StoredLayer {
 
 /// Replaces a state file durably.
 pub(super) fn write<T: Stored>(path: &Path, value: &T) -> Result<()> {
-    Ok(ledger::write(path, T::KIND, T::VERSION, value)?)
+    Ok(state_file::write(path, T::KIND, T::VERSION, value)?)
 }
 
 /// Writes a state file without syncing it. The caller must sync.
-pub(super) fn write_lazily<T: Stored>(path: &Path, value: &T) -> Result<()> {
-    Ok(ledger::write_lazily(path, T::KIND, T::VERSION, value)?)
+pub(super) fn write_unsynced<T: Stored>(path: &Path, value: &T) -> Result<()> {
+    Ok(state_file::write_unsynced(path, T::KIND, T::VERSION, value)?)
 }
 
 /// Replaces a state file durably and keeps the previous version as a backup.
-pub(super) fn write_keeping_previous<T: Stored>(path: &Path, value: &T) -> Result<()> {
-    Ok(ledger::write_keeping_previous(path, T::KIND, T::VERSION, value)?)
+pub(super) fn write_with_backup<T: Stored>(path: &Path, value: &T) -> Result<()> {
+    Ok(state_file::write_with_backup(path, T::KIND, T::VERSION, value)?)
 }
 
 /// Reads a state file. Returns `None` if it is missing.
 pub(super) fn read<T: Stored>(path: &Path) -> Result<Option<T>> {
-    Ok(ledger::read(path, T::KIND, T::VERSION)?)
+    Ok(state_file::read(path, T::KIND, T::VERSION)?)
 }
 
 /// Reads a state file, falling back to its backup. The string says why the fallback was needed.
-pub(super) fn read_with_previous<T: Stored>(path: &Path) -> Result<Option<(T, Option<String>)>> {
-    let found = ledger::read_with_previous(path, T::KIND, T::VERSION)?;
-    Ok(found.map(|found| (found.value, found.from_previous)))
+pub(super) fn read_with_backup<T: Stored>(path: &Path) -> Result<Option<(T, Option<String>)>> {
+    let found = state_file::read_with_backup(path, T::KIND, T::VERSION)?;
+    Ok(found.map(|found| (found.value, found.primary_error)))
 }
 
 /// Makes renames and new names in a directory durable.

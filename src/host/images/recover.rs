@@ -24,13 +24,13 @@ impl Inner {
             let path = item.map_err(io)?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let Some(id) = Digest::from_hex(name) else {
-                drop_leftover(&path);
+                remove_leftover(&path);
                 continue;
             };
             let image = match record::read::<StoredImage>(&path) {
                 Ok(Some(image)) if image.id == id => Some(image),
                 Ok(_) => self.rebuild(id, &path, "it belongs to another image"),
-                Err(e) => self.rebuild(id, &path, &e.damage()),
+                Err(e) => self.rebuild(id, &path, &e.corruption_reason()),
             };
             if let Some(image) = image {
                 images.insert(id, Arc::new(image));
@@ -40,10 +40,10 @@ impl Inner {
     }
 
     /// Rebuilds a corrupt record from its blobs, or renames it to `*.damaged`.
-    fn rebuild(&self, id: Digest, path: &Path, why: &str) -> Option<StoredImage> {
-        match self.record_of_blobs(id) {
+    fn rebuild(&self, id: Digest, path: &Path, reason: &str) -> Option<StoredImage> {
+        match self.record_from_blobs(id) {
             Ok(image) => {
-                warn!("{} is damaged ({why}): recovered from the image's blobs", path.display());
+                warn!("{} is damaged ({reason}): recovered from the image's blobs", path.display());
                 if let Err(e) = record::write(path, &image) {
                     error!("cannot write {} again: {e}", path.display());
                 }
@@ -51,20 +51,20 @@ impl Inner {
             }
             Err(e) => {
                 error!(
-                    "{} is damaged ({why}) and cannot be recovered ({e}): image {} is gone, pull \
+                    "{} is damaged ({reason}) and cannot be recovered ({e}): image {} is gone, pull \
                      or load it again",
                     path.display(),
                     id.short()
                 );
-                put_aside(path);
+                quarantine(path);
                 None
             }
         }
     }
 
-    fn record_of_blobs(&self, id: Digest) -> Result<StoredImage> {
+    fn record_from_blobs(&self, id: Digest) -> Result<StoredImage> {
         let configuration = manifest::read_configuration(&self.read_blob(&id)?, "configuration")?;
-        let found = self.manifest_of(id)?;
+        let found = self.find_manifest(id)?;
         let blob_of = |index: usize| Some(found.as_ref()?.1.layers.get(index)?.digest);
         let mut layers = Vec::new();
         for (index, diff_id) in configuration.diff_ids.iter().enumerate() {
@@ -87,7 +87,7 @@ impl Inner {
     }
 
     /// Searches the small blobs for the manifest that references configuration `id`.
-    fn manifest_of(&self, id: Digest) -> Result<Option<(Digest, manifest::Manifest)>> {
+    fn find_manifest(&self, id: Digest) -> Result<Option<(Digest, manifest::Manifest)>> {
         for (digest, path, bytes) in self.list_blobs()? {
             if bytes > self.limits().document_bytes_max {
                 continue;
@@ -112,18 +112,22 @@ impl Inner {
         images: &BTreeMap<Digest, Arc<StoredImage>>,
     ) -> Result<BTreeMap<String, Digest>> {
         let path = self.root.join("names");
-        let mut names = match record::read_with_previous::<StoredNames>(&path) {
+        let mut names = match record::read_with_backup::<StoredNames>(&path) {
             Ok(None) => return Ok(BTreeMap::new()),
             Ok(Some((stored, None))) => stored.names,
-            Ok(Some((stored, Some(why)))) => {
-                warn!("{why}: using the names before the last change");
-                put_aside(&path);
+            Ok(Some((stored, Some(reason)))) => {
+                warn!("{reason}: using the names before the last change");
+                quarantine(&path);
                 record::write(&path, &stored)?;
                 stored.names
             }
             Err(e) => {
-                error!("{} is damaged ({}): images have no names now", path.display(), e.damage());
-                put_aside(&path);
+                error!(
+                    "{} is damaged ({}): images have no names now",
+                    path.display(),
+                    e.corruption_reason()
+                );
+                quarantine(&path);
                 BTreeMap::new()
             }
         };
@@ -131,25 +135,25 @@ impl Inner {
             let Some(image) = images.get(id) else { return false };
             // A previous binary pulled this image. Dropping the name makes the next task pull it
             // for the right platform.
-            let shut_out = self.platform.shuts_out(&image.platform);
-            if shut_out {
+            let is_blocked = self.platform.blocks(&image.platform);
+            if is_blocked {
                 warn!("{name} is stored only for {}, which this binary cannot run", image.platform);
             }
-            !shut_out
+            !is_blocked
         });
         Ok(names)
     }
 }
 
-fn put_aside(path: &Path) {
-    let aside = path.with_extension("damaged");
-    if let Err(e) = ignore_missing(fs::rename(path, &aside)) {
-        warn!("cannot rename {} to {}: {e}", path.display(), aside.display());
+fn quarantine(path: &Path) {
+    let target = path.with_extension("damaged");
+    if let Err(e) = ignore_missing(fs::rename(path, &target)) {
+        warn!("cannot rename {} to {}: {e}", path.display(), target.display());
     }
 }
 
 /// Removes a temporary file left by a power failure.
-fn drop_leftover(path: &Path) {
+fn remove_leftover(path: &Path) {
     if path.extension().is_some_and(|extension| extension == "tmp")
         && let Err(e) = fs::remove_file(path)
     {
@@ -185,10 +189,10 @@ mod tests {
             let name = Reference::parse(architecture).unwrap().with_default_tag().canonical();
             store.inner.commit(image, &[name]).unwrap();
         }
-        let known = |store: &ImageStore| all.map(|name| store.resolve_for_task(name).is_ok());
-        assert_eq!(known(&open("arm64")), [true; 3]);
+        let resolvable = |store: &ImageStore| all.map(|name| store.resolve_for_task(name).is_ok());
+        assert_eq!(resolvable(&open("arm64")), [true; 3]);
         let store = open("arm");
-        assert_eq!(known(&store), [false, true, true]);
+        assert_eq!(resolvable(&store), [false, true, true]);
         assert!(store.resolve_for_task(&Digest([1; 32]).to_string()).is_ok(), "still found by ID");
         fs::remove_dir_all(root).unwrap();
     }

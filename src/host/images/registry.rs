@@ -16,13 +16,13 @@ use ureq::config::RedirectAuthHeaders;
 use ureq::http::{Response, StatusCode, Uri};
 use ureq::{Agent, Body, ResponseExt as _};
 
-use super::agent::{agent, is_insecure, may_need_bundled};
-use super::auth::{self, Challenge, Credentials, read_challenge};
+use super::agent::{build_agent, is_insecure, may_need_bundled};
+use super::auth::{self, Challenge, Credentials, parse_challenge};
 use super::decode::digest_of;
 use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::manifest;
-use super::pace::PaceLimits;
+use super::throughput::ThroughputLimits;
 use crate::model::digest::Digest;
 use crate::model::image_ref::{DEFAULT_DOMAIN, Reference};
 
@@ -47,7 +47,7 @@ pub struct RegistryConfig {
     /// Idle timeout while reading a response.
     pub read_timeout: Duration,
     /// Throughput limits.
-    pub pace: PaceLimits,
+    pub throughput: ThroughputLimits,
     /// Limits on untrusted input.
     pub limits: Limits,
 }
@@ -64,7 +64,7 @@ impl Default for RegistryConfig {
             backoff: Duration::from_secs(1),
             connect_timeout: Duration::from_secs(15),
             read_timeout: Duration::from_secs(30),
-            pace: PaceLimits::default(),
+            throughput: ThroughputLimits::default(),
             limits: Limits::default(),
         }
     }
@@ -91,14 +91,14 @@ pub(super) struct Session<'a> {
     base: String,
     host: String,
     path: String,
-    familiar: String,
+    familiar_name: String,
     is_insecure: bool,
     credentials: Option<&'a Credentials>,
     authorization: Mutex<Option<String>>,
 }
 
 /// A raw manifest as received.
-pub(super) struct Fetched {
+pub(super) struct FetchedManifest {
     pub(super) bytes: Vec<u8>,
     pub(super) digest: Digest,
     pub(super) media_type: String,
@@ -116,14 +116,14 @@ impl<'a> Session<'a> {
             other => other,
         };
         let is_insecure = is_insecure(host, &config.insecure);
-        let agent = agent(config, is_insecure, false)?;
+        let agent = build_agent(config, is_insecure, false)?;
         let mut session = Self {
             agent,
             config,
             base: format!("https://{host}"),
             host: host.to_owned(),
             path: reference.path().to_owned(),
-            familiar: reference.familiar_name(),
+            familiar_name: reference.familiar_name(),
             is_insecure,
             credentials,
             authorization: Mutex::new(None),
@@ -139,25 +139,25 @@ impl<'a> Session<'a> {
                 debug!("{host} does not support HTTPS ({e}): using HTTP");
                 session.base = format!("http://{host}");
             } else {
-                session.agent = super::agent::agent(config, false, true)?;
+                session.agent = build_agent(config, false, true)?;
             }
         }
         Ok(session)
     }
 
     /// Only checks that the registry accepts the credentials.
-    pub(super) fn log_in_only(&self) -> Result<()> {
+    pub(super) fn check_login(&self) -> Result<()> {
         let url = format!("{}/v2/", self.base);
         self.get("log in to", &url, "*/*", None).map(drop)
     }
 
     /// Fetches the manifest or index for `reference` and verifies its digest.
-    pub(super) fn manifest(&self, reference: &Reference) -> Result<Fetched> {
+    pub(super) fn manifest(&self, reference: &Reference) -> Result<FetchedManifest> {
         let name = match (reference.digest(), reference.tag()) {
             (Some(digest), _) => digest.to_string(),
             (None, tag) => tag.unwrap_or_default().to_owned(),
         };
-        match self.manifest_of(&name, reference.digest()) {
+        match self.fetch_manifest(&name, reference.digest()) {
             Err(ImageError::Status { status: 404, .. }) => {
                 Err(ImageError::ManifestUnknown { name: reference.to_string() })
             }
@@ -165,23 +165,27 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Fetches a manifest by tag or digest. `want` is the expected digest.
-    pub(super) fn manifest_of(&self, name: &str, want: Option<Digest>) -> Result<Fetched> {
+    /// Fetches a manifest by tag or digest. `expected` is the expected digest.
+    pub(super) fn fetch_manifest(
+        &self,
+        name: &str,
+        expected: Option<Digest>,
+    ) -> Result<FetchedManifest> {
         let url = format!("{}/v2/{}/manifests/{name}", self.base, self.path);
         let response = self.get("get manifest", &url, manifest::ACCEPT, None)?;
         let header = |name: &str| response.headers().get(name).and_then(|v| v.to_str().ok());
         let media_type = header("content-type").unwrap_or_default();
         let media_type = media_type.split(';').next().unwrap_or_default().trim().to_owned();
-        let told = header("docker-content-digest").and_then(|text| text.parse::<Digest>().ok());
+        let declared = header("docker-content-digest").and_then(|text| text.parse::<Digest>().ok());
         let max = self.config.limits.document_bytes_max;
         let bytes = self.read_body(response, max, "get manifest", &url)?;
-        let got = digest_of(&bytes);
-        match want.or(told) {
-            Some(want) if want != got => {
-                let what = format!("manifest {}:{name}", self.familiar);
-                Err(ImageError::DigestMismatch { what, want, got })
+        let actual = digest_of(&bytes);
+        match expected.or(declared) {
+            Some(expected) if expected != actual => {
+                let what = format!("manifest {}:{name}", self.familiar_name);
+                Err(ImageError::DigestMismatch { what, expected, actual })
             }
-            _ => Ok(Fetched { bytes, digest: got, media_type }),
+            _ => Ok(FetchedManifest { bytes, digest: actual, media_type }),
         }
     }
 
@@ -195,8 +199,14 @@ impl<'a> Session<'a> {
         let response = self.blob(&descriptor.digest, 0)?;
         let url = self.blob_url(&descriptor.digest);
         let bytes = self.read_body(response, max, "download", &url)?;
-        let got = digest_of(&bytes);
-        super::blobs::verify(&what, descriptor.digest, descriptor.size, got, bytes.len() as u64)?;
+        let actual = digest_of(&bytes);
+        super::blobs::verify(
+            &what,
+            descriptor.digest,
+            descriptor.size,
+            actual,
+            bytes.len() as u64,
+        )?;
         Ok(bytes)
     }
 
@@ -208,9 +218,9 @@ impl<'a> Session<'a> {
     }
 
     /// Sleeps before a retry.
-    pub(super) fn pause(&self, attempt: u32, asked: Option<Duration>) {
+    pub(super) fn backoff_sleep(&self, attempt: u32, retry_after_delay: Option<Duration>) {
         let backoff = self.config.backoff.saturating_mul(1 << attempt.min(16));
-        thread::sleep(asked.unwrap_or(backoff).min(BACKOFF_MAX));
+        thread::sleep(retry_after_delay.unwrap_or(backoff).min(BACKOFF_MAX));
     }
 
     fn blob_url(&self, digest: &Digest) -> String {
@@ -220,14 +230,14 @@ impl<'a> Session<'a> {
     /// Sends a GET with authentication and retries. Returns only successful responses.
     fn get(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         url: &str,
         accept: &str,
         range: Option<&str>,
     ) -> Result<Response<Body>> {
         let mut url = url.to_owned();
         let mut attempt = 0;
-        let (mut has_logged_in, mut has_moved) = (false, false);
+        let (mut has_logged_in, mut was_redirected) = (false, false);
         loop {
             let authorization = self.authorization().clone();
             let mut request = self.agent.get(&url).header("accept", accept);
@@ -240,23 +250,24 @@ impl<'a> Session<'a> {
             let is_last = attempt + 1 >= self.config.attempts_max;
             let response = match request.call() {
                 Ok(response) => response,
-                Err(e) if !is_last && range.is_none() && is_passing(&e) => {
-                    debug!("cannot {doing} {url}: {e}: trying again");
-                    self.pause(attempt, None);
+                Err(e) if !is_last && range.is_none() && is_transient(&e) => {
+                    debug!("cannot {operation} {url}: {e}: trying again");
+                    self.backoff_sleep(attempt, None);
                     attempt += 1;
                     continue;
                 }
-                Err(e) => return Err(transport(doing, &url, e)),
+                Err(e) => return Err(transport(operation, &url, e)),
             };
             match response.status() {
                 StatusCode::OK | StatusCode::PARTIAL_CONTENT => return Ok(response),
                 StatusCode::UNAUTHORIZED => {
                     // Never send credentials to another host after a redirect.
-                    let place = place_on_host(&url, &response).ok_or_else(|| self.denied())?;
-                    if place != url && authorization.is_some() && !has_moved {
+                    let final_url =
+                        final_url_on_same_host(&url, &response).ok_or_else(|| self.denied())?;
+                    if final_url != url && authorization.is_some() && !was_redirected {
                         // The redirect dropped the `Authorization` header, so resend it to the new
                         // URL.
-                        (url, has_moved) = (place, true);
+                        (url, was_redirected) = (final_url, true);
                     } else if !has_logged_in {
                         self.log_in(&response, authorization)?;
                         has_logged_in = true;
@@ -265,26 +276,26 @@ impl<'a> Session<'a> {
                     }
                 }
                 StatusCode::FORBIDDEN => return Err(self.denied()),
-                status if !is_last && is_passing_status(status) => {
-                    self.pause(attempt, retry_after(&response));
+                status if !is_last && is_transient_status(status) => {
+                    self.backoff_sleep(attempt, retry_after(&response));
                     attempt += 1;
                 }
-                status => return Err(self.bad_status(doing, &url, status, response)),
+                status => return Err(self.bad_status(operation, &url, status, response)),
             }
         }
     }
 
     /// Responds to an authentication challenge and caches the header in the session.
-    fn log_in(&self, response: &Response<Body>, seen: Option<String>) -> Result<()> {
+    fn log_in(&self, response: &Response<Body>, rejected: Option<String>) -> Result<()> {
         let headers = response.headers().get_all("www-authenticate");
-        let challenge = headers.iter().find_map(|value| read_challenge(value.to_str().ok()?));
+        let challenge = headers.iter().find_map(|value| parse_challenge(value.to_str().ok()?));
         let mut authorization = self.authorization();
-        if *authorization != seen {
+        if *authorization != rejected {
             return Ok(()); // Another thread of this session was first.
         }
         let value = match (challenge, self.credentials) {
             (Some(Challenge::Basic), Some(Credentials::Basic { username, password })) => {
-                auth::basic(username, password)
+                auth::basic_auth_header(username, password)
             }
             (Some(Challenge::Bearer { realm, service, scope }), _) => {
                 format!("Bearer {}", self.token(&realm, service.as_deref(), scope.as_deref())?)
@@ -298,50 +309,53 @@ impl<'a> Session<'a> {
     /// A token for this repository from the registry's token service.
     fn token(&self, realm: &str, service: Option<&str>, scope: Option<&str>) -> Result<String> {
         #[derive(Deserialize)]
-        struct Answer {
+        struct TokenResponse {
             token: Option<String>,
             access_token: Option<String>,
         }
         // Never send credentials in plaintext unless the registry is configured as insecure.
         if !(realm.starts_with("https://") || (self.is_insecure && realm.starts_with("http://"))) {
-            let why = format!("the registry's token service {realm:?} is not an https address");
-            return Err(ImageError::manifest(format!("challenge of {}", self.host), why));
+            let reason = format!("the registry's token service {realm:?} is not an https address");
+            return Err(ImageError::manifest(format!("challenge of {}", self.host), reason));
         }
-        let own_scope = format!("repository:{}:pull", self.path);
-        let scope = auth::percent(scope.unwrap_or(&own_scope));
-        let service = service.map(|s| format!("service={}&", auth::percent(s))).unwrap_or_default();
-        let doing = "get a token from";
+        let default_scope = format!("repository:{}:pull", self.path);
+        let scope = auth::percent_encode(scope.unwrap_or(&default_scope));
+        let service =
+            service.map(|s| format!("service={}&", auth::percent_encode(s))).unwrap_or_default();
+        let operation = "get a token from";
         let response = if let Some(Credentials::Identity(token)) = self.credentials {
             let form = format!(
                 "grant_type=refresh_token&{service}scope={scope}&client_id=skep&refresh_token={}",
-                auth::percent(token)
+                auth::percent_encode(token)
             );
             let request = self.agent.post(realm);
             request.header("content-type", "application/x-www-form-urlencoded").send(form)
         } else {
-            let join = if realm.contains('?') { '&' } else { '?' };
-            let request = self.agent.get(format!("{realm}{join}{service}scope={scope}"));
+            let separator = if realm.contains('?') { '&' } else { '?' };
+            let request = self.agent.get(format!("{realm}{separator}{service}scope={scope}"));
             let request = request.config().redirect_auth_headers(RedirectAuthHeaders::SameHost);
             let mut request = request.build();
             if let Some(Credentials::Basic { username, password }) = self.credentials {
-                request = request.header("authorization", auth::basic(username, password));
+                request =
+                    request.header("authorization", auth::basic_auth_header(username, password));
             }
             request.call()
         };
-        let response = response.map_err(|e| transport(doing, realm, e))?;
+        let response = response.map_err(|e| transport(operation, realm, e))?;
         match response.status() {
             StatusCode::OK => {}
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if self.credentials.is_some() => {
                 return Err(ImageError::Unauthorized { host: self.host.clone() });
             }
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => return Err(self.denied()),
-            status => return Err(self.bad_status(doing, realm, status, response)),
+            status => return Err(self.bad_status(operation, realm, status, response)),
         }
-        let bytes = self.read_body(response, TOKEN_BYTES_MAX, doing, realm)?;
+        let bytes = self.read_body(response, TOKEN_BYTES_MAX, operation, realm)?;
         let what = || format!("response from {realm}");
-        let answer: Answer =
+        let token_response: TokenResponse =
             serde_json::from_slice(&bytes).map_err(|e| ImageError::manifest(what(), e))?;
-        let token = answer.token.or(answer.access_token).filter(|token| !token.is_empty());
+        let token =
+            token_response.token.or(token_response.access_token).filter(|token| !token.is_empty());
         token.ok_or_else(|| ImageError::manifest(what(), "it has no token"))
     }
 
@@ -350,11 +364,11 @@ impl<'a> Session<'a> {
         &self,
         response: Response<Body>,
         max: u64,
-        doing: &'static str,
+        operation: &'static str,
         url: &str,
     ) -> Result<Vec<u8>> {
-        let limit = self.config.pace.document;
-        let begun = Instant::now();
+        let limit = self.config.throughput.document_timeout;
+        let started = Instant::now();
         let (mut bytes, mut chunk) = (Vec::new(), [0; DOCUMENT_CHUNK]);
         let mut reader = response.into_body().into_reader();
         loop {
@@ -362,24 +376,29 @@ impl<'a> Session<'a> {
                 Ok(0) => return Ok(bytes),
                 Ok(count) => count,
                 Err(e) if e.kind() == ErrorKind::Interrupted => continue,
-                Err(e) => return Err(transport(doing, url, e.into())),
+                Err(e) => return Err(transport(operation, url, e.into())),
             };
             bytes.extend_from_slice(&chunk[..count]);
             if bytes.len() as u64 > max {
                 return Err(ImageError::Limit { what: url.to_owned(), limit: max, unit: "bytes" });
             }
-            if begun.elapsed() > limit {
-                let (url, got) = (url.to_owned(), bytes.len());
-                return Err(ImageError::Slow { doing, url, got, secs: limit.as_secs() });
+            if started.elapsed() > limit {
+                let (url, actual) = (url.to_owned(), bytes.len());
+                return Err(ImageError::Slow {
+                    operation,
+                    url,
+                    received: actual,
+                    secs: limit.as_secs(),
+                });
             }
         }
     }
 
     /// The error message for a stalled download.
-    pub(super) fn too_slow(&self, came: u64) -> String {
-        let PaceLimits { window, window_bytes_min: least, .. } = &self.config.pace;
+    pub(super) fn stall_message(&self, received: u64) -> String {
+        let ThroughputLimits { window, window_bytes_min: minimum, .. } = &self.config.throughput;
         format!(
-            "{host} sent {came} bytes in {window:?}, below the minimum of {least}: check the \
+            "{host} sent {received} bytes in {window:?}, below the minimum of {minimum}: check the \
              network between here and {host}, then pull again",
             host = self.host
         )
@@ -388,30 +407,30 @@ impl<'a> Session<'a> {
     /// Builds an error from the status and the registry's message, escaped for printing.
     fn bad_status(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         url: &str,
         status: StatusCode,
         response: Response<Body>,
     ) -> ImageError {
         #[derive(Deserialize)]
         struct Errors {
-            errors: Vec<One>,
+            errors: Vec<ErrorEntry>,
         }
         #[derive(Deserialize)]
-        struct One {
+        struct ErrorEntry {
             #[serde(default)]
             message: String,
         }
-        let bytes = self.read_body(response, DETAIL_BYTES_MAX, doing, url).ok();
+        let bytes = self.read_body(response, DETAIL_BYTES_MAX, operation, url).ok();
         let errors = bytes.and_then(|bytes| serde_json::from_slice::<Errors>(&bytes).ok());
         let first = errors.and_then(|errors| errors.errors.into_iter().next());
         let detail =
-            first.map(|one| format!(": {}", one.message.escape_debug())).unwrap_or_default();
-        ImageError::Status { doing, url: url.to_owned(), status: status.as_u16(), detail }
+            first.map(|entry| format!(": {}", entry.message.escape_debug())).unwrap_or_default();
+        ImageError::Status { operation, url: url.to_owned(), status: status.as_u16(), detail }
     }
 
     fn denied(&self) -> ImageError {
-        ImageError::Denied { repository: self.familiar.clone() }
+        ImageError::Denied { repository: self.familiar_name.clone() }
     }
 
     fn authorization(&self) -> std::sync::MutexGuard<'_, Option<String>> {
@@ -419,22 +438,23 @@ impl<'a> Session<'a> {
     }
 }
 
-pub(super) fn transport(doing: &'static str, url: &str, source: ureq::Error) -> ImageError {
-    ImageError::Transport { doing, url: url.to_owned(), source: Box::new(source) }
+pub(super) fn transport(operation: &'static str, url: &str, source: ureq::Error) -> ImageError {
+    ImageError::Transport { operation, url: url.to_owned(), source: Box::new(source) }
 }
 
 /// The final URL of a response, unless it was redirected to another host or port. (ureq can forward
 /// credentials to the same host but ignores the port, and blob storage next to a registry rejects
 /// them.)
-fn place_on_host(asked: &str, response: &Response<Body>) -> Option<String> {
-    let (asked, place) = (asked.parse::<Uri>().ok()?, response.get_uri());
-    let is_same = asked.scheme() == place.scheme() && asked.authority() == place.authority();
-    is_same.then(|| place.to_string())
+fn final_url_on_same_host(requested: &str, response: &Response<Body>) -> Option<String> {
+    let (requested, final_url) = (requested.parse::<Uri>().ok()?, response.get_uri());
+    let is_same =
+        requested.scheme() == final_url.scheme() && requested.authority() == final_url.authority();
+    is_same.then(|| final_url.to_string())
 }
 
 /// Whether the error is transient. A refused connection, an unreachable host and an untrusted
 /// certificate are not, so that they fail fast.
-fn is_passing(error: &ureq::Error) -> bool {
+fn is_transient(error: &ureq::Error) -> bool {
     match error {
         ureq::Error::Io(error) => !matches!(
             error.kind(),
@@ -448,7 +468,7 @@ fn is_passing(error: &ureq::Error) -> bool {
     }
 }
 
-fn is_passing_status(status: StatusCode) -> bool {
+fn is_transient_status(status: StatusCode) -> bool {
     matches!(status.as_u16(), 408 | 429 | 500 | 502 | 503 | 504)
 }
 

@@ -11,9 +11,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use log::warn;
 
-use super::auth::Kept;
+use super::auth::CredentialCache;
 use super::error::{ImageError, Result};
-use super::hello::Hello;
+use super::hello::HelloImage;
 use super::layers::top_first;
 use super::limits::Limits;
 use super::platform::Platform;
@@ -40,8 +40,8 @@ pub(super) struct Inner {
     pub(super) root: PathBuf,
     pub(super) platform: Platform,
     pub(super) registry: RegistryConfig,
-    pub(super) hello: Mutex<Option<Hello>>,
-    pub(super) credentials: Mutex<Kept>,
+    pub(super) hello: Mutex<Option<HelloImage>>,
+    pub(super) credentials: Mutex<CredentialCache>,
     state: Mutex<State>,
     changed: Condvar,
     temp_counter: AtomicU64,
@@ -89,14 +89,14 @@ impl ImageStore {
     /// logged.
     pub fn open(root: &Path, platform: Platform, registry: RegistryConfig) -> Result<Self> {
         for name in ["blobs/sha256", "layers", "records"] {
-            make_directory(&root.join(name))?;
+            create_directory(&root.join(name))?;
         }
         let temp = root.join("tmp");
         remove_tree(&temp).map_err(|e| ImageError::io("clear", &temp, e))?;
-        make_directory(&temp)?;
+        create_directory(&temp)?;
         let inner = Arc::new(Inner {
             root: root.to_owned(),
-            platform: platform.in_oci_words(),
+            platform: platform.with_oci_names(),
             registry,
             hello: Mutex::new(None),
             credentials: Mutex::default(),
@@ -121,16 +121,16 @@ impl ImageStore {
     /// # Errors
     /// No image matches, or the prefix is ambiguous.
     pub fn resolve(&self, name: &str) -> Result<ImageRecord> {
-        self.look_up(name, State::find)
+        self.lookup(name, State::find)
     }
 
     /// Like `resolve`, but rejects ID prefixes: a task's image must be the same at all times and on
     /// all nodes.
     pub fn resolve_for_task(&self, name: &str) -> Result<ImageRecord> {
-        self.look_up(name, |state, name| state.find_whole(name).ok_or_else(|| not_found(name)))
+        self.lookup(name, |state, name| state.find_exact(name).ok_or_else(|| not_found(name)))
     }
 
-    fn look_up(
+    fn lookup(
         &self,
         name: &str,
         find: impl FnOnce(&State, &str) -> Result<Digest>,
@@ -170,14 +170,14 @@ impl ImageStore {
     /// # Errors
     /// A layer is missing and cannot be restored.
     pub fn layers(&self, image: &ImageRecord) -> Result<Vec<PathBuf>> {
-        let each = |layer: &LayerRecord| {
+        let ensure_layer = |layer: &LayerRecord| {
             let path = self.inner.layer_fs(&layer.diff_id);
             if !path.is_dir() {
                 self.inner.restore_layer(layer)?;
             }
             Ok(path)
         };
-        top_first(&image.layers).into_iter().map(each).collect()
+        top_first(&image.layers).into_iter().map(ensure_layer).collect()
     }
 
     /// Returns the raw configuration for `image inspect` and `history`, or `None` for the built-in
@@ -198,7 +198,7 @@ impl ImageStore {
     /// There is no such image, or the reference has a digest.
     pub fn tag(&self, name: &str, reference: &Reference) -> Result<()> {
         if reference.digest().is_some() {
-            return Err(ImageError::Reference(crate::model::image_ref::BadReference::Format));
+            return Err(ImageError::Reference(crate::model::image_ref::ReferenceError::Format));
         }
         let name_to_add = reference.clone().with_default_tag().canonical();
         let mut state = self.inner.lock();
@@ -225,7 +225,7 @@ impl Lease {
 
 impl State {
     /// Resolves a reference or a full ID.
-    fn find_whole(&self, name: &str) -> Option<Digest> {
+    fn find_exact(&self, name: &str) -> Option<Digest> {
         let named = Reference::parse(name).ok().and_then(|reference| {
             let key = match reference.digest() {
                 Some(_) => reference.without_tag(),
@@ -239,20 +239,20 @@ impl State {
 
     /// Resolves a reference, an ID or an ID prefix.
     pub(super) fn find(&self, name: &str) -> Result<Digest> {
-        if let Some(id) = self.find_whole(name) {
+        if let Some(id) = self.find_exact(name) {
             return Ok(id);
         }
         let reference = Reference::parse(name).ok().map(Reference::with_default_tag);
         let prefix = name.strip_prefix("sha256:").unwrap_or(name);
         let is_hex = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
-        let shown = reference.map_or_else(|| name.to_owned(), |r| r.to_string());
+        let display_name = reference.map_or_else(|| name.to_owned(), |r| r.to_string());
         if prefix.is_empty() || prefix.len() > 64 || !prefix.chars().all(is_hex) {
-            return Err(ImageError::NotFound { name: shown });
+            return Err(ImageError::NotFound { name: display_name });
         }
         let matches: Vec<_> =
             self.images.keys().filter(|id| id.hex().starts_with(prefix)).collect();
         match matches[..] {
-            [] => Err(ImageError::NotFound { name: shown }),
+            [] => Err(ImageError::NotFound { name: display_name }),
             [id] => Ok(*id),
             _ => Err(ImageError::Ambiguous {
                 prefix: name.to_owned(),
@@ -286,8 +286,8 @@ impl State {
 
     /// All references that point to the image.
     pub(super) fn references(&self, id: &Digest) -> Vec<Reference> {
-        let own = self.names.iter().filter(|(_, named)| *named == id);
-        own.filter_map(|(name, _)| Reference::parse(name).ok()).collect()
+        let matching = self.names.iter().filter(|(_, named)| *named == id);
+        matching.filter_map(|(name, _)| Reference::parse(name).ok()).collect()
     }
 }
 
@@ -305,16 +305,16 @@ impl Inner {
     }
 
     /// Returns a unique path in `tmp`, which is removed on drop.
-    pub(super) fn temp(&self, what: &str) -> Temp {
+    pub(super) fn temp(&self, what: &str) -> TempPath {
         let number = self.temp_counter.fetch_add(1, Ordering::Relaxed);
-        Temp(self.root.join("tmp").join(format!("{what}-{number}")))
+        TempPath(self.root.join("tmp").join(format!("{what}-{number}")))
     }
 
     /// Publishes an image and points `names` at it.
     pub(super) fn commit(&self, image: StoredImage, new_names: &[String]) -> Result<ImageRecord> {
         let id = image.id;
         let mut state = self.lock();
-        if state.images.get(&id).is_none_or(|known| **known != image) {
+        if state.images.get(&id).is_none_or(|stored| **stored != image) {
             record::write(&self.root.join("records").join(id.hex()), &image)?;
             state.images.insert(id, Arc::new(image));
         }
@@ -342,19 +342,19 @@ impl Inner {
             return Ok(());
         }
         let stored = StoredNames { names };
-        record::write_keeping_previous(&self.root.join("names"), &stored)?;
+        record::write_with_backup(&self.root.join("names"), &stored)?;
         failpoint::hit(Point::ImageNamesKept);
         state.names = stored.names;
         Ok(())
     }
 
     /// Takes the exclusive lock on creating `what`, blocking until it is free.
-    pub(super) fn claim(&self, what: Claim) -> Claimed<'_> {
+    pub(super) fn claim(&self, what: Claim) -> ClaimGuard<'_> {
         let mut state = self.lock();
         while !state.busy.insert(what) {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        Claimed { inner: self, what }
+        ClaimGuard { inner: self, what }
     }
 
     /// Waits for one of the slots that all pulls share.
@@ -376,9 +376,9 @@ impl Inner {
 }
 
 /// A path in `tmp`, removed on drop unless it was renamed.
-pub(super) struct Temp(pub(super) PathBuf);
+pub(super) struct TempPath(pub(super) PathBuf);
 
-impl Drop for Temp {
+impl Drop for TempPath {
     fn drop(&mut self) {
         if let Err(e) = remove_tree(&self.0) {
             warn!("cannot remove {}: {e}", self.0.display());
@@ -387,12 +387,12 @@ impl Drop for Temp {
 }
 
 /// Guard that releases a claim on drop.
-pub(super) struct Claimed<'a> {
+pub(super) struct ClaimGuard<'a> {
     inner: &'a Inner,
     what: Claim,
 }
 
-impl Drop for Claimed<'_> {
+impl Drop for ClaimGuard<'_> {
     fn drop(&mut self) {
         self.inner.lock().busy.remove(&self.what);
         self.inner.changed.notify_all();
@@ -449,9 +449,9 @@ pub(super) fn not_found(name: &str) -> ImageError {
     ImageError::NotFound { name: name.to_owned() }
 }
 
-fn make_directory(path: &Path) -> Result<()> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|e| ImageError::io("create the directory", path, e))
+fn create_directory(path: &Path) -> Result<()> {
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(|e| ImageError::io("create the directory", path, e))
 }
 
 pub(super) fn ignore_missing(result: std::io::Result<()>) -> std::io::Result<()> {

@@ -42,7 +42,7 @@ pub(super) struct Entry {
 
 /// Values from the extended headers that precede an entry.
 #[derive(Default)]
-struct Extended {
+struct ExtendedHeaders {
     path: Option<Vec<u8>>,
     link: Option<Vec<u8>>,
     size: Option<u64>,
@@ -55,42 +55,45 @@ struct Extended {
 /// The stream; reading from it reads the current entry's data.
 pub(super) struct TarStream<R> {
     inner: R,
-    left: u64,
+    remaining: u64,
     padding: u64,
 }
 
 impl<R: Read> TarStream<R> {
     pub(super) fn new(inner: R) -> Self {
-        Self { inner, left: 0, padding: 0 }
+        Self { inner, remaining: 0, padding: 0 }
     }
 
     /// Returns the next entry, or `None` at the end of the archive. Skips unread data of the
     /// previous entry.
     pub(super) fn next_entry(&mut self) -> Result<Option<Entry>> {
-        let mut extended = Extended::default();
-        let mut room = EXTENDED_BYTES_MAX;
+        let mut extended = ExtendedHeaders::default();
+        let mut budget = EXTENDED_BYTES_MAX;
         loop {
             self.skip()?;
             let Some(block) = self.header_block()? else { return Ok(None) };
             let name = header_path(&block);
-            let bad = |why: &str| ImageError::archive(&name, why);
-            let size = number(&block[124..136]).ok_or_else(|| bad("its size is not a number"))?;
+            let invalid = |reason: &str| ImageError::archive(&name, reason);
+            let size = parse_number(&block[124..136])
+                .ok_or_else(|| invalid("its size is not a number"))?;
             match block[156] {
                 b'L' => {
-                    extended.path = Some(until_nul(&self.extended_data(size, &name, &mut room)?))
+                    extended.path =
+                        Some(until_nul(&self.extended_data(size, &name, &mut budget)?))
                 }
                 b'K' => {
-                    extended.link = Some(until_nul(&self.extended_data(size, &name, &mut room)?))
+                    extended.link =
+                        Some(until_nul(&self.extended_data(size, &name, &mut budget)?))
                 }
                 b'x' => {
-                    let data = self.extended_data(size, &name, &mut room)?;
-                    read_pax(&data, &mut extended).map_err(|why| bad(&why))?;
+                    let data = self.extended_data(size, &name, &mut budget)?;
+                    read_pax(&data, &mut extended).map_err(|reason| invalid(&reason))?;
                 }
-                b'g' => drop(self.extended_data(size, &name, &mut room)?),
-                b'S' => return Err(bad("sparse files are not supported")),
+                b'g' => drop(self.extended_data(size, &name, &mut budget)?),
+                b'S' => return Err(invalid("sparse files are not supported")),
                 flag => {
-                    let entry = entry_of(flag, &block, name.clone(), size, extended)
-                        .map_err(|why| ImageError::archive(&name, why))?;
+                    let entry = parse_entry(flag, &block, name.clone(), size, extended)
+                        .map_err(|reason| ImageError::archive(&name, reason))?;
                     self.set_data(entry.size, &entry.path)?;
                     return Ok(Some(entry));
                 }
@@ -100,7 +103,7 @@ impl<R: Read> TarStream<R> {
 
     /// Reads the rest of the stream, padding included, and gives the inner reader back.
     pub(super) fn drain(mut self) -> Result<R> {
-        self.left = 0;
+        self.remaining = 0;
         io::copy(&mut self.inner, &mut io::sink()).map_err(read_failed)?;
         Ok(self.inner)
     }
@@ -108,17 +111,17 @@ impl<R: Read> TarStream<R> {
     fn set_data(&mut self, size: u64, name: &[u8]) -> Result<()> {
         let padded = size.checked_next_multiple_of(BLOCK as u64);
         let padded = padded.ok_or_else(|| ImageError::archive(name, "its size is out of range"))?;
-        self.left = size;
+        self.remaining = size;
         self.padding = padded - size;
         Ok(())
     }
 
     /// Skips the rest of an entry. Some writers omit the padding after the last entry.
     fn skip(&mut self) -> Result<()> {
-        let (left, padding) = (self.left, self.padding);
-        (self.left, self.padding) = (0, 0);
+        let (remaining, padding) = (self.remaining, self.padding);
+        (self.remaining, self.padding) = (0, 0);
         let mut discard = |bytes| io::copy(&mut self.inner.by_ref().take(bytes), &mut io::sink());
-        if discard(left).map_err(read_failed)? != left {
+        if discard(remaining).map_err(read_failed)? != remaining {
             return Err(ImageError::archive(b"", "it ends in the middle of an entry"));
         }
         discard(padding).map(drop).map_err(read_failed)
@@ -140,7 +143,7 @@ impl<R: Read> TarStream<R> {
         if block.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        if !checksum_holds(&block) {
+        if !is_checksum_valid(&block) {
             return Err(ImageError::archive(
                 b"",
                 "a header's checksum is wrong: not a tar archive",
@@ -149,16 +152,16 @@ impl<R: Read> TarStream<R> {
         Ok(Some(block))
     }
 
-    /// Reads an extended header's data and subtracts its size from the entry's budget `room`.
-    fn extended_data(&mut self, size: u64, name: &[u8], room: &mut u64) -> Result<Vec<u8>> {
-        let Some(left) = room.checked_sub(size.saturating_add(BLOCK as u64)) else {
+    /// Reads an extended header's data and subtracts its size from the entry's budget `budget`.
+    fn extended_data(&mut self, size: u64, name: &[u8], budget: &mut u64) -> Result<Vec<u8>> {
+        let Some(remaining) = budget.checked_sub(size.saturating_add(BLOCK as u64)) else {
             return Err(ImageError::Limit {
                 what: "an extended tar header".to_owned(),
                 limit: EXTENDED_BYTES_MAX,
                 unit: "bytes",
             });
         };
-        *room = left;
+        *budget = remaining;
         self.set_data(size, name)?;
         let mut data = Vec::new();
         self.read_to_end(&mut data).map_err(read_failed)?;
@@ -172,16 +175,16 @@ impl<R: Read> TarStream<R> {
 impl<R: Read> Read for TarStream<R> {
     /// Reads the current entry's data. Truncated data is an error rather than EOF.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = buffer.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
-        if most == 0 {
+        let max_len = buffer.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        if max_len == 0 {
             return Ok(0);
         }
-        let count = self.inner.read(&mut buffer[..most])?;
+        let count = self.inner.read(&mut buffer[..max_len])?;
         if count == 0 {
-            let cut = ImageError::archive(b"", "it ends in the middle of an entry");
-            return Err(io::Error::other(cut));
+            let truncated = ImageError::archive(b"", "it ends in the middle of an entry");
+            return Err(io::Error::other(truncated));
         }
-        self.left -= count as u64;
+        self.remaining -= count as u64;
         Ok(count)
     }
 }
@@ -195,15 +198,15 @@ pub(super) fn read_failed(source: io::Error) -> ImageError {
     }
 }
 
-fn entry_of(
+fn parse_entry(
     flag: u8,
     block: &[u8; BLOCK],
     name: Vec<u8>,
     size: u64,
-    extended: Extended,
+    extended: ExtendedHeaders,
 ) -> std::result::Result<Entry, String> {
     let field = |range: std::ops::Range<usize>, what: &str| {
-        number(&block[range]).ok_or_else(|| format!("its {what} is not a number"))
+        parse_number(&block[range]).ok_or_else(|| format!("its {what} is not a number"))
     };
     let narrow = |value: u64, what: &str| {
         u32::try_from(value).map_err(|_e| format!("its {what} is out of range"))
@@ -230,7 +233,9 @@ fn entry_of(
     let mtime = match extended.mtime {
         Some(mtime) => mtime,
         // Some writers store garbage or a time before 1970 here. Use 0 for both.
-        None => (number(&block[136..148]).and_then(|t| i64::try_from(t).ok()).unwrap_or(0), 0),
+        None => {
+            (parse_number(&block[136..148]).and_then(|t| i64::try_from(t).ok()).unwrap_or(0), 0)
+        }
     };
     let uid = extended.uid.map_or_else(|| field(108..116, "owner"), Ok)?;
     let gid = extended.gid.map_or_else(|| field(116..124, "group"), Ok)?;
@@ -264,7 +269,7 @@ fn until_nul(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Parses octal text, or a big-endian number with the top bit set (GNU). An empty field is zero.
-fn number(field: &[u8]) -> Option<u64> {
+fn parse_number(field: &[u8]) -> Option<u64> {
     if field[0] & 0x80 != 0 {
         // A negative number has the next bit set too; nothing here may be negative.
         let first = field[0] & 0x7f;
@@ -280,24 +285,25 @@ fn number(field: &[u8]) -> Option<u64> {
     if text.is_empty() { Some(0) } else { u64::from_str_radix(text, 8).ok() }
 }
 
-fn checksum_holds(block: &[u8; BLOCK]) -> bool {
+fn is_checksum_valid(block: &[u8; BLOCK]) -> bool {
     let counted = |index: usize, byte: u8| if (148..156).contains(&index) { b' ' } else { byte };
     let bytes = || block.iter().enumerate().map(|(index, byte)| counted(index, *byte));
     let unsigned: u64 = bytes().map(u64::from).sum();
     let signed: i64 = bytes().map(|byte| i64::from(byte.cast_signed())).sum();
-    let told = number(&block[148..156]);
-    told == Some(unsigned) || told.is_some_and(|told| i64::try_from(told) == Ok(signed))
+    let declared = parse_number(&block[148..156]);
+    declared == Some(unsigned)
+        || declared.is_some_and(|declared| i64::try_from(declared) == Ok(signed))
 }
 
 /// Applies the records of one PAX header: `length key=value\n`, one after another.
-fn read_pax(mut data: &[u8], extended: &mut Extended) -> std::result::Result<(), String> {
-    let broken = || "its PAX header is broken".to_owned();
+fn read_pax(mut data: &[u8], extended: &mut ExtendedHeaders) -> std::result::Result<(), String> {
+    let malformed = || "its PAX header is broken".to_owned();
     while !data.is_empty() && data[0] != 0 {
-        let space = data.iter().position(|byte| *byte == b' ').ok_or_else(broken)?;
+        let space = data.iter().position(|byte| *byte == b' ').ok_or_else(malformed)?;
         let length = std::str::from_utf8(&data[..space]).ok().and_then(|t| t.parse::<usize>().ok());
-        let length = length.filter(|n| *n <= data.len() && *n > space + 1).ok_or_else(broken)?;
-        let record = data[space + 1..length].strip_suffix(b"\n").ok_or_else(broken)?;
-        let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(broken)?;
+        let length = length.filter(|n| *n <= data.len() && *n > space + 1).ok_or_else(malformed)?;
+        let record = data[space + 1..length].strip_suffix(b"\n").ok_or_else(malformed)?;
+        let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(malformed)?;
         let (key, value) = (&record[..equals], &record[equals + 1..]);
         apply_pax(key, value, extended)?;
         data = &data[length..];
@@ -305,7 +311,11 @@ fn read_pax(mut data: &[u8], extended: &mut Extended) -> std::result::Result<(),
     Ok(())
 }
 
-fn apply_pax(key: &[u8], value: &[u8], into: &mut Extended) -> std::result::Result<(), String> {
+fn apply_pax(
+    key: &[u8],
+    value: &[u8],
+    into: &mut ExtendedHeaders,
+) -> std::result::Result<(), String> {
     let text = || std::str::from_utf8(value).unwrap_or_default();
     let count = || {
         let key = String::from_utf8_lossy(key);
@@ -363,7 +373,7 @@ mod tests {
         block
     }
 
-    fn sign(block: &mut [u8]) {
+    fn set_checksum(block: &mut [u8]) {
         block[148..156].copy_from_slice(b"        ");
         let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
         block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
@@ -381,12 +391,12 @@ mod tests {
 
     #[test]
     fn numbers_and_times() {
-        assert_eq!(number(b"0000755\0"), Some(0o755));
-        assert_eq!(number(b" 755   \0"), Some(0o755));
-        assert_eq!(number(&[0; 8]), Some(0));
-        assert_eq!(number(&[0x80, 0, 0, 0, 0, 0, 1, 0]), Some(256));
-        assert_eq!(number(&[0xff; 8]), None);
-        assert_eq!(number(b"9999999\0"), None);
+        assert_eq!(parse_number(b"0000755\0"), Some(0o755));
+        assert_eq!(parse_number(b" 755   \0"), Some(0o755));
+        assert_eq!(parse_number(&[0; 8]), Some(0));
+        assert_eq!(parse_number(&[0x80, 0, 0, 0, 0, 0, 1, 0]), Some(256));
+        assert_eq!(parse_number(&[0xff; 8]), None);
+        assert_eq!(parse_number(b"9999999\0"), None);
         assert_eq!(pax_time("12.5"), Some((12, 500_000_000)));
         assert_eq!(pax_time("-1.25"), Some((-2, 750_000_000)));
         assert_eq!(pax_time("1.0000000019"), Some((1, 1)));
@@ -404,13 +414,13 @@ mod tests {
             let mut bytes = Vec::new();
             for _ in 0..count {
                 let mut head = block(b"x", flag, record.len() as u64);
-                sign(&mut head);
+                set_checksum(&mut head);
                 bytes.extend_from_slice(&head);
                 bytes.extend_from_slice(&record);
                 bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
             }
             let mut head = block(b"file", b'0', 0);
-            sign(&mut head);
+            set_checksum(&mut head);
             bytes.extend_from_slice(&head);
             bytes
         };
@@ -418,8 +428,8 @@ mod tests {
         let entries = read_all(&twice).unwrap();
         assert_eq!(entries.iter().map(|entry| entry.xattrs.len()).collect::<Vec<_>>(), [16, 16]);
         for flag in [b'x', b'g'] {
-            let refused = read_all(&extended(20, flag)).unwrap_err().to_string();
-            assert_eq!(refused, "an extended tar header exceeds the limit of 1048576 bytes");
+            let error = read_all(&extended(20, flag)).unwrap_err().to_string();
+            assert_eq!(error, "an extended tar header exceeds the limit of 1048576 bytes");
         }
     }
 
@@ -433,23 +443,23 @@ mod tests {
             let mut bytes = Vec::new();
             for flag in flags {
                 let mut head = block(b"name", flag, data.len() as u64);
-                for (at, value) in &edits {
-                    head[*at] = *value;
+                for (offset, value) in &edits {
+                    head[*offset] = *value;
                 }
-                sign(&mut head);
+                set_checksum(&mut head);
                 bytes.extend_from_slice(&head);
                 bytes.extend_from_slice(&data);
                 bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
             }
             if let Ok(entries) = read_all(&bytes) {
-                let told: u64 = entries.iter().map(|entry| entry.size).sum();
-                prop_assert!(told <= bytes.len() as u64);
+                let declared: u64 = entries.iter().map(|entry| entry.size).sum();
+                prop_assert!(declared <= bytes.len() as u64);
             }
         }
 
         #[test]
         fn arbitrary_pax_headers_do_not_panic(data in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let mut extended = Extended::default();
+            let mut extended = ExtendedHeaders::default();
             if read_pax(&data, &mut extended).is_ok() {
                 prop_assert!(extended.path.is_none_or(|path| path.len() < 200));
             }

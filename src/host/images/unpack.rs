@@ -20,9 +20,9 @@ use nix::sys::stat::{
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, fchownat, linkat, symlinkat, unlinkat, write};
 
-use super::decode::{self, Hashing};
+use super::decode::{self, HashingReader};
 use super::error::{ImageError, Result};
-use super::limits::{Limited, Limits, SpaceGuard};
+use super::limits::{LimitedReader, Limits, SpaceGuard};
 use super::tar_stream::{Entry, Kind, TarStream, read_failed};
 use super::xattr;
 use crate::host::os::tree::remove_tree;
@@ -54,10 +54,10 @@ pub(super) struct Unpacked {
 
 /// Unpacks the layer that `source` holds (gzip, zstd or plain) into the empty directory `root`.
 pub(super) fn unpack(source: impl Read, root: &Path, limits: &Limits) -> Result<Unpacked> {
-    let plain = decode::plain(source).map_err(read_failed)?;
-    let limited = Limited::new(plain, limits.layer_bytes_max);
-    let mut tar = TarStream::new(Hashing::new(limited));
-    let mut layer = Layer::new(root, limits)?;
+    let plain = decode::decompress(source).map_err(read_failed)?;
+    let limited = LimitedReader::new(plain, limits.layer_bytes_max);
+    let mut tar = TarStream::new(HashingReader::new(limited));
+    let mut layer = LayerWriter::new(root, limits)?;
     let mut entries = 0u64;
     while let Some(entry) = tar.next_entry()? {
         entries += 1;
@@ -68,7 +68,7 @@ pub(super) fn unpack(source: impl Read, root: &Path, limits: &Limits) -> Result<
                 unit: "entries",
             });
         }
-        layer.place(&entry, &mut tar)?;
+        layer.extract(&entry, &mut tar)?;
     }
     let (diff_id, _) = tar.drain()?.finish();
     let bytes = layer.bytes;
@@ -77,7 +77,7 @@ pub(super) fn unpack(source: impl Read, root: &Path, limits: &Limits) -> Result<
 }
 
 /// The directory being filled.
-struct Layer {
+struct LayerWriter {
     path: PathBuf,
     root: Rc<OwnedFd>,
     /// Cache of the last parent directory. Invalidated whenever anything is removed.
@@ -85,14 +85,14 @@ struct Layer {
     /// Directory mtimes are set last, because creating entries changes them.
     directory_times: BTreeMap<Vec<u8>, TimeSpec>,
     /// Remaining byte budget for `directory_times`. A layer that exceeds it is rejected.
-    times_room: u64,
+    times_budget: u64,
     times_bytes_max: u64,
     space: SpaceGuard,
     buffer: Vec<u8>,
     bytes: u64,
 }
 
-impl Layer {
+impl LayerWriter {
     fn new(path: &Path, limits: &Limits) -> Result<Self> {
         let space = SpaceGuard::new(path, limits.disk_reserve_bytes)?;
         let flags = OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
@@ -103,7 +103,7 @@ impl Layer {
             root: Rc::new(root),
             last_parent: None,
             directory_times: BTreeMap::new(),
-            times_room: limits.directories_bytes_max,
+            times_budget: limits.directories_bytes_max,
             times_bytes_max: limits.directories_bytes_max,
             space,
             buffer: vec![0; COPY_BYTES],
@@ -112,7 +112,7 @@ impl Layer {
     }
 
     /// Extracts one entry, replacing any earlier entry at the same path.
-    fn place(&mut self, entry: &Entry, data: &mut impl Read) -> Result<()> {
+    fn extract(&mut self, entry: &Entry, data: &mut impl Read) -> Result<()> {
         let parts = components(&entry.path, &entry.path)?;
         let Some((name, parents)) = parts.split_last() else {
             if entry.kind != Kind::Directory {
@@ -121,28 +121,28 @@ impl Layer {
             let root = self.root.clone();
             return self.finish_directory(&root, entry, b".".to_vec());
         };
-        let parent = self.parent(parents, entry)?;
+        let parent = self.open_parent(parents, entry)?;
         if name.starts_with(WHITEOUT) {
-            return self.whiteout(&parent, name, entry);
+            return self.apply_whiteout(&parent, name, entry);
         }
-        self.space.take(512).map_err(|e| self.named(e, entry))?;
-        let replaced = self.clear_place(&parent, name, entry)?;
+        self.space.consume(512).map_err(|e| self.with_entry_path(e, entry))?;
+        let replaced = self.remove_existing(&parent, name, entry)?;
         match entry.kind {
-            Kind::Directory => self.directory(&parent, name, &parts, entry, replaced),
-            Kind::Regular => self.regular(&parent, name, entry, data),
+            Kind::Directory => self.create_directory(&parent, name, &parts, entry, replaced),
+            Kind::Regular => self.create_file(&parent, name, entry, data),
             Kind::HardLink => self.hard_link(&parent, name, entry),
             Kind::Symlink => {
                 symlinkat(&entry.link[..], &*parent, *name).map_err(|e| self.io(entry, e))?;
-                self.finish_node(&parent, name, entry)
+                self.set_metadata_at(&parent, name, entry)
             }
-            Kind::CharDevice => self.node(&parent, name, entry, SFlag::S_IFCHR),
-            Kind::BlockDevice => self.node(&parent, name, entry, SFlag::S_IFBLK),
-            Kind::Fifo => self.node(&parent, name, entry, SFlag::S_IFIFO),
+            Kind::CharDevice => self.create_node(&parent, name, entry, SFlag::S_IFCHR),
+            Kind::BlockDevice => self.create_node(&parent, name, entry, SFlag::S_IFBLK),
+            Kind::Fifo => self.create_node(&parent, name, entry, SFlag::S_IFIFO),
         }
     }
 
     /// Opens the entry's parent directory. Missing directories are created as root with mode 0755.
-    fn parent(&mut self, parents: &[&[u8]], entry: &Entry) -> Result<Rc<OwnedFd>> {
+    fn open_parent(&mut self, parents: &[&[u8]], entry: &Entry) -> Result<Rc<OwnedFd>> {
         if parents.is_empty() {
             return Ok(self.root.clone());
         }
@@ -157,7 +157,7 @@ impl Layer {
             Ok(found) => fd = Rc::new(found),
             Err(Errno::ENOENT | Errno::ENOTDIR) => {
                 for depth in 0..parents.len() {
-                    let next = self.parent_step(&fd, &parents[..=depth], entry)?;
+                    let next = self.open_or_create_dir(&fd, &parents[..=depth], entry)?;
                     fd = Rc::new(next);
                 }
             }
@@ -167,23 +167,29 @@ impl Layer {
         Ok(fd)
     }
 
-    /// Opens the directory `parts`, a child of `above`, creating it if missing.
-    fn parent_step(&mut self, above: &OwnedFd, parts: &[&[u8]], entry: &Entry) -> Result<OwnedFd> {
+    /// Opens the directory `parts`, a child of `parent_dir`, creating it if missing.
+    fn open_or_create_dir(
+        &mut self,
+        parent_dir: &OwnedFd,
+        parts: &[&[u8]],
+        entry: &Entry,
+    ) -> Result<OwnedFd> {
         let joined = parts.join(&b'/');
         let name = parts.last().copied().unwrap_or_default();
         let mode = Mode::from_bits_truncate(0o755);
         match self.resolve(&joined) {
             Ok(found) => return Ok(found),
             Err(Errno::ENOENT) => {
-                mkdirat(above, name, mode).map_err(|e| self.io(entry, e))?;
+                mkdirat(parent_dir, name, mode).map_err(|e| self.io(entry, e))?;
             }
             // A directory that replaces a whiteout of this layer must be opaque, to keep lower
             // layers hidden.
-            Err(Errno::ENOTDIR) if is_whiteout_at(above, name) => {
-                unlinkat(above, name, UnlinkatFlags::NoRemoveDir).map_err(|e| self.io(entry, e))?;
-                mkdirat(above, name, mode).map_err(|e| self.io(entry, e))?;
-                let made = self.resolve(&joined).map_err(|e| self.io(entry, e))?;
-                self.mark_opaque(&made, entry)?;
+            Err(Errno::ENOTDIR) if is_whiteout_at(parent_dir, name) => {
+                unlinkat(parent_dir, name, UnlinkatFlags::NoRemoveDir)
+                    .map_err(|e| self.io(entry, e))?;
+                mkdirat(parent_dir, name, mode).map_err(|e| self.io(entry, e))?;
+                let created = self.resolve(&joined).map_err(|e| self.io(entry, e))?;
+                self.mark_opaque(&created, entry)?;
             }
             Err(e) => return Err(self.io(entry, e)),
         }
@@ -209,7 +215,12 @@ impl Layer {
 
     /// Removes any existing file at the entry's path, unless both are directories. Returns what was
     /// there.
-    fn clear_place(&mut self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<Replaced> {
+    fn remove_existing(
+        &mut self,
+        parent: &OwnedFd,
+        name: &[u8],
+        entry: &Entry,
+    ) -> Result<Replaced> {
         let stat = match fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
             Ok(stat) => stat,
             Err(Errno::ENOENT) => return Ok(Replaced::Nothing),
@@ -223,19 +234,19 @@ impl Layer {
             return Ok(if was_whiteout { Replaced::Whiteout } else { Replaced::Nothing });
         }
         if entry.kind == Kind::Directory {
-            return Ok(Replaced::KeptDirectory);
+            return Ok(Replaced::ExistingDirectory);
         }
         self.last_parent = None;
         // Move it to the root under a reserved name, so that its depth does not matter.
-        let shelf: &[u8] = b".wh..wh.removing";
-        nix::fcntl::renameat(parent, name, &*self.root, shelf).map_err(|e| self.io(entry, e))?;
-        let shelf = self.path.join(".wh..wh.removing");
-        remove_tree(&shelf).map_err(|e| ImageError::io("replace", &shelf, e))?;
+        let trash: &[u8] = b".wh..wh.removing";
+        nix::fcntl::renameat(parent, name, &*self.root, trash).map_err(|e| self.io(entry, e))?;
+        let trash = self.path.join(".wh..wh.removing");
+        remove_tree(&trash).map_err(|e| ImageError::io("replace", &trash, e))?;
         Ok(Replaced::Nothing)
     }
 
     /// Applies a whiteout. It hides files of lower layers, never those of this layer.
-    fn whiteout(&mut self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<()> {
+    fn apply_whiteout(&mut self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<()> {
         if name == WHITEOUT_OPAQUE {
             return self.mark_opaque(parent, entry);
         }
@@ -262,7 +273,7 @@ impl Layer {
         }
     }
 
-    fn directory(
+    fn create_directory(
         &mut self,
         parent: &OwnedFd,
         name: &[u8],
@@ -270,7 +281,7 @@ impl Layer {
         entry: &Entry,
         replaced: Replaced,
     ) -> Result<()> {
-        if replaced != Replaced::KeptDirectory {
+        if replaced != Replaced::ExistingDirectory {
             mkdirat(parent, name, Mode::from_bits_truncate(0o700))
                 .map_err(|e| self.io(entry, e))?;
         }
@@ -284,11 +295,11 @@ impl Layer {
     }
 
     fn finish_directory(&mut self, fd: &OwnedFd, entry: &Entry, path: Vec<u8>) -> Result<()> {
-        self.finish_open(fd, entry)?;
+        self.set_metadata(fd, entry)?;
         let bytes = path.len() as u64 + TIME_BYTES;
-        if self.directory_times.insert(path, time_of(entry)).is_none() {
-            let left = self.times_room.checked_sub(bytes);
-            self.times_room = left.ok_or_else(|| ImageError::Limit {
+        if self.directory_times.insert(path, mtime_of(entry)).is_none() {
+            let remaining = self.times_budget.checked_sub(bytes);
+            self.times_budget = remaining.ok_or_else(|| ImageError::Limit {
                 what: "the list of the layer's directories".to_owned(),
                 limit: self.times_bytes_max,
                 unit: "bytes",
@@ -297,7 +308,7 @@ impl Layer {
         Ok(())
     }
 
-    fn regular(
+    fn create_file(
         &mut self,
         parent: &OwnedFd,
         name: &[u8],
@@ -315,7 +326,7 @@ impl Layer {
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
                 Err(e) => return Err(read_failed(e)),
             };
-            self.space.take(count as u64).map_err(|e| self.named(e, entry))?;
+            self.space.consume(count as u64).map_err(|e| self.with_entry_path(e, entry))?;
             let mut rest = &self.buffer[..count];
             while !rest.is_empty() {
                 match write(&file, rest) {
@@ -326,57 +337,63 @@ impl Layer {
             }
             self.bytes += count as u64;
         }
-        self.finish_open(&file, entry)?;
-        let time = time_of(entry);
+        self.set_metadata(&file, entry)?;
+        let time = mtime_of(entry);
         futimens(&file, &time, &time).map_err(|e| self.io(entry, e))
     }
 
     fn hard_link(&mut self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<()> {
         let parts = components(&entry.link, &entry.path)?;
         let missing = || ImageError::archive(&entry.path, "it is a hard link to nothing");
-        let (target, above) = parts.split_last().ok_or_else(missing)?;
-        let above = if above.is_empty() {
+        let (target, parent_dir) = parts.split_last().ok_or_else(missing)?;
+        let parent_dir = if parent_dir.is_empty() {
             self.root.clone()
         } else {
-            match self.resolve(&above.join(&b'/')) {
+            match self.resolve(&parent_dir.join(&b'/')) {
                 Ok(fd) => Rc::new(fd),
                 Err(Errno::ENOENT | Errno::ENOTDIR) => return Err(missing()),
                 Err(e) => return Err(self.io(entry, e)),
             }
         };
-        match linkat(&*above, *target, parent, name, AtFlags::empty()) {
+        match linkat(&*parent_dir, *target, parent, name, AtFlags::empty()) {
             Err(Errno::ENOENT) => Err(missing()),
             result => result.map_err(|e| self.io(entry, e)),
         }
     }
 
-    fn node(&mut self, parent: &OwnedFd, name: &[u8], entry: &Entry, kind: SFlag) -> Result<()> {
+    fn create_node(
+        &mut self,
+        parent: &OwnedFd,
+        name: &[u8],
+        entry: &Entry,
+        kind: SFlag,
+    ) -> Result<()> {
         let (major, minor) = entry.device;
         let device = makedev(major.into(), minor.into());
         mknodat(parent, name, kind, Mode::from_bits_truncate(0o600), device)
             .map_err(|e| self.io(entry, e))?;
-        self.finish_node(parent, name, entry)?;
+        self.set_metadata_at(parent, name, entry)?;
         let mode = Mode::from_bits_truncate(entry.mode);
         fchmodat(parent, name, mode, FchmodatFlags::FollowSymlink).map_err(|e| self.io(entry, e))
     }
 
     /// Sets owner and mtime by name, for symlinks and devices, which are not opened.
-    fn finish_node(&self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<()> {
+    fn set_metadata_at(&self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<()> {
         let (owner, group) = owner_of(entry)?;
         fchownat(parent, name, owner, group, AtFlags::AT_SYMLINK_NOFOLLOW)
             .map_err(|e| self.io(entry, e))?;
-        let time = time_of(entry);
+        let time = mtime_of(entry);
         utimensat(parent, name, &time, &time, UtimensatFlags::NoFollowSymlink)
             .map_err(|e| self.io(entry, e))
     }
 
     /// Sets owner, mode and xattrs, in an order in which none clears another.
-    fn finish_open(&self, fd: &OwnedFd, entry: &Entry) -> Result<()> {
+    fn set_metadata(&self, fd: &OwnedFd, entry: &Entry) -> Result<()> {
         let (owner, group) = owner_of(entry)?;
         fchown(fd, owner, group).map_err(|e| self.io(entry, e))?;
         fchmod(fd, Mode::from_bits_truncate(entry.mode)).map_err(|e| self.io(entry, e))?;
         for (name, value) in &entry.xattrs {
-            if !xattr::is_wanted(name) {
+            if !xattr::is_allowed(name) {
                 continue;
             }
             match xattr::set(fd, name, value) {
@@ -412,7 +429,7 @@ impl Layer {
 
     /// Converts a system call failure to an error that names the entry.
     fn io(&self, entry: &Entry, source: Errno) -> ImageError {
-        let why = match source {
+        let reason = match source {
             Errno::ENOTDIR => "a part of its path is not a directory",
             Errno::ELOOP => "its path has too many symbolic links",
             Errno::EXDEV => "its path leaves the layer",
@@ -423,10 +440,10 @@ impl Layer {
                 return ImageError::io("unpack", &path, source);
             }
         };
-        ImageError::archive(&entry.path, why)
+        ImageError::archive(&entry.path, reason)
     }
 
-    fn named(&self, error: ImageError, entry: &Entry) -> ImageError {
+    fn with_entry_path(&self, error: ImageError, entry: &Entry) -> ImageError {
         match error {
             ImageError::NoSpace { .. } => self.io(entry, Errno::ENOSPC),
             other => other,
@@ -439,7 +456,7 @@ impl Layer {
 enum Replaced {
     Nothing,
     Whiteout,
-    KeptDirectory,
+    ExistingDirectory,
 }
 
 /// Splits a path into components. Absolute paths are treated as relative to the root, and `..` is
@@ -472,7 +489,7 @@ fn owner_of(entry: &Entry) -> Result<(Option<Uid>, Option<Gid>)> {
     clippy::unnecessary_fallible_conversions,
     reason = "the fields are 32 bits wide on some targets"
 )]
-fn time_of(entry: &Entry) -> TimeSpec {
+fn mtime_of(entry: &Entry) -> TimeSpec {
     let (seconds, nanos) = entry.mtime;
     TimeSpec::new(seconds.try_into().unwrap_or(0), nanos.try_into().unwrap_or(0))
 }

@@ -9,7 +9,7 @@ use nix::libc;
 
 /// Allows capabilities, user attributes and ACLs. Rejects `trusted.*` and overlayfs attributes,
 /// which would let a layer redirect lookups into other layers.
-pub(super) fn is_wanted(name: &[u8]) -> bool {
+pub(super) fn is_allowed(name: &[u8]) -> bool {
     name == b"security.capability"
         || name == b"system.posix_acl_access"
         || name == b"system.posix_acl_default"

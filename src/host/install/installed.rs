@@ -26,20 +26,20 @@ use crate::host::os::process;
 
 /// Grace period before SIGKILL, which the daemon is designed to tolerate. A normal shutdown takes
 /// under 5 s.
-const END_WAIT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time to wait for the exit after SIGKILL.
-const KILLED_WAIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Poll interval while a daemon is exiting.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An error inspecting, stopping or starting the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum InstalledError {
     /// The daemon's process cannot be inspected.
     #[error("cannot inspect the daemon (process {pid})")]
-    Look {
+    Inspect {
         pid: u32,
         #[source]
         source: io::Error,
@@ -49,10 +49,10 @@ pub enum InstalledError {
         "the daemon (process {pid}) was started by hand or by a service manager that skep does not \
          know: stop it there first"
     )]
-    Foreign { pid: u32 },
+    Unmanaged { pid: u32 },
     /// The daemon cannot be stopped.
     #[error("cannot stop the daemon (process {pid})")]
-    End {
+    Stop {
         pid: u32,
         #[source]
         source: io::Error,
@@ -74,17 +74,17 @@ enum Starter {
 
 /// A running daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Running {
+pub struct RunningDaemon {
     pid: u32,
     /// Path of the daemon's binary.
     pub program: PathBuf,
     /// Command-line arguments: `daemon` and its flags.
-    pub words: Vec<String>,
+    pub args: Vec<String>,
     exec_root: PathBuf,
     starter: Starter,
 }
 
-impl Running {
+impl RunningDaemon {
     /// Finds the running daemon with this data root. `exec_root` extracts the exec root from the
     /// daemon's arguments.
     ///
@@ -94,45 +94,45 @@ impl Running {
         data_root: &Path,
         exec_root: impl Fn(&[String]) -> PathBuf,
     ) -> Result<Option<Self>, InstalledError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let Some(pid) = lock::holder_of(data_root) else { return Ok(None) };
-            let found = Self::look(pid, &exec_root);
+            let found = Self::inspect(pid, &exec_root);
             // An exiting daemon holds its lock slightly longer than its `/proc` entries stay
             // readable.
-            let ends = match &found {
-                Err(InstalledError::Look { source, .. }) => is_gone(source),
-                Err(InstalledError::Foreign { .. }) => {
+            let is_exiting = match &found {
+                Err(InstalledError::Inspect { source, .. }) => is_gone(source),
+                Err(InstalledError::Unmanaged { .. }) => {
                     program_of(pid).is_err() || lock::holder_of(data_root) != Some(pid)
                 }
                 _ => false,
             };
-            if !ends || began.elapsed() >= KILLED_WAIT {
+            if !is_exiting || started_at.elapsed() >= KILL_TIMEOUT {
                 return found.map(Some);
             }
-            thread::sleep(LOOK_AGAIN);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn look(pid: u32, exec_root: impl Fn(&[String]) -> PathBuf) -> Result<Self, InstalledError> {
-        let look = |source| InstalledError::Look { pid, source };
-        let program = program_of(pid).map_err(look)?;
-        let line = fs::read(format!("/proc/{pid}/cmdline")).map_err(look)?;
+    fn inspect(pid: u32, exec_root: impl Fn(&[String]) -> PathBuf) -> Result<Self, InstalledError> {
+        let inspect_error = |source| InstalledError::Inspect { pid, source };
+        let program = program_of(pid).map_err(inspect_error)?;
+        let line = fs::read(format!("/proc/{pid}/cmdline")).map_err(inspect_error)?;
         // The process has exited in the meantime.
         if line.is_empty() {
-            return Err(look(io::ErrorKind::NotFound.into()));
+            return Err(inspect_error(io::ErrorKind::NotFound.into()));
         }
-        let words = line.split(|byte| *byte == 0).skip(1);
-        let mut words: Vec<_> = words.map(|it| String::from_utf8_lossy(it).into_owned()).collect();
+        let args = line.split(|byte| *byte == 0).skip(1);
+        let mut args: Vec<_> = args.map(|it| String::from_utf8_lossy(it).into_owned()).collect();
         // Drop the empty string after the final NUL.
-        words.pop();
-        let exec_root = exec_root(&words);
+        args.pop();
+        let exec_root = exec_root(&args);
         let starter = match systemd::unit_of(pid) {
             Some(unit) => Starter::Unit(unit),
             None if logs_to(pid, &exec_root.join(start::LOG)) => Starter::Detached,
-            None => return Err(InstalledError::Foreign { pid }),
+            None => return Err(InstalledError::Unmanaged { pid }),
         };
-        Ok(Self { pid, program: without_mark(program), words, exec_root, starter })
+        Ok(Self { pid, program: strip_deleted_suffix(program), args, exec_root, starter })
     }
 
     /// Stops the daemon, starts the binary at the same path (which may have been replaced) and
@@ -141,11 +141,11 @@ impl Running {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::restart(unit)?),
             Starter::Detached => {
-                end(self.pid, END_WAIT)?;
+                terminate(self.pid, STOP_TIMEOUT)?;
                 let started = self.start();
                 // Stop a daemon that never became ready, so that it does not block the next start.
                 if let Err(InstalledError::Start(StartError::NotReady { pid, .. })) = &started {
-                    end(*pid, END_WAIT)?;
+                    terminate(*pid, STOP_TIMEOUT)?;
                 }
                 started
             }
@@ -156,7 +156,7 @@ impl Running {
     pub fn start(&self) -> Result<(), InstalledError> {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::restart(unit)?),
-            Starter::Detached => Ok(start::detach(&self.program, &self.words, &self.exec_root)?),
+            Starter::Detached => Ok(start::detach(&self.program, &self.args, &self.exec_root)?),
         }
     }
 
@@ -164,7 +164,7 @@ impl Running {
     pub fn remove(&self) -> Result<(), InstalledError> {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::remove(unit)?),
-            Starter::Detached => end(self.pid, END_WAIT),
+            Starter::Detached => terminate(self.pid, STOP_TIMEOUT),
         }
     }
 
@@ -188,51 +188,50 @@ pub fn is_packaged(program: &Path) -> bool {
 #[must_use]
 pub fn is_needed(program: &Path) -> bool {
     let runs = |process: &Path| {
-        let exe = fs::read_link(process.join("exe")).map(without_mark);
+        let exe = fs::read_link(process.join("exe")).map(strip_deleted_suffix);
         let line = fs::read(process.join("cmdline")).unwrap_or_default();
         exe.is_ok_and(|exe| exe == program)
             && line.split(|byte| *byte == 0).nth(1) == Some(b"daemon")
     };
     let mut all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    all.any(|process| runs(&process.path())) || systemd::starts(program)
+    all.any(|process| runs(&process.path())) || systemd::any_unit_starts(program)
 }
 
 /// Whether a shim or proxy of this data root is still running. They are recognised by paths in
 /// their arguments. Directories are compared by device and inode, so aliases match too.
 #[must_use]
-pub fn has_left_something(data_root: &Path) -> bool {
-    let folder = |path: &Path| fs::metadata(path).map(|it| (it.dev(), it.ino())).ok();
-    let Some(root) = folder(data_root) else { return false };
-    let is_below = |path: &Path| path.ancestors().any(|it| folder(it) == Some(root));
+pub fn has_leftover_processes(data_root: &Path) -> bool {
+    let dir_id = |path: &Path| fs::metadata(path).map(|it| (it.dev(), it.ino())).ok();
+    let Some(root) = dir_id(data_root) else { return false };
+    let is_below = |path: &Path| path.ancestors().any(|it| dir_id(it) == Some(root));
     let belongs = |process: &Path| {
         let line = fs::read(process.join("cmdline")).unwrap_or_default();
-        let mut words = line.split(|byte| *byte == 0).skip(1);
-        matches!(words.next(), Some(b"shim" | b"proxy"))
-            && words
-                .any(|word| word.starts_with(b"/") && is_below(Path::new(OsStr::from_bytes(word))))
+        let mut args = line.split(|byte| *byte == 0).skip(1);
+        matches!(args.next(), Some(b"shim" | b"proxy"))
+            && args.any(|arg| arg.starts_with(b"/") && is_below(Path::new(OsStr::from_bytes(arg))))
     };
     let mut all = fs::read_dir("/proc").into_iter().flatten().flatten();
     all.any(|process| belongs(&process.path()))
 }
 
-/// Stops a process with SIGTERM, then with SIGKILL after `limit`. Succeeds if it has already
+/// Stops a process with SIGTERM, then with SIGKILL after `timeout`. Succeeds if it has already
 /// exited.
-fn end(pid: u32, limit: Duration) -> Result<(), InstalledError> {
-    let failed = |source| InstalledError::End { pid, source };
-    let gone = match process::pidfd(pid) {
-        Ok(gone) => gone,
+fn terminate(pid: u32, timeout: Duration) -> Result<(), InstalledError> {
+    let failed = |source| InstalledError::Stop { pid, source };
+    let pidfd = match process::pidfd(pid) {
+        Ok(pidfd) => pidfd,
         Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => return Ok(()),
         Err(error) => return Err(failed(error)),
     };
     let target = i32::try_from(pid).map_err(|error| failed(io::Error::other(error)))?;
-    for (signal, limit) in [(Signal::SIGTERM, limit), (Signal::SIGKILL, KILLED_WAIT)] {
+    for (signal, timeout) in [(Signal::SIGTERM, timeout), (Signal::SIGKILL, KILL_TIMEOUT)] {
         match kill(Pid::from_raw(target), signal) {
             Ok(()) | Err(Errno::ESRCH) => {}
             Err(errno) => return Err(failed(errno.into())),
         }
-        let mut ended = [PollFd::new(gone.as_fd(), PollFlags::POLLIN)];
-        let limit = PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX);
-        if poll(&mut ended, limit).map_err(|errno| failed(errno.into()))? > 0 {
+        let mut poll_fds = [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)];
+        let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
+        if poll(&mut poll_fds, timeout).map_err(|errno| failed(errno.into()))? > 0 {
             return Ok(());
         }
     }
@@ -251,11 +250,12 @@ fn is_gone(error: &io::Error) -> bool {
 
 /// Whether the process's stderr is this file.
 fn logs_to(pid: u32, log: &Path) -> bool {
-    fs::read_link(format!("/proc/{pid}/fd/2")).is_ok_and(|target| without_mark(target) == log)
+    fs::read_link(format!("/proc/{pid}/fd/2"))
+        .is_ok_and(|target| strip_deleted_suffix(target) == log)
 }
 
 /// Strips the ` (deleted)` suffix that the kernel adds for a removed or replaced file.
-fn without_mark(path: PathBuf) -> PathBuf {
+fn strip_deleted_suffix(path: PathBuf) -> PathBuf {
     match path.to_str().and_then(|text| text.strip_suffix(" (deleted)")) {
         Some(text) => PathBuf::from(text),
         None => path,
@@ -279,15 +279,15 @@ mod tests {
         let path = root.join("lock");
         // Above the kernel's maximum PID.
         fs::write(&path, "4200000\n").unwrap();
-        let held = fs::File::open(&path).unwrap();
-        let held = Flock::lock(held, FlockArg::LockExclusiveNonblock).unwrap();
-        let ends = thread::spawn(move || {
+        let lock_file = fs::File::open(&path).unwrap();
+        let lock_file = Flock::lock(lock_file, FlockArg::LockExclusiveNonblock).unwrap();
+        let exiting = thread::spawn(move || {
             thread::sleep(Duration::from_millis(50));
-            drop(held);
+            drop(lock_file);
         });
-        let found = Running::find(&root, |_| PathBuf::new());
+        let found = RunningDaemon::find(&root, |_| PathBuf::new());
         assert!(matches!(found, Ok(None)), "{found:?}");
-        ends.join().unwrap();
+        exiting.join().unwrap();
         fs::remove_dir_all(&root).unwrap();
     }
 
@@ -298,17 +298,17 @@ mod tests {
         let path = root.join("lock");
         let daemon = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         fs::write(&path, format!("{}\n", daemon.id())).unwrap();
-        let held = fs::File::open(&path).unwrap();
-        let held = Flock::lock(held, FlockArg::LockExclusiveNonblock).unwrap();
-        let found = Running::find(&root, |_| PathBuf::new());
-        assert!(matches!(found, Err(InstalledError::Foreign { .. })), "{found:?}");
-        let both = RefCell::new(Some((daemon, held)));
+        let lock_file = fs::File::open(&path).unwrap();
+        let lock_file = Flock::lock(lock_file, FlockArg::LockExclusiveNonblock).unwrap();
+        let found = RunningDaemon::find(&root, |_| PathBuf::new());
+        assert!(matches!(found, Err(InstalledError::Unmanaged { .. })), "{found:?}");
+        let both = RefCell::new(Some((daemon, lock_file)));
         // The callback runs after the arguments are read and before the starter is determined.
-        let found = Running::find(&root, |_| {
-            if let Some((mut daemon, held)) = both.take() {
+        let found = RunningDaemon::find(&root, |_| {
+            if let Some((mut daemon, lock_file)) = both.take() {
                 daemon.kill().unwrap();
                 daemon.wait().unwrap();
-                drop(held);
+                drop(lock_file);
             }
             PathBuf::new()
         });
@@ -324,8 +324,8 @@ mod tests {
         let mut stubborn = stubborn.spawn().unwrap();
         // Wait until the trap is installed.
         stubborn.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
-        end(stubborn.id(), Duration::from_millis(50)).unwrap();
+        terminate(stubborn.id(), Duration::from_millis(50)).unwrap();
         assert!(!stubborn.wait().unwrap().success());
-        assert!(end(stubborn.id(), Duration::ZERO).is_ok(), "it is gone");
+        assert!(terminate(stubborn.id(), Duration::ZERO).is_ok(), "it is gone");
     }
 }

@@ -25,40 +25,41 @@ pub const VARIABLES: [&str; 8] = [
 
 /// Reports that the daemon is ready.
 pub fn ready() {
-    tell("READY=1\n");
+    notify("READY=1\n");
 }
 
 /// Reports that the daemon is shutting down.
 pub fn stopping() {
-    tell("STOPPING=1\n");
+    notify("STOPPING=1\n");
 }
 
 /// One line for `systemctl status`.
 pub fn status(text: &str) {
-    tell(&format!("STATUS={}\n", text.replace('\n', " ")));
+    notify(&format!("STATUS={}\n", text.replace('\n', " ")));
 }
 
 /// Sends a watchdog keep-alive every half timeout, to show that the polling thread is responsive.
 /// Never returns. If the watchdog is disabled, it never wakes the thread.
-pub async fn alive<T>() -> T {
+pub async fn run_watchdog<T>() -> T {
     let variable = |name| std::env::var(name).ok();
-    let asked = watchdog(variable("WATCHDOG_USEC").as_deref(), variable("WATCHDOG_PID").as_deref());
-    let Some(limit) = asked else { return std::future::pending().await };
+    let configured =
+        watchdog_timeout(variable("WATCHDOG_USEC").as_deref(), variable("WATCHDOG_PID").as_deref());
+    let Some(timeout) = configured else { return std::future::pending().await };
     loop {
-        smol::Timer::after(limit / 2).await;
-        tell("WATCHDOG=1\n");
+        smol::Timer::after(timeout / 2).await;
+        notify("WATCHDOG=1\n");
     }
 }
 
 /// The watchdog timeout for this process (`sd_watchdog_enabled(3)`).
-fn watchdog(micros: Option<&str>, pid: Option<&str>) -> Option<Duration> {
+fn watchdog_timeout(micros: Option<&str>, pid: Option<&str>) -> Option<Duration> {
     if pid.is_some_and(|pid| pid != std::process::id().to_string()) {
         return None;
     }
     micros?.parse().ok().filter(|micros| *micros > 0).map(Duration::from_micros)
 }
 
-fn tell(message: &str) {
+fn notify(message: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|path| !path.is_empty()) else {
         return;
     };
@@ -86,29 +87,29 @@ mod tests {
 
     #[test]
     fn watchdog_applies_only_to_the_watched_pid() {
-        let own = std::process::id().to_string();
+        let own_pid = std::process::id().to_string();
         let second = Some(Duration::from_secs(1));
-        assert_eq!(watchdog(Some("1000000"), Some(&own)), second);
-        assert_eq!(watchdog(Some("1000000"), None), second);
-        assert_eq!(watchdog(Some("1000000"), Some("1")), None);
-        assert_eq!(watchdog(Some("0"), None), None);
-        assert_eq!(watchdog(None, Some(&own)), None);
+        assert_eq!(watchdog_timeout(Some("1000000"), Some(&own_pid)), second);
+        assert_eq!(watchdog_timeout(Some("1000000"), None), second);
+        assert_eq!(watchdog_timeout(Some("1000000"), Some("1")), None);
+        assert_eq!(watchdog_timeout(Some("0"), None), None);
+        assert_eq!(watchdog_timeout(None, Some(&own_pid)), None);
     }
 
     #[test]
     fn sends_to_abstract_and_path_sockets() {
         let name = format!("skep-notify-{}", std::process::id());
-        let abstract_one = SocketAddr::from_abstract_name(&name).unwrap();
-        let heard = UnixDatagram::bind_addr(&abstract_one).unwrap();
+        let abstract_address = SocketAddr::from_abstract_name(&name).unwrap();
+        let abstract_socket = UnixDatagram::bind_addr(&abstract_address).unwrap();
         send(OsStr::new(&format!("@{name}")), "READY=1\n").unwrap();
         let path = std::env::temp_dir().join(&name);
-        let heard_path = UnixDatagram::bind(&path).unwrap();
+        let path_socket = UnixDatagram::bind(&path).unwrap();
         send(path.as_os_str(), "STOPPING=1\n").unwrap();
         std::fs::remove_file(&path).unwrap();
         let mut buffer = [0; 64];
-        let len = heard.recv(&mut buffer).unwrap();
+        let len = abstract_socket.recv(&mut buffer).unwrap();
         assert_eq!(&buffer[..len], b"READY=1\n");
-        let len = heard_path.recv(&mut buffer).unwrap();
+        let len = path_socket.recv(&mut buffer).unwrap();
         assert_eq!(&buffer[..len], b"STOPPING=1\n");
         assert!(send(path.as_os_str(), "READY=1\n").is_err());
     }

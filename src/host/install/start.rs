@@ -32,13 +32,13 @@ const EXEC_ROOT_DEFAULT: &str = "/run/skep";
 pub(in crate::host) const LOG: &str = "daemon.log";
 
 /// Startup timeout. Replaying the log from an SD card can be slow.
-const READY_WAIT: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Interval for checking that the daemon is still alive.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Size of the log tail shown when the daemon exits early.
-const LOG_BYTES_SHOWN: u64 = 2048;
+const LOG_TAIL_BYTES: u64 = 2048;
 
 /// Soft and hard limits on open files, as in `skep.service`.
 const FILES_SOFT: u64 = 1024;
@@ -70,16 +70,16 @@ pub enum StartError {
     #[error("systemd did not start it")]
     Systemd(#[source] SystemdError),
     /// A file operation in the exec root failed.
-    #[error("cannot {doing} {path}", path = .path.display())]
+    #[error("cannot {operation} {path}", path = .path.display())]
     File {
-        doing: &'static str,
+        operation: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     /// The readiness socket failed.
     #[error("cannot create the daemon's readiness socket")]
-    Report(#[source] io::Error),
+    NotifySocket(#[source] io::Error),
     /// The binary cannot be run.
     #[error("cannot run {exe}", exe = .exe.display())]
     Spawn {
@@ -88,22 +88,22 @@ pub enum StartError {
         source: io::Error,
     },
     /// The daemon exited before it was ready.
-    #[error("it exited with {status}: {said} (log: {log})", log = .log.display())]
-    Ended {
+    #[error("it exited with {status}: {log_tail} (log: {log})", log = .log.display())]
+    Exited {
         status: ExitStatus,
         /// The tail of its log.
-        said: String,
+        log_tail: String,
         log: PathBuf,
     },
     /// The daemon is running but did not become ready in time.
     #[error(
-        "it runs as process {pid} and is not ready after {} s: {said} (log: {log})",
-        READY_WAIT.as_secs(), log = .log.display()
+        "it runs as process {pid} and is not ready after {} s: {log_tail} (log: {log})",
+        READY_TIMEOUT.as_secs(), log = .log.display()
     )]
     NotReady {
         pid: u32,
         /// The tail of its log.
-        said: String,
+        log_tail: String,
         log: PathBuf,
     },
 }
@@ -132,12 +132,12 @@ pub fn start_detached(options: &DaemonOptions) -> Result<(), StartError> {
 /// Starts the program with these arguments in a session of its own and waits until it is ready.
 pub(in crate::host) fn detach(
     exe: &Path,
-    words: &[String],
+    args: &[String],
     exec_root: &Path,
 ) -> Result<(), StartError> {
-    let failed = |doing, path: &Path| {
+    let failed = |operation, path: &Path| {
         let path = path.to_owned();
-        move |source| StartError::File { doing, path, source }
+        move |source| StartError::File { operation, path, source }
     };
     DirBuilder::new()
         .recursive(true)
@@ -151,11 +151,11 @@ pub(in crate::host) fn detach(
         .mode(0o640)
         .open(&log)
         .map_err(failed("open", &log))?;
-    let begin = file.metadata().map_err(failed("examine", &log))?.len();
+    let log_offset = file.metadata().map_err(failed("examine", &log))?.len();
     let copy = file.try_clone().map_err(failed("open", &log))?;
-    let (report, name) = report_socket().map_err(StartError::Report)?;
+    let (socket, name) = bind_notify_socket().map_err(StartError::NotifySocket)?;
     let mut daemon = Command::new(exe);
-    daemon.args(words).current_dir("/").stdin(Stdio::null()).stdout(copy).stderr(file);
+    daemon.args(args).current_dir("/").stdin(Stdio::null()).stdout(copy).stderr(file);
     for variable in notify::VARIABLES {
         daemon.env_remove(variable);
     }
@@ -171,7 +171,7 @@ pub(in crate::host) fn detach(
     }
     let spawn = |source| StartError::Spawn { exe: exe.to_owned(), source };
     let child = daemon.spawn().map_err(spawn)?;
-    wait_until_ready(child, &report, &log, begin)
+    wait_until_ready(child, &socket, &log, log_offset)
 }
 
 /// Applies the limits of `skep.service` as far as permitted. Containers inherit them, so they must
@@ -204,32 +204,40 @@ fn set_limits() {
 
 fn wait_until_ready(
     mut child: Child,
-    report: &UnixDatagram,
+    socket: &UnixDatagram,
     log: &Path,
-    begin: u64,
+    log_offset: u64,
 ) -> Result<(), StartError> {
     let mut waited = Duration::ZERO;
     let mut buffer = [0; 4096];
-    while waited < READY_WAIT {
-        match report.recv(&mut buffer) {
+    while waited < READY_TIMEOUT {
+        match socket.recv(&mut buffer) {
             Ok(len) if is_ready(&buffer[..len]) => return Ok(()),
             Ok(_) => {}
-            Err(error) if is_timeout(&error) => waited += LOOK_EVERY,
-            Err(error) => return Err(StartError::Report(error)),
+            Err(error) if is_timeout(&error) => waited += POLL_INTERVAL,
+            Err(error) => return Err(StartError::NotifySocket(error)),
         }
-        let gone = child.try_wait().map_err(StartError::Report)?;
-        if let Some(status) = gone {
-            return Err(StartError::Ended { status, said: tail(log, begin), log: log.to_owned() });
+        let exited = child.try_wait().map_err(StartError::NotifySocket)?;
+        if let Some(status) = exited {
+            return Err(StartError::Exited {
+                status,
+                log_tail: tail(log, log_offset),
+                log: log.to_owned(),
+            });
         }
     }
-    Err(StartError::NotReady { pid: child.id(), said: tail(log, begin), log: log.to_owned() })
+    Err(StartError::NotReady {
+        pid: child.id(),
+        log_tail: tail(log, log_offset),
+        log: log.to_owned(),
+    })
 }
 
 /// Binds a socket to a random abstract name.
-fn report_socket() -> io::Result<(UnixDatagram, String)> {
+fn bind_notify_socket() -> io::Result<(UnixDatagram, String)> {
     let name = format!("skep-start-{:032x}", entropy::u128()?);
     let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
-    socket.set_read_timeout(Some(LOOK_EVERY))?;
+    socket.set_read_timeout(Some(POLL_INTERVAL))?;
     Ok((socket, format!("@{name}")))
 }
 
@@ -245,15 +253,15 @@ fn is_timeout(error: &io::Error) -> bool {
 }
 
 /// What this start has written to the log, or the end of it.
-fn tail(log: &Path, begin: u64) -> String {
+fn tail(log: &Path, log_offset: u64) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let mut file = std::fs::File::open(log)?;
         let len = file.metadata()?.len();
-        // If the log was rotated meanwhile, it may be shorter than `begin`.
-        let begin = if begin > len { 0 } else { begin };
-        file.seek(SeekFrom::Start(begin.max(len.saturating_sub(LOG_BYTES_SHOWN))))?;
+        // If the log was rotated meanwhile, it may be shorter than `log_offset`.
+        let log_offset = if log_offset > len { 0 } else { log_offset };
+        file.seek(SeekFrom::Start(log_offset.max(len.saturating_sub(LOG_TAIL_BYTES))))?;
         let mut text = Vec::new();
-        file.take(LOG_BYTES_SHOWN).read_to_end(&mut text)?;
+        file.take(LOG_TAIL_BYTES).read_to_end(&mut text)?;
         Ok(text)
     };
     match read() {
@@ -265,18 +273,18 @@ fn tail(log: &Path, begin: u64) -> String {
 
 /// The binary and the arguments that differ from the daemon's defaults.
 fn command(options: &DaemonOptions) -> Vec<String> {
-    let mut words = vec![options.exe.display().to_string(), "daemon".to_owned()];
+    let mut args = vec![options.exe.display().to_string(), "daemon".to_owned()];
     for (flag, value) in [("--data-root", &options.data_root), ("--exec-root", &options.exec_root)]
     {
         if let Some(value) = value {
-            words.extend([flag.to_owned(), value.display().to_string()]);
+            args.extend([flag.to_owned(), value.display().to_string()]);
         }
     }
     let exec_root = options.exec_root.as_deref().unwrap_or(Path::new(EXEC_ROOT_DEFAULT));
     if options.host != format!("unix://{}/skep.sock", exec_root.display()) {
-        words.extend(["-H".to_owned(), options.host.clone()]);
+        args.extend(["-H".to_owned(), options.host.clone()]);
     }
-    words
+    args
 }
 
 /// The unit name: `skep` for the default data root, otherwise `skep-TAG`.
@@ -329,17 +337,17 @@ mod tests {
         std::fs::write(&binary, script).unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(&binary, mode).unwrap();
-        let said = start_detached(&options(binary.to_str().unwrap(), &root)).unwrap_err();
-        let said = said.to_string();
+        let message = start_detached(&options(binary.to_str().unwrap(), &root)).unwrap_err();
+        let message = message.to_string();
         std::fs::remove_dir_all(&root).unwrap();
         // Some hosts do not let even root raise the limit or lower the score.
-        let most = ["-c", "ulimit -Hn 1048576 2>/dev/null; ulimit -Hn"];
-        let most = Command::new("sh").args(most).output().unwrap();
-        let most = String::from_utf8(most.stdout).unwrap();
-        assert!(said.contains(&format!("files 1024 {};", most.trim())), "{said}");
+        let hard_limit = ["-c", "ulimit -Hn 1048576 2>/dev/null; ulimit -Hn"];
+        let hard_limit = Command::new("sh").args(hard_limit).output().unwrap();
+        let hard_limit = String::from_utf8(hard_limit.stdout).unwrap();
+        assert!(message.contains(&format!("files 1024 {};", hard_limit.trim())), "{message}");
         let lower = "echo -500 2>/dev/null >/proc/self/oom_score_adj";
         let lower = Command::new("sh").args(["-c", lower]).stderr(Stdio::null()).status();
-        assert_eq!(said.contains("oom -500"), lower.unwrap().success(), "{said}");
+        assert_eq!(message.contains("oom -500"), lower.unwrap().success(), "{message}");
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::host::disk::ledger::{self, LedgerError};
+use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::runtime::volume::has_options;
 use crate::model::schema::BASE_LEVEL;
 use crate::model::wire::{Frame, Kind};
@@ -22,25 +22,25 @@ const VOLUME_OPTIONS_LEVEL: u32 = 2;
 pub fn required(data_root: &Path) -> u32 {
     let tasks = fs::read_dir(data_root.join("tasks")).into_iter().flatten().flatten();
     let records =
-        tasks.filter_map(|task| ledger::load(&task.path().join("task"), Kind::TASK).ok()?);
+        tasks.filter_map(|task| state_file::load(&task.path().join("task"), Kind::TASK).ok()?);
     let level = |(version, _)| Frame { kind: Kind::TASK, version, payload: &[] }.level();
     let volumes = fs::read_dir(data_root.join("volumes")).into_iter().flatten().flatten();
     let volumes = volumes.filter(|it| has_options(&it.path())).map(|_| VOLUME_OPTIONS_LEVEL);
-    records.map(level).chain(volumes).fold(of_log(&data_root.join("raft")), u32::max)
+    records.map(level).chain(volumes).fold(log_level(&data_root.join("raft")), u32::max)
 }
 
 /// Records the cluster's level in the log's directory if it has risen.
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn record(log_dir: &Path, level: u32) -> Result<(), LedgerError> {
-    if level <= of_log(log_dir) {
+pub fn record(log_dir: &Path, level: u32) -> Result<(), StateFileError> {
+    if level <= log_level(log_dir) {
         return Ok(());
     }
-    ledger::replace_bytes(&log_dir.join(FILE), format!("{level}\n").as_bytes())
+    state_file::replace_bytes(&log_dir.join(FILE), format!("{level}\n").as_bytes())
 }
 
-fn of_log(log_dir: &Path) -> u32 {
+fn log_level(log_dir: &Path) -> u32 {
     let text = fs::read_to_string(log_dir.join(FILE)).unwrap_or_default();
     text.trim().parse().unwrap_or(BASE_LEVEL)
 }

@@ -23,7 +23,7 @@ const COMMAND: &str = "/usr/local/bin/skep daemon";
 const SHUTDOWN: &str = "/usr/local/bin/skep system shutdown";
 
 /// The binary path in the unit's check for an interrupted upgrade. Also replaced.
-const UPGRADED: &str = "' /usr/local/bin/skep\n";
+const UPGRADE_CHECK: &str = "' /usr/local/bin/skep\n";
 
 /// The unit's mount dependency on the data root. Also replaced.
 const MOUNTS: &str = "RequiresMountsFor=/var/lib/skep";
@@ -32,7 +32,8 @@ const MOUNTS: &str = "RequiresMountsFor=/var/lib/skep";
 const UNIT_DIR: &str = "/etc/systemd/system";
 
 /// Prefix of the last line of a unit written by skep. A checksum of the preceding text follows.
-const SUM: &str = "# skep replaces this file with its next release, as long as nobody changes it: ";
+const CHECKSUM_PREFIX: &str =
+    "# skep replaces this file with its next release, as long as nobody changes it: ";
 
 /// Exists if systemd is process 1 (`sd_booted(3)`).
 const BOOTED_DIR: &str = "/run/systemd/system";
@@ -47,12 +48,12 @@ pub enum SystemdError {
     #[error("cannot run systemctl")]
     Run(#[source] io::Error),
     /// `systemctl` refused.
-    #[error("cannot {doing} {unit}: {said} (see: journalctl -u {unit})")]
+    #[error("cannot {operation} {unit}: {message} (see: journalctl -u {unit})")]
     Refused {
-        doing: &'static str,
+        operation: &'static str,
         unit: String,
         /// The error output.
-        said: String,
+        message: String,
     },
     /// A unit's file cannot be written or removed.
     #[error("cannot change the unit {path}", path = .path.display())]
@@ -74,8 +75,8 @@ pub fn is_booted() -> bool {
 #[must_use]
 pub fn is_stopping() -> bool {
     // Ignore the exit status, which also reflects failed units.
-    let said = is_booted().then(|| run("systemctl", &["is-system-running"]));
-    said.and_then(Result::ok).is_some_and(|said| said.stdout.trim_ascii() == b"stopping")
+    let output = is_booted().then(|| run("systemctl", &["is-system-running"]));
+    output.and_then(Result::ok).is_some_and(|output| output.stdout.trim_ascii() == b"stopping")
 }
 
 /// Starts the daemon's unit and waits for readiness. `name` is the unit name without suffix,
@@ -90,11 +91,11 @@ pub fn start(
     host: &str,
 ) -> Result<(), SystemdError> {
     let unit = format!("{name}.service");
-    if !is_known(&unit)? {
-        if !is_known(TASKS_NAME)? {
-            write(TASKS_NAME, &summed(TASKS_UNIT))?;
+    if !unit_exists(&unit)? {
+        if !unit_exists(TASKS_NAME)? {
+            write(TASKS_NAME, &with_checksum(TASKS_UNIT))?;
         }
-        write(&unit, &summed(&unit_text(command, data_root, host)))?;
+        write(&unit, &with_checksum(&unit_text(command, data_root, host)))?;
         systemctl("reload the units for", &["daemon-reload"], &unit)?;
     }
     systemctl("enable", &["enable", "--quiet", &unit], &unit)?;
@@ -105,15 +106,15 @@ pub fn start(
 #[must_use]
 pub fn unit_of(pid: u32) -> Option<String> {
     let unit = is_booted().then(|| fs::read_to_string(format!("/proc/{pid}/cgroup")));
-    let unit = service(&unit?.ok()?)?;
+    let unit = service_from_cgroups(&unit?.ok()?)?;
     let main = run("systemctl", &["show", "--property=MainPID", "--value", &unit]).ok()?;
     (String::from_utf8_lossy(&main.stdout).trim() == pid.to_string()).then_some(unit)
 }
 
 /// The service in the text of `/proc/PID/cgroup`.
-fn service(cgroups: &str) -> Option<String> {
-    let own = |line: &&str| line.starts_with("0::") || line.contains(":name=systemd:");
-    let names = cgroups.lines().filter(own).filter_map(|line| line.rsplit_once('/'));
+fn service_from_cgroups(cgroups: &str) -> Option<String> {
+    let is_systemd_line = |line: &&str| line.starts_with("0::") || line.contains(":name=systemd:");
+    let names = cgroups.lines().filter(is_systemd_line).filter_map(|line| line.rsplit_once('/'));
     names.map(|(_, name)| name).find(|name| name.ends_with(".service")).map(str::to_owned)
 }
 
@@ -122,15 +123,15 @@ fn service(cgroups: &str) -> Option<String> {
 ///
 /// # Errors
 /// If a unit cannot be written or systemd cannot reload.
-pub fn renew() -> Result<(), SystemdError> {
+pub fn update_units() -> Result<(), SystemdError> {
     let Some(unit) = unit_of(std::process::id()) else { return Ok(()) };
     let mut changed = false;
     for name in [unit.as_str(), TASKS_NAME] {
         let old = fs::read_to_string(Path::new(UNIT_DIR).join(name)).unwrap_or_default();
-        let Some(text) = unchanged(&old) else { continue };
-        let new = if name == TASKS_NAME { Some(TASKS_UNIT.to_owned()) } else { renewed(text) };
+        let Some(text) = verify_checksum(&old) else { continue };
+        let new = if name == TASKS_NAME { Some(TASKS_UNIT.to_owned()) } else { regenerate(text) };
         if let Some(new) = new.filter(|new| new != text) {
-            write(name, &summed(&new))?;
+            write(name, &with_checksum(&new))?;
             log::info!("updated {name} to this release");
             changed = true;
         }
@@ -139,33 +140,34 @@ pub fn renew() -> Result<(), SystemdError> {
 }
 
 /// Appends the checksum line to a unit.
-fn summed(text: &str) -> String {
-    format!("{text}{SUM}{:08x}\n", crc32fast::hash(text.as_bytes()))
+fn with_checksum(text: &str) -> String {
+    format!("{text}{CHECKSUM_PREFIX}{:08x}\n", crc32fast::hash(text.as_bytes()))
 }
 
 /// The text before the checksum line, if the checksum matches.
-fn unchanged(text: &str) -> Option<&str> {
-    let (text, _) = text.rsplit_once(SUM).filter(|(before, _)| summed(before) == text)?;
+fn verify_checksum(text: &str) -> Option<&str> {
+    let (text, _) =
+        text.rsplit_once(CHECKSUM_PREFIX).filter(|(before, _)| with_checksum(before) == text)?;
     Some(text)
 }
 
 /// Regenerates a unit for this release, preserving its command, socket and data root.
-fn renewed(old: &str) -> Option<String> {
+fn regenerate(old: &str) -> Option<String> {
     let value = |key| old.lines().find_map(|line| line.strip_prefix(key));
     let command = value("ExecStart=")?;
-    let program = command.get(..first_word(command)?)?;
+    let program = command.get(..first_arg_end(command)?)?;
     let (host, _) = value("ExecStop=")?.split_once(" -H ")?.1.split_once(" system shutdown")?;
-    Some(filled(command, program, host, value("RequiresMountsFor=")?))
+    Some(fill_template(command, program, host, value("RequiresMountsFor=")?))
 }
 
-/// Where the first word of a command line ends, as [`quoted`] writes it.
-fn first_word(command: &str) -> Option<usize> {
+/// Where the first word of a command line ends, as [`quote`] writes it.
+fn first_arg_end(command: &str) -> Option<usize> {
     let Some(inside) = command.strip_prefix('"') else { return command.find(' ') };
     let mut escaped = false;
     let end = inside.find(|c| {
-        let ends = c == '"' && !escaped;
+        let is_closing_quote = c == '"' && !escaped;
         escaped = c == '\\' && !escaped;
-        ends
+        is_closing_quote
     })?;
     Some(end + 2)
 }
@@ -216,8 +218,8 @@ pub fn remove_installed(name: &str) -> Result<(), SystemdError> {
 
 /// Whether an administrator's unit starts a daemon from this program.
 #[must_use]
-pub fn starts(program: &Path) -> bool {
-    let command = format!("{} daemon", quoted(&program.display().to_string()));
+pub fn any_unit_starts(program: &Path) -> bool {
+    let command = format!("{} daemon", quote(&program.display().to_string()));
     let units = fs::read_dir(UNIT_DIR).into_iter().flatten().flatten();
     let mut texts = units.filter_map(|unit| fs::read_to_string(unit.path()).ok());
     texts.any(|text| text.lines().any(|line| is_start_of(line, &command)))
@@ -240,7 +242,7 @@ fn remove_file(unit: &str) -> Result<(), SystemdError> {
 }
 
 /// Whether systemd knows a unit of this name, from wherever.
-fn is_known(unit: &str) -> Result<bool, SystemdError> {
+fn unit_exists(unit: &str) -> Result<bool, SystemdError> {
     Ok(property(unit, "LoadState")? != "not-found")
 }
 
@@ -263,24 +265,24 @@ fn write(unit: &str, text: &str) -> Result<(), SystemdError> {
     written.map_err(|source| SystemdError::Write { path, source })
 }
 
-fn systemctl(doing: &'static str, args: &[&str], unit: &str) -> Result<(), SystemdError> {
+fn systemctl(operation: &'static str, args: &[&str], unit: &str) -> Result<(), SystemdError> {
     let output = run("systemctl", args)?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said = said.lines().next().unwrap_or("no reason given").to_owned();
-    Err(SystemdError::Refused { doing, unit: unit.to_owned(), said })
+    let message = String::from_utf8_lossy(&output.stderr);
+    let message = message.lines().next().unwrap_or("no reason given").to_owned();
+    Err(SystemdError::Refused { operation, unit: unit.to_owned(), message })
 }
 
 /// Replaces systemctl's "see the journal" with the daemon's last log lines.
 fn with_journal(error: SystemdError, unit: &str) -> SystemdError {
     let args = ["-u", unit, "-n", JOURNAL_LINES_SHOWN, "-o", "cat", "--no-pager", "-q"];
     match (error, run("journalctl", &args)) {
-        (SystemdError::Refused { doing, unit, said }, Ok(output)) => {
+        (SystemdError::Refused { operation, unit, message }, Ok(output)) => {
             let last = String::from_utf8_lossy(&output.stdout).trim().replace('\n', "; ");
-            let said = if last.is_empty() { said } else { last };
-            SystemdError::Refused { doing, unit, said }
+            let message = if last.is_empty() { message } else { last };
+            SystemdError::Refused { operation, unit, message }
         }
         (error, _) => error,
     }
@@ -292,29 +294,29 @@ fn run(program: &str, args: &[&str]) -> Result<Output, SystemdError> {
 
 /// The daemon's unit with this command, of a daemon with this data root and socket.
 fn unit_text(command: &[String], data_root: &Path, host: &str) -> String {
-    let words: Vec<String> = command.iter().map(|word| quoted(word)).collect();
-    let program = words.first().cloned().unwrap_or_default();
+    let args: Vec<String> = command.iter().map(|arg| quote(arg)).collect();
+    let program = args.first().cloned().unwrap_or_default();
     // This is not a command line, so `$` is not escaped.
-    let mounts = quoted(&data_root.display().to_string()).replace("$$", "$");
-    filled(&words.join(" "), &program, &quoted(host), &mounts)
+    let mounts = quote(&data_root.display().to_string()).replace("$$", "$");
+    fill_template(&args.join(" "), &program, &quote(host), &mounts)
 }
 
 /// Fills in the unit template. The values must already be quoted.
-fn filled(command: &str, program: &str, host: &str, mounts: &str) -> String {
+fn fill_template(command: &str, program: &str, host: &str, mounts: &str) -> String {
     UNIT.replace(COMMAND, command)
         .replace(SHUTDOWN, &format!("{program} -H {host} system shutdown"))
-        .replace(UPGRADED, &format!("' {program}\n"))
+        .replace(UPGRADE_CHECK, &format!("' {program}\n"))
         .replace(MOUNTS, &format!("RequiresMountsFor={mounts}"))
 }
 
 /// Quotes an argument for a unit's command line (`systemd.service(5)`, "Command lines").
-fn quoted(word: &str) -> String {
+fn quote(arg: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-=:,@+".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        return word.to_owned();
+    if !arg.is_empty() && arg.chars().all(plain) {
+        return arg.to_owned();
     }
     let mut text = String::from("\"");
-    for c in word.chars() {
+    for c in arg.chars() {
         match c {
             '"' | '\\' => text.extend(['\\', c]),
             '%' | '$' => text.extend([c, c]),
@@ -333,8 +335,8 @@ mod tests {
     #[test]
     fn the_command_is_put_into_the_unit_and_quoted() {
         assert_eq!(UNIT.matches(COMMAND).count(), 1, "the unit's command has another form");
-        let words = ["/opt/my skep", "daemon", "--data-root", "/a%b", "-H", "unix:///run/x.sock"];
-        let text = unit_text(&words.map(str::to_owned), Path::new("/a%b"), "unix:///run/x.sock");
+        let args = ["/opt/my skep", "daemon", "--data-root", "/a%b", "-H", "unix:///run/x.sock"];
+        let text = unit_text(&args.map(str::to_owned), Path::new("/a%b"), "unix:///run/x.sock");
         assert!(text.contains("\nRequiresMountsFor=\"/a%%b\"\n"), "{text}");
         assert!(
             text.contains("\"$$0\"' \"/opt/my skep\"\n") && !text.contains("/usr/local"),
@@ -346,26 +348,29 @@ mod tests {
         assert!(!text.lines().any(|line| is_start_of(line, "/opt/my daemon")));
         let line = "ExecStop=\"/opt/my skep\" -H unix:///run/x.sock system shutdown --if-stopping";
         assert!(text.lines().any(|found| found == line), "{text}");
-        let words = ["/opt/my \"daemon\" x/skep", "daemon"].map(str::to_owned);
-        let odd = unit_text(&words, Path::new("/a"), "unix:///run/x.sock");
-        assert_eq!(renewed(&odd).as_deref(), Some(&*odd));
+        let args = ["/opt/my \"daemon\" x/skep", "daemon"].map(str::to_owned);
+        let odd = unit_text(&args, Path::new("/a"), "unix:///run/x.sock");
+        assert_eq!(regenerate(&odd).as_deref(), Some(&*odd));
         // Regenerating the unit preserves all values.
-        assert_eq!(renewed(&text).as_deref(), Some(&*text));
-        assert_eq!(unchanged(&summed(&text)), Some(&*text));
-        assert_eq!(unchanged(&summed(&text).replace("Restart=always", "Restart=no")), None);
-        assert_eq!(unchanged(&text), None);
-        assert_eq!(quoted("a\"b\\c$d"), "\"a\\\"b\\\\c$$d\"");
-        assert_eq!(quoted(""), "\"\"");
+        assert_eq!(regenerate(&text).as_deref(), Some(&*text));
+        assert_eq!(verify_checksum(&with_checksum(&text)), Some(&*text));
+        assert_eq!(
+            verify_checksum(&with_checksum(&text).replace("Restart=always", "Restart=no")),
+            None
+        );
+        assert_eq!(verify_checksum(&text), None);
+        assert_eq!(quote("a\"b\\c$d"), "\"a\\\"b\\\\c$$d\"");
+        assert_eq!(quote(""), "\"\"");
     }
 
     #[test]
     fn the_service_of_a_process_is_found() {
         let v2 = "0::/system.slice/skep.service\n";
-        assert_eq!(service(v2).as_deref(), Some("skep.service"));
+        assert_eq!(service_from_cgroups(v2).as_deref(), Some("skep.service"));
         let v1 = "4:memory:/x\n1:name=systemd:/system.slice/skep-ab12.service\n0::/\n";
-        assert_eq!(service(v1).as_deref(), Some("skep-ab12.service"));
-        assert_eq!(service("0::/user.slice/session-1.scope\n"), None);
-        assert_eq!(service("0::/skep-ab12/daemon\n"), None);
+        assert_eq!(service_from_cgroups(v1).as_deref(), Some("skep-ab12.service"));
+        assert_eq!(service_from_cgroups("0::/user.slice/session-1.scope\n"), None);
+        assert_eq!(service_from_cgroups("0::/skep-ab12/daemon\n"), None);
     }
 
     #[test]

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
 
-use crate::base::chain;
+use crate::base::error_chain;
 use crate::host::disk::lock;
-use crate::host::install::installed::{self, InstalledError, Running};
+use crate::host::install::installed::{self, InstalledError, RunningDaemon};
 use crate::host::install::start;
 use crate::host::install::systemd;
 use crate::host::install::systemd::SystemdError;
@@ -25,8 +25,8 @@ use crate::host::os::tree::remove_tree;
 const LOCK: &str = "lock";
 
 /// The entries of a data root and of an exec root.
-const DATA: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
-const EXEC: [&str; 18] = [
+const DATA_ROOT_ENTRIES: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
+const EXEC_ROOT_ENTRIES: [&str; 18] = [
     "api.sock",
     "boot-id",
     "daemon.log",
@@ -74,7 +74,7 @@ pub enum UninstallError {
 
 /// What [`uninstall`] did with the binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Binary {
+pub enum BinaryOutcome {
     /// Deleted.
     Removed,
     /// Kept, because another daemon runs it.
@@ -88,61 +88,61 @@ pub fn uninstall(
     data_root: &Path,
     exec_root: &Path,
     program: &Path,
-    daemon: Option<&Running>,
-) -> Result<Binary, UninstallError> {
+    daemon: Option<&RunningDaemon>,
+) -> Result<BinaryOutcome, UninstallError> {
     match daemon {
         Some(daemon) => daemon.remove()?,
         // A unit may still be enabled for the next boot.
         None => {
             systemd::remove_installed(&start::unit_name(Some(data_root)))?;
             if data_root.join("node/identity").exists() {
-                take_off_network(data_root);
+                teardown_network(data_root);
             }
         }
     }
     // The exec root of a stopped daemon is a guess and may belong to another daemon.
-    if lock::holder_of(exec_root).is_none() && !installed::has_left_something(exec_root) {
-        empty(exec_root, &EXEC)?;
+    if lock::holder_of(exec_root).is_none() && !installed::has_leftover_processes(exec_root) {
+        remove_entries(exec_root, &EXEC_ROOT_ENTRIES)?;
     }
     cgroup_home::remove(data_root);
     // A directory named by mistake may contain unrelated `images` and `volumes`.
     if data_root.join(LOCK).exists() {
-        empty(data_root, &DATA)?;
+        remove_entries(data_root, &DATA_ROOT_ENTRIES)?;
     }
     if installed::is_needed(program) {
-        return Ok(Binary::InUse);
+        return Ok(BinaryOutcome::InUse);
     }
-    let remove = |file: &Path| gone(file, fs::remove_file(file));
+    let remove = |file: &Path| ignore_not_found(file, fs::remove_file(file));
     leftovers(program).iter().try_for_each(|file| remove(file))?;
     if installed::is_packaged(program) {
-        return Ok(Binary::Packaged);
+        return Ok(BinaryOutcome::Packaged);
     }
     if program == Path::new(LOCAL_BINARY) {
         LOCAL_COMPLETIONS.iter().map(Path::new).try_for_each(remove)?;
     }
     remove(program)?;
-    Ok(Binary::Removed)
+    Ok(BinaryOutcome::Removed)
 }
 
 /// Removes the firewall rules and interfaces of a daemon that did not shut down cleanly. Without
 /// `nft`, they remain until the next reboot. The exec root may be unknown, but only running tasks
 /// need it and there are none.
-fn take_off_network(data_root: &Path) {
+fn teardown_network(data_root: &Path) {
     let config = NetConfig {
         data_root: data_root.to_owned(),
         exec_root: data_root.join("node"),
         allow_transit: false,
     };
     if let Err(err) = Net::open(config).and_then(|net| net.teardown_all()) {
-        log::warn!("{}", chain::text(&err));
+        log::warn!("{}", error_chain::format(&err));
     }
 }
 
-fn empty(root: &Path, names: &[&str]) -> Result<(), UninstallError> {
+fn remove_entries(root: &Path, names: &[&str]) -> Result<(), UninstallError> {
     for name in names {
         let path = root.join(name);
         let removed = detach_below(root, name).and_then(|()| remove_tree(&path));
-        gone(&path, removed)?;
+        ignore_not_found(&path, removed)?;
     }
     if let Err(error) = fs::remove_dir(root)
         && error.kind() != io::ErrorKind::NotFound
@@ -155,22 +155,22 @@ fn empty(root: &Path, names: &[&str]) -> Result<(), UninstallError> {
 /// Detaches all mounts at or below `root/name`: leftover root file systems and namespaces of tasks,
 /// and user mounts, whose content is thereby preserved. Does not follow a symlink.
 fn detach_below(root: &Path, name: &str) -> io::Result<()> {
-    let folder = match fs::canonicalize(root) {
+    let directory = match fs::canonicalize(root) {
         Ok(root) => root.join(name),
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(err) => return Err(err),
     };
-    if fs::symlink_metadata(&folder).is_ok_and(|it| it.is_symlink()) {
+    if fs::symlink_metadata(&directory).is_ok_and(|it| it.is_symlink()) {
         return Ok(());
     }
     // Unmount in reverse order, because later mounts hide earlier ones.
-    for point in mount_table::mounted()?.iter().rev().filter(|it| it.starts_with(&folder)) {
+    for point in mount_table::mounted()?.iter().rev().filter(|it| it.starts_with(&directory)) {
         umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
     }
     Ok(())
 }
 
-fn gone(path: &Path, removed: io::Result<()>) -> Result<(), UninstallError> {
+fn ignore_not_found(path: &Path, removed: io::Result<()>) -> Result<(), UninstallError> {
     match removed {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
             Err(UninstallError::File { path: path.to_owned(), source })
@@ -192,7 +192,7 @@ mod tests {
             fs::write(&program, "").unwrap();
             fs::write(dir.join("skep.before-upgrade"), "").unwrap();
             let binary = uninstall(&data, &dir.join("exec"), &program, None).unwrap();
-            assert_eq!(binary, Binary::Removed);
+            assert_eq!(binary, BinaryOutcome::Removed);
             assert!(!program.exists() && !dir.join("skep.before-upgrade").exists());
         };
         remove();

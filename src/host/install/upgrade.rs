@@ -2,7 +2,7 @@
 //! new binary does not become ready.
 //!
 //! The binary is replaced by an atomic rename. The old one is kept as `NAME.before-upgrade` until
-//! the new one is ready. After a power cut, `skep.service` finds that file without [`MARK`] and
+//! the new one is ready. After a power cut, `skep.service` finds that file without [`MARKER_PATH`] and
 //! restores it.
 
 use std::ffi::OsString;
@@ -15,44 +15,44 @@ use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::base::chain;
-use crate::host::install::installed::{InstalledError, Running};
+use crate::base::error_chain;
+use crate::host::install::installed::{InstalledError, RunningDaemon};
 use crate::host::install::systemd;
 use crate::host::os::child::{self, ChildError};
 use crate::model::schema::BASE_LEVEL;
 
 /// Tells the unit, which hardcodes this path, that an upgrade is in progress. Does not survive a
 /// reboot. The upgrading process holds a lock on it.
-const MARK: &str = "/run/skep-upgrade";
+const MARKER_PATH: &str = "/run/skep-upgrade";
 
 /// Suffixes of the old and new binary during an upgrade, used for nothing else. The unit hardcodes
 /// the first.
-const OLD: &str = ".before-upgrade";
-const NEW: &str = ".upgrade";
+const OLD_SUFFIX: &str = ".before-upgrade";
+const NEW_SUFFIX: &str = ".upgrade";
 
 /// Timeout for querying a binary's version.
-const VERSION_LIMIT: Duration = Duration::from_secs(30);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes skep print the highest feature level that it supports, or the level that a data root needs.
 pub const LEVEL_FLAG: &str = "--feature-level";
 
 /// The start of the output of `--version`.
-const VERSION_HEAD: &str = "skep version ";
+const VERSION_PREFIX: &str = "skep version ";
 
 /// Why an upgrade was rejected or rolled back.
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
     /// A file operation failed.
-    #[error("cannot {doing} {path}", path = .path.display())]
+    #[error("cannot {operation} {path}", path = .path.display())]
     File {
-        doing: &'static str,
+        operation: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     /// The file is not skep, or is built for another architecture.
-    #[error("{path} is not a skep binary for this host: {why}", path = .path.display())]
-    NotSkep { path: PathBuf, why: String },
+    #[error("{path} is not a skep binary for this host: {reason}", path = .path.display())]
+    NotSkep { path: PathBuf, reason: String },
     /// The binary cannot read this node's data.
     #[error(
         "skep {version} supports only feature level {supported}, but this node has data of level \
@@ -72,17 +72,15 @@ pub enum UpgradeError {
     Signals(#[source] io::Error),
     /// The new binary did not become ready and was rolled back.
     #[error("skep {new} did not become ready; rolled back to skep {old}")]
-    TakenBack {
+    RolledBack {
         new: String,
         old: String,
         #[source]
         source: InstalledError,
     },
     /// Neither the new nor the restored binary became ready.
-    #[error(
-        "skep {new} did not become ready; skep {old} was restored but does not start either"
-    )]
-    Down {
+    #[error("skep {new} did not become ready; skep {old} was restored but does not start either")]
+    RollbackFailed {
         new: String,
         old: String,
         #[source]
@@ -105,92 +103,94 @@ pub struct Upgraded {
 pub fn upgrade(
     file: &Path,
     program: &Path,
-    daemon: Option<&Running>,
+    daemon: Option<&RunningDaemon>,
     data_level: u32,
 ) -> Result<Upgraded, UpgradeError> {
-    let (fresh, old) = (beside(program, NEW), beside(program, OLD));
+    let (staged, old) = (with_suffix(program, NEW_SUFFIX), with_suffix(program, OLD_SUFFIX));
     // Set even if no daemon is running, because systemd may start one at any time.
-    let _mark = systemd::is_booted().then(Mark::set).transpose()?;
-    let (new, before) = match prepare(file, program, &fresh, &old, data_level) {
+    let _marker = systemd::is_booted().then(UpgradeMarker::set).transpose()?;
+    let (new, old_version) = match prepare(file, program, &staged, &old, data_level) {
         Ok(versions) => versions,
         Err(error) => {
             // Free the disk space, but return the original error.
-            if let Err(stays) = remove(&fresh) {
-                log::warn!("{}", chain::text(&stays));
+            if let Err(cleanup_error) = remove(&staged) {
+                log::warn!("{}", error_chain::format(&cleanup_error));
             }
             return Err(error);
         }
     };
-    finish_whatever_comes()?;
-    put(&fresh, program)?;
-    if let Some(Err(source)) = daemon.map(Running::restart) {
-        put(&old, program)?;
-        return Err(match daemon.map_or(Ok(()), Running::start) {
-            Ok(()) => UpgradeError::TakenBack { new, old: before, source },
-            Err(source) => UpgradeError::Down { new, old: before, source },
+    block_termination_signals()?;
+    rename_durably(&staged, program)?;
+    if let Some(Err(source)) = daemon.map(RunningDaemon::restart) {
+        rename_durably(&old, program)?;
+        return Err(match daemon.map_or(Ok(()), RunningDaemon::start) {
+            Ok(()) => UpgradeError::RolledBack { new, old: old_version, source },
+            Err(source) => UpgradeError::RollbackFailed { new, old: old_version, source },
         });
     }
     remove(&old)?;
     // If the old binary reappeared, the next boot would roll back the upgrade.
-    sync_folder_of(program).map_err(failed("sync the directory of", program))?;
-    Ok(Upgraded { old: before, new })
+    sync_parent_dir(program).map_err(failed("sync the directory of", program))?;
+    Ok(Upgraded { old: old_version, new })
 }
 
 /// Called once the daemon is ready. Removes the old binary left by a killed upgrade, which the next
 /// boot would otherwise restore.
-pub fn settle() {
+pub fn clean_up_interrupted() {
     let Ok(program) = std::env::current_exe() else { return };
-    let old = beside(&program, OLD);
-    let goes_on = || File::open(MARK).is_ok_and(|mark| mark.try_lock_shared().is_err());
-    if !systemd::is_booted() || !old.exists() || goes_on() {
+    let old = with_suffix(&program, OLD_SUFFIX);
+    let is_in_progress =
+        || File::open(MARKER_PATH).is_ok_and(|marker| marker.try_lock_shared().is_err());
+    if !systemd::is_booted() || !old.exists() || is_in_progress() {
         return;
     }
     let removed = remove(&old).and_then(|()| {
         // If the old binary reappeared, the next boot would roll back the upgrade.
-        sync_folder_of(&program).map_err(failed("sync the directory of", &program))?;
-        remove(Path::new(MARK))
+        sync_parent_dir(&program).map_err(failed("sync the directory of", &program))?;
+        remove(Path::new(MARKER_PATH))
     });
-    if let Err(stays) = removed {
-        log::warn!("{}", chain::text(&stays));
+    if let Err(cleanup_error) = removed {
+        log::warn!("{}", error_chain::format(&cleanup_error));
     }
 }
 
-/// Guard that locks [`MARK`] and removes it on drop.
-struct Mark(#[expect(dead_code, reason = "only holds the lock")] File);
+/// Guard that locks [`MARKER_PATH`] and removes it on drop.
+struct UpgradeMarker(#[expect(dead_code, reason = "only holds the lock")] File);
 
-impl Mark {
+impl UpgradeMarker {
     fn set() -> Result<Self, UpgradeError> {
         loop {
-            let made = File::create(MARK).and_then(|mark| mark.lock().map(|()| Self(mark)));
-            let mark = made.map_err(failed("write", Path::new(MARK)))?;
+            let created =
+                File::create(MARKER_PATH).and_then(|marker| marker.lock().map(|()| Self(marker)));
+            let marker = created.map_err(failed("write", Path::new(MARKER_PATH)))?;
             // Another upgrade may have removed the file while this one waited for the lock.
-            if Path::new(MARK).exists() {
-                return Ok(mark);
+            if Path::new(MARKER_PATH).exists() {
+                return Ok(marker);
             }
         }
     }
 }
 
-impl Drop for Mark {
+impl Drop for UpgradeMarker {
     fn drop(&mut self) {
-        if let Err(stays) = remove(Path::new(MARK)) {
-            log::warn!("{}", chain::text(&stays));
+        if let Err(cleanup_error) = remove(Path::new(MARKER_PATH)) {
+            log::warn!("{}", error_chain::format(&cleanup_error));
         }
     }
 }
 
-/// Copies the new binary to `fresh` and hard-links the current one to `old`. Returns the new and
+/// Copies the new binary to `staged` and hard-links the current one to `old`. Returns the new and
 /// old versions.
 fn prepare(
     file: &Path,
     program: &Path,
-    fresh: &Path,
+    staged: &Path,
     old: &Path,
     needed: u32,
 ) -> Result<(String, String), UpgradeError> {
-    copy(file, fresh)?;
-    let versions = (version(fresh, file)?, version(program, program)?);
-    let supported = supported_level(fresh);
+    copy(file, staged)?;
+    let versions = (version(staged, file)?, version(program, program)?);
+    let supported = supported_level(staged);
     if supported < needed {
         return Err(UpgradeError::TooOld { version: versions.0, supported, needed });
     }
@@ -201,25 +201,25 @@ fn prepare(
 
 /// Blocks termination signals. From here on only this process can roll back, so a hangup or Ctrl-C
 /// must not kill it.
-fn finish_whatever_comes() -> Result<(), UpgradeError> {
+fn block_termination_signals() -> Result<(), UpgradeError> {
     let signals: SigSet = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM].into_iter().collect();
     signals.thread_block().map_err(|errno| UpgradeError::Signals(errno.into()))
 }
 
 /// The files that an interrupted upgrade may leave next to a binary.
 pub(in crate::host) fn leftovers(program: &Path) -> [PathBuf; 2] {
-    [NEW, OLD].map(|ending| beside(program, ending))
+    [NEW_SUFFIX, OLD_SUFFIX].map(|suffix| with_suffix(program, suffix))
 }
 
-fn beside(program: &Path, ending: &str) -> PathBuf {
+fn with_suffix(program: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(program);
-    name.push(ending);
+    name.push(suffix);
     name.into()
 }
 
-fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> UpgradeError {
+fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> UpgradeError {
     let path = path.to_owned();
-    move |source| UpgradeError::File { doing, path, source }
+    move |source| UpgradeError::File { operation, path, source }
 }
 
 /// Copies a file, makes it executable for all and syncs it.
@@ -235,11 +235,11 @@ fn copy(from: &Path, to: &Path) -> Result<(), UpgradeError> {
 }
 
 /// Renames and syncs the directory.
-fn put(from: &Path, to: &Path) -> Result<(), UpgradeError> {
-    fs::rename(from, to).and_then(|()| sync_folder_of(to)).map_err(failed("replace", to))
+fn rename_durably(from: &Path, to: &Path) -> Result<(), UpgradeError> {
+    fs::rename(from, to).and_then(|()| sync_parent_dir(to)).map_err(failed("replace", to))
 }
 
-fn sync_folder_of(file: &Path) -> io::Result<()> {
+fn sync_parent_dir(file: &Path) -> io::Result<()> {
     File::open(file.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
@@ -252,22 +252,22 @@ fn remove(path: &Path) -> Result<(), UpgradeError> {
 
 /// Queries a binary's version. `name` is the path shown in errors.
 fn version(program: &Path, name: &Path) -> Result<String, UpgradeError> {
-    let refused = |why| UpgradeError::NotSkep { path: name.to_owned(), why };
-    let said = match child::run(Command::new(program).arg("--version"), b"", VERSION_LIMIT) {
-        Ok(said) => said,
-        Err(ChildError::Io(error)) => return Err(refused(error.to_string())),
-        Err(error @ ChildError::Late(_)) => return Err(refused(error.to_string())),
+    let not_skep = |reason| UpgradeError::NotSkep { path: name.to_owned(), reason };
+    let output = match child::run(Command::new(program).arg("--version"), b"", VERSION_TIMEOUT) {
+        Ok(output) => output,
+        Err(ChildError::Io(error)) => return Err(not_skep(error.to_string())),
+        Err(error @ ChildError::Timeout(_)) => return Err(not_skep(error.to_string())),
     };
-    let text = String::from_utf8_lossy(&said.stdout);
-    let version = text.trim().strip_prefix(VERSION_HEAD).filter(|_| said.status.success());
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.trim().strip_prefix(VERSION_PREFIX).filter(|_| output.status.success());
     version
         .map(str::to_owned)
-        .ok_or_else(|| refused("it does not print a skep version".to_owned()))
+        .ok_or_else(|| not_skep("it does not print a skep version".to_owned()))
 }
 
 /// The highest feature level that a binary supports. Releases of level 1 reject the flag.
 fn supported_level(program: &Path) -> u32 {
-    let output = child::run(Command::new(program).arg(LEVEL_FLAG), b"", VERSION_LIMIT).ok();
+    let output = child::run(Command::new(program).arg(LEVEL_FLAG), b"", VERSION_TIMEOUT).ok();
     let level = output.and_then(|it| String::from_utf8_lossy(&it.stdout).trim().parse().ok());
     level.unwrap_or(BASE_LEVEL)
 }
@@ -278,13 +278,13 @@ mod tests {
 
     use super::*;
 
-    fn program(path: &Path, says: &str) {
-        fs::write(path, format!("#!/bin/sh\necho {says}\n")).unwrap();
+    fn program(path: &Path, output: &str) {
+        fs::write(path, format!("#!/bin/sh\necho {output}\n")).unwrap();
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
     /// Retries on ETXTBSY, which occurs if another test forks while the file is open for writing.
-    fn tried(file: &Path, program: &Path) -> Result<Upgraded, UpgradeError> {
+    fn upgrade_with_retry(file: &Path, program: &Path) -> Result<Upgraded, UpgradeError> {
         loop {
             match upgrade(file, program, None, BASE_LEVEL) {
                 Err(error) if error.to_string().contains("Text file busy") => {}
@@ -297,28 +297,36 @@ mod tests {
     fn binary_is_replaced_atomically_and_only_by_skep() {
         let dir = std::env::temp_dir().join(format!("skep-upgrade-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
-        let (own, new, other) = (dir.join("skep"), dir.join("download"), dir.join("other"));
-        program(&own, "skep version 1");
+        let (installed, new, other) = (dir.join("skep"), dir.join("download"), dir.join("other"));
+        program(&installed, "skep version 1");
         program(&other, "something else");
-        let error = tried(&other, &own).unwrap_err().to_string();
+        let error = upgrade_with_retry(&other, &installed).unwrap_err().to_string();
         assert!(error.contains("other is not a skep binary for this host"), "{error}");
         fs::write(&other, b"\x7fELF\x02\x01\x01 of another machine").unwrap();
-        assert!(matches!(tried(&other, &own), Err(UpgradeError::NotSkep { .. })));
-        assert!(tried(&dir.join("none"), &own).is_err());
+        assert!(matches!(
+            upgrade_with_retry(&other, &installed),
+            Err(UpgradeError::NotSkep { .. })
+        ));
+        assert!(upgrade_with_retry(&dir.join("none"), &installed).is_err());
         // A directory opens but cannot be read, which simulates a failing or full disk.
-        assert!(tried(&dir, &own).unwrap_err().to_string().starts_with("cannot write"));
+        assert!(
+            upgrade_with_retry(&dir, &installed)
+                .unwrap_err()
+                .to_string()
+                .starts_with("cannot write")
+        );
         assert!(!dir.join("skep.upgrade").exists(), "a partial copy was left behind");
-        assert!(fs::read_to_string(&own).unwrap().contains("version 1"));
+        assert!(fs::read_to_string(&installed).unwrap().contains("version 1"));
         program(&new, "skep version 2");
         // The download need not be executable.
         fs::set_permissions(&new, fs::Permissions::from_mode(0o644)).unwrap();
-        let done = tried(&new, &own).unwrap();
+        let done = upgrade_with_retry(&new, &installed).unwrap();
         assert_eq!((done.old.as_str(), done.new.as_str()), ("1", "2"));
-        assert!(fs::read_to_string(&own).unwrap().contains("version 2"));
-        let mut left: Vec<_> =
+        assert!(fs::read_to_string(&installed).unwrap().contains("version 2"));
+        let mut remaining: Vec<_> =
             fs::read_dir(&dir).unwrap().map(|it| it.unwrap().file_name()).collect();
-        left.sort();
-        assert_eq!(left, ["download", "other", "skep"]);
+        remaining.sort();
+        assert_eq!(remaining, ["download", "other", "skep"]);
         fs::remove_dir_all(&dir).unwrap();
     }
 }

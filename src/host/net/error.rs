@@ -34,9 +34,9 @@ pub enum NetError {
     #[error("cannot apply the kernel's network settings")]
     Sysctl(#[source] SysctlError),
     /// A directory or file under the exec root.
-    #[error("cannot {doing} {path}", path = .path.display())]
+    #[error("cannot {operation} {path}", path = .path.display())]
     File {
-        doing: &'static str,
+        operation: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,

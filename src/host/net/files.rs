@@ -13,7 +13,7 @@ pub const RESOLVED_FILE: &str = "/run/systemd/resolve/resolv.conf";
 
 /// A service's DNS configuration. Empty fields are inherited from the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Resolver {
+pub struct DnsConfig {
     /// Servers, in order.
     pub nameservers: Vec<IpAddr>,
     /// Search domains. A single `.` means none.
@@ -25,7 +25,7 @@ pub struct Resolver {
 /// Renders `/etc/hosts`: Docker's standard entries, the service's extra hosts in order, then the
 /// task's hostname for each of its addresses.
 #[must_use]
-pub fn render_hosts(hostname: &str, own: &[Ipv4Addr], extra: &[(String, IpAddr)]) -> String {
+pub fn render_hosts(hostname: &str, addresses: &[Ipv4Addr], extra: &[(String, IpAddr)]) -> String {
     let mut text = String::from(
         "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
          ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n",
@@ -33,7 +33,7 @@ pub fn render_hosts(hostname: &str, own: &[Ipv4Addr], extra: &[(String, IpAddr)]
     for (name, address) in extra {
         writeln!(text, "{address}\t{name}").expect("writing to a string does not fail");
     }
-    for address in own {
+    for address in addresses {
         writeln!(text, "{address}\t{hostname}").expect("writing to a string does not fail");
     }
     text
@@ -48,12 +48,12 @@ pub fn only_loopback_servers(host: &str) -> bool {
         && servers.all(|server| server.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()))
 }
 
-/// Renders `/etc/resolv.conf` from `wanted`, taking empty fields from the host's file. Host servers
+/// Renders `/etc/resolv.conf` from `config`, taking empty fields from the host's file. Host servers
 /// that a task cannot reach (loopback and IPv6) are dropped. If none remain, uses
 /// [`NAMESERVERS_DEFAULT`].
 #[must_use]
-pub fn render_resolv_conf(host: &str, wanted: &Resolver) -> String {
-    let mut servers: Vec<IpAddr> = wanted.nameservers.clone();
+pub fn render_resolv_conf(host: &str, config: &DnsConfig) -> String {
+    let mut servers: Vec<IpAddr> = config.nameservers.clone();
     if servers.is_empty() {
         servers = values(host, "nameserver").filter_map(|s| s.parse().ok()).collect();
         servers.retain(|ip| ip.is_ipv4() && !ip.is_loopback());
@@ -61,20 +61,20 @@ pub fn render_resolv_conf(host: &str, wanted: &Resolver) -> String {
     if servers.is_empty() {
         servers = NAMESERVERS_DEFAULT.map(IpAddr::V4).to_vec();
     }
-    let search = if wanted.search.is_empty() {
+    let search = if config.search.is_empty() {
         // The last line counts, and `domain` is `search` with one name (resolv.conf(5)).
         let last = host.lines().rev().find_map(|line| {
-            let mut words = line.split_whitespace();
-            matches!(words.next(), Some("search" | "domain")).then(|| words.collect::<Vec<_>>())
+            let mut fields = line.split_whitespace();
+            matches!(fields.next(), Some("search" | "domain")).then(|| fields.collect::<Vec<_>>())
         });
         last.unwrap_or_default()
     } else {
-        wanted.search.iter().map(String::as_str).collect()
+        config.search.iter().map(String::as_str).collect()
     };
-    let options: Vec<&str> = if wanted.options.is_empty() {
+    let options: Vec<&str> = if config.options.is_empty() {
         values(host, "options").collect()
     } else {
-        wanted.options.iter().map(String::as_str).collect()
+        config.options.iter().map(String::as_str).collect()
     };
     let mut text = String::new();
     if !search.is_empty() && search != ["."] {
@@ -92,9 +92,9 @@ pub fn render_resolv_conf(host: &str, wanted: &Resolver) -> String {
 /// The values of all lines that start with `keyword`.
 pub(super) fn values<'a>(text: &'a str, keyword: &'a str) -> impl Iterator<Item = &'a str> {
     text.lines().flat_map(move |line| {
-        let mut words = line.split_whitespace();
-        let matches = words.next() == Some(keyword);
-        words.filter(move |_| matches)
+        let mut fields = line.split_whitespace();
+        let matches = fields.next() == Some(keyword);
+        fields.filter(move |_| matches)
     })
 }
 
@@ -130,7 +130,7 @@ mod tests {
             nameserver 192.0.2.1
             options edns0 trust-ad
         "#]]
-        .assert_eq(&render_resolv_conf(host, &Resolver::default()));
+        .assert_eq(&render_resolv_conf(host, &DnsConfig::default()));
         assert!(!only_loopback_servers(host));
     }
 
@@ -140,14 +140,14 @@ mod tests {
             nameserver 8.8.8.8
             nameserver 8.8.4.4
         "#]]
-        .assert_eq(&render_resolv_conf("nameserver ::1\n", &Resolver::default()));
+        .assert_eq(&render_resolv_conf("nameserver ::1\n", &DnsConfig::default()));
         assert!(only_loopback_servers("nameserver 127.0.0.53\noptions edns0\n"));
         assert!(!only_loopback_servers(""));
     }
 
     #[test]
     fn service_dns_config_overrides_the_host() {
-        let wanted = Resolver {
+        let config = DnsConfig {
             nameservers: vec![IpAddr::from([127, 0, 0, 1])],
             search: vec![".".to_owned()],
             options: vec!["ndots:2".to_owned()],
@@ -156,6 +156,6 @@ mod tests {
             nameserver 127.0.0.1
             options ndots:2
         "#]]
-        .assert_eq(&render_resolv_conf("search lan\nnameserver 192.0.2.1\n", &wanted));
+        .assert_eq(&render_resolv_conf("search lan\nnameserver 192.0.2.1\n", &config));
     }
 }

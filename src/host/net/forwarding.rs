@@ -14,7 +14,7 @@ use std::{fs, io};
 use super::{Net, NetError, Result, sysctl};
 use crate::host::netlink::Socket;
 
-const SETTING: &str = "ipv4/ip_forward";
+const IP_FORWARD_SYSCTL: &str = "ipv4/ip_forward";
 
 /// The chain of the daemon's table that drops transit traffic.
 const CHAIN: &str = "skep_transit";
@@ -32,7 +32,7 @@ impl Net {
         }
         self.write_marker()?;
         self.replace_table(socket, &mut table)?;
-        sysctl::set(SETTING, "1").map_err(NetError::Sysctl)
+        sysctl::set(IP_FORWARD_SYSCTL, "1").map_err(NetError::Sysctl)
     }
 
     /// Reconciles the marker with the kernel when the daemon starts. The chain proves that skep
@@ -56,7 +56,7 @@ impl Net {
             let mut names =
                 tables.lines().filter_map(|it| it.strip_prefix("table inet ")?.split(' ').next());
             if !names.any(|name| name.starts_with("skep") && name != self.names.table) {
-                sysctl::set(SETTING, "0").map_err(NetError::Sysctl)?;
+                sysctl::set(IP_FORWARD_SYSCTL, "0").map_err(NetError::Sysctl)?;
             }
         }
         self.remove_marker()
@@ -113,14 +113,14 @@ impl Net {
     /// The file holds the previous value of the setting, which older releases read after a rollback.
     fn write_marker(&self) -> Result<()> {
         let path = self.marker();
-        fs::write(&path, "0").map_err(|source| NetError::File { doing: "write", path, source })
+        fs::write(&path, "0").map_err(|source| NetError::File { operation: "write", path, source })
     }
 
     fn remove_marker(&self) -> Result<()> {
         let path = self.marker();
         match fs::remove_file(&path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(NetError::File { doing: "remove", path, source })
+                Err(NetError::File { operation: "remove", path, source })
             }
             _ => Ok(()),
         }
@@ -132,5 +132,5 @@ impl Net {
 }
 
 fn is_enabled() -> Result<bool> {
-    Ok(sysctl::read(SETTING).map_err(NetError::Sysctl)? != "0")
+    Ok(sysctl::read(IP_FORWARD_SYSCTL).map_err(NetError::Sysctl)? != "0")
 }

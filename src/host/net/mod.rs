@@ -22,18 +22,18 @@
 
 mod error;
 pub mod files;
-mod foreign;
+mod foreign_chains;
 mod forwarding;
+mod host_networks;
 mod names;
 mod netns;
 mod nft;
 mod ports;
-mod reach;
+pub mod probe;
 mod ruleset;
 mod steps;
 mod sysctl;
 mod table;
-pub mod trial;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -43,13 +43,13 @@ use std::{fs, thread};
 
 pub use error::NetError;
 pub use files::{
-    NAMESERVERS_DEFAULT, RESOLVED_FILE, Resolver, only_loopback_servers, render_hosts,
+    DnsConfig, NAMESERVERS_DEFAULT, RESOLVED_FILE, only_loopback_servers, render_hosts,
     render_resolv_conf,
 };
+pub use host_networks::reachable_subnets;
 pub use names::{DATA_ROOT_DEFAULT, Names};
 pub use netns::{NetnsError, enter_or_create, unpin};
 pub use nft::NftError;
-pub use reach::reached;
 pub use ruleset::{Elements, NetState, render, render_add, render_remove, render_teardown};
 pub use sysctl::SysctlError;
 
@@ -57,7 +57,7 @@ use self::nft::Nft;
 use crate::base::id::{NetworkId, TaskId};
 use crate::host::failpoint::{self, Point};
 use crate::host::netlink::{Link, Socket};
-use crate::model::network::{Reach, Subnet};
+use crate::model::network::{Connectivity, Subnet};
 
 /// Maximum number of networks per task.
 pub const ADDRESSES_MAX: usize = 64;
@@ -89,7 +89,7 @@ pub struct TaskAddress {
     /// The network's subnet.
     pub subnet: Subnet,
     /// The network's isolation mode.
-    pub reach: Reach,
+    pub reach: Connectivity,
 }
 
 /// The desired network configuration of a task.
@@ -99,7 +99,7 @@ pub struct TaskNet {
     /// Not empty. The first is the source address for traffic that leaves the cluster.
     pub addresses: Vec<TaskAddress>,
     /// Whether the task gets a default route.
-    pub outside: bool,
+    pub has_default_route: bool,
 }
 
 /// The network endpoint created for a task.
@@ -125,15 +125,15 @@ pub enum Step {
     /// The host has routes to the addresses.
     Routed,
     /// The table accepts the task's packets.
-    Ruled,
+    Allowed,
 }
 
 /// In-memory state of the nft table.
 #[derive(Debug, Default)]
-struct Table {
+struct TableState {
     /// This daemon created the table and has not removed it. If it is missing, another program
     /// removed it.
-    wanted: bool,
+    installed: bool,
 }
 
 /// The network of one daemon's tasks.
@@ -144,7 +144,7 @@ pub struct Net {
     nft: Nft,
     mtu: u32,
     /// Held while table and guard routes change.
-    table: Mutex<Table>,
+    table: Mutex<TableState>,
 }
 
 impl Net {
@@ -159,7 +159,7 @@ impl Net {
         for dir in ["netns", "net"] {
             let path = config.exec_root.join(dir);
             fs::create_dir_all(&path).map_err(|source| NetError::File {
-                doing: "create",
+                operation: "create",
                 path,
                 source,
             })?;
@@ -176,8 +176,8 @@ impl Net {
     /// shadowed by swarm networks.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.let_forwarded(&self.lock());
-        warnings.extend(self.hidden());
+        let mut warnings = self.allow_forwarding(&self.lock());
+        warnings.extend(self.overlap_warnings());
         warnings.extend(self.transit_warning());
         warnings
     }
@@ -195,15 +195,15 @@ impl Net {
     }
 
     /// Sets up a task's network, except for the packet rules. Idempotent. The container can then be
-    /// created, but must not start before [`Net::open_task`]. After a failure, [`Net::remove_task`]
+    /// created, but must not start before [`Net::allow_task`]. After a failure, [`Net::remove_task`]
     /// cleans up.
-    pub fn link_task(&self, task: &TaskNet) -> Result<TaskEndpoint> {
+    pub fn setup_task(&self, task: &TaskNet) -> Result<TaskEndpoint> {
         self.ensure_until(task, Step::Routed)
     }
 
     /// Adds the task to the table, so that its packets are accepted.
-    pub fn open_task(&self, task: &TaskNet) -> Result<()> {
-        self.let_through(task, &self.names.link(task.task))?;
+    pub fn allow_task(&self, task: &TaskNet) -> Result<()> {
+        self.allow_traffic(task, &self.names.link(task.task))?;
         failpoint::hit(Point::NetLetThrough);
         Ok(())
     }
@@ -211,7 +211,7 @@ impl Net {
     /// Runs the setup steps up to and including `last`, which gives the same state as a crash after
     /// that step.
     pub fn ensure_until(&self, task: &TaskNet, last: Step) -> Result<TaskEndpoint> {
-        check(task)?;
+        validate(task)?;
         let endpoint = TaskEndpoint {
             netns: self.netns_path(task.task),
             link: self.names.link(task.task),
@@ -220,17 +220,17 @@ impl Net {
         let mut host = Socket::open().map_err(NetError::Host)?;
         self.enable_forwarding(&mut host)?;
         let setup = steps::Setup { task, endpoint: &endpoint, mtu: self.mtu, last };
-        let from_inside = Socket::open().map_err(NetError::Host)?;
+        let helper_socket = Socket::open().map_err(NetError::Host)?;
         thread::scope(|scope| {
             let helper = thread::Builder::new()
                 .name("netns".to_owned())
-                .spawn_scoped(scope, || setup.run_inside(from_inside))
+                .spawn_scoped(scope, || setup.run_inside(helper_socket))
                 .map_err(|source| NetError::Thread { task: task.task, source })?;
             helper.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?;
         setup.run_outside(&mut host)?;
-        if last >= Step::Ruled {
-            self.let_through(task, &endpoint.link)?;
+        if last >= Step::Allowed {
+            self.allow_traffic(task, &endpoint.link)?;
             failpoint::hit(Point::NetLetThrough);
         }
         Ok(endpoint)
@@ -244,9 +244,9 @@ impl Net {
         let link = self.names.link(task);
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let found = socket.link(&link).map_err(|source| NetError::Task { task, source })?;
-        let unlinked = match found.filter(|link| self.is_own(link)) {
+        let unlinked = match found.filter(|link| self.is_task_link(link)) {
             Some(link) => self.delete(&mut socket, &link),
-            None if self.netns_path(task).exists() => self.sweep(&mut socket),
+            None if self.netns_path(task).exists() => self.clean_up_stale(&mut socket),
             None => Ok(()),
         };
         failpoint::hit(Point::NetUnlinked);
@@ -259,14 +259,14 @@ impl Net {
     /// Lists the tasks that have a complete or partial network on this node.
     pub fn list_tasks(&self) -> Result<BTreeSet<TaskId>> {
         let path = self.config.exec_root.join("netns");
-        let failed = |source| NetError::File { doing: "list", path: path.clone(), source };
+        let failed = |source| NetError::File { operation: "list", path: path.clone(), source };
         let mut tasks = BTreeSet::new();
         for entry in fs::read_dir(&path).map_err(failed)? {
             let name = entry.map_err(failed)?.file_name();
             tasks.extend(name.to_str().and_then(|name| name.parse::<TaskId>().ok()));
         }
         let mut socket = Socket::open().map_err(NetError::Host)?;
-        for link in self.own_links(&mut socket)? {
+        for link in self.task_links(&mut socket)? {
             tasks.extend(link.alias.and_then(|alias| alias.parse::<TaskId>().ok()));
         }
         Ok(tasks)
@@ -278,21 +278,21 @@ impl Net {
     /// # Errors
     /// Returns the first failure, but still removes the rest.
     pub fn retain(&self, keep: &BTreeSet<TaskId>) -> Result<Vec<String>> {
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         let mut result = Ok(());
         for task in self.list_tasks()?.difference(keep) {
             result = result.and(self.remove_task(*task));
-            gone.push(task.to_string());
+            removed.push(task.to_string());
         }
         let names: BTreeSet<String> = keep.iter().map(|task| self.names.link(*task)).collect();
         let mut socket = Socket::open().map_err(NetError::Host)?;
-        for link in self.own_links(&mut socket)? {
+        for link in self.task_links(&mut socket)? {
             if !names.contains(&link.name) {
                 result = result.and(self.delete(&mut socket, &link));
-                gone.push(link.name);
+                removed.push(link.name);
             }
         }
-        result.map(|()| gone)
+        result.map(|()| removed)
     }
 
     /// Removes all task networks, the table and the routes. Disables IP forwarding if it was off
@@ -304,7 +304,7 @@ impl Net {
         let tasks = self.retain(&BTreeSet::new()).map(|_| ());
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let mut table = self.lock();
-        table.wanted = false;
+        table.installed = false;
         let mut routes = Ok(());
         for route in socket.routes().map_err(NetError::Host)?.iter().filter(|r| self.is_guard(r)) {
             routes = routes.and(socket.delete_route(route).map(|_| ()).map_err(NetError::Host));
@@ -312,19 +312,20 @@ impl Net {
         let restored = self.restore_forwarding();
         let text = render_teardown(&self.names);
         let removed = self.nft.apply("remove the table", &text).map_err(NetError::Nft);
-        let closed = self.forward_no_more().map_err(NetError::Nft);
-        let undelivered = socket.deliver_no_more(self.names.mark).map_err(NetError::Host);
-        tasks.and(routes).and(removed).and(closed).and(undelivered).and(restored)
+        let forward_rules = self.remove_forward_rules().map_err(NetError::Nft);
+        let local_delivery = socket.remove_mark_delivery(self.names.mark).map_err(NetError::Host);
+        tasks.and(routes).and(removed).and(forward_rules).and(local_delivery).and(restored)
     }
 
     /// Restores the table if another program flushed it. Returns true if it was missing.
     pub fn repair_table(&self) -> Result<bool> {
         let mut table = self.lock();
-        if !table.wanted {
+        if !table.installed {
             return Ok(false);
         }
-        let shown = self.nft.list(&["table", "inet", &self.names.table]).map_err(NetError::Nft)?;
-        if shown.contains("chain forward") {
+        let listing =
+            self.nft.list(&["table", "inet", &self.names.table]).map_err(NetError::Nft)?;
+        if listing.contains("chain forward") {
             return Ok(false);
         }
         let mut socket = Socket::open().map_err(NetError::Host)?;
@@ -336,25 +337,25 @@ impl Net {
     /// rebuild in between would add the interface back permanently.
     fn delete(&self, socket: &mut Socket, link: &Link) -> Result<()> {
         let table = self.lock();
-        let ruled = self.shut_out(socket, &table, link);
+        let denied = self.deny_traffic(socket, &table, link);
         failpoint::hit(Point::NetShutOut);
         let deleted = socket.delete_link(&link.name).map_err(NetError::Host);
-        ruled.and(deleted.map(|_| ()))
+        denied.and(deleted.map(|_| ()))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, TableState> {
         // Poisoning is harmless: the kernel's state is consistent after each call.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn check(task: &TaskNet) -> Result<()> {
-    let bad = |detail: String| Err(NetError::BadTask { task: task.task, detail });
+fn validate(task: &TaskNet) -> Result<()> {
+    let invalid = |detail: String| Err(NetError::BadTask { task: task.task, detail });
     if task.addresses.is_empty() || task.addresses.len() > ADDRESSES_MAX {
-        return bad(format!("{} addresses, not 1 to {ADDRESSES_MAX}", task.addresses.len()));
+        return invalid(format!("{} addresses, not 1 to {ADDRESSES_MAX}", task.addresses.len()));
     }
     match task.addresses.iter().find(|a| !a.subnet.contains(a.address)) {
-        Some(a) => bad(format!("an address outside its network's subnet: {}", a.address)),
+        Some(a) => invalid(format!("an address outside its network's subnet: {}", a.address)),
         None => Ok(()),
     }
 }
@@ -371,9 +372,11 @@ mod tests {
             network,
             address: Ipv4Addr::new(10, 0, d, 9),
             subnet,
-            reach: Reach::Joined,
+            reach: Connectivity::Full,
         };
-        let task = |addresses| check(&TaskNet { task: TaskId::new(1), addresses, outside: true });
+        let task = |addresses| {
+            validate(&TaskNet { task: TaskId::new(1), addresses, has_default_route: true })
+        };
         assert!(task(vec![address(1)]).is_ok());
         assert!(task(vec![]).is_err());
         assert!(task(vec![address(1), address(2)]).is_err());

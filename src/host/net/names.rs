@@ -8,7 +8,7 @@ use std::path::Path;
 
 use crate::base::id::TaskId;
 use crate::host::netlink::Mac;
-use crate::model::network::Reach;
+use crate::model::network::Connectivity;
 
 /// The default data root. Its table name has no tag.
 pub const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
@@ -37,10 +37,10 @@ pub struct Names {
     /// Last three bytes of the metric of its guard routes.
     pub(super) guard: [u8; 3],
     /// The nflog group that passes pings and datagrams of new UDP flows to the proxy.
-    pub datagrams: u16,
+    pub udp_log_group: u16,
     /// The nflog group for TCP SYNs. It is separate so that a UDP flood cannot block new
     /// connections.
-    pub calls: u16,
+    pub syn_log_group: u16,
     /// The fwmark of packets diverted to the proxy, and the ID of the routing table that delivers
     /// them locally.
     pub mark: u32,
@@ -52,7 +52,7 @@ impl Names {
     pub fn new(data_root: &Path) -> Self {
         let hash = hash(data_root.as_os_str().as_encoded_bytes());
         let tag = base36(hash, TAG_CHARS);
-        let plain = data_root == Path::new(DATA_ROOT_DEFAULT);
+        let is_default = data_root == Path::new(DATA_ROOT_DEFAULT);
         let block = match hash.to_be_bytes()[0] {
             0 | 255 | CLOUD_BLOCK => 83,
             block => block,
@@ -60,23 +60,23 @@ impl Names {
         let [.., a, b, c] = hash.to_be_bytes();
         Self {
             link_prefix: format!("sk{tag}"),
-            table: if plain { "skep".to_owned() } else { format!("skep_{tag}") },
+            table: if is_default { "skep".to_owned() } else { format!("skep_{tag}") },
             tag,
             gateway: Ipv4Addr::new(169, 254, block, 1),
             guard: [a, b, c],
-            datagrams: u16::from_be_bytes([a | 0x80, b]),
-            calls: u16::from_be_bytes([a & 0x7f | 0x40, b]),
+            udp_log_group: u16::from_be_bytes([a | 0x80, b]),
+            syn_log_group: u16::from_be_bytes([a & 0x7f | 0x40, b]),
             mark: u32::from_be_bytes([0x53, a, b, c]),
         }
     }
 
     /// The metric of a network's guard route. It stores the network's isolation mode in the kernel.
     #[must_use]
-    pub const fn guard_metric(&self, reach: Reach) -> u32 {
+    pub const fn guard_metric(&self, reach: Connectivity) -> u32 {
         let first = match reach {
-            Reach::Joined => 0x53,
-            Reach::Apart => 0x54,
-            Reach::Internal => 0x55,
+            Connectivity::Full => 0x53,
+            Connectivity::ExternalOnly => 0x54,
+            Connectivity::Internal => 0x55,
         };
         let [a, b, c] = self.guard;
         u32::from_be_bytes([first, a, b, c])
@@ -85,8 +85,8 @@ impl Names {
     /// Decodes the isolation mode from a guard route's metric. Returns `None` for another daemon's
     /// route.
     #[must_use]
-    pub fn guarded(&self, metric: u32) -> Option<Reach> {
-        let all = [Reach::Joined, Reach::Apart, Reach::Internal];
+    pub fn decode_guard_metric(&self, metric: u32) -> Option<Connectivity> {
+        let all = [Connectivity::Full, Connectivity::ExternalOnly, Connectivity::Internal];
         all.into_iter().find(|reach| self.guard_metric(*reach) == metric)
     }
 
@@ -148,8 +148,11 @@ mod tests {
         assert_eq!(a.table, "skep");
         assert_ne!(b.table, "skep");
         assert_ne!(a.gateway, b.gateway);
-        let metric = a.guard_metric(Reach::Internal);
-        assert_eq!((a.guarded(metric), b.guarded(metric)), (Some(Reach::Internal), None));
+        let metric = a.guard_metric(Connectivity::Internal);
+        assert_eq!(
+            (a.decode_guard_metric(metric), b.decode_guard_metric(metric)),
+            (Some(Connectivity::Internal), None)
+        );
         assert_ne!(a.mark, b.mark);
     }
 

@@ -23,16 +23,16 @@ const PIN_MOUNTS_MAX: usize = 16;
 
 /// A failed namespace operation.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {doing} {path}", path = .path.display())]
+#[error("cannot {operation} {path}", path = .path.display())]
 pub struct NetnsError {
-    doing: &'static str,
+    operation: &'static str,
     path: PathBuf,
     #[source]
     source: io::Error,
 }
 
-fn failed(doing: &'static str, path: &Path, source: impl Into<io::Error>) -> NetnsError {
-    NetnsError { doing, path: path.to_owned(), source: source.into() }
+fn failed(operation: &'static str, path: &Path, source: impl Into<io::Error>) -> NetnsError {
+    NetnsError { operation, path: path.to_owned(), source: source.into() }
 }
 
 /// Moves the calling thread into the namespace pinned at `path`, creating and pinning it if
@@ -87,7 +87,7 @@ fn create(path: &Path) -> Result<(), NetnsError> {
     failpoint::hit(Point::NetPinFile);
     unshare(CloneFlags::CLONE_NEWNET)
         .map_err(|e| failed("create the network namespace for", path, e))?;
-    let own = Path::new("/proc/thread-self/ns/net");
-    mount(Some(own), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+    let thread_netns = Path::new("/proc/thread-self/ns/net");
+    mount(Some(thread_netns), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
         .map_err(|e| failed("pin the network namespace", path, e))
 }

@@ -11,10 +11,10 @@ use crate::host::os::child::{self, ChildError};
 
 /// Timeout for one transaction, which blocks other table changes. The first one loads kernel
 /// modules, which is slow on small boards.
-const LIMIT: Duration = Duration::from_secs(60);
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Directories searched for `nft` after `PATH`, which may be unset for a daemon.
-const DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
+const SEARCH_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
 
 /// An error running `nft`.
 #[derive(Debug, thiserror::Error)]
@@ -30,26 +30,26 @@ pub enum NftError {
         source: io::Error,
     },
     /// The program timed out and was killed.
-    #[error("nft did not {doing} within {} s and was killed", .limit.as_secs())]
-    Late { doing: String, limit: Duration },
+    #[error("nft did not {operation} within {} s and was killed", .timeout.as_secs())]
+    Timeout { operation: String, timeout: Duration },
     /// The kernel lacks what the table needs.
     #[error(
-        "the kernel lacks a netfilter feature that the table needs: nft reports {said:?} (load or build \
+        "the kernel lacks a netfilter feature that the table needs: nft reports {stderr:?} (load or build \
          nf_tables, nft_ct, nft_masq, nft_nat, nft_chain_nat, nft_socket and nft_tproxy)"
     )]
     Kernel {
         /// The first line of nft's stderr.
-        said: String,
+        stderr: String,
     },
     /// The table is gone: another program has flushed the rules.
     #[error("the nft table is gone: another program has flushed the rules")]
-    TableGone,
+    TableMissing,
     /// nft refused the transaction.
-    #[error("nft refused to {doing}: {said}")]
+    #[error("nft refused to {operation}: {stderr}")]
     Refused {
-        doing: String,
+        operation: String,
         /// The first line of nft's stderr.
-        said: String,
+        stderr: String,
     },
 }
 
@@ -57,7 +57,7 @@ pub enum NftError {
 #[derive(Clone, Debug)]
 pub(super) struct Nft {
     path: PathBuf,
-    limit: Duration,
+    timeout: Duration,
 }
 
 impl Nft {
@@ -65,55 +65,61 @@ impl Nft {
     pub(super) fn find() -> Result<Self, NftError> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         std::env::split_paths(&path)
-            .chain(DIRS.iter().map(PathBuf::from))
+            .chain(SEARCH_DIRS.iter().map(PathBuf::from))
             .map(|dir| dir.join("nft"))
             .find(|path| path.is_file())
-            .map(|path| Self { path, limit: LIMIT })
+            .map(|path| Self { path, timeout: TRANSACTION_TIMEOUT })
             .ok_or(NftError::Missing)
     }
 
     /// Applies one transaction atomically.
-    pub(super) fn apply(&self, doing: &str, transaction: &str) -> Result<(), NftError> {
+    pub(super) fn apply(&self, operation: &str, transaction: &str) -> Result<(), NftError> {
         if transaction.is_empty() {
             return Ok(());
         }
-        let output = self.output(doing, &["-f", "-"], transaction)?;
+        let output = self.output(operation, &["-f", "-"], transaction)?;
         if output.status.success() {
             return Ok(());
         }
-        Err(refusal(doing, transaction, &String::from_utf8_lossy(&output.stderr)))
+        Err(classify_error(operation, transaction, &String::from_utf8_lossy(&output.stderr)))
     }
 
     /// Returns the output of `nft list …` with handles, or an empty string if the object does not
     /// exist.
-    pub(super) fn list(&self, what: &[&str]) -> Result<String, NftError> {
-        let output = self.output("list the rules", &[&["-a", "list"], what].concat(), "")?;
+    pub(super) fn list(&self, object: &[&str]) -> Result<String, NftError> {
+        let output = self.output("list the rules", &[&["-a", "list"], object].concat(), "")?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    fn output(&self, doing: &str, args: &[&str], input: &str) -> Result<Output, NftError> {
+    fn output(&self, operation: &str, args: &[&str], input: &str) -> Result<Output, NftError> {
         let mut command = Command::new(&self.path);
         command.args(args).current_dir(Path::new("/"));
-        child::run(&mut command, input.as_bytes(), self.limit).map_err(|err| match err {
+        child::run(&mut command, input.as_bytes(), self.timeout).map_err(|err| match err {
             ChildError::Io(source) => NftError::Run { path: self.path.clone(), source },
-            ChildError::Late(limit) => NftError::Late { doing: doing.to_owned(), limit },
+            ChildError::Timeout(timeout) => {
+                NftError::Timeout { operation: operation.to_owned(), timeout }
+            }
         })
     }
 }
 
 /// Classifies nft's error output.
-fn refusal(doing: &str, transaction: &str, said: &str) -> NftError {
-    let first = said.lines().find(|line| !line.trim().is_empty()).unwrap_or("nothing").to_owned();
-    let whole = transaction.contains("chain postrouting");
-    if said.contains("Operation not supported") || said.contains("Protocol not supported") {
-        return NftError::Kernel { said: first };
+fn classify_error(operation: &str, transaction: &str, stderr: &str) -> NftError {
+    let first = stderr.lines().find(|line| !line.trim().is_empty()).unwrap_or("nothing").to_owned();
+    let is_full_table = transaction.contains("chain postrouting");
+    if stderr.contains("Operation not supported") || stderr.contains("Protocol not supported") {
+        return NftError::Kernel { stderr: first };
     }
-    if said.contains("No such file or directory") {
+    if stderr.contains("No such file or directory") {
         // When the whole table is being created, this can only mean a missing expression or chain
         // type.
-        return if whole { NftError::Kernel { said: first } } else { NftError::TableGone };
+        return if is_full_table {
+            NftError::Kernel { stderr: first }
+        } else {
+            NftError::TableMissing
+        };
     }
-    NftError::Refused { doing: doing.to_owned(), said: first }
+    NftError::Refused { operation: operation.to_owned(), stderr: first }
 }
 
 #[cfg(test)]
@@ -122,8 +128,8 @@ mod tests {
 
     #[test]
     fn hung_nft_is_killed() {
-        let path = child::program_that_stands_still("nft");
-        let nft = Nft { path: path.clone(), limit: Duration::from_millis(200) };
+        let path = child::hanging_program("nft");
+        let nft = Nft { path: path.clone(), timeout: Duration::from_millis(200) };
         let err = nft.apply("allow task traffic", "x").unwrap_err();
         assert_eq!(err.to_string(), "nft did not allow task traffic within 0 s and was killed");
         std::fs::remove_file(path).unwrap();
@@ -131,12 +137,21 @@ mod tests {
 
     #[test]
     fn nft_errors_are_classified() {
-        let gone = "/dev/stdin:1:1-9: Error: Could not process rule: No such file or directory";
-        assert!(matches!(refusal("add", "add element …", gone), NftError::TableGone));
-        assert!(matches!(refusal("make", "chain postrouting", gone), NftError::Kernel { .. }));
+        let not_found =
+            "/dev/stdin:1:1-9: Error: Could not process rule: No such file or directory";
+        assert!(matches!(
+            classify_error("add", "add element …", not_found),
+            NftError::TableMissing
+        ));
+        assert!(matches!(
+            classify_error("make", "chain postrouting", not_found),
+            NftError::Kernel { .. }
+        ));
         let unsupported = "\nError: Could not process rule: Operation not supported\n";
-        let NftError::Kernel { said } = refusal("make", "x", unsupported) else { panic!() };
-        assert!(said.starts_with("Error: Could"));
-        assert!(matches!(refusal("make", "x", "syntax error"), NftError::Refused { .. }));
+        let NftError::Kernel { stderr } = classify_error("make", "x", unsupported) else {
+            panic!()
+        };
+        assert!(stderr.starts_with("Error: Could"));
+        assert!(matches!(classify_error("make", "x", "syntax error"), NftError::Refused { .. }));
     }
 }

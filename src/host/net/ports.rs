@@ -17,14 +17,14 @@ use std::net::Ipv4Addr;
 use std::thread;
 
 use super::{Net, NetError, Result, TaskAddress, TaskNet, netns};
-use crate::model::network::Reach;
+use crate::model::network::Connectivity;
 use crate::model::service::{Port, Protocol};
 
 /// How long an idle UDP client is remembered; longer than the proxy keeps its session.
 const CLIENT_TIMEOUT_S: u32 = 120;
 
 impl Net {
-    /// Installs the table for a task's published ports. Call it after [`Net::link_task`].
+    /// Installs the table for a task's published ports. Call it after [`Net::setup_task`].
     /// Idempotent; does nothing for a task with one address or without ports.
     ///
     /// # Errors
@@ -72,19 +72,19 @@ pub(super) fn render(
     });
     let targets = Vec::from_iter(targets.collect::<BTreeSet<_>>()).join(", ");
     let not_from_peer = match primary.reach {
-        Reach::Apart => String::new(),
-        Reach::Joined | Reach::Internal => format!("ip saddr != {}", primary.subnet),
+        Connectivity::ExternalOnly => String::new(),
+        Connectivity::Full | Connectivity::Internal => format!("ip saddr != {}", primary.subnet),
     };
     let published =
         format!("iif != lo ip daddr {first} {not_from_peer} meta l4proto . th dport @targets");
-    let each = |rule: fn(&TaskAddress) -> String| {
+    let rules_for = |rule: fn(&TaskAddress) -> String| {
         others.iter().map(rule).collect::<Vec<_>>().join("\n\t\t")
     };
-    let by_socket = each(|TaskAddress { address, .. }| {
+    let by_socket = rules_for(|TaskAddress { address, .. }| {
         format!("ip daddr set {address} socket transparent {{ 0, 1 }} dnat to {address}")
     });
     // Mirrors the routes of `Setup::configure_inside`.
-    let by_route = each(|it| format!("ip saddr {} dnat to {}", it.subnet, it.address));
+    let by_route = rules_for(|it| format!("ip saddr {} dnat to {}", it.subnet, it.address));
     let request = "ip saddr . udp sport . udp dport";
     // Conntrack changes the source port of a reply that collides with a redirected flow.
     let port = "ct original proto-src";

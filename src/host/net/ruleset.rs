@@ -21,8 +21,8 @@ use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
 use super::names::Names;
-use crate::model::hop::MESH_PORT;
-use crate::model::network::{Reach, Subnet};
+use crate::model::network::{Connectivity, Subnet};
+use crate::model::tunnel::MESH_PORT;
 
 /// The input for rendering the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct NetState {
     /// Allowed pairs of interface and source address.
     pub sources: BTreeSet<(String, Ipv4Addr)>,
     /// Networks with a local task, and their isolation modes.
-    pub networks: BTreeSet<(Subnet, Reach)>,
+    pub networks: BTreeSet<(Subnet, Connectivity)>,
 }
 
 /// Set elements to add or remove for one task.
@@ -39,23 +39,24 @@ pub struct Elements {
     /// As in [`NetState::sources`].
     pub sources: BTreeSet<(String, Ipv4Addr)>,
     /// As in [`NetState::networks`].
-    pub networks: BTreeSet<(Subnet, Reach)>,
+    pub networks: BTreeSet<(Subnet, Connectivity)>,
 }
 
 /// Renders a transaction that replaces the whole table.
 #[must_use]
 pub fn render(names: &Names, state: &NetState) -> String {
-    let Names { table, link_prefix: own, gateway, mark, calls, datagrams, .. } = names;
+    let Names { table, link_prefix: prefix, gateway, mark, syn_log_group, udp_log_group, .. } =
+        names;
     let proxy = format!("tproxy ip to {gateway}:{MESH_PORT} meta mark set {mark:#010x} accept");
-    let sets = sets(state);
+    let set_definitions = render_sets(state);
     format!(
         r#"add table inet {table}
 delete table inet {table}
 table inet {table} {{
-{sets}	chain prerouting {{
+{set_definitions}	chain prerouting {{
 		type filter hook prerouting priority raw; policy accept;
-		iifname "{own}*" jump from_link
-		iifname != "{own}*" iifname != "lo" ip daddr {gateway} drop
+		iifname "{prefix}*" jump from_link
+		iifname != "{prefix}*" iifname != "lo" ip daddr {gateway} drop
 	}}
 	chain from_link {{
 		iifname . ip saddr @sources return
@@ -64,7 +65,7 @@ table inet {table} {{
 	chain divert {{
 		type filter hook prerouting priority mangle; policy accept;
 		iifname "lo" meta mark {mark:#010x} meta l4proto tcp {proxy}
-		iifname "{own}*" jump to_proxy
+		iifname "{prefix}*" jump to_proxy
 	}}
 	chain to_proxy {{
 		socket transparent 1 meta mark set {mark:#010x} accept
@@ -73,23 +74,23 @@ table inet {table} {{
 		ip daddr @pools goto taken
 	}}
 	chain taken {{
-		tcp flags & (syn | ack) == syn log group {calls} snaplen 120 drop
-		meta l4proto udp ct state new log group {datagrams} drop
-		icmp type echo-request log group {datagrams} drop
+		tcp flags & (syn | ack) == syn log group {syn_log_group} snaplen 120 drop
+		meta l4proto udp ct state new log group {udp_log_group} drop
+		icmp type echo-request log group {udp_log_group} drop
 		meta l4proto {{ tcp, udp }} {proxy}
 		meta l4proto {{ tcp, udp }} drop
 	}}
 	chain input {{
 		type filter hook input priority filter; policy accept;
-		iifname "{own}*" ip saddr @inner ct state new meta mark != {mark:#010x} counter drop
+		iifname "{prefix}*" ip saddr @inner ct state new meta mark != {mark:#010x} counter drop
 	}}
 	chain forward {{
 		type filter hook forward priority filter; policy accept;
-		iifname "{own}*" jump from_task
-		oifname "{own}*" jump to_task
+		iifname "{prefix}*" jump from_task
+		oifname "{prefix}*" jump to_task
 	}}
 	chain from_task {{
-		oifname "{own}*" ip saddr . ip daddr @networks accept
+		oifname "{prefix}*" ip saddr . ip daddr @networks accept
 		ip daddr @pools counter drop
 		ip saddr @inner counter drop
 		accept
@@ -100,7 +101,7 @@ table inet {table} {{
 	}}
 	chain postrouting {{
 		type nat hook postrouting priority srcnat; policy accept;
-		oifname != "{own}*" oifname != "lo" ip saddr @pools ip daddr != @pools masquerade
+		oifname != "{prefix}*" oifname != "lo" ip saddr @pools ip daddr != @pools masquerade
 	}}
 }}
 "#
@@ -108,7 +109,7 @@ table inet {table} {{
 }
 
 /// Renders the sets with their elements.
-fn sets(state: &NetState) -> String {
+fn render_sets(state: &NetState) -> String {
     const ADDRESSES: &str = "type ipv4_addr";
     const BLOCKS: &str = "type ipv4_addr\n\t\tflags interval";
     const PAIRS: &str = "type ipv4_addr . ipv4_addr\n\t\tflags interval";
@@ -121,21 +122,21 @@ fn sets(state: &NetState) -> String {
         ("networks", PAIRS, elements(networks().filter(is_joined).map(network))),
         ("inner", BLOCKS, elements(networks().filter(is_internal).map(cidr))),
     ];
-    let set = |(name, kind, held)| format!("\tset {name} {{\n\t\t{kind}\n{held}\t}}\n");
+    let set = |(name, kind, members)| format!("\tset {name} {{\n\t\t{kind}\n{members}\t}}\n");
     all.map(set).concat()
 }
 
 /// Renders an idempotent transaction that adds the elements.
 #[must_use]
 pub fn render_add(names: &Names, elements: &Elements) -> String {
-    lines(names, "add", elements)
+    element_commands(names, "add", elements)
 }
 
 /// Renders an idempotent transaction that removes the elements.
 #[must_use]
 pub fn render_remove(names: &Names, elements: &Elements) -> String {
     // `destroy element` would do this in one step, but needs Linux 6.3 and nft 1.0.7.
-    lines(names, "add", elements) + &lines(names, "delete", elements)
+    element_commands(names, "add", elements) + &element_commands(names, "delete", elements)
 }
 
 /// Renders an idempotent transaction that removes the table.
@@ -145,16 +146,16 @@ pub fn render_teardown(names: &Names) -> String {
     format!("add table inet {table}\ndelete table inet {table}\n")
 }
 
-fn lines(names: &Names, verb: &str, change: &Elements) -> String {
+fn element_commands(names: &Names, verb: &str, change: &Elements) -> String {
     let mut text = String::new();
-    let sets = [
+    let set_definitions = [
         ("sources", change.sources.iter().map(source).collect::<Vec<_>>()),
         ("tasks", change.sources.iter().map(|(_, address)| address.to_string()).collect()),
         ("networks", change.networks.iter().filter(is_joined).map(network).collect()),
         ("pools", change.networks.iter().map(cidr).collect()),
         ("inner", change.networks.iter().filter(is_internal).map(cidr).collect()),
     ];
-    for (set, elements) in sets {
+    for (set, elements) in set_definitions {
         if !elements.is_empty() {
             let (table, elements) = (&names.table, elements.join(", "));
             writeln!(text, "{verb} element inet {table} {set} {{ {elements} }}")
@@ -176,20 +177,20 @@ fn source((link, address): &(String, Ipv4Addr)) -> String {
     format!("\"{link}\" . {address}")
 }
 
-fn is_joined((_, reach): &&(Subnet, Reach)) -> bool {
-    *reach != Reach::Apart
+fn is_joined((_, reach): &&(Subnet, Connectivity)) -> bool {
+    *reach != Connectivity::ExternalOnly
 }
 
-fn is_internal((_, reach): &&(Subnet, Reach)) -> bool {
-    *reach == Reach::Internal
+fn is_internal((_, reach): &&(Subnet, Connectivity)) -> bool {
+    *reach == Connectivity::Internal
 }
 
-fn network(network: &(Subnet, Reach)) -> String {
+fn network(network: &(Subnet, Connectivity)) -> String {
     let cidr = cidr(network);
     format!("{cidr} . {cidr}")
 }
 
-fn cidr((subnet, _): &(Subnet, Reach)) -> String {
+fn cidr((subnet, _): &(Subnet, Connectivity)) -> String {
     format!("{}/{}", subnet.base, subnet.prefix)
 }
 
@@ -210,16 +211,16 @@ mod tests {
             link_prefix: "skabcd".to_owned(),
             gateway: Ipv4Addr::new(169, 254, 83, 1),
             mark: 0x5300_0001,
-            datagrams: 4_711,
-            calls: 4_712,
+            udp_log_group: 4_711,
+            syn_log_group: 4_712,
             ..Names::new(Path::new("/var/lib/skep"))
         }
     }
 
-    fn one() -> Elements {
+    fn one_task() -> Elements {
         Elements {
             sources: [("skabcd000000001".to_owned(), Ipv4Addr::new(10, 210, 1, 2))].into(),
-            networks: [(subnet(1, 24), Reach::Joined)].into(),
+            networks: [(subnet(1, 24), Connectivity::Full)].into(),
         }
     }
 
@@ -231,8 +232,11 @@ mod tests {
 
     #[test]
     fn renders_full_table() {
-        let Elements { sources, mut networks } = one();
-        networks.extend([(subnet(2, 24), Reach::Apart), (subnet(3, 24), Reach::Internal)]);
+        let Elements { sources, mut networks } = one_task();
+        networks.extend([
+            (subnet(2, 24), Connectivity::ExternalOnly),
+            (subnet(3, 24), Connectivity::Internal),
+        ]);
         let state = NetState { sources, networks };
         expect_file!["../../../tests/data/net/table.nft"].assert_eq(&render(&names(), &state));
     }
@@ -245,7 +249,7 @@ mod tests {
             add element inet skep networks { 10.210.1.0/24 . 10.210.1.0/24 }
             add element inet skep pools { 10.210.1.0/24 }
         "#]]
-        .assert_eq(&render_add(&names(), &one()));
+        .assert_eq(&render_add(&names(), &one_task()));
         expect![[r#"
             add element inet skep sources { "skabcd000000001" . 10.210.1.2 }
             add element inet skep tasks { 10.210.1.2 }
@@ -256,7 +260,7 @@ mod tests {
             delete element inet skep networks { 10.210.1.0/24 . 10.210.1.0/24 }
             delete element inet skep pools { 10.210.1.0/24 }
         "#]]
-        .assert_eq(&render_remove(&names(), &one()));
+        .assert_eq(&render_remove(&names(), &one_task()));
         assert_eq!(render_add(&names(), &Elements::default()), "");
     }
 }

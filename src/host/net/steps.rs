@@ -42,15 +42,15 @@ impl Setup<'_> {
         if self.last < Step::Linked {
             return Ok(());
         }
-        let mut inner = self.tried(Socket::open())?;
-        let link = self.link(&mut host, &mut inner, netns.as_fd())?;
+        let mut task_socket = self.check(Socket::open())?;
+        let link = self.ensure_veth(&mut host, &mut task_socket, netns.as_fd())?;
         failpoint::hit(Point::NetLinked);
         if self.last < Step::Configured {
             return Ok(());
         }
         // Network sysctls apply to the calling thread's namespace.
         configure_namespace().map_err(NetError::Sysctl)?;
-        self.configure_inside(&mut inner, &link)?;
+        self.configure_inside(&mut task_socket, &link)?;
         failpoint::hit(Point::NetInside);
         Ok(())
     }
@@ -61,30 +61,35 @@ impl Setup<'_> {
             return Ok(());
         }
         let name = &self.endpoint.link;
-        let link = self.tried(host.link(name)).and_then(|link| self.must(name, link))?;
+        let link = self.check(host.link(name)).and_then(|link| self.require_link(name, link))?;
         self.configure_outside(host, &link)?;
         failpoint::hit(Point::NetOutside);
         if self.last < Step::Routed {
             return Ok(());
         }
-        self.route(host, &link)?;
+        self.add_host_routes(host, &link)?;
         failpoint::hit(Point::NetRouted);
         Ok(())
     }
 
     /// Creates the veth pair unless it exists, and recreates it if the two ends do not match.
     /// Returns the task end.
-    fn link(&self, host: &mut Socket, inner: &mut Socket, netns: BorrowedFd<'_>) -> Result<Link> {
+    fn ensure_veth(
+        &self,
+        host: &mut Socket,
+        task_socket: &mut Socket,
+        netns: BorrowedFd<'_>,
+    ) -> Result<Link> {
         let task = self.task.task;
         let name = &self.endpoint.link;
-        if let Some(outside) = self.tried(host.link(name))? {
+        if let Some(outside) = self.check(host.link(name))? {
             if let Some(owner) = outside.alias.clone().filter(|a| *a != task.to_string()) {
                 return Err(NetError::LinkTaken { task, link: name.clone(), owner });
             }
-            let inside = self.tried(inner.link(TASK_LINK))?;
+            let inside = self.check(task_socket.link(TASK_LINK))?;
             match inside.filter(|inside| inside.peer == Some(outside.index)) {
                 Some(inside) => return Ok(inside),
-                None => self.tried(host.delete_link(name))?,
+                None => self.check(host.delete_link(name))?,
             };
         }
         let pair = VethPair {
@@ -99,26 +104,26 @@ impl Setup<'_> {
             Err(error) if error.errno() == Some(nix::errno::Errno::EOPNOTSUPP) => {
                 return Err(NetError::NoVeth);
             }
-            done => self.tried(done)?,
+            result => self.check(result)?,
         }
-        self.tried(inner.link(TASK_LINK)).and_then(|link| self.must(TASK_LINK, link))
+        self.check(task_socket.link(TASK_LINK)).and_then(|link| self.require_link(TASK_LINK, link))
     }
 
     /// Configures the task end: addresses, the gateway route, and one route per network so that
     /// packets use the source address of the destination network.
-    fn configure_inside(&self, inner: &mut Socket, link: &Link) -> Result<()> {
-        sysctl::set_if_known(&format!("ipv6/conf/{TASK_LINK}/disable_ipv6"), "1")
+    fn configure_inside(&self, task_socket: &mut Socket, link: &Link) -> Result<()> {
+        sysctl::set_if_exists(&format!("ipv6/conf/{TASK_LINK}/disable_ipv6"), "1")
             .map_err(NetError::Sysctl)?;
-        let lo = self.tried(inner.link("lo")).and_then(|lo| self.must("lo", lo))?;
-        self.tried(inner.set_up(&lo))?;
+        let lo = self.check(task_socket.link("lo")).and_then(|lo| self.require_link("lo", lo))?;
+        self.check(task_socket.set_up(&lo))?;
         for address in &self.task.addresses {
-            self.tried(inner.add_address(link, address.address, false))?;
+            self.check(task_socket.add_address(link, address.address, false))?;
         }
-        self.tried(inner.set_up(link))?;
+        self.check(task_socket.set_up(link))?;
         let gateway = self.endpoint.gateway;
-        self.tried(inner.set_neighbour(link, gateway, GATEWAY_MAC))?;
+        self.check(task_socket.set_neighbour(link, gateway, GATEWAY_MAC))?;
         let route = |to, prefix, kind, source| Route {
-            to,
+            destination: to,
             prefix,
             kind,
             link: Some(link.index),
@@ -130,15 +135,15 @@ impl Setup<'_> {
         // The resolver identifies a task by its addresses on user-defined networks, which come
         // last.
         let last = self.task.addresses.last().map_or(first, |last| last.address);
-        self.tried(inner.add_route(&route(gateway, 32, RouteKind::Link, last)))?;
+        self.check(task_socket.add_route(&route(gateway, 32, RouteKind::Link, last)))?;
         let by_gateway = RouteKind::Gateway(gateway);
-        if self.task.outside {
-            self.tried(inner.add_route(&route([0, 0, 0, 0].into(), 0, by_gateway, first)))?;
+        if self.task.has_default_route {
+            self.check(task_socket.add_route(&route([0, 0, 0, 0].into(), 0, by_gateway, first)))?;
         }
         for address in &self.task.addresses {
             let subnet = address.subnet;
             let route = route(subnet.base, subnet.prefix, by_gateway, address.address);
-            self.tried(inner.add_route(&route))?;
+            self.check(task_socket.add_route(&route))?;
         }
         Ok(())
     }
@@ -149,30 +154,30 @@ impl Setup<'_> {
     /// `conf/all` enable strict filtering.
     fn configure_outside(&self, host: &mut Socket, link: &Link) -> Result<()> {
         let task = self.task.task;
-        self.tried(host.set_alias(link, &task.to_string()))?;
+        self.check(host.set_alias(link, &task.to_string()))?;
         for (setting, value) in
             [("rp_filter", "2"), ("accept_local", "1"), ("accept_redirects", "0")]
         {
             sysctl::set(&format!("ipv4/conf/{}/{setting}", link.name), value)
                 .map_err(NetError::Sysctl)?;
         }
-        sysctl::set_if_known(&format!("ipv6/conf/{}/disable_ipv6", link.name), "1")
+        sysctl::set_if_exists(&format!("ipv6/conf/{}/disable_ipv6", link.name), "1")
             .map_err(NetError::Sysctl)?;
-        self.tried(host.add_address(link, self.endpoint.gateway, true))?;
-        self.tried(host.set_up(link))?;
+        self.check(host.add_address(link, self.endpoint.gateway, true))?;
+        self.check(host.set_up(link))?;
         let mac = task_mac(self.task.addresses[0].address);
         for address in &self.task.addresses {
-            self.tried(host.set_neighbour(link, address.address, mac))?;
+            self.check(host.set_neighbour(link, address.address, mac))?;
         }
         Ok(())
     }
 
     /// Adds host routes to the task's addresses.
-    fn route(&self, host: &mut Socket, link: &Link) -> Result<()> {
+    fn add_host_routes(&self, host: &mut Socket, link: &Link) -> Result<()> {
         let task = self.task.task;
         for address in self.task.addresses.iter().map(|a| a.address) {
             let route = Route {
-                to: address,
+                destination: address,
                 prefix: 32,
                 kind: RouteKind::Link,
                 link: Some(link.index),
@@ -180,7 +185,7 @@ impl Setup<'_> {
                 metric: 0,
                 protocol: ROUTE_PROTOCOL,
             };
-            if !self.tried(host.add_route(&route))? && !self.tried(host.routes())?.contains(&route)
+            if !self.check(host.add_route(&route))? && !self.check(host.routes())?.contains(&route)
             {
                 return Err(NetError::AddressTaken { task, address });
             }
@@ -188,22 +193,22 @@ impl Setup<'_> {
         Ok(())
     }
 
-    fn tried<T>(&self, done: std::result::Result<T, NetlinkError>) -> Result<T> {
-        done.map_err(|source| NetError::Task { task: self.task.task, source })
+    fn check<T>(&self, result: std::result::Result<T, NetlinkError>) -> Result<T> {
+        result.map_err(|source| NetError::Task { task: self.task.task, source })
     }
 
-    fn must(&self, name: &str, link: Option<Link>) -> Result<Link> {
-        let gone = || NetlinkError::Refused {
-            doing: format!("use the interface {name}, which another program has removed"),
+    fn require_link(&self, name: &str, link: Option<Link>) -> Result<Link> {
+        let missing = || NetlinkError::Refused {
+            operation: format!("use the interface {name}, which another program has removed"),
             explanation: None,
             source: io::Error::from(io::ErrorKind::NotFound),
         };
-        link.ok_or_else(|| NetError::Task { task: self.task.task, source: gone() })
+        link.ok_or_else(|| NetError::Task { task: self.task.task, source: missing() })
     }
 }
 
 /// Applies Docker's container defaults: unprivileged ports below 1024 and unprivileged ping.
 fn configure_namespace() -> std::result::Result<(), sysctl::SysctlError> {
-    sysctl::set_if_known("ipv4/ip_unprivileged_port_start", "0")?;
-    sysctl::set_if_known("ipv4/ping_group_range", "0\t2147483647")
+    sysctl::set_if_exists("ipv4/ip_unprivileged_port_start", "0")?;
+    sysctl::set_if_exists("ipv4/ping_group_range", "0\t2147483647")
 }

@@ -5,9 +5,9 @@ use std::{fs, io};
 
 /// A setting that cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {doing} the kernel setting {path}", path = .path.display())]
+#[error("cannot {operation} the kernel setting {path}", path = .path.display())]
 pub struct SysctlError {
-    doing: &'static str,
+    operation: &'static str,
     path: PathBuf,
     #[source]
     source: io::Error,
@@ -18,7 +18,7 @@ pub(super) fn read(name: &str) -> Result<String, SysctlError> {
     let path = Path::new("/proc/sys/net").join(name);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(text.trim().to_owned()),
-        Err(source) => Err(SysctlError { doing: "read", path, source }),
+        Err(source) => Err(SysctlError { operation: "read", path, source }),
     }
 }
 
@@ -29,13 +29,13 @@ pub(super) fn set(name: &str, value: &str) -> Result<(), SysctlError> {
         return Ok(());
     }
     let path = Path::new("/proc/sys/net").join(name);
-    fs::write(&path, value).map_err(|source| SysctlError { doing: "write", path, source })
+    fs::write(&path, value).map_err(|source| SysctlError { operation: "write", path, source })
 }
 
 /// Like [`set`], but succeeds if the kernel lacks the setting. Used for IPv6.
-pub(super) fn set_if_known(name: &str, value: &str) -> Result<(), SysctlError> {
+pub(super) fn set_if_exists(name: &str, value: &str) -> Result<(), SysctlError> {
     match set(name, value) {
         Err(error) if error.source.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
+        result => result,
     }
 }

@@ -8,24 +8,24 @@ use std::thread;
 
 use super::nft::NftError;
 use super::ruleset::{Elements, NetState, render, render_add, render_remove};
-use super::{Net, NetError, ROUTE_PROTOCOL, Result, Table, TaskNet};
+use super::{Net, NetError, ROUTE_PROTOCOL, Result, TableState, TaskNet};
 use crate::base::id::TaskId;
 use crate::host::failpoint::{self, Point};
 use crate::host::netlink::{Link, NftEvents, Route, RouteKind, Socket};
-use crate::model::network::{Reach, Subnet};
+use crate::model::network::{Connectivity, Subnet};
 
 impl Net {
     /// Adds a task's guard routes and table elements.
-    pub(super) fn let_through(&self, task: &TaskNet, link: &str) -> Result<()> {
+    pub(super) fn allow_traffic(&self, task: &TaskNet, link: &str) -> Result<()> {
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let mut table = self.lock();
         socket.deliver_marked(self.names.mark).map_err(NetError::Host)?;
         for address in &task.addresses {
             // Packets to unassigned addresses in the subnet must not leave through the default
             // route.
-            let guard = self.guard(address.subnet, address.reach);
+            let guard_route = self.guard_route(address.subnet, address.reach);
             socket
-                .add_route(&guard)
+                .add_route(&guard_route)
                 .map_err(|source| NetError::Task { task: task.task, source })?;
         }
         failpoint::hit(Point::NetGuarded);
@@ -34,13 +34,13 @@ impl Net {
             networks: task.addresses.iter().map(|a| (a.subnet, a.reach)).collect(),
         };
         match self.nft.apply("allow task traffic", &render_add(&self.names, &elements)) {
-            Err(NftError::TableGone) => {
-                if table.wanted {
+            Err(NftError::TableMissing) => {
+                if table.installed {
                     log::warn!("another program has flushed the nft table; recreating it");
                 }
                 self.replace_table(&mut socket, &mut table)
             }
-            done => done.map_err(NetError::Nft),
+            result => result.map_err(NetError::Nft),
         }
     }
 
@@ -48,11 +48,11 @@ impl Net {
     /// nftables.service does. Without the table, tasks are neither isolated nor masqueraded. The
     /// thread also re-adds the forwarding rules when a firewall starts. It runs until the process
     /// exits.
-    pub fn keep_table(self: &Arc<Self>) -> Result<()> {
+    pub fn watch_table(self: &Arc<Self>) -> Result<()> {
         let events = NftEvents::open().map_err(NetError::Host)?;
         let net = Arc::clone(self);
-        let mut told = Vec::new();
-        let keep = move || loop {
+        let mut reported = Vec::new();
+        let watch = move || loop {
             let repaired = events
                 .wait_changed(&net.names.table)
                 .map_err(NetError::Host)
@@ -60,7 +60,9 @@ impl Net {
             match repaired {
                 Ok(true) => log::warn!("another program has removed the nft table; restored it"),
                 Ok(false) => {
-                    news(&mut told, net.warnings()).iter().for_each(|it| log::warn!("{it}"));
+                    new_warnings(&mut reported, net.warnings())
+                        .iter()
+                        .for_each(|it| log::warn!("{it}"));
                 }
                 Err(NetError::Host(error)) => {
                     log::error!("stopped watching the nft table: {error}");
@@ -69,29 +71,34 @@ impl Net {
                 Err(error) => log::error!("cannot restore the nft table: {error}"),
             }
         };
-        let thread = thread::Builder::new().name("nft".to_owned()).spawn(keep);
+        let thread = thread::Builder::new().name("nft".to_owned()).spawn(watch);
         thread.map(|_| ()).map_err(NetError::Watch)
     }
 
     /// Removes an interface's sources from the table, along with networks that no other interface
     /// uses.
-    pub(super) fn shut_out(&self, socket: &mut Socket, _held: &Table, link: &Link) -> Result<()> {
+    pub(super) fn deny_traffic(
+        &self,
+        socket: &mut Socket,
+        _lock: &TableState,
+        link: &Link,
+    ) -> Result<()> {
         let routes = socket.routes().map_err(NetError::Host)?;
         let unused = self.unused_guards(socket, &routes, Some(link.index))?;
-        let own = routes.iter().filter(|r| is_task_route(r) && r.link == Some(link.index));
+        let task_routes = routes.iter().filter(|r| is_task_route(r) && r.link == Some(link.index));
         let elements = Elements {
-            sources: own.map(|r| (link.name.clone(), r.to)).collect(),
-            networks: unused.iter().filter_map(|r| self.guarded(r)).collect(),
+            sources: task_routes.map(|r| (link.name.clone(), r.destination)).collect(),
+            networks: unused.iter().filter_map(|r| self.guarded_network(r)).collect(),
         };
         match self.nft.apply("deny task traffic", &render_remove(&self.names, &elements)) {
-            Err(NftError::TableGone) => {}
-            done => done.map_err(NetError::Nft)?,
+            Err(NftError::TableMissing) => {}
+            result => result.map_err(NetError::Nft)?,
         }
         delete_all(socket, unused)
     }
 
     /// Cleans up after an interface that disappeared with its namespace.
-    pub(super) fn sweep(&self, socket: &mut Socket) -> Result<()> {
+    pub(super) fn clean_up_stale(&self, socket: &mut Socket) -> Result<()> {
         let mut table = self.lock();
         let routes = socket.routes().map_err(NetError::Host)?;
         let unused = self.unused_guards(socket, &routes, None)?;
@@ -106,53 +113,57 @@ impl Net {
         routes: &'a [Route],
         leaving: Option<u32>,
     ) -> Result<Vec<&'a Route>> {
-        let links: BTreeSet<u32> = self.own_links(socket)?.iter().map(|l| l.index).collect();
-        let stays =
+        let links: BTreeSet<u32> = self.task_links(socket)?.iter().map(|l| l.index).collect();
+        let remains =
             |r: &&Route| r.link != leaving && r.link.is_some_and(|link| links.contains(&link));
-        let tasks: Vec<Ipv4Addr> =
-            routes.iter().filter(|r| is_task_route(r) && stays(r)).map(|r| r.to).collect();
-        let used = |guard: &Route| tasks.iter().any(|task| subnet_of(guard).contains(*task));
+        let tasks: Vec<Ipv4Addr> = routes
+            .iter()
+            .filter(|r| is_task_route(r) && remains(r))
+            .map(|r| r.destination)
+            .collect();
+        let used =
+            |guard_route: &Route| tasks.iter().any(|task| subnet_of(guard_route).contains(*task));
         Ok(routes.iter().filter(|r| self.is_guard(r) && !used(r)).collect())
     }
 
     /// Rebuilds the table from the kernel's interfaces and routes.
-    pub(super) fn replace_table(&self, socket: &mut Socket, table: &mut Table) -> Result<()> {
+    pub(super) fn replace_table(&self, socket: &mut Socket, table: &mut TableState) -> Result<()> {
         let mut state = NetState::default();
-        let links = self.own_links(socket)?;
+        let links = self.task_links(socket)?;
         for route in socket.routes().map_err(NetError::Host)? {
-            if let Some(network) = self.guarded(&route) {
+            if let Some(network) = self.guarded_network(&route) {
                 state.networks.insert(network);
             } else if is_task_route(&route) {
                 let link = links.iter().find(|link| Some(link.index) == route.link);
-                state.sources.extend(link.map(|link| (link.name.clone(), route.to)));
+                state.sources.extend(link.map(|link| (link.name.clone(), route.destination)));
             }
         }
         socket.deliver_marked(self.names.mark).map_err(NetError::Host)?;
         let text = render(&self.names, &state) + &self.transit_rules();
-        table.wanted = true;
+        table.installed = true;
         self.nft.apply("create the table", &text).map_err(NetError::Nft)?;
-        self.let_forwarded(table).iter().for_each(|warning| log::warn!("{warning}"));
+        self.allow_forwarding(table).iter().for_each(|warning| log::warn!("{warning}"));
         Ok(())
     }
 
     /// Lists this daemon's interfaces, identified by name and alias.
-    pub(super) fn own_links(&self, socket: &mut Socket) -> Result<Vec<Link>> {
+    pub(super) fn task_links(&self, socket: &mut Socket) -> Result<Vec<Link>> {
         let mut links = socket.links().map_err(NetError::Host)?;
-        links.retain(|link| self.is_own(link));
+        links.retain(|link| self.is_task_link(link));
         Ok(links)
     }
 
     /// Whether the interface belongs to this daemon. A missing alias counts as a match, since a
     /// crash can occur before it is set.
-    pub(super) fn is_own(&self, link: &Link) -> bool {
+    pub(super) fn is_task_link(&self, link: &Link) -> bool {
         let label = link.alias.as_deref().map(str::parse::<TaskId>);
         self.names.owns(&link.name)
             && label.is_none_or(|task| task.is_ok_and(|task| self.names.link(task) == link.name))
     }
 
-    const fn guard(&self, subnet: Subnet, reach: Reach) -> Route {
+    const fn guard_route(&self, subnet: Subnet, reach: Connectivity) -> Route {
         Route {
-            to: subnet.base,
+            destination: subnet.base,
             prefix: subnet.prefix,
             kind: RouteKind::Unreachable,
             link: None,
@@ -163,26 +174,27 @@ impl Net {
     }
 
     pub(super) fn is_guard(&self, route: &Route) -> bool {
-        self.guarded(route).is_some()
+        self.guarded_network(route).is_some()
     }
 
     /// The network that a route guards, if it is a guard route.
-    pub(super) fn guarded(&self, route: &Route) -> Option<(Subnet, Reach)> {
-        let own = route.kind == RouteKind::Unreachable && route.protocol == ROUTE_PROTOCOL;
-        let reach = self.names.guarded(route.metric).filter(|_| own)?;
+    pub(super) fn guarded_network(&self, route: &Route) -> Option<(Subnet, Connectivity)> {
+        let is_guard_route =
+            route.kind == RouteKind::Unreachable && route.protocol == ROUTE_PROTOCOL;
+        let reach = self.names.decode_guard_metric(route.metric).filter(|_| is_guard_route)?;
         Some((subnet_of(route), reach))
     }
 }
 
 /// Returns the warnings that are new since the last call, because firewall rules change often.
-fn news(last: &mut Vec<String>, now: Vec<String>) -> Vec<String> {
-    let news = now.iter().filter(|it| !last.contains(it)).cloned().collect();
-    *last = now;
-    news
+fn new_warnings(last: &mut Vec<String>, current: Vec<String>) -> Vec<String> {
+    let added = current.iter().filter(|it| !last.contains(it)).cloned().collect();
+    *last = current;
+    added
 }
 
 const fn subnet_of(route: &Route) -> Subnet {
-    Subnet { base: route.to, prefix: route.prefix }
+    Subnet { base: route.destination, prefix: route.prefix }
 }
 
 const fn is_task_route(route: &Route) -> bool {
@@ -203,10 +215,10 @@ mod tests {
     #[test]
     fn warning_repeats_only_after_it_cleared() {
         let mut last = Vec::new();
-        let mut told = |now: &[&str]| {
-            news(&mut last, now.iter().map(|it| (*it).to_owned()).collect()).join(" ")
+        let mut reported = |current: &[&str]| {
+            new_warnings(&mut last, current.iter().map(|it| (*it).to_owned()).collect()).join(" ")
         };
-        assert_eq!([told(&["a"]), told(&["a", "b"]), told(&["b"])], ["a", "b", ""]);
-        assert_eq!(told(&["a", "b"]), "a");
+        assert_eq!([reported(&["a"]), reported(&["a", "b"]), reported(&["b"])], ["a", "b", ""]);
+        assert_eq!(reported(&["a", "b"]), "a");
     }
 }

@@ -31,9 +31,9 @@ impl Socket {
     pub fn deliver_marked(&mut self, mark: u32) -> Result<()> {
         let route = route(RTM_NEWROUTE, mark);
         let rule = rule(RTM_NEWRULE, mark);
-        for (doing, message) in [("deliver marked packets", route), ("route by mark", rule)] {
-            match self.change(doing, message, CREATE | EXCLUSIVE) {
-                Err(error) if !error.is_exists() => return Err(error),
+        for (operation, message) in [("deliver marked packets", route), ("route by mark", rule)] {
+            match self.change(operation, message, CREATE | EXCLUSIVE) {
+                Err(error) if !error.is_already_exists() => return Err(error),
                 Ok(()) | Err(_) => {}
             }
         }
@@ -41,7 +41,7 @@ impl Socket {
     }
 
     /// Undoes [`Self::deliver_marked`]. Idempotent.
-    pub fn deliver_no_more(&mut self, mark: u32) -> Result<()> {
+    pub fn remove_mark_delivery(&mut self, mark: u32) -> Result<()> {
         let rule = rule(RTM_DELRULE, mark);
         let route = route(RTM_DELROUTE, mark);
         for message in [rule, route] {
@@ -65,7 +65,7 @@ fn rule(message: u16, mark: u32) -> Request {
 
 /// Builds an `rtmsg` request.
 fn route(message: u16, table: u32) -> Request {
-    let fixed =
+    let header =
         [INET, 0, 0, 0, RT_TABLE_UNSPEC, RTPROT_KERNEL, RT_SCOPE_HOST, RTN_LOCAL, 0, 0, 0, 0];
-    Request::new(message, &fixed).with_u32(RTA_TABLE, table).with_u32(RTA_OIF, LOOPBACK)
+    Request::new(message, &header).with_u32(RTA_TABLE, table).with_u32(RTA_OIF, LOOPBACK)
 }

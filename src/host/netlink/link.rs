@@ -8,11 +8,11 @@ use nix::libc::{
     RTM_SETLINK,
 };
 
-use super::message::{Answer, Request, attribute, attributes};
+use super::message::{Request, Response, attribute, attributes};
 use super::{CREATE, EXCLUSIVE, Result, Socket};
 
 /// Length of `ifinfomsg`.
-const FIXED_LEN: usize = 16;
+const IFINFOMSG_LEN: usize = 16;
 
 /// Flags of a link (`IFF_*`).
 const UP: u32 = 1;
@@ -65,7 +65,7 @@ impl Socket {
     /// `EOPNOTSUPP` if the kernel lacks veth support, or any other kernel error.
     pub fn create_veth(&mut self, pair: &VethPair<'_>) -> Result<()> {
         let peer = [
-            fixed(0, 0, 0).to_vec(),
+            ifinfomsg(0, 0, 0).to_vec(),
             attribute(IFLA_IFNAME, pair.peer_name.as_bytes()),
             attribute(IFLA_ADDRESS, &pair.peer_mac),
             attribute(IFLA_MTU, &pair.mtu.to_ne_bytes()),
@@ -75,20 +75,20 @@ impl Socket {
             attribute(IFLA_INFO_KIND, b"veth"),
             attribute(IFLA_INFO_DATA, &attribute(VETH_PEER, &peer.concat())),
         ];
-        let request = Request::new(RTM_NEWLINK, &fixed(0, 0, 0))
+        let request = Request::new(RTM_NEWLINK, &ifinfomsg(0, 0, 0))
             .with(IFLA_IFNAME, pair.name.as_bytes())
             .with(IFLA_ADDRESS, &pair.mac)
             .with_u32(IFLA_MTU, pair.mtu)
             .with(IFLA_LINKINFO, &kind.concat());
-        let doing = format!("create the veth link {}", pair.name);
-        self.change(&doing, request, CREATE | EXCLUSIVE)
+        let operation = format!("create the veth link {}", pair.name);
+        self.change(&operation, request, CREATE | EXCLUSIVE)
     }
 
     /// The link of this name, if there is one.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>> {
         let request = get_link().with(IFLA_IFNAME, name.as_bytes());
-        match self.question(&format!("show the link {name}"), request) {
-            Ok(found) => Ok(found.iter().find_map(link_of)),
+        match self.query(&format!("show the link {name}"), request) {
+            Ok(found) => Ok(found.iter().find_map(parse_link)),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
         }
@@ -97,7 +97,7 @@ impl Socket {
     /// All links of this namespace.
     pub fn links(&mut self) -> Result<Vec<Link>> {
         let found = self.dump("list the links", get_link())?;
-        Ok(found.iter().filter_map(link_of).collect())
+        Ok(found.iter().filter_map(parse_link).collect())
     }
 
     /// Brings a link up.
@@ -110,25 +110,26 @@ impl Socket {
         self.set_flags(link, 0, "down")
     }
 
-    fn set_flags(&mut self, link: &Link, flags: u32, to: &str) -> Result<()> {
-        let request = Request::new(RTM_SETLINK, &fixed(link.index, flags, UP));
-        let doing = format!("bring the link {} {to}", link.name);
-        self.change(&doing, request, 0)
+    fn set_flags(&mut self, link: &Link, flags: u32, state: &str) -> Result<()> {
+        let request = Request::new(RTM_SETLINK, &ifinfomsg(link.index, flags, UP));
+        let operation = format!("bring the link {} {state}", link.name);
+        self.change(&operation, request, 0)
     }
 
     /// Sets an interface's alias.
     pub fn set_alias(&mut self, link: &Link, alias: &str) -> Result<()> {
-        let request = Request::new(RTM_SETLINK, &fixed(link.index, 0, 0))
+        let request = Request::new(RTM_SETLINK, &ifinfomsg(link.index, 0, 0))
             .with(IFLA_IFALIAS, alias.as_bytes());
-        let doing = format!("label the link {}", link.name);
-        self.change(&doing, request, 0)
+        let operation = format!("label the link {}", link.name);
+        self.change(&operation, request, 0)
     }
 
     /// Deletes an interface and its peer. Returns false if it did not exist.
     pub fn delete_link(&mut self, name: &str) -> Result<bool> {
-        let request = Request::new(RTM_DELLINK, &fixed(0, 0, 0)).with(IFLA_IFNAME, name.as_bytes());
-        let doing = format!("remove the link {name}");
-        match self.change(&doing, request, 0) {
+        let request =
+            Request::new(RTM_DELLINK, &ifinfomsg(0, 0, 0)).with(IFLA_IFNAME, name.as_bytes());
+        let operation = format!("remove the link {name}");
+        match self.change(&operation, request, 0) {
             Ok(()) => Ok(true),
             Err(error) if error.is_not_found() => Ok(false),
             Err(error) => Err(error),
@@ -137,22 +138,22 @@ impl Socket {
 }
 
 /// Builds an `ifinfomsg` that sets the bits in `change` to their values in `flags`.
-fn fixed(index: u32, flags: u32, change: u32) -> [u8; FIXED_LEN] {
-    let mut fixed = [0; FIXED_LEN];
-    fixed[4..8].copy_from_slice(&index.to_ne_bytes());
-    fixed[8..12].copy_from_slice(&flags.to_ne_bytes());
-    fixed[12..].copy_from_slice(&change.to_ne_bytes());
-    fixed
+fn ifinfomsg(index: u32, flags: u32, change: u32) -> [u8; IFINFOMSG_LEN] {
+    let mut header = [0; IFINFOMSG_LEN];
+    header[4..8].copy_from_slice(&index.to_ne_bytes());
+    header[8..12].copy_from_slice(&flags.to_ne_bytes());
+    header[12..].copy_from_slice(&change.to_ne_bytes());
+    header
 }
 
 /// Builds an `RTM_GETLINK` request that skips statistics.
 fn get_link() -> Request {
-    Request::new(RTM_GETLINK, &fixed(0, 0, 0)).with_u32(IFLA_EXT_MASK, SKIP_STATS)
+    Request::new(RTM_GETLINK, &ifinfomsg(0, 0, 0)).with_u32(IFLA_EXT_MASK, SKIP_STATS)
 }
 
-fn link_of(answer: &Answer) -> Option<Link> {
-    let (fixed, rest) = answer.body.split_first_chunk::<FIXED_LEN>()?;
-    if answer.kind != RTM_NEWLINK {
+fn parse_link(response: &Response) -> Option<Link> {
+    let (header, rest) = response.body.split_first_chunk::<IFINFOMSG_LEN>()?;
+    if response.kind != RTM_NEWLINK {
         return None;
     }
     let number = |bytes: &[u8]| bytes.first_chunk().map_or(0, |bytes| u32::from_ne_bytes(*bytes));
@@ -160,9 +161,9 @@ fn link_of(answer: &Answer) -> Option<Link> {
         let bytes = bytes.strip_suffix(&[0]).unwrap_or(bytes);
         String::from_utf8_lossy(bytes).into_owned()
     };
-    let flags = number(&fixed[8..]);
+    let flags = number(&header[8..]);
     let mut link = Link {
-        index: number(&fixed[4..]),
+        index: number(&header[4..]),
         name: String::new(),
         alias: None,
         mtu: 0,

@@ -52,7 +52,7 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 
 /// A message from the kernel.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct Response {
     /// Message type (`RTM_*`, `NLMSG_*`).
     pub(super) kind: u16,
     /// `NLM_F_*`.
@@ -63,7 +63,7 @@ pub(super) struct Answer {
     pub(super) body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     /// Parses one item from [`messages`].
     pub(super) fn new(message: &[u8]) -> Option<Self> {
         let (header, body) = message.split_first_chunk::<HEADER_LEN>()?;
@@ -110,9 +110,9 @@ mod tests {
     fn truncated_datagram_ends_the_iteration() {
         let mut bytes = vec![0u8; 16];
         bytes[..4].copy_from_slice(&16u32.to_ne_bytes());
-        let whole = bytes.clone();
+        let complete = bytes.clone();
         bytes.extend_from_slice(&20u32.to_ne_bytes());
-        assert_eq!(messages(&bytes).collect::<Vec<_>>(), [&whole[..]]);
+        assert_eq!(messages(&bytes).collect::<Vec<_>>(), [&complete[..]]);
         assert_eq!(messages(&[1, 2]).count(), 0);
         assert_eq!(messages(&[0; 64]).count(), 0);
     }
@@ -123,9 +123,9 @@ mod tests {
         let mut request = Request::new(16, &[1; 8]).with(3, &inner).with_u32(4, 5);
         let bytes = request.finish(0x305, 77);
         assert_eq!(messages(bytes).collect::<Vec<_>>(), [bytes]);
-        let answer = Answer::new(bytes).unwrap();
-        assert_eq!((answer.kind, answer.flags, answer.sequence), (16, 0x305, 77));
-        let (fixed, rest) = answer.body.split_at(8);
+        let response = Response::new(bytes).unwrap();
+        assert_eq!((response.kind, response.flags, response.sequence), (16, 0x305, 77));
+        let (fixed, rest) = response.body.split_at(8);
         assert_eq!(fixed, [1; 8]);
         let found: Vec<_> = attributes(rest).collect();
         assert_eq!(found, [(3, &inner[..]), (4, &5u32.to_ne_bytes())]);

@@ -6,9 +6,9 @@
 
 mod address_events;
 mod delivery;
-pub mod held;
 mod link;
 mod message;
+pub mod nflog;
 mod nft_events;
 mod route;
 
@@ -22,15 +22,15 @@ use nix::sys::time::{TimeVal, TimeValLike as _};
 
 pub use address_events::AddressEvents;
 pub use link::{Link, Mac, VethPair};
-use message::{Answer, HEADER_LEN, Request, attributes, messages};
+use message::{HEADER_LEN, Request, Response, attributes, messages};
 pub use nft_events::NftEvents;
 pub use route::{Route, RouteKind};
 
 /// Receive timeout. The kernel normally responds immediately.
-const ANSWER_SECS_MAX: i64 = 10;
+const RECEIVE_TIMEOUT_SECS: i64 = 10;
 
 /// Maximum attempts for a dump that concurrent changes interrupt.
-const DUMP_TRIES_MAX: usize = 16;
+const DUMP_ATTEMPTS_MAX: usize = 16;
 
 /// Flags of messages (`NLM_F_*`).
 const REQUEST: u16 = 1;
@@ -55,22 +55,22 @@ const EXPLANATION_ATTR: u16 = 1;
 pub enum NetlinkError {
     #[error("cannot open a netlink socket")]
     Open(#[source] io::Error),
-    #[error("cannot send the netlink request to {doing}")]
+    #[error("cannot send the netlink request to {operation}")]
     Send {
-        doing: String,
+        operation: String,
         #[source]
         source: io::Error,
     },
-    #[error("no response from the kernel to: {doing}")]
+    #[error("no response from the kernel to: {operation}")]
     Receive {
-        doing: String,
+        operation: String,
         #[source]
         source: io::Error,
     },
     /// The kernel rejected the request.
-    #[error("cannot {doing}{}", explain(.explanation))]
+    #[error("cannot {operation}{}", explain(.explanation))]
     Refused {
-        doing: String,
+        operation: String,
         /// The extended ACK message, if any.
         explanation: Option<String>,
         /// The error number.
@@ -100,7 +100,7 @@ impl NetlinkError {
 
     /// Whether the object already exists.
     #[must_use]
-    pub fn is_exists(&self) -> bool {
+    pub fn is_already_exists(&self) -> bool {
         self.errno() == Some(Errno::EEXIST)
     }
 }
@@ -123,41 +123,41 @@ impl Socket {
     pub fn open() -> Result<Self> {
         let mut raw = RawSocket::new(NETLINK_ROUTE).map_err(NetlinkError::Open)?;
         raw.bind_auto().map_err(NetlinkError::Open)?;
-        let limit = TimeVal::seconds(ANSWER_SECS_MAX);
-        setsockopt(&raw, sockopt::ReceiveTimeout, &limit)
+        let timeout = TimeVal::seconds(RECEIVE_TIMEOUT_SECS);
+        setsockopt(&raw, sockopt::ReceiveTimeout, &timeout)
             .map_err(|e| NetlinkError::Open(e.into()))?;
         // Optional features of newer kernels: filtered dumps and extended ACKs.
-        for (what, set) in [
+        for (feature, result) in [
             ("strict checks", raw.set_netlink_get_strict_chk(true)),
             ("short errors", raw.set_cap_ack(true)),
             ("explained errors", raw.set_ext_ack(true)),
         ] {
-            if let Err(error) = set {
-                log::debug!("netlink without {what}: {error}");
+            if let Err(error) = result {
+                log::debug!("netlink without {feature}: {error}");
             }
         }
         Ok(Self { raw, sequence: 0 })
     }
 
     /// Sends a change request and waits for the ACK.
-    fn change(&mut self, doing: &str, mut request: Request, flags: u16) -> Result<()> {
-        self.send(doing, &mut request, REQUEST | ACK | flags)?;
-        self.answers(doing).map(|_| ())
+    fn change(&mut self, operation: &str, mut request: Request, flags: u16) -> Result<()> {
+        self.send(operation, &mut request, REQUEST | ACK | flags)?;
+        self.receive(operation).map(|_| ())
     }
 
     /// Requests one object.
-    fn question(&mut self, doing: &str, mut request: Request) -> Result<Vec<Answer>> {
-        self.send(doing, &mut request, REQUEST | ACK)?;
-        self.answers(doing).map(|(found, _)| found)
+    fn query(&mut self, operation: &str, mut request: Request) -> Result<Vec<Response>> {
+        self.send(operation, &mut request, REQUEST | ACK)?;
+        self.receive(operation).map(|(found, _)| found)
     }
 
     /// Dumps a table, retrying if it changed during the dump.
-    fn dump(&mut self, doing: &str, mut request: Request) -> Result<Vec<Answer>> {
+    fn dump(&mut self, operation: &str, mut request: Request) -> Result<Vec<Response>> {
         let mut found = Vec::new();
-        for _ in 0..DUMP_TRIES_MAX {
-            self.send(doing, &mut request, REQUEST | DUMP)?;
+        for _ in 0..DUMP_ATTEMPTS_MAX {
+            self.send(operation, &mut request, REQUEST | DUMP)?;
             let interrupted;
-            (found, interrupted) = self.answers(doing)?;
+            (found, interrupted) = self.receive(operation)?;
             if !interrupted {
                 break;
             }
@@ -165,33 +165,35 @@ impl Socket {
         Ok(found)
     }
 
-    fn send(&mut self, doing: &str, request: &mut Request, flags: u16) -> Result<()> {
+    fn send(&mut self, operation: &str, request: &mut Request, flags: u16) -> Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
         let kernel = SocketAddr::new(0, 0);
         self.raw
             .send_to(request.finish(flags, self.sequence), &kernel, 0)
             .map(|_| ())
-            .map_err(|source| NetlinkError::Send { doing: doing.to_owned(), source })
+            .map_err(|source| NetlinkError::Send { operation: operation.to_owned(), source })
     }
 
     /// Reads a complete response. Also returns whether the kernel flagged it as interrupted.
-    fn answers(&self, doing: &str) -> Result<(Vec<Answer>, bool)> {
+    fn receive(&self, operation: &str) -> Result<(Vec<Response>, bool)> {
         let mut found = Vec::new();
         let mut interrupted = false;
         loop {
-            let (bytes, _) = self
-                .raw
-                .recv_from_full()
-                .map_err(|source| NetlinkError::Receive { doing: doing.to_owned(), source })?;
-            for answer in messages(&bytes).filter_map(Answer::new) {
-                if answer.sequence != self.sequence {
+            let (bytes, _) = self.raw.recv_from_full().map_err(|source| NetlinkError::Receive {
+                operation: operation.to_owned(),
+                source,
+            })?;
+            for response in messages(&bytes).filter_map(Response::new) {
+                if response.sequence != self.sequence {
                     continue;
                 }
-                interrupted |= answer.flags & DUMP_INTERRUPTED != 0;
-                match answer.kind {
+                interrupted |= response.flags & DUMP_INTERRUPTED != 0;
+                match response.kind {
                     DONE => return Ok((found, interrupted)),
-                    ERROR => return judged(doing, &answer.body).map(|()| (found, interrupted)),
-                    _ => found.push(answer),
+                    ERROR => {
+                        return parse_ack(operation, &response.body).map(|()| (found, interrupted));
+                    }
+                    _ => found.push(response),
                 }
             }
         }
@@ -200,13 +202,13 @@ impl Socket {
 
 /// Parses an `NLMSG_ERROR` body: an errno (zero for success), the request's header, then extended
 /// ACK attributes.
-fn judged(doing: &str, body: &[u8]) -> Result<()> {
+fn parse_ack(operation: &str, body: &[u8]) -> Result<()> {
     let code = body.first_chunk().map_or(-(Errno::EPROTO as i32), |code| i32::from_ne_bytes(*code));
     if code == 0 {
         return Ok(());
     }
     Err(NetlinkError::Refused {
-        doing: doing.to_owned(),
+        operation: operation.to_owned(),
         explanation: explanation(body.get(4..).unwrap_or_default()),
         source: io::Error::from_raw_os_error(-code),
     })

@@ -42,19 +42,19 @@ impl NftEvents {
         Ok(Self { raw })
     }
 
-    /// Blocks until the table `own` is removed, or another table has a chain set or a rule removed.
+    /// Blocks until the table `own_table` is removed, or another table has a chain set or a rule removed.
     /// Also returns if the kernel reports dropped messages. Messages that are already queued are
     /// coalesced into the same event.
-    pub fn wait_changed(&self, own: &str) -> Result<()> {
+    pub fn wait_changed(&self, own_table: &str) -> Result<()> {
         loop {
             match self.raw.recv_from_full() {
-                Ok((bytes, _)) if messages(&bytes).any(|m| matters(m, own)) => break,
+                Ok((bytes, _)) if messages(&bytes).any(|m| is_relevant(m, own_table)) => break,
                 Ok(_) => {}
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(source) => {
-                    let doing = "listen for changes of the nft tables".to_owned();
-                    return Err(NetlinkError::Receive { doing, source });
+                    let operation = "listen for changes of the nft tables".to_owned();
+                    return Err(NetlinkError::Receive { operation, source });
                 }
             }
         }
@@ -63,10 +63,10 @@ impl NftEvents {
     }
 }
 
-fn matters(message: &[u8], own: &str) -> bool {
+fn is_relevant(message: &[u8], own_table: &str) -> bool {
     let kind = message.get(4..6).map(|bytes| u16::from_ne_bytes([bytes[0], bytes[1]]));
     let is_own = attributes(message.get(HEADERS_LEN..).unwrap_or_default()).any(|(kind, value)| {
-        kind == NAME_ATTR && value.strip_suffix(b"\0") == Some(own.as_bytes())
+        kind == NAME_ATTR && value.strip_suffix(b"\0") == Some(own_table.as_bytes())
     });
     match kind {
         Some(TABLE_REMOVED) => is_own,

@@ -9,14 +9,14 @@ use nix::libc::{
     RTN_UNSPEC,
 };
 
-use super::message::{Answer, Request, attributes};
+use super::message::{Request, Response, attributes};
 use super::{CREATE, EXCLUSIVE, Link, Mac, REPLACE, Result, Socket};
 
 /// `AF_INET` as the single byte used in message headers.
 pub(super) const INET: u8 = 2;
 
 /// Length of `rtmsg`.
-const FIXED_LEN: usize = 12;
+const RTMSG_LEN: usize = 12;
 
 /// What a route does with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +35,8 @@ pub enum RouteKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     /// Destination. With `prefix` 0 this is the default route.
-    pub to: Ipv4Addr,
-    /// Length of the prefix of `to`.
+    pub destination: Ipv4Addr,
+    /// Length of the prefix of `destination`.
     pub prefix: u8,
     pub kind: RouteKind,
     /// Index of the output interface.
@@ -53,33 +53,33 @@ impl Socket {
     /// Adds an address to an interface. Idempotent.
     pub fn add_address(&mut self, link: &Link, address: Ipv4Addr, local: bool) -> Result<()> {
         let scope = if local { RT_SCOPE_LINK } else { RT_SCOPE_UNIVERSE };
-        let mut fixed = vec![INET, 32, 0, scope];
-        fixed.extend(link.index.to_ne_bytes());
-        let request = Request::new(RTM_NEWADDR, &fixed)
+        let mut header = vec![INET, 32, 0, scope];
+        header.extend(link.index.to_ne_bytes());
+        let request = Request::new(RTM_NEWADDR, &header)
             .with(IFA_ADDRESS, &address.octets())
             .with(IFA_LOCAL, &address.octets());
-        let doing = format!("add the address {address} to {}", link.name);
-        match self.change(&doing, request, CREATE | EXCLUSIVE) {
-            Err(error) if error.is_exists() => Ok(()),
-            done => done,
+        let operation = format!("add the address {address} to {}", link.name);
+        match self.change(&operation, request, CREATE | EXCLUSIVE) {
+            Err(error) if error.is_already_exists() => Ok(()),
+            result => result,
         }
     }
 
     /// Adds a route. Returns false if any route with the same destination and metric exists.
     pub fn add_route(&mut self, route: &Route) -> Result<bool> {
-        let doing = format!("add the route to {}/{}", route.to, route.prefix);
+        let operation = format!("add the route to {}/{}", route.destination, route.prefix);
         let request = request(RTM_NEWROUTE, route);
-        match self.change(&doing, request, CREATE | EXCLUSIVE) {
+        match self.change(&operation, request, CREATE | EXCLUSIVE) {
             Ok(()) => Ok(true),
-            Err(error) if error.is_exists() => Ok(false),
+            Err(error) if error.is_already_exists() => Ok(false),
             Err(error) => Err(error),
         }
     }
 
     /// Removes a route; false if there was none.
     pub fn delete_route(&mut self, route: &Route) -> Result<bool> {
-        let doing = format!("remove the route to {}/{}", route.to, route.prefix);
-        match self.change(&doing, request(RTM_DELROUTE, route), 0) {
+        let operation = format!("remove the route to {}/{}", route.destination, route.prefix);
+        match self.change(&operation, request(RTM_DELROUTE, route), 0) {
             Ok(()) => Ok(true),
             Err(error) if error.is_not_found() => Ok(false),
             Err(error) => Err(error),
@@ -88,23 +88,23 @@ impl Socket {
 
     /// The IPv4 routes of the main table.
     pub fn routes(&mut self) -> Result<Vec<Route>> {
-        let mut fixed = [0; FIXED_LEN];
-        fixed[0] = INET;
-        let found = self.dump("list the routes", Request::new(RTM_GETROUTE, &fixed))?;
-        Ok(found.iter().filter_map(route_of).collect())
+        let mut header = [0; RTMSG_LEN];
+        header[0] = INET;
+        let found = self.dump("list the routes", Request::new(RTM_GETROUTE, &header))?;
+        Ok(found.iter().filter_map(parse_route).collect())
     }
 
     /// Sets a permanent neighbour (ARP) entry.
     pub fn set_neighbour(&mut self, link: &Link, address: Ipv4Addr, mac: Mac) -> Result<()> {
-        let mut fixed = vec![INET, 0, 0, 0];
-        fixed.extend(link.index.to_ne_bytes());
-        fixed.extend(NUD_PERMANENT.to_ne_bytes());
-        fixed.extend([0, RTN_UNICAST]);
-        let request = Request::new(RTM_NEWNEIGH, &fixed)
+        let mut header = vec![INET, 0, 0, 0];
+        header.extend(link.index.to_ne_bytes());
+        header.extend(NUD_PERMANENT.to_ne_bytes());
+        header.extend([0, RTN_UNICAST]);
+        let request = Request::new(RTM_NEWNEIGH, &header)
             .with(NDA_DST, &address.octets())
             .with(NDA_LLADDR, &mac);
-        let doing = format!("set the neighbour {address} of {}", link.name);
-        self.change(&doing, request, CREATE | REPLACE)
+        let operation = format!("set the neighbour {address} of {}", link.name);
+        self.change(&operation, request, CREATE | REPLACE)
     }
 }
 
@@ -116,10 +116,10 @@ fn request(message: u16, route: &Route) -> Request {
         RouteKind::Unreachable => (RTN_UNREACHABLE, RT_SCOPE_UNIVERSE),
         RouteKind::Other => (RTN_UNSPEC, RT_SCOPE_UNIVERSE),
     };
-    let fixed = [INET, route.prefix, 0, 0, RT_TABLE_MAIN, route.protocol, scope, kind, 0, 0, 0, 0];
-    let mut request = Request::new(message, &fixed);
+    let header = [INET, route.prefix, 0, 0, RT_TABLE_MAIN, route.protocol, scope, kind, 0, 0, 0, 0];
+    let mut request = Request::new(message, &header);
     if route.prefix > 0 {
-        request = request.with(RTA_DST, &route.to.octets());
+        request = request.with(RTA_DST, &route.destination.octets());
     }
     if let RouteKind::Gateway(gateway) = route.kind {
         request = request.with(RTA_GATEWAY, &gateway.octets());
@@ -136,14 +136,14 @@ fn request(message: u16, route: &Route) -> Request {
     request
 }
 
-fn route_of(answer: &Answer) -> Option<Route> {
+fn parse_route(response: &Response) -> Option<Route> {
     let (&[family, prefix, _, _, table, protocol, _, kind, ..], rest) =
-        answer.body.split_first_chunk::<FIXED_LEN>()?;
-    if answer.kind != RTM_NEWROUTE || family != INET || table != RT_TABLE_MAIN {
+        response.body.split_first_chunk::<RTMSG_LEN>()?;
+    if response.kind != RTM_NEWROUTE || family != INET || table != RT_TABLE_MAIN {
         return None;
     }
     let mut route = Route {
-        to: Ipv4Addr::UNSPECIFIED,
+        destination: Ipv4Addr::UNSPECIFIED,
         prefix,
         kind: match kind {
             RTN_UNICAST => RouteKind::Link,
@@ -160,7 +160,7 @@ fn route_of(answer: &Answer) -> Option<Route> {
         let Some(value) = value.first_chunk::<4>() else { continue };
         let (number, address) = (u32::from_ne_bytes(*value), Ipv4Addr::from(*value));
         match kind {
-            RTA_DST => route.to = address,
+            RTA_DST => route.destination = address,
             RTA_GATEWAY => route.kind = RouteKind::Gateway(address),
             RTA_PREFSRC => route.source = Some(address),
             RTA_OIF => route.link = Some(number),

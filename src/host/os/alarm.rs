@@ -16,33 +16,33 @@ const SLACK: Duration = Duration::from_millis(1);
 pub struct Alarm {
     timer: Timer,
     /// When the underlying timer fires.
-    at: Option<Instant>,
+    fires_at: Option<Instant>,
 }
 
 impl Default for Alarm {
     fn default() -> Self {
-        Self { timer: Timer::never(), at: None }
+        Self { timer: Timer::never(), fires_at: None }
     }
 }
 
 impl Alarm {
     /// Completes at the deadline, or up to a millisecond later. May be cancelled and called again
     /// with any deadline.
-    pub async fn ring(&mut self, deadline: Instant) {
+    pub async fn wait_until(&mut self, deadline: Instant) {
         while Instant::now() < deadline {
-            if self.at.is_none_or(|at| at > deadline + SLACK) {
+            if self.fires_at.is_none_or(|at| at > deadline + SLACK) {
                 self.timer.set_at(deadline);
-                self.at = Some(deadline);
+                self.fires_at = Some(deadline);
             }
             (&mut self.timer).await;
-            self.at = None;
+            self.fires_at = None;
         }
     }
 
     /// Completes after `span`, or never if the deadline overflows.
-    pub async fn ring_after(&mut self, span: Duration) {
+    pub async fn wait_for(&mut self, span: Duration) {
         match Instant::now().checked_add(span) {
-            Some(deadline) => self.ring(deadline).await,
+            Some(deadline) => self.wait_until(deadline).await,
             None => std::future::pending().await,
         }
     }
@@ -58,21 +58,21 @@ mod tests {
     fn fires_at_the_most_recent_deadline() {
         smol::block_on(async {
             let mut alarm = Alarm::default();
-            let begun = Instant::now();
-            let after = |millis| begun + Duration::from_millis(millis);
+            let started = Instant::now();
+            let after = |millis| started + Duration::from_millis(millis);
             // Moving the deadline later does not reset the timer.
             for millis in [20, 30, 60] {
-                assert_eq!(poll_once(alarm.ring(after(millis))).await, None);
+                assert_eq!(poll_once(alarm.wait_until(after(millis))).await, None);
             }
-            assert_eq!(alarm.at, Some(after(20)), "it is set once");
-            alarm.ring(after(60)).await;
-            assert!(begun.elapsed() >= Duration::from_millis(60));
+            assert_eq!(alarm.fires_at, Some(after(20)), "it is set once");
+            alarm.wait_until(after(60)).await;
+            assert!(started.elapsed() >= Duration::from_millis(60));
             // Moving it earlier does.
-            assert_eq!(poll_once(alarm.ring(after(60_000))).await, None);
-            alarm.ring(after(80)).await;
-            assert!((80..60_000).contains(&begun.elapsed().as_millis()));
-            alarm.ring(begun).await;
-            let never = or(async { alarm.ring_after(Duration::MAX).await }, async {
+            assert_eq!(poll_once(alarm.wait_until(after(60_000))).await, None);
+            alarm.wait_until(after(80)).await;
+            assert!((80..60_000).contains(&started.elapsed().as_millis()));
+            alarm.wait_until(started).await;
+            let never = or(async { alarm.wait_for(Duration::MAX).await }, async {
                 Timer::after(Duration::from_millis(5)).await;
             });
             never.await;

@@ -30,16 +30,16 @@ const TASKS_UNIT: &str = "skep-tasks.service";
 const CONTROLLERS: [&str; 6] = ["cpu", "cpuset", "io", "memory", "pids", "hugetlb"];
 
 /// Timeout for the tasks unit to move its process into a leaf; normally takes milliseconds.
-const HOLDER_WAIT: Duration = Duration::from_secs(10);
+const LEAF_MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Poll interval during that wait.
-const HOLDER_PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A step that failed, and on what.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {doing} {path}", path = .path.display())]
+#[error("cannot {operation} {path}", path = .path.display())]
 pub struct CgroupHomeError {
-    doing: &'static str,
+    operation: &'static str,
     path: PathBuf,
     #[source]
     source: io::Error,
@@ -47,7 +47,7 @@ pub struct CgroupHomeError {
 
 /// The cgroups of the daemon and its tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Home {
+pub struct CgroupHome {
     /// The tasks' parent: absolute below the root of each hierarchy.
     pub tasks: String,
     /// `cgroup.procs` files that a data plane process writes to join the daemon's cgroup.
@@ -55,30 +55,30 @@ pub struct Home {
 }
 
 /// Creates the cgroups and moves the daemon into its own. Idempotent.
-pub fn enter(data_root: &Path) -> Result<Home, CgroupHomeError> {
+pub fn enter(data_root: &Path) -> Result<CgroupHome, CgroupHomeError> {
     let root = Path::new(ROOT);
     let kind = statfs(root).map_err(|e| failed("inspect", root, e.into()))?.filesystem_type();
-    let own = fs::read_to_string("/proc/self/cgroup")
+    let self_cgroup = fs::read_to_string("/proc/self/cgroup")
         .map_err(|e| failed("read", Path::new("/proc/self/cgroup"), e))?;
-    let tasks_unit = tasks_unit(&own).filter(|unit| below(unit).is_dir());
+    let tasks_unit = tasks_unit(&self_cgroup).filter(|unit| full_path(unit).is_dir());
     let tag = Names::new(data_root).tag;
-    let place = place(&tag, kind == CGROUP2_SUPER_MAGIC, tasks_unit.as_deref());
+    let paths = choose_paths(&tag, kind == CGROUP2_SUPER_MAGIC, tasks_unit.as_deref());
     if kind != CGROUP2_SUPER_MAGIC {
-        return Ok(Home { tasks: place.tasks, daemon_procs: Vec::new() });
+        return Ok(CgroupHome { tasks: paths.tasks, daemon_procs: Vec::new() });
     }
     if let Some(unit) = &tasks_unit {
-        wait_for_holder(&below(unit));
+        wait_until_empty(&full_path(unit));
     }
-    open_up(&place.tasks)?;
+    create_with_controllers(&paths.tasks)?;
     let mut daemon_procs = Vec::new();
-    if let Some(daemon) = &place.daemon {
-        let folder = below(daemon);
-        fs::create_dir_all(&folder).map_err(|e| failed("create the cgroup", &folder, e))?;
-        let procs = folder.join("cgroup.procs");
-        fs::write(&procs, "0").map_err(|e| failed("enter the cgroup", &folder, e))?;
+    if let Some(daemon) = &paths.daemon {
+        let directory = full_path(daemon);
+        fs::create_dir_all(&directory).map_err(|e| failed("create the cgroup", &directory, e))?;
+        let procs = directory.join("cgroup.procs");
+        fs::write(&procs, "0").map_err(|e| failed("enter the cgroup", &directory, e))?;
         daemon_procs.push(procs);
     }
-    Ok(Home { tasks: place.tasks, daemon_procs })
+    Ok(CgroupHome { tasks: paths.tasks, daemon_procs })
 }
 
 /// Removes a stopped daemon's cgroups. Non-empty ones are left in place.
@@ -87,11 +87,11 @@ pub fn remove(data_root: &Path) {
     let hierarchies = fs::read_dir(ROOT).into_iter().flatten().flatten().map(|entry| entry.path());
     for root in hierarchies.chain([PathBuf::from(ROOT)]) {
         let home = root.join(&name);
-        for folder in [home.join("tasks"), home.join("daemon"), home] {
-            if let Err(error) = fs::remove_dir(&folder)
+        for directory in [home.join("tasks"), home.join("daemon"), home] {
+            if let Err(error) = fs::remove_dir(&directory)
                 && error.kind() != io::ErrorKind::NotFound
             {
-                log::debug!("cannot remove {}: {error}", folder.display());
+                log::debug!("cannot remove {}: {error}", directory.display());
             }
         }
     }
@@ -104,7 +104,7 @@ struct CgroupPaths {
     daemon: Option<String>,
 }
 
-fn place(tag: &str, unified: bool, tasks_unit: Option<&str>) -> CgroupPaths {
+fn choose_paths(tag: &str, unified: bool, tasks_unit: Option<&str>) -> CgroupPaths {
     match (unified, tasks_unit) {
         (true, Some(unit)) => CgroupPaths { tasks: format!("{unit}/{tag}"), daemon: None },
         (true, None) => CgroupPaths {
@@ -116,59 +116,60 @@ fn place(tag: &str, unified: bool, tasks_unit: Option<&str>) -> CgroupPaths {
 }
 
 /// The tasks' unit beside the service this process is in, from the text of `/proc/self/cgroup`.
-fn tasks_unit(own: &str) -> Option<String> {
-    let path = own.lines().find_map(|line| line.strip_prefix("0::"))?;
+fn tasks_unit(self_cgroup: &str) -> Option<String> {
+    let path = self_cgroup.lines().find_map(|line| line.strip_prefix("0::"))?;
     let (slice, unit) = path.rsplit_once('/')?;
     unit.ends_with(".service").then(|| format!("{slice}/{TASKS_UNIT}"))
 }
 
 /// Waits until the unit's process has moved to a leaf cgroup. A cgroup that contains a process
 /// cannot enable controllers for its children.
-fn wait_for_holder(unit: &Path) {
+fn wait_until_empty(unit: &Path) {
     let procs = unit.join("cgroup.procs");
-    let deadline = Instant::now() + HOLDER_WAIT;
+    let deadline = Instant::now() + LEAF_MOVE_TIMEOUT;
     while fs::read_to_string(&procs).is_ok_and(|text| !text.is_empty()) {
         if Instant::now() > deadline {
             log::warn!("a process remains in {}: limits may not work", unit.display());
             return;
         }
-        thread::sleep(HOLDER_PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Creates a cgroup and enables the controllers at every level down to it. A missing controller is
 /// skipped; one that cannot be enabled is logged.
-fn open_up(path: &str) -> Result<(), CgroupHomeError> {
-    let mut folder = PathBuf::from(ROOT);
+fn create_with_controllers(path: &str) -> Result<(), CgroupHomeError> {
+    let mut directory = PathBuf::from(ROOT);
     // systemd manages the levels above the unit.
-    let mut ours = !path.contains(TASKS_UNIT);
-    if ours {
-        pass_on(&folder);
+    let mut is_managed = !path.contains(TASKS_UNIT);
+    if is_managed {
+        enable_controllers(&directory);
     }
     for name in path.split('/').filter(|name| !name.is_empty()) {
-        folder.push(name);
-        match fs::create_dir(&folder) {
+        directory.push(name);
+        match fs::create_dir(&directory) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(failed("create the cgroup", &folder, error));
+                return Err(failed("create the cgroup", &directory, error));
             }
             _ => {}
         }
-        ours |= name == TASKS_UNIT;
-        if ours {
-            pass_on(&folder);
+        is_managed |= name == TASKS_UNIT;
+        if is_managed {
+            enable_controllers(&directory);
         }
     }
     Ok(())
 }
 
-fn pass_on(folder: &Path) {
-    let has = fs::read_to_string(folder.join("cgroup.controllers")).unwrap_or_default();
-    let control = folder.join("cgroup.subtree_control");
-    let passed = fs::read_to_string(&control).unwrap_or_default();
+fn enable_controllers(directory: &Path) {
+    let available = fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
+    let control = directory.join("cgroup.subtree_control");
+    let enabled = fs::read_to_string(&control).unwrap_or_default();
     for controller in CONTROLLERS {
-        let word = |text: &str| text.split_whitespace().any(|word| word == controller);
-        if word(&has)
-            && !word(&passed)
+        let is_listed =
+            |text: &str| text.split_whitespace().any(|is_listed| is_listed == controller);
+        if is_listed(&available)
+            && !is_listed(&enabled)
             && let Err(error) = fs::write(&control, format!("+{controller}"))
         {
             log::warn!(
@@ -179,12 +180,12 @@ fn pass_on(folder: &Path) {
     }
 }
 
-fn below(path: &str) -> PathBuf {
+fn full_path(path: &str) -> PathBuf {
     Path::new(ROOT).join(path.trim_start_matches('/'))
 }
 
-fn failed(doing: &'static str, path: &Path, source: io::Error) -> CgroupHomeError {
-    CgroupHomeError { doing, path: path.to_owned(), source }
+fn failed(operation: &'static str, path: &Path, source: io::Error) -> CgroupHomeError {
+    CgroupHomeError { operation, path: path.to_owned(), source }
 }
 
 #[cfg(test)]
@@ -203,10 +204,13 @@ mod tests {
     #[test]
     fn cgroup_paths_include_the_daemon_tag() {
         let unit = || Some("/system.slice/skep-tasks.service");
-        assert_eq!(place("abcd", true, unit()).tasks, "/system.slice/skep-tasks.service/abcd");
-        let by_hand = place("abcd", true, None);
-        assert_eq!(by_hand.tasks, "/skep-abcd/tasks");
-        assert_eq!(by_hand.daemon.as_deref(), Some("/skep-abcd/daemon"));
-        assert_eq!(place("abcd", false, unit()).tasks, "/skep-abcd");
+        assert_eq!(
+            choose_paths("abcd", true, unit()).tasks,
+            "/system.slice/skep-tasks.service/abcd"
+        );
+        let without_systemd = choose_paths("abcd", true, None);
+        assert_eq!(without_systemd.tasks, "/skep-abcd/tasks");
+        assert_eq!(without_systemd.daemon.as_deref(), Some("/skep-abcd/daemon"));
+        assert_eq!(choose_paths("abcd", false, unit()).tasks, "/skep-abcd");
     }
 }

@@ -20,11 +20,11 @@ use crate::host::os::process;
 const OUTPUT_BYTES_MAX: usize = 4 << 20;
 
 /// Exit poll interval on kernels without pidfd (before 5.3).
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How long to wait for a killed program. One stuck in the kernel is abandoned: it exits when the
 /// kernel releases it and runs no more code.
-const KILLED_WAIT: Duration = Duration::from_secs(1);
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Error from running a program.
 #[derive(Debug, thiserror::Error)]
@@ -34,26 +34,30 @@ pub enum ChildError {
     Io(#[from] io::Error),
     /// The program timed out.
     #[error("it did not exit within {} s and was killed", .0.as_secs())]
-    Late(Duration),
+    Timeout(Duration),
 }
 
 /// Runs a program in its own process group, writes `input` to it and waits for it to exit. Kills
-/// the group after `limit`.
-pub fn run(command: &mut Command, input: &[u8], limit: Duration) -> Result<Output, ChildError> {
-    let until = Instant::now() + limit;
+/// the group after `timeout`.
+pub fn run(command: &mut Command, input: &[u8], timeout: Duration) -> Result<Output, ChildError> {
+    let deadline = Instant::now() + timeout;
     let stdin = if input.is_empty() { Stdio::null() } else { Stdio::piped() };
     command.process_group(0).stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
-    let talked = talk(&mut child, input, until);
-    if !matches!(talked, Ok(Some(_))) {
-        end(&mut child);
+    let result = communicate(&mut child, input, deadline);
+    if !matches!(result, Ok(Some(_))) {
+        kill_group(&mut child);
     }
-    talked?.ok_or(ChildError::Late(limit))
+    result?.ok_or(ChildError::Timeout(timeout))
 }
 
 /// Drives the child's pipes until it exits. Returns `None` on timeout.
-fn talk(child: &mut Child, mut input: &[u8], until: Instant) -> io::Result<Option<Output>> {
-    let end = process::pidfd(child.id()).ok();
+fn communicate(
+    child: &mut Child,
+    mut input: &[u8],
+    deadline: Instant,
+) -> io::Result<Option<Output>> {
+    let pidfd = process::pidfd(child.id()).ok();
     let mut stdin = child.stdin.take();
     let (mut stdout, mut stderr) = (child.stdout.take(), child.stderr.take());
     let pipes = [
@@ -66,29 +70,29 @@ fn talk(child: &mut Child, mut input: &[u8], until: Instant) -> io::Result<Optio
     }
     let (mut out, mut err) = (Vec::new(), Vec::new());
     loop {
-        give(&mut stdin, &mut input)?;
+        write_input(&mut stdin, &mut input)?;
         // Check for exit before reading, so that all output is already in the pipes. Grandchildren
         // may keep the pipes open afterwards.
         let status = child.try_wait()?;
-        take(&mut stdout, &mut out)?;
-        take(&mut stderr, &mut err)?;
+        read_output(&mut stdout, &mut out)?;
+        read_output(&mut stderr, &mut err)?;
         if let Some(status) = status {
             return Ok(Some(Output { status, stdout: out, stderr: err }));
         }
-        let mut left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let mut remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Ok(None);
         }
         let mut polls = Vec::with_capacity(4);
         let mut add = |fd, flags| polls.push(PollFd::new(fd, flags));
-        match &end {
-            Some(end) => add(end.as_fd(), PollFlags::POLLIN),
-            None => left = left.min(LOOK_EVERY),
+        match &pidfd {
+            Some(pidfd) => add(pidfd.as_fd(), PollFlags::POLLIN),
+            None => remaining = remaining.min(POLL_INTERVAL),
         }
         stdin.iter().for_each(|pipe| add(pipe.as_fd(), PollFlags::POLLOUT));
         stdout.iter().for_each(|pipe| add(pipe.as_fd(), PollFlags::POLLIN));
         stderr.iter().for_each(|pipe| add(pipe.as_fd(), PollFlags::POLLIN));
-        match poll(&mut polls, PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)) {
+        match poll(&mut polls, PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX)) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => {}
             Err(err) => return Err(err.into()),
         }
@@ -96,7 +100,7 @@ fn talk(child: &mut Child, mut input: &[u8], until: Instant) -> io::Result<Optio
 }
 
 /// Writes as much as fits, and closes the pipe after the last byte.
-fn give(pipe: &mut Option<ChildStdin>, input: &mut &[u8]) -> io::Result<()> {
+fn write_input(pipe: &mut Option<ChildStdin>, input: &mut &[u8]) -> io::Result<()> {
     let Some(open) = pipe else { return Ok(()) };
     match open.write(input) {
         Ok(n) => *input = &input[n..],
@@ -112,14 +116,17 @@ fn give(pipe: &mut Option<ChildStdin>, input: &mut &[u8]) -> io::Result<()> {
 }
 
 /// Reads what is available, and closes the pipe at EOF.
-fn take<R: Read + Into<OwnedFd>>(pipe: &mut Option<R>, into: &mut Vec<u8>) -> io::Result<()> {
+fn read_output<R: Read + Into<OwnedFd>>(
+    pipe: &mut Option<R>,
+    into: &mut Vec<u8>,
+) -> io::Result<()> {
     let mut buf = [0; 4096];
     while let Some(open) = pipe {
         match open.read(&mut buf) {
             Ok(0) => *pipe = None,
             Ok(n) => {
-                let room = OUTPUT_BYTES_MAX.saturating_sub(into.len());
-                into.extend_from_slice(&buf[..n.min(room)]);
+                let capacity = OUTPUT_BYTES_MAX.saturating_sub(into.len());
+                into.extend_from_slice(&buf[..n.min(capacity)]);
             }
             Err(err) if err.kind() == ErrorKind::WouldBlock => return Ok(()),
             Err(err) if err.kind() == ErrorKind::Interrupted => {}
@@ -131,14 +138,14 @@ fn take<R: Read + Into<OwnedFd>>(pipe: &mut Option<R>, into: &mut Vec<u8>) -> io
 
 /// Kills a child and its process group. The child is not reaped yet, so its PID cannot have been
 /// reused.
-pub(in crate::host) fn end(child: &mut Child) {
+pub(in crate::host) fn kill_group(child: &mut Child) {
     let group = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
     if let Err(err) = killpg(group, Signal::SIGKILL) {
         log::debug!("cannot kill process group {group}: {err}");
     }
-    let until = Instant::now() + KILLED_WAIT;
-    while matches!(child.try_wait(), Ok(None)) && Instant::now() < until {
-        let pause = PollTimeout::try_from(LOOK_EVERY).unwrap_or(PollTimeout::ZERO);
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
+        let pause = PollTimeout::try_from(POLL_INTERVAL).unwrap_or(PollTimeout::ZERO);
         if poll(&mut [], pause).is_err() {
             // Interrupted by a signal: just check again early.
         }
@@ -147,13 +154,13 @@ pub(in crate::host) fn end(child: &mut Child) {
 
 /// Creates a program that hangs regardless of its arguments.
 #[cfg(test)]
-pub(in crate::host) fn program_that_stands_still(name: &str) -> std::path::PathBuf {
+pub(in crate::host) fn hanging_program(name: &str) -> std::path::PathBuf {
     let path = std::env::temp_dir().join(format!("skep-{name}-{}", std::process::id()));
     // Written by a separate process, so that no other thread can hold it open for writing
     // (ETXTBSY).
     let script = "printf '#!/bin/sh\\nsleep 1000\\n' > $0 && chmod +x $0";
-    let made = Command::new("sh").args(["-c", script]).arg(&path).status();
-    assert!(made.is_ok_and(|status| status.success()), "{path:?}");
+    let created = Command::new("sh").args(["-c", script]).arg(&path).status();
+    assert!(created.is_ok_and(|status| status.success()), "{path:?}");
     path
 }
 
@@ -161,7 +168,7 @@ pub(in crate::host) fn program_that_stands_still(name: &str) -> std::path::PathB
 mod tests {
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn shell(script: &str) -> Command {
         let mut command = Command::new("sh");
@@ -171,44 +178,46 @@ mod tests {
 
     #[test]
     fn output_input_and_status() {
-        let done = run(&mut shell("echo out; echo err >&2; exit 3"), b"", LONG).unwrap();
-        assert_eq!((&done.stdout[..], &done.stderr[..]), (&b"out\n"[..], &b"err\n"[..]));
-        assert_eq!(done.status.code(), Some(3));
+        let output = run(&mut shell("echo out; echo err >&2; exit 3"), b"", LONG_TIMEOUT).unwrap();
+        assert_eq!((&output.stdout[..], &output.stderr[..]), (&b"out\n"[..], &b"err\n"[..]));
+        assert_eq!(output.status.code(), Some(3));
         let input = vec![b'x'; 1 << 20];
-        assert_eq!(run(&mut Command::new("cat"), &input, LONG).unwrap().stdout, input);
+        assert_eq!(run(&mut Command::new("cat"), &input, LONG_TIMEOUT).unwrap().stdout, input);
         // A child that ignores its input is not an error.
-        assert!(run(&mut shell("exec <&-; sleep 0.1"), &input, LONG).unwrap().status.success());
+        assert!(
+            run(&mut shell("exec <&-; sleep 0.1"), &input, LONG_TIMEOUT).unwrap().status.success()
+        );
         assert!(matches!(
-            run(&mut Command::new("/nonexistent"), b"", LONG),
+            run(&mut Command::new("/nonexistent"), b"", LONG_TIMEOUT),
             Err(ChildError::Io(_))
         ));
     }
 
     #[test]
     fn does_not_wait_for_grandchildren() {
-        let begun = Instant::now();
-        let done = run(&mut shell("sleep 30 & echo $!"), b"", LONG).unwrap();
-        assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
-        let pid: i32 = String::from_utf8(done.stdout).unwrap().trim().parse().unwrap();
+        let started = Instant::now();
+        let output = run(&mut shell("sleep 30 & echo $!"), b"", LONG_TIMEOUT).unwrap();
+        assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
+        let pid: i32 = String::from_utf8(output.stdout).unwrap().trim().parse().unwrap();
         nix::sys::signal::kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
     }
 
     #[test]
     fn timeout_kills_the_process_group() {
         let name = format!("1{}", std::process::id());
-        let limit = Duration::from_millis(300);
+        let timeout = Duration::from_millis(300);
         // The child never reads, so writing its input never completes either.
-        let late =
-            run(&mut shell(&format!("sleep {name} & sleep {name}")), &vec![0; 1 << 20], limit);
-        assert!(matches!(late, Err(ChildError::Late(_))), "{late:?}");
-        let until = Instant::now() + LONG;
+        let result =
+            run(&mut shell(&format!("sleep {name} & sleep {name}")), &vec![0; 1 << 20], timeout);
+        assert!(matches!(result, Err(ChildError::Timeout(_))), "{result:?}");
+        let deadline = Instant::now() + LONG_TIMEOUT;
         while Command::new("pgrep")
             .args(["-fx", &format!("sleep {name}")])
             .status()
             .unwrap()
             .success()
         {
-            assert!(Instant::now() < until, "sleep {name} is still running");
+            assert!(Instant::now() < deadline, "sleep {name} is still running");
         }
     }
 }

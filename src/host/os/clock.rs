@@ -17,11 +17,11 @@ const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 /// system clock before this time is considered unset.
 const BUILD_SECS: u64 = {
     const SOURCE: u64 = 1_793_491_200;
-    let told = match option_env!("SOURCE_DATE_EPOCH") {
-        Some(text) => decimal(text.as_bytes()),
+    let from_env = match option_env!("SOURCE_DATE_EPOCH") {
+        Some(text) => parse_decimal(text.as_bytes()),
         None => 0,
     };
-    if told > SOURCE { told } else { SOURCE }
+    if from_env > SOURCE { from_env } else { SOURCE }
 };
 
 /// A clock whose monotonic origin is its creation time; copies agree. Monotonic time advances
@@ -47,8 +47,8 @@ impl Clock {
     /// The monotonic clock.
     #[must_use]
     pub fn mono(&self) -> Time {
-        let passed = since_boot().saturating_sub(self.origin);
-        Time(u64::try_from(passed.as_micros()).unwrap_or(u64::MAX))
+        let elapsed = since_boot().saturating_sub(self.origin);
+        Time(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX))
     }
 
     /// Converts `at` to an `Instant`. Returns the current instant if `at` is in the past or would
@@ -97,7 +97,7 @@ static OFFSET: OnceLock<PathBuf> = OnceLock::new();
 
 /// Offsets this process's wall clock by the seconds in `file`, which is reread on every call. For
 /// tests only: time namespaces do not cover the wall clock.
-pub fn set_wrong_by(file: PathBuf) {
+pub fn set_offset_file(file: PathBuf) {
     // The first file set wins.
     if OFFSET.set(file).is_err() {
         log::debug!("the wall clock offset file is already set");
@@ -106,17 +106,17 @@ pub fn set_wrong_by(file: PathBuf) {
 
 /// When this program was built.
 #[must_use]
-pub const fn build() -> Wall {
+pub const fn build_time() -> Wall {
     Wall(BUILD_SECS * 1_000_000)
 }
 
 /// Parses a decimal number; invalid input fails the build.
-const fn decimal(text: &[u8]) -> u64 {
-    let (mut value, mut place) = (0, 0);
-    while place < text.len() {
-        assert!(text[place].is_ascii_digit(), "SOURCE_DATE_EPOCH is not a number");
-        value = value * 10 + (text[place] - b'0') as u64;
-        place += 1;
+const fn parse_decimal(text: &[u8]) -> u64 {
+    let (mut value, mut index) = (0, 0);
+    while index < text.len() {
+        assert!(text[index].is_ascii_digit(), "SOURCE_DATE_EPOCH is not a number");
+        value = value * 10 + (text[index] - b'0') as u64;
+        index += 1;
     }
     value
 }
@@ -144,9 +144,9 @@ mod tests {
         assert!(clock.instant(first + Span::from_secs(60)) > Instant::now());
         assert!(clock.since_boot(clock.mono()) <= since_boot());
         assert!(clock.since_boot(first + Span::from_secs(60)) > since_boot());
-        assert!(clock.now().wall > build());
-        assert!(build().to_string().as_str() >= "2026-11-01T00:00:00Z");
-        assert_eq!(decimal(b"1793491200"), 1_793_491_200);
+        assert!(clock.now().wall > build_time());
+        assert!(build_time().to_string().as_str() >= "2026-11-01T00:00:00Z");
+        assert_eq!(parse_decimal(b"1793491200"), 1_793_491_200);
         assert_eq!(boot_id().unwrap().len(), 36);
         assert_eq!(boot_id().unwrap(), boot_id().unwrap());
     }

@@ -13,14 +13,14 @@ use async_io::Async;
 use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
-const FOLDER: &str = "/dev";
+const DEV_DIR: &str = "/dev";
 
 /// Maximum watched directories; the deepest are dropped first. A typical board has about thirty.
 const WATCHES_MAX: usize = 256;
 
 /// Paths that are not host devices: login terminals, this process's descriptors, aliases by device
 /// number, and IPC file systems.
-const NOT_MEANT: [&str; 9] = [
+const IGNORED_PATHS: [&str; 9] = [
     "/dev/pts",
     "/dev/stdin",
     "/dev/stdout",
@@ -35,28 +35,29 @@ const NOT_MEANT: [&str; 9] = [
 /// Whether this is a host device or a directory that may contain some. World-writable directories
 /// are excluded.
 #[must_use]
-pub fn is_meant(entry: &DirEntry) -> bool {
+pub fn is_host_device(entry: &DirEntry) -> bool {
     let path = entry.path();
-    let is_open = |it: Metadata| it.is_dir() && it.mode() & 0o002 != 0;
-    !NOT_MEANT.iter().any(|it| path == Path::new(it)) && !entry.metadata().is_ok_and(is_open)
+    let is_world_writable = |it: Metadata| it.is_dir() && it.mode() & 0o002 != 0;
+    !IGNORED_PATHS.iter().any(|it| path == Path::new(it))
+        && !entry.metadata().is_ok_and(is_world_writable)
 }
 
 /// A watcher for device changes.
 #[derive(Debug)]
 pub struct DeviceEvents {
     inotify: Async<Inotify>,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl DeviceEvents {
     /// Starts watching.
     pub fn open() -> io::Result<Self> {
-        Self::of(Path::new(FOLDER))
+        Self::open_at(Path::new(DEV_DIR))
     }
 
-    fn of(folder: &Path) -> io::Result<Self> {
+    fn open_at(directory: &Path) -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
-        let events = Self { inotify: Async::new(inotify)?, folder: folder.to_owned() };
+        let events = Self { inotify: Async::new(inotify)?, directory: directory.to_owned() };
         events.watch()?;
         Ok(events)
     }
@@ -78,22 +79,24 @@ impl DeviceEvents {
     fn watch(&self) -> io::Result<()> {
         let changes =
             AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVED_TO;
-        let mut folders = vec![self.folder.clone()];
-        let mut at = 0;
-        while let Some(folder) = folders.get(at) {
+        let mut directories = vec![self.directory.clone()];
+        let mut index = 0;
+        while let Some(directory) = directories.get(index) {
             // Watch before listing, so that no change in between is missed.
-            match self.inotify.get_ref().add_watch(folder, changes) {
+            match self.inotify.get_ref().add_watch(directory, changes) {
                 Ok(_) => {}
-                Err(errno) if at == 0 => return Err(errno.into()),
+                Err(errno) if index == 0 => return Err(errno.into()),
                 // The directory is gone, or the kernel's watch limit is reached.
-                Err(errno) => log::debug!("{} is not watched: {errno}", folder.display()),
+                Err(errno) => log::debug!("{} is not watched: {errno}", directory.display()),
             }
-            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-            let is_folder = |it: &DirEntry| it.file_type().is_ok_and(|kind| kind.is_dir());
-            let below = entries.filter(|it| is_folder(it) && is_meant(it)).map(|it| it.path());
-            let below: Vec<PathBuf> = below.take(WATCHES_MAX - folders.len()).collect();
-            folders.extend(below);
-            at += 1;
+            let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+            let is_directory = |it: &DirEntry| it.file_type().is_ok_and(|kind| kind.is_dir());
+            let subdirectories =
+                entries.filter(|it| is_directory(it) && is_host_device(it)).map(|it| it.path());
+            let subdirectories: Vec<PathBuf> =
+                subdirectories.take(WATCHES_MAX - directories.len()).collect();
+            directories.extend(subdirectories);
+            index += 1;
         }
         Ok(())
     }
@@ -110,12 +113,12 @@ mod tests {
         let root = std::env::temp_dir().join(format!("skep-devices-{}", std::process::id()));
         let bus = root.join("bus/usb/001");
         fs::create_dir_all(&bus).unwrap();
-        let events = DeviceEvents::of(&root).unwrap();
+        let events = DeviceEvents::open_at(&root).unwrap();
         for device in ["002", "003"] {
             fs::write(bus.join(device), "").unwrap();
-            let told = events.inotify.get_ref().read_events().unwrap();
+            let received = events.inotify.get_ref().read_events().unwrap();
             let name = Some(OsStr::new(device));
-            assert!(told.iter().any(|it| it.name.as_deref() == name), "{device}: {told:?}");
+            assert!(received.iter().any(|it| it.name.as_deref() == name), "{device}: {received:?}");
             fs::remove_dir_all(root.join("bus")).unwrap();
             fs::create_dir_all(&bus).unwrap();
             smol::future::block_on(events.changed()).unwrap();

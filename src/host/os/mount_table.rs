@@ -39,15 +39,15 @@ pub fn missing_mount(path: &Path) -> io::Result<Option<PathBuf>> {
     }
 }
 
-/// Blocks until `point` is mounted. Also returns if `is_wanted` is false after a change of the
+/// Blocks until `point` is mounted. Also returns if `should_wait` is false after a change of the
 /// mount table.
 ///
 /// # Errors
 /// When the kernel's table cannot be read or watched.
-pub fn wait_for(point: &Path, is_wanted: impl Fn() -> bool) -> io::Result<()> {
+pub fn wait_for(point: &Path, should_wait: impl Fn() -> bool) -> io::Result<()> {
     // The kernel reports every change since the file was opened.
     let table = File::open(MOUNTINFO)?;
-    while is_wanted() && !mounted()?.iter().any(|it| it == point) {
+    while should_wait() && !mounted()?.iter().any(|it| it == point) {
         match poll(&mut [PollFd::new(table.as_fd(), PollFlags::POLLPRI)], PollTimeout::NONE) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
@@ -103,11 +103,11 @@ fn column(table: &[u8], index: usize) -> Vec<PathBuf> {
 /// Decodes octal escapes such as `\040`.
 fn unescape(field: &[u8]) -> PathBuf {
     let (mut path, mut rest) = (Vec::new(), field);
-    while let Some((first, behind)) = rest.split_first() {
-        let octal = if *first == b'\\' { behind.first_chunk::<3>() } else { None };
+    while let Some((first, tail)) = rest.split_first() {
+        let octal = if *first == b'\\' { tail.first_chunk::<3>() } else { None };
         let value = octal.and_then(|it| u8::from_str_radix(str::from_utf8(it).ok()?, 8).ok());
         path.push(value.unwrap_or(*first));
-        rest = if value.is_some() { &behind[3..] } else { behind };
+        rest = if value.is_some() { &tail[3..] } else { tail };
     }
     OsString::from_vec(path).into()
 }

@@ -7,7 +7,7 @@ use nix::libc;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// The kernel's default hard limit on open files.
-const FILES_HARD_USUAL: u64 = 4096;
+const FILES_HARD_DEFAULT: u64 = 4096;
 
 /// Opens a descriptor that becomes readable when the process exits (`pidfd_open(2)`).
 ///
@@ -27,13 +27,13 @@ pub fn pidfd(pid: u32) -> io::Result<OwnedFd> {
 
 /// Raises the soft limit on open files to the hard limit, because the daemon holds several for each
 /// container, client and log reader. Shims reset the limit for containers.
-pub fn raise_files() -> nix::Result<()> {
+pub fn raise_nofile_limit() -> nix::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
 }
 
 /// The hard limit on open files, or the kernel's default if it cannot be read.
 #[must_use]
-pub fn files_hard() -> u64 {
-    getrlimit(Resource::RLIMIT_NOFILE).map_or(FILES_HARD_USUAL, |(_, hard)| hard)
+pub fn nofile_hard_limit() -> u64 {
+    getrlimit(Resource::RLIMIT_NOFILE).map_or(FILES_HARD_DEFAULT, |(_, hard)| hard)
 }

@@ -17,7 +17,7 @@ use nix::sys::socket::{
     sockopt,
 };
 
-use crate::model::control::{BadMessage, Message, PACKET_BYTES_MAX};
+use crate::model::control::{Message, MessageError, PACKET_BYTES_MAX};
 
 /// The kernel's limit on descriptors per packet (`SCM_MAX_FD`). A buffer of this size never
 /// truncates any.
@@ -37,22 +37,22 @@ pub enum ControlError {
     Path { path: PathBuf, source: Errno },
     /// Nothing is listening on the socket.
     #[error("no process is listening on the control socket {path}")]
-    Nobody { path: PathBuf, source: Errno },
+    NotListening { path: PathBuf, source: Errno },
     /// The peer runs as another user.
     #[error("rejected a control socket peer that runs as user {uid}")]
-    Stranger { uid: u32 },
+    WrongUser { uid: u32 },
     /// A system call failed.
-    #[error("cannot {doing} on the control socket")]
-    Io { doing: &'static str, source: Errno },
+    #[error("cannot {operation} on the control socket")]
+    Io { operation: &'static str, source: Errno },
     /// The peer disconnected.
     #[error("the control socket peer disconnected")]
-    Gone,
+    Disconnected,
     /// The peer did not respond in time.
     #[error("no response on the control socket within {0:?}")]
-    Late(Duration),
+    Timeout(Duration),
     /// The peer sent a malformed message.
     #[error("the control socket peer sent a malformed message")]
-    Message(#[source] BadMessage),
+    Message(#[source] MessageError),
     /// The response does not match the request.
     #[error("unexpected response on the control socket: {0}")]
     Unexpected(String),
@@ -75,19 +75,19 @@ pub struct Received {
 /// Listens at `path`, atomically replacing any existing socket. The holder of the exec root's lock
 /// owns the path.
 pub fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
-    let at = |source: Errno| ControlError::Path { path: path.to_owned(), source };
-    let fresh = path.with_extension(format!("sock.{}", std::process::id()));
-    remove(&fresh).map_err(at)?;
-    let fd = seqpacket(SockFlag::SOCK_NONBLOCK).map_err(at)?;
-    bind(fd.as_raw_fd(), &UnixAddr::new(&fresh).map_err(at)?).map_err(at)?;
+    let path_error = |source: Errno| ControlError::Path { path: path.to_owned(), source };
+    let temp_path = path.with_extension(format!("sock.{}", std::process::id()));
+    remove(&temp_path).map_err(path_error)?;
+    let fd = seqpacket(SockFlag::SOCK_NONBLOCK).map_err(path_error)?;
+    bind(fd.as_raw_fd(), &UnixAddr::new(&temp_path).map_err(path_error)?).map_err(path_error)?;
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-    let placed = std::fs::set_permissions(&fresh, mode)
+    let result = std::fs::set_permissions(&temp_path, mode)
         .map_err(|e| errno_of(&e))
         .and_then(|()| listen(&fd, Backlog::new(BACKLOG)?))
-        .and_then(|()| std::fs::rename(&fresh, path).map_err(|e| errno_of(&e)));
-    if let Err(errno) = placed {
-        remove(&fresh).map_err(at)?;
-        return Err(at(errno));
+        .and_then(|()| std::fs::rename(&temp_path, path).map_err(|e| errno_of(&e)));
+    if let Err(errno) = result {
+        remove(&temp_path).map_err(path_error)?;
+        return Err(path_error(errno));
     }
     Ok(fd)
 }
@@ -102,10 +102,10 @@ pub fn accept_at(listener: BorrowedFd<'_>) -> Result<Option<Channel>, ControlErr
         Ok(raw) => {
             // SAFETY: the kernel just created this descriptor, and nothing else owns it.
             let fd = unsafe { OwnedFd::from_raw_fd(raw) };
-            Channel::checked(fd).map(Some)
+            Channel::verify_peer(fd).map(Some)
         }
         Err(Errno::EAGAIN | Errno::ECONNABORTED | Errno::EINTR) => Ok(None),
-        Err(source) => Err(ControlError::Io { doing: "accept a connection", source }),
+        Err(source) => Err(ControlError::Io { operation: "accept a connection", source }),
     }
 }
 
@@ -113,58 +113,61 @@ impl Channel {
     /// Connects to the socket at `path`.
     ///
     /// # Errors
-    /// [`ControlError::Nobody`] if nothing is listening.
+    /// [`ControlError::NotListening`] if nothing is listening.
     pub fn connect(path: &Path) -> Result<Self, ControlError> {
-        let at = |source: Errno| ControlError::Path { path: path.to_owned(), source };
-        let fd = seqpacket(SockFlag::SOCK_NONBLOCK).map_err(at)?;
-        let addr = UnixAddr::new(path).map_err(at)?;
+        let path_error = |source: Errno| ControlError::Path { path: path.to_owned(), source };
+        let fd = seqpacket(SockFlag::SOCK_NONBLOCK).map_err(path_error)?;
+        let addr = UnixAddr::new(path).map_err(path_error)?;
         match connect(fd.as_raw_fd(), &addr) {
-            Ok(()) => Self::checked(fd),
+            Ok(()) => Self::verify_peer(fd),
             Err(source @ (Errno::ENOENT | Errno::ECONNREFUSED)) => {
-                Err(ControlError::Nobody { path: path.to_owned(), source })
+                Err(ControlError::NotListening { path: path.to_owned(), source })
             }
-            Err(source) => Err(at(source)),
+            Err(source) => Err(path_error(source)),
         }
     }
 
-    fn checked(fd: OwnedFd) -> Result<Self, ControlError> {
-        let failed = |doing| move |source| ControlError::Io { doing, source };
-        let peer = getsockopt(&fd, sockopt::PeerCredentials).map_err(failed("get the peer credentials"))?;
-        let own = nix::unistd::geteuid().as_raw();
-        if peer.uid() != 0 && peer.uid() != own {
-            return Err(ControlError::Stranger { uid: peer.uid() });
+    fn verify_peer(fd: OwnedFd) -> Result<Self, ControlError> {
+        let failed = |operation| move |source| ControlError::Io { operation, source };
+        let peer = getsockopt(&fd, sockopt::PeerCredentials)
+            .map_err(failed("get the peer credentials"))?;
+        let own_uid = nix::unistd::geteuid().as_raw();
+        if peer.uid() != 0 && peer.uid() != own_uid {
+            return Err(ControlError::WrongUser { uid: peer.uid() });
         }
-        let room = failed("set the send buffer size");
-        setsockopt(&fd, sockopt::SndBuf, &SEND_BUFFER_BYTES).map_err(room)?;
+        let buffer_error = failed("set the send buffer size");
+        setsockopt(&fd, sockopt::SndBuf, &SEND_BUFFER_BYTES).map_err(buffer_error)?;
         Ok(Self { fd })
     }
 
     /// Sends without blocking. Returns false if the send would block.
     ///
     /// # Errors
-    /// [`ControlError::Gone`] if the peer disconnected.
+    /// [`ControlError::Disconnected`] if the peer disconnected.
     pub fn try_send(
         &self,
         message: &Message,
-        beside: &[BorrowedFd<'_>],
+        descriptors: &[BorrowedFd<'_>],
     ) -> Result<bool, ControlError> {
         let packet = message.encode().map_err(ControlError::Message)?;
-        let raw: Vec<RawFd> = beside.iter().map(AsRawFd::as_raw_fd).collect();
+        let raw: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
         let rights = [ControlMessage::ScmRights(&raw)];
         let cmsgs = if raw.is_empty() { &rights[..0] } else { &rights[..] };
         let iov = [IoSlice::new(&packet)];
         match sendmsg::<()>(self.fd.as_raw_fd(), &iov, cmsgs, MsgFlags::MSG_NOSIGNAL, None) {
             Ok(_) => Ok(true),
             Err(Errno::EAGAIN | Errno::EINTR) => Ok(false),
-            Err(Errno::EPIPE | Errno::ECONNRESET | Errno::ENOTCONN) => Err(ControlError::Gone),
-            Err(source) => Err(ControlError::Io { doing: "send", source }),
+            Err(Errno::EPIPE | Errno::ECONNRESET | Errno::ENOTCONN) => {
+                Err(ControlError::Disconnected)
+            }
+            Err(source) => Err(ControlError::Io { operation: "send", source }),
         }
     }
 
     /// Receives without waiting; `None` when nothing is there.
     ///
     /// # Errors
-    /// [`ControlError::Gone`] at EOF, or [`ControlError::Message`] for a malformed message.
+    /// [`ControlError::Disconnected`] at EOF, or [`ControlError::Message`] for a malformed message.
     pub fn try_recv(&self) -> Result<Option<Received>, ControlError> {
         let mut packet = vec![0u8; PACKET_BYTES_MAX + 1];
         let mut space = cmsg_space!([RawFd; DESCRIPTORS_MAX]);
@@ -172,17 +175,17 @@ impl Channel {
             let mut iov = [IoSliceMut::new(&mut packet)];
             let flags = MsgFlags::MSG_CMSG_CLOEXEC;
             match recvmsg::<()>(self.fd.as_raw_fd(), &mut iov, Some(&mut space), flags) {
-                Ok(got) => (got.bytes, got.flags, owned(&got)?),
+                Ok(received) => (received.bytes, received.flags, take_descriptors(&received)?),
                 Err(Errno::EAGAIN | Errno::EINTR) => return Ok(None),
-                Err(Errno::ECONNRESET | Errno::ENOTCONN) => return Err(ControlError::Gone),
-                Err(source) => return Err(ControlError::Io { doing: "receive", source }),
+                Err(Errno::ECONNRESET | Errno::ENOTCONN) => return Err(ControlError::Disconnected),
+                Err(source) => return Err(ControlError::Io { operation: "receive", source }),
             }
         };
         if length == 0 {
-            return Err(ControlError::Gone);
+            return Err(ControlError::Disconnected);
         }
         if flags.intersects(MsgFlags::MSG_TRUNC | MsgFlags::MSG_CTRUNC) {
-            return Err(ControlError::Message(BadMessage::Long(length)));
+            return Err(ControlError::Message(MessageError::Long(length)));
         }
         let message = Message::decode(&packet[..length]).map_err(ControlError::Message)?;
         Ok(Some(Received { message, descriptors }))
@@ -191,23 +194,23 @@ impl Channel {
     /// Sends, blocking until the deadline if necessary.
     ///
     /// # Errors
-    /// [`ControlError::Late`] at `until`.
-    pub fn send(&self, message: &Message, until: Deadline) -> Result<(), ControlError> {
-        self.send_beside(message, &[], until)
+    /// [`ControlError::Timeout`] at `deadline`.
+    pub fn send(&self, message: &Message, deadline: Deadline) -> Result<(), ControlError> {
+        self.send_with_fds(message, &[], deadline)
     }
 
     /// Like `send`, and also passes descriptors.
     ///
     /// # Errors
-    /// [`ControlError::Late`] at `until`.
-    pub fn send_beside(
+    /// [`ControlError::Timeout`] at `deadline`.
+    pub fn send_with_fds(
         &self,
         message: &Message,
-        beside: &[BorrowedFd<'_>],
-        until: Deadline,
+        descriptors: &[BorrowedFd<'_>],
+        deadline: Deadline,
     ) -> Result<(), ControlError> {
-        while !self.try_send(message, beside)? {
-            self.wait(PollFlags::POLLOUT, until)?;
+        while !self.try_send(message, descriptors)? {
+            self.wait(PollFlags::POLLOUT, deadline)?;
         }
         Ok(())
     }
@@ -215,24 +218,24 @@ impl Channel {
     /// Waits for a message.
     ///
     /// # Errors
-    /// [`ControlError::Late`] at `until`.
-    pub fn recv(&self, until: Deadline) -> Result<Received, ControlError> {
+    /// [`ControlError::Timeout`] at `deadline`.
+    pub fn recv(&self, deadline: Deadline) -> Result<Received, ControlError> {
         loop {
             if let Some(received) = self.try_recv()? {
                 return Ok(received);
             }
-            self.wait(PollFlags::POLLIN, until)?;
+            self.wait(PollFlags::POLLIN, deadline)?;
         }
     }
 
-    fn wait(&self, flags: PollFlags, until: Deadline) -> Result<(), ControlError> {
-        let left = until.at.saturating_duration_since(Instant::now());
+    fn wait(&self, flags: PollFlags, deadline: Deadline) -> Result<(), ControlError> {
+        let remaining = deadline.at.saturating_duration_since(Instant::now());
         // Round up to avoid spinning during the last millisecond.
-        let millis = u16::try_from(left.as_micros().div_ceil(1_000)).unwrap_or(u16::MAX);
+        let millis = u16::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u16::MAX);
         match poll(&mut [PollFd::new(self.fd.as_fd(), flags)], PollTimeout::from(millis)) {
-            Ok(0) if left.is_zero() => Err(ControlError::Late(until.span)),
+            Ok(0) if remaining.is_zero() => Err(ControlError::Timeout(deadline.span)),
             Ok(_) | Err(Errno::EINTR) => Ok(()),
-            Err(source) => Err(ControlError::Io { doing: "wait", source }),
+            Err(source) => Err(ControlError::Io { operation: "wait", source }),
         }
     }
 }
@@ -266,27 +269,29 @@ impl Deadline {
 
     /// Whether the deadline has passed.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_expired(&self) -> bool {
         Instant::now() >= self.at
     }
 
     /// The remaining time, or zero.
     #[must_use]
-    pub fn left(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
     }
 
     /// The timeout error for this deadline.
     #[must_use]
-    pub const fn late(&self) -> ControlError {
-        ControlError::Late(self.span)
+    pub const fn timeout_error(&self) -> ControlError {
+        ControlError::Timeout(self.span)
     }
 }
 
-fn owned(got: &nix::sys::socket::RecvMsg<'_, '_, ()>) -> Result<Vec<OwnedFd>, ControlError> {
+fn take_descriptors(
+    received: &nix::sys::socket::RecvMsg<'_, '_, ()>,
+) -> Result<Vec<OwnedFd>, ControlError> {
     let mut descriptors = Vec::new();
-    let failed = |source| ControlError::Io { doing: "receive descriptors", source };
-    for cmsg in got.cmsgs().map_err(failed)? {
+    let failed = |source| ControlError::Io { operation: "receive descriptors", source };
+    for cmsg in received.cmsgs().map_err(failed)? {
         if let ControlMessageOwned::ScmRights(raw) = cmsg {
             // SAFETY: the kernel has just made these descriptors for this process.
             descriptors.extend(raw.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }));

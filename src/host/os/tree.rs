@@ -17,16 +17,16 @@ use std::path::{Path, PathBuf};
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_dir() => {}
-        Ok(_) => return unless_gone(fs::remove_file(path)),
+        Ok(_) => return ignore_not_found(fs::remove_file(path)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),
     }
     let mut pending = vec![path.to_owned()];
     let mut counter = 0u64;
     while let Some(directory) = pending.last().cloned() {
-        let nested = empty_out(&directory, path, &mut counter)?;
+        let nested = clear_directory(&directory, path, &mut counter)?;
         if nested.is_empty() {
-            unless_gone(fs::remove_dir(&directory))?;
+            ignore_not_found(fs::remove_dir(&directory))?;
             pending.pop();
         } else {
             pending.extend(nested);
@@ -36,7 +36,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 }
 
 /// Unlinks the files in `directory` and moves its subdirectories to `top`. Returns their new paths.
-fn empty_out(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<Vec<PathBuf>> {
+fn clear_directory(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<Vec<PathBuf>> {
     let mut nested = Vec::new();
     let items = match fs::read_dir(directory) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(nested),
@@ -45,7 +45,7 @@ fn empty_out(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<Vec<
     for item in items {
         let item = item?;
         if !item.file_type()?.is_dir() {
-            unless_gone(fs::remove_file(item.path()))?;
+            ignore_not_found(fs::remove_file(item.path()))?;
             continue;
         }
         match fs::remove_dir(item.path()) {
@@ -58,13 +58,13 @@ fn empty_out(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<Vec<
             nested.push(item.path());
             continue;
         }
-        nested.push(lift(&item.path(), top, counter)?);
+        nested.push(move_to_top(&item.path(), top, counter)?);
     }
     Ok(nested)
 }
 
 /// Treats an already removed entry as success.
-fn unless_gone(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
@@ -72,7 +72,7 @@ fn unless_gone(removed: io::Result<()>) -> io::Result<()> {
 }
 
 /// Renames `directory` to a free name in `top`.
-fn lift(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<PathBuf> {
+fn move_to_top(directory: &Path, top: &Path, counter: &mut u64) -> io::Result<PathBuf> {
     loop {
         *counter += 1;
         let name = OsString::from_vec(format!(".removing-{counter}").into_bytes());

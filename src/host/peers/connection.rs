@@ -13,12 +13,12 @@ use rustls::HandshakeKind;
 use smol::future::or;
 use smol::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
-use super::{SILENCE_MAX, within};
+use super::{IO_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::host::os::alarm::Alarm;
 use crate::host::pki::Trust;
-use crate::model::peer::{Call, End, Message, Refusal, limit};
+use crate::model::peer::{Call, Message, Refusal, Side, limit};
 use crate::model::schema::BASE_LEVEL;
 use crate::model::wire::{self, HEADER_BYTES, Kind, WireError};
 
@@ -30,14 +30,14 @@ const CHUNK_BYTES: usize = 8 << 10;
 
 /// The last part of a read timeout runs on a separate timer. Otherwise a host that was itself
 /// paused would time out on waking, before the peer could send anything.
-const LAST_PART_MAX: Duration = Duration::from_millis(300);
+const TIMEOUT_TAIL_MAX: Duration = Duration::from_millis(300);
 
 /// Number of consecutive messages or reads after which the receiver yields, so that a fast peer
 /// cannot starve the thread.
-const TURN: usize = 32;
+const YIELD_AFTER_STEPS: usize = 32;
 
 /// A buffer that grew beyond this is shrunk after its message.
-const BUFFER_BYTES_KEPT: usize = 64 << 10;
+const BUFFER_RETAINED_BYTES: usize = 64 << 10;
 
 /// A fatal connection error.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ pub enum ConnectionError {
     Closed,
     /// A read or write timed out after this long.
     #[error("the other node did not respond for {} s", .0.as_secs())]
-    Silent(Duration),
+    Timeout(Duration),
     /// The network or TLS failed.
     #[error("the connection failed")]
     Io(#[source] io::Error),
@@ -62,7 +62,7 @@ pub enum ConnectionError {
     Refused(Refusal),
     /// The peer is no longer authorised: it was removed or demoted.
     #[error("the other node is no longer authorised: {0}")]
-    Unheard(Refusal),
+    Unauthorized(Refusal),
 }
 
 /// Both halves of a connection.
@@ -90,31 +90,31 @@ pub struct Receiver {
     alarm: Alarm,
     /// Steps since the last yield.
     steps: usize,
-    expects: Expects,
-    watch: Option<Watch>,
+    phase: Phase,
+    authorization: Option<PeerAuthorization>,
     resumed: bool,
 }
 
 /// The peer's identity, used to recheck its authorisation for every message.
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct PeerAuthorization {
     pub(super) trust: Trust,
     pub(super) node: NodeId,
     /// Start of its certificate's validity.
     pub(super) issued: Wall,
 }
 
-impl Watch {
+impl PeerAuthorization {
     /// Returns the refusal if the peer is no longer authorised for this call.
-    fn refuse(&self, expects: Expects) -> Option<Refusal> {
+    fn check(&self, phase: Phase) -> Option<Refusal> {
         if self.trust.is_removed(self.node) {
             return Some(Refusal::Removed);
         }
         let managers_only = matches!(
-            expects,
-            Expects::Call(
+            phase,
+            Phase::Call(
                 Call::Raft | Call::Forward | Call::Logs | Call::Exec | Call::Images,
-                End::Caller
+                Side::Caller
             )
         );
         let demoted = managers_only && self.trust.is_demoted(self.node, self.issued);
@@ -124,31 +124,31 @@ impl Watch {
 
 /// Which messages may be received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Expects {
+enum Phase {
     /// That side's handshake message.
-    Greeting(End),
+    Handshake(Side),
     /// That side's messages in the given call.
-    Call(Call, End),
+    Call(Call, Side),
 }
 
-impl Expects {
+impl Phase {
     fn allows(self, kind: Kind) -> bool {
         match self {
-            Self::Greeting(End::Caller) => kind == Kind::PEER_HELLO,
-            Self::Greeting(End::Answerer) => {
+            Self::Handshake(Side::Caller) => kind == Kind::PEER_HELLO,
+            Self::Handshake(Side::Responder) => {
                 matches!(kind, Kind::PEER_WELCOME | Kind::PEER_REFUSED)
             }
-            Self::Call(call, from) => call.carries(kind, from),
+            Self::Call(call, from) => call.allows_frame(kind, from),
         }
     }
 }
 
-impl Expects {
+impl Phase {
     /// Whether one small message is expected, possibly from an unauthenticated peer. The timeout
     /// then covers the whole message, so that a peer cannot hold a permit by sending single bytes.
-    const fn is_brief(self) -> bool {
+    const fn is_single_message(self) -> bool {
         match self {
-            Self::Greeting(_)
+            Self::Handshake(_)
             | Self::Call(Call::Join | Call::Renew | Call::Volumes | Call::Images, _) => true,
             Self::Call(Call::Raft | Call::Session | Call::Forward | Call::Logs | Call::Exec, _) => {
                 false
@@ -158,16 +158,20 @@ impl Expects {
 }
 
 impl Connection {
-    /// Wraps an established TLS stream. `other` is the peer's side. `watch` identifies the peer, if
+    /// Wraps an established TLS stream. `other` is the peer's side. `authorization` identifies the peer, if
     /// known: after its removal all of its messages are rejected, and after its demotion those of
     /// manager-only calls.
-    pub(super) fn new(stream: Stream, other: End, watch: Option<Watch>) -> Self {
+    pub(super) fn new(
+        stream: Stream,
+        peer_side: Side,
+        authorization: Option<PeerAuthorization>,
+    ) -> Self {
         let resumed = match stream.get_ref().1.handshake_kind() {
             Some(HandshakeKind::Resumed) => true,
             Some(HandshakeKind::Full | HandshakeKind::FullWithHelloRetryRequest) | None => false,
         };
         let (read, write) = smol::io::split(stream);
-        let expects = Expects::Greeting(other);
+        let phase = Phase::Handshake(peer_side);
         Self {
             sender: Sender { half: write, queued: Vec::new(), level: BASE_LEVEL },
             receiver: Receiver {
@@ -176,8 +180,8 @@ impl Connection {
                 filled: 0,
                 alarm: Alarm::default(),
                 steps: 0,
-                expects,
-                watch,
+                phase,
+                authorization,
                 resumed,
             },
         }
@@ -190,10 +194,10 @@ impl Connection {
     }
 
     /// The established call and the peer's side.
-    pub(super) const fn call(&self) -> Option<(Call, End)> {
-        match self.receiver.expects {
-            Expects::Greeting(_) => None,
-            Expects::Call(call, other) => Some((call, other)),
+    pub(super) const fn call(&self) -> Option<(Call, Side)> {
+        match self.receiver.phase {
+            Phase::Handshake(_) => None,
+            Phase::Call(call, other) => Some((call, other)),
         }
     }
 
@@ -204,31 +208,31 @@ impl Connection {
     }
 
     /// Completes the handshake, which negotiated `level`.
-    pub(super) fn begin(&mut self, call: Call, level: u32) {
+    pub(super) fn complete_handshake(&mut self, call: Call, level: u32) {
         self.sender.level = level;
-        let (Expects::Greeting(from) | Expects::Call(_, from)) = self.receiver.expects;
-        self.receiver.expects = Expects::Call(call, from);
+        let (Phase::Handshake(from) | Phase::Call(_, from)) = self.receiver.phase;
+        self.receiver.phase = Phase::Call(call, from);
     }
 
     /// Sends a request and receives the response, both within `limit`.
-    pub async fn ask(
+    pub async fn request(
         &mut self,
-        question: &Message,
+        message: &Message,
         limit: Duration,
     ) -> Result<Message, ConnectionError> {
-        let asked = async {
-            let sent = self.sender.send(question).await;
-            let heard = self.receiver.receive_within(limit).await;
-            match (sent, heard) {
-                (Ok(()), heard) => heard,
+        let exchange = async {
+            let sent = self.sender.send(message).await;
+            let received = self.receiver.receive_within(limit).await;
+            match (sent, received) {
+                (Ok(()), received) => received,
                 // The peer may have sent a reason before closing.
-                (Err(_), Err(why @ (ConnectionError::Refused(_) | ConnectionError::Io(_)))) => {
-                    Err(why)
+                (Err(_), Err(error @ (ConnectionError::Refused(_) | ConnectionError::Io(_)))) => {
+                    Err(error)
                 }
-                (Err(broken), _) => Err(broken),
+                (Err(send_error), _) => Err(send_error),
             }
         };
-        within(limit, asked).await.unwrap_or(Err(ConnectionError::Silent(limit)))
+        with_timeout(limit, exchange).await.unwrap_or(Err(ConnectionError::Timeout(limit)))
     }
 }
 
@@ -264,22 +268,22 @@ impl Sender {
     /// Sends what is queued.
     pub async fn flush(&mut self) -> Result<(), ConnectionError> {
         // The timeout applies per chunk, so that a slow link does not time out.
-        for piece in self.queued.chunks(BUFFER_BYTES_KEPT) {
+        for chunk in self.queued.chunks(BUFFER_RETAINED_BYTES) {
             let sent = async {
-                self.half.write_all(piece).await?;
+                self.half.write_all(chunk).await?;
                 self.half.flush().await
             };
-            let sent = within(SILENCE_MAX, sent).await;
-            sent.ok_or(ConnectionError::Silent(SILENCE_MAX))?.map_err(broken)?;
+            let sent = with_timeout(IO_TIMEOUT, sent).await;
+            sent.ok_or(ConnectionError::Timeout(IO_TIMEOUT))?.map_err(classify_io_error)?;
         }
         self.queued.clear();
-        self.queued.shrink_to(BUFFER_BYTES_KEPT);
+        self.queued.shrink_to(BUFFER_RETAINED_BYTES);
         Ok(())
     }
 
     /// Closes the connection gracefully, so that the peer receives everything sent.
     pub async fn close(mut self) {
-        let closed = within(SILENCE_MAX, self.half.close()).await;
+        let closed = with_timeout(IO_TIMEOUT, self.half.close()).await;
         if let Some(Err(err)) = closed {
             log::trace!("cannot close a connection gracefully: {err}");
         }
@@ -289,15 +293,15 @@ impl Sender {
 impl Receiver {
     /// Whether incoming pings need a pong, which is only the case in sessions.
     pub(super) fn answers_pings(&self) -> bool {
-        self.expects == Expects::Call(Call::Session, End::Caller)
+        self.phase == Phase::Call(Call::Session, Side::Caller)
     }
 
-    /// The next message, within [`SILENCE_MAX`].
+    /// The next message, within [`IO_TIMEOUT`].
     ///
     /// # Errors
     /// A timeout, a connection failure or a refusal from the peer.
     pub async fn receive(&mut self) -> Result<Message, ConnectionError> {
-        self.receive_within(SILENCE_MAX).await
+        self.receive_within(IO_TIMEOUT).await
     }
 
     /// Receives the next message. In calls with large messages the timeout applies to each read.
@@ -305,40 +309,45 @@ impl Receiver {
     /// # Errors
     /// As [`Self::receive`].
     pub async fn receive_within(&mut self, limit: Duration) -> Result<Message, ConnectionError> {
-        let silent = || ConnectionError::Silent(limit);
-        if self.expects.is_brief() {
-            return within(limit, self.whole(Duration::MAX)).await.ok_or_else(silent)?;
+        let timed_out = || ConnectionError::Timeout(limit);
+        if self.phase.is_single_message() {
+            return with_timeout(limit, self.receive_message(Duration::MAX))
+                .await
+                .ok_or_else(timed_out)?;
         }
-        self.whole(limit).await
+        self.receive_message(limit).await
     }
 
-    async fn whole(&mut self, part_max: Duration) -> Result<Message, ConnectionError> {
+    async fn receive_message(
+        &mut self,
+        read_timeout: Duration,
+    ) -> Result<Message, ConnectionError> {
         loop {
             self.steps += 1;
-            if self.steps >= TURN {
+            if self.steps >= YIELD_AFTER_STEPS {
                 self.steps = 0;
                 smol::future::yield_now().await;
             }
-            if let Some(message) = self.take()? {
+            if let Some(message) = self.decode_buffered()? {
                 return Ok(message);
             }
-            self.read(part_max).await?;
+            self.read(read_timeout).await?;
         }
     }
 
     /// Removes and decodes the first message in the buffer, if it is complete.
-    fn take(&mut self) -> Result<Option<Message>, ConnectionError> {
-        let have = self.buffer.get(..self.filled).unwrap_or_default();
-        let Some((head, _)) = have.split_first_chunk::<HEADER_BYTES>() else {
+    fn decode_buffered(&mut self) -> Result<Option<Message>, ConnectionError> {
+        let buffered = self.buffer.get(..self.filled).unwrap_or_default();
+        let Some((header, _)) = buffered.split_first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
         };
-        let kind = Kind(u16::from_le_bytes([head[0], head[1]]));
-        if !self.expects.allows(kind) {
+        let kind = Kind(u16::from_le_bytes([header[0], header[1]]));
+        if !self.phase.allows(kind) {
             return Err(ConnectionError::Unexpected(kind));
         }
         // The length limit is checked before the body is buffered.
-        let (message, length) = match wire::split(have, limit(kind)) {
-            Ok((frame, rest)) => (Message::decode(&frame)?, have.len() - rest.len()),
+        let (message, length) = match wire::split(buffered, limit(kind)) {
+            Ok((frame, rest)) => (Message::decode(&frame)?, buffered.len() - rest.len()),
             Err(WireError::Short { .. }) => return Ok(None),
             Err(err) => return Err(err.into()),
         };
@@ -346,10 +355,10 @@ impl Receiver {
         self.filled -= length;
         if self.filled == 0 {
             self.buffer.clear();
-            self.buffer.shrink_to(BUFFER_BYTES_KEPT);
+            self.buffer.shrink_to(BUFFER_RETAINED_BYTES);
         }
-        if let Some(refusal) = self.watch.as_ref().and_then(|it| it.refuse(self.expects)) {
-            return Err(ConnectionError::Unheard(refusal));
+        if let Some(refusal) = self.authorization.as_ref().and_then(|it| it.check(self.phase)) {
+            return Err(ConnectionError::Unauthorized(refusal));
         }
         match message {
             Message::Refused(refusal) => Err(ConnectionError::Refused(refusal)),
@@ -360,25 +369,25 @@ impl Receiver {
     async fn read(&mut self, limit: Duration) -> Result<(), ConnectionError> {
         self.buffer.resize(self.filled + CHUNK_BYTES, 0);
         let read = async { Some(self.half.read(&mut self.buffer[self.filled..]).await) };
-        let last = LAST_PART_MAX.min(limit / 4);
-        let late = async {
-            self.alarm.ring_after(limit - last).await;
-            Timer::after(last).await;
+        let tail = TIMEOUT_TAIL_MAX.min(limit / 4);
+        let timeout = async {
+            self.alarm.wait_for(limit - tail).await;
+            Timer::after(tail).await;
             None
         };
-        match or(read, late).await {
-            None => Err(ConnectionError::Silent(limit)),
+        match or(read, timeout).await {
+            None => Err(ConnectionError::Timeout(limit)),
             Some(Ok(0)) => Err(ConnectionError::Closed),
             Some(Ok(count)) => {
                 self.filled += count;
                 Ok(())
             }
-            Some(Err(err)) => Err(broken(err)),
+            Some(Err(err)) => Err(classify_io_error(err)),
         }
     }
 }
 
-fn broken(err: io::Error) -> ConnectionError {
+fn classify_io_error(err: io::Error) -> ConnectionError {
     match err.kind() {
         io::ErrorKind::UnexpectedEof
         | io::ErrorKind::ConnectionReset
@@ -395,6 +404,6 @@ impl std::fmt::Debug for Sender {
 
 impl std::fmt::Debug for Receiver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Receiver").field("expects", &self.expects).finish_non_exhaustive()
+        f.debug_struct("Receiver").field("expects", &self.phase).finish_non_exhaustive()
     }
 }

@@ -12,18 +12,18 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{AlertDescription, CertificateError, ClientConfig};
 
-use super::connection::{Connection, ConnectionError, Watch};
+use super::connection::{Connection, ConnectionError, PeerAuthorization};
 use super::endpoint::Endpoint;
 use super::tls::ANY_NAME;
-use super::{DIAL_MAX, HANDSHAKE_MAX, SILENCE_MAX, within};
+use super::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT, IO_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
 use crate::host::pki::PkiError;
 use crate::model::node::Role;
-use crate::model::peer::{Call, Caller, End, Hello, Message, Refusal};
+use crate::model::peer::{Call, Caller, Hello, Message, Refusal, Side};
 
 /// The peer identity that a dial requires. Every call except logs needs a manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expected {
+pub enum ExpectedPeer {
     /// This manager. Its last known address does not prove its identity.
     Node(NodeId),
     /// This node, with either role.
@@ -36,9 +36,9 @@ pub enum Expected {
 
 /// A call that the server has accepted.
 #[derive(Debug)]
-pub struct Dialled {
+pub struct OutgoingCall {
     /// The server's identity.
-    pub answerer: Caller,
+    pub server: Caller,
     pub connection: Connection,
 }
 
@@ -50,7 +50,7 @@ pub enum DialError {
         "{address} does not answer (is it a manager, and is {}/tcp open on the way to it?)",
         address.port()
     )]
-    NoAnswer { address: SocketAddr },
+    ConnectTimeout { address: SocketAddr },
     /// The connection was refused, or there is no route.
     #[error("cannot connect to {address} (is a manager running there?)")]
     Connect {
@@ -67,7 +67,7 @@ pub enum DialError {
     },
     /// The peer accepted the connection but did not respond in time.
     #[error("{address} accepted the connection but did not respond in time")]
-    Silent { address: SocketAddr },
+    ResponseTimeout { address: SocketAddr },
     /// One side does not trust the other's root CA.
     #[error("the node at {address} belongs to another swarm")]
     OtherCluster { address: SocketAddr },
@@ -106,121 +106,131 @@ pub enum DialError {
 }
 
 impl Endpoint {
-    /// Dials `address` and verifies that the peer is the `expected` one. Takes at most [`DIAL_MAX`]
-    /// plus twice [`HANDSHAKE_MAX`].
+    /// Dials `address` and verifies that the peer is the `expected` one. Takes at most [`DIAL_TIMEOUT`]
+    /// plus twice [`HANDSHAKE_TIMEOUT`].
     ///
     /// The validity period of the server's certificate is not checked. A manager holds the root
     /// key, so expiry protects nothing, and a client whose clock is ahead must be able to renew.
     pub async fn dial(
         &self,
         address: SocketAddr,
-        expected: Expected,
+        expected: ExpectedPeer,
         call: Call,
-    ) -> Result<Dialled, DialError> {
+    ) -> Result<OutgoingCall, DialError> {
         let config = Arc::clone(&self.current().client);
         let name = match expected {
             // TLS sessions are cached by server name, and an all-digit name is invalid.
-            Expected::Node(node) | Expected::Member(node) | Expected::Former(node) => {
+            ExpectedPeer::Node(node) | ExpectedPeer::Member(node) | ExpectedPeer::Former(node) => {
                 format!("node-{node}")
             }
-            Expected::AnyManager => ANY_NAME.to_owned(),
+            ExpectedPeer::AnyManager => ANY_NAME.to_owned(),
         };
-        let stream = tls(address, config, name).await?;
-        let shown = stream.get_ref().1.peer_certificates();
-        let answerer = match self.caller(shown) {
-            Ok(Some(answerer)) => answerer,
+        let stream = connect_tls(address, config, name).await?;
+        let peer_certificates = stream.get_ref().1.peer_certificates();
+        let server = match self.identify_peer(peer_certificates) {
+            Ok(Some(server)) => server,
             Ok(None) | Err(PkiError::Untrusted) => return Err(DialError::OtherCluster { address }),
             Err(source) => return Err(DialError::Pki { address, source }),
         };
-        let node = answerer.identity.node;
-        check(address, expected, &answerer)?;
+        let node = server.identity.node;
+        check_peer(address, expected, &server)?;
         // A removed peer is only dialled to notify it.
-        let watch = (!answerer.removed).then(|| Watch {
+        let authorization = (!server.removed).then(|| PeerAuthorization {
             trust: self.trust().clone(),
             node,
-            issued: answerer.certified.issued,
+            issued: server.certificate.issued,
         });
-        let connection = Connection::new(TlsStream::Client(stream), End::Answerer, watch);
-        let connection = greet(address, connection, call).await?;
-        Ok(Dialled { answerer, connection })
+        let connection = Connection::new(TlsStream::Client(stream), Side::Responder, authorization);
+        let connection = send_hello(address, connection, call).await?;
+        Ok(OutgoingCall { server, connection })
     }
 }
 
-fn check(address: SocketAddr, expected: Expected, answerer: &Caller) -> Result<(), DialError> {
-    let node = answerer.identity.node;
+fn check_peer(
+    address: SocketAddr,
+    expected: ExpectedPeer,
+    server: &Caller,
+) -> Result<(), DialError> {
+    let node = server.identity.node;
     match expected {
-        Expected::Node(expected) | Expected::Member(expected) | Expected::Former(expected)
+        ExpectedPeer::Node(expected)
+        | ExpectedPeer::Member(expected)
+        | ExpectedPeer::Former(expected)
             if expected != node =>
         {
             return Err(DialError::OtherNode { address, expected, found: node });
         }
-        Expected::Node(_) | Expected::Member(_) | Expected::Former(_) | Expected::AnyManager => {}
+        ExpectedPeer::Node(_)
+        | ExpectedPeer::Member(_)
+        | ExpectedPeer::Former(_)
+        | ExpectedPeer::AnyManager => {}
     }
-    if answerer.removed && !matches!(expected, Expected::Former(_)) {
+    if server.removed && !matches!(expected, ExpectedPeer::Former(_)) {
         return Err(DialError::Removed { address, node });
     }
-    if answerer.demoted && matches!(expected, Expected::AnyManager) {
+    if server.demoted && matches!(expected, ExpectedPeer::AnyManager) {
         return Err(DialError::NotAManager { address, node });
     }
-    match (answerer.identity.role, expected) {
-        (Role::Manager, _) | (Role::Worker, Expected::Member(_)) => Ok(()),
-        (Role::Worker, Expected::Node(_) | Expected::Former(_) | Expected::AnyManager) => {
-            Err(DialError::NotAManager { address, node })
-        }
+    match (server.identity.role, expected) {
+        (Role::Manager, _) | (Role::Worker, ExpectedPeer::Member(_)) => Ok(()),
+        (
+            Role::Worker,
+            ExpectedPeer::Node(_) | ExpectedPeer::Former(_) | ExpectedPeer::AnyManager,
+        ) => Err(DialError::NotAManager { address, node }),
     }
 }
 
 pub(super) type ClientStream = futures_rustls::client::TlsStream<Async<TcpStream>>;
 
 /// Connects and completes the TLS handshake.
-pub(super) async fn tls(
+pub(super) async fn connect_tls(
     address: SocketAddr,
     config: Arc<ClientConfig>,
     name: String,
 ) -> Result<ClientStream, DialError> {
-    let connected = within(DIAL_MAX, Async::<TcpStream>::connect(address)).await;
+    let connected = with_timeout(DIAL_TIMEOUT, Async::<TcpStream>::connect(address)).await;
     // The kernel reports an absent host as unreachable at about the same time as the timeout.
-    let silent = |err: &io::Error| err.kind() == io::ErrorKind::HostUnreachable;
-    let connected = connected.filter(|it| !it.as_ref().is_err_and(silent));
-    let socket = connected.ok_or(DialError::NoAnswer { address })?;
-    let socket = socket.and_then(|socket| tune(socket.get_ref()).map(|()| socket));
+    let is_unreachable = |err: &io::Error| err.kind() == io::ErrorKind::HostUnreachable;
+    let connected = connected.filter(|it| !it.as_ref().is_err_and(is_unreachable));
+    let socket = connected.ok_or(DialError::ConnectTimeout { address })?;
+    let socket = socket.and_then(|socket| set_socket_options(socket.get_ref()).map(|()| socket));
     let socket = socket.map_err(|source| DialError::Connect { address, source })?;
     let name = ServerName::try_from(name)
         .map_err(|err| DialError::NotANode { address, source: io::Error::other(err) })?;
     // The handshake future is large. Box it to keep the enclosing futures small.
     let connecting = Box::pin(TlsConnector::from(config).connect(name, socket));
-    let stream = within(HANDSHAKE_MAX, connecting).await;
-    let stream = stream.ok_or(DialError::Silent { address })?;
-    stream.map_err(|source| failed(address, source))
+    let stream = with_timeout(HANDSHAKE_TIMEOUT, connecting).await;
+    let stream = stream.ok_or(DialError::ResponseTimeout { address })?;
+    stream.map_err(|source| classify_tls_error(address, source))
 }
 
 /// Sends `Hello` with the call type and waits for `Welcome`.
-pub(super) async fn greet(
+pub(super) async fn send_hello(
     address: SocketAddr,
     mut connection: Connection,
     call: Call,
 ) -> Result<Connection, DialError> {
     let hello = Message::Hello(Hello::new(call));
-    match connection.ask(&hello, HANDSHAKE_MAX).await {
+    match connection.request(&hello, HANDSHAKE_TIMEOUT).await {
         Ok(Message::Welcome(welcome)) => {
-            connection.begin(call, welcome.level());
+            connection.complete_handshake(call, welcome.level());
             Ok(connection)
         }
         Ok(other) => {
             let source = ConnectionError::Unexpected(other.kind());
             Err(DialError::Connection { address, source })
         }
-        Err(err) => Err(broken(address, err)),
+        Err(err) => Err(to_dial_error(address, err)),
     }
 }
 
 /// Converts a connection error to a dial error.
-pub(super) fn broken(address: SocketAddr, err: ConnectionError) -> DialError {
+pub(super) fn to_dial_error(address: SocketAddr, err: ConnectionError) -> DialError {
     match err {
         ConnectionError::Refused(refusal) => DialError::Refused { address, refusal },
-        ConnectionError::Silent(_) => DialError::Silent { address },
+        ConnectionError::Timeout(_) => DialError::ResponseTimeout { address },
         // The server verifies the client certificate after the client's handshake has completed.
-        ConnectionError::Io(source) => match failed(address, source) {
+        ConnectionError::Io(source) => match classify_tls_error(address, source) {
             DialError::NotANode { source, .. } => {
                 DialError::Connection { address, source: ConnectionError::Io(source) }
             }
@@ -228,15 +238,15 @@ pub(super) fn broken(address: SocketAddr, err: ConnectionError) -> DialError {
         },
         source @ (ConnectionError::Closed
         | ConnectionError::Wire(_)
-        | ConnectionError::Unheard(_)
+        | ConnectionError::Unauthorized(_)
         | ConnectionError::Unexpected(_)) => DialError::Connection { address, source },
     }
 }
 
 /// Classifies a TLS error.
-fn failed(address: SocketAddr, source: io::Error) -> DialError {
-    let tls = source.get_ref().and_then(|err| err.downcast_ref::<rustls::Error>());
-    match tls {
+fn classify_tls_error(address: SocketAddr, source: io::Error) -> DialError {
+    let tls_error = source.get_ref().and_then(|err| err.downcast_ref::<rustls::Error>());
+    match tls_error {
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(_))) => {
             DialError::OtherRoot { address }
         }
@@ -249,16 +259,16 @@ fn failed(address: SocketAddr, source: io::Error) -> DialError {
 }
 
 /// Sets `TCP_NODELAY`, and `TCP_USER_TIMEOUT` so that unacknowledged data closes the connection.
-pub(super) fn tune(socket: &TcpStream) -> io::Result<()> {
+pub(super) fn set_socket_options(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    let millis = u32::try_from(SILENCE_MAX.as_millis()).unwrap_or(u32::MAX);
+    let millis = u32::try_from(IO_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     Ok(setsockopt(socket, sockopt::TcpUserTimeout, &millis)?)
 }
 
 /// Whether the host at `address` is up: it accepts or refuses the connection. This says nothing
 /// about the daemon.
-pub async fn answers(address: SocketAddr, limit: Duration) -> bool {
-    match within(limit, Async::<TcpStream>::connect(address)).await {
+pub async fn is_host_up(address: SocketAddr, limit: Duration) -> bool {
+    match with_timeout(limit, Async::<TcpStream>::connect(address)).await {
         Some(Ok(_connected)) => true,
         Some(Err(err)) => err.kind() == io::ErrorKind::ConnectionRefused,
         None => false,
@@ -266,11 +276,11 @@ pub async fn answers(address: SocketAddr, limit: Duration) -> bool {
 }
 
 /// The certificates that the peer presented.
-pub(super) fn shown(stream: &ClientStream) -> &[CertificateDer<'static>] {
+pub(super) fn peer_certificates(stream: &ClientStream) -> &[CertificateDer<'static>] {
     stream.get_ref().1.peer_certificates().unwrap_or_default()
 }
 
-impl fmt::Display for Expected {
+impl fmt::Display for ExpectedPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(node) | Self::Member(node) | Self::Former(node) => write!(f, "node {node}"),

@@ -6,13 +6,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 
-use super::tls::{self, Accept};
+use super::tls::{self, AcceptPolicy};
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::host::os::clock;
 use crate::host::pki::{Credentials, PkiError, Trust};
-use crate::model::peer::{Caller, Certified};
-use crate::model::validity::{Times, standing};
+use crate::model::peer::{Caller, CertificateId};
+use crate::model::validity::{TimeSources, check_expiry};
 
 /// Time sources of an endpoint.
 #[derive(Clone)]
@@ -26,7 +26,7 @@ pub struct Clocks {
 impl Default for Clocks {
     /// The host's clocks.
     fn default() -> Self {
-        Self { system: Arc::new(clock::wall), build: clock::build() }
+        Self { system: Arc::new(clock::wall), build: clock::build_time() }
     }
 }
 
@@ -46,13 +46,13 @@ pub struct Endpoint {
 struct Shared {
     trust: Trust,
     clocks: Clocks,
-    current: RwLock<Arc<Current>>,
+    current: RwLock<Arc<TlsConfigs>>,
 }
 
 /// The TLS configuration for one certificate. It owns the session cache, because resuming an older
 /// session would present the older certificate.
 #[derive(Debug)]
-pub(super) struct Current {
+pub(super) struct TlsConfigs {
     pub(super) node: NodeId,
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
@@ -62,14 +62,14 @@ impl Endpoint {
     /// Creates an endpoint that authenticates with `credentials`. `trust` may be updated at any
     /// time.
     pub fn new(credentials: &Credentials, trust: Trust, clocks: Clocks) -> Result<Self, PkiError> {
-        let current = RwLock::new(Arc::new(Current::new(credentials, &trust)?));
+        let current = RwLock::new(Arc::new(TlsConfigs::new(credentials, &trust)?));
         Ok(Self { shared: Arc::new(Shared { trust, clocks, current }) })
     }
 
     /// Uses these credentials for new connections. Their roots are presented to peers, but the
     /// trusted roots only change through [`Self::trust`].
-    pub fn replace(&self, credentials: &Credentials) -> Result<(), PkiError> {
-        let current = Arc::new(Current::new(credentials, &self.shared.trust)?);
+    pub fn replace_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
+        let current = Arc::new(TlsConfigs::new(credentials, &self.shared.trust)?);
         *self.shared.current.write().unwrap_or_else(PoisonError::into_inner) = current;
         Ok(())
     }
@@ -93,7 +93,7 @@ impl Endpoint {
         (Arc::clone(&current.client), Arc::clone(&current.server))
     }
 
-    pub(super) fn current(&self) -> Arc<Current> {
+    pub(super) fn current(&self) -> Arc<TlsConfigs> {
         Arc::clone(&self.shared.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -101,28 +101,37 @@ impl Endpoint {
     ///
     /// # Errors
     /// The certificate does not chain to a trusted root.
-    pub fn caller(&self, shown: Option<&[CertificateDer<'_>]>) -> Result<Option<Caller>, PkiError> {
-        let Some(leaf) = shown.and_then(<[_]>::first) else { return Ok(None) };
+    pub fn identify_peer(
+        &self,
+        chain: Option<&[CertificateDer<'_>]>,
+    ) -> Result<Option<Caller>, PkiError> {
+        let Some(leaf) = chain.and_then(<[_]>::first) else { return Ok(None) };
         let trust = &self.shared.trust;
         let verified = trust.verify(leaf)?;
         let clocks = &self.shared.clocks;
-        let times = Times { system: (clocks.system)(), build: clocks.build, ..Times::default() };
+        let times = TimeSources {
+            system: (clocks.system)(),
+            build: clocks.build,
+            ..TimeSources::default()
+        };
         let (node, issued) = (verified.identity.node, verified.validity.not_before);
         Ok(Some(Caller {
             identity: verified.identity,
-            standing: standing(verified.validity.not_after, &times),
+            validity: check_expiry(verified.validity.not_after, &times),
             removed: trust.is_removed(node),
             demoted: trust.is_demoted(node, issued),
-            certified: Certified { root: verified.root, issued },
+            certificate: CertificateId { root: verified.root, issued },
         }))
     }
 }
 
-impl Current {
+impl TlsConfigs {
     fn new(credentials: &Credentials, trust: &Trust) -> Result<Self, PkiError> {
-        let failed =
-            |err: rustls::Error| PkiError::Make { what: "a TLS configuration", why: err.to_string() };
-        let client = tls::client(Accept::Trusted(trust.clone()), Some(credentials));
+        let failed = |err: rustls::Error| PkiError::Create {
+            what: "a TLS configuration",
+            reason: err.to_string(),
+        };
+        let client = tls::client(AcceptPolicy::Trusted(trust.clone()), Some(credentials));
         let server = tls::server(trust.clone(), credentials);
         Ok(Self {
             node: credentials.verified().identity.node,

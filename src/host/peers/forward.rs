@@ -9,9 +9,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::connection::{Connection, ConnectionError};
-use super::dial::{DialError, Expected, broken};
+use super::dial::{DialError, ExpectedPeer, to_dial_error};
 use super::endpoint::Endpoint;
-use super::{FORWARD_IDLE_MAX, within};
+use super::{FORWARD_IDLE_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
 use crate::model::peer::{Call, Message};
 
@@ -19,7 +19,7 @@ use crate::model::peer::{Call, Message};
 const IDLE_MAX: usize = 4;
 
 /// Idle timeout for pooled connections. It is shorter than the leader's.
-const IDLE_FOR: Duration = Duration::from_secs(FORWARD_IDLE_MAX.as_secs() / 2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(FORWARD_IDLE_TIMEOUT.as_secs() / 2);
 
 /// Why a forwarded command got no response.
 #[derive(Debug, thiserror::Error)]
@@ -29,18 +29,18 @@ pub enum ForwardError {
     Dial(#[from] DialError),
     /// The deadline has passed.
     #[error("the leader did not answer in time")]
-    Late,
+    Timeout,
 }
 
 /// Forwards commands. Each uses one connection exclusively.
 #[derive(Debug)]
 pub struct Forwarder {
     endpoint: Endpoint,
-    idle: Mutex<VecDeque<Idle>>,
+    idle: Mutex<VecDeque<IdleConnection>>,
 }
 
 #[derive(Debug)]
-struct Idle {
+struct IdleConnection {
     leader: NodeId,
     since: Instant,
     connection: Connection,
@@ -67,51 +67,51 @@ impl Forwarder {
         let command = Message::Forward(command);
         let work = async {
             // The leader may have closed a pooled connection by now.
-            if let Some(kept) = self.take(leader) {
-                match self.ask(leader, kept, &command).await {
-                    Ok(answer) => return Ok(answer),
+            if let Some(pooled) = self.take_idle(leader) {
+                match self.send_command(leader, pooled, &command).await {
+                    Ok(response) => return Ok(response),
                     Err(ConnectionError::Refused(refusal)) => {
                         return Err(DialError::Refused { address, refusal }.into());
                     }
                     Err(err) => log::debug!("a pooled connection to the leader failed: {err}"),
                 }
             }
-            let dial = self.endpoint.dial(address, Expected::Node(leader), Call::Forward);
-            let dialled = Box::pin(dial).await?;
-            let asked = self.ask(leader, dialled.connection, &command).await;
-            asked.map_err(|err| broken(address, err).into())
+            let dial = self.endpoint.dial(address, ExpectedPeer::Node(leader), Call::Forward);
+            let outgoing = Box::pin(dial).await?;
+            let result = self.send_command(leader, outgoing.connection, &command).await;
+            result.map_err(|err| to_dial_error(address, err).into())
         };
-        within(deadline, work).await.unwrap_or(Err(ForwardError::Late))
+        with_timeout(deadline, work).await.unwrap_or(Err(ForwardError::Timeout))
     }
 
-    async fn ask(
+    async fn send_command(
         &self,
         leader: NodeId,
         mut connection: Connection,
         command: &Message,
     ) -> Result<Vec<u8>, ConnectionError> {
         // The caller's deadline applies. A slow response must not cause a redial.
-        match connection.ask(command, Duration::MAX).await? {
-            Message::Forwarded(answer) => {
-                self.keep(leader, connection);
-                Ok(answer)
+        match connection.request(command, Duration::MAX).await? {
+            Message::Forwarded(response) => {
+                self.return_to_pool(leader, connection);
+                Ok(response)
             }
             other => Err(ConnectionError::Unexpected(other.kind())),
         }
     }
 
     /// Takes the most recently used connection. Closes expired ones and those to a previous leader.
-    fn take(&self, leader: NodeId) -> Option<Connection> {
+    fn take_idle(&self, leader: NodeId) -> Option<Connection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        idle.retain(|it| it.leader == leader && it.since.elapsed() < IDLE_FOR);
+        idle.retain(|it| it.leader == leader && it.since.elapsed() < IDLE_TIMEOUT);
         idle.pop_back().map(|it| it.connection)
     }
 
-    fn keep(&self, leader: NodeId, connection: Connection) {
+    fn return_to_pool(&self, leader: NodeId, connection: Connection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() >= IDLE_MAX {
             idle.pop_front();
         }
-        idle.push_back(Idle { leader, since: Instant::now(), connection });
+        idle.push_back(IdleConnection { leader, since: Instant::now(), connection });
     }
 }

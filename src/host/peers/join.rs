@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use futures_rustls::TlsStream;
 
-use super::ANSWER_MAX;
+use super::RESPONSE_TIMEOUT;
 use super::connection::Connection;
-use super::dial::{self, DialError, Expected, broken, greet};
+use super::dial::{self, DialError, ExpectedPeer, send_hello, to_dial_error};
 use super::endpoint::Endpoint;
-use super::tls::{self, ANY_NAME, Accept};
+use super::tls::{self, ANY_NAME, AcceptPolicy};
 use crate::base::time::Wall;
 use crate::host::pki::{Credentials, NodeKey, PkiError, Root};
 use crate::model::join_token::JoinToken;
 use crate::model::node::{Availability, Role};
-use crate::model::peer::{Call, End, Join, ManagerAddress, Message};
+use crate::model::peer::{Call, Join, ManagerAddress, Message, Side};
 
 /// A join request. A retry sends the same request with the same key.
 #[derive(Clone, Debug)]
@@ -58,27 +58,32 @@ pub async fn join(
     now: Wall,
 ) -> Result<JoinCredentials, DialError> {
     let pki = |source| DialError::Pki { address, source };
-    let config = tls::client(Accept::Pinned(token.root), None)
-        .map_err(|err| pki(PkiError::Make { what: "a TLS configuration", why: err.to_string() }))?;
-    let stream = dial::tls(address, Arc::new(config), ANY_NAME.to_owned()).await?;
-    let shown = dial::shown(&stream);
-    let root = tls::pinned(token.root, shown).map_err(pki)?;
-    let leaf = shown.first().ok_or(DialError::OtherRoot { address })?;
-    let answerer = root.verify(leaf).map_err(pki)?.identity;
-    match answerer.role {
+    let config = tls::client(AcceptPolicy::Pinned(token.root), None).map_err(|err| {
+        pki(PkiError::Create { what: "a TLS configuration", reason: err.to_string() })
+    })?;
+    let stream = dial::connect_tls(address, Arc::new(config), ANY_NAME.to_owned()).await?;
+    let chain = dial::peer_certificates(&stream);
+    let root = tls::find_pinned_root(token.root, chain).map_err(pki)?;
+    let leaf = chain.first().ok_or(DialError::OtherRoot { address })?;
+    let server = root.verify(leaf).map_err(pki)?.identity;
+    match server.role {
         Role::Manager => {}
-        Role::Worker => return Err(DialError::NotAManager { address, node: answerer.node }),
+        Role::Worker => return Err(DialError::NotAManager { address, node: server.node }),
     }
-    let connection = Connection::new(TlsStream::Client(stream), End::Answerer, None);
-    let mut connection = greet(address, connection, Call::Join).await?;
-    let question = Message::Join(Join {
+    let connection = Connection::new(TlsStream::Client(stream), Side::Responder, None);
+    let mut connection = send_hello(address, connection, Call::Join).await?;
+    let message = Message::Join(Join {
         secret: token.secret.0,
-        csr: key.request().map_err(pki)?,
+        csr: key.create_csr().map_err(pki)?,
         advertise: request.advertise,
         availability: request.availability,
         description: request.description,
     });
-    match connection.ask(&question, ANSWER_MAX).await.map_err(|err| broken(address, err))? {
+    match connection
+        .request(&message, RESPONSE_TIMEOUT)
+        .await
+        .map_err(|err| to_dial_error(address, err))?
+    {
         Message::Joined(joined) => {
             let credentials = credentials(key, joined.certificate, joined.roots, now);
             let credentials = credentials.map_err(pki)?;
@@ -93,26 +98,26 @@ pub async fn join(
 }
 
 /// Requests a certificate for a new `key` from the manager at `address`. The caller must persist
-/// the result before using it ([`Credentials::write`], [`Endpoint::replace`]) and trust its roots
+/// the result before using it ([`Credentials::write`], [`Endpoint::replace_credentials`]) and trust its roots
 /// ([`Trust::set_roots`](crate::host::pki::Trust::set_roots)).
 pub async fn renew(
     endpoint: &Endpoint,
     address: SocketAddr,
-    expected: Expected,
+    expected: ExpectedPeer,
     key: &NodeKey,
     now: Wall,
 ) -> Result<Credentials, DialError> {
     let pki = |source| DialError::Pki { address, source };
-    let request = key.request().map_err(pki)?;
+    let request = key.create_csr().map_err(pki)?;
     let mut connection = endpoint.dial(address, expected, Call::Renew).await?.connection;
-    let asked = connection.ask(&Message::Renew(request), ANSWER_MAX).await;
-    match asked.map_err(|err| broken(address, err))? {
+    let response = connection.request(&Message::Renew(request), RESPONSE_TIMEOUT).await;
+    match response.map_err(|err| to_dial_error(address, err))? {
         Message::Renewed(renewed) => {
-            let made = credentials(key, renewed.certificate, renewed.roots, now).map_err(pki)?;
-            if made.verified().identity.node != endpoint.node() {
+            let issued = credentials(key, renewed.certificate, renewed.roots, now).map_err(pki)?;
+            if issued.verified().identity.node != endpoint.node() {
                 return Err(pki(PkiError::Malformed { what: "certificate of this node" }));
             }
-            Ok(made)
+            Ok(issued)
         }
         other => Err(unexpected(address, &other)),
     }
@@ -129,5 +134,5 @@ fn credentials(
 }
 
 fn unexpected(address: SocketAddr, message: &Message) -> DialError {
-    broken(address, super::ConnectionError::Unexpected(message.kind()))
+    to_dial_error(address, super::ConnectionError::Unexpected(message.kind()))
 }

@@ -8,26 +8,26 @@ use async_io::{Async, Timer};
 use futures_rustls::{TlsAcceptor, TlsStream};
 use nix::sys::socket::SockType;
 
-use super::connection::{Connection, ConnectionError, Watch};
+use super::connection::{Connection, ConnectionError, PeerAuthorization};
 use super::endpoint::Endpoint;
-use super::seats::{ConnectionLimits, ConnectionPermit, For};
-use super::{HANDSHAKE_MAX, within};
-use crate::base::chain;
+use super::limits::{CallOrigin, ConnectionLimits, ConnectionPermit};
+use super::{HANDSHAKE_TIMEOUT, with_timeout};
+use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::host::address;
 use crate::host::pki::PkiError;
 use crate::model::node::Role;
-use crate::model::peer::{Call, Caller, End, Hello, Message, Refusal, Welcome};
+use crate::model::peer::{Call, Caller, Hello, Message, Refusal, Side, Welcome};
 
 /// Backoff after `accept` fails, for example for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Listener for connections from other nodes.
 #[derive(Debug)]
 pub struct Listener {
     socket: Async<TcpListener>,
     endpoint: Endpoint,
-    seats: ConnectionLimits,
+    limits: ConnectionLimits,
 }
 
 /// An incoming connection that is not yet authenticated.
@@ -36,12 +36,12 @@ pub struct Incoming {
     socket: Async<TcpStream>,
     address: SocketAddr,
     endpoint: Endpoint,
-    seat: ConnectionPermit,
+    permit: ConnectionPermit,
 }
 
 /// An authorised call that awaits [`Self::welcome`] or [`Self::refuse`].
 #[derive(Debug)]
-pub struct Accepted {
+pub struct AuthorizedCall {
     pub call: Call,
     /// The authenticated client, if any. A join authenticates with its secret instead.
     pub caller: Option<Caller>,
@@ -49,22 +49,22 @@ pub struct Accepted {
     pub address: SocketAddr,
     connection: Connection,
     welcome: Welcome,
-    seat: ConnectionPermit,
+    permit: ConnectionPermit,
 }
 
 /// An established call and its connection permit.
 #[derive(Debug)]
-pub struct Welcomed {
+pub struct IncomingCall {
     pub connection: Connection,
-    seat: ConnectionPermit,
+    permit: ConnectionPermit,
 }
 
 /// Why the handshake of an incoming connection failed.
 #[derive(Debug, thiserror::Error)]
-pub enum GreetError {
+pub enum HandshakeError {
     /// The TLS handshake timed out.
-    #[error("the TLS handshake timed out after {} s", HANDSHAKE_MAX.as_secs())]
-    Slow,
+    #[error("the TLS handshake timed out after {} s", HANDSHAKE_TIMEOUT.as_secs())]
+    Timeout,
     /// TLS failed: the peer is not a node of this cluster.
     #[error("TLS failed")]
     Tls(#[source] io::Error),
@@ -80,27 +80,27 @@ pub enum GreetError {
     /// A Raft call from a demoted or removed manager was refused. That node may not know its status
     /// yet.
     #[error("refused: {refusal}")]
-    Former { node: NodeId, refusal: Refusal },
+    FormerManager { node: NodeId, refusal: Refusal },
     /// The unauthenticated connection was evicted to free its permit.
     #[error("evicted to admit a newer connection")]
-    Crowded,
+    Evicted,
     /// The peer has reached its connection limit.
     #[error("the node has too many connections")]
-    Full,
+    TooManyConnections,
 }
 
 impl Listener {
     /// Listens at `address`.
     pub fn bind(address: SocketAddr, endpoint: Endpoint) -> io::Result<Self> {
-        let socket = address::open(address, SockType::Stream)?;
+        let socket = address::bind_socket(address, SockType::Stream)?;
         let socket = Async::new(TcpListener::from(socket))?;
-        Ok(Self { socket, endpoint, seats: ConnectionLimits::default() })
+        Ok(Self { socket, endpoint, limits: ConnectionLimits::default() })
     }
 
     /// The listener's connection limiter.
     #[must_use]
-    pub fn seats(&self) -> ConnectionLimits {
-        self.seats.clone()
+    pub fn limits(&self) -> ConnectionLimits {
+        self.limits.clone()
     }
 
     /// The local address.
@@ -116,20 +116,20 @@ impl Listener {
                 Ok(accepted) => accepted,
                 Err(err) => {
                     log::warn!("cannot accept a connection from a node: {err}");
-                    Timer::after(ACCEPT_PAUSE).await;
+                    Timer::after(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
             let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-            let Some(seat) = self.seats.stranger(address.ip()) else {
+            let Some(permit) = self.limits.acquire_unauthenticated(address.ip()) else {
                 log::debug!("{address}: closed: too many unauthenticated connections");
                 continue;
             };
-            if let Err(err) = super::dial::tune(socket.get_ref()) {
+            if let Err(err) = super::dial::set_socket_options(socket.get_ref()) {
                 log::debug!("{address}: {err}");
                 continue;
             }
-            return Incoming { socket, address, endpoint: self.endpoint.clone(), seat };
+            return Incoming { socket, address, endpoint: self.endpoint.clone(), permit };
         }
     }
 }
@@ -142,87 +142,95 @@ impl Incoming {
     }
 
     /// Completes TLS, authenticates the client and reads the call type. Returns within twice
-    /// [`HANDSHAKE_MAX`], or earlier if evicted.
+    /// [`HANDSHAKE_TIMEOUT`], or earlier if evicted.
     ///
     /// # Errors
     /// The peer is not authorised for the call. It is sent the reason where possible.
-    pub async fn greet(self) -> Result<Accepted, GreetError> {
-        let given_up = self.seat.given_up();
-        let crowded = async {
-            given_up.await;
-            Err(GreetError::Crowded)
+    pub async fn handshake(self) -> Result<AuthorizedCall, HandshakeError> {
+        let evicted = self.permit.evicted();
+        let eviction = async {
+            evicted.await;
+            Err(HandshakeError::Evicted)
         };
-        smol::future::or(crowded, self.greeted()).await
+        smol::future::or(eviction, self.run_handshake()).await
     }
 
-    async fn greeted(self) -> Result<Accepted, GreetError> {
-        let Self { socket, address, endpoint, seat } = self;
+    async fn run_handshake(self) -> Result<AuthorizedCall, HandshakeError> {
+        let Self { socket, address, endpoint, permit } = self;
         let config = endpoint.current().server.clone();
         // The handshake future is large. Box it to keep the enclosing futures small.
         let accepting = Box::pin(TlsAcceptor::from(config).accept(socket));
-        let stream = within(HANDSHAKE_MAX, accepting).await;
-        let stream = stream.ok_or(GreetError::Slow)?.map_err(GreetError::Tls)?;
-        let shown = stream.get_ref().1.peer_certificates();
-        let caller = endpoint.caller(shown).map_err(GreetError::Pki)?;
+        let stream = with_timeout(HANDSHAKE_TIMEOUT, accepting).await;
+        let stream = stream.ok_or(HandshakeError::Timeout)?.map_err(HandshakeError::Tls)?;
+        let chain = stream.get_ref().1.peer_certificates();
+        let caller = endpoint.identify_peer(chain).map_err(HandshakeError::Pki)?;
         // A removed node gets no watch, so that its `Hello` is read and answered with a refusal.
-        let watch = caller.filter(|it| !it.removed).map(|it| Watch {
+        let authorization = caller.filter(|it| !it.removed).map(|it| PeerAuthorization {
             trust: endpoint.trust().clone(),
             node: it.identity.node,
-            issued: it.certified.issued,
+            issued: it.certificate.issued,
         });
-        let mut connection = Connection::new(TlsStream::Server(stream), End::Caller, watch);
-        let hello = match connection.receiver.receive_within(HANDSHAKE_MAX).await? {
+        let mut connection =
+            Connection::new(TlsStream::Server(stream), Side::Caller, authorization);
+        let hello = match connection.receiver.receive_within(HANDSHAKE_TIMEOUT).await? {
             Message::Hello(hello) => hello,
             other => return Err(ConnectionError::Unexpected(other.kind()).into()),
         };
-        let (call, welcome) = match permit(&hello, caller.as_ref()) {
+        let (call, welcome) = match authorize(&hello, caller.as_ref()) {
             Ok(permitted) => permitted,
             Err(refusal) => {
-                tell(connection, refusal.clone()).await;
-                return Err(refused(&hello, caller.as_ref(), refusal));
+                send_refusal(connection, refusal.clone()).await;
+                return Err(refusal_error(&hello, caller.as_ref(), refusal));
             }
         };
-        let seat = match caller {
+        let permit = match caller {
             Some(caller) => {
-                let users = matches!(call, Call::Logs | Call::Exec | Call::Volumes | Call::Images);
-                seat.known(caller.identity.node, if users { For::Users } else { For::Itself })
+                let is_user_call =
+                    matches!(call, Call::Logs | Call::Exec | Call::Volumes | Call::Images);
+                permit.authenticate(
+                    caller.identity.node,
+                    if is_user_call { CallOrigin::User } else { CallOrigin::Daemon },
+                )
             }
-            None => Some(seat),
+            None => Some(permit),
         };
-        let Some(seat) = seat else {
-            tell(connection, Refusal::Busy("this node has too many connections to it".into()))
-                .await;
-            return Err(GreetError::Full);
+        let Some(permit) = permit else {
+            send_refusal(
+                connection,
+                Refusal::Busy("this node has too many connections to it".into()),
+            )
+            .await;
+            return Err(HandshakeError::TooManyConnections);
         };
-        Ok(Accepted { call, caller, address, connection, welcome, seat })
+        Ok(AuthorizedCall { call, caller, address, connection, welcome, permit })
     }
 }
 
-fn permit(hello: &Hello, caller: Option<&Caller>) -> Result<(Call, Welcome), Refusal> {
-    let welcome = hello.agree()?;
+fn authorize(hello: &Hello, caller: Option<&Caller>) -> Result<(Call, Welcome), Refusal> {
+    let welcome = hello.negotiate()?;
     let call = Call::from_number(hello.call).ok_or(Refusal::NoSuchCall)?;
-    call.permit(caller)?;
+    call.authorize(caller)?;
     Ok((call, welcome))
 }
 
-fn refused(hello: &Hello, caller: Option<&Caller>, refusal: Refusal) -> GreetError {
+fn refusal_error(hello: &Hello, caller: Option<&Caller>, refusal: Refusal) -> HandshakeError {
     let former =
         caller.filter(|it| it.identity.role == Role::Manager && (it.demoted || it.removed));
     match former.filter(|_| hello.call == Call::Raft.number()) {
-        Some(caller) => GreetError::Former { node: caller.identity.node, refusal },
-        None => GreetError::Refused(refusal),
+        Some(caller) => HandshakeError::FormerManager { node: caller.identity.node, refusal },
+        None => HandshakeError::Refused(refusal),
     }
 }
 
 /// Sends a refusal and closes the connection.
-async fn tell(mut connection: Connection, refusal: Refusal) {
+async fn send_refusal(mut connection: Connection, refusal: Refusal) {
     match connection.sender.send(&Message::Refused(refusal)).await {
         Ok(()) => connection.sender.close().await,
-        Err(err) => log::debug!("cannot send a refusal: {}", chain::text(&err)),
+        Err(err) => log::debug!("cannot send a refusal: {}", error_chain::format(&err)),
     }
 }
 
-impl Accepted {
+impl AuthorizedCall {
     /// The negotiated protocol version.
     #[must_use]
     pub const fn version(&self) -> u16 {
@@ -230,36 +238,36 @@ impl Accepted {
     }
 
     /// Accepts the call by sending `Welcome`.
-    pub async fn welcome(mut self) -> Result<Welcomed, ConnectionError> {
+    pub async fn welcome(mut self) -> Result<IncomingCall, ConnectionError> {
         self.connection.sender.send(&Message::Welcome(self.welcome)).await?;
-        self.connection.begin(self.call, self.welcome.level());
-        Ok(Welcomed { connection: self.connection, seat: self.seat })
+        self.connection.complete_handshake(self.call, self.welcome.level());
+        Ok(IncomingCall { connection: self.connection, permit: self.permit })
     }
 
     /// Sends a refusal and closes the connection.
     pub async fn refuse(self, refusal: Refusal) {
-        tell(self.connection, refusal).await;
+        send_refusal(self.connection, refusal).await;
     }
 }
 
-impl Welcomed {
+impl IncomingCall {
     /// Receives the single request of a join or renewal.
-    pub async fn question(&mut self) -> Result<Message, ConnectionError> {
-        let given_up = self.seat.given_up();
-        let crowded = async {
-            given_up.await;
+    pub async fn receive_request(&mut self) -> Result<Message, ConnectionError> {
+        let evicted = self.permit.evicted();
+        let eviction = async {
+            evicted.await;
             Err(ConnectionError::Closed)
         };
-        smol::future::or(crowded, self.connection.receiver.receive()).await
+        smol::future::or(eviction, self.connection.receiver.receive()).await
     }
 
     /// Sends the response and closes the connection.
     ///
     /// # Errors
     /// The connection failed. The client may retry.
-    pub async fn answer(self, answer: &Message) -> Result<(), ConnectionError> {
-        let Self { mut connection, seat: _seat } = self;
-        connection.sender.send(answer).await?;
+    pub async fn respond(self, response: &Message) -> Result<(), ConnectionError> {
+        let Self { mut connection, permit: _permit } = self;
+        connection.sender.send(response).await?;
         connection.sender.close().await;
         Ok(())
     }

@@ -25,7 +25,7 @@ pub struct Outbox {
 
 /// The single consumer end. It outlives individual connections.
 #[derive(Debug)]
-pub struct Drain {
+pub struct OutboxReceiver {
     queue: async_channel::Receiver<Vec<u8>>,
     bytes: Arc<AtomicUsize>,
 }
@@ -33,10 +33,13 @@ pub struct Drain {
 impl Outbox {
     /// Both ends of a queue for a peer at feature level `level`.
     #[must_use]
-    pub fn new(level: u32) -> (Self, Drain) {
+    pub fn new(level: u32) -> (Self, OutboxReceiver) {
         let (sender, receiver) = async_channel::bounded(OUTBOX_FRAMES_MAX);
         let bytes = Arc::new(AtomicUsize::new(0));
-        (Self { queue: sender, level, bytes: Arc::clone(&bytes) }, Drain { queue: receiver, bytes })
+        (
+            Self { queue: sender, level, bytes: Arc::clone(&bytes) },
+            OutboxReceiver { queue: receiver, bytes },
+        )
     }
 
     /// The feature level at which to encode for the peer.
@@ -49,7 +52,7 @@ impl Outbox {
     /// message is above the limit of its kind.
     #[must_use]
     pub fn push(&self, message: &Message) -> bool {
-        self.add(message, 0)
+        self.enqueue(message, 0)
     }
 
     /// Queues `bytes`, split into [`Message::Part`]s if they exceed one frame. `last` builds the
@@ -57,24 +60,24 @@ impl Outbox {
     /// so the caller must bound it. Returns false if it was dropped. Some parts may then have been
     /// queued, so the connection must be closed.
     #[must_use]
-    pub fn push_long(&self, bytes: Vec<u8>, last: fn(Vec<u8>) -> Message) -> bool {
+    pub fn push_chunked(&self, bytes: Vec<u8>, last: fn(Vec<u8>) -> Message) -> bool {
         if bytes.len() <= MEMBER_BYTES_MAX {
             return self.push(&last(bytes));
         }
-        let waiting = self.bytes.load(Ordering::Relaxed);
-        let spare = if waiting <= OUTBOX_BYTES_MAX { bytes.len() } else { 0 };
+        let queued = self.bytes.load(Ordering::Relaxed);
+        let extra_bytes = if queued <= OUTBOX_BYTES_MAX { bytes.len() } else { 0 };
         let mut parts = bytes.chunks(MEMBER_BYTES_MAX).peekable();
         while let Some(part) = parts.next() {
             let part = part.to_vec();
             let message = if parts.peek().is_some() { Message::Part(part) } else { last(part) };
-            if !self.add(&message, spare) {
+            if !self.enqueue(&message, extra_bytes) {
                 return false;
             }
         }
         true
     }
 
-    fn add(&self, message: &Message, spare: usize) -> bool {
+    fn enqueue(&self, message: &Message, extra_bytes: usize) -> bool {
         let mut frame = Vec::new();
         if let Err(err) = message.encode_into(self.level, &mut frame) {
             log::error!("dropping a message to another node: {err}");
@@ -82,7 +85,7 @@ impl Outbox {
         }
         let length = frame.len();
         let before = self.bytes.fetch_add(length, Ordering::Relaxed);
-        let fits = before.saturating_add(length) <= OUTBOX_BYTES_MAX.saturating_add(spare);
+        let fits = before.saturating_add(length) <= OUTBOX_BYTES_MAX.saturating_add(extra_bytes);
         if fits && self.queue.try_send(frame).is_ok() {
             return true;
         }
@@ -91,7 +94,7 @@ impl Outbox {
     }
 }
 
-impl Drain {
+impl OutboxReceiver {
     /// Discards queued messages, which are stale after a connection failure.
     pub fn clear(&self) {
         while let Some(frame) = self.try_take() {
@@ -101,7 +104,7 @@ impl Drain {
 
     /// Whether all producers have been dropped.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.queue.is_closed()
     }
 

@@ -4,10 +4,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::{PORT, within};
+use super::{PORT, with_timeout};
 
 /// DNS lookup timeout.
-pub const RESOLVE_MAX: Duration = Duration::from_secs(3);
+pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum addresses used per name.
 const ADDRESSES_MAX: usize = 4;
@@ -17,41 +17,42 @@ const ADDRESSES_MAX: usize = 4;
 pub enum ResolveError {
     /// Invalid address syntax.
     #[error("invalid address {0:?} (as in 192.168.1.10:2377 or pi-1:2377)")]
-    Form(String),
+    InvalidAddress(String),
     /// The lookup failed.
     #[error("cannot find a machine named {name}")]
-    Unknown {
+    LookupFailed {
         name: String,
         #[source]
         source: io::Error,
     },
     /// The lookup timed out.
-    #[error("cannot find a machine named {name}: no answer within {} s", RESOLVE_MAX.as_secs())]
-    Slow { name: String },
+    #[error("cannot find a machine named {name}: no answer within {} s", RESOLVE_TIMEOUT.as_secs())]
+    Timeout { name: String },
 }
 
 /// Resolves `host`, `host:port` or an IP address. The port defaults to [`PORT`]. Returns at least
 /// one address, in the resolver's order.
 pub async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError> {
-    let (host, port) = split(text).ok_or_else(|| ResolveError::Form(text.to_owned()))?;
+    let (host, port) =
+        split_host_port(text).ok_or_else(|| ResolveError::InvalidAddress(text.to_owned()))?;
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
     let name = host.to_owned();
-    let Some(found) = within(RESOLVE_MAX, smol::net::resolve((host, port))).await else {
-        return Err(ResolveError::Slow { name });
+    let Some(found) = with_timeout(RESOLVE_TIMEOUT, smol::net::resolve((host, port))).await else {
+        return Err(ResolveError::Timeout { name });
     };
     match found {
         Ok(mut addresses) if !addresses.is_empty() => {
             addresses.truncate(ADDRESSES_MAX);
             Ok(addresses)
         }
-        Ok(_) => Err(ResolveError::Unknown { name, source: io::ErrorKind::NotFound.into() }),
-        Err(source) => Err(ResolveError::Unknown { name, source }),
+        Ok(_) => Err(ResolveError::LookupFailed { name, source: io::ErrorKind::NotFound.into() }),
+        Err(source) => Err(ResolveError::LookupFailed { name, source }),
     }
 }
 
-fn split(text: &str) -> Option<(&str, u16)> {
+fn split_host_port(text: &str) -> Option<(&str, u16)> {
     let (host, port) = if let Some(rest) = text.strip_prefix('[') {
         let (host, rest) = rest.split_once(']')?;
         let ip: IpAddr = host.parse().ok()?;
@@ -105,7 +106,7 @@ mod tests {
             ("http://pi-1", None),
             ("pi 1", None),
         ] {
-            assert_eq!(split(text), expected, "{text}");
+            assert_eq!(split_host_port(text), expected, "{text}");
         }
     }
 

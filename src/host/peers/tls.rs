@@ -30,7 +30,7 @@ pub(super) const ANY_NAME: &str = "swarm-manager";
 
 /// Which server certificates a client accepts.
 #[derive(Clone, Debug)]
-pub(super) enum Accept {
+pub(super) enum AcceptPolicy {
     /// Those that chain to a trusted root.
     Trusted(Trust),
     /// Those that chain to the root pinned by a join token.
@@ -39,17 +39,17 @@ pub(super) enum Accept {
 
 /// The client configuration, optionally with a client certificate.
 pub(super) fn client(
-    accept: Accept,
+    accept: AcceptPolicy,
     credentials: Option<&Credentials>,
 ) -> Result<ClientConfig, Error> {
     let config = ClientConfig::builder_with_provider(Arc::new(provider(has_aes())))
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Verifier { accept, known: known() }));
+        .with_custom_certificate_verifier(Arc::new(Verifier { accept, algorithms: algorithms() }));
     Ok(match credentials {
-        Some(credentials) => {
-            config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own(credentials)?)))
-        }
+        Some(credentials) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(
+            certified_key(credentials)?,
+        ))),
         None => config.with_no_client_auth(),
     })
 }
@@ -57,23 +57,26 @@ pub(super) fn client(
 /// The server configuration. The server presents its roots with its certificate, so that a joining
 /// node can find the one pinned by its token.
 pub(super) fn server(trust: Trust, credentials: &Credentials) -> Result<ServerConfig, Error> {
-    let verifier = Verifier { accept: Accept::Trusted(trust), known: known() };
+    let verifier = Verifier { accept: AcceptPolicy::Trusted(trust), algorithms: algorithms() };
     let mut config = ServerConfig::builder_with_provider(Arc::new(provider(has_aes())))
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(Arc::new(verifier))
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(own(credentials)?)));
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key(credentials)?)));
     // One ticket per connection, which the client's next connection uses.
     config.send_tls13_tickets = 1;
     Ok(config)
 }
 
 /// Finds the root with this digest among the peer's certificates.
-pub(super) fn pinned(digest: RootDigest, shown: &[CertificateDer<'_>]) -> Result<Root, PkiError> {
-    let root = shown.iter().find(|it| digest_of(it) == digest).ok_or(PkiError::OtherRoot)?;
+pub(super) fn find_pinned_root(
+    digest: RootDigest,
+    chain: &[CertificateDer<'_>],
+) -> Result<Root, PkiError> {
+    let root = chain.iter().find(|it| digest_of(it) == digest).ok_or(PkiError::OtherRoot)?;
     Root::parse(root.to_vec())
 }
 
-fn own(credentials: &Credentials) -> Result<CertifiedKey, Error> {
+fn certified_key(credentials: &Credentials) -> Result<CertifiedKey, Error> {
     let key = PrivatePkcs8KeyDer::from(credentials.key().pkcs8().to_vec());
     let key = sign::any_ecdsa_type(&PrivateKeyDer::from(key))?;
     let roots = credentials.roots().iter().map(Root::der);
@@ -106,26 +109,28 @@ fn has_aes() -> bool {
     false
 }
 
-fn known() -> WebPkiSupportedAlgorithms {
+fn algorithms() -> WebPkiSupportedAlgorithms {
     default_provider().signature_verification_algorithms
 }
 
 #[derive(Debug)]
 struct Verifier {
-    accept: Accept,
-    known: WebPkiSupportedAlgorithms,
+    accept: AcceptPolicy,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    fn verify(&self, leaf: &CertificateDer<'_>, shown: &[CertificateDer<'_>]) -> Result<(), Error> {
+    fn verify(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
         let verified = match &self.accept {
-            Accept::Trusted(trust) => trust.verify(leaf),
-            Accept::Pinned(digest) => {
-                pinned(*digest, shown).and_then(|root| root.verify(leaf)).map_err(|err| match err {
-                    // The peer presents the root, possibly a replaced one, but does not chain to
-                    // it.
-                    PkiError::Untrusted => PkiError::OtherRoot,
-                    other => other,
+            AcceptPolicy::Trusted(trust) => trust.verify(leaf),
+            AcceptPolicy::Pinned(digest) => {
+                find_pinned_root(*digest, chain).and_then(|root| root.verify(leaf)).map_err(|err| {
+                    match err {
+                        // The peer presents the root, possibly a replaced one, but does not chain to
+                        // it.
+                        PkiError::Untrusted => PkiError::OtherRoot,
+                        other => other,
+                    }
                 })
             }
         };
@@ -133,7 +138,7 @@ impl Verifier {
             // The resulting TLS alert also informs the peer.
             PkiError::Untrusted => CertificateError::UnknownIssuer.into(),
             PkiError::Malformed { .. } => CertificateError::BadEncoding.into(),
-            PkiError::OtherRoot | PkiError::Make { .. } | PkiError::RequestSignature => {
+            PkiError::OtherRoot | PkiError::Create { .. } | PkiError::RequestSignature => {
                 CertificateError::Other(OtherError(Arc::new(err))).into()
             }
         })
@@ -145,7 +150,7 @@ impl Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, leaf, signature, &self.known)
+        verify_tls13_signature(message, leaf, signature, &self.algorithms)
     }
 }
 
@@ -155,12 +160,12 @@ impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        shown: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
         _name: &ServerName<'_>,
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(leaf, shown).map(|()| ServerCertVerified::assertion())
+        self.verify(leaf, chain).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -199,10 +204,10 @@ impl ClientCertVerifier for Verifier {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        shown: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(leaf, shown).map(|()| ClientCertVerified::assertion())
+        self.verify(leaf, chain).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -235,46 +240,48 @@ mod tests {
     use super::*;
     use crate::base::id::{ClusterId, NodeId};
     use crate::base::time::Wall;
-    use crate::host::pki::{Authority, NodeKey, Request};
+    use crate::host::pki::{Authority, NodeKey, SigningRequest};
     use crate::model::node::Role;
-    use crate::model::validity::{CERTIFICATE_LIFE, Validity};
+    use crate::model::validity::{CERTIFICATE_LIFETIME, Validity};
 
     fn credentials() -> Credentials {
         let authority = Authority::generate(ClusterId::new(1), Wall(0)).unwrap();
         let key = NodeKey::generate().unwrap();
-        let request = Request::parse(&key.request().unwrap()).unwrap();
-        let validity = Validity::from_base(Wall(0), CERTIFICATE_LIFE);
+        let request = SigningRequest::parse(&key.create_csr().unwrap()).unwrap();
+        let validity = Validity::from_base(Wall(0), CERTIFICATE_LIFETIME);
         let node = NodeId::new(1);
         let certificate = authority.issue(&request, node, Role::Worker, validity).unwrap();
         Credentials::new(key, certificate, vec![authority.root().clone()], Wall(0)).unwrap()
     }
 
     /// The negotiated suite, given whether each side has AES instructions.
-    fn agreed(caller: bool, answerer: bool) -> Option<CipherSuite> {
+    fn negotiated_suite(client_has_aes: bool, server_has_aes: bool) -> Option<CipherSuite> {
         let credentials = credentials();
-        let accept = Accept::Trusted(Trust::new(credentials.roots().to_vec()).unwrap());
-        let verifier = Arc::new(Verifier { accept, known: known() });
-        let client = ClientConfig::builder_with_provider(Arc::new(provider(caller)))
+        let accept = AcceptPolicy::Trusted(Trust::new(credentials.roots().to_vec()).unwrap());
+        let verifier = Arc::new(Verifier { accept, algorithms: algorithms() });
+        let client = ClientConfig::builder_with_provider(Arc::new(provider(client_has_aes)))
             .with_protocol_versions(&[&TLS13])
             .unwrap()
             .dangerous()
             .with_custom_certificate_verifier(verifier)
             .with_no_client_auth();
-        let server = ServerConfig::builder_with_provider(Arc::new(provider(answerer)))
+        let server = ServerConfig::builder_with_provider(Arc::new(provider(server_has_aes)))
             .with_protocol_versions(&[&TLS13])
             .unwrap()
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(SingleCertAndKey::from(own(&credentials).unwrap())));
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(
+                certified_key(&credentials).unwrap(),
+            )));
         let name = ServerName::try_from(ANY_NAME).unwrap();
         let mut client = ClientConnection::new(Arc::new(client), name).unwrap();
         let mut server = ServerConnection::new(Arc::new(server)).unwrap();
         while client.is_handshaking() || server.is_handshaking() {
-            let (mut there, mut back) = (Vec::new(), Vec::new());
-            client.write_tls(&mut there).unwrap();
-            server.read_tls(&mut &there[..]).unwrap();
+            let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
+            client.write_tls(&mut to_server).unwrap();
+            server.read_tls(&mut &to_server[..]).unwrap();
             server.process_new_packets().unwrap();
-            server.write_tls(&mut back).unwrap();
-            client.read_tls(&mut &back[..]).unwrap();
+            server.write_tls(&mut to_client).unwrap();
+            client.read_tls(&mut &to_client[..]).unwrap();
             client.process_new_packets().unwrap();
         }
         client.negotiated_cipher_suite().map(|suite| suite.suite())
@@ -284,9 +291,11 @@ mod tests {
     fn aes_is_used_only_if_both_cpus_support_it() {
         let (aes, chacha) =
             (CipherSuite::TLS13_AES_128_GCM_SHA256, CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
-        let board_or_server = [(true, true), (true, false), (false, true), (false, false)];
-        let agreed = board_or_server.map(|(caller, answerer)| agreed(caller, answerer));
-        assert_eq!(agreed, [aes, chacha, chacha, chacha].map(Some));
+        let combinations = [(true, true), (true, false), (false, true), (false, false)];
+        let negotiated_suite = combinations.map(|(client_has_aes, server_has_aes)| {
+            negotiated_suite(client_has_aes, server_has_aes)
+        });
+        assert_eq!(negotiated_suite, [aes, chacha, chacha, chacha].map(Some));
         // The real configuration follows this CPU's features.
         let credentials = credentials();
         let trust = Trust::new(credentials.roots().to_vec()).unwrap();

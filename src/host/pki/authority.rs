@@ -8,13 +8,13 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, SerialNumber, date_time_ymd,
 };
 
-use super::key::made;
-use super::{NodeKey, PkiError, Request, Root};
+use super::key::creation_error;
+use super::{NodeKey, PkiError, Root, SigningRequest};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
 use crate::host::os::entropy;
 use crate::model::node::Role;
-use crate::model::validity::{NO_END, Validity};
+use crate::model::validity::{NO_EXPIRY, Validity};
 
 /// The common name of every root (swarmkit `ca/certificates.go`).
 const ROOT_NAME: &str = "swarm-ca";
@@ -31,11 +31,12 @@ impl Authority {
     /// whose clock says 1970 would create one that has already expired for all other nodes.
     pub fn generate(cluster: ClusterId, not_before: Wall) -> Result<Self, PkiError> {
         let key = NodeKey::generate()?;
-        let pair = key.pair()?;
+        let pair = key.key_pair()?;
         let mut params = root_params(cluster);
-        set_life(&mut params, Validity { not_before, not_after: NO_END });
+        set_validity(&mut params, Validity { not_before, not_after: NO_EXPIRY });
         params.serial_number = Some(serial()?);
-        let certificate = params.self_signed(&pair).map_err(|err| made("a root", &err))?;
+        let certificate =
+            params.self_signed(&pair).map_err(|err| creation_error("a root", &err))?;
         Self::from_parts(certificate.der().to_vec(), key)
     }
 
@@ -45,7 +46,7 @@ impl Authority {
     /// When the bytes are not a root of a cluster.
     pub fn from_parts(certificate: Vec<u8>, key: NodeKey) -> Result<Self, PkiError> {
         let root = Root::parse(certificate)?;
-        let issuer = Issuer::new(root_params(root.cluster()), key.pair()?);
+        let issuer = Issuer::new(root_params(root.cluster()), key.key_pair()?);
         let authority = Self { root, key, issuer };
         authority.check_key()?;
         Ok(authority)
@@ -66,14 +67,14 @@ impl Authority {
     /// Issues a certificate (DER) for the key of `request`.
     pub fn issue(
         &self,
-        request: &Request,
+        request: &SigningRequest,
         node: NodeId,
         role: Role,
         validity: Validity,
     ) -> Result<Vec<u8>, PkiError> {
         let mut name = DistinguishedName::new();
         name.push(DnType::OrganizationName, self.root.cluster().to_string());
-        name.push(DnType::OrganizationalUnitName, unit(role));
+        name.push(DnType::OrganizationalUnitName, role_unit(role));
         name.push(DnType::CommonName, node.to_string());
         self.issue_to(name, request, validity)
     }
@@ -81,25 +82,25 @@ impl Authority {
     fn issue_to(
         &self,
         name: DistinguishedName,
-        request: &Request,
+        request: &SigningRequest,
         validity: Validity,
     ) -> Result<Vec<u8>, PkiError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = name;
-        set_life(&mut params, validity);
+        set_validity(&mut params, validity);
         params.serial_number = Some(serial()?);
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let issued = params.signed_by(request, &self.issuer);
-        Ok(issued.map_err(|err| made("a certificate", &err))?.der().to_vec())
+        Ok(issued.map_err(|err| creation_error("a certificate", &err))?.der().to_vec())
     }
 
     /// Rejects a key that does not match the root, since its certificates would not verify.
     fn check_key(&self) -> Result<(), PkiError> {
-        let request = Request::parse(&self.key.request()?)?;
-        let validity = Validity { not_before: Wall(0), not_after: NO_END };
+        let request = SigningRequest::parse(&self.key.create_csr()?)?;
+        let validity = Validity { not_before: Wall(0), not_after: NO_EXPIRY };
         let probe = self.issue(&request, NodeId::new(0), Role::Worker, validity)?;
         match self.root.verify(&probe) {
             Ok(_) => Ok(()),
@@ -116,7 +117,7 @@ impl fmt::Debug for Authority {
 }
 
 /// The organizational unit that encodes a role (swarmkit `ca/config.go`).
-pub(super) const fn unit(role: Role) -> &'static str {
+pub(super) const fn role_unit(role: Role) -> &'static str {
     match role {
         Role::Manager => "swarm-manager",
         Role::Worker => "swarm-worker",
@@ -137,17 +138,17 @@ fn root_params(cluster: ClusterId) -> CertificateParams {
 /// 127 random bits: positive, as serial numbers are (RFC 5280 section 4.1.2.2).
 fn serial() -> Result<SerialNumber, PkiError> {
     let random = entropy::u128();
-    let random =
-        random.map_err(|err| PkiError::Make { what: "a serial number", why: err.to_string() })?;
+    let random = random
+        .map_err(|err| PkiError::Create { what: "a serial number", reason: err.to_string() })?;
     Ok(SerialNumber::from_slice(&(random >> 1 | 1).to_be_bytes()))
 }
 
 /// Sets the validity period. Certificates store whole seconds.
-fn set_life(params: &mut CertificateParams, validity: Validity) {
+fn set_validity(params: &mut CertificateParams, validity: Validity) {
     // Add to an epoch value, because rcgen's date type cannot be named here.
     let epoch = date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + Duration::from_micros(validity.not_before.min(NO_END).0);
-    params.not_after = epoch + Duration::from_micros(validity.not_after.min(NO_END).0);
+    params.not_before = epoch + Duration::from_micros(validity.not_before.min(NO_EXPIRY).0);
+    params.not_after = epoch + Duration::from_micros(validity.not_after.min(NO_EXPIRY).0);
 }
 
 #[cfg(test)]
@@ -155,7 +156,7 @@ mod tests {
     use super::*;
     use crate::host::pki::Trust;
     use crate::model::peer::PeerIdentity;
-    use crate::model::validity::CERTIFICATE_LIFE;
+    use crate::model::validity::CERTIFICATE_LIFETIME;
 
     const CLUSTER: ClusterId = ClusterId::new(7);
     const NODE: NodeId = NodeId::new(9);
@@ -167,14 +168,14 @@ mod tests {
     }
 
     fn issue(authority: &Authority, role: Role, validity: Validity) -> Vec<u8> {
-        let request = NodeKey::generate().unwrap().request().unwrap();
-        authority.issue(&Request::parse(&request).unwrap(), NODE, role, validity).unwrap()
+        let request = NodeKey::generate().unwrap().create_csr().unwrap();
+        authority.issue(&SigningRequest::parse(&request).unwrap(), NODE, role, validity).unwrap()
     }
 
     #[test]
     fn certificate_carries_identity_and_validity() {
         let authority = authority();
-        let validity = Validity::from_base(START, CERTIFICATE_LIFE);
+        let validity = Validity::from_base(START, CERTIFICATE_LIFETIME);
         for role in [Role::Manager, Role::Worker] {
             let verified = authority.root().verify(&issue(&authority, role, validity)).unwrap();
             let expires = validity.not_after;
@@ -187,10 +188,10 @@ mod tests {
     fn any_dates_can_be_issued_and_are_verified_without_a_clock() {
         let authority = Authority::generate(CLUSTER, Wall(0)).unwrap();
         let root = authority.root().validity();
-        assert_eq!((root.not_before, root.not_after), (Wall(0), NO_END));
+        assert_eq!((root.not_before, root.not_after), (Wall(0), NO_EXPIRY));
         let years = |n: u64| Wall(n * 365 * 86_400 * 1_000_000);
         for (not_before, not_after) in
-            [(Wall(0), Wall(1_000_000)), (years(70), years(71)), (years(100), NO_END)]
+            [(Wall(0), Wall(1_000_000)), (years(70), years(71)), (years(100), NO_EXPIRY)]
         {
             let validity = Validity { not_before, not_after };
             let verified = authority.root().verify(&issue(&authority, Role::Worker, validity));
@@ -201,14 +202,14 @@ mod tests {
     #[test]
     fn only_certificates_of_trusted_roots_are_accepted() {
         let (old, new) = (authority(), authority());
-        let stranger = Authority::generate(ClusterId::new(8), START).unwrap();
-        let validity = Validity::from_base(START, CERTIFICATE_LIFE);
-        let [by_old, by_new, by_stranger] =
-            [&old, &new, &stranger].map(|it| issue(it, Role::Worker, validity));
+        let foreign = Authority::generate(ClusterId::new(8), START).unwrap();
+        let validity = Validity::from_base(START, CERTIFICATE_LIFETIME);
+        let [by_old, by_new, by_foreign] =
+            [&old, &new, &foreign].map(|it| issue(it, Role::Worker, validity));
         let trust = Trust::new(vec![old.root().clone()]).unwrap();
         assert!(trust.verify(&by_old).is_ok());
         assert_eq!(trust.verify(&by_new), Err(PkiError::Untrusted));
-        assert_eq!(trust.verify(&by_stranger), Err(PkiError::Untrusted));
+        assert_eq!(trust.verify(&by_foreign), Err(PkiError::Untrusted));
         // A root certificate is not a valid node certificate.
         assert_eq!(trust.verify(old.root().der()), Err(PkiError::Untrusted));
         // Rotation: trust both roots, then only the new one.
@@ -219,8 +220,8 @@ mod tests {
         assert!(trust.verify(&by_new).is_ok());
         for refused in [
             Vec::new(),
-            vec![stranger.root().clone()],
-            vec![new.root().clone(), stranger.root().clone()],
+            vec![foreign.root().clone()],
+            vec![new.root().clone(), foreign.root().clone()],
             vec![new.root().clone(); 4],
         ] {
             assert!(trust.set_roots(refused).is_err());
@@ -230,16 +231,16 @@ mod tests {
     #[test]
     fn invalid_subject_is_rejected() {
         let authority = authority();
-        let request = NodeKey::generate().unwrap().request().unwrap();
-        let request = Request::parse(&request).unwrap();
+        let request = NodeKey::generate().unwrap().create_csr().unwrap();
+        let request = SigningRequest::parse(&request).unwrap();
         let (node, ours, theirs) =
             (NODE.to_string(), CLUSTER.to_string(), ClusterId::new(8).to_string());
-        let named = |cluster: &str, unit: &str, node: &str| {
+        let named = |cluster: &str, role_name: &str, node: &str| {
             let mut name = DistinguishedName::new();
             name.push(DnType::OrganizationName, cluster);
-            name.push(DnType::OrganizationalUnitName, unit);
+            name.push(DnType::OrganizationalUnitName, role_name);
             name.push(DnType::CommonName, node);
-            let validity = Validity::from_base(START, CERTIFICATE_LIFE);
+            let validity = Validity::from_base(START, CERTIFICATE_LIFETIME);
             let issued = authority.issue_to(name, &request, validity).unwrap();
             authority.root().verify(&issued).map(|_verified| ())
         };
@@ -255,14 +256,14 @@ mod tests {
     #[test]
     fn modified_or_truncated_certificate_is_rejected() {
         let authority = authority();
-        let validity = Validity::from_base(START, CERTIFICATE_LIFE);
-        let whole = issue(&authority, Role::Worker, validity);
-        for place in 0..whole.len() {
-            let mut changed = whole.clone();
-            changed[place] ^= 1;
-            assert!(authority.root().verify(&changed).is_err(), "{place}");
-            assert!(authority.root().verify(&whole[..place]).is_err(), "{place}");
-            assert!(Root::parse(whole[..place].to_vec()).is_err(), "{place}");
+        let validity = Validity::from_base(START, CERTIFICATE_LIFETIME);
+        let original = issue(&authority, Role::Worker, validity);
+        for index in 0..original.len() {
+            let mut changed = original.clone();
+            changed[index] ^= 1;
+            assert!(authority.root().verify(&changed).is_err(), "{index}");
+            assert!(authority.root().verify(&original[..index]).is_err(), "{index}");
+            assert!(Root::parse(original[..index].to_vec()).is_err(), "{index}");
         }
     }
 
@@ -270,10 +271,10 @@ mod tests {
     fn from_parts_requires_the_matching_key() {
         let first = authority();
         let (der, key) = (first.root().der().to_vec(), first.key().clone());
-        let again = Authority::from_parts(der.clone(), key).unwrap();
-        let validity = Validity::from_base(START, CERTIFICATE_LIFE);
-        assert!(first.root().verify(&issue(&again, Role::Worker, validity)).is_ok());
-        assert_eq!(again.root().digest(), first.root().digest());
+        let restored = Authority::from_parts(der.clone(), key).unwrap();
+        let validity = Validity::from_base(START, CERTIFICATE_LIFETIME);
+        assert!(first.root().verify(&issue(&restored, Role::Worker, validity)).is_ok());
+        assert_eq!(restored.root().digest(), first.root().digest());
         assert!(Authority::from_parts(der, NodeKey::generate().unwrap()).is_err());
     }
 }

@@ -4,19 +4,19 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{NodeKey, PkiError, Root, Trust, Verified};
+use super::{NodeKey, PkiError, Root, Trust, VerifiedCertificate};
 use crate::base::time::{Span, Wall};
-use crate::host::disk::ledger::{self, LedgerError};
 use crate::host::disk::sealed::{Sealed, Secret};
+use crate::host::disk::state_file::{self, StateFileError};
 use crate::model::node::Role;
-use crate::model::validity::Held;
+use crate::model::validity::CurrentCertificate;
 use crate::model::wire::{Frame, Kind};
 
 /// File version with a plaintext private key.
-const OPEN: u16 = 1;
+const VERSION_PLAINTEXT: u16 = 1;
 
 /// File version with an encrypted (sealed) private key.
-const SEALED: u16 = 2;
+const VERSION_SEALED: u16 = 2;
 
 const PURPOSE: &[u8] = b"skep node key 1";
 
@@ -28,14 +28,14 @@ pub struct Credentials {
     certificate: Vec<u8>,
     roots: Vec<Root>,
     received: Wall,
-    verified: Verified,
+    verified: VerifiedCertificate,
 }
 
 /// An error reading or writing the credentials file.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     #[error("cannot use the node's certificate")]
-    Ledger(#[from] LedgerError),
+    StateFile(#[from] StateFileError),
     /// The file is intact, but its key, certificate and roots do not match.
     #[error("{} holds no certificate of this node (leave the swarm and join again)", path.display())]
     Unusable {
@@ -49,7 +49,7 @@ pub enum CredentialsError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct File<K> {
+struct CredentialsFile<K> {
     key: K,
     certificate: Vec<u8>,
     roots: Vec<Vec<u8>>,
@@ -57,17 +57,17 @@ struct File<K> {
 }
 
 /// The decoded credentials file.
-enum Kept {
-    Open(File<Vec<u8>>),
+enum StoredCredentials {
+    Plaintext(CredentialsFile<Vec<u8>>),
     /// The certificate is in plaintext and is bound to the sealed key.
-    Sealed(File<Sealed>),
+    Sealed(CredentialsFile<Sealed>),
 }
 
 /// The part of the file that can be read without the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct CredentialsSummary {
     /// The verified certificate.
-    pub verified: Verified,
+    pub verified: VerifiedCertificate,
     /// The private key is sealed.
     pub sealed: bool,
 }
@@ -85,7 +85,7 @@ impl Credentials {
         received: Wall,
     ) -> Result<Self, PkiError> {
         let verified = Trust::new(roots.clone())?.verify(&certificate)?;
-        let point = key.pair()?;
+        let point = key.key_pair()?;
         let point = rcgen::PublicKeyData::der_bytes(&point);
         if super::der::point(&certificate).is_none_or(|it| &it[..] != point) {
             return Err(PkiError::Malformed { what: "certificate of this key" });
@@ -97,7 +97,7 @@ impl Credentials {
     ///
     /// # Errors
     /// None of the roots issued the certificate.
-    pub fn trusting(&self, roots: Vec<Root>) -> Result<Self, PkiError> {
+    pub fn with_trusted_roots(&self, roots: Vec<Root>) -> Result<Self, PkiError> {
         Self::new(self.key.clone(), self.certificate.clone(), roots, self.received)
     }
 
@@ -125,34 +125,34 @@ impl Credentials {
         let path = Self::path(data_root);
         let file = match load(&path)? {
             None => return Ok(None),
-            Some(Kept::Open(file)) => file,
-            Some(Kept::Sealed(file)) => {
-                let opened =
+            Some(StoredCredentials::Plaintext(file)) => file,
+            Some(StoredCredentials::Sealed(file)) => {
+                let decrypted =
                     secret.and_then(|secret| secret.open(PURPOSE, &file.certificate, &file.key));
-                let Some(key) = opened else { return Err(CredentialsError::Sealed { path }) };
-                let File { certificate, roots, received, .. } = file;
-                File { key, certificate, roots, received }
+                let Some(key) = decrypted else { return Err(CredentialsError::Sealed { path }) };
+                let CredentialsFile { certificate, roots, received, .. } = file;
+                CredentialsFile { key, certificate, roots, received }
             }
         };
-        let whole = || {
+        let assemble = || {
             let key = NodeKey::from_pkcs8(file.key)?;
-            Self::new(key, file.certificate, parsed(file.roots)?, file.received)
+            Self::new(key, file.certificate, parse_roots(file.roots)?, file.received)
         };
-        whole().map(Some).map_err(|source| CredentialsError::Unusable { path, source })
+        assemble().map(Some).map_err(|source| CredentialsError::Unusable { path, source })
     }
 
     /// Reads the identity without decrypting the key. Returns `None` if there are no credentials.
-    pub fn shown(data_root: &Path) -> Result<Option<Shown>, CredentialsError> {
+    pub fn read_summary(data_root: &Path) -> Result<Option<CredentialsSummary>, CredentialsError> {
         let path = Self::path(data_root);
         let (certificate, roots, sealed) = match load(&path)? {
             None => return Ok(None),
-            Some(Kept::Open(file)) => (file.certificate, file.roots, false),
-            Some(Kept::Sealed(file)) => (file.certificate, file.roots, true),
+            Some(StoredCredentials::Plaintext(file)) => (file.certificate, file.roots, false),
+            Some(StoredCredentials::Sealed(file)) => (file.certificate, file.roots, true),
         };
-        let verified = parsed(roots).and_then(Trust::new);
+        let verified = parse_roots(roots).and_then(Trust::new);
         let verified = verified.and_then(|trust| trust.verify(&certificate));
         match verified {
-            Ok(verified) => Ok(Some(Shown { verified, sealed })),
+            Ok(verified) => Ok(Some(CredentialsSummary { verified, sealed })),
             Err(source) => Err(CredentialsError::Unusable { path, source }),
         }
     }
@@ -169,12 +169,12 @@ impl Credentials {
         match secret.filter(|_| self.verified.identity.role == Role::Manager) {
             Some(secret) => {
                 let key = secret.seal(PURPOSE, &certificate, self.key.pkcs8());
-                let file = File { key, certificate, roots, received };
-                ledger::write(&path, Kind::CREDENTIALS, SEALED, &file)?;
+                let file = CredentialsFile { key, certificate, roots, received };
+                state_file::write(&path, Kind::CREDENTIALS, VERSION_SEALED, &file)?;
             }
             None => {
-                let file = File { key: self.key.pkcs8(), certificate, roots, received };
-                ledger::write(&path, Kind::CREDENTIALS, OPEN, &file)?;
+                let file = CredentialsFile { key: self.key.pkcs8(), certificate, roots, received };
+                state_file::write(&path, Kind::CREDENTIALS, VERSION_PLAINTEXT, &file)?;
             }
         }
         Ok(())
@@ -186,12 +186,12 @@ impl Credentials {
         secret: Option<&Secret>,
         seal: bool,
     ) -> Result<(), CredentialsError> {
-        let Some(shown) = Self::shown(data_root)? else { return Ok(()) };
-        let seal = seal && shown.verified.identity.role == Role::Manager;
-        if shown.sealed != seal
-            && let Some(kept) = Self::read(data_root, secret)?
+        let Some(summary) = Self::read_summary(data_root)? else { return Ok(()) };
+        let seal = seal && summary.verified.identity.role == Role::Manager;
+        if summary.sealed != seal
+            && let Some(stored) = Self::read(data_root, secret)?
         {
-            kept.write(data_root, secret.filter(|_| seal))?;
+            stored.write(data_root, secret.filter(|_| seal))?;
         }
         Ok(())
     }
@@ -221,29 +221,33 @@ impl Credentials {
     /// The input for the renewal decision in `model::validity`. `elapsed` is how long this process
     /// has held the credentials.
     #[must_use]
-    pub const fn held(&self, elapsed: Span) -> Held {
-        Held { validity: self.verified.validity, received: self.received, elapsed }
+    pub const fn renewal_input(&self, elapsed: Span) -> CurrentCertificate {
+        CurrentCertificate { validity: self.verified.validity, received: self.received, elapsed }
     }
 
     /// The certificate's identity and validity period.
     #[must_use]
-    pub const fn verified(&self) -> Verified {
+    pub const fn verified(&self) -> VerifiedCertificate {
         self.verified
     }
 }
 
-fn load(path: &Path) -> Result<Option<Kept>, CredentialsError> {
-    let Some((version, payload)) = ledger::load(path, Kind::CREDENTIALS)? else { return Ok(None) };
-    let frame = Frame { kind: Kind::CREDENTIALS, version, payload: &payload };
-    let kept = if version == SEALED {
-        frame.decode(Kind::CREDENTIALS, SEALED).map(Kept::Sealed)
-    } else {
-        frame.decode(Kind::CREDENTIALS, OPEN).map(Kept::Open)
+fn load(path: &Path) -> Result<Option<StoredCredentials>, CredentialsError> {
+    let Some((version, payload)) = state_file::load(path, Kind::CREDENTIALS)? else {
+        return Ok(None);
     };
-    kept.map(Some).map_err(|source| LedgerError::Decode { path: path.to_owned(), source }.into())
+    let frame = Frame { kind: Kind::CREDENTIALS, version, payload: &payload };
+    let stored = if version == VERSION_SEALED {
+        frame.decode(Kind::CREDENTIALS, VERSION_SEALED).map(StoredCredentials::Sealed)
+    } else {
+        frame.decode(Kind::CREDENTIALS, VERSION_PLAINTEXT).map(StoredCredentials::Plaintext)
+    };
+    stored
+        .map(Some)
+        .map_err(|source| StateFileError::Decode { path: path.to_owned(), source }.into())
 }
 
-fn parsed(roots: Vec<Vec<u8>>) -> Result<Vec<Root>, PkiError> {
+fn parse_roots(roots: Vec<Vec<u8>>) -> Result<Vec<Root>, PkiError> {
     roots.into_iter().map(Root::parse).collect()
 }
 
@@ -253,12 +257,12 @@ mod tests {
 
     use super::*;
     use crate::base::id::{ClusterId, NodeId};
-    use crate::host::pki::{Authority, Request};
-    use crate::model::validity::{CERTIFICATE_LIFE, Validity};
+    use crate::host::pki::{Authority, SigningRequest};
+    use crate::model::validity::{CERTIFICATE_LIFETIME, Validity};
 
     #[test]
     fn file_encoding_is_frozen() {
-        let file = File {
+        let file = CredentialsFile {
             key: vec![1, 2],
             certificate: vec![3],
             roots: vec![vec![4, 5], vec![6]],
@@ -268,10 +272,11 @@ mod tests {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../../tests/data/wire/credentials-1.hex"]
             .assert_eq(&(hex + "\n"));
-        let File { key, certificate, roots, received } = file;
+        let CredentialsFile { key, certificate, roots, received } = file;
         let secret = Secret::new([7; 32]);
         let key = secret.seal_with([0x22; 32], PURPOSE, &certificate, &key);
-        let bytes = postcard::to_allocvec(&File { key, certificate, roots, received }).unwrap();
+        let bytes =
+            postcard::to_allocvec(&CredentialsFile { key, certificate, roots, received }).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../../tests/data/wire/credentials-2.hex"]
             .assert_eq(&(hex + "\n"));
@@ -280,8 +285,8 @@ mod tests {
     fn credentials(node: NodeId, role: Role) -> Credentials {
         let authority = Authority::generate(ClusterId::new(1), Wall(5_000_000)).unwrap();
         let key = NodeKey::generate().unwrap();
-        let request = Request::parse(&key.request().unwrap()).unwrap();
-        let validity = Validity::from_base(Wall(7_000_000), CERTIFICATE_LIFE);
+        let request = SigningRequest::parse(&key.create_csr().unwrap()).unwrap();
+        let validity = Validity::from_base(Wall(7_000_000), CERTIFICATE_LIFETIME);
         let der = authority.issue(&request, node, role, validity).unwrap();
         Credentials::new(key, der, vec![authority.root().clone()], Wall(9)).unwrap()
     }
@@ -290,16 +295,19 @@ mod tests {
     fn a_sealed_key_needs_its_secret_and_a_workers_is_never_sealed() {
         let dir = std::env::temp_dir().join(format!("skep-sealed-{}", std::process::id()));
         std::fs::create_dir_all(dir.join("node")).unwrap();
-        let (secret, other) = (Secret::draw(), Secret::draw());
+        let (secret, other) = (Secret::generate(), Secret::generate());
         let node = NodeId::new(3);
-        let made = credentials(node, Role::Manager);
-        let in_plain = || {
+        let created = credentials(node, Role::Manager);
+        let is_plaintext = || {
             let file = std::fs::read(Credentials::path(&dir)).unwrap();
-            file.windows(made.key().pkcs8().len()).any(|it| it == made.key().pkcs8())
+            file.windows(created.key().pkcs8().len()).any(|it| it == created.key().pkcs8())
         };
-        made.write(&dir, Some(&secret)).unwrap();
-        let shown = Credentials::shown(&dir).unwrap().unwrap();
-        assert_eq!((shown.verified.identity.node, shown.sealed, in_plain()), (node, true, false));
+        created.write(&dir, Some(&secret)).unwrap();
+        let summary = Credentials::read_summary(&dir).unwrap().unwrap();
+        assert_eq!(
+            (summary.verified.identity.node, summary.sealed, is_plaintext()),
+            (node, true, false)
+        );
         for wrong in [None, Some(&other)] {
             let refused = Credentials::read(&dir, wrong).unwrap_err();
             assert!(matches!(refused, CredentialsError::Sealed { .. }), "{refused}");
@@ -307,13 +315,13 @@ mod tests {
         }
         for seal in [true, false, false, true] {
             Credentials::reseal(&dir, Some(&secret), seal).unwrap();
-            assert_eq!(in_plain(), !seal);
+            assert_eq!(is_plaintext(), !seal);
             let read = Credentials::read(&dir, Some(&secret)).unwrap().unwrap();
-            assert_eq!(read.key().pkcs8(), made.key().pkcs8());
+            assert_eq!(read.key().pkcs8(), created.key().pkcs8());
         }
         credentials(node, Role::Worker).write(&dir, Some(&secret)).unwrap();
         Credentials::reseal(&dir, Some(&secret), true).unwrap();
-        assert!(!Credentials::shown(&dir).unwrap().unwrap().sealed);
+        assert!(!Credentials::read_summary(&dir).unwrap().unwrap().sealed);
         assert!(Credentials::read(&dir, None).unwrap().is_some());
         std::fs::remove_dir_all(&dir).unwrap();
     }
@@ -325,26 +333,26 @@ mod tests {
         assert!(Credentials::read(&dir, None).unwrap().is_none());
         let authority = Authority::generate(ClusterId::new(1), Wall(5_000_000)).unwrap();
         let key = NodeKey::generate().unwrap();
-        let request = Request::parse(&key.request().unwrap()).unwrap();
-        let validity = Validity::from_base(Wall(7_000_000), CERTIFICATE_LIFE);
+        let request = SigningRequest::parse(&key.create_csr().unwrap()).unwrap();
+        let validity = Validity::from_base(Wall(7_000_000), CERTIFICATE_LIFETIME);
         let node = NodeId::new(3);
         let der = authority.issue(&request, node, Role::Worker, validity).unwrap();
         let roots = vec![authority.root().clone()];
-        let made = Credentials::new(key, der.clone(), roots.clone(), Wall(9)).unwrap();
-        made.write(&dir, None).unwrap();
+        let created = Credentials::new(key, der.clone(), roots.clone(), Wall(9)).unwrap();
+        created.write(&dir, None).unwrap();
         let mode = std::fs::metadata(Credentials::path(&dir)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let read = Credentials::read(&dir, None).unwrap().unwrap();
-        assert_eq!(read.key().pkcs8(), made.key().pkcs8());
-        assert_eq!((read.certificate(), read.roots()), (made.certificate(), made.roots()));
+        assert_eq!(read.key().pkcs8(), created.key().pkcs8());
+        assert_eq!((read.certificate(), read.roots()), (created.certificate(), created.roots()));
         assert_eq!((read.received(), read.verified().identity.node), (Wall(9), node));
         std::fs::remove_dir_all(&dir).unwrap();
 
         let other = NodeKey::generate().unwrap();
         assert!(Credentials::new(other, der.clone(), roots, Wall(9)).is_err());
-        let stranger = Authority::generate(ClusterId::new(1), Wall(5_000_000)).unwrap();
-        let roots = vec![stranger.root().clone()];
-        let untrusted = Credentials::new(made.key().clone(), der, roots, Wall(9));
+        let foreign = Authority::generate(ClusterId::new(1), Wall(5_000_000)).unwrap();
+        let roots = vec![foreign.root().clone()];
+        let untrusted = Credentials::new(created.key().clone(), der, roots, Wall(9));
         assert_eq!(untrusted.unwrap_err(), PkiError::Untrusted);
     }
 }

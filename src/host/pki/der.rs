@@ -22,7 +22,7 @@ const CONTEXT_0: u8 = 0xa0;
 
 /// The `AlgorithmIdentifier` and bit string header of an uncompressed P-256 point (RFC 5480 section
 /// 2). Every node key starts with this.
-const P256_HEAD: [u8; 24] = [
+const P256_PREFIX: [u8; 24] = [
     0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48,
     0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
@@ -77,7 +77,7 @@ pub(super) fn point(bytes: &[u8]) -> Option<&[u8; POINT_BYTES]> {
     for _algorithm_issuer_dates_subject in 0..4 {
         signed.value(SEQUENCE)?;
     }
-    signed.value(SEQUENCE)?.strip_prefix(&P256_HEAD)?.try_into().ok()
+    signed.value(SEQUENCE)?.strip_prefix(&P256_PREFIX)?.try_into().ok()
 }
 
 /// The subject and the public key of a certificate, each as it is encoded there.
@@ -99,19 +99,19 @@ pub fn subject_and_key(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Reads a certificate request (RFC 2986 section 4.2); `None` also where its key is not on P-256.
 pub(super) fn request(bytes: &[u8]) -> Option<RawRequest<'_>> {
-    let mut whole = Reader(bytes);
-    let mut outer = whole.nested(SEQUENCE)?;
+    let mut input = Reader(bytes);
+    let mut outer = input.nested(SEQUENCE)?;
     let before = outer.0;
     let mut info = outer.nested(SEQUENCE)?;
     let signed = before.get(..before.len() - outer.0.len())?;
     info.value(INTEGER)?;
     info.value(SEQUENCE)?;
-    let point = info.value(SEQUENCE)?.strip_prefix(&P256_HEAD)?;
+    let point = info.value(SEQUENCE)?.strip_prefix(&P256_PREFIX)?;
     info.value(CONTEXT_0)?;
     outer.value(SEQUENCE)?;
     let signature = outer.value(BIT_STRING)?.strip_prefix(&[0])?;
-    let over = whole.0.is_empty() && outer.0.is_empty() && info.0.is_empty();
-    over.then_some(RawRequest { signed, point: point.try_into().ok()?, signature })
+    let fully_consumed = input.0.is_empty() && outer.0.is_empty() && info.0.is_empty();
+    fully_consumed.then_some(RawRequest { signed, point: point.try_into().ok()?, signature })
 }
 
 fn subject(mut names: Reader<'_>) -> Option<Subject> {

@@ -22,15 +22,15 @@ pub struct NodeKey {
 impl NodeKey {
     /// Generates a new key.
     pub fn generate() -> Result<Self, PkiError> {
-        let pair =
-            KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|err| made("a key", &err))?;
-        Ok(Self { pkcs8: pair.serialize_der() })
+        let key_pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+            .map_err(|err| creation_error("a key", &err))?;
+        Ok(Self { pkcs8: key_pair.serialize_der() })
     }
 
     /// Parses the output of [`Self::pkcs8`].
     pub fn from_pkcs8(pkcs8: Vec<u8>) -> Result<Self, PkiError> {
         let key = Self { pkcs8 };
-        key.pair().map(|_pair| key)
+        key.key_pair().map(|_pair| key)
     }
 
     /// The private key. Its holder can impersonate this node.
@@ -41,18 +41,18 @@ impl NodeKey {
 
     /// Creates a CSR (PKCS#10, DER). The subject is empty, because the manager assigns the
     /// identity.
-    pub fn request(&self) -> Result<Vec<u8>, PkiError> {
+    pub fn create_csr(&self) -> Result<Vec<u8>, PkiError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        let request = params.serialize_request(&self.pair()?);
-        let request = request.map_err(|err| made("a certificate request", &err))?;
+        let request = params.serialize_request(&self.key_pair()?);
+        let request = request.map_err(|err| creation_error("a certificate request", &err))?;
         Ok(request.der().to_vec())
     }
 
-    pub(super) fn pair(&self) -> Result<KeyPair, PkiError> {
+    pub(super) fn key_pair(&self) -> Result<KeyPair, PkiError> {
         let pkcs8 = PrivatePkcs8KeyDer::from(&self.pkcs8[..]);
         KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &PKCS_ECDSA_P256_SHA256)
-            .map_err(|_why| PkiError::Malformed { what: "private key (ECDSA P-256, PKCS#8)" })
+            .map_err(|_error| PkiError::Malformed { what: "private key (ECDSA P-256, PKCS#8)" })
     }
 }
 
@@ -65,11 +65,11 @@ impl fmt::Debug for NodeKey {
 
 /// A CSR with verified proof of possession. Only its public key is used.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct SigningRequest {
     point: [u8; der::POINT_BYTES],
 }
 
-impl Request {
+impl SigningRequest {
     /// Parses a CSR and verifies its signature.
     ///
     /// # Errors
@@ -93,7 +93,7 @@ impl Request {
     }
 }
 
-impl rcgen::PublicKeyData for Request {
+impl rcgen::PublicKeyData for SigningRequest {
     fn der_bytes(&self) -> &[u8] {
         &self.point
     }
@@ -103,8 +103,8 @@ impl rcgen::PublicKeyData for Request {
     }
 }
 
-pub(super) fn made(what: &'static str, err: &rcgen::Error) -> PkiError {
-    PkiError::Make { what, why: err.to_string() }
+pub(super) fn creation_error(what: &'static str, err: &rcgen::Error) -> PkiError {
+    PkiError::Create { what, reason: err.to_string() }
 }
 
 #[cfg(test)]
@@ -114,42 +114,43 @@ mod tests {
     #[test]
     fn a_request_proves_its_key() {
         let key = NodeKey::generate().unwrap();
-        let request = key.request().unwrap();
-        let parsed = Request::parse(&request).unwrap();
-        assert_eq!(&parsed.point[..], key.pair().unwrap().public_key_raw());
-        let again = NodeKey::from_pkcs8(key.pkcs8().to_vec()).unwrap();
-        let other = NodeKey::generate().unwrap().request().unwrap();
-        assert_ne!(Request::parse(&other).unwrap().node(), parsed.node());
-        assert_eq!(Request::parse(&again.request().unwrap()).unwrap(), parsed);
+        let request = key.create_csr().unwrap();
+        let parsed = SigningRequest::parse(&request).unwrap();
+        assert_eq!(&parsed.point[..], key.key_pair().unwrap().public_key_raw());
+        let restored = NodeKey::from_pkcs8(key.pkcs8().to_vec()).unwrap();
+        let other = NodeKey::generate().unwrap().create_csr().unwrap();
+        assert_ne!(SigningRequest::parse(&other).unwrap().node(), parsed.node());
+        assert_eq!(SigningRequest::parse(&restored.create_csr().unwrap()).unwrap(), parsed);
         assert_eq!(format!("{key:?}"), "NodeKey");
     }
 
     #[test]
     fn modified_or_truncated_request_is_rejected() {
-        let request = NodeKey::generate().unwrap().request().unwrap();
-        for place in 0..request.len() {
+        let request = NodeKey::generate().unwrap().create_csr().unwrap();
+        for index in 0..request.len() {
             let mut changed = request.clone();
-            changed[place] ^= 1;
+            changed[index] ^= 1;
             // The signature algorithm field is ignored, since only one is supported.
-            if let Ok(parsed) = Request::parse(&changed) {
-                assert_eq!(Ok(parsed), Request::parse(&request), "{place}");
-                assert!(changed[..place].windows(4).any(|it| it == [0x2a, 0x86, 0x48, 0xce]));
+            if let Ok(parsed) = SigningRequest::parse(&changed) {
+                assert_eq!(Ok(parsed), SigningRequest::parse(&request), "{index}");
+                assert!(changed[..index].windows(4).any(|it| it == [0x2a, 0x86, 0x48, 0xce]));
             }
-            assert!(Request::parse(&request[..place]).is_err(), "{place}");
+            assert!(SigningRequest::parse(&request[..index]).is_err(), "{index}");
         }
-        assert!(Request::parse(&[request.clone(), vec![0]].concat()).is_err());
+        assert!(SigningRequest::parse(&[request.clone(), vec![0]].concat()).is_err());
         // Another node's public key with this node's signature.
-        let other = NodeKey::generate().unwrap().request().unwrap();
-        let (mine, theirs) = (Request::parse(&request).unwrap(), Request::parse(&other).unwrap());
+        let other = NodeKey::generate().unwrap().create_csr().unwrap();
+        let (mine, theirs) =
+            (SigningRequest::parse(&request).unwrap(), SigningRequest::parse(&other).unwrap());
         let at = request.windows(65).position(|it| it == mine.point).unwrap();
         let mut mixed = request;
         mixed[at..at + 65].copy_from_slice(&theirs.point);
-        assert_eq!(Request::parse(&mixed), Err(PkiError::RequestSignature));
+        assert_eq!(SigningRequest::parse(&mixed), Err(PkiError::RequestSignature));
     }
 
     #[test]
     fn invalid_key_is_rejected() {
-        for bytes in [Vec::new(), vec![0; 64], NodeKey::generate().unwrap().request().unwrap()] {
+        for bytes in [Vec::new(), vec![0; 64], NodeKey::generate().unwrap().create_csr().unwrap()] {
             assert!(matches!(NodeKey::from_pkcs8(bytes), Err(PkiError::Malformed { .. })));
         }
     }

@@ -18,19 +18,19 @@ mod trust;
 pub use self::authority::Authority;
 pub use self::credentials::{Credentials, CredentialsError};
 pub use self::der::subject_and_key;
-pub use self::key::{NodeKey, Request};
+pub use self::key::{NodeKey, SigningRequest};
 pub(crate) use self::trust::digest_of;
-pub use self::trust::{Root, Trust, Verified};
+pub use self::trust::{Root, Trust, VerifiedCertificate};
 
 /// An error creating or verifying a key or certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PkiError {
     /// Creating a key, request or certificate failed.
-    #[error("cannot create {what}: {why}")]
-    Make {
+    #[error("cannot create {what}: {reason}")]
+    Create {
         what: &'static str,
         /// The library's error message.
-        why: String,
+        reason: String,
     },
     /// A key, request or certificate is malformed.
     #[error("not a usable {what}")]

@@ -8,7 +8,7 @@ use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
-use super::authority::unit;
+use super::authority::role_unit;
 use super::{PkiError, der};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
@@ -31,7 +31,7 @@ pub struct Root {
 
 /// A certificate whose chain is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifiedCertificate {
     pub identity: PeerIdentity,
     /// The validity period, not yet checked against a clock.
     pub validity: Validity,
@@ -48,9 +48,9 @@ impl Root {
         {
             return Err(MALFORMED);
         }
-        let told = der::certificate(&der).ok_or(MALFORMED)?;
-        let cluster = told.subject.organization.parse().map_err(|_bad| MALFORMED)?;
-        Ok(Self { der, cluster, validity: told.validity })
+        let info = der::certificate(&der).ok_or(MALFORMED)?;
+        let cluster = info.subject.organization.parse().map_err(|_error| MALFORMED)?;
+        Ok(Self { der, cluster, validity: info.validity })
     }
 
     /// The certificate (DER).
@@ -82,18 +82,18 @@ impl Root {
     ///
     /// # Errors
     /// This root did not issue it, or it does not name a node of the root's cluster.
-    pub fn verify(&self, certificate: &[u8]) -> Result<Verified, PkiError> {
+    pub fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
         const MALFORMED: PkiError = PkiError::Malformed { what: "certificate" };
         if certificate.len() > CERTIFICATE_BYTES_MAX {
             return Err(MALFORMED);
         }
         let der = CertificateDer::from(certificate);
-        let leaf = EndEntityCert::try_from(&der).map_err(|_why| MALFORMED)?;
-        let told = der::certificate(certificate).ok_or(MALFORMED)?;
+        let leaf = EndEntityCert::try_from(&der).map_err(|_error| MALFORMED)?;
+        let info = der::certificate(certificate).ok_or(MALFORMED)?;
         let root = CertificateDer::from(&self.der[..]);
-        let anchor = anchor_from_trusted_cert(&root).map_err(|_why| MALFORMED)?;
+        let anchor = anchor_from_trusted_cert(&root).map_err(|_error| MALFORMED)?;
         // webpki requires a time. Use `not_before`, at which every certificate is valid.
-        let first = Duration::from_micros(told.validity.not_before.0);
+        let first = Duration::from_micros(info.validity.not_before.0);
         leaf.verify_for_usage(
             &[webpki::ring::ECDSA_P256_SHA256],
             &[anchor],
@@ -103,20 +103,21 @@ impl Root {
             None,
             None,
         )
-        .map_err(|_why| PkiError::Untrusted)?;
-        let subject = &told.subject;
-        let role = [Role::Manager, Role::Worker].into_iter().find(|it| unit(*it) == subject.unit);
-        let cluster: ClusterId = subject.organization.parse().map_err(|_bad| MALFORMED)?;
+        .map_err(|_error| PkiError::Untrusted)?;
+        let subject = &info.subject;
+        let role =
+            [Role::Manager, Role::Worker].into_iter().find(|it| role_unit(*it) == subject.unit);
+        let cluster: ClusterId = subject.organization.parse().map_err(|_error| MALFORMED)?;
         if cluster != self.cluster {
             return Err(PkiError::Untrusted);
         }
         let identity = PeerIdentity {
-            node: subject.common_name.parse().map_err(|_bad| MALFORMED)?,
+            node: subject.common_name.parse().map_err(|_error| MALFORMED)?,
             role: role.ok_or(MALFORMED)?,
             cluster,
-            expires: told.validity.not_after,
+            expires: info.validity.not_after,
         };
-        Ok(Verified { identity, validity: told.validity, root: self.digest() })
+        Ok(VerifiedCertificate { identity, validity: info.validity, root: self.digest() })
     }
 }
 
@@ -146,7 +147,7 @@ impl Trust {
     /// # Errors
     /// As [`Self::set_roots`].
     pub fn new(roots: Vec<Root>) -> Result<Self, PkiError> {
-        check(&roots, None)?;
+        check_roots(&roots, None)?;
         let state = State { roots, removed: BTreeSet::new(), workers: BTreeMap::new() };
         Ok(Self { state: Arc::new(RwLock::new(state)) })
     }
@@ -162,7 +163,7 @@ impl Trust {
     /// # Errors
     /// The list is empty, is longer than [`ROOTS_MAX`], or contains another cluster's root.
     pub fn set_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
-        check(&roots, self.read(|state| state.roots.first().map(Root::cluster)))?;
+        check_roots(&roots, self.read(|state| state.roots.first().map(Root::cluster)))?;
         self.write(|state| state.roots = roots);
         Ok(())
     }
@@ -179,10 +180,10 @@ impl Trust {
         self.write(|state| state.removed.extend([node]));
     }
 
-    /// Returns up to `most` removed nodes.
+    /// Returns up to `limit` removed nodes.
     #[must_use]
-    pub fn removed(&self, most: usize) -> Vec<NodeId> {
-        self.read(|state| state.removed.iter().copied().take(most).collect())
+    pub fn removed(&self, limit: usize) -> Vec<NodeId> {
+        self.read(|state| state.removed.iter().copied().take(limit).collect())
     }
 
     /// Whether a node was removed.
@@ -213,19 +214,19 @@ impl Trust {
     ///
     /// # Errors
     /// No trusted root issued it, or it does not name a node of the cluster.
-    pub fn verify(&self, certificate: &[u8]) -> Result<Verified, PkiError> {
-        let mut found = Err(PkiError::Untrusted);
+    pub fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
+        let mut result = Err(PkiError::Untrusted);
         for root in self.roots() {
-            found = root.verify(certificate);
-            if found.is_ok() {
+            result = root.verify(certificate);
+            if result.is_ok() {
                 break;
             }
         }
-        found
+        result
     }
 
-    fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+    fn read<T>(&self, reader: impl FnOnce(&State) -> T) -> T {
+        reader(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn write(&self, change: impl FnOnce(&mut State)) {
@@ -233,10 +234,10 @@ impl Trust {
     }
 }
 
-fn check(roots: &[Root], cluster: Option<ClusterId>) -> Result<(), PkiError> {
+fn check_roots(roots: &[Root], cluster: Option<ClusterId>) -> Result<(), PkiError> {
     let cluster = cluster.or_else(|| roots.first().map(Root::cluster));
-    let other = roots.iter().any(|root| Some(root.cluster()) != cluster);
-    if roots.is_empty() || roots.len() > ROOTS_MAX || other {
+    let has_foreign_root = roots.iter().any(|root| Some(root.cluster()) != cluster);
+    if roots.is_empty() || roots.len() > ROOTS_MAX || has_foreign_root {
         return Err(PkiError::Malformed { what: "set of roots" });
     }
     Ok(())

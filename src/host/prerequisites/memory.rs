@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 /// The kernel parameter that enables the controller.
-const ON: &str = "cgroup_enable=memory";
+const ENABLE_PARAMETER: &str = "cgroup_enable=memory";
 
 /// The Raspberry Pi firmware's kernel command line file: the current path, and the one up to Debian 11.
 const FIRMWARE_FILES: [&str; 2] = ["boot/firmware/cmdline.txt", "boot/cmdline.txt"];
@@ -12,21 +12,24 @@ const FIRMWARE_FILES: [&str; 2] = ["boot/firmware/cmdline.txt", "boot/cmdline.tx
 /// Chooses the advice from the files under `root`, which is `/` except in tests.
 pub(super) fn advice(root: &Path) -> String {
     let read = |name: &str| fs::read_to_string(root.join(name)).unwrap_or_default();
-    let has_word = |text: &str| text.split_whitespace().any(|word| word == ON);
+    let has_parameter =
+        |text: &str| text.split_whitespace().any(|parameter| parameter == ENABLE_PARAMETER);
     let file = FIRMWARE_FILES.iter().find(|name| root.join(name).exists());
     let is_pi = read("proc/device-tree/model").starts_with("Raspberry Pi");
     match file {
-        _ if has_word(&read("proc/cmdline")) => {
+        _ if has_parameter(&read("proc/cmdline")) => {
             "this kernel was built without it (CONFIG_MEMCG)".to_owned()
         }
         // The firmware reads only the first line, so a line appended with `tee -a` has no effect.
-        Some(name) if has_word(read(name).lines().next().unwrap_or_default()) => {
+        Some(name) if has_parameter(read(name).lines().next().unwrap_or_default()) => {
             "reboot to enable it".to_owned()
         }
         Some(name) if is_pi => {
-            format!("add {ON} to the one line in /{name}, then reboot")
+            format!("add {ENABLE_PARAMETER} to the one line in /{name}, then reboot")
         }
-        Some(_) | None => format!("add {ON} to the kernel's command line, then reboot"),
+        Some(_) | None => {
+            format!("add {ENABLE_PARAMETER} to the kernel's command line, then reboot")
+        }
     }
 }
 
@@ -35,7 +38,7 @@ mod tests {
     use super::*;
 
     /// Returns the advice for a fake root with these files.
-    fn said(name: &str, files: &[(&str, &str)]) -> String {
+    fn advice_for(name: &str, files: &[(&str, &str)]) -> String {
         let root = std::env::temp_dir().join(format!("skep-memory-{}-{name}", std::process::id()));
         for (path, text) in files {
             let path = root.join(path);
@@ -53,27 +56,27 @@ mod tests {
         let off = ("proc/cmdline", "cgroup_disable=memory console=tty1 rootwait\n");
         let new = ("boot/firmware/cmdline.txt", "console=tty1 rootwait\n");
         assert_eq!(
-            said("new", &[model, off, new]),
+            advice_for("new", &[model, off, new]),
             "add cgroup_enable=memory to the one line in /boot/firmware/cmdline.txt, then reboot"
         );
         assert_eq!(
-            said("old", &[model, off, ("boot/cmdline.txt", "rootwait\n")]),
+            advice_for("old", &[model, off, ("boot/cmdline.txt", "rootwait\n")]),
             "add cgroup_enable=memory to the one line in /boot/cmdline.txt, then reboot"
         );
         let below = ("boot/firmware/cmdline.txt", "rootwait\ncgroup_enable=memory\n");
-        assert!(said("below", &[model, off, below]).contains("to the one line"));
+        assert!(advice_for("below", &[model, off, below]).contains("to the one line"));
         let done = ("boot/firmware/cmdline.txt", "console=tty1 rootwait cgroup_enable=memory\n");
-        assert!(said("done", &[model, off, done]).starts_with("reboot"));
+        assert!(advice_for("done", &[model, off, done]).starts_with("reboot"));
     }
 
     #[test]
     fn advice_names_only_the_parameter_elsewhere() {
         let off = ("proc/cmdline", "quiet cgroup_disable=memory\n");
         assert_eq!(
-            said("other", &[off]),
+            advice_for("other", &[off]),
             "add cgroup_enable=memory to the kernel's command line, then reboot"
         );
         let on = ("proc/cmdline", "quiet cgroup_enable=memory\n");
-        assert!(said("built", &[on]).contains("CONFIG_MEMCG"));
+        assert!(advice_for("built", &[on]).contains("CONFIG_MEMCG"));
     }
 }

@@ -14,7 +14,7 @@ use super::user::User;
 use crate::model::service::{Confinement, DeviceRule, Ulimit};
 
 /// Kernel paths that are masked in containers.
-const MASKED: [&str; 12] = [
+const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -30,7 +30,7 @@ const MASKED: [&str; 12] = [
 ];
 
 /// Kernel paths that are read-only in containers.
-const READONLY: [&str; 5] =
+const READONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// Docker's size of `/dev/shm`.
@@ -78,7 +78,7 @@ const RLIMITS: [&str; 15] = [
 
 /// Annotation with the service's supplementary groups, separated by colons. Exec processes get
 /// these groups too.
-pub(super) const GROUPS: &str = "skep.groups";
+pub(super) const GROUPS_ANNOTATION: &str = "skep.groups";
 
 /// A device node resolved on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub(super) struct DeviceNode {
 
 /// The host's features and limits.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Machine<'a> {
+pub(super) struct HostFeatures<'a> {
     pub(super) cgroup_v2: bool,
     pub(super) can_limit_memory: bool,
     pub(super) can_limit_swap: bool,
@@ -110,9 +110,9 @@ pub(super) struct Machine<'a> {
 
 /// The resolved inputs for `config`.
 #[derive(Debug)]
-pub(super) struct Parts<'a> {
+pub(super) struct BundleInputs<'a> {
     pub(super) inputs: &'a ContainerInputs,
-    pub(super) machine: Machine<'a>,
+    pub(super) host: HostFeatures<'a>,
     pub(super) hostname: &'a str,
     pub(super) rootfs: &'a Path,
     pub(super) cgroup: &'a str,
@@ -126,7 +126,7 @@ pub(super) struct Parts<'a> {
 }
 
 /// The bundle's `config.json`.
-pub(super) fn config(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
+pub(super) fn config(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
     let spec = &parts.inputs.container;
     if parts.hostname.len() > HOSTNAME_BYTES_MAX || parts.hostname.contains('\0') {
         return Err(RuntimeError::Spec(format!(
@@ -143,17 +143,17 @@ pub(super) fn config(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
     });
     if spec.options.is_confined(Confinement::SystemPaths) {
         linux["maskedPaths"] = json!(masked(parts));
-        linux["readonlyPaths"] = json!(READONLY);
+        linux["readonlyPaths"] = json!(READONLY_PATHS);
     }
     if spec.options.is_confined(Confinement::Seccomp) {
-        linux["seccomp"] = json!(seccomp::profile(&parts.bounding, parts.machine.arch));
+        linux["seccomp"] = json!(seccomp::profile(&parts.bounding, parts.host.arch));
     }
     if let Some(propagation) = super::mounts::root_propagation(&parts.mounts) {
         linux["rootfsPropagation"] = json!(propagation);
     }
     let mut annotations = json!(parts.inputs.annotations);
     if !spec.groups.is_empty() {
-        annotations[GROUPS] = json!(spec.groups.join(":"));
+        annotations[GROUPS_ANNOTATION] = json!(spec.groups.join(":"));
     }
     Ok(json!({
         "ociVersion": "1.0.2",
@@ -166,7 +166,7 @@ pub(super) fn config(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
     }))
 }
 
-fn process(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
+fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
     let spec = &parts.inputs.container;
     let mut argv = parts.inputs.argv();
     if argv.is_empty() {
@@ -179,8 +179,8 @@ fn process(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
         argv.splice(0..0, init);
     }
     let env = parts.inputs.env(parts.hostname);
-    if let Some(bad) = argv.iter().chain(&env).find(|word| word.contains('\0')) {
-        return Err(RuntimeError::Spec(format!("a NUL byte in {bad:?}")));
+    if let Some(invalid) = argv.iter().chain(&env).find(|value| value.contains('\0')) {
+        return Err(RuntimeError::Spec(format!("a NUL byte in {invalid:?}")));
     }
     let user = &parts.user;
     // Include the primary group in the supplementary groups. Otherwise a program that changes its
@@ -190,7 +190,7 @@ fn process(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
     let effective: &[String] = if user.uid == 0 { &parts.bounding } else { &[] };
     let mut rlimits: Vec<Value> = spec.ulimits.iter().map(rlimit).collect::<Result<_, _>>()?;
     if !spec.ulimits.iter().any(|limit| limit.name == "nofile") {
-        let hard = parts.machine.files_hard;
+        let hard = parts.host.files_hard;
         rlimits.push(json!({"type": "RLIMIT_NOFILE", "soft": FILES_SOFT.min(hard), "hard": hard}));
     }
     Ok(json!({
@@ -231,9 +231,9 @@ pub(super) fn rlimit(limit: &Ulimit) -> Result<Value, RuntimeError> {
     }))
 }
 
-fn namespaces(parts: &Parts<'_>) -> Value {
+fn namespaces(parts: &BundleInputs<'_>) -> Value {
     let network = match &parts.inputs.netns {
-        Netns::Own => Some(json!({"type": "network"})),
+        Netns::Private => Some(json!({"type": "network"})),
         Netns::Pinned(path) => Some(json!({"type": "network", "path": path})),
         Netns::Host => None,
     };
@@ -244,14 +244,16 @@ fn namespaces(parts: &Parts<'_>) -> Value {
         ("ipc", !options.host_ipc),
         ("uts", true),
         ("mount", true),
-        ("cgroup", parts.machine.cgroup_v2),
+        ("cgroup", parts.host.cgroup_v2),
     ];
-    all.extend(kinds.iter().filter(|(_, is_own)| *is_own).map(|(kind, _)| json!({"type": kind})));
+    all.extend(
+        kinds.iter().filter(|(_, is_private)| *is_private).map(|(kind, _)| json!({"type": kind})),
+    );
     Value::Array(all)
 }
 
 /// The rules of the device cgroup. runc compiles them to eBPF for version 2.
-fn device_rules(parts: &Parts<'_>) -> Result<Vec<Value>, RuntimeError> {
+fn device_rules(parts: &BundleInputs<'_>) -> Result<Vec<Value>, RuntimeError> {
     let options = &parts.inputs.container.options;
     if options.privileged {
         return Ok(vec![json!({"allow": true, "access": "rwm"})]);
@@ -282,13 +284,13 @@ fn device_rules(parts: &Parts<'_>) -> Result<Vec<Value>, RuntimeError> {
     Ok(devices)
 }
 
-fn resources(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
+fn resources(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
     let limits = &parts.inputs.resources;
     let mut out = json!({"devices": device_rules(parts)?});
-    if limits.limit_memory_bytes > 0 && parts.machine.can_limit_memory {
+    if limits.limit_memory_bytes > 0 && parts.host.can_limit_memory {
         let limit = limits.limit_memory_bytes;
         out["memory"] = json!({"limit": limit});
-        if parts.machine.can_limit_swap {
+        if parts.host.can_limit_swap {
             out["memory"]["swap"] = json!(limit.saturating_mul(2).min(i64::MAX.unsigned_abs()));
         }
     }
@@ -318,7 +320,7 @@ fn device(node: &DeviceNode) -> Value {
     })
 }
 
-fn sysctls(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
+fn sysctls(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
     let mut all = Map::new();
     if parts.inputs.netns != Netns::Host {
         // As Docker: low ports and ping without a capability.
@@ -326,10 +328,10 @@ fn sysctls(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
         all.insert("net.ipv4.ping_group_range".to_owned(), json!("0 2147483647"));
     }
     for (name, value) in &parts.inputs.container.sysctls {
-        let own = SYSCTLS.contains(&name.as_str())
+        let is_namespaced = SYSCTLS.contains(&name.as_str())
             || name.starts_with("net.")
             || name.starts_with("fs.mqueue.");
-        if !own || name.contains("..") || name.contains('/') {
+        if !is_namespaced || name.contains("..") || name.contains('/') {
             return Err(RuntimeError::Spec(format!("sysctl '{name}' is not allowed")));
         }
         all.insert(name.clone(), json!(value));
@@ -337,14 +339,14 @@ fn sysctls(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
     Ok(Value::Object(all))
 }
 
-fn masked(parts: &Parts<'_>) -> Vec<String> {
-    let fixed = MASKED.iter().map(|path| (*path).to_owned());
-    fixed.chain(parts.machine.masked.iter().cloned()).collect()
+fn masked(parts: &BundleInputs<'_>) -> Vec<String> {
+    let fixed = MASKED_PATHS.iter().map(|path| (*path).to_owned());
+    fixed.chain(parts.host.masked.iter().cloned()).collect()
 }
 
 /// Docker's default mounts, except those that a user mount covers, followed by the user's mounts
 /// with parents first.
-fn mounts(parts: &Parts<'_>) -> Vec<Value> {
+fn mounts(parts: &BundleInputs<'_>) -> Vec<Value> {
     let options = &parts.inputs.container.options;
     let access = if options.privileged { "rw" } else { "ro" };
     let shm_bytes = if options.shm_bytes == 0 { SHM_BYTES_DEFAULT } else { options.shm_bytes };
@@ -375,9 +377,10 @@ fn mounts(parts: &Parts<'_>) -> Vec<Value> {
             json!({"destination": target, "type": kind, "source": kind, "options": flags})
         });
     }
-    let mut own: Vec<&BindMount> = parts.mounts.iter().collect();
-    own.sort_by_key(|mount| mount.target.split('/').filter(|part| !part.is_empty()).count());
-    all.extend(own.into_iter().map(BindMount::to_oci));
+    let mut user_mounts: Vec<&BindMount> = parts.mounts.iter().collect();
+    user_mounts
+        .sort_by_key(|mount| mount.target.split('/').filter(|part| !part.is_empty()).count());
+    all.extend(user_mounts.into_iter().map(BindMount::to_oci));
     all
 }
 
@@ -386,10 +389,10 @@ mod tests {
     use super::*;
     use crate::model::service::{ContainerSpec, Resources};
 
-    fn parts(inputs: &ContainerInputs) -> Parts<'_> {
-        Parts {
+    fn parts(inputs: &ContainerInputs) -> BundleInputs<'_> {
+        BundleInputs {
             inputs,
-            machine: Machine {
+            host: HostFeatures {
                 cgroup_v2: true,
                 can_limit_memory: true,
                 can_limit_swap: true,
@@ -439,15 +442,15 @@ mod tests {
             let command = vec!["x".into()];
             let inputs = inputs(ContainerSpec { command, ulimits, ..ContainerSpec::default() });
             let mut parts = parts(&inputs);
-            parts.machine.files_hard = files_hard;
+            parts.host.files_hard = files_hard;
             config(&parts).unwrap()["process"]["rlimits"].clone()
         };
         let files =
             |soft: u64, hard: u64| json!({"type": "RLIMIT_NOFILE", "soft": soft, "hard": hard});
         assert_eq!(limits(Vec::new(), 5_000), json!([files(1024, 5_000)]));
         assert_eq!(limits(Vec::new(), 500), json!([files(500, 500)]));
-        let said = Ulimit { name: "nofile".into(), soft: 7, hard: 8 };
-        assert_eq!(limits(vec![said], 5_000), json!([files(7, 8)]));
+        let explicit = Ulimit { name: "nofile".into(), soft: 7, hard: 8 };
+        assert_eq!(limits(vec![explicit], 5_000), json!([files(7, 8)]));
     }
 
     #[test]

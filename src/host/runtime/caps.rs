@@ -66,23 +66,26 @@ const DEFAULT: [&str; 14] = [
 ];
 
 /// The bounding set of a container. As in Docker, `--privileged` overrides `--cap-drop`.
-pub(super) fn of(spec: &ContainerSpec, have: u64) -> Result<Vec<String>, RuntimeError> {
+pub(super) fn container_bounding_set(
+    spec: &ContainerSpec,
+    available: u64,
+) -> Result<Vec<String>, RuntimeError> {
     if spec.options.privileged {
-        bounding(&["ALL".to_owned()], &[], have)
+        bounding(&["ALL".to_owned()], &[], available)
     } else {
-        bounding(&spec.cap_add, &spec.cap_drop, have)
+        bounding(&spec.cap_add, &spec.cap_drop, available)
     }
 }
 
-/// Computes a container's bounding set as `CAP_X` names. It is limited to `have`, the bit mask of
+/// Computes a container's bounding set as `CAP_X` names. It is limited to `available`, the bit mask of
 /// the daemon's own bounding set.
 pub(super) fn bounding(
     add: &[String],
     drop: &[String],
-    have: u64,
+    available: u64,
 ) -> Result<Vec<String>, RuntimeError> {
-    let (add_all, add) = split(add)?;
-    let (drop_all, drop) = split(drop)?;
+    let (add_all, add) = parse_names(add)?;
+    let (drop_all, drop) = parse_names(drop)?;
     let base: &[&str] = match (add_all, drop_all) {
         (true, _) => &ALL,
         (false, true) => &[],
@@ -95,19 +98,19 @@ pub(super) fn bounding(
             names.push(name);
         }
     }
-    let given = |name: &&str| {
+    let is_available = |name: &&str| {
         let bit = ALL.iter().position(|known| known == name);
-        bit.is_some_and(|bit| have >> bit & 1 == 1)
+        bit.is_some_and(|bit| available >> bit & 1 == 1)
     };
-    Ok(names.into_iter().filter(given).map(|name| format!("CAP_{name}")).collect())
+    Ok(names.into_iter().filter(is_available).map(|name| format!("CAP_{name}")).collect())
 }
 
 /// Returns whether `ALL` is present, and the other names in canonical form.
-fn split(words: &[String]) -> Result<(bool, Vec<&'static str>), RuntimeError> {
+fn parse_names(inputs: &[String]) -> Result<(bool, Vec<&'static str>), RuntimeError> {
     let mut all = false;
     let mut names = Vec::new();
-    for word in words {
-        let upper = word.to_ascii_uppercase();
+    for input in inputs {
+        let upper = input.to_ascii_uppercase();
         let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
         if name == "ALL" {
             all = true;
@@ -115,7 +118,7 @@ fn split(words: &[String]) -> Result<(bool, Vec<&'static str>), RuntimeError> {
         }
         let known = ALL.iter().find(|known| **known == name);
         let known = known.ok_or_else(|| {
-            RuntimeError::Spec(format!("invalid capability: unknown capability: \"{word}\""))
+            RuntimeError::Spec(format!("invalid capability: unknown capability: \"{input}\""))
         })?;
         names.push(*known);
     }
@@ -133,7 +136,7 @@ mod tests {
     use super::*;
 
     fn names(add: &[&str], drop: &[&str]) -> Vec<String> {
-        let owned = |words: &[&str]| words.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>();
+        let owned = |inputs: &[&str]| inputs.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>();
         bounding(&owned(add), &owned(drop), u64::MAX).unwrap()
     }
 

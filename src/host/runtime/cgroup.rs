@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use nix::unistd::Pid;
 
-use super::error::{Doing, RuntimeError, unless_absent};
+use super::error::{IoContext, RuntimeError, ignore_not_found};
 
 /// The conventional cgroup mount point.
 const ROOT: &str = "/sys/fs/cgroup";
@@ -55,18 +55,19 @@ impl Cgroups {
     /// No cgroups are mounted.
     pub fn detect(parent: &str) -> Result<Self, RuntimeError> {
         let parent = format!("/{}", parent.trim_matches('/'));
-        let unified = statfs(ROOT).doing("inspect", ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC;
+        let unified =
+            statfs(ROOT).context("inspect", ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC;
         if unified {
             let root = PathBuf::from(ROOT);
             let path = root.join("cgroup.controllers");
-            let text = fs::read_to_string(&path).doing("read", &path)?;
+            let text = fs::read_to_string(&path).context("read", &path)?;
             let controllers = text.split_whitespace().map(str::to_owned).collect();
             let hierarchies = vec![(root, controllers)];
             let swap = has_swap_file(Path::new(ROOT));
             return Ok(Self { version: CgroupVersion::V2, hierarchies, parent, swap });
         }
         let mounts =
-            fs::read_to_string("/proc/self/mountinfo").doing("read", "/proc/self/mountinfo")?;
+            fs::read_to_string("/proc/self/mountinfo").context("read", "/proc/self/mountinfo")?;
         let (hierarchies, hybrid) = parse_mounts(&mounts);
         if hierarchies.iter().all(|(_, controllers)| controllers.is_empty()) {
             return Err(RuntimeError::Spec(format!(
@@ -76,7 +77,7 @@ impl Cgroups {
         let version = if hybrid { CgroupVersion::Hybrid } else { CgroupVersion::V1 };
         let mut cgroups = Self { version, hierarchies, parent, swap: false };
         cgroups.swap = cgroups
-            .of("memory")
+            .hierarchy_of("memory")
             .is_some_and(|root| root.join("memory.memsw.limit_in_bytes").exists());
         Ok(cgroups)
     }
@@ -89,7 +90,7 @@ impl Cgroups {
     /// Whether a controller such as `memory`, `cpu` or `pids` is available.
     #[must_use]
     pub fn has(&self, controller: &str) -> bool {
-        self.of(controller).is_some()
+        self.hierarchy_of(controller).is_some()
     }
 
     /// Swap can be limited too.
@@ -111,26 +112,26 @@ impl Cgroups {
             CgroupVersion::V2 => "memory.events",
             CgroupVersion::V1 | CgroupVersion::Hybrid => "memory.oom_control",
         };
-        self.of("memory").map(|root| self.folder(root, id).join(name))
+        self.hierarchy_of("memory").map(|root| self.cgroup_dir(root, id).join(name))
     }
 
     /// A cgroup directory that contains all processes of a container. runc cannot work without the
     /// device hierarchy of version 1.
     #[must_use]
-    pub fn processes_of(&self, id: &str) -> Option<PathBuf> {
+    pub fn process_cgroup_dir(&self, id: &str) -> Option<PathBuf> {
         let unified = (self.version == CgroupVersion::V2).then_some(Path::new(ROOT));
-        unified.or_else(|| self.of("devices")).map(|root| self.folder(root, id))
+        unified.or_else(|| self.hierarchy_of("devices")).map(|root| self.cgroup_dir(root, id))
     }
 
     /// Thaws a container that was frozen externally, for example by `runc pause`. A frozen process
     /// handles no signals, and on cgroup v1 not even SIGKILL. A no-op if it is not frozen.
     pub fn thaw(&self, id: &str) -> Result<(), RuntimeError> {
         for (root, _) in &self.hierarchies {
-            for (name, running, go_on) in FREEZERS {
-                let path = self.folder(root, id).join(name);
-                let state = unless_absent(fs::read_to_string(&path)).doing("read", &path)?;
-                if !state.is_empty() && state.trim() != running {
-                    fs::write(&path, go_on).doing("write", &path)?;
+            for (name, thawed, thaw_value) in FREEZERS {
+                let path = self.cgroup_dir(root, id).join(name);
+                let state = ignore_not_found(fs::read_to_string(&path)).context("read", &path)?;
+                if !state.is_empty() && state.trim() != thawed {
+                    fs::write(&path, thaw_value).context("write", &path)?;
                 }
             }
         }
@@ -140,27 +141,27 @@ impl Cgroups {
     /// Kills all processes in a container's cgroup.
     pub fn kill(&self, id: &str) -> Result<(), RuntimeError> {
         self.thaw(id)?;
-        self.hierarchies.iter().try_for_each(|(root, _)| kill_all(&self.folder(root, id)))
+        self.hierarchies.iter().try_for_each(|(root, _)| kill_all(&self.cgroup_dir(root, id)))
     }
 
     /// Creates a child cgroup without limits, in every hierarchy that contains the container.
-    pub fn make_below(&self, id: &str, name: &str) -> Result<(), RuntimeError> {
+    pub fn create_child(&self, id: &str, name: &str) -> Result<(), RuntimeError> {
         for (root, _) in &self.hierarchies {
-            let above = self.folder(root, id);
-            if !above.exists() {
+            let parent_dir = self.cgroup_dir(root, id);
+            if !parent_dir.exists() {
                 continue;
             }
-            let folder = above.join(name);
-            match fs::create_dir(&folder) {
+            let directory = parent_dir.join(name);
+            match fs::create_dir(&directory) {
                 Err(err) if err.kind() == io::ErrorKind::AlreadyExists => {}
-                made => made.doing("create the cgroup", &folder)?,
+                result => result.context("create the cgroup", &directory)?,
             }
             // In v1 a cpuset accepts no processes until these are set, and they are not inherited.
             for file in ["cpuset.mems", "cpuset.cpus"] {
-                let (from, to) = (above.join(file), folder.join(file));
+                let (from, to) = (parent_dir.join(file), directory.join(file));
                 if self.version != CgroupVersion::V2 && to.exists() {
-                    let text = fs::read(&from).doing("read", &from)?;
-                    fs::write(&to, text).doing("write", &to)?;
+                    let text = fs::read(&from).context("read", &from)?;
+                    fs::write(&to, text).context("write", &to)?;
                 }
             }
         }
@@ -171,10 +172,10 @@ impl Cgroups {
     pub fn remove(&self, id: &str) -> Result<(), RuntimeError> {
         self.thaw(id)?;
         for (root, _) in &self.hierarchies {
-            let folder = self.folder(root, id);
-            if folder.exists() {
-                kill_all(&folder)?;
-                remove_tree(&folder, DEPTH_MAX).doing("remove the cgroup", &folder)?;
+            let directory = self.cgroup_dir(root, id);
+            if directory.exists() {
+                kill_all(&directory)?;
+                remove_tree(&directory, DEPTH_MAX).context("remove the cgroup", &directory)?;
             }
         }
         Ok(())
@@ -185,22 +186,25 @@ impl Cgroups {
     pub fn remove_parent(&self) {
         for (root, _) in &self.hierarchies {
             let mut path = self.parent.as_str();
-            while let Some((above, _)) = path.rsplit_once('/')
+            while let Some((parent_dir, _)) = path.rsplit_once('/')
                 && !path.is_empty()
                 && !path.ends_with(".service")
                 && fs::remove_dir(root.join(path.trim_start_matches('/'))).is_ok()
             {
-                path = above;
+                path = parent_dir;
             }
         }
     }
 
-    fn of(&self, controller: &str) -> Option<&Path> {
-        let found = self.hierarchies.iter().find(|(_, has)| has.iter().any(|c| c == controller));
+    fn hierarchy_of(&self, controller: &str) -> Option<&Path> {
+        let found = self
+            .hierarchies
+            .iter()
+            .find(|(_, controllers)| controllers.iter().any(|c| c == controller));
         found.map(|(root, _)| root.as_path())
     }
 
-    fn folder(&self, root: &Path, id: &str) -> PathBuf {
+    fn cgroup_dir(&self, root: &Path, id: &str) -> PathBuf {
         root.join(self.parent.trim_start_matches('/')).join(id)
     }
 }
@@ -228,11 +232,12 @@ fn parse_mounts(mountinfo: &str) -> (Vec<(PathBuf, Vec<String>)>, bool) {
             }
             Some("cgroup") if !hierarchies.iter().any(|(path, _)| path == Path::new(point)) => {
                 let options = right.nth(1).unwrap_or_default();
-                let known = |word: &&str| !matches!(*word, "rw" | "ro" | "xattr" | "noprefix");
+                let is_controller =
+                    |option: &&str| !matches!(*option, "rw" | "ro" | "xattr" | "noprefix");
                 let controllers = options
                     .split(',')
-                    .filter(known)
-                    .filter(|word| !word.contains('='))
+                    .filter(is_controller)
+                    .filter(|option| !option.contains('='))
                     .map(str::to_owned);
                 hierarchies.push((PathBuf::from(point), controllers.collect()));
             }
@@ -243,31 +248,32 @@ fn parse_mounts(mountinfo: &str) -> (Vec<(PathBuf, Vec<String>)>, bool) {
 }
 
 /// Kills every process in `folder` and below.
-fn kill_all(folder: &Path) -> Result<(), RuntimeError> {
+fn kill_all(directory: &Path) -> Result<(), RuntimeError> {
     for round in 0..KILL_ROUNDS_MAX {
         let mut pids = Vec::new();
-        collect_pids(folder, DEPTH_MAX, &mut pids).doing("list the processes of", folder)?;
+        collect_pids(directory, DEPTH_MAX, &mut pids)
+            .context("list the processes of", directory)?;
         if pids.is_empty() {
             return Ok(());
         }
         for pid in pids {
             match kill(Pid::from_raw(pid), Signal::SIGKILL) {
                 Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
-                Err(err) => return Err(err).doing("kill the processes of", folder),
+                Err(err) => return Err(err).context("kill the processes of", directory),
             }
         }
         // Processes exit asynchronously, so wait a little longer in each round.
         let pause = u16::try_from(round + 1).unwrap_or(u16::MAX);
-        nix::poll::poll(&mut [], pause).doing("wait for the processes of", folder)?;
+        nix::poll::poll(&mut [], pause).context("wait for the processes of", directory)?;
     }
-    Err(io::Error::from(nix::errno::Errno::EBUSY)).doing("kill the processes of", folder)
+    Err(io::Error::from(nix::errno::Errno::EBUSY)).context("kill the processes of", directory)
 }
 
-fn collect_pids(folder: &Path, depth: usize, out: &mut Vec<i32>) -> io::Result<()> {
-    let text = unless_absent(fs::read_to_string(folder.join("cgroup.procs")))?;
+fn collect_pids(directory: &Path, depth: usize, out: &mut Vec<i32>) -> io::Result<()> {
+    let text = ignore_not_found(fs::read_to_string(directory.join("cgroup.procs")))?;
     // A process of another pid namespace reads as 0.
     out.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 1));
-    for sub in sub_folders(folder)? {
+    for sub in subdirectories(directory)? {
         if depth > 0 {
             collect_pids(&sub, depth - 1, out)?;
         }
@@ -275,28 +281,28 @@ fn collect_pids(folder: &Path, depth: usize, out: &mut Vec<i32>) -> io::Result<(
     Ok(())
 }
 
-fn remove_tree(folder: &Path, depth: usize) -> io::Result<()> {
-    for sub in sub_folders(folder)? {
+fn remove_tree(directory: &Path, depth: usize) -> io::Result<()> {
+    for sub in subdirectories(directory)? {
         if depth > 0 {
             remove_tree(&sub, depth - 1)?;
         }
     }
-    unless_absent(fs::remove_dir(folder))
+    ignore_not_found(fs::remove_dir(directory))
 }
 
-fn sub_folders(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(folder) {
+fn subdirectories(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(directory) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other?,
     };
-    let mut folders = Vec::new();
+    let mut directories = Vec::new();
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            folders.push(entry.path());
+            directories.push(entry.path());
         }
     }
-    Ok(folders)
+    Ok(directories)
 }
 
 #[cfg(test)]

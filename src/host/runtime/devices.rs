@@ -6,8 +6,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use super::bundle::DeviceNode;
-use super::error::{Doing, RuntimeError};
-use crate::host::os::device_events::is_meant;
+use super::error::{IoContext, RuntimeError};
+use crate::host::os::device_events::is_host_device;
 use crate::model::service::{ContainerSpec, Device};
 
 /// Device nodes of one container. A task with more is rejected.
@@ -24,7 +24,11 @@ pub(super) fn find(spec: &ContainerSpec) -> Result<Vec<DeviceNode>, RuntimeError
     }
     if spec.options.privileged {
         let mut all = Vec::new();
-        Search { access: "rwm", follow_links: false }.walk(Path::new("/dev"), "/dev", &mut all)?;
+        DeviceScan { access: "rwm", follow_links: false }.walk(
+            Path::new("/dev"),
+            "/dev",
+            &mut all,
+        )?;
         all.retain(|node| nodes.iter().all(|requested| requested.path != node.path));
         nodes.extend(all);
     }
@@ -43,16 +47,16 @@ fn add_requested(device: &Device, nodes: &mut Vec<DeviceNode>) -> Result<(), Run
     if !target.starts_with('/') || target.split('/').any(|part| part == "..") {
         return Err(RuntimeError::Spec(format!("invalid device path in container: {target}")));
     }
-    let failed = |why: &str| {
+    let failed = |reason: &str| {
         RuntimeError::Spec(format!(
-            "error gathering device information while adding custom device {source:?}: {why}"
+            "error gathering device information while adding custom device {source:?}: {reason}"
         ))
     };
     let meta = fs::metadata(source).map_err(|err| match err.kind() {
         ErrorKind::NotFound => failed("no such file or directory"),
         _ => failed(&err.to_string()),
     })?;
-    let (search, before) = (Search { access, follow_links: true }, nodes.len());
+    let (search, before) = (DeviceScan { access, follow_links: true }, nodes.len());
     if meta.is_dir() {
         search.walk(Path::new(source), target.trim_end_matches('/'), nodes)?;
     } else {
@@ -61,13 +65,13 @@ fn add_requested(device: &Device, nodes: &mut Vec<DeviceNode>) -> Result<(), Run
     if nodes.len() == before { Err(failed("not a device node")) } else { Ok(()) }
 }
 
-struct Search<'a> {
+struct DeviceScan<'a> {
     access: &'a str,
     /// Includes links to devices, as in `/dev/serial/by-id`. Links to directories never count.
     follow_links: bool,
 }
 
-impl Search<'_> {
+impl DeviceScan<'_> {
     /// Adds the devices below `dir`. Skips those that are unplugged during the walk.
     fn walk(
         &self,
@@ -77,9 +81,9 @@ impl Search<'_> {
     ) -> Result<(), RuntimeError> {
         let entries = match fs::read_dir(dir) {
             Err(err) if err.kind() == ErrorKind::NotFound => return Ok(()),
-            entries => entries.doing("list", dir)?,
+            entries => entries.context("list", dir)?,
         };
-        for entry in entries.flatten().filter(is_meant) {
+        for entry in entries.flatten().filter(is_host_device) {
             let target = format!("{target}/{}", entry.file_name().to_string_lossy());
             let Ok(meta) = entry.metadata() else { continue };
             if meta.is_dir() {

@@ -8,17 +8,17 @@ use std::time::Duration;
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
     /// A file operation.
-    #[error("cannot {doing} {path:?}")]
+    #[error("cannot {operation} {path:?}")]
     File {
-        doing: &'static str,
+        operation: &'static str,
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     /// A system call without a path.
-    #[error("cannot {doing}")]
+    #[error("cannot {operation}")]
     System {
-        doing: &'static str,
+        operation: &'static str,
         #[source]
         source: nix::errno::Errno,
     },
@@ -37,17 +37,17 @@ pub enum RuntimeError {
         minimum: &'static str,
     },
     /// A subprocess timed out and was killed.
-    #[error("{what} did not exit within {} s and was killed", .limit.as_secs())]
-    Late { what: String, limit: Duration },
+    #[error("{what} did not exit within {} s and was killed", .timeout.as_secs())]
+    Timeout { what: String, timeout: Duration },
     /// runc failed with this message.
     #[error("{0}")]
     Runc(String),
     /// An invalid mount. The message matches Docker's.
-    #[error("invalid mount config for type \"{kind}\": {why}")]
+    #[error("invalid mount config for type \"{kind}\": {reason}")]
     Mount {
         /// `bind`, `volume` or `tmpfs`.
         kind: &'static str,
-        why: String,
+        reason: String,
     },
     /// The spec is invalid or unsupported on this node.
     #[error("{0}")]
@@ -90,7 +90,7 @@ impl RuntimeError {
                 )
             ),
             Self::System { .. }
-            | Self::Late { .. }
+            | Self::Timeout { .. }
             | Self::Shim(_)
             | Self::Unavailable(_)
             | Self::NotMounted { .. } => true,
@@ -119,24 +119,24 @@ impl RuntimeError {
 }
 
 /// Adds the operation and path to an I/O error.
-pub(super) trait Doing<T> {
-    fn doing(self, doing: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError>;
+pub(super) trait IoContext<T> {
+    fn context(self, operation: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError>;
 }
 
-impl<T> Doing<T> for io::Result<T> {
-    fn doing(self, doing: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError> {
-        self.map_err(|source| RuntimeError::File { doing, path: path.into(), source })
+impl<T> IoContext<T> for io::Result<T> {
+    fn context(self, operation: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError> {
+        self.map_err(|source| RuntimeError::File { operation, path: path.into(), source })
     }
 }
 
-impl<T> Doing<T> for nix::Result<T> {
-    fn doing(self, doing: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError> {
-        self.map_err(io::Error::from).doing(doing, path)
+impl<T> IoContext<T> for nix::Result<T> {
+    fn context(self, operation: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError> {
+        self.map_err(io::Error::from).context(operation, path)
     }
 }
 
 /// Treats `NotFound` as success.
-pub(super) fn unless_absent<T: Default>(result: io::Result<T>) -> io::Result<T> {
+pub(super) fn ignore_not_found<T: Default>(result: io::Result<T>) -> io::Result<T> {
     match result {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(T::default()),
         other => other,

@@ -22,19 +22,19 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, s
 use rustix::termios::{Winsize, tcsetwinsize};
 use serde_json::{Value, json};
 
-use super::error::{Doing, RuntimeError};
-use super::overlay::make_dir;
+use super::error::{IoContext, RuntimeError};
+use super::overlay::create_dir;
 use super::rootdir::RootDir;
 use super::{Runtime, bundle, caps, prepare};
-use crate::base::exec_words::{FAILED, KEEP, PROCESS, STARTED};
+use crate::base::exec_protocol::{DETACH, FAILED, PROCESS_FILE, STARTED};
 use crate::host::os::entropy;
-use crate::model::peer::{AskedExec, EXEC_BYTES_MAX, Window};
+use crate::model::peer::{EXEC_BYTES_MAX, ExecRequest, WindowSize};
 
 /// Timeout for `runc exec`.
-const LIMIT: Duration = Duration::from_secs(30);
+const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Additional time for the shim to report the result.
-const SHIM_LIMIT: Duration = Duration::from_secs(5);
+const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why an exec failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -58,8 +58,8 @@ pub struct Process {
     /// The terminal, if one was allocated.
     pub terminal: Option<Terminal>,
     pub output: Output,
-    /// The connection to the shim. Dropping it hangs up the process, unless `keep` was called.
-    pub end: End,
+    /// The connection to the shim. Dropping it hangs up the process, unless `detach` was called.
+    pub exit: ExitHandle,
 }
 
 /// A process's stdin.
@@ -79,17 +79,17 @@ pub struct Output {
 
 /// The control connection to the shim, which reports the exit status.
 #[derive(Debug)]
-pub struct End {
+pub struct ExitHandle {
     control: Async<UnixStream>,
 }
 
 /// A chunk of output.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum OutputChunk {
     /// From stdout or the terminal.
-    Out(Vec<u8>),
+    Stdout(Vec<u8>),
     /// From stderr.
-    Err(Vec<u8>),
+    Stderr(Vec<u8>),
 }
 
 impl Runtime {
@@ -97,20 +97,20 @@ impl Runtime {
     ///
     /// # Errors
     /// The container is not running, the request is invalid, or runc fails.
-    pub fn exec(&self, asked: &AskedExec) -> Result<Process, ExecError> {
-        if !self.still_runs(asked.task)? {
+    pub fn exec(&self, request: &ExecRequest) -> Result<Process, ExecError> {
+        if !self.is_running(request.task)? {
             return Err(ExecError::NotRunning);
         }
-        let places = self.places(asked.task);
-        let process = self.exec_process(asked, &places.exec.join("bundle"), &places.root())?;
-        let number = entropy::u128().doing("generate an exec ID in", &places.exec)?;
-        let above = places.exec.join("exec");
-        make_dir(&above, 0o700)?;
-        let dir = above.join(format!("{number:032x}"));
-        make_dir(&dir, 0o700)?;
-        let path = dir.join(PROCESS);
-        std::fs::write(&path, process.to_string()).doing("write", &path)?;
-        let started = self.start_exec(asked, &dir);
+        let paths = self.paths(request.task);
+        let process = self.exec_process(request, &paths.exec.join("bundle"), &paths.root())?;
+        let number = entropy::u128().context("generate an exec ID in", &paths.exec)?;
+        let parent_dir = paths.exec.join("exec");
+        create_dir(&parent_dir, 0o700)?;
+        let dir = parent_dir.join(format!("{number:032x}"));
+        create_dir(&dir, 0o700)?;
+        let path = dir.join(PROCESS_FILE);
+        std::fs::write(&path, process.to_string()).context("write", &path)?;
+        let started = self.start_exec(request, &dir);
         if started.is_err() && std::fs::remove_dir_all(&dir).is_err() {
             // The shim has already removed it.
         }
@@ -120,56 +120,59 @@ impl Runtime {
     /// Builds the OCI process spec: the container's own, with the request's overrides.
     fn exec_process(
         &self,
-        asked: &AskedExec,
+        request: &ExecRequest,
         bundle: &Path,
         root: &Path,
     ) -> Result<Value, RuntimeError> {
         let path = bundle.join("config.json");
-        let text = std::fs::read(&path).doing("read", &path)?;
+        let text = std::fs::read(&path).context("read", &path)?;
         let mut config: Value =
-            serde_json::from_slice(&text).map_err(io::Error::from).doing("read", &path)?;
+            serde_json::from_slice(&text).map_err(io::Error::from).context("read", &path)?;
         let mut process = config["process"].take();
-        if let Some(bad) = asked.argv.iter().chain(&asked.env).find(|word| word.contains('\0')) {
-            return Err(RuntimeError::Spec(format!("a NUL byte in {bad:?}")));
+        if let Some(invalid) =
+            request.argv.iter().chain(&request.env).find(|value| value.contains('\0'))
+        {
+            return Err(RuntimeError::Spec(format!("a NUL byte in {invalid:?}")));
         }
-        process["args"] = json!(asked.argv);
-        process["env"] = json!(env(&process["env"], asked));
-        process["terminal"] = json!(asked.tty);
-        if let Some(Window { rows, cols }) = asked.window.filter(|_| asked.tty) {
+        process["args"] = json!(request.argv);
+        process["env"] = json!(merge_env(&process["env"], request));
+        process["terminal"] = json!(request.tty);
+        if let Some(WindowSize { rows, cols }) = request.window.filter(|_| request.tty) {
             process["consoleSize"] = json!({"height": rows, "width": cols});
         }
         let dir = RootDir::open(root)?;
         // Resolve the default directory again too, since the container may have replaced it with a
         // symlink.
-        let workdir = match asked.workdir.as_str() {
+        let workdir = match request.workdir.as_str() {
             "" => process["cwd"].as_str().unwrap_or("/"),
-            asked => asked,
+            request => request,
         };
         process["cwd"] = json!(prepare::workdir(workdir, &dir)?);
-        if !asked.user.is_empty() {
-            let groups = config["annotations"][bundle::GROUPS].as_str().unwrap_or_default();
+        if !request.user.is_empty() {
+            let groups =
+                config["annotations"][bundle::GROUPS_ANNOTATION].as_str().unwrap_or_default();
             let groups: Vec<String> = groups.split_terminator(':').map(str::to_owned).collect();
-            let user = prepare::user_of(&asked.user, &groups, &dir)?;
+            let user = prepare::resolve_user(&request.user, &groups, &dir)?;
             let mut groups = vec![user.gid];
             groups.extend(user.groups.iter().filter(|gid| **gid != user.gid));
             process["user"] = json!({"uid": user.uid, "gid": user.gid, "additionalGids": groups});
         }
         let capabilities = &mut process["capabilities"];
-        if asked.privileged {
+        if request.privileged {
             let all = ["ALL".to_owned()];
             capabilities["bounding"] = json!(caps::bounding(&all, &[], self.capabilities)?);
         }
         let is_root = process["user"]["uid"] == 0;
         let capabilities = &mut process["capabilities"];
         let bounding = capabilities["bounding"].clone();
-        let effective = if is_root || asked.privileged { bounding } else { json!([]) };
+        let effective = if is_root || request.privileged { bounding } else { json!([]) };
         capabilities["effective"] = effective.clone();
         capabilities["permitted"] = effective;
         Ok(process)
     }
 
-    fn start_exec(&self, asked: &AskedExec, dir: &Path) -> Result<Process, ExecError> {
-        let (own, theirs) = UnixStream::pair().doing("create a socket for", dir)?;
+    fn start_exec(&self, request: &ExecRequest, dir: &Path) -> Result<Process, ExecError> {
+        let (local_end, child_ends) = UnixStream::pair().context("create a socket for", dir)?;
         let mut child = Command::new(&self.config.exe)
             .args(["shim", "exec", "dir"])
             .arg(dir)
@@ -177,55 +180,57 @@ impl Runtime {
             .arg(&self.runc.path)
             .arg("runc-root")
             .arg(&self.runc.root)
-            .args(["id", &asked.task.to_string(), "tty", if asked.tty { "1" } else { "0" }])
-            .args(["seconds", &LIMIT.as_secs().to_string()])
+            .args(["id", &request.task.to_string(), "tty", if request.tty { "1" } else { "0" }])
+            .args(["seconds", &EXEC_TIMEOUT.as_secs().to_string()])
             .env_clear()
             .env("PATH", prepare::PATH)
             .current_dir("/")
-            .stdin(OwnedFd::from(theirs))
+            .stdin(OwnedFd::from(child_ends))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .doing("run the shim", &self.config.exe)?;
-        let streams = Streams::new(asked).doing("create pipes for", dir)?;
-        streams.give(&own).doing("send streams to the shim of", dir)?;
-        let Streams { stdin, stdout, stderr, theirs } = streams;
-        drop(theirs);
-        child.wait().doing("wait for the shim", &self.config.exe)?;
-        own.set_read_timeout(Some(LIMIT + SHIM_LIMIT)).doing("read from the shim of", dir)?;
-        let terminal = hear_start(&own)?;
+            .context("run the shim", &self.config.exe)?;
+        let streams = Streams::new(request).context("create pipes for", dir)?;
+        streams.send_to(&local_end).context("send streams to the shim of", dir)?;
+        let Streams { stdin, stdout, stderr, child_ends } = streams;
+        drop(child_ends);
+        child.wait().context("wait for the shim", &self.config.exe)?;
+        local_end
+            .set_read_timeout(Some(EXEC_TIMEOUT + SHIM_TIMEOUT))
+            .context("read from the shim of", dir)?;
+        let terminal = wait_for_start(&local_end)?;
         let open = |file: Option<OwnedFd>| -> Result<Option<Arc<Async<File>>>, RuntimeError> {
             let file = file.map(|file| Async::new(File::from(file))).transpose();
-            Ok(file.doing("watch the streams of", dir)?.map(Arc::new))
+            Ok(file.context("watch the streams of", dir)?.map(Arc::new))
         };
         let terminal = open(terminal)?;
-        let stdin = open(stdin)?.or_else(|| terminal.clone().filter(|_| asked.stdin));
+        let stdin = open(stdin)?.or_else(|| terminal.clone().filter(|_| request.stdin));
         let stdout = open(stdout)?.or_else(|| terminal.clone());
         Ok(Process {
             stdin: stdin.map(Input),
             terminal: terminal.map(Terminal),
             output: Output { stdout, stderr: open(stderr)? },
-            end: End { control: Async::new(own).doing("watch the shim of", dir)? },
+            exit: ExitHandle { control: Async::new(local_end).context("watch the shim of", dir)? },
         })
     }
 }
 
 /// The container's environment with the request's overrides.
-fn env(of_container: &Value, asked: &AskedExec) -> Vec<String> {
-    let of_container = of_container.as_array().map_or(&[][..], Vec::as_slice);
-    let mut env: Vec<String> =
-        of_container.iter().filter_map(|entry| entry.as_str().map(str::to_owned)).collect();
+fn merge_env(container_env: &Value, request: &ExecRequest) -> Vec<String> {
+    let container_env = container_env.as_array().map_or(&[][..], Vec::as_slice);
+    let mut variables: Vec<String> =
+        container_env.iter().filter_map(|entry| entry.as_str().map(str::to_owned)).collect();
     let name = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
-    if asked.tty && !env.iter().any(|entry| name(entry) == "TERM") {
-        env.push("TERM=xterm".to_owned());
+    if request.tty && !variables.iter().any(|entry| name(entry) == "TERM") {
+        variables.push("TERM=xterm".to_owned());
     }
-    for entry in &asked.env {
-        env.retain(|other| name(other) != name(entry));
+    for entry in &request.env {
+        variables.retain(|other| name(other) != name(entry));
         if entry.contains('=') {
-            env.push(entry.clone());
+            variables.push(entry.clone());
         }
     }
-    env
+    variables
 }
 
 /// Both ends of the pipes of a process without a terminal.
@@ -233,13 +238,13 @@ struct Streams {
     stdin: Option<OwnedFd>,
     stdout: Option<OwnedFd>,
     stderr: Option<OwnedFd>,
-    theirs: Vec<OwnedFd>,
+    child_ends: Vec<OwnedFd>,
 }
 
 impl Streams {
-    fn new(asked: &AskedExec) -> io::Result<Self> {
-        let mut streams = Self { stdin: None, stdout: None, stderr: None, theirs: Vec::new() };
-        if asked.tty {
+    fn new(request: &ExecRequest) -> io::Result<Self> {
+        let mut streams = Self { stdin: None, stdout: None, stderr: None, child_ends: Vec::new() };
+        if request.tty {
             return Ok(streams);
         }
         let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
@@ -249,67 +254,72 @@ impl Streams {
             nix::sys::stat::fchmod(&write, nix::sys::stat::Mode::from_bits_truncate(0o666))?;
             Ok((read, write))
         };
-        if asked.stdin {
+        if request.stdin {
             let (read, write) = pipe()?;
             streams.stdin = Some(write);
-            streams.theirs.push(read);
+            streams.child_ends.push(read);
         } else {
-            streams.theirs.push(null()?);
+            streams.child_ends.push(null()?);
         }
-        for own in [&mut streams.stdout, &mut streams.stderr] {
-            if asked.detached {
-                streams.theirs.push(null()?);
+        for local_end in [&mut streams.stdout, &mut streams.stderr] {
+            if request.detached {
+                streams.child_ends.push(null()?);
                 continue;
             }
             let (read, write) = pipe()?;
-            *own = Some(read);
-            streams.theirs.push(write);
+            *local_end = Some(read);
+            streams.child_ends.push(write);
         }
         Ok(streams)
     }
 
     /// Sends the process's ends to its shim.
-    fn give(&self, to: &UnixStream) -> io::Result<()> {
-        let fds: Vec<i32> = self.theirs.iter().map(AsRawFd::as_raw_fd).collect();
+    fn send_to(&self, to: &UnixStream) -> io::Result<()> {
+        let fds: Vec<i32> = self.child_ends.iter().map(AsRawFd::as_raw_fd).collect();
         let rights = [ControlMessage::ScmRights(&fds)];
-        let with: &[ControlMessage<'_>] = if fds.is_empty() { &[] } else { &rights };
-        sendmsg::<()>(to.as_raw_fd(), &[IoSlice::new(b"x")], with, MsgFlags::MSG_NOSIGNAL, None)?;
+        let control_messages: &[ControlMessage<'_>] = if fds.is_empty() { &[] } else { &rights };
+        sendmsg::<()>(
+            to.as_raw_fd(),
+            &[IoSlice::new(b"x")],
+            control_messages,
+            MsgFlags::MSG_NOSIGNAL,
+            None,
+        )?;
         Ok(())
     }
 }
 
 /// Waits for the shim to report the start. Returns the terminal, if there is one.
-fn hear_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
-    let silent = |err: io::Error| RuntimeError::Shim(format!("did not respond to the exec: {err}"));
-    let mut word = [0];
-    let mut iov = [IoSliceMut::new(&mut word)];
+fn wait_for_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
+    let no_response =
+        |err: io::Error| RuntimeError::Shim(format!("did not respond to the exec: {err}"));
+    let mut value = [0];
+    let mut iov = [IoSliceMut::new(&mut value)];
     let mut space = nix::cmsg_space!([i32; 1]);
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
     let message = recvmsg::<()>(control.as_raw_fd(), &mut iov, Some(&mut space), flags)
-        .map_err(|err| silent(err.into()))?;
+        .map_err(|err| no_response(err.into()))?;
     let mut terminal = None;
-    for given in message.cmsgs().map_err(|err| silent(err.into()))? {
-        if let ControlMessageOwned::ScmRights(fds) = given {
+    for control_message in message.cmsgs().map_err(|err| no_response(err.into()))? {
+        if let ControlMessageOwned::ScmRights(fds) = control_message {
             // SAFETY: the kernel just created these descriptors for this message; nothing else owns
             // them.
             terminal = fds.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }).next();
         }
     }
-    let heard = message.bytes;
-    match word[0] {
-        _ if heard == 0 => {
+    let received = message.bytes;
+    match value[0] {
+        _ if received == 0 => {
             Err(RuntimeError::Shim("exited before the exec started".to_owned()).into())
         }
         STARTED => Ok(terminal),
         FAILED => {
-            let mut why = String::new();
+            let mut reason = String::new();
             let mut rest = control;
-            rest.read_to_string(&mut why).map_err(silent)?;
-            Err(ExecError::Runc(why))
+            rest.read_to_string(&mut reason).map_err(no_response)?;
+            Err(ExecError::Runc(reason))
         }
-        other => {
-            Err(RuntimeError::Shim(format!("sent the unknown exec status {other}")).into())
-        }
+        other => Err(RuntimeError::Shim(format!("sent the unknown exec status {other}")).into()),
     }
 }
 
@@ -327,8 +337,8 @@ impl Input {
 
 impl Terminal {
     /// Sets the window size.
-    pub fn resize(&self, window: Window) {
-        let Window { rows, cols } = window;
+    pub fn resize(&self, window: WindowSize) {
+        let WindowSize { rows, cols } = window;
         let size = Winsize { ws_row: rows, ws_col: cols, ws_xpixel: 0, ws_ypixel: 0 };
         if let Err(err) = tcsetwinsize(&*self.0, size) {
             log::debug!("cannot resize a terminal: {err}");
@@ -338,15 +348,15 @@ impl Terminal {
 
 impl Output {
     /// Returns the next chunk, or `None` when all streams are closed.
-    pub async fn next(&mut self) -> Option<Piece> {
+    pub async fn next(&mut self) -> Option<OutputChunk> {
         while self.stdout.is_some() || self.stderr.is_some() {
             let (out, err) = (self.stdout.as_deref(), self.stderr.as_deref());
-            let out = async { Piece::Out(read(out).await) };
-            let err = async { Piece::Err(read(err).await) };
+            let out = async { OutputChunk::Stdout(read(out).await) };
+            let err = async { OutputChunk::Stderr(read(err).await) };
             match smol::future::race(out, err).await {
-                Piece::Out(bytes) if bytes.is_empty() => self.stdout = None,
-                Piece::Err(bytes) if bytes.is_empty() => self.stderr = None,
-                piece => return Some(piece),
+                OutputChunk::Stdout(bytes) if bytes.is_empty() => self.stdout = None,
+                OutputChunk::Stderr(bytes) if bytes.is_empty() => self.stderr = None,
+                chunk => return Some(chunk),
             }
         }
         None
@@ -364,7 +374,7 @@ async fn read(file: Option<&Async<File>>) -> Vec<u8> {
     bytes
 }
 
-impl End {
+impl ExitHandle {
     /// Waits for the exit and returns the exit code, 128 + the signal, or 255 if the shim was lost.
     pub async fn status(&self) -> i32 {
         let mut status = [u8::MAX];
@@ -375,9 +385,9 @@ impl End {
     }
 
     /// Detaches the process, so that it keeps running after this handle is dropped.
-    pub fn keep(&self) {
+    pub fn detach(&self) {
         let mut control = self.control.get_ref();
-        if let Err(err) = control.write_all(&[KEEP]) {
+        if let Err(err) = control.write_all(&[DETACH]) {
             log::debug!("cannot detach an exec process that has exited: {err}");
         }
     }
@@ -390,7 +400,7 @@ mod tests {
 
     #[test]
     fn request_overrides_the_container_environment() {
-        let mut asked = AskedExec {
+        let mut request = ExecRequest {
             task: TaskId::new(1),
             argv: vec!["sh".to_owned()],
             env: vec!["A=2".to_owned(), "B".to_owned(), "C=".to_owned()],
@@ -402,9 +412,9 @@ mod tests {
             stdin: true,
             detached: false,
         };
-        let of_container = json!(["PATH=/x", "A=1", "B=1"]);
-        assert_eq!(env(&of_container, &asked), ["PATH=/x", "TERM=xterm", "A=2", "C="]);
-        asked.tty = false;
-        assert_eq!(env(&json!(["TERM=dumb"]), &asked), ["TERM=dumb", "A=2", "C="]);
+        let container_env = json!(["PATH=/x", "A=1", "B=1"]);
+        assert_eq!(merge_env(&container_env, &request), ["PATH=/x", "TERM=xterm", "A=2", "C="]);
+        request.tty = false;
+        assert_eq!(merge_env(&json!(["TERM=dumb"]), &request), ["TERM=dumb", "A=2", "C="]);
     }
 }

@@ -11,9 +11,9 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 
-use super::error::{Doing, RuntimeError};
+use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
-use super::overlay::{make_dir, unmount};
+use super::overlay::{create_dir, unmount};
 use crate::model::delivery::TaskFile;
 
 /// Writes `files` to a new tmpfs at `dir`, and returns their mounts.
@@ -21,13 +21,13 @@ pub(super) fn write(dir: &Path, files: &[TaskFile]) -> Result<Vec<BindMount>, Ru
     if files.is_empty() {
         return Ok(Vec::new());
     }
-    make_dir(dir, 0o700)?;
+    create_dir(dir, 0o700)?;
     // An interrupted attempt may have left one.
     unmount(dir)?;
-    mount_tmpfs(dir).doing("mount a tmpfs for secrets at", dir)?;
+    mount_tmpfs(dir).context("mount a tmpfs for secrets at", dir)?;
     let mounts = files.iter().enumerate().map(|(index, file)| {
         let path = dir.join(index.to_string());
-        write_file(&path, file).doing("write the secret or config for", &file.path)?;
+        write_file(&path, file).context("write the secret or config for", &file.path)?;
         Ok(BindMount::bind(&path, &file.path, true))
     });
     mounts.collect()

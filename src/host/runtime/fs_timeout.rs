@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
-use super::error::{Doing, RuntimeError};
+use super::error::{IoContext, RuntimeError};
 
 /// How long a call may take before it counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,14 +19,16 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 static RUNNING: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
 static FINISHED: Condvar = Condvar::new();
 
-/// Runs `call`, which accesses `path`. `what` names the file system in the error.
+/// Runs `call`, which accesses `path`. `description` names the file system in the error.
 pub(super) fn run<T: Send + 'static>(
     path: &Path,
-    what: &str,
+    description: &str,
     call: impl FnOnce() -> Result<T, RuntimeError> + Send + 'static,
 ) -> Result<T, RuntimeError> {
     run_within(TIMEOUT, path, call)?.ok_or_else(|| {
-        RuntimeError::Unavailable(format!("{what} does not respond: check its server or disk"))
+        RuntimeError::Unavailable(format!(
+            "{description} does not respond: check its server or disk"
+        ))
     })
 }
 
@@ -45,37 +47,37 @@ fn run_within<T: Send + 'static>(
     path: &Path,
     call: impl FnOnce() -> Result<T, RuntimeError> + Send + 'static,
 ) -> Result<Option<T>, RuntimeError> {
-    let Some(turn) = Turn::take(path, timeout) else { return Ok(None) };
+    let Some(guard) = PathGuard::acquire(path, timeout) else { return Ok(None) };
     let (sender, result) = mpsc::sync_channel(1);
     let work = move || {
         let result = call();
-        drop(turn);
+        drop(guard);
         if let Err(mpsc::SendError(Err(err))) = sender.send(result) {
             log::warn!("{}", err.full_text());
         }
     };
     let thread = std::thread::Builder::new().name("mount".to_owned()).spawn(work);
-    thread.doing("start a thread to access", path)?;
+    thread.context("start a thread to access", path)?;
     result.recv_timeout(timeout).ok().transpose()
 }
 
 /// The exclusive right to access a path.
-struct Turn(PathBuf);
+struct PathGuard(PathBuf);
 
-impl Turn {
-    fn take(path: &Path, timeout: Duration) -> Option<Self> {
+impl PathGuard {
+    fn acquire(path: &Path, timeout: Duration) -> Option<Self> {
         let mut running = lock();
         while let Some(deadline) = running.get(path) {
-            let left = deadline.checked_duration_since(Instant::now())?;
+            let remaining = deadline.checked_duration_since(Instant::now())?;
             running =
-                FINISHED.wait_timeout(running, left).unwrap_or_else(PoisonError::into_inner).0;
+                FINISHED.wait_timeout(running, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
         running.insert(path.to_owned(), Instant::now() + timeout);
         Some(Self(path.to_owned()))
     }
 }
 
-impl Drop for Turn {
+impl Drop for PathGuard {
     fn drop(&mut self) {
         lock().remove(&self.0);
         FINISHED.notify_all();

@@ -34,7 +34,7 @@ pub struct ImageView {
 pub enum Netns {
     /// A new, empty network namespace.
     #[default]
-    Own,
+    Private,
     /// The namespace pinned at this path.
     Pinned(PathBuf),
     /// The host's namespace.
@@ -123,9 +123,9 @@ impl ContainerInputs {
         for entry in self.image.env.iter().chain(&self.container.env) {
             let old = env.iter().position(|other| name(other) == name(entry));
             match (old, entry.contains('=')) {
-                (Some(at), true) => env[at].clone_from(entry),
+                (Some(index), true) => env[index].clone_from(entry),
                 (None, true) => env.push(entry.clone()),
-                (Some(at), false) => drop(env.remove(at)),
+                (Some(index), false) => drop(env.remove(index)),
                 (None, false) => {}
             }
         }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     fn inputs() -> ContainerInputs {
-        let strings = |words: &[&str]| words.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>();
+        let strings = |items: &[&str]| items.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>();
         ContainerInputs {
             image: ImageView {
                 entrypoint: strings(&["entry"]),

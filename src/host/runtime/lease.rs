@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::Runtime;
-use super::error::{Doing, RuntimeError};
+use super::error::{IoContext, RuntimeError};
 use crate::base::shim_wire::{LEASE_ENDLESS, encode_lease};
 
 #[derive(Debug)]
@@ -16,7 +16,7 @@ pub(super) struct Lease {
     path: PathBuf,
     file: File,
     /// The lease has a deadline, for which the shims have set a timer.
-    timed: AtomicBool,
+    has_deadline: AtomicBool,
 }
 
 impl Lease {
@@ -25,8 +25,8 @@ impl Lease {
         let path = exec_root.join("lease");
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path);
-        let file = file.doing("open", &path)?;
-        Ok(Self { path, file, timed: AtomicBool::new(false) })
+        let file = file.context("open", &path)?;
+        Ok(Self { path, file, has_deadline: AtomicBool::new(false) })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -45,9 +45,9 @@ impl Runtime {
         let lease = &self.lease;
         let until = until.and_then(|until| u64::try_from(until.as_micros()).ok());
         let bytes = encode_lease(until.unwrap_or(LEASE_ENDLESS));
-        lease.file.write_all_at(&bytes, 0).doing("write", &lease.path)?;
-        if !lease.timed.swap(until.is_some(), Ordering::Relaxed) && until.is_some() {
-            self.watcher.greet();
+        lease.file.write_all_at(&bytes, 0).context("write", &lease.path)?;
+        if !lease.has_deadline.swap(until.is_some(), Ordering::Relaxed) && until.is_some() {
+            self.watcher.resend_hello();
         }
         Ok(())
     }

@@ -5,17 +5,17 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use super::error::{Doing, RuntimeError};
+use super::error::{IoContext, RuntimeError};
 
 /// Chunk size of the backward search for the last lines.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Attempts to open a file while rotation keeps renaming the files.
-const OPEN_TRIES_MAX: usize = 5;
+const OPEN_ATTEMPTS_MAX: usize = 5;
 
 /// Selects a log file by its position in the rotation.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Which {
+pub(super) enum LogSelector {
     Oldest,
     Newest,
     /// The file after the one with this inode, or the oldest if that one was rotated out.
@@ -25,35 +25,40 @@ pub(super) enum Which {
 }
 
 /// Opens the selected log file, if it exists.
-pub(super) fn open_one(path: &Path, which: Which) -> Result<Option<File>, RuntimeError> {
-    for _ in 0..OPEN_TRIES_MAX {
-        let files = listed(path)?;
-        let place = |inode| files.iter().position(|(_, other)| *other == inode);
-        let at = match which {
-            Which::Oldest => Some(0),
-            Which::Newest => files.len().checked_sub(1),
-            Which::After(inode) => Some(place(inode).map_or(0, |place| place + 1)),
-            Which::Before(inode) => place(inode).and_then(|place| place.checked_sub(1)),
+pub(super) fn open_log_file(
+    path: &Path,
+    selector: LogSelector,
+) -> Result<Option<File>, RuntimeError> {
+    for _ in 0..OPEN_ATTEMPTS_MAX {
+        let files = list_log_files(path)?;
+        let position = |inode| files.iter().position(|(_, other)| *other == inode);
+        let index = match selector {
+            LogSelector::Oldest => Some(0),
+            LogSelector::Newest => files.len().checked_sub(1),
+            LogSelector::After(inode) => Some(position(inode).map_or(0, |position| position + 1)),
+            LogSelector::Before(inode) => {
+                position(inode).and_then(|position| position.checked_sub(1))
+            }
         };
-        let opened = match at.and_then(|at| files.get(at)) {
+        let opened = match index.and_then(|index| files.get(index)) {
             None => None,
             Some((name, _)) => match File::open(name) {
                 Ok(file) => Some(file),
                 // It rotated away; the check below sees that.
                 Err(err) if err.kind() == io::ErrorKind::NotFound => None,
-                Err(err) => return Err(err).doing("open", name),
+                Err(err) => return Err(err).context("open", name),
             },
         };
-        if listed(path)? == files {
+        if list_log_files(path)? == files {
             return Ok(opened);
         }
     }
-    Err(io::Error::from(nix::errno::Errno::EAGAIN)).doing("open while it rotates", path)
+    Err(io::Error::from(nix::errno::Errno::EAGAIN)).context("open while it rotates", path)
 }
 
 /// The log's files and their inodes, oldest first.
-pub(super) fn listed(path: &Path) -> Result<Vec<(PathBuf, u64)>, RuntimeError> {
-    let names = names(path).doing("list the log", path)?.into_iter();
+pub(super) fn list_log_files(path: &Path) -> Result<Vec<(PathBuf, u64)>, RuntimeError> {
+    let names = names(path).context("list the log", path)?.into_iter();
     Ok(names
         .filter_map(|name| std::fs::metadata(&name).ok().map(|meta| (name, meta.ino())))
         .collect())
@@ -61,11 +66,11 @@ pub(super) fn listed(path: &Path) -> Result<Vec<(PathBuf, u64)>, RuntimeError> {
 
 /// `log.2`, `log.1`, `log`: those that exist.
 fn names(path: &Path) -> io::Result<Vec<PathBuf>> {
-    let (Some(folder), Some(base)) = (path.parent(), path.file_name().and_then(|n| n.to_str()))
+    let (Some(directory), Some(base)) = (path.parent(), path.file_name().and_then(|n| n.to_str()))
     else {
         return Ok(Vec::new());
     };
-    let entries = match std::fs::read_dir(folder) {
+    let entries = match std::fs::read_dir(directory) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other?,
     };
@@ -82,37 +87,37 @@ fn names(path: &Path) -> io::Result<Vec<PathBuf>> {
     numbers.sort_unstable_by(|a, b| b.cmp(a));
     let name = |n: u32| match n {
         0 => path.to_owned(),
-        n => folder.join(format!("{base}.{n}")),
+        n => directory.join(format!("{base}.{n}")),
     };
     Ok(numbers.into_iter().map(name).collect())
 }
 
 /// Opens the file with the first of the last `count` lines, at that line.
 pub(super) fn open_tail(path: &Path, count: u64) -> Result<Option<File>, RuntimeError> {
-    let mut left = count;
-    let mut at = open_one(path, Which::Newest)?;
-    while let Some(mut file) = at {
-        match seek_tail(&mut file, &mut left) {
+    let mut remaining = count;
+    let mut current = open_log_file(path, LogSelector::Newest)?;
+    while let Some(mut file) = current {
+        match seek_tail(&mut file, &mut remaining) {
             Ok(true) => return Ok(Some(file)),
             Ok(false) => {}
-            Err(err) => return Err(err).doing("search the log", path),
+            Err(err) => return Err(err).context("search the log", path),
         }
-        let inode = file.metadata().doing("inspect", path)?.ino();
-        at = open_one(path, Which::Before(inode))?;
-        if at.is_none() {
+        let inode = file.metadata().context("inspect", path)?.ino();
+        current = open_log_file(path, LogSelector::Before(inode))?;
+        if current.is_none() {
             // Fewer lines than wanted: from the start of the oldest.
-            file.rewind().doing("search the log", path)?;
+            file.rewind().context("search the log", path)?;
             return Ok(Some(file));
         }
     }
     Ok(None)
 }
 
-/// Scans backward over `left` lines and subtracts those found. Returns true if all were found, with
+/// Scans backward over `remaining` lines and subtracts those found. Returns true if all were found, with
 /// the file positioned at the first.
-fn seek_tail(file: &mut File, left: &mut u64) -> io::Result<bool> {
+fn seek_tail(file: &mut File, remaining: &mut u64) -> io::Result<bool> {
     let len = file.metadata()?.len();
-    if *left == 0 {
+    if *remaining == 0 {
         file.seek(SeekFrom::Start(len))?;
         return Ok(true);
     }
@@ -122,14 +127,14 @@ fn seek_tail(file: &mut File, left: &mut u64) -> io::Result<bool> {
         let start = end.saturating_sub(CHUNK_BYTES as u64);
         let part = &mut chunk[..usize::try_from(end - start).unwrap_or(CHUNK_BYTES)];
         file.read_exact_at(part, start)?;
-        for place in (0..part.len()).rev().filter(|place| part[*place] == b'\n') {
-            let next = start + place as u64 + 1;
+        for position in (0..part.len()).rev().filter(|position| part[*position] == b'\n') {
+            let next = start + position as u64 + 1;
             // The newline at the very end closes the last line, it does not begin one.
             if next == len {
                 continue;
             }
-            *left -= 1;
-            if *left == 0 {
+            *remaining -= 1;
+            if *remaining == 0 {
                 file.seek(SeekFrom::Start(next))?;
                 return Ok(true);
             }
@@ -138,8 +143,8 @@ fn seek_tail(file: &mut File, left: &mut u64) -> io::Result<bool> {
     }
     // The first line of the file has no newline before it.
     if len > 0 {
-        *left -= 1;
+        *remaining -= 1;
     }
     file.rewind()?;
-    Ok(*left == 0)
+    Ok(*remaining == 0)
 }

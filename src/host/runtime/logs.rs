@@ -16,9 +16,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use serde::Deserialize;
 
-use super::error::{Doing, RuntimeError};
-use super::log_files::{Which, listed, open_one, open_tail};
-use super::started::log_counts;
+use super::error::{IoContext, RuntimeError};
+use super::lifecycle::log_counts;
+use super::log_files::{LogSelector, list_log_files, open_log_file, open_tail};
 use super::{Runtime, TaskPaths};
 use crate::base::id::TaskId;
 
@@ -26,7 +26,7 @@ use crate::base::id::TaskId;
 const ENTRY_BYTES_MAX: u64 = 256 * 1024;
 
 /// Polling interval when inotify is unavailable.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Selects log entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,20 +73,20 @@ struct Entry {
 /// Reads one log.
 #[derive(Debug)]
 pub struct LogReader {
-    places: TaskPaths,
+    paths: TaskPaths,
     query: LogQuery,
     /// The file that is read, none before the first one exists.
     current: Option<BufReader<File>>,
     /// The newest file when the log was opened: the last that is read without `follow`.
     last: Option<File>,
     /// The partially read entry.
-    part: Vec<u8>,
+    partial: Vec<u8>,
     /// The rest of an entry that is too long is skipped.
     skip: bool,
     /// Timestamp of the last returned entry.
     time_ns: i128,
     /// The check for dropped entries has been done.
-    told: bool,
+    drops_reported: bool,
     notify: Option<Inotify>,
 }
 
@@ -96,25 +96,28 @@ impl Runtime {
     /// # Errors
     /// When its files cannot be read. A task without any log is an empty one.
     pub fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogReader, RuntimeError> {
-        LogReader::open(self.places(task), query)
+        LogReader::open(self.paths(task), query)
     }
 }
 
 impl LogReader {
-    fn open(places: TaskPaths, query: LogQuery) -> Result<Self, RuntimeError> {
+    fn open(paths: TaskPaths, query: LogQuery) -> Result<Self, RuntimeError> {
         // Watch before opening the files, so that no write in between is missed.
-        let notify = if query.follow { watch(&places) } else { None };
-        let log = places.log();
+        let notify = if query.follow { watch(&paths) } else { None };
+        let log = paths.log();
         let (first, last) = match query.tail {
             // Open the oldest first, so that `last` is never older than it.
-            None => (open_one(&log, Which::Oldest)?, open_one(&log, Which::Newest)?),
-            Some(count) => (open_tail(&log, count)?, open_one(&log, Which::Newest)?),
+            None => (
+                open_log_file(&log, LogSelector::Oldest)?,
+                open_log_file(&log, LogSelector::Newest)?,
+            ),
+            Some(count) => (open_tail(&log, count)?, open_log_file(&log, LogSelector::Newest)?),
         };
         let current = first.map(BufReader::new);
-        let (part, skip) = (Vec::new(), false);
+        let (partial, skip) = (Vec::new(), false);
         let last = last.filter(|_| !query.follow);
-        let (time_ns, told) = (0, false);
-        Ok(Self { places, query, current, last, part, skip, time_ns, told, notify })
+        let (time_ns, drops_reported) = (0, false);
+        Ok(Self { paths, query, current, last, partial, skip, time_ns, drops_reported, notify })
     }
 
     /// The next entry. With `follow`, waits up to `wait` for one.
@@ -123,7 +126,7 @@ impl LogReader {
     /// When a file cannot be read.
     pub fn next(&mut self, wait: Duration) -> Result<LogNext, RuntimeError> {
         let until = Instant::now() + wait;
-        let mut ended = false;
+        let mut exited = false;
         loop {
             if let Some(line) = self.read_line()? {
                 if self.query.until_ns.is_some_and(|until| line.time_ns >= until) {
@@ -138,20 +141,20 @@ impl LogReader {
             if self.advance()? {
                 continue;
             }
-            if let Some(line) = self.lost() {
+            if let Some(line) = self.dropped_lines_notice() {
                 return Ok(LogNext::Line(line));
             }
-            if !self.query.follow || ended {
+            if !self.query.follow || exited {
                 return Ok(LogNext::End);
             }
             // After seeing the exit, read once more to get the final output.
-            ended = self.ended();
-            let left = until.saturating_duration_since(Instant::now());
-            if !ended && left.is_zero() {
+            exited = self.has_exited();
+            let remaining = until.saturating_duration_since(Instant::now());
+            if !exited && remaining.is_zero() {
                 return Ok(LogNext::Idle);
             }
-            if !ended {
-                self.wait(left)?;
+            if !exited {
+                self.wait(remaining)?;
             }
         }
     }
@@ -159,11 +162,11 @@ impl LogReader {
     /// Reports once, at the end of the log, how many entries the shim dropped. The count is
     /// available only while the shim runs. The shim drops entries so that a full disk does not
     /// block the container.
-    fn lost(&mut self) -> Option<LogLine> {
-        if std::mem::replace(&mut self.told, true) {
+    fn dropped_lines_notice(&mut self) -> Option<LogLine> {
+        if std::mem::replace(&mut self.drops_reported, true) {
             return None;
         }
-        let (_, dropped) = log_counts(&self.places).filter(|(_, dropped)| *dropped > 0)?;
+        let (_, dropped) = log_counts(&self.paths).filter(|(_, dropped)| *dropped > 0)?;
         let text = format!(
             "skep: {dropped} lines of this log are lost: they could not be written, as on a full disk\n"
         );
@@ -171,26 +174,30 @@ impl LogReader {
     }
 
     /// Whether the container has exited or been removed.
-    fn ended(&self) -> bool {
-        self.places.exit_record().exists()
-            || self.places.lost().exists()
-            || !self.places.data.exists()
+    fn has_exited(&self) -> bool {
+        self.paths.exit_record().exists()
+            || self.paths.lost_marker().exists()
+            || !self.paths.data.exists()
     }
 
     /// The next entry of the current file. None at its end.
     fn read_line(&mut self) -> Result<Option<LogLine>, RuntimeError> {
-        let path = self.places.log();
+        let path = self.paths.log();
         loop {
             let Some(current) = &mut self.current else { return Ok(None) };
-            let room = ENTRY_BYTES_MAX.saturating_sub(self.part.len() as u64);
-            current.by_ref().take(room).read_until(b'\n', &mut self.part).doing("read", &path)?;
-            let whole = self.part.ends_with(b"\n");
-            if !whole && (self.part.len() as u64) < ENTRY_BYTES_MAX {
+            let capacity = ENTRY_BYTES_MAX.saturating_sub(self.partial.len() as u64);
+            current
+                .by_ref()
+                .take(capacity)
+                .read_until(b'\n', &mut self.partial)
+                .context("read", &path)?;
+            let is_complete = self.partial.ends_with(b"\n");
+            if !is_complete && (self.partial.len() as u64) < ENTRY_BYTES_MAX {
                 return Ok(None);
             }
-            let line = if whole && !self.skip { parse(&self.part) } else { None };
-            self.skip = !whole;
-            self.part.clear();
+            let line = if is_complete && !self.skip { parse(&self.partial) } else { None };
+            self.skip = !is_complete;
+            self.partial.clear();
             if line.is_some() {
                 return Ok(line);
             }
@@ -199,20 +206,20 @@ impl LogReader {
 
     /// Moves to the next file at EOF, handling rotation. Returns true if there may be more to read.
     fn advance(&mut self) -> Result<bool, RuntimeError> {
-        let path = self.places.log();
+        let path = self.paths.log();
         let Some(current) = &mut self.current else {
             if self.query.follow {
-                self.current = open_one(&path, Which::Oldest)?.map(BufReader::new);
+                self.current = open_log_file(&path, LogSelector::Oldest)?.map(BufReader::new);
             }
             return Ok(self.current.is_some());
         };
-        let meta = current.get_ref().metadata().doing("inspect", &path)?;
+        let meta = current.get_ref().metadata().context("inspect", &path)?;
         let next = if self.query.follow {
-            let position = current.stream_position().doing("read", &path)?;
+            let position = current.stream_position().context("read", &path)?;
             if meta.len() < position {
                 // A single-file log was truncated by rotation.
-                current.seek(SeekFrom::Start(0)).doing("read", &path)?;
-                self.part.clear();
+                current.seek(SeekFrom::Start(0)).context("read", &path)?;
+                self.partial.clear();
                 return Ok(true);
             }
             if meta.len() > position {
@@ -222,7 +229,7 @@ impl LogReader {
                 Ok(newest) if newest.ino() != meta.ino() => {}
                 _ => return Ok(false),
             }
-            let next = open_one(&path, Which::After(meta.ino()))?;
+            let next = open_log_file(&path, LogSelector::After(meta.ino()))?;
             // Finish the current file first: it may have grown before it was rotated.
             if current.get_ref().metadata().is_ok_and(|now| now.len() > position) {
                 return Ok(true);
@@ -230,32 +237,34 @@ impl LogReader {
             next
         } else {
             let Some(last) = &self.last else { return Ok(false) };
-            let last = last.metadata().doing("inspect", &path)?.ino();
+            let last = last.metadata().context("inspect", &path)?.ino();
             if last == meta.ino() {
                 return Ok(false);
             }
             // Stop at `last`, even if the container writes faster than this reads.
-            let is_there = listed(&path)?.iter().any(|(_, inode)| *inode == last);
-            let next = if is_there { open_one(&path, Which::After(meta.ino()))? } else { None };
+            let exists = list_log_files(&path)?.iter().any(|(_, inode)| *inode == last);
+            let next =
+                if exists { open_log_file(&path, LogSelector::After(meta.ino()))? } else { None };
             if next.is_none() { self.last.take() } else { next }
         };
         let Some(next) = next else { return Ok(false) };
         self.current = Some(BufReader::new(next));
-        self.part.clear();
+        self.partial.clear();
         Ok(true)
     }
 
-    fn wait(&mut self, limit: Duration) -> Result<(), RuntimeError> {
+    fn wait(&mut self, timeout: Duration) -> Result<(), RuntimeError> {
         let Some(notify) = &self.notify else {
-            let limit = PollTimeout::try_from(limit.min(LOOK_AGAIN)).unwrap_or(PollTimeout::ZERO);
-            poll(&mut [], limit).doing("wait for", self.places.log())?;
+            let timeout =
+                PollTimeout::try_from(timeout.min(POLL_INTERVAL)).unwrap_or(PollTimeout::ZERO);
+            poll(&mut [], timeout).context("wait for", self.paths.log())?;
             return Ok(());
         };
-        let limit = PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX);
+        let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
         let mut polls = [PollFd::new(notify.as_fd(), PollFlags::POLLIN)];
-        match poll(&mut polls, limit) {
+        match poll(&mut polls, timeout) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => {}
-            Err(err) => return Err(err).doing("wait for", self.places.log()),
+            Err(err) => return Err(err).context("wait for", self.paths.log()),
         }
         // Drain the events. Only the wakeup matters.
         while notify.read_events().is_ok_and(|events| !events.is_empty()) {}
@@ -264,14 +273,14 @@ impl LogReader {
 }
 
 /// Watches for log writes and for the exit record. Returns `None` if inotify is unavailable.
-fn watch(places: &TaskPaths) -> Option<Inotify> {
+fn watch(paths: &TaskPaths) -> Option<Inotify> {
     let notify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
-    let log = places.log();
+    let log = paths.log();
     let written = AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO;
-    let gone = AddWatchFlags::IN_DELETE_SELF | AddWatchFlags::IN_ONLYDIR;
-    notify.add_watch(log.parent()?, written | gone).ok()?;
-    let ended = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO;
-    notify.add_watch(&places.data, ended | gone).ok()?;
+    let removed = AddWatchFlags::IN_DELETE_SELF | AddWatchFlags::IN_ONLYDIR;
+    notify.add_watch(log.parent()?, written | removed).ok()?;
+    let exited = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO;
+    notify.add_watch(&paths.data, exited | removed).ok()?;
     Some(notify)
 }
 
@@ -292,9 +301,9 @@ mod tests {
 
     use super::*;
 
-    struct Folder(PathBuf);
+    struct TestDir(PathBuf);
 
-    impl Folder {
+    impl TestDir {
         fn new(name: &str) -> Self {
             let path =
                 std::env::temp_dir().join(format!("skep-logs-{name}-{}", std::process::id()));
@@ -302,7 +311,7 @@ mod tests {
             Self(path)
         }
 
-        fn places(&self) -> TaskPaths {
+        fn paths(&self) -> TaskPaths {
             TaskPaths { exec: self.0.clone(), data: self.0.clone() }
         }
 
@@ -322,81 +331,82 @@ mod tests {
         }
 
         fn read(&self, query: LogQuery) -> Vec<u32> {
-            let mut reader = LogReader::open(self.places(), query).unwrap();
+            let mut reader = LogReader::open(self.paths(), query).unwrap();
             drain(&mut reader)
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for TestDir {
         fn drop(&mut self) {
             std::fs::remove_dir_all(&self.0).unwrap();
         }
     }
 
     fn drain(reader: &mut LogReader) -> Vec<u32> {
-        let mut got = Vec::new();
+        let mut lines = Vec::new();
         while let LogNext::Line(line) = reader.next(Duration::ZERO).unwrap() {
-            got.push(line.text.trim().parse().unwrap());
+            lines.push(line.text.trim().parse().unwrap());
         }
-        got
+        lines
     }
 
     #[test]
     fn tails_over_rotated_files() {
-        let folder = Folder::new("tail");
-        assert_eq!(folder.read(LogQuery::default()), Vec::<u32>::new());
-        folder.write("json.log.2", 0, 3);
-        folder.write("json.log.1", 3, 6);
-        folder.write("json.log", 6, 8);
+        let dir = TestDir::new("tail");
+        assert_eq!(dir.read(LogQuery::default()), Vec::<u32>::new());
+        dir.write("json.log.2", 0, 3);
+        dir.write("json.log.1", 3, 6);
+        dir.write("json.log", 6, 8);
         let all: Vec<u32> = (0..8).collect();
-        assert_eq!(folder.read(LogQuery::default()), all);
+        assert_eq!(dir.read(LogQuery::default()), all);
         for count in 0..12u64 {
-            let want = all[all.len().saturating_sub(usize::try_from(count).unwrap())..].to_vec();
+            let expected =
+                all[all.len().saturating_sub(usize::try_from(count).unwrap())..].to_vec();
             let query = LogQuery { tail: Some(count), ..LogQuery::default() };
-            assert_eq!(folder.read(query), want, "tail {count}");
+            assert_eq!(dir.read(query), expected, "tail {count}");
         }
         let second = |n: i128| jiff::Timestamp::from_nanosecond(n).unwrap().as_nanosecond();
         let start: jiff::Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let at = |n: i128| Some(second(start.as_nanosecond() + n * 1_000_000_000));
         let query = LogQuery { since_ns: at(2), until_ns: at(7), ..LogQuery::default() };
-        assert_eq!(folder.read(query), [2, 3, 4, 5, 6]);
+        assert_eq!(dir.read(query), [2, 3, 4, 5, 6]);
     }
 
     /// How many of the log's files this process has open.
-    fn open_files(folder: &Folder) -> usize {
+    fn open_files(dir: &TestDir) -> usize {
         let all = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         let links = all.filter_map(|entry| std::fs::read_link(entry.path()).ok());
-        links.filter(|to| to.starts_with(folder.0.join("log")) && to.is_file()).count()
+        links.filter(|to| to.starts_with(dir.0.join("log")) && to.is_file()).count()
     }
 
     #[test]
     fn a_log_of_many_files_keeps_few_open() {
-        let folder = Folder::new("many");
+        let dir = TestDir::new("many");
         for n in 1..50 {
-            folder.write(&format!("json.log.{n}"), 50 - n, 51 - n);
+            dir.write(&format!("json.log.{n}"), 50 - n, 51 - n);
         }
-        folder.write("json.log", 50, 51);
+        dir.write("json.log", 50, 51);
         for (follow, tail, from) in [(false, None, 1), (false, Some(40), 11), (true, Some(3), 48)] {
             let query = LogQuery { follow, tail, ..LogQuery::default() };
-            let mut reader = LogReader::open(folder.places(), query).unwrap();
-            let mut got: Vec<u32> = Vec::new();
+            let mut reader = LogReader::open(dir.paths(), query).unwrap();
+            let mut lines: Vec<u32> = Vec::new();
             while let LogNext::Line(line) = reader.next(Duration::ZERO).unwrap() {
-                got.push(line.text.trim().parse().unwrap());
-                let open = open_files(&folder);
+                lines.push(line.text.trim().parse().unwrap());
+                let open = open_files(&dir);
                 assert!((1..=2).contains(&open), "{open} files are open");
             }
-            assert_eq!(got, (from..51).collect::<Vec<u32>>(), "{query:?}");
+            assert_eq!(lines, (from..51).collect::<Vec<u32>>(), "{query:?}");
         }
     }
 
     #[test]
     fn rotation_during_a_read_loses_nothing_and_adds_nothing() {
-        let folder = Folder::new("rotated");
-        let log = folder.0.join("log");
-        folder.write("json.log.2", 0, 2);
-        folder.write("json.log.1", 2, 4);
-        folder.write("json.log", 4, 6);
-        let mut reader = LogReader::open(folder.places(), LogQuery::default()).unwrap();
+        let dir = TestDir::new("rotated");
+        let log = dir.0.join("log");
+        dir.write("json.log.2", 0, 2);
+        dir.write("json.log.1", 2, 4);
+        dir.write("json.log", 4, 6);
+        let mut reader = LogReader::open(dir.paths(), LogQuery::default()).unwrap();
         let mut next = || match reader.next(Duration::ZERO).unwrap() {
             LogNext::Line(line) => line.text.trim().parse::<u32>().ok(),
             LogNext::Idle | LogNext::End => None,
@@ -406,7 +416,7 @@ mod tests {
         for n in [3, 2, 1] {
             rotate(&format!("json.log.{}", n - 1).replace(".0", ""), &format!("json.log.{n}"));
         }
-        folder.write("json.log", 6, 8);
+        dir.write("json.log", 6, 8);
         assert_eq!([next(), next(), next()], [Some(1), Some(2), Some(3)]);
         // Delete all remaining files. Those the reader has open stay readable.
         for n in [3, 2, 1] {
@@ -417,49 +427,49 @@ mod tests {
 
     #[test]
     fn tails_of_long_files() {
-        let folder = Folder::new("long");
+        let dir = TestDir::new("long");
         for n in 0..2_000 {
-            folder.write("json.log", n % 60, n % 60 + 1);
+            dir.write("json.log", n % 60, n % 60 + 1);
         }
         for count in [1, 999, 1_300, 2_000, 3_000] {
             let query = LogQuery { tail: Some(count), ..LogQuery::default() };
-            let got = folder.read(query).len() as u64;
-            assert_eq!(got, count.min(2_000));
+            let lines = dir.read(query).len() as u64;
+            assert_eq!(lines, count.min(2_000));
         }
     }
 
     #[test]
     fn following_through_rotations_misses_nothing() {
-        let folder = Folder::new("follow");
-        let log = folder.0.join("log");
-        folder.write("json.log", 0, 2);
+        let dir = TestDir::new("follow");
+        let log = dir.0.join("log");
+        dir.write("json.log", 0, 2);
         let query = LogQuery { follow: true, ..LogQuery::default() };
-        let mut reader = LogReader::open(folder.places(), query).unwrap();
+        let mut reader = LogReader::open(dir.paths(), query).unwrap();
         assert_eq!(drain(&mut reader), [0, 1]);
-        folder.write("json.log", 2, 4);
+        dir.write("json.log", 2, 4);
         std::fs::rename(log.join("json.log"), log.join("json.log.1")).unwrap();
-        folder.write("json.log", 4, 6);
+        dir.write("json.log", 4, 6);
         std::fs::rename(log.join("json.log.1"), log.join("json.log.2")).unwrap();
         std::fs::rename(log.join("json.log"), log.join("json.log.1")).unwrap();
-        folder.write("json.log", 6, 7);
+        dir.write("json.log", 6, 7);
         assert_eq!(drain(&mut reader), [2, 3, 4, 5, 6]);
         assert_eq!(reader.next(Duration::from_millis(1)).unwrap(), LogNext::Idle);
-        folder.write("json.log", 7, 8);
-        std::fs::write(folder.0.join("exit"), "").unwrap();
+        dir.write("json.log", 7, 8);
+        std::fs::write(dir.0.join("exit"), "").unwrap();
         assert_eq!(drain(&mut reader), [7]);
         assert_eq!(reader.next(Duration::from_secs(9)).unwrap(), LogNext::End);
     }
 
     #[test]
     fn malformed_lines_are_skipped() {
-        let folder = Folder::new("torn");
-        folder.write("json.log", 0, 1);
+        let dir = TestDir::new("torn");
+        dir.write("json.log", 0, 1);
         let mut file =
-            std::fs::OpenOptions::new().append(true).open(folder.0.join("log/json.log")).unwrap();
+            std::fs::OpenOptions::new().append(true).open(dir.0.join("log/json.log")).unwrap();
         file.write_all(b"{\"log\":\"torn\n\n").unwrap();
         file.write_all(&vec![b'x'; 600 * 1024]).unwrap();
         file.write_all(b"\n").unwrap();
-        folder.write("json.log", 1, 2);
-        assert_eq!(folder.read(LogQuery::default()), [0, 1]);
+        dir.write("json.log", 1, 2);
+        assert_eq!(dir.read(LogQuery::default()), [0, 1]);
     }
 }

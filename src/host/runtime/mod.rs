@@ -32,18 +32,20 @@ mod caps;
 pub mod cgroup;
 mod copyup;
 pub mod devices;
+mod discovery;
 mod error;
 pub mod exec;
 mod files;
-mod found;
 mod fs_timeout;
 pub mod inputs;
 mod lease;
+mod lifecycle;
 mod log_files;
 pub mod logs;
 mod mounts;
 mod orphan;
 mod overlay;
+pub mod preflight;
 mod prepare;
 mod probe;
 mod remove;
@@ -52,8 +54,6 @@ pub mod runc;
 mod seccomp;
 mod shim_client;
 pub mod signals;
-mod started;
-pub mod trial;
 mod user;
 pub mod volume;
 mod watch;
@@ -61,22 +61,22 @@ mod watch;
 pub use self::prepare::check_task_spec;
 pub use error::RuntimeError;
 pub use inputs::{ContainerInputs, ImageView, Netns};
-pub use probe::Look;
+pub use probe::ProbeResult;
 
 use cgroup::Cgroups;
-use error::Doing;
+use error::IoContext;
 use runc::Runc;
 use volume::{Mounter, Volumes};
 use watch::Watcher;
 
 /// Timeout after which the shim kills `runc create`. Slow SD cards can stall for many seconds.
-const CREATE_LIMIT: Duration = Duration::from_secs(120);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Timeout for `runc start`, which does less work and delays stopping other containers.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for shim requests that do not involve runc.
-const SHIM_LIMIT: Duration = Duration::from_secs(10);
+const SHIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where and how containers are run.
 #[derive(Clone, Debug)]
@@ -103,7 +103,7 @@ pub struct ExitRecord {
     /// The shim is gone, so the exit status is unknown.
     pub shim_lost: bool,
     /// The shim stopped it because the lease expired.
-    pub cut_off: bool,
+    pub lease_expired: bool,
     /// When it started, zero when it did not.
     pub started: Wall,
     pub finished: Wall,
@@ -118,17 +118,17 @@ pub struct ExitEvent {
 
 /// A task that has state on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct DiscoveredTask {
     pub task: TaskId,
-    pub state: FoundState,
+    pub state: DiscoveredState,
 }
 
 /// The state in which a container was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FoundState {
+pub enum DiscoveredState {
     /// Absent or partially created. [`Runtime::prepare`] resumes, and [`Runtime::remove`] cleans
     /// up.
-    Parts,
+    Incomplete,
     /// Created but not started.
     Created,
     Running {
@@ -138,7 +138,7 @@ pub enum FoundState {
     },
     Exited(ExitRecord),
     /// Started, but its shim does not respond. The exit will still be reported.
-    Silent,
+    Unresponsive,
 }
 
 /// The containers of one daemon.
@@ -152,13 +152,13 @@ pub struct Runtime {
     capabilities: u64,
     masked: Vec<String>,
     /// The kernel has recursive read-only mounts.
-    can_rro: bool,
+    has_recursive_read_only: bool,
     /// The daemon's hard limit on open files.
     files_hard: u64,
     watcher: Watcher,
     lease: lease::Lease,
     /// Limits how many health checks start concurrently.
-    starting: Semaphore,
+    health_check_permits: Semaphore,
     events: Receiver<ExitEvent>,
 }
 
@@ -209,12 +209,12 @@ impl TaskPaths {
     }
 
     /// Stands in for the exit record of a container whose shim was lost.
-    fn lost(&self) -> PathBuf {
+    fn lost_marker(&self) -> PathBuf {
         self.data.join("lost")
     }
 
     /// Marks a container that was stopped by a host shutdown.
-    fn went_down(&self) -> PathBuf {
+    fn shutdown_marker(&self) -> PathBuf {
         self.data.join("went-down")
     }
 
@@ -241,14 +241,14 @@ impl Runtime {
         }
         let cgroups = Cgroups::detect(&config.cgroup_parent)?;
         for root in [&config.data_root, &config.exec_root] {
-            overlay::make_dir(&root.join("tasks"), 0o711)?;
+            overlay::create_dir(&root.join("tasks"), 0o711)?;
         }
-        found::forget_other_boot(&config)?;
+        discovery::clear_previous_boot(&config)?;
         let mounter =
             Mounter { data_root: config.data_root.clone(), exec_root: config.exec_root.clone() };
         let volumes = Volumes::open(config.data_root.join("volumes"), mounter)?;
         let status =
-            std::fs::read_to_string("/proc/self/status").doing("read", "/proc/self/status")?;
+            std::fs::read_to_string("/proc/self/status").context("read", "/proc/self/status")?;
         let lease = lease::Lease::open(&config.exec_root)?;
         let (watcher, events) = Watcher::start(config.clone())?;
         Ok(Self {
@@ -257,12 +257,12 @@ impl Runtime {
             cgroups,
             volumes,
             capabilities: caps::parse_status(&status),
-            masked: prepare::masked_by_processor(),
-            can_rro: mounts::can_rro(),
-            files_hard: crate::host::os::process::files_hard(),
+            masked: prepare::masked_cpu_paths(),
+            has_recursive_read_only: mounts::supports_rro(),
+            files_hard: crate::host::os::process::nofile_hard_limit(),
             watcher,
             lease,
-            starting: Semaphore::new(probe::STARTS_MAX),
+            health_check_permits: Semaphore::new(probe::STARTS_MAX),
             events,
         })
     }
@@ -292,11 +292,11 @@ impl Runtime {
     /// The task's persistent directory, where the daemon may store its own state for the task.
     /// [`remove`](Self::remove) deletes it.
     #[must_use]
-    pub fn task_folder(&self, task: TaskId) -> PathBuf {
-        self.places(task).data
+    pub fn task_dir(&self, task: TaskId) -> PathBuf {
+        self.paths(task).data
     }
 
-    fn places(&self, task: TaskId) -> TaskPaths {
+    fn paths(&self, task: TaskId) -> TaskPaths {
         TaskPaths::new(&self.config, task)
     }
 }
@@ -306,24 +306,24 @@ fn try_lock(path: &Path) -> Result<Option<OwnedFd>, RuntimeError> {
     let flags =
         nix::fcntl::OFlag::O_RDWR | nix::fcntl::OFlag::O_CREAT | nix::fcntl::OFlag::O_CLOEXEC;
     let mode = nix::sys::stat::Mode::S_IRUSR | nix::sys::stat::Mode::S_IWUSR;
-    let fd = nix::fcntl::open(path, flags, mode).doing("open", path)?;
+    let fd = nix::fcntl::open(path, flags, mode).context("open", path)?;
     // nix's `Flock` would unlock on drop, even if another process shares the descriptor.
     // SAFETY: flock only reads the descriptor, which is open.
-    let taken =
+    let result =
         unsafe { nix::libc::flock(fd.as_raw_fd(), nix::libc::LOCK_EX | nix::libc::LOCK_NB) };
-    match nix::errno::Errno::result(taken) {
+    match nix::errno::Errno::result(result) {
         Ok(_) => Ok(Some(fd)),
         Err(nix::errno::Errno::EWOULDBLOCK) => Ok(None),
-        Err(err) => Err(err).doing("lock", path),
+        Err(err) => Err(err).context("lock", path),
     }
 }
 
 /// Whether the task's shim is running or starting.
-fn has_shim(places: &TaskPaths) -> Result<bool, RuntimeError> {
-    if !places.lock().exists() {
+fn has_shim(paths: &TaskPaths) -> Result<bool, RuntimeError> {
+    if !paths.lock().exists() {
         return Ok(false);
     }
-    match try_lock(&places.lock()) {
+    match try_lock(&paths.lock()) {
         Ok(lock) => Ok(lock.is_none()),
         Err(RuntimeError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             Ok(false)

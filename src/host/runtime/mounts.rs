@@ -10,7 +10,7 @@ use nix::libc;
 use nix::sys::stat::{Mode, fchmod};
 use serde_json::{Value, json};
 
-use super::error::{Doing, RuntimeError};
+use super::error::{IoContext, RuntimeError};
 use super::fs_timeout;
 use super::inputs::ContainerInputs;
 use super::rootdir::RootDir;
@@ -35,7 +35,7 @@ pub(super) struct BindMount {
 
 /// A volume that may have to be filled from the image before the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Fill {
+pub(super) struct VolumeCopyUp {
     pub(super) volume: String,
     pub(super) target: String,
 }
@@ -45,7 +45,7 @@ impl BindMount {
     pub(super) fn bind(source: &Path, target: &str, read_only: bool) -> Self {
         let access = if read_only { "ro" } else { "rw" };
         Self {
-            target: clean(target),
+            target: normalize_target(target),
             kind: "bind",
             source: source.to_owned(),
             options: vec!["rbind".to_owned(), "rprivate".to_owned(), access.to_owned()],
@@ -77,13 +77,13 @@ pub(super) fn root_propagation(mounts: &[BindMount]) -> Option<&'static str> {
 }
 
 /// `target` with single slashes and none at the end.
-pub(super) fn clean(target: &str) -> String {
+pub(super) fn normalize_target(target: &str) -> String {
     let parts: Vec<&str> = target.split('/').filter(|p| !p.is_empty() && *p != ".").collect();
     format!("/{}", parts.join("/"))
 }
 
-fn invalid(kind: &'static str, why: impl Into<String>) -> RuntimeError {
-    RuntimeError::Mount { kind, why: why.into() }
+fn invalid(kind: &'static str, reason: impl Into<String>) -> RuntimeError {
+    RuntimeError::Mount { kind, reason: reason.into() }
 }
 
 /// The user's mounts and the anonymous volumes of the image, each with its source in place.
@@ -91,15 +91,15 @@ pub(super) fn user_mounts(
     inputs: &ContainerInputs,
     task: TaskId,
     volumes: &Volumes,
-    can_rro: bool,
-) -> Result<(Vec<BindMount>, Vec<Fill>), RuntimeError> {
-    let (mut mounts, mut fills) = (Vec::new(), Vec::new());
+    supports_rro: bool,
+) -> Result<(Vec<BindMount>, Vec<VolumeCopyUp>), RuntimeError> {
+    let (mut mounts, mut copy_ups) = (Vec::new(), Vec::new());
     let mut targets = BTreeSet::new();
     for mount in &inputs.container.mounts {
-        let target = clean(&mount.target);
+        let target = normalize_target(&mount.target);
         if target == "/" || !mount.target.starts_with('/') || target.split('/').any(|p| p == "..") {
-            let why = format!("invalid specification: destination can't be '{}'", mount.target);
-            return Err(invalid(kind_name(&mount.kind), why));
+            let reason = format!("invalid specification: destination can't be '{}'", mount.target);
+            return Err(invalid(kind_name(&mount.kind), reason));
         }
         if !targets.insert(target.clone()) {
             return Err(invalid(
@@ -107,10 +107,10 @@ pub(super) fn user_mounts(
                 format!("duplicate mount point: {target}"),
             ));
         }
-        mounts.push(user_mount(mount, target, task, volumes, &mut fills, can_rro)?);
+        mounts.push(user_mount(mount, target, task, volumes, &mut copy_ups, supports_rro)?);
     }
     for target in &inputs.image.volumes {
-        let target = clean(target);
+        let target = normalize_target(target);
         if target == "/"
             || target.split('/').any(|part| part == "..")
             || !targets.insert(target.clone())
@@ -120,9 +120,9 @@ pub(super) fn user_mounts(
         let name = Volumes::anonymous_name(task, &target);
         let source = volumes.ensure(&name, &Labels::new(), &Labels::new())?;
         mounts.push(BindMount::bind(&source, &target, false));
-        fills.push(Fill { volume: name, target });
+        copy_ups.push(VolumeCopyUp { volume: name, target });
     }
-    Ok((mounts, fills))
+    Ok((mounts, copy_ups))
 }
 
 const fn kind_name(kind: &MountKind) -> &'static str {
@@ -138,19 +138,19 @@ fn user_mount(
     target: String,
     task: TaskId,
     volumes: &Volumes,
-    fills: &mut Vec<Fill>,
-    can_rro: bool,
+    copy_ups: &mut Vec<VolumeCopyUp>,
+    supports_rro: bool,
 ) -> Result<BindMount, RuntimeError> {
     if let MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } = &mount.kind {
         prepare_source(source, mount.create_source)?;
     }
     match &mount.kind {
         MountKind::Bind { source, propagation, non_recursive } => {
-            let access = access(mount.read_only, *non_recursive, can_rro);
+            let access = access(mount.read_only, *non_recursive, supports_rro);
             Ok(bind_mount(source, target, access, *propagation, *non_recursive))
         }
         MountKind::BindReadOnly { source, propagation, recursive } => {
-            let access = access_below(*recursive, can_rro)?;
+            let access = recursive_access(*recursive, supports_rro)?;
             Ok(bind_mount(source, target, access, *propagation, false))
         }
         MountKind::Volume { name, labels, no_copy, subpath } => {
@@ -160,14 +160,14 @@ fn user_mount(
             let mut source = volumes.ensure(&name, labels, &mount.driver_options)?;
             if subpath.is_empty() {
                 if !no_copy {
-                    fills.push(Fill { volume: name, target: target.clone() });
+                    copy_ups.push(VolumeCopyUp { volume: name, target: target.clone() });
                 }
             } else {
                 let inside = RootDir::open(&source)?.resolve(Path::new(subpath))?;
                 let full = source.join(inside.strip_prefix("/").unwrap_or(&inside));
                 if std::fs::symlink_metadata(&full).is_err() {
-                    let why = format!("cannot access path {subpath} in volume {name}");
-                    return Err(invalid("volume", why));
+                    let reason = format!("cannot access path {subpath} in volume {name}");
+                    return Err(invalid("volume", reason));
                 }
                 source = full;
             }
@@ -202,7 +202,7 @@ pub(super) fn set_tmpfs_modes(mounts: &[Mount], root: &RootDir) -> Result<(), Ru
         if let Some(mode) = option.or((mode != 0).then_some(mode))
             && let Ok(dir) = root.open_at(target, OFlag::O_RDONLY | OFlag::O_DIRECTORY)
         {
-            fchmod(&dir, Mode::from_bits_truncate(mode)).doing("set the mode of", target)?;
+            fchmod(&dir, Mode::from_bits_truncate(mode)).context("set the mode of", target)?;
         }
     }
     Ok(())
@@ -210,17 +210,17 @@ pub(super) fn set_tmpfs_modes(mounts: &[Mount], root: &RootDir) -> Result<(), Ru
 
 /// The access option of a bind mount. Read-only is recursive if the kernel supports it, as in
 /// Docker 25 and later. Otherwise submounts stay writable, as in Docker on such a kernel.
-const fn access(read_only: bool, non_recursive: bool, can_rro: bool) -> &'static str {
+const fn access(read_only: bool, non_recursive: bool, supports_rro: bool) -> &'static str {
     match (read_only, non_recursive) {
         (false, _) => "rw",
-        (true, false) if can_rro => "rro",
+        (true, false) if supports_rro => "rro",
         (true, _) => "ro",
     }
 }
 
 /// The same for `bind-recursive=readonly` and `bind-recursive=writable`.
-fn access_below(recursive: bool, can_rro: bool) -> Result<&'static str, RuntimeError> {
-    match (recursive, can_rro) {
+fn recursive_access(recursive: bool, supports_rro: bool) -> Result<&'static str, RuntimeError> {
+    match (recursive, supports_rro) {
         (true, true) => Ok("rro"),
         (true, false) => Err(invalid(
             "bind",
@@ -232,16 +232,16 @@ fn access_below(recursive: bool, can_rro: bool) -> Result<&'static str, RuntimeE
 }
 
 /// Whether the kernel has `mount_setattr(2)` (Linux 5.12), which recursive read-only mounts need.
-pub(super) fn can_rro() -> bool {
-    let nothing = std::ptr::null::<u8>();
+pub(super) fn supports_rro() -> bool {
+    let null = std::ptr::null::<u8>();
     // SAFETY: a size of zero is refused before anything is read or done.
-    let done = unsafe { libc::syscall(libc::SYS_mount_setattr, -1, nothing, 0, nothing, 0usize) };
-    done == 0 || Errno::last() != Errno::ENOSYS
+    let result = unsafe { libc::syscall(libc::SYS_mount_setattr, -1, null, 0, null, 0usize) };
+    result == 0 || Errno::last() != Errno::ENOSYS
 }
 
 /// Fails with [`RuntimeError::NotMounted`] if `path` is on a file system in fstab that is missing.
 pub(super) fn require_mounted(path: &Path) -> Result<(), RuntimeError> {
-    match mount_table::missing_mount(path).doing("read the mount tables for", path)? {
+    match mount_table::missing_mount(path).context("read the mount tables for", path)? {
         Some(point) => Err(RuntimeError::NotMounted { point, path: path.to_owned() }),
         None => Ok(()),
     }
@@ -250,23 +250,23 @@ pub(super) fn require_mounted(path: &Path) -> Result<(), RuntimeError> {
 /// Checks that the source of a bind mount exists and responds. With `create`, creates a missing one.
 fn prepare_source(source: &str, create: bool) -> Result<(), RuntimeError> {
     if !source.starts_with('/') {
-        let why = format!("invalid mount path: '{source}' mount path must be absolute");
-        return Err(invalid("bind", why));
+        let reason = format!("invalid mount path: '{source}' mount path must be absolute");
+        return Err(invalid("bind", reason));
     }
     let path = PathBuf::from(source);
     fs_timeout::run(Path::new(source), &format!("the file system of {source}"), move || {
         require_mounted(&path)?;
         if create && !path.exists() {
             let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&path);
-            created.doing("create the bind source", &path)?;
+            created.context("create the bind source", &path)?;
         }
         match fs_timeout::probe(&path) {
             Ok(()) => Ok(()),
             Err(Errno::ENOENT) => {
-                let why = format!("bind source path does not exist: {}", path.display());
-                Err(invalid("bind", why))
+                let reason = format!("bind source path does not exist: {}", path.display());
+                Err(invalid("bind", reason))
             }
-            Err(errno) => Err(errno).doing("inspect the bind source", &path),
+            Err(errno) => Err(errno).context("inspect the bind source", &path),
         }
     })
 }
@@ -297,8 +297,8 @@ mod tests {
 
     #[test]
     fn targets_are_cleaned() {
-        assert_eq!(clean("//a/./b//"), "/a/b");
-        assert_eq!(clean("/"), "/");
+        assert_eq!(normalize_target("//a/./b//"), "/a/b");
+        assert_eq!(normalize_target("/"), "/");
     }
 
     #[test]
@@ -311,11 +311,11 @@ mod tests {
 
     #[test]
     fn explicit_recursive_read_only_needs_kernel_support() {
-        assert_eq!(access_below(true, true).unwrap(), "rro");
-        assert_eq!(access_below(false, true).unwrap(), "ro");
-        assert_eq!(access_below(false, false).unwrap(), "ro");
-        let refused = access_below(true, false).unwrap_err().to_string();
-        assert!(refused.contains("needs Linux 5.12"), "{refused}");
+        assert_eq!(recursive_access(true, true).unwrap(), "rro");
+        assert_eq!(recursive_access(false, true).unwrap(), "ro");
+        assert_eq!(recursive_access(false, false).unwrap(), "ro");
+        let error = recursive_access(true, false).unwrap_err().to_string();
+        assert!(error.contains("needs Linux 5.12"), "{error}");
     }
 
     #[test]

@@ -15,8 +15,8 @@ use nix::libc;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use super::cgroup::Cgroups;
-use super::error::{Doing, RuntimeError};
-use super::runc::{self, Traces};
+use super::error::{IoContext, RuntimeError};
+use super::runc::{self, RuncState};
 use super::{Runtime, RuntimeConfig, TaskPaths, signals};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{OUTPUT_FIFOS, PID_FILE};
@@ -26,17 +26,17 @@ use crate::base::time::Span;
 const GRACE_DEFAULT: Duration = Duration::from_secs(10);
 
 /// How long a killed container may take to exit. After that it is reported as exited anyway.
-const KILL_WAIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Milliseconds between two checks of a stopping container. It is not a child of this process, and
 /// the oldest supported kernels have no pidfd.
-const CHECK_EVERY_MS: u16 = 20;
+const POLL_INTERVAL_MS: u16 = 20;
 
 /// A running container, accessed without its shim.
 #[derive(Debug)]
 pub(super) struct Orphan {
     task: TaskId,
-    places: TaskPaths,
+    paths: TaskPaths,
     cgroup_parent: String,
     /// Its first process.
     pub(super) pid: u32,
@@ -45,11 +45,11 @@ pub(super) struct Orphan {
 impl Orphan {
     /// The task's container, if it was started and still runs.
     pub(super) fn find(config: &RuntimeConfig, task: TaskId) -> Option<Self> {
-        let places = TaskPaths::new(config, task);
-        let pid = fs::read_to_string(places.exec.join(PID_FILE)).ok()?.trim().parse().ok()?;
-        let traces = runc::traces(&config.exec_root.join("runc"), &task.to_string());
-        let orphan = Self { task, places, cgroup_parent: config.cgroup_parent.clone(), pid };
-        Some(orphan).filter(|it| traces == Traces::Started && it.is_running())
+        let paths = TaskPaths::new(config, task);
+        let pid = fs::read_to_string(paths.exec.join(PID_FILE)).ok()?.trim().parse().ok()?;
+        let runc_state = runc::read_state(&config.exec_root.join("runc"), &task.to_string());
+        let orphan = Self { task, paths, cgroup_parent: config.cgroup_parent.clone(), pid };
+        Some(orphan).filter(|it| runc_state == RuncState::Started && it.is_running())
     }
 
     /// Blocks until the container has exited.
@@ -64,17 +64,17 @@ impl Orphan {
 
     fn stop_first_process(&self) {
         // Another thread may be stopping it already, and the container must get one signal.
-        let lock = File::open(&self.places.exec).ok();
+        let lock = File::open(&self.paths.exec).ok();
         let _lock = lock.and_then(|dir| Flock::lock(dir, FlockArg::LockExclusive).ok());
         let mut outputs = self.open_outputs();
         let task = self.task;
-        if !self.signal(stop_signal(&self.places)) {
+        if !self.signal(stop_signal(&self.paths)) {
             return;
         }
         log::warn!("task {task}: its shim has died; sent the stop signal to its container");
         if !self.wait(self.grace(), &mut outputs) && self.signal(libc::SIGKILL) {
             log::warn!("task {task}: killed its container after the grace period");
-            self.wait(KILL_WAIT, &mut outputs);
+            self.wait(KILL_TIMEOUT, &mut outputs);
         }
     }
 
@@ -95,7 +95,7 @@ impl Orphan {
     }
 
     fn grace(&self) -> Duration {
-        let text = fs::read_to_string(self.places.stop_grace()).unwrap_or_default();
+        let text = fs::read_to_string(self.paths.stop_grace()).unwrap_or_default();
         text.parse().map_or(GRACE_DEFAULT, Duration::from_micros)
     }
 
@@ -104,7 +104,7 @@ impl Orphan {
     fn open_outputs(&self) -> Vec<File> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).custom_flags(libc::O_NONBLOCK);
-        OUTPUT_FIFOS.iter().filter_map(|it| options.open(self.places.exec.join(it)).ok()).collect()
+        OUTPUT_FIFOS.iter().filter_map(|it| options.open(self.paths.exec.join(it)).ok()).collect()
     }
 
     /// Returns whether the container exited in time. Discards its output meanwhile, because a full
@@ -116,7 +116,7 @@ impl Orphan {
                 return false;
             }
             let fds = outputs.iter().map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN));
-            if poll(&mut fds.collect::<Vec<_>>(), CHECK_EVERY_MS).is_ok_and(|ready| ready > 0) {
+            if poll(&mut fds.collect::<Vec<_>>(), POLL_INTERVAL_MS).is_ok_and(|ready| ready > 0) {
                 outputs.retain_mut(|output| match output.read(&mut buffer) {
                     Ok(bytes) => bytes > 0,
                     Err(err) => err.kind() == std::io::ErrorKind::WouldBlock,
@@ -133,15 +133,15 @@ impl Runtime {
     /// # Errors
     /// When the file cannot be written.
     pub fn record_grace(&self, task: TaskId, grace: Option<Span>) -> Result<(), RuntimeError> {
-        let path = self.places(task).stop_grace();
+        let path = self.paths(task).stop_grace();
         let text = grace.map(|grace| grace.0.to_string());
         let changed = text.filter(|text| !fs::read_to_string(&path).is_ok_and(|old| old == *text));
-        changed.map_or(Ok(()), |text| fs::write(&path, text).doing("write", &path))
+        changed.map_or(Ok(()), |text| fs::write(&path, text).context("write", &path))
     }
 }
 
 /// The stop signal that the container was prepared with.
-pub(super) fn stop_signal(places: &TaskPaths) -> i32 {
-    let name = fs::read_to_string(places.stop_signal()).unwrap_or_default();
-    signals::number(&name).unwrap_or(libc::SIGTERM)
+pub(super) fn stop_signal(paths: &TaskPaths) -> i32 {
+    let name = fs::read_to_string(paths.stop_signal()).unwrap_or_default();
+    signals::parse(&name).unwrap_or(libc::SIGTERM)
 }

@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
-use super::error::{Doing, RuntimeError, unless_absent};
+use super::error::{IoContext, RuntimeError, ignore_not_found};
 
 /// Layers of an image; Docker's limit is 127.
 const LAYERS_MAX: usize = 250;
@@ -37,16 +37,16 @@ pub(super) fn mount_root(
         )));
     }
     for (dir, mode) in [(upper, 0o755), (work, 0o700), (links, 0o700), (target, 0o755)] {
-        make_dir(dir, mode)?;
+        create_dir(dir, mode)?;
     }
     if is_mounted(target)? {
         return Ok(());
     }
     let mut names = Vec::with_capacity(lowerdirs.len());
-    for (at, dir) in lowerdirs.iter().enumerate() {
+    for (index, dir) in lowerdirs.iter().enumerate() {
         // The error from mount would not name the missing layer.
-        std::fs::metadata(dir).doing("find the image layer", dir)?;
-        let name = at.to_string();
+        std::fs::metadata(dir).context("find the image layer", dir)?;
+        let name = index.to_string();
         link(dir, &links.join(&name))?;
         names.push(name);
     }
@@ -57,13 +57,17 @@ pub(super) fn mount_root(
 }
 
 /// Creates a directory unless it exists.
-pub(super) fn make_dir(dir: &Path, mode: u32) -> Result<(), RuntimeError> {
-    std::fs::DirBuilder::new().recursive(true).mode(mode).create(dir).doing("create the directory", dir)
+pub(super) fn create_dir(dir: &Path, mode: u32) -> Result<(), RuntimeError> {
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(mode)
+        .create(dir)
+        .context("create the directory", dir)
 }
 
-fn link(to: &Path, at: &Path) -> Result<(), RuntimeError> {
-    unless_absent(std::fs::remove_file(at)).doing("remove", at)?;
-    symlink(to, at).doing("create the symlink", at)
+fn link(target: &Path, path: &Path) -> Result<(), RuntimeError> {
+    ignore_not_found(std::fs::remove_file(path)).context("remove", path)?;
+    symlink(target, path).context("create the symlink", path)
 }
 
 /// Mounts with `dir` as the working directory of the mounting thread only.
@@ -76,16 +80,18 @@ fn mount_in(dir: &Path, target: &Path, options: &str) -> Result<(), RuntimeError
         });
         thread.map(|thread| thread.join().unwrap_or(Err(Errno::EIO)))
     });
-    mounted.doing("start a thread to mount", target)?.doing("mount the root file system at", target)
+    mounted
+        .context("start a thread to mount", target)?
+        .context("mount the root file system at", target)
 }
 
 /// Whether `path` is on a different file system than its parent.
 pub(super) fn is_mounted(path: &Path) -> Result<bool, RuntimeError> {
     use std::os::unix::fs::MetadataExt;
     let parent = path.parent().unwrap_or(Path::new("/"));
-    let own = std::fs::symlink_metadata(path).doing("inspect", path)?;
-    let other = std::fs::symlink_metadata(parent).doing("inspect", parent)?;
-    Ok(own.dev() != other.dev())
+    let metadata = std::fs::symlink_metadata(path).context("inspect", path)?;
+    let parent_metadata = std::fs::symlink_metadata(parent).context("inspect", parent)?;
+    Ok(metadata.dev() != parent_metadata.dev())
 }
 
 /// Unmounts everything at `path`. Succeeds if nothing is mounted.
@@ -95,7 +101,7 @@ pub(super) fn unmount(path: &Path) -> Result<(), RuntimeError> {
             Ok(()) => {}
             // Not a mount point, or not there.
             Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
-            Err(err) => return Err(err).doing("unmount", path),
+            Err(err) => return Err(err).context("unmount", path),
         }
     }
     Ok(())

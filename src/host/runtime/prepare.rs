@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use super::bundle::{self, Machine, Parts};
+use super::bundle::{self, BundleInputs, HostFeatures};
 use super::cgroup::CgroupVersion;
-use super::error::{Doing, RuntimeError, unless_absent};
+use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::inputs::ContainerInputs;
 use super::mounts::{self, BindMount, INIT_PATH};
-use super::overlay::{make_dir, mount_root};
+use super::overlay::{create_dir, mount_root};
 use super::rootdir::RootDir;
 use super::shim_client::ShimClient;
 use super::volume::{self, Volumes};
 use super::{
-    CREATE_LIMIT, Runtime, SHIM_LIMIT, START_LIMIT, TaskPaths, caps, has_shim, signals, try_lock,
-    user,
+    CREATE_TIMEOUT, Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths, caps, has_shim, signals,
+    try_lock, user,
 };
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Phase, Request};
@@ -43,38 +43,39 @@ impl Runtime {
     /// # Errors
     /// If the spec is invalid or a host operation fails.
     pub fn prepare(&self, task: TaskId, inputs: &ContainerInputs) -> Result<(), RuntimeError> {
-        let places = self.places(task);
-        if has_shim(&places)? {
+        let paths = self.paths(task);
+        if has_shim(&paths)? {
             // An earlier attempt already got past this step.
             return Ok(());
         }
-        signals::number(inputs.stop_signal())?;
-        make_dir(&places.exec, 0o700)?;
-        make_dir(&places.data.join("log"), 0o700)?;
-        for stale in [places.exit_record(), places.lost(), places.went_down()] {
-            unless_absent(std::fs::remove_file(&stale)).doing("remove", &stale)?;
+        signals::parse(inputs.stop_signal())?;
+        create_dir(&paths.exec, 0o700)?;
+        create_dir(&paths.data.join("log"), 0o700)?;
+        for stale in [paths.exit_record(), paths.lost_marker(), paths.shutdown_marker()] {
+            ignore_not_found(std::fs::remove_file(&stale)).context("remove", &stale)?;
         }
         hit(Point::ContainerFolders);
-        volume::write_list(&places.volumes(), &volume_names(inputs, task))?;
-        let (mut mounts, fills) = mounts::user_mounts(inputs, task, &self.volumes, self.can_rro)?;
-        mounts.extend(super::files::write(&places.files(), &inputs.files)?);
+        volume::write_list(&paths.volumes(), &volume_names(inputs, task))?;
+        let (mut mounts, copy_ups) =
+            mounts::user_mounts(inputs, task, &self.volumes, self.has_recursive_read_only)?;
+        mounts.extend(super::files::write(&paths.files(), &inputs.files)?);
         hit(Point::ContainerVolumes);
-        let root = places.root();
+        let root = paths.root();
         mount_root(
             &inputs.image.lowerdirs,
-            &places.data.join("upper"),
-            &places.data.join("work"),
-            &places.exec.join("links"),
+            &paths.data.join("upper"),
+            &paths.data.join("work"),
+            &paths.exec.join("links"),
             &root,
         )?;
         hit(Point::ContainerMounted);
         let dir = RootDir::open(&root)?;
-        for fill in &fills {
-            self.volumes.fill(&fill.volume, &dir, &fill.target)?;
+        for copy_up in &copy_ups {
+            self.volumes.fill(&copy_up.volume, &dir, &copy_up.target)?;
         }
         mounts::set_tmpfs_modes(&inputs.container.mounts, &dir)?;
         hit(Point::ContainerFilled);
-        self.write_bundle(task, inputs, &places, &dir, &mut mounts)?;
+        self.write_bundle(task, inputs, &paths, &dir, &mut mounts)?;
         hit(Point::ContainerBundled);
         Ok(())
     }
@@ -83,20 +84,20 @@ impl Runtime {
         &self,
         task: TaskId,
         inputs: &ContainerInputs,
-        places: &TaskPaths,
+        paths: &TaskPaths,
         dir: &RootDir,
         mounts: &mut Vec<BindMount>,
     ) -> Result<(), RuntimeError> {
         let spec = &inputs.container;
         let id = task.to_string();
         let hostname = &inputs.hostname(task);
-        etc_files(inputs, places, hostname, mounts)?;
+        write_etc_files(inputs, paths, hostname, mounts)?;
         let init = spec.init == Some(true);
         if init {
             mounts.push(BindMount::bind(&self.config.exe, INIT_PATH, true));
         }
         let workdir = workdir(inputs.workdir(), dir)?;
-        let machine = Machine {
+        let host = HostFeatures {
             cgroup_v2: self.cgroups.version() == CgroupVersion::V2,
             can_limit_memory: self.cgroups.has("memory"),
             can_limit_swap: self.cgroups.has_swap(),
@@ -104,36 +105,36 @@ impl Runtime {
             masked: &self.masked,
             files_hard: self.files_hard,
         };
-        if inputs.resources.limit_memory_bytes > 0 && !machine.can_limit_memory {
+        if inputs.resources.limit_memory_bytes > 0 && !host.can_limit_memory {
             log::warn!(
                 "task {id}: the kernel has no memory cgroup, so the memory limit has no effect \
                  (on a Raspberry Pi: add cgroup_enable=memory to cmdline.txt)"
             );
         }
-        let config = bundle::config(&Parts {
+        let config = bundle::config(&BundleInputs {
             inputs,
-            machine,
+            host,
             hostname,
-            rootfs: &places.root(),
+            rootfs: &paths.root(),
             cgroup: &self.cgroups.path(&id),
-            user: user_of(inputs.user(), &spec.groups, dir)?,
+            user: resolve_user(inputs.user(), &spec.groups, dir)?,
             workdir: &workdir,
-            bounding: caps::of(spec, self.capabilities)?,
+            bounding: caps::container_bounding_set(spec, self.capabilities)?,
             devices: super::devices::find(spec)?,
             mounts: std::mem::take(mounts),
             init,
         })?;
-        let bundle = places.exec.join("bundle");
-        make_dir(&bundle, 0o700)?;
+        let bundle = paths.exec.join("bundle");
+        create_dir(&bundle, 0o700)?;
         let path = bundle.join("config.json");
-        std::fs::write(&path, config.to_string()).doing("write", &path)?;
-        let path = places.stop_signal();
-        std::fs::write(&path, inputs.stop_signal()).doing("write", &path)?;
+        std::fs::write(&path, config.to_string()).context("write", &path)?;
+        let path = paths.stop_signal();
+        std::fs::write(&path, inputs.stop_signal()).context("write", &path)?;
         self.record_grace(task, spec.stop_grace)?;
-        let path = places.shim_args();
-        let args = self.shim_args(&id, inputs, places)?;
-        let bytes = args.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
-        std::fs::write(&path, bytes).doing("write", &path)
+        let path = paths.shim_args();
+        let args = self.shim_args(&id, inputs, paths)?;
+        let encoded = args.iter().map(|arg| arg.as_bytes()).collect::<Vec<_>>().join(&0);
+        std::fs::write(&path, encoded).context("write", &path)
     }
 
     /// The arguments of `skep shim`.
@@ -141,32 +142,32 @@ impl Runtime {
         &self,
         id: &str,
         inputs: &ContainerInputs,
-        places: &TaskPaths,
+        paths: &TaskPaths,
     ) -> Result<Vec<OsString>, RuntimeError> {
         let mut args: Vec<OsString> = Vec::new();
         let mut pair = |key: &str, value: OsString| args.extend([OsString::from(key), value]);
         pair("task", id.into());
-        pair("dir", places.exec.clone().into());
+        pair("dir", paths.exec.clone().into());
         pair("runc", self.runc.path.clone().into());
         pair("runc-root", self.runc.root.clone().into());
-        pair("record", places.exit_record().into());
+        pair("record", paths.exit_record().into());
         let log = log_options(inputs.log.as_ref())?;
-        if log.keep {
-            pair("log", places.log().into());
+        if log.enabled {
+            pair("log", paths.log().into());
         }
         pair("log-max-bytes", log.bytes_max.to_string().into());
         pair("log-max-files", log.files_max.to_string().into());
         if let Some(path) = self.cgroups.oom_file(id) {
             pair("oom", path.into());
         }
-        pair("create-seconds", CREATE_LIMIT.as_secs().to_string().into());
-        pair("start-seconds", START_LIMIT.as_secs().to_string().into());
+        pair("create-seconds", CREATE_TIMEOUT.as_secs().to_string().into());
+        pair("start-seconds", START_TIMEOUT.as_secs().to_string().into());
         if let Some(grace) = inputs.lease {
             pair("lease", self.lease.path().into());
-            pair("stop-signal", signals::number(inputs.stop_signal())?.to_string().into());
+            pair("stop-signal", signals::parse(inputs.stop_signal())?.to_string().into());
             pair("lease-grace-us", grace.0.to_string().into());
         }
-        if let Some(cgroup) = self.cgroups.processes_of(id)
+        if let Some(cgroup) = self.cgroups.process_cgroup_dir(id)
             && inputs.container.options.host_pid
         {
             pair("kill-cgroup", cgroup.into());
@@ -181,21 +182,21 @@ impl Runtime {
     /// # Errors
     /// If runc fails or the shim cannot start.
     pub fn create(&self, task: TaskId) -> Result<(), RuntimeError> {
-        let places = self.places(task);
-        if let Some(lock) = try_lock(&places.lock())? {
+        let paths = self.paths(task);
+        if let Some(lock) = try_lock(&paths.lock())? {
             // Delete leftovers of a dead shim or an earlier attempt.
             self.runc.delete(&task.to_string())?;
             hit(Point::ContainerBeforeShim);
-            self.spawn_shim(&places, lock)?;
+            self.spawn_shim(&paths, lock)?;
             hit(Point::ContainerShimStarted);
         }
-        let client = self.connect(&places)?.ok_or_else(|| {
+        let client = self.connect(&paths)?.ok_or_else(|| {
             RuntimeError::Shim("exited before it created the container".to_owned())
         })?;
         client.hello()?;
-        let made =
-            client.wait_state(CREATE_LIMIT + SHIM_LIMIT, |state| state.phase != Phase::Creating);
-        let state = self.or_end(task, &places, made)?;
+        let created = client
+            .wait_state(CREATE_TIMEOUT + SHIM_TIMEOUT, |state| state.phase != Phase::Creating);
+        let state = self.kill_on_error(task, &paths, created)?;
         hit(Point::ContainerCreated);
         match state {
             Some(state) if state.phase == Phase::Failed => {
@@ -212,15 +213,15 @@ impl Runtime {
 
     fn spawn_shim(
         &self,
-        places: &TaskPaths,
+        paths: &TaskPaths,
         lock: std::os::fd::OwnedFd,
     ) -> Result<(), RuntimeError> {
-        let path = places.shim_args();
-        let words = std::fs::read(&path).doing("read", &path)?;
-        let words = words.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec()));
+        let path = paths.shim_args();
+        let args = std::fs::read(&path).context("read", &path)?;
+        let args = args.split(|byte| *byte == 0).map(|arg| OsString::from_vec(arg.to_vec()));
         let mut child = Command::new(&self.config.exe)
             .arg("shim")
-            .args(words)
+            .args(args)
             // The container must not inherit NOTIFY_SOCKET or other daemon variables.
             .env_clear()
             .env("PATH", PATH)
@@ -229,13 +230,13 @@ impl Runtime {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
-            .doing("run the shim", &self.config.exe)?;
-        let mut said = String::new();
+            .context("run the shim", &self.config.exe)?;
+        let mut output = String::new();
         if let Some(mut out) = child.stdout.take() {
-            out.read_to_string(&mut said).doing("read from the shim", &self.config.exe)?;
+            out.read_to_string(&mut output).context("read from the shim", &self.config.exe)?;
         }
-        child.wait().doing("wait for the shim", &self.config.exe)?;
-        match said.as_str() {
+        child.wait().context("wait for the shim", &self.config.exe)?;
+        match output.as_str() {
             "ready" => Ok(()),
             "" => Err(RuntimeError::Shim("exited during startup".to_owned())),
             text => Err(RuntimeError::Shim(format!("did not start: {text}"))),
@@ -243,20 +244,20 @@ impl Runtime {
     }
 
     /// The connection to a task's shim, which may be just starting. None when there is no shim.
-    pub(super) fn connect(&self, places: &TaskPaths) -> Result<Option<ShimClient>, RuntimeError> {
-        let until = Instant::now() + SHIM_LIMIT;
+    pub(super) fn connect(&self, paths: &TaskPaths) -> Result<Option<ShimClient>, RuntimeError> {
+        let deadline = Instant::now() + SHIM_TIMEOUT;
         loop {
-            if let Some(client) = ShimClient::connect(&places.exec)? {
+            if let Some(client) = ShimClient::connect(&paths.exec)? {
                 return Ok(Some(client));
             }
-            if !has_shim(places)? {
+            if !has_shim(paths)? {
                 // A shim may have run in between, but it has exited.
                 return Ok(None);
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Err(RuntimeError::Shim("does not accept connections".to_owned()));
             }
-            nix::poll::poll(&mut [], 5u16).doing("wait for the shim in", &places.exec)?;
+            nix::poll::poll(&mut [], 5u16).context("wait for the shim in", &paths.exec)?;
         }
     }
 }
@@ -269,14 +270,14 @@ fn volume_names(inputs: &ContainerInputs, task: TaskId) -> Vec<String> {
         MountKind::Volume { .. } => Some(Volumes::anonymous_name(task, &mount.target)),
         MountKind::Bind { .. } | MountKind::BindReadOnly { .. } | MountKind::Tmpfs { .. } => None,
     });
-    let of_image = inputs.image.volumes.iter();
-    named.chain(of_image.map(|target| Volumes::anonymous_name(task, target))).collect()
+    let image_volumes = inputs.image.volumes.iter();
+    named.chain(image_volumes.map(|target| Volumes::anonymous_name(task, target))).collect()
 }
 
 /// Writes the generated `/etc` files and mounts each unless the user mounts over it.
-fn etc_files(
+fn write_etc_files(
     inputs: &ContainerInputs,
-    places: &TaskPaths,
+    paths: &TaskPaths,
     hostname: &str,
     mounts: &mut Vec<BindMount>,
 ) -> Result<(), RuntimeError> {
@@ -290,8 +291,8 @@ fn etc_files(
         if text.is_empty() {
             continue;
         }
-        let (path, target) = (places.exec.join(name), format!("/etc/{name}"));
-        std::fs::write(&path, text).doing("write", &path)?;
+        let (path, target) = (paths.exec.join(name), format!("/etc/{name}"));
+        std::fs::write(&path, text).context("write", &path)?;
         if !mounts.iter().any(|mount| mount.target == target) {
             mounts.push(BindMount::bind(&path, &target, spec.read_only));
         }
@@ -300,28 +301,28 @@ fn etc_files(
 }
 
 /// Resolves a user with the container's `passwd` and `group` files.
-pub(super) fn user_of(
-    wanted: &str,
+pub(super) fn resolve_user(
+    requested: &str,
     groups: &[String],
     dir: &RootDir,
 ) -> Result<user::User, RuntimeError> {
     let passwd = dir.read("/etc/passwd", PASSWD_BYTES_MAX)?.unwrap_or_default();
     let group = dir.read("/etc/group", PASSWD_BYTES_MAX)?.unwrap_or_default();
-    user::resolve(wanted, groups, &passwd, &group)
+    user::resolve(requested, groups, &passwd, &group)
 }
 
 /// Resolves the working directory. Rejects paths under `/proc`, which can refer to a directory
 /// outside the container (CVE-2024-21626).
-pub(super) fn workdir(wanted: &str, dir: &RootDir) -> Result<PathBuf, RuntimeError> {
-    if !wanted.starts_with('/') {
+pub(super) fn workdir(requested: &str, dir: &RootDir) -> Result<PathBuf, RuntimeError> {
+    if !requested.starts_with('/') {
         return Err(RuntimeError::Spec(format!(
-            "the working directory '{wanted}' is invalid, it needs to be an absolute path"
+            "the working directory '{requested}' is invalid, it needs to be an absolute path"
         )));
     }
-    let resolved = dir.resolve(Path::new(wanted))?;
+    let resolved = dir.resolve(Path::new(requested))?;
     if resolved.starts_with("/proc") {
         return Err(RuntimeError::Spec(format!(
-            "the working directory '{wanted}' is refused: it leads to {}",
+            "the working directory '{requested}' is refused: it leads to {}",
             resolved.display()
         )));
     }
@@ -330,7 +331,7 @@ pub(super) fn workdir(wanted: &str, dir: &RootDir) -> Result<PathBuf, RuntimeErr
 
 /// Log retention settings.
 struct LogOptions {
-    keep: bool,
+    enabled: bool,
     bytes_max: u64,
     files_max: u32,
 }
@@ -343,18 +344,18 @@ pub fn check_task_spec(task: &crate::model::service::TaskSpec) -> Result<(), Run
         bundle::rlimit(limit)?;
     }
     if !container.stop_signal.is_empty() {
-        signals::number(&container.stop_signal)?;
+        signals::parse(&container.stop_signal)?;
     }
     log_options(task.log.as_ref()).map(drop)
 }
 
 fn log_options(driver: Option<&LogDriver>) -> Result<LogOptions, RuntimeError> {
     let mut options =
-        LogOptions { keep: true, bytes_max: LOG_BYTES_DEFAULT, files_max: LOG_FILES_DEFAULT };
+        LogOptions { enabled: true, bytes_max: LOG_BYTES_DEFAULT, files_max: LOG_FILES_DEFAULT };
     let Some(driver) = driver else { return Ok(options) };
     match driver.name.as_str() {
         "" | "json-file" | "local" => {}
-        "none" => options.keep = false,
+        "none" => options.enabled = false,
         other => {
             return Err(RuntimeError::Spec(format!(
                 "logger: no log driver named '{other}' is registered (use json-file, local or none)"
@@ -362,12 +363,12 @@ fn log_options(driver: Option<&LogDriver>) -> Result<LogOptions, RuntimeError> {
         }
     }
     for (key, value) in &driver.options {
-        let bad = || RuntimeError::Spec(format!("invalid value for {key}: {value}"));
+        let invalid = || RuntimeError::Spec(format!("invalid value for {key}: {value}"));
         match key.as_str() {
-            "max-size" => options.bytes_max = bytes(value).ok_or_else(bad)?,
+            "max-size" => options.bytes_max = parse_size(value).ok_or_else(invalid)?,
             "max-file" => {
                 let files = value.parse().ok().filter(|n| (1..=LOG_FILES_MAX).contains(n));
-                options.files_max = files.ok_or_else(bad)?;
+                options.files_max = files.ok_or_else(invalid)?;
             }
             // Docker options that are accepted and ignored.
             "compress" | "labels" | "labels-regex" | "env" | "env-regex" | "tag" | "mode"
@@ -382,7 +383,7 @@ fn log_options(driver: Option<&LogDriver>) -> Result<LogOptions, RuntimeError> {
 }
 
 /// A size as Docker's log options write it: decimal units, `10m` is 10,000,000; −1 is no limit.
-fn bytes(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     if text == "-1" {
         return Some(u64::MAX);
     }
@@ -394,12 +395,12 @@ fn bytes(text: &str) -> Option<u64> {
         b'g' => (&lower[..lower.len() - 1], 1_000_000_000),
         _ => (lower, 1),
     };
-    digits.parse::<u64>().ok()?.checked_mul(unit).filter(|bytes| *bytes > 0)
+    digits.parse::<u64>().ok()?.checked_mul(unit).filter(|encoded| *encoded > 0)
 }
 
 /// The CPU thermal throttling paths. Docker masks them because they reveal other workloads'
 /// activity.
-pub(super) fn masked_by_processor() -> Vec<String> {
+pub(super) fn masked_cpu_paths() -> Vec<String> {
     let paths = (0..).map(|n| format!("/sys/devices/system/cpu/cpu{n}/thermal_throttle"));
     paths.take_while(|path| Path::new(path).exists()).collect()
 }
@@ -412,7 +413,7 @@ mod tests {
     #[test]
     fn logs_are_limited_by_default() {
         let options = log_options(None).unwrap();
-        assert_eq!((options.keep, options.bytes_max, options.files_max), (true, 10_000_000, 3));
+        assert_eq!((options.enabled, options.bytes_max, options.files_max), (true, 10_000_000, 3));
     }
 
     #[test]
@@ -439,19 +440,19 @@ mod tests {
         mounts::user_mounts(&inputs, task, &volumes, true).unwrap();
         let mut names = volume_names(&inputs, task);
         names.sort();
-        let made: Vec<String> = volumes.list().unwrap().into_iter().map(|v| v.name).collect();
-        assert_eq!(names, made);
+        let created: Vec<String> = volumes.list().unwrap().into_iter().map(|v| v.name).collect();
+        assert_eq!(names, created);
         std::fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
     fn sizes_of_logs() {
-        assert_eq!(bytes("10m"), Some(10_000_000));
-        assert_eq!(bytes("1kb"), Some(1_000));
-        assert_eq!(bytes("5"), Some(5));
-        assert_eq!(bytes("-1"), Some(u64::MAX));
-        for bad in ["", "m", "0", "-2", "x", "1.5m", "99999999999999999999"] {
-            assert_eq!(bytes(bad), None, "{bad}");
+        assert_eq!(parse_size("10m"), Some(10_000_000));
+        assert_eq!(parse_size("1kb"), Some(1_000));
+        assert_eq!(parse_size("5"), Some(5));
+        assert_eq!(parse_size("-1"), Some(u64::MAX));
+        for invalid in ["", "m", "0", "-2", "x", "1.5m", "99999999999999999999"] {
+            assert_eq!(parse_size(invalid), None, "{invalid}");
         }
     }
 
@@ -462,8 +463,8 @@ mod tests {
             options: [(key.to_owned(), value.to_owned())].into(),
         };
         let good = log_options(Some(&driver("json-file", "max-size", "1m"))).unwrap();
-        assert_eq!((good.keep, good.bytes_max, good.files_max), (true, 1_000_000, 3));
-        assert!(!log_options(Some(&driver("none", "max-file", "1"))).unwrap().keep);
+        assert_eq!((good.enabled, good.bytes_max, good.files_max), (true, 1_000_000, 3));
+        assert!(!log_options(Some(&driver("none", "max-file", "1"))).unwrap().enabled);
         assert!(log_options(Some(&driver("syslog", "max-file", "1"))).is_err());
         assert!(log_options(Some(&driver("json-file", "max-file", "0"))).is_err());
         assert!(log_options(Some(&driver("json-file", "nope", "0"))).is_err());

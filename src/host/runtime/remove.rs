@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use nix::unistd::Pid;
 
-use super::error::{Doing, RuntimeError, unless_absent};
+use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::orphan::Orphan;
 use super::overlay::{is_mounted, unmount};
 use super::shim_client::{ShimClient, is_final};
 use super::volume::{self, VolumeUser, is_user};
-use super::{Runtime, SHIM_LIMIT, TaskPaths, has_shim};
+use super::{Runtime, SHIM_TIMEOUT, TaskPaths, has_shim};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
 use crate::host::disk::{Disk as _, HostDisk, is_full};
@@ -25,31 +25,31 @@ impl Runtime {
     /// # Errors
     /// If a step fails. Calling again resumes the cleanup.
     pub fn clean(&self, task: TaskId) -> Result<(), RuntimeError> {
-        let (places, id) = (self.places(task), task.to_string());
-        self.end_shim(task, &places)?;
+        let (paths, id) = (self.paths(task), task.to_string());
+        self.stop_shim(task, &paths)?;
         hit(Point::ContainerShimEnded);
         if let Some(orphan) = Orphan::find(&self.config, task) {
             orphan.stop();
         }
-        if self.runc.knows(&id) && !places.exit_record().exists() && places.data.exists() {
+        if self.runc.has_container(&id) && !paths.exit_record().exists() && paths.data.exists() {
             // Mark it, so that recovery sees an exited container and not an unstarted one.
-            let path = places.lost();
+            let path = paths.lost_marker();
             match std::fs::write(&path, b"") {
                 // Removal must work on a full disk.
                 Err(err) if is_full(&err) => {
                     log::warn!("task {task}: cannot persist its exit status: {err}")
                 }
-                written => written.doing("write", &path)?,
+                written => written.context("write", &path)?,
             }
         }
         self.runc.delete(&id)?;
         hit(Point::ContainerDeleted);
         self.cgroups.remove(&id)?;
         hit(Point::ContainerCgroupRemoved);
-        remove_exec(&places)?;
+        remove_exec_dir(&paths)?;
         hit(Point::ContainerExecRemoved);
         // If the list is unreadable, the volumes stay mounted until their next use or removal.
-        self.volumes.release(&volume::read_list(&places.volumes()).unwrap_or_default());
+        self.volumes.release(&volume::read_list(&paths.volumes()).unwrap_or_default());
         Ok(())
     }
 
@@ -59,14 +59,14 @@ impl Runtime {
     /// As [`clean`](Self::clean).
     pub fn remove(&self, task: TaskId) -> Result<(), RuntimeError> {
         self.clean(task)?;
-        self.volumes.remove_of(task)?;
+        self.volumes.remove_anonymous(task)?;
         hit(Point::ContainerVolumesRemoved);
-        let data = self.places(task).data;
-        remove_tree(&data).doing("remove", &data)?;
+        let data = self.paths(task).data;
+        remove_tree(&data).context("remove", &data)?;
         // The worker releases the task's addresses next. A record that reappeared after a power cut
         // would start a container on them.
         if let Some(tasks) = data.parent() {
-            unless_absent(HostDisk.sync_dir(tasks)).doing("sync", tasks)?;
+            ignore_not_found(HostDisk.sync_dir(tasks)).context("sync", tasks)?;
         }
         hit(Point::ContainerDataRemoved);
         Ok(())
@@ -96,7 +96,7 @@ impl Runtime {
     /// use any volume.
     fn volume_users(&self) -> Result<Vec<VolumeUser>, RuntimeError> {
         let tasks = self.tasks()?.into_iter();
-        tasks.map(|task| Ok((task, volume::read_list(&self.places(task).volumes())?))).collect()
+        tasks.map(|task| Ok((task, volume::read_list(&self.paths(task).volumes())?))).collect()
     }
 
     /// Removes the runtime's parent cgroup after the last task is gone.
@@ -105,25 +105,25 @@ impl Runtime {
     }
 
     /// Kills the container and asks its shim to exit. Kills an unresponsive shim.
-    fn end_shim(&self, task: TaskId, places: &TaskPaths) -> Result<(), RuntimeError> {
-        if !has_shim(places)? {
+    fn stop_shim(&self, task: TaskId, paths: &TaskPaths) -> Result<(), RuntimeError> {
+        if !has_shim(paths)? {
             return Ok(());
         }
-        let asked = match self.connect(places) {
+        let requested = match self.connect(paths) {
             Ok(None) => return Ok(()),
-            Ok(Some(client)) => ask_to_end(&client),
+            Ok(Some(client)) => request_exit(&client),
             Err(err) => Err(err),
         };
-        if let Err(err) = asked {
+        if let Err(err) = requested {
             log::warn!("task {task}: {}; killing it", err.full_text());
-            self.end_by_force(task, places)?;
+            self.force_kill(task, paths)?;
         }
-        let until = Instant::now() + SHIM_LIMIT;
-        while has_shim(places)? {
-            if Instant::now() >= until {
+        let deadline = Instant::now() + SHIM_TIMEOUT;
+        while has_shim(paths)? {
+            if Instant::now() >= deadline {
                 return Err(RuntimeError::Shim("does not exit".to_owned()));
             }
-            nix::poll::poll(&mut [], 2u16).doing("wait for the shim in", &places.exec)?;
+            nix::poll::poll(&mut [], 2u16).context("wait for the shim in", &paths.exec)?;
         }
         Ok(())
     }
@@ -131,13 +131,9 @@ impl Runtime {
     /// Kills a container and its unresponsive shim. The shim's runc processes are killed first, or
     /// they could still create an unowned container. The shim is killed last, because its exit
     /// signals that the container is gone.
-    pub(super) fn end_by_force(
-        &self,
-        task: TaskId,
-        places: &TaskPaths,
-    ) -> Result<(), RuntimeError> {
-        let (shims, below) = shim_processes(places)?;
-        let runc_killed = kill_each(&below, "kill the shim's child processes");
+    pub(super) fn force_kill(&self, task: TaskId, paths: &TaskPaths) -> Result<(), RuntimeError> {
+        let (shims, children) = shim_processes(paths)?;
+        let runc_killed = kill_each(&children, "kill the shim's child processes");
         let container_killed = self.cgroups.kill(&task.to_string());
         kill_each(&shims, "kill the shim")?;
         runc_killed.and(container_killed)
@@ -146,33 +142,33 @@ impl Runtime {
 
 /// Kills the container, waits for its exit, and asks the shim to exit. A runc that is still
 /// creating or starting the container is killed first, so that it cannot leave one unowned.
-fn ask_to_end(client: &ShimClient) -> Result<(), RuntimeError> {
+fn request_exit(client: &ShimClient) -> Result<(), RuntimeError> {
     client.hello()?;
-    let Some(state) = client.wait_state(SHIM_LIMIT, |_| true)? else { return Ok(()) };
+    let Some(state) = client.wait_state(SHIM_TIMEOUT, |_| true)? else { return Ok(()) };
     if !is_final(&state) {
         client.send(Request::Signal { number: nix::libc::SIGKILL })?;
-        if client.wait_state(SHIM_LIMIT, is_final)?.is_none() {
+        if client.wait_state(SHIM_TIMEOUT, is_final)?.is_none() {
             return Ok(());
         }
     }
     client.send(Request::Bye)?;
     // The connection closes when the shim exits.
-    match client.wait_state(SHIM_LIMIT, |_| false)? {
+    match client.wait_state(SHIM_TIMEOUT, |_| false)? {
         Some(_) | None => Ok(()),
     }
 }
 
 /// Finds the shim and the other processes in its session, which excludes the container. Matches the
 /// command line, so it also finds a shim that no longer accepts connections.
-fn shim_processes(places: &TaskPaths) -> Result<(Vec<Pid>, Vec<Pid>), RuntimeError> {
-    let words = [b"\0dir\0", places.exec.as_os_str().as_bytes(), b"\0"].concat();
+fn shim_processes(paths: &TaskPaths) -> Result<(Vec<Pid>, Vec<Pid>), RuntimeError> {
+    let pattern = [b"\0dir\0", paths.exec.as_os_str().as_bytes(), b"\0"].concat();
     let (mut shims, mut sessions) = (Vec::new(), Vec::new());
-    for entry in std::fs::read_dir("/proc").doing("list", "/proc")?.flatten() {
+    for entry in std::fs::read_dir("/proc").context("list", "/proc")?.flatten() {
         let name = entry.file_name();
         let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
         // A process that exits meanwhile reads as empty.
         let args = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-        if args.windows(words.len()).any(|part| part == words) {
+        if args.windows(pattern.len()).any(|part| part == pattern) {
             shims.push(Pid::from_raw(pid));
         } else if let Ok(session) = nix::unistd::getsid(Some(Pid::from_raw(pid))) {
             sessions.push((Pid::from_raw(pid), session));
@@ -183,26 +179,26 @@ fn shim_processes(places: &TaskPaths) -> Result<(Vec<Pid>, Vec<Pid>), RuntimeErr
 }
 
 /// Sends SIGKILL to each process, ignoring those that have exited.
-fn kill_each(pids: &[Pid], doing: &'static str) -> Result<(), RuntimeError> {
+fn kill_each(pids: &[Pid], operation: &'static str) -> Result<(), RuntimeError> {
     for pid in pids {
         match nix::sys::signal::kill(*pid, nix::sys::signal::Signal::SIGKILL) {
             Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
-            Err(source) => return Err(RuntimeError::System { doing, source }),
+            Err(source) => return Err(RuntimeError::System { operation, source }),
         }
     }
     Ok(())
 }
 
 /// Unmounts the task's secrets and root file system, and removes its exec root directory.
-pub(super) fn remove_exec(places: &TaskPaths) -> Result<(), RuntimeError> {
-    unmount(&places.files())?;
-    let root = places.root();
+pub(super) fn remove_exec_dir(paths: &TaskPaths) -> Result<(), RuntimeError> {
+    unmount(&paths.files())?;
+    let root = paths.root();
     if root.exists() {
         unmount(&root)?;
         if is_mounted(&root)? {
             // Removing through it would delete the container's files.
-            return Err(std::io::Error::from(nix::errno::Errno::EBUSY)).doing("unmount", &root);
+            return Err(std::io::Error::from(nix::errno::Errno::EBUSY)).context("unmount", &root);
         }
     }
-    remove_tree(&places.exec).doing("remove", &places.exec)
+    remove_tree(&paths.exec).context("remove", &paths.exec)
 }

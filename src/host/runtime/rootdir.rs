@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2, readlinkat};
 use nix::sys::stat::Mode;
 
-use super::error::{Doing, RuntimeError};
+use super::error::{IoContext, RuntimeError};
 
 /// Symbolic links followed before a path counts as a loop, as in the kernel.
 const LINKS_MAX: usize = 40;
@@ -27,7 +27,7 @@ pub(super) struct RootDir {
 impl RootDir {
     pub(super) fn open(path: &Path) -> Result<Self, RuntimeError> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let fd = nix::fcntl::open(path, flags, Mode::empty()).doing("open", path)?;
+        let fd = nix::fcntl::open(path, flags, Mode::empty()).context("open", path)?;
         Ok(Self { fd, path: path.to_owned() })
     }
 
@@ -46,52 +46,52 @@ impl RootDir {
         path: &'static str,
         bytes_max: u64,
     ) -> Result<Option<String>, RuntimeError> {
-        let shown = || self.path.join(path.trim_start_matches('/'));
+        let host_path = || self.path.join(path.trim_start_matches('/'));
         // O_NONBLOCK prevents blocking on a FIFO.
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
         let fd = match self.open_at(Path::new(path), flags) {
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP | Errno::ENXIO) => return Ok(None),
-            other => other.doing("open", shown())?,
+            other => other.context("open", host_path())?,
         };
         let file = File::from(fd);
-        let meta = file.metadata().doing("read", shown())?;
+        let meta = file.metadata().context("read", host_path())?;
         if !meta.is_file() || meta.size() > bytes_max {
             return Err(RuntimeError::Spec(format!(
                 "the image's {path} is not a regular file of at most {bytes_max} bytes"
             )));
         }
         let mut bytes = Vec::new();
-        file.take(bytes_max).read_to_end(&mut bytes).doing("read", shown())?;
+        file.take(bytes_max).read_to_end(&mut bytes).context("read", host_path())?;
         Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
     }
 
     /// Resolves symlinks inside the root to an absolute path without `..`. Missing components are
     /// kept as written.
     pub(super) fn resolve(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
-        let mut done = PathBuf::from("/");
-        let mut rest: Vec<PathBuf> = parts(path);
+        let mut resolved = PathBuf::from("/");
+        let mut rest: Vec<PathBuf> = reversed_components(path);
         let mut links = 0;
         while let Some(part) = rest.pop() {
             if part == Path::new("..") {
-                done.pop();
+                resolved.pop();
                 continue;
             }
-            let next = done.join(&part);
+            let next = resolved.join(&part);
             match self.read_link(&next) {
                 Ok(target) => {
                     links += 1;
                     if links > LINKS_MAX {
-                        return Err(io::Error::from(Errno::ELOOP)).doing("resolve", path);
+                        return Err(io::Error::from(Errno::ELOOP)).context("resolve", path);
                     }
                     if target.is_absolute() {
-                        done = PathBuf::from("/");
+                        resolved = PathBuf::from("/");
                     }
-                    rest.extend(parts(&target));
+                    rest.extend(reversed_components(&target));
                 }
-                Err(_) => done = next,
+                Err(_) => resolved = next,
             }
         }
-        Ok(done)
+        Ok(resolved)
     }
 
     fn read_link(&self, path: &Path) -> nix::Result<PathBuf> {
@@ -109,7 +109,7 @@ impl AsFd for RootDir {
 }
 
 /// The named parts of a path, last one first.
-fn parts(path: &Path) -> Vec<PathBuf> {
+fn reversed_components(path: &Path) -> Vec<PathBuf> {
     let named = path.components().rev().filter_map(|part| match part {
         Component::Normal(name) => Some(PathBuf::from(name)),
         Component::ParentDir => Some(PathBuf::from("..")),

@@ -12,17 +12,17 @@ use super::prepare::PATH;
 use crate::host::os::child::{self, ChildError};
 
 /// Timeout for runc commands issued by the daemon.
-const LIMIT: Duration = Duration::from_secs(20);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Major, minor and patch.
-type Number = (u32, u32, u32);
+type VersionNumber = (u32, u32, u32);
 
 /// The oldest supported version, as shipped in Debian 12.
-const OLDEST: Number = (1, 1, 5);
-const OLDEST_TEXT: &str = "1.1.5";
+const VERSION_MIN: VersionNumber = (1, 1, 5);
+const VERSION_MIN_TEXT: &str = "1.1.5";
 
 /// Container escape vulnerabilities, and the release of each branch that fixed them.
-const HOLES: [(&str, &[Number]); 3] = [
+const VULNERABILITIES: [(&str, &[VersionNumber]); 3] = [
     ("CVE-2024-21626", &[(1, 1, 12)]),
     ("CVE-2024-45310", &[(1, 1, 14), (1, 2, 0)]),
     ("CVE-2025-31133, CVE-2025-52565, CVE-2025-52881", &[(1, 2, 8), (1, 3, 3), (1, 4, 0)]),
@@ -34,14 +34,14 @@ pub(super) struct Runc {
     pub(super) path: PathBuf,
     pub(super) root: PathBuf,
     pub(super) version: RuncVersion,
-    limit: Duration,
+    timeout: Duration,
 }
 
 /// A container's state according to runc's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Traces {
+pub(super) enum RuncState {
     /// Absent or partially created.
-    Parts,
+    Incomplete,
     /// Created but not started.
     Created,
     Started,
@@ -52,7 +52,7 @@ pub(super) enum Traces {
 pub struct RuncVersion {
     /// The text after `runc version`.
     pub text: String,
-    number: Number,
+    number: VersionNumber,
     /// The revision of Debian's package, which may hold fixes that the number does not show.
     debian: Option<String>,
 }
@@ -76,31 +76,31 @@ impl RuncVersion {
     /// New enough to work with.
     #[must_use]
     pub fn is_supported(&self) -> bool {
-        self.number >= OLDEST
+        self.number >= VERSION_MIN
     }
 
     /// A log warning that lists this version's known vulnerabilities, if any.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
-        let closed = |fixes: &[Number]| {
+        let is_fixed = |fixes: &[VersionNumber]| {
             fixes
                 .iter()
                 .any(|fix| (fix.0, fix.1) == (self.number.0, self.number.1) && self.number >= *fix)
                 || fixes.iter().all(|fix| self.number >= *fix)
         };
         // Debian's 1.1.5+ds1-1+deb12u1 backports the fix for the first CVE.
-        let patched = usize::from(self.debian.is_some() && self.number >= OLDEST);
-        let open = HOLES.iter().skip(patched).filter(|(_, fixes)| !closed(fixes));
-        let names: Vec<&str> = open.map(|(name, _)| *name).collect();
+        let patched = usize::from(self.debian.is_some() && self.number >= VERSION_MIN);
+        let unfixed = VULNERABILITIES.iter().skip(patched).filter(|(_, fixes)| !is_fixed(fixes));
+        let names: Vec<&str> = unfixed.map(|(name, _)| *name).collect();
         if names.is_empty() {
             return None;
         }
-        let unless = match self.debian {
+        let caveat = match self.debian {
             Some(_) => " unless Debian has fixed them in this revision",
             None => "",
         };
         Some(format!(
-            "runc {} has known container escape vulnerabilities ({}){unless}: upgrade runc",
+            "runc {} has known container escape vulnerabilities ({}){caveat}: upgrade runc",
             self.text,
             names.join(", ")
         ))
@@ -110,38 +110,38 @@ impl RuncVersion {
 impl Runc {
     /// Locates runc and checks its version.
     pub(super) fn open(path: &Path, root: &Path) -> Result<Self, RuntimeError> {
-        let own = std::env::var_os("PATH").unwrap_or_default();
-        let path = &locate(path, &own)?;
-        let output = run(Command::new(path).arg("--version"), "runc --version", LIMIT)?;
+        let search_path = std::env::var_os("PATH").unwrap_or_default();
+        let path = &locate(path, &search_path)?;
+        let output = run(Command::new(path).arg("--version"), "runc --version", COMMAND_TIMEOUT)?;
         let text = String::from_utf8_lossy(&output.stdout);
         let version = RuncVersion::parse(&text).ok_or_else(|| {
             RuntimeError::Runc(format!("{path:?} printed an unrecognized version: {}", text.trim()))
         })?;
         if !version.is_supported() {
-            return Err(RuntimeError::OldRunc { found: version.text, minimum: OLDEST_TEXT });
+            return Err(RuntimeError::OldRunc { found: version.text, minimum: VERSION_MIN_TEXT });
         }
-        Ok(Self { path: path.to_owned(), root: root.to_owned(), version, limit: LIMIT })
+        Ok(Self { path: path.to_owned(), root: root.to_owned(), version, timeout: COMMAND_TIMEOUT })
     }
 
     /// Whether runc has state for this container.
-    pub(super) fn knows(&self, id: &str) -> bool {
+    pub(super) fn has_container(&self, id: &str) -> bool {
         self.root.join(id).exists()
     }
 
     /// The container's state according to runc's files.
-    pub(super) fn traces(&self, id: &str) -> Traces {
-        traces(&self.root, id)
+    pub(super) fn state(&self, id: &str) -> RuncState {
+        read_state(&self.root, id)
     }
 
     /// Force-deletes a container. Succeeds if it does not exist.
     pub(super) fn delete(&self, id: &str) -> Result<(), RuntimeError> {
-        if !self.knows(id) {
+        if !self.has_container(id) {
             return Ok(());
         }
         let mut command = Command::new(&self.path);
         command.arg("--root").arg(&self.root).args(["delete", "--force", id]);
-        let output = run(&mut command, "runc delete", self.limit)?;
-        if output.status.success() || !self.knows(id) {
+        let output = run(&mut command, "runc delete", self.timeout)?;
+        if output.status.success() || !self.has_container(id) {
             return Ok(());
         }
         let text = String::from_utf8_lossy(&output.stderr);
@@ -149,26 +149,26 @@ impl Runc {
     }
 }
 
-/// As [`Runc::traces`], for runc's state directory `root`.
-pub(super) fn traces(root: &Path, id: &str) -> Traces {
-    let folder = root.join(id);
-    if !folder.join("state.json").exists() {
-        Traces::Parts
-    } else if folder.join("exec.fifo").exists() {
-        Traces::Created
+/// As [`Runc::state`], for runc's state directory `root`.
+pub(super) fn read_state(root: &Path, id: &str) -> RuncState {
+    let directory = root.join(id);
+    if !directory.join("state.json").exists() {
+        RuncState::Incomplete
+    } else if directory.join("exec.fifo").exists() {
+        RuncState::Created
     } else {
-        Traces::Started
+        RuncState::Started
     }
 }
 
 /// Resolves the absolute path, so that the shim runs the binary that was checked despite its
-/// different directory and `PATH`. A bare name is searched in `own`, then on the shim's `PATH`.
-fn locate(program: &Path, own: &OsStr) -> Result<PathBuf, RuntimeError> {
+/// different directory and `PATH`. A bare name is searched in `search_path`, then on the shim's `PATH`.
+fn locate(program: &Path, search_path: &OsStr) -> Result<PathBuf, RuntimeError> {
     let failed = |source| RuntimeError::NoRunc { path: program.to_owned(), source };
     if program.components().count() > 1 {
         return std::path::absolute(program).map_err(failed);
     }
-    let found = std::env::split_paths(own)
+    let found = std::env::split_paths(search_path)
         .chain(std::env::split_paths(PATH))
         .map(|dir| dir.join(program))
         .find(|path| is_program(path))
@@ -180,12 +180,18 @@ fn is_program(path: &Path) -> bool {
     path.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
 }
 
-fn run(command: &mut Command, what: &str, limit: Duration) -> Result<Output, RuntimeError> {
-    child::run(command, b"", limit).map_err(|err| match err {
+fn run(
+    command: &mut Command,
+    description: &str,
+    timeout: Duration,
+) -> Result<Output, RuntimeError> {
+    child::run(command, b"", timeout).map_err(|err| match err {
         ChildError::Io(source) => {
             RuntimeError::NoRunc { path: command.get_program().into(), source }
         }
-        ChildError::Late(limit) => RuntimeError::Late { what: what.to_owned(), limit },
+        ChildError::Timeout(timeout) => {
+            RuntimeError::Timeout { what: description.to_owned(), timeout }
+        }
     })
 }
 
@@ -194,25 +200,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn its_path_is_absolute() {
-        let own = "/nonexistent:/usr/sbin:/bin".as_ref();
-        assert_eq!(locate("sh".as_ref(), own).unwrap(), Path::new("/bin/sh"));
+    fn located_path_is_absolute() {
+        let search_path = "/nonexistent:/usr/sbin:/bin".as_ref();
+        assert_eq!(locate("sh".as_ref(), search_path).unwrap(), Path::new("/bin/sh"));
         // A daemon may have no search path.
         assert!(locate("sh".as_ref(), "".as_ref()).unwrap().is_absolute());
-        assert_eq!(locate("/x/runc".as_ref(), own).unwrap(), Path::new("/x/runc"));
+        assert_eq!(locate("/x/runc".as_ref(), search_path).unwrap(), Path::new("/x/runc"));
         let here = std::env::current_dir().unwrap();
-        assert_eq!(locate("x/runc".as_ref(), own).unwrap(), here.join("x/runc"));
-        assert!(matches!(locate("no-such".as_ref(), own), Err(RuntimeError::NoRunc { .. })));
+        assert_eq!(locate("x/runc".as_ref(), search_path).unwrap(), here.join("x/runc"));
+        assert!(matches!(
+            locate("no-such".as_ref(), search_path),
+            Err(RuntimeError::NoRunc { .. })
+        ));
     }
 
     #[test]
     fn hung_runc_times_out() {
         let version = version("1.1.5", "x");
-        let limit = Duration::from_millis(200);
-        let path = child::program_that_stands_still("runc");
-        let runc = Runc { path: path.clone(), root: "/".into(), version, limit };
+        let timeout = Duration::from_millis(200);
+        let path = child::hanging_program("runc");
+        let runc = Runc { path: path.clone(), root: "/".into(), version, timeout };
         let err = runc.delete("usr").unwrap_err();
-        assert_eq!(err.to_string(), "runc delete did not end within 0 s and was killed");
+        assert_eq!(err.to_string(), "runc delete did not exit within 0 s and was killed");
         assert!(err.is_temporary());
         std::fs::remove_file(path).unwrap();
     }

@@ -26,16 +26,16 @@ const CLONE_NAMESPACES: u64 = 0x7e02_0000;
 pub(super) fn profile(bounding: &[String], arch: &str) -> Value {
     let allowed = allowed(bounding, arch);
     let mut rules = vec![json!({"names": allowed, "action": "SCMP_ACT_ALLOW"})];
-    let mut when = |name: &str, value: u64, op: &str| {
+    let mut allow_if = |name: &str, value: u64, op: &str| {
         let args = json!([{"index": 0, "value": value, "op": op}]);
         rules.push(json!({"names": [name], "action": "SCMP_ACT_ALLOW", "args": args}));
     };
-    when("socket", 12, "SCMP_CMP_LT");
+    allow_if("socket", 12, "SCMP_CMP_LT");
     for family in SOCKET_FAMILIES.into_iter().chain([SOCKET_FAMILY_LAST]) {
-        when("socket", u64::from(family), "SCMP_CMP_EQ");
+        allow_if("socket", u64::from(family), "SCMP_CMP_EQ");
     }
     for personality in PERSONALITIES {
-        when("personality", personality, "SCMP_CMP_EQ");
+        allow_if("personality", personality, "SCMP_CMP_EQ");
     }
     if !bounding.iter().any(|cap| cap == "CAP_SYS_ADMIN") {
         let args = json!([{
@@ -77,10 +77,10 @@ fn allowed(bounding: &[String], arch: &str) -> Vec<&'static str> {
             }
             continue;
         }
-        let mut words = line.split_whitespace();
-        applies = match words.next() {
-            Some("cap") => words.all(|cap| bounding.iter().any(|have| have == cap)),
-            Some("arch") => words.any(|name| name == arch),
+        let mut fields = line.split_whitespace();
+        applies = match fields.next() {
+            Some("cap") => fields.all(|cap| bounding.iter().any(|held| held == cap)),
+            Some("arch") => fields.any(|name| name == arch),
             _ => true,
         };
     }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_hold() {
+    fn rules_depend_on_capabilities_and_architecture() {
         let none: &[String] = &[];
         let admin = ["CAP_SYS_ADMIN".to_owned()];
         assert!(allowed(none, "x86_64").contains(&"arch_prctl"));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn without_the_capability_clone_makes_no_namespaces() {
+    fn clone_cannot_create_namespaces_without_sys_admin() {
         let text = profile(&[], "x86_64").to_string();
         assert!(text.contains("SCMP_CMP_MASKED_EQ") && text.contains("\"errnoRet\":38"));
         let text = profile(&["CAP_SYS_ADMIN".to_owned()], "x86_64").to_string();

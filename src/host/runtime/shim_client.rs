@@ -22,8 +22,8 @@ pub(super) struct ShimClient {
     fd: OwnedFd,
 }
 
-fn failed(doing: &str, err: impl std::fmt::Display) -> RuntimeError {
-    RuntimeError::Shim(format!("does not respond ({doing}: {err})"))
+fn failed(operation: &str, err: impl std::fmt::Display) -> RuntimeError {
+    RuntimeError::Shim(format!("does not respond ({operation}: {err})"))
 }
 
 impl ShimClient {
@@ -40,7 +40,8 @@ impl ShimClient {
             .map_err(|err| failed("create a socket", err))?;
         // A socket address is limited to 107 bytes, so avoid including the exec root.
         let path = format!("/proc/self/fd/{}/shim.sock", dir.as_raw_fd());
-        let address = UnixAddr::new(path.as_str()).map_err(|err| failed("create the socket address", err))?;
+        let address =
+            UnixAddr::new(path.as_str()).map_err(|err| failed("create the socket address", err))?;
         match connect(fd.as_raw_fd(), &address) {
             Ok(()) => Ok(Some(Self { fd })),
             Err(Errno::ENOENT | Errno::ECONNREFUSED | Errno::EAGAIN) => Ok(None),
@@ -63,20 +64,20 @@ impl ShimClient {
     }
 
     /// Waits for the next message, a disconnect or the deadline.
-    pub(super) fn receive(&self, until: Instant) -> Result<Received, RuntimeError> {
+    pub(super) fn receive(&self, deadline: Instant) -> Result<Received, RuntimeError> {
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            let timeout = PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let timeout = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX);
             let mut polls = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
             match poll(&mut polls, timeout) {
-                Ok(0) if left.is_zero() => return Ok(Received::Late),
+                Ok(0) if remaining.is_zero() => return Ok(Received::TimedOut),
                 Ok(0) | Err(Errno::EINTR) => continue,
                 Ok(_) => {}
                 Err(err) => return Err(failed("poll", err)),
             }
             let mut buf = [0; PACKET_BYTES_MAX];
             return match recv(self.fd.as_raw_fd(), &mut buf, MsgFlags::MSG_DONTWAIT) {
-                Ok(0) | Err(Errno::ECONNRESET | Errno::EPIPE) => Ok(Received::Gone),
+                Ok(0) | Err(Errno::ECONNRESET | Errno::EPIPE) => Ok(Received::Disconnected),
                 Ok(n) => {
                     Reply::decode(&buf[..n]).map(Received::Reply).map_err(|err| failed("read", err))
                 }
@@ -89,19 +90,19 @@ impl ShimClient {
     /// Waits until the shim's state satisfies `done`. Returns `None` if the shim exits first.
     pub(super) fn wait_state(
         &self,
-        limit: Duration,
+        timeout: Duration,
         done: impl Fn(&State) -> bool,
     ) -> Result<Option<State>, RuntimeError> {
-        let until = Instant::now() + limit;
+        let deadline = Instant::now() + timeout;
         loop {
-            match self.receive(until)? {
+            match self.receive(deadline)? {
                 Received::Reply(Reply::State(state)) if done(&state) => return Ok(Some(state)),
                 Received::Reply(_) => {}
-                Received::Gone => return Ok(None),
-                Received::Late => {
+                Received::Disconnected => return Ok(None),
+                Received::TimedOut => {
                     return Err(RuntimeError::Shim(format!(
                         "made no progress within {} s",
-                        limit.as_secs()
+                        timeout.as_secs()
                     )));
                 }
             }
@@ -109,21 +110,25 @@ impl ShimClient {
     }
 
     /// Sends a request and waits for its response.
-    pub(super) fn ask(&self, request: Request, limit: Duration) -> Result<Answer, RuntimeError> {
+    pub(super) fn call(
+        &self,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<ShimResponse, RuntimeError> {
         self.send(request)?;
-        let until = Instant::now() + limit;
+        let deadline = Instant::now() + timeout;
         loop {
-            match self.receive(until)? {
-                Received::Reply(Reply::Done { errno: 0, .. }) => return Ok(Answer::Done),
+            match self.receive(deadline)? {
+                Received::Reply(Reply::Done { errno: 0, .. }) => return Ok(ShimResponse::Done),
                 Received::Reply(Reply::Done { errno, text, .. }) => {
-                    return Ok(Answer::Refused {
+                    return Ok(ShimResponse::Refused {
                         errno: Errno::from_raw(i32::from(errno)),
                         text: text.as_str().to_owned(),
                     });
                 }
                 Received::Reply(Reply::State(_)) => {}
-                Received::Gone => return Ok(Answer::Gone),
-                Received::Late => return Err(failed("wait", io::ErrorKind::TimedOut)),
+                Received::Disconnected => return Ok(ShimResponse::Disconnected),
+                Received::TimedOut => return Err(failed("wait", io::ErrorKind::TimedOut)),
             }
         }
     }
@@ -134,20 +139,20 @@ impl ShimClient {
 #[allow(clippy::large_enum_variant, reason = "short-lived value on the stack")]
 pub(super) enum Received {
     Reply(Reply),
-    Gone,
-    Late,
+    Disconnected,
+    TimedOut,
 }
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum ShimResponse {
     Done,
     Refused {
         errno: Errno,
         text: String,
     },
     /// There is no shim any more.
-    Gone,
+    Disconnected,
 }
 
 impl AsFd for ShimClient {
@@ -177,6 +182,9 @@ mod tests {
         client.hello().expect("not an error");
         let state = client.wait_state(Duration::from_secs(5), |_| true).expect("not an error");
         assert_eq!(state, None);
-        assert_eq!(client.ask(Request::Start, Duration::from_secs(5)).expect("not an error"), Answer::Gone);
+        assert_eq!(
+            client.call(Request::Start, Duration::from_secs(5)).expect("not an error"),
+            ShimResponse::Disconnected
+        );
     }
 }

@@ -10,17 +10,17 @@ const RT_MAX: i32 = 64;
 ///
 /// # Errors
 /// When there is no such signal.
-pub fn number(text: &str) -> Result<i32, RuntimeError> {
-    let bad = || RuntimeError::Spec(format!("invalid signal: {text}"));
-    if let Ok(number) = text.parse::<i32>() {
-        return Some(number).filter(|n| (1..=RT_MAX).contains(n)).ok_or_else(bad);
+pub fn parse(text: &str) -> Result<i32, RuntimeError> {
+    let invalid = || RuntimeError::Spec(format!("invalid signal: {text}"));
+    if let Ok(value) = text.parse::<i32>() {
+        return Some(value).filter(|n| (1..=RT_MAX).contains(n)).ok_or_else(invalid);
     }
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let real_time = |rest: &str, from: i32, sign: i32| {
         let offset = if rest.is_empty() { Some(0) } else { rest[1..].parse::<i32>().ok() };
-        let number = offset.map(|offset| from + sign * offset);
-        number.filter(|n| (RT_MIN..=RT_MAX).contains(n)).ok_or_else(bad)
+        let value = offset.map(|offset| from + sign * offset);
+        value.filter(|n| (RT_MIN..=RT_MAX).contains(n)).ok_or_else(invalid)
     };
     match name {
         _ if name.starts_with("RTMIN") && matches!(name.as_bytes().get(5), None | Some(b'+')) => {
@@ -32,7 +32,7 @@ pub fn number(text: &str) -> Result<i32, RuntimeError> {
         _ => format!("SIG{name}")
             .parse::<nix::sys::signal::Signal>()
             .map(|signal| signal as i32)
-            .map_err(|_einval| bad()),
+            .map_err(|_einval| invalid()),
     }
 }
 
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn names_and_numbers() {
-        for (text, want) in [
+        for (text, expected) in [
             ("SIGTERM", 15),
             ("term", 15),
             ("9", 9),
@@ -51,11 +51,12 @@ mod tests {
             ("SIGRTMAX-4", 60),
             ("SIGQUIT", 3),
         ] {
-            assert_eq!(number(text).unwrap(), want, "{text}");
+            assert_eq!(parse(text).unwrap(), expected, "{text}");
         }
-        for bad in ["", "SIG", "0", "65", "-1", "NOPE", "RTMIN+31", "RTMIN-1", "RTMINx", "RTMAX-é"]
+        for invalid in
+            ["", "SIG", "0", "65", "-1", "NOPE", "RTMIN+31", "RTMIN-1", "RTMINx", "RTMAX-é"]
         {
-            assert!(number(bad).is_err(), "{bad}");
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

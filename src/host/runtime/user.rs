@@ -44,7 +44,7 @@ fn group_id(name: &str, group: &str) -> Result<u32, RuntimeError> {
     if let Some(number) = parse_number(name)? {
         return Ok(number);
     }
-    let found = entries(group).find(|(known, ..)| *known == name).map(|(_, id, _)| id);
+    let found = entries(group).find(|(entry_name, ..)| *entry_name == name).map(|(_, id, _)| id);
     found.ok_or_else(|| {
         RuntimeError::Spec(format!(
             "unable to find group {name}: no matching entries in group file"
@@ -52,21 +52,21 @@ fn group_id(name: &str, group: &str) -> Result<u32, RuntimeError> {
     })
 }
 
-/// Resolves `wanted` (empty is root) and the extra groups.
+/// Resolves `requested` (empty is root) and the extra groups.
 pub(super) fn resolve(
-    wanted: &str,
+    requested: &str,
     extra_groups: &[String],
     passwd: &str,
     group: &str,
 ) -> Result<User, RuntimeError> {
-    let (name, wanted_group) = match wanted.split_once(':') {
+    let (name, requested_group) = match requested.split_once(':') {
         Some((name, group)) => (name, Some(group).filter(|group| !group.is_empty())),
-        None => (wanted, None),
+        None => (requested, None),
     };
     let number = if name.is_empty() { Some(0) } else { parse_number(name)? };
-    let entry = entries(passwd).find(|(known, id, _)| match number {
+    let entry = entries(passwd).find(|(entry_name, id, _)| match number {
         Some(number) => *id == number,
-        None => *known == name,
+        None => *entry_name == name,
     });
     let uid = match (number, &entry) {
         (Some(number), _) => number,
@@ -77,10 +77,10 @@ pub(super) fn resolve(
             )));
         }
     };
-    let own_group = entry.as_ref().and_then(|(_, _, fields)| fields.first()?.parse().ok());
-    let mut user = User { uid, gid: own_group.unwrap_or(0), groups: Vec::new() };
-    match (wanted_group, &entry) {
-        (Some(wanted), _) => user.gid = group_id(wanted, group)?,
+    let primary_group = entry.as_ref().and_then(|(_, _, fields)| fields.first()?.parse().ok());
+    let mut user = User { uid, gid: primary_group.unwrap_or(0), groups: Vec::new() };
+    match (requested_group, &entry) {
+        (Some(requested), _) => user.gid = group_id(requested, group)?,
         (None, Some((name, ..))) => {
             let listed = |fields: &[&str]| {
                 fields.first().is_some_and(|members| members.split(',').any(|m| m == *name))
@@ -106,9 +106,9 @@ mod tests {
                           big:x:99999999999:1::/:\n33:x:77:77::/:\n";
     const GROUP: &str = "root:x:0:\nweb:x:34:\nvideo:x:44:web,root\ngpio:x:997:web\n";
 
-    fn check(wanted: &str, extra: &[&str]) -> Result<(u32, u32, Vec<u32>), String> {
+    fn check(requested: &str, extra: &[&str]) -> Result<(u32, u32, Vec<u32>), String> {
         let extra: Vec<String> = extra.iter().map(|g| (*g).to_owned()).collect();
-        let user = resolve(wanted, &extra, PASSWD, GROUP).map_err(|err| err.to_string())?;
+        let user = resolve(requested, &extra, PASSWD, GROUP).map_err(|err| err.to_string())?;
         Ok((user.uid, user.gid, user.groups))
     }
 

@@ -24,13 +24,13 @@ use serde::{Deserialize, Serialize};
 pub use self::index::Index;
 pub(super) use self::mounter::Mounter;
 pub use self::options::has_options;
-use super::error::{Doing, RuntimeError, unless_absent};
-use super::mounts::clean;
-use super::overlay::make_dir;
-use crate::base::chain;
+use super::error::{IoContext, RuntimeError, ignore_not_found};
+use super::mounts::normalize_target;
+use super::overlay::create_dir;
+use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::base::time::Wall;
-use crate::host::disk::ledger::{self, LedgerError};
+use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::failpoint::{Point, hit};
 use crate::host::os::tree;
@@ -42,18 +42,18 @@ use crate::model::wire::Kind;
 /// The file system's limit on the length of a directory name.
 const NAME_BYTES_MAX: usize = 255;
 
-const DATA: &str = "_data";
-const ABOUT: &str = "about";
+const DATA_DIR: &str = "_data";
+const METADATA_FILE: &str = "about";
 
-/// The version of [`About`].
-const ABOUT_VERSION: u16 = 1;
+/// The version of [`VolumeMetadata`].
+const METADATA_VERSION: u16 = 1;
 
 /// Version of a task's list of volumes.
 const LIST_VERSION: u16 = 1;
 
 /// Name prefix of volumes being removed and of temporary copies. Cannot collide with a complete or
 /// partially created volume.
-const GONE: &str = ".-";
+const TRASH_PREFIX: &str = ".-";
 
 /// The volumes of one data root.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub struct Volumes {
     root: PathBuf,
     lock: Mutex<()>,
     /// Counter for the names of temporary directories.
-    gone: AtomicU64,
+    trash_counter: AtomicU64,
     index: Index,
     mounter: Mounter,
 }
@@ -80,40 +80,40 @@ pub struct Volume {
 
 /// A volume's metadata.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct About {
+struct VolumeMetadata {
     labels: Labels,
     created_us: u64,
 }
 
-impl About {
+impl VolumeMetadata {
     /// Falls back to defaults if the file is missing or corrupt, because lost labels must not make
     /// the data inaccessible.
-    fn read(folder: &Path) -> Self {
-        let path = folder.join(ABOUT);
-        match ledger::read(&path, Kind::VOLUME, ABOUT_VERSION) {
-            Ok(about) => about.unwrap_or_default(),
+    fn read(volume_dir: &Path) -> Self {
+        let path = volume_dir.join(METADATA_FILE);
+        match state_file::read(&path, Kind::VOLUME, METADATA_VERSION) {
+            Ok(metadata) => metadata.unwrap_or_default(),
             Err(err) => {
-                log::error!("the volume's labels are lost: {}", chain::text(&err));
+                log::error!("the volume's labels are lost: {}", error_chain::format(&err));
                 Self::default()
             }
         }
     }
 
     /// Syncs only if there are labels. A timestamp alone is not worth two syncs.
-    fn write(&self, folder: &Path) -> Result<(), RuntimeError> {
-        let path = folder.join(ABOUT);
-        let write: fn(&Path, Kind, u16, &Self) -> Result<(), LedgerError> =
-            if self.labels.is_empty() { ledger::write_lazily } else { ledger::write };
-        write(&path, Kind::VOLUME, ABOUT_VERSION, self).map_err(|err| failed(&path, err))
+    fn write(&self, volume_dir: &Path) -> Result<(), RuntimeError> {
+        let path = volume_dir.join(METADATA_FILE);
+        let write: fn(&Path, Kind, u16, &Self) -> Result<(), StateFileError> =
+            if self.labels.is_empty() { state_file::write_unsynced } else { state_file::write };
+        write(&path, Kind::VOLUME, METADATA_VERSION, self).map_err(|err| failed(&path, err))
     }
 }
 
-fn failed(path: &Path, err: LedgerError) -> RuntimeError {
+fn failed(path: &Path, err: StateFileError) -> RuntimeError {
     match err {
-        LedgerError::Io(failed) => {
-            RuntimeError::File { doing: "write", path: path.to_owned(), source: failed.source }
+        StateFileError::Io(failed) => {
+            RuntimeError::File { operation: "write", path: path.to_owned(), source: failed.source }
         }
-        err => RuntimeError::Volume(chain::text(&err)),
+        err => RuntimeError::Volume(error_chain::format(&err)),
     }
 }
 
@@ -121,17 +121,18 @@ fn failed(path: &Path, err: LedgerError) -> RuntimeError {
 /// its volumes after a power cut.
 pub(super) fn write_list(path: &Path, names: &[String]) -> Result<(), RuntimeError> {
     if names.is_empty() {
-        return unless_absent(std::fs::remove_file(path)).doing("remove", path);
+        return ignore_not_found(std::fs::remove_file(path)).context("remove", path);
     }
-    ledger::write(path, Kind::TASK_VOLUMES, LIST_VERSION, names).map_err(|err| failed(path, err))
+    state_file::write(path, Kind::TASK_VOLUMES, LIST_VERSION, names)
+        .map_err(|err| failed(path, err))
 }
 
 /// Names of the volumes that a task uses.
 pub(super) fn read_list(path: &Path) -> Result<Vec<String>, RuntimeError> {
-    let names = ledger::read(path, Kind::TASK_VOLUMES, LIST_VERSION).map_err(|err| {
-        let why = chain::text(&err);
+    let names = state_file::read(path, Kind::TASK_VOLUMES, LIST_VERSION).map_err(|err| {
+        let reason = error_chain::format(&err);
         RuntimeError::Volume(format!(
-            "cannot determine which volumes are in use: {why}; remove that task to fix this"
+            "cannot determine which volumes are in use: {reason}; remove that task to fix this"
         ))
     })?;
     Ok(names.unwrap_or_default())
@@ -139,11 +140,11 @@ pub(super) fn read_list(path: &Path) -> Result<Vec<String>, RuntimeError> {
 
 impl Volumes {
     pub(super) fn open(root: PathBuf, mounter: Mounter) -> Result<Self, RuntimeError> {
-        make_dir(&root, 0o711)?;
+        create_dir(&root, 0o711)?;
         let volumes = Self {
             root,
             lock: Mutex::new(()),
-            gone: AtomicU64::new(0),
+            trash_counter: AtomicU64::new(0),
             index: Index::new(),
             mounter,
         };
@@ -163,27 +164,27 @@ impl Volumes {
     /// Deletes directories left by an interrupted creation or removal. Uses a background thread,
     /// because they may be large.
     fn clear_leftovers(&self) -> Result<(), RuntimeError> {
-        let mut left = Vec::new();
-        for entry in std::fs::read_dir(&self.root).doing("list the volumes in", &self.root)? {
-            let path = entry.doing("list the volumes in", &self.root)?.path();
+        let mut leftovers = Vec::new();
+        for entry in std::fs::read_dir(&self.root).context("list the volumes in", &self.root)? {
+            let path = entry.context("list the volumes in", &self.root)?.path();
             let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
             let Some(name) = name.filter(|name| name.starts_with('.')) else { continue };
-            let number = name.strip_prefix(GONE).and_then(|text| text.parse::<u64>().ok());
+            let number = name.strip_prefix(TRASH_PREFIX).and_then(|text| text.parse::<u64>().ok());
             if let Some(number) = number {
-                self.gone.fetch_max(number.saturating_add(1), Ordering::Relaxed);
+                self.trash_counter.fetch_max(number.saturating_add(1), Ordering::Relaxed);
             }
-            left.push((path, number.is_some()));
+            leftovers.push((path, number.is_some()));
         }
-        if left.is_empty() {
+        if leftovers.is_empty() {
             return Ok(());
         }
-        let mut gone = Vec::new();
-        for (path, is_aside) in left {
+        let mut trash = Vec::new();
+        for (path, is_trash) in leftovers {
             // Rename first, because a new volume may need the name.
-            gone.push(if is_aside { path } else { self.put_aside(&path)? });
+            trash.push(if is_trash { path } else { self.move_to_trash(&path)? });
         }
         let clear = move || {
-            for path in gone {
+            for path in trash {
                 match remove_tree(&path) {
                     Ok(()) => log::info!("removed the leftovers of a volume in {path:?}"),
                     Err(err) => {
@@ -193,20 +194,20 @@ impl Volumes {
             }
         };
         let thread = std::thread::Builder::new().name("volumes".to_owned()).spawn(clear);
-        thread.map(drop).doing("start a thread to clear", &self.root)
+        thread.map(drop).context("start a thread to clear", &self.root)
     }
 
     /// Renames a directory to a unique temporary name before its removal.
-    fn put_aside(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
-        let aside = self.aside();
-        std::fs::rename(path, &aside).doing("remove the volume", path)?;
-        Ok(aside)
+    fn move_to_trash(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
+        let trash = self.trash_path();
+        std::fs::rename(path, &trash).context("remove the volume", path)?;
+        Ok(trash)
     }
 
     /// An unused temporary path, which is deleted at the next startup if it still exists.
-    fn aside(&self) -> PathBuf {
-        let number = self.gone.fetch_add(1, Ordering::Relaxed);
-        self.root.join(format!("{GONE}{number}"))
+    fn trash_path(&self) -> PathBuf {
+        let number = self.trash_counter.fetch_add(1, Ordering::Relaxed);
+        self.root.join(format!("{TRASH_PREFIX}{number}"))
     }
 
     /// The name of the anonymous volume of `task` at `target`: 64 hex digits, of which the first
@@ -214,10 +215,10 @@ impl Volumes {
     /// is normalized first.
     #[must_use]
     pub fn anonymous_name(task: TaskId, target: &str) -> String {
-        let target = clean(target);
+        let target = normalize_target(target);
         let digest = ring::digest::digest(&ring::digest::SHA256, target.as_bytes());
-        let half: String = digest.as_ref()[..16].iter().map(|b| format!("{b:02x}")).collect();
-        format!("{:032x}{half}", task.0.0)
+        let suffix: String = digest.as_ref()[..16].iter().map(|b| format!("{b:02x}")).collect();
+        format!("{:032x}{suffix}", task.0.0)
     }
 
     /// All volumes in the order of their names.
@@ -226,8 +227,8 @@ impl Volumes {
     /// If the directory cannot be read.
     pub fn list(&self) -> Result<Vec<Volume>, RuntimeError> {
         let mut all = Vec::new();
-        for entry in std::fs::read_dir(&self.root).doing("list the volumes in", &self.root)? {
-            let entry = entry.doing("list the volumes in", &self.root)?;
+        for entry in std::fs::read_dir(&self.root).context("list the volumes in", &self.root)? {
+            let entry = entry.context("list the volumes in", &self.root)?;
             if let Some(name) = entry.file_name().to_str()
                 && check_name(name).is_ok()
             {
@@ -242,20 +243,26 @@ impl Volumes {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<Volume> {
         check_name(name).ok()?;
-        let folder = self.root.join(name);
-        let mountpoint = folder.join(DATA);
-        let directory = if has_options(&folder) { &folder } else { &mountpoint };
+        let volume_dir = self.root.join(name);
+        let mountpoint = volume_dir.join(DATA_DIR);
+        let directory = if has_options(&volume_dir) { &volume_dir } else { &mountpoint };
         let meta = std::fs::symlink_metadata(directory).ok().filter(|meta| meta.is_dir())?;
-        let options = options::read(&folder).unwrap_or_else(|err| {
+        let options = options::read(&volume_dir).unwrap_or_else(|err| {
             log::error!("{err}");
             Labels::new()
         });
-        let about = About::read(&folder);
-        let created = match about.created_us {
-            0 => meta.modified().map_or(Wall(0), wall),
+        let metadata = VolumeMetadata::read(&volume_dir);
+        let created = match metadata.created_us {
+            0 => meta.modified().map_or(Wall(0), to_wall),
             us => Wall(us),
         };
-        Some(Volume { name: name.to_owned(), labels: about.labels, options, created, mountpoint })
+        Some(Volume {
+            name: name.to_owned(),
+            labels: metadata.labels,
+            options,
+            created,
+            mountpoint,
+        })
     }
 
     /// Creates a volume, or returns the existing one of that name. Mounts nothing.
@@ -286,9 +293,9 @@ impl Volumes {
         if !options.is_empty() {
             return self.mounter.mount(name, options);
         }
-        let folder = self.root.join(name);
-        fill::finish(&folder)?;
-        Ok(folder.join(DATA))
+        let volume_dir = self.root.join(name);
+        fill::resume(&volume_dir)?;
+        Ok(volume_dir.join(DATA_DIR))
     }
 
     /// Unmounts those of these volumes that no task uses any more. A failure is only logged,
@@ -301,30 +308,30 @@ impl Volumes {
         }
     }
 
-    /// Returns the options that the volume has. Empty `wanted` options accept any.
+    /// Returns the options that the volume has. Empty `requested` options accept any.
     fn find_or_add(
         &self,
         name: &str,
         labels: &Labels,
-        wanted: &Labels,
+        requested: &Labels,
     ) -> Result<Labels, RuntimeError> {
         check_name(name)?;
-        MountOptions::parse(wanted)
-            .map_err(|why| RuntimeError::Volume(format!("create {name}: {why}")))?;
+        MountOptions::parse(requested)
+            .map_err(|reason| RuntimeError::Volume(format!("create {name}: {reason}")))?;
         let _guard = self.guard();
-        let folder = self.root.join(name);
-        let options = if has_options(&folder) {
-            options::link(&folder, &self.mounter.point(name))?;
-            options::read(&folder)?
-        } else if folder.join(DATA).is_dir() {
+        let volume_dir = self.root.join(name);
+        let options = if has_options(&volume_dir) {
+            options::link(&volume_dir, &self.mounter.mount_point(name))?;
+            options::read(&volume_dir)?
+        } else if volume_dir.join(DATA_DIR).is_dir() {
             Labels::new()
         } else {
-            self.add(name, labels, wanted)?;
-            wanted.clone()
+            self.add(name, labels, requested)?;
+            requested.clone()
         };
         // An existing directory may have been restored from a backup while the daemon was running.
         self.index.insert(name, is_node_local(&options));
-        if !wanted.is_empty() && *wanted != options {
+        if !requested.is_empty() && *requested != options {
             return Err(RuntimeError::Volume(format!(
                 "volume {name} exists on this node with other driver options: use another name, or \
                  remove it with 'skep volume rm {name}'"
@@ -334,29 +341,30 @@ impl Volumes {
     }
 
     fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), RuntimeError> {
-        let early = self.root.join(format!(".{name}"));
-        if early.exists() {
+        let staging = self.root.join(format!(".{name}"));
+        if staging.exists() {
             // Left by a failed attempt. After the rename, a failure to delete it is harmless.
-            let aside = self.put_aside(&early)?;
-            if let Err(err) = remove_tree(&aside) {
+            let trash = self.move_to_trash(&staging)?;
+            if let Err(err) = remove_tree(&trash) {
                 log::error!("{}", err.full_text());
             }
         }
         if options.is_empty() {
-            make_dir(&early.join(DATA), 0o755)?;
+            create_dir(&staging.join(DATA_DIR), 0o755)?;
         } else {
-            make_dir(&early, 0o700)?;
-            options::write(&early, options, &self.mounter.point(name))?;
+            create_dir(&staging, 0o700)?;
+            options::write(&staging, options, &self.mounter.mount_point(name))?;
         }
-        std::fs::set_permissions(&early, std::os::unix::fs::PermissionsExt::from_mode(0o701))
-            .doing("set the mode of", &early)?;
-        let about = About { labels: labels.clone(), created_us: wall(SystemTime::now()).0 };
-        about.write(&early)?;
-        let folder = self.root.join(name);
-        std::fs::rename(&early, &folder).doing("create the volume", &folder)?;
+        std::fs::set_permissions(&staging, std::os::unix::fs::PermissionsExt::from_mode(0o701))
+            .context("set the mode of", &staging)?;
+        let metadata =
+            VolumeMetadata { labels: labels.clone(), created_us: to_wall(SystemTime::now()).0 };
+        metadata.write(&staging)?;
+        let volume_dir = self.root.join(name);
+        std::fs::rename(&staging, &volume_dir).context("create the volume", &volume_dir)?;
         if !options.is_empty() {
             // After a power cut, a task would create a plain volume in place of a lost one.
-            HostDisk.sync_dir(&self.root).doing("sync", &self.root)?;
+            HostDisk.sync_dir(&self.root).context("sync", &self.root)?;
         }
         Ok(())
     }
@@ -381,13 +389,13 @@ impl Volumes {
             let text = format!("remove {name}: volume is in use - [{}]", users.join(", "));
             return Err(RuntimeError::Volume(text));
         }
-        let aside = self.detach(name, guard)?;
-        let bytes = size::of(&aside.join(DATA));
-        remove_tree(&aside).map(|()| bytes)
+        let trash = self.detach(name, guard)?;
+        let bytes = size::total_bytes(&trash.join(DATA_DIR));
+        remove_tree(&trash).map(|()| bytes)
     }
 
     /// Removes the anonymous volumes of a task.
-    pub(super) fn remove_of(&self, task: TaskId) -> Result<(), RuntimeError> {
+    pub(super) fn remove_anonymous(&self, task: TaskId) -> Result<(), RuntimeError> {
         for volume in self.list()?.iter().filter(|volume| is_anonymous_of(task, &volume.name)) {
             let guard = self.guard();
             // It may have been removed concurrently.
@@ -400,11 +408,11 @@ impl Volumes {
 
     /// Renames a volume's directory and releases the lock, so that deleting it blocks no other volume.
     fn detach(&self, name: &str, guard: MutexGuard<'_, ()>) -> Result<PathBuf, RuntimeError> {
-        let aside = self.put_aside(&self.root.join(name))?;
+        let trash = self.move_to_trash(&self.root.join(name))?;
         self.index.remove(name);
         drop(guard);
         hit(Point::ContainerVolumeAside);
-        Ok(aside)
+        Ok(trash)
     }
 
     fn guard(&self) -> MutexGuard<'_, ()> {
@@ -426,16 +434,16 @@ fn is_anonymous_of(task: TaskId, name: &str) -> bool {
 }
 
 fn remove_tree(path: &Path) -> Result<(), RuntimeError> {
-    tree::remove_tree(path).doing("remove", path)
+    tree::remove_tree(path).context("remove", path)
 }
 
-fn wall(time: SystemTime) -> Wall {
+fn to_wall(time: SystemTime) -> Wall {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Wall(u64::try_from(since.as_micros()).unwrap_or(0))
 }
 
-fn is_empty(folder: &Path) -> Result<bool, RuntimeError> {
-    Ok(std::fs::read_dir(folder).doing("list", folder)?.next().is_none())
+fn is_empty(volume_dir: &Path) -> Result<bool, RuntimeError> {
+    Ok(std::fs::read_dir(volume_dir).context("list", volume_dir)?.next().is_none())
 }
 
 fn check_name(name: &str) -> Result<(), RuntimeError> {

@@ -13,8 +13,8 @@ use async_channel::{Receiver, Sender, bounded};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
-use super::error::{Doing, RuntimeError};
-use super::found::read_exit;
+use super::discovery::read_exit;
+use super::error::{IoContext, RuntimeError};
 use super::orphan::Orphan;
 use super::shim_client::{Received, ShimClient};
 use super::{EVENTS_MAX, ExitEvent, ExitRecord, RuntimeConfig, Shared, TaskPaths, has_shim};
@@ -22,27 +22,27 @@ use crate::base::id::TaskId;
 use crate::base::shim_wire::{Phase, Reply, Request};
 
 /// Retry interval for a shim that does not accept connections.
-const CONNECT_EVERY: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A task to be watched, with a connection to its shim if there is one yet.
-type New = (TaskId, Option<ShimClient>);
+type WatchRequest = (TaskId, Option<ShimClient>);
 
 /// Handle to the thread, which exits when this is dropped.
 #[derive(Debug)]
 pub(super) struct Watcher {
-    new: Shared<Vec<New>>,
-    greet: Arc<AtomicBool>,
+    requests: Shared<Vec<WatchRequest>>,
+    resend_hello: Arc<AtomicBool>,
     wake: Arc<EventFd>,
     stop: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 /// The thread's state.
-struct Watch {
+struct WatchLoop {
     config: RuntimeConfig,
-    new: Shared<Vec<New>>,
+    requests: Shared<Vec<WatchRequest>>,
     /// Set to resend the handshake to all shims.
-    greet: Arc<AtomicBool>,
+    resend_hello: Arc<AtomicBool>,
     wake: Arc<EventFd>,
     stop: Arc<AtomicBool>,
     events: Sender<ExitEvent>,
@@ -58,13 +58,13 @@ impl Watcher {
         let (events, receiver) = bounded(EVENTS_MAX);
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         let wake = EventFd::from_value_and_flags(0, flags)
-            .map_err(|source| RuntimeError::System { doing: "create an eventfd", source })?;
-        let (new, greet, wake) = (Shared::default(), Arc::default(), Arc::new(wake));
+            .map_err(|source| RuntimeError::System { operation: "create an eventfd", source })?;
+        let (requests, resend_hello, wake) = (Shared::default(), Arc::default(), Arc::new(wake));
         let stop = Arc::default();
-        let mut watch = Watch {
+        let mut watch = WatchLoop {
             config,
-            new: Arc::clone(&new),
-            greet: Arc::clone(&greet),
+            requests: Arc::clone(&requests),
+            resend_hello: Arc::clone(&resend_hello),
             wake: Arc::clone(&wake),
             stop: Arc::clone(&stop),
             events,
@@ -74,8 +74,8 @@ impl Watcher {
         let thread = std::thread::Builder::new()
             .name("containers".to_owned())
             .spawn(move || watch.run())
-            .doing("start the thread", "containers")?;
-        Ok((Self { new, greet, wake, stop, thread: Some(thread) }, receiver))
+            .context("start the thread", "containers")?;
+        Ok((Self { requests, resend_hello, wake, stop, thread: Some(thread) }, receiver))
     }
 
     /// Takes over a connection that has sent its handshake. A duplicate for the same task is
@@ -90,13 +90,13 @@ impl Watcher {
     }
 
     /// Resends the handshake to all shims, which makes them reread the lease.
-    pub(super) fn greet(&self) {
-        self.greet.store(true, Ordering::Release);
+    pub(super) fn resend_hello(&self) {
+        self.resend_hello.store(true, Ordering::Release);
         self.wake();
     }
 
     fn watch_new(&self, task: TaskId, client: Option<ShimClient>) {
-        lock(&self.new).push((task, client));
+        lock(&self.requests).push((task, client));
         self.wake();
     }
 
@@ -125,79 +125,81 @@ fn lock<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// What to do with a shim's connection after polling it.
-enum Look {
+enum PollOutcome {
     Keep,
     Drop,
     /// The connection has ended.
-    Gone,
+    Disconnected,
 }
 
 /// What becomes of a task without a connection.
-enum Next {
+enum ReconnectOutcome {
     /// The exit was reported, or needs no report.
-    Over,
+    Finished,
     Connected(ShimClient),
     /// The shim is alive but not accepting connections. Retry later.
-    Later,
+    Retry,
 }
 
-impl Watch {
+impl WatchLoop {
     fn run(&mut self) {
         // The next reconnect attempt, independent of traffic from other shims.
-        let mut next_try = Instant::now();
+        let mut next_attempt = Instant::now();
         while !self.stop.load(Ordering::Acquire) {
             let mut polls = vec![readable(&*self.wake)];
             polls.extend(self.shims.iter().map(|(_, client)| readable(client)));
             let timeout = match self.unconnected.is_empty() {
                 true => PollTimeout::NONE,
                 false => {
-                    let left = next_try.saturating_duration_since(Instant::now());
-                    PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
+                    let remaining = next_attempt.saturating_duration_since(Instant::now());
+                    PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX)
                 }
             };
             if poll(&mut polls, timeout).is_err() {
                 continue;
             }
-            let ready: Vec<bool> =
-                polls.iter().map(|poll| poll.revents().is_none_or(|got| !got.is_empty())).collect();
+            let ready: Vec<bool> = polls
+                .iter()
+                .map(|poll| poll.revents().is_none_or(|events| !events.is_empty()))
+                .collect();
             drop(polls);
-            let mut gone = Vec::new();
-            for at in (0..self.shims.len()).rev().filter(|at| ready[1 + at]) {
-                match self.look(at) {
-                    Look::Keep => continue,
-                    Look::Drop => {}
-                    Look::Gone => gone.push(self.shims[at].0),
+            let mut disconnected = Vec::new();
+            for index in (0..self.shims.len()).rev().filter(|index| ready[1 + index]) {
+                match self.poll_shim(index) {
+                    PollOutcome::Keep => continue,
+                    PollOutcome::Drop => {}
+                    PollOutcome::Disconnected => disconnected.push(self.shims[index].0),
                 }
-                self.shims.swap_remove(at);
+                self.shims.swap_remove(index);
             }
-            if Instant::now() >= next_try {
-                gone.append(&mut self.unconnected);
-                next_try = Instant::now() + CONNECT_EVERY;
+            if Instant::now() >= next_attempt {
+                disconnected.append(&mut self.unconnected);
+                next_attempt = Instant::now() + RECONNECT_INTERVAL;
             }
             if ready[0] {
                 // Its value does not matter.
                 while self.wake.read().is_ok_and(|value| value > 1) {}
-                for (task, client) in std::mem::take(&mut *lock(&self.new)) {
+                for (task, client) in std::mem::take(&mut *lock(&self.requests)) {
                     match client {
                         Some(client) => self.shims.push((task, client)),
                         None => self.unconnected.push(task),
                     }
                 }
-                if self.greet.swap(false, Ordering::AcqRel) {
-                    self.greet_all();
+                if self.resend_hello.swap(false, Ordering::AcqRel) {
+                    self.send_hello_to_all();
                 }
             }
-            for task in gone {
-                match self.gone(task) {
-                    Next::Over => {}
-                    Next::Connected(client) => self.shims.push((task, client)),
-                    Next::Later => self.unconnected.push(task),
+            for task in disconnected {
+                match self.handle_disconnect(task) {
+                    ReconnectOutcome::Finished => {}
+                    ReconnectOutcome::Connected(client) => self.shims.push((task, client)),
+                    ReconnectOutcome::Retry => self.unconnected.push(task),
                 }
             }
         }
     }
 
-    fn greet_all(&self) {
+    fn send_hello_to_all(&self) {
         for (task, client) in &self.shims {
             // A disconnect is detected by polling, and a reconnect sends the handshake again.
             if let Err(err) = client.hello() {
@@ -206,62 +208,62 @@ impl Watch {
         }
     }
 
-    fn look(&self, at: usize) -> Look {
-        let (task, client) = &self.shims[at];
+    fn poll_shim(&self, index: usize) -> PollOutcome {
+        let (task, client) = &self.shims[index];
         match client.receive(Instant::now()) {
             Ok(Received::Reply(Reply::State(state))) if state.phase == Phase::Exited => {
-                self.tell(*task, ExitRecord::from_exit(&state.exit));
+                self.report_exit(*task, ExitRecord::from_exit(&state.exit));
                 if !state.record_saved {
-                    return Look::Keep;
+                    return PollOutcome::Keep;
                 }
                 // If this fails, the shim exits once it has no connections.
                 if let Err(err) = client.send(Request::Bye) {
                     log::debug!("{}", err.full_text());
                 }
-                Look::Drop
+                PollOutcome::Drop
             }
-            Ok(Received::Reply(_) | Received::Late) => Look::Keep,
-            Ok(Received::Gone) | Err(_) => Look::Gone,
+            Ok(Received::Reply(_) | Received::TimedOut) => PollOutcome::Keep,
+            Ok(Received::Disconnected) | Err(_) => PollOutcome::Disconnected,
         }
     }
 
     /// Handles a lost connection. The shim finished, was killed, or dropped the connection, in
     /// which case this reconnects.
-    fn gone(&self, task: TaskId) -> Next {
-        let places = TaskPaths::new(&self.config, task);
-        match has_shim(&places) {
+    fn handle_disconnect(&self, task: TaskId) -> ReconnectOutcome {
+        let paths = TaskPaths::new(&self.config, task);
+        match has_shim(&paths) {
             Ok(true) => {
-                if let Ok(Some(client)) = ShimClient::connect(&places.exec)
+                if let Ok(Some(client)) = ShimClient::connect(&paths.exec)
                     && client.hello().is_ok()
                 {
-                    return Next::Connected(client);
+                    return ReconnectOutcome::Connected(client);
                 }
                 // The shim is exiting or hung.
                 log::debug!("the shim of task {task} did not accept a new connection");
-                return Next::Later;
+                return ReconnectOutcome::Retry;
             }
             Ok(false) => {}
             Err(err) => log::warn!("task {task}: {}", err.full_text()),
         }
-        if !places.exec.exists() {
+        if !paths.exec.exists() {
             // Already cleaned up, so there is nothing to report.
-            return Next::Over;
+            return ReconnectOutcome::Finished;
         }
         if let Some(orphan) = Orphan::find(&self.config, task) {
             return self.stop_orphan(task, orphan);
         }
-        match read_exit(&places, task) {
-            Ok(exit) => self.tell(task, exit.unwrap_or_else(ExitRecord::lost)),
+        match read_exit(&paths, task) {
+            Ok(exit) => self.report_exit(task, exit.unwrap_or_else(ExitRecord::lost)),
             Err(err) => {
                 log::error!("task {task}: {}", err.full_text());
-                self.tell(task, ExitRecord::lost());
+                self.report_exit(task, ExitRecord::lost());
             }
         }
-        Next::Over
+        ReconnectOutcome::Finished
     }
 
     /// Uses a thread, because the grace period must not delay the exits of other containers.
-    fn stop_orphan(&self, task: TaskId, orphan: Orphan) -> Next {
+    fn stop_orphan(&self, task: TaskId, orphan: Orphan) -> ReconnectOutcome {
         let events = self.events.clone();
         let stop = move || {
             orphan.stop();
@@ -270,15 +272,15 @@ impl Watch {
             }
         };
         match std::thread::Builder::new().name("orphan".to_owned()).spawn(stop) {
-            Ok(_) => Next::Over,
+            Ok(_) => ReconnectOutcome::Finished,
             Err(err) => {
                 log::warn!("task {task}: cannot start a thread to stop its container: {err}");
-                Next::Later
+                ReconnectOutcome::Retry
             }
         }
     }
 
-    fn tell(&self, task: TaskId, exit: ExitRecord) {
+    fn report_exit(&self, task: TaskId, exit: ExitRecord) {
         // Fails only if the receiver was dropped.
         if self.events.send_blocking(ExitEvent { task, exit }).is_err() {
             log::debug!("no receiver for the exit of task {task}");

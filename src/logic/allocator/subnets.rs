@@ -27,7 +27,7 @@ pub const PREFIX: u8 = 24;
 
 /// The pools and initial subnets of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct First {
+pub struct InitialSubnets {
     pub pools: Vec<Subnet>,
     /// The subnet for tasks that publish ports.
     pub ingress: Subnet,
@@ -35,11 +35,15 @@ pub struct First {
     pub gwbridge: Subnet,
 }
 
-/// Picks a new cluster's subnets from the `named` pools or the defaults, avoiding the first node's
+/// Picks a new cluster's subnets from the `user_pools` pools or the defaults, avoiding the first node's
 /// `routes`. Returns `None` if they do not fit.
 #[must_use]
-pub fn first(named: &[Subnet], prefix: u8, routes: &[Subnet]) -> Option<First> {
-    let cut = |pools: &[Subnet], taken: &[Subnet]| {
+pub fn initial_subnets(
+    user_pools: &[Subnet],
+    prefix: u8,
+    routes: &[Subnet],
+) -> Option<InitialSubnets> {
+    let allocate_from = |pools: &[Subnet], taken: &[Subnet]| {
         let pool = pools.first()?;
         let size = (pool.prefix + 4).clamp(16, 30).min(prefix.max(pool.prefix));
         let blocks = 1u32 << (size - pool.prefix);
@@ -48,30 +52,32 @@ pub fn first(named: &[Subnet], prefix: u8, routes: &[Subnet]) -> Option<First> {
             taken.iter().all(|taken| !taken.overlaps(block)).then_some(block)
         })?;
         let taken = [taken, &[gwbridge]].concat();
-        let ingress = free(pools, prefix, &taken)?;
-        Some(First { pools: pools.to_vec(), ingress, gwbridge })
+        let ingress = lowest_free_block(pools, prefix, &taken)?;
+        Some(InitialSubnets { pools: pools.to_vec(), ingress, gwbridge })
     };
-    if !named.is_empty() {
-        return cut(named, routes);
+    if !user_pools.is_empty() {
+        return allocate_from(user_pools, routes);
     }
-    let clear = POOLS.iter().find(|pool| !routes.iter().any(|route| route.overlaps(**pool)));
-    let with_room = || POOLS.iter().find_map(|pool| cut(&[*pool], routes));
-    clear.and_then(|pool| cut(&[*pool], &[])).or_else(with_room)
+    let unrouted_pool =
+        POOLS.iter().find(|pool| !routes.iter().any(|route| route.overlaps(**pool)));
+    let any_pool_with_space = || POOLS.iter().find_map(|pool| allocate_from(&[*pool], routes));
+    unrouted_pool.and_then(|pool| allocate_from(&[*pool], &[])).or_else(any_pool_with_space)
 }
 
 /// The subnet of a new network; `None` when the pools are used up.
 #[must_use]
-pub fn next(store: &Store) -> Option<Subnet> {
+pub fn next_subnet(store: &Store) -> Option<Subnet> {
     let cluster = store.cluster()?;
     let networks = store.networks().map(|network| network.subnet);
-    let left = left_over(store).map(|(subnet, _)| subnet);
-    let ours: Vec<Subnet> = networks.chain(left).collect();
+    let leftover = leftover_addresses(store).map(|(subnet, _)| subnet);
+    let in_use: Vec<Subnet> = networks.chain(leftover).collect();
     let routes = store.nodes().flat_map(|node| node.description.routes.iter().copied());
     let (wide, narrow): (Vec<Subnet>, Vec<Subnet>) =
         routes.partition(|route| covers_pool(store, *route));
-    let taken = [ours, narrow].concat();
-    let beside = |taken: &[Subnet]| free(&cluster.pools, cluster.subnet_prefix, taken);
-    beside(&[&taken[..], &wide].concat()).or_else(|| beside(&taken))
+    let taken = [in_use, narrow].concat();
+    let free_avoiding =
+        |taken: &[Subnet]| lowest_free_block(&cluster.pools, cluster.subnet_prefix, taken);
+    free_avoiding(&[&taken[..], &wide].concat()).or_else(|| free_avoiding(&taken))
 }
 
 /// Whether a route covers a whole pool, such as a VPN route to 10/8. One such route would leave no
@@ -84,23 +90,23 @@ fn covers_pool(store: &Store, route: Subnet) -> bool {
 }
 
 /// Addresses still held by tasks whose network was removed.
-fn left_over(store: &Store) -> impl Iterator<Item = (Subnet, &Task)> {
+fn leftover_addresses(store: &Store) -> impl Iterator<Item = (Subnet, &Task)> {
     let all = store.tasks().flat_map(|task| task.addresses.iter().map(move |it| (task, it)));
-    let left = all.filter(|(_, address)| store.network(address.network).is_none());
-    left.map(|(task, it)| (Subnet { base: it.address, prefix: 32 }, task.as_ref()))
+    let leftover = all.filter(|(_, address)| store.network(address.network).is_none());
+    leftover.map(|(task, it)| (Subnet { base: it.address, prefix: 32 }, task.as_ref()))
 }
 
 /// The lowest block of this size that overlaps none of `taken`.
-fn free(pools: &[Subnet], prefix: u8, taken: &[Subnet]) -> Option<Subnet> {
+fn lowest_free_block(pools: &[Subnet], prefix: u8, taken: &[Subnet]) -> Option<Subnet> {
     let size = 1u64 << (32 - prefix);
     pools.iter().find_map(|pool| {
-        let mut next = u64::from(u32::from(pool.base));
-        while next + size <= pool.end() {
-            let block = Subnet { base: Ipv4Addr::from(u32::try_from(next).ok()?), prefix };
-            let over = taken.iter().filter(|taken| taken.overlaps(block));
-            match over.map(|taken| taken.end()).max() {
+        let mut start = u64::from(u32::from(pool.base));
+        while start + size <= pool.end() {
+            let block = Subnet { base: Ipv4Addr::from(u32::try_from(start).ok()?), prefix };
+            let overlapping = taken.iter().filter(|taken| taken.overlaps(block));
+            match overlapping.map(|taken| taken.end()).max() {
                 None => return Some(block),
-                Some(end) => next = end.next_multiple_of(size),
+                Some(end) => start = end.next_multiple_of(size),
             }
         }
         None
@@ -122,9 +128,9 @@ pub fn holder(store: &Store, block: Subnet) -> Option<String> {
         let (address, id) = (address.base, task.id);
         format!("{address} of task {id}, which still holds it from a removed network")
     };
-    let left = || left_over(store).find(|(address, _)| address.overlaps(block));
+    let leftover = || leftover_addresses(store).find(|(address, _)| address.overlaps(block));
     let network = network.map(of_network).or_else(|| store.nodes().find_map(of_node));
-    network.or_else(|| left().map(of_task))
+    network.or_else(|| leftover().map(of_task))
 }
 
 #[cfg(test)]
@@ -140,15 +146,15 @@ mod tests {
         )
     }
 
-    fn shown(named: &[&str], prefix: u8, routes: &[&str]) -> Option<String> {
+    fn format_subnets(user_pools: &[&str], prefix: u8, routes: &[&str]) -> Option<String> {
         let all = |texts: &[&str]| texts.iter().map(|text| subnet(text)).collect::<Vec<_>>();
-        let first = first(&all(named), prefix, &all(routes))?;
-        Some(format!("{} {} {}", first.pools[0], first.ingress, first.gwbridge))
+        let initial = initial_subnets(&all(user_pools), prefix, &all(routes))?;
+        Some(format!("{} {} {}", initial.pools[0], initial.ingress, initial.gwbridge))
     }
 
     #[test]
     fn initial_subnets_avoid_the_first_nodes_routes() {
-        for (named, prefix, routes, expected) in [
+        for (user_pools, prefix, routes, expected) in [
             (&[][..], 24, &[][..], Some("10.0.0.0/8 10.0.0.0/24 10.255.0.0/16")),
             (&[], 24, &["192.168.1.0/24"], Some("10.0.0.0/8 10.0.0.0/24 10.255.0.0/16")),
             (&[], 24, &["10.1.0.0/16"], Some("172.16.0.0/12 172.16.0.0/24 172.31.0.0/16")),
@@ -194,7 +200,11 @@ mod tests {
             ),
             (&["10.20.0.0/16"], 24, &["10.0.0.0/8"], None),
         ] {
-            assert_eq!(shown(named, prefix, routes).as_deref(), expected, "{named:?} {routes:?}");
+            assert_eq!(
+                format_subnets(user_pools, prefix, routes).as_deref(),
+                expected,
+                "{user_pools:?} {routes:?}"
+            );
         }
     }
 
@@ -215,15 +225,15 @@ mod tests {
             Object::Network(Box::new(fixture::network(1, "ingress", 24))),
         ];
         let store = fixture::store(objects.clone());
-        assert_eq!(next(&store), Some(subnet("10.0.3.0/24")));
+        assert_eq!(next_subnet(&store), Some(subnet("10.0.3.0/24")));
         let holder = |text| holder(&store, subnet(text));
         assert_eq!(holder("10.0.0.128/25").as_deref(), Some("10.0.0.0/24 of network ingress"));
         let route = "10.0.1.7/32, which node pi reaches by itself";
         assert_eq!(holder("10.0.1.0/24").as_deref(), Some(route));
         let task = store.tasks().next().unwrap().id;
-        let left =
+        let leftover =
             format!("10.0.2.5 of task {task}, which still holds it from a removed network");
-        assert_eq!(holder("10.0.2.0/24"), Some(left));
+        assert_eq!(holder("10.0.2.0/24"), Some(leftover));
         assert_eq!(holder("10.0.3.0/24"), None);
         // A route that covers a whole pool does not block it, but other pools are preferred.
         let with_route = |text: &str| {
@@ -233,17 +243,17 @@ mod tests {
             fixture::store([&objects[..], &[node]].concat())
         };
         let lan = with_route("10.0.0.0/16");
-        assert_eq!(next(&lan), Some(subnet("10.9.0.0/24")));
-        let told = super::holder(&lan, subnet("10.0.3.0/24"));
-        assert!(told.is_some_and(|text| text.starts_with("10.0.0.0/16, which node")));
+        assert_eq!(next_subnet(&lan), Some(subnet("10.9.0.0/24")));
+        let description = super::holder(&lan, subnet("10.0.3.0/24"));
+        assert!(description.is_some_and(|text| text.starts_with("10.0.0.0/16, which node")));
         let store = with_route("10.0.0.0/8");
-        assert_eq!(next(&store), Some(subnet("10.0.3.0/24")));
+        assert_eq!(next_subnet(&store), Some(subnet("10.0.3.0/24")));
         assert_eq!(super::holder(&store, subnet("10.0.3.0/24")), None);
         for (id, text) in [(2, "10.0.3.0/24"), (3, "10.9.0.0/24")] {
             let mut network = fixture::network(id, text, 24);
             network.subnet = subnet(text);
             objects.push(Object::Network(Box::new(network)));
         }
-        assert_eq!(next(&fixture::store(objects)), None);
+        assert_eq!(next_subnet(&fixture::store(objects)), None);
     }
 }

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::{
-    AddressError, DYNAMIC_PORTS, INGRESS, Picker, PortError, addresses, network_for, ports, vips,
+    AddressError, AddressPicker, DYNAMIC_PORTS, INGRESS, PortError, addresses, network_for, ports,
+    vips,
 };
 use crate::base::id::{NetworkId, ServiceId, TaskId};
 use crate::logic::fixture;
 use crate::logic::store::Store;
-use crate::logic::worker::OPEN_PORTS;
+use crate::logic::worker::EPHEMERAL_PORTS;
 use crate::model::entry::{Change, Entry};
 use crate::model::network::{GWBRIDGE, Network};
 use crate::model::object::{Object, ObjectId};
@@ -19,7 +20,7 @@ use crate::model::service::{
 };
 
 fn write(store: &mut Store, change: Change) {
-    let request = crate::logic::store::OWN_REQUEST;
+    let request = crate::logic::store::INTERNAL_REQUEST;
     let (time, preconditions) = (crate::base::time::Wall(1), Vec::new());
     let entry = Entry { request, time, preconditions, changes: vec![change] };
     store.apply(store.index() + 1, &entry);
@@ -27,7 +28,7 @@ fn write(store: &mut Store, change: Change) {
 
 /// Allocates the next address to a new task and returns its last octet.
 fn lease(store: &mut Store, network: &Network, id: u128) -> Option<u8> {
-    let address = Picker::default().pick(store, network)?;
+    let address = AddressPicker::default().pick(store, network)?;
     let mut task = fixture::task(id, 1);
     task.addresses.push(address);
     write(store, Change::Put(Object::Task(Box::new(task))));
@@ -58,7 +59,7 @@ fn a_batch_leases_nothing_twice_and_nothing_that_is_taken() {
     let other = fixture::network(2, GWBRIDGE, 29);
     let mut store = fixture::store(Vec::new());
     assert_eq!(lease(&mut store, &network, 1), Some(2));
-    let mut picker = Picker::default();
+    let mut picker = AddressPicker::default();
     let mut pick =
         |network: &Network| picker.pick(&store, network).map(|lease| lease.address.octets()[3]);
     assert_eq!(pick(&network), Some(3));
@@ -71,7 +72,7 @@ fn a_batch_leases_nothing_twice_and_nothing_that_is_taken() {
 fn tiny_subnets_have_at_most_one_address() {
     for prefix in [30, 31, 32] {
         let network = fixture::network(1, INGRESS, prefix);
-        let picked = Picker::default().pick(&Store::default(), &network);
+        let picked = AddressPicker::default().pick(&Store::default(), &network);
         assert_eq!(picked.map(|lease| lease.address.octets()[3]), (prefix == 30).then_some(2));
     }
 }
@@ -100,25 +101,25 @@ fn a_task_has_an_address_on_each_of_its_networks() {
     let object = |id, name| Object::Network(Box::new(fixture::network(id, name, 29)));
     let store = fixture::store(vec![object(1, INGRESS), object(2, GWBRIDGE), object(3, "a")]);
     let attach = |id| NetworkAttachment { network: NetworkId::new(id), aliases: Vec::new() };
-    let mut picker = Picker::default();
-    let mut give = |ports: Vec<Port>, networks: &[u128]| {
+    let mut picker = AddressPicker::default();
+    let mut allocate = |ports: Vec<Port>, networks: &[u128]| {
         let mut task = fixture::task(1, 1);
         task.ports = ports;
         task.spec.networks = networks.iter().copied().map(attach).collect();
         addresses(&store, &mut picker, &mut task)?;
-        let shown = task.addresses.iter().map(|it| (it.network.0.0, it.address.octets()[3]));
-        let shown: Vec<(u128, u8)> = shown.collect();
+        let allocated = task.addresses.iter().map(|it| (it.network.0.0, it.address.octets()[3]));
+        let allocated: Vec<(u128, u8)> = allocated.collect();
         addresses(&store, &mut picker, &mut task)?;
-        let again = task.addresses.iter().map(|it| (it.network.0.0, it.address.octets()[3]));
-        assert_eq!(again.collect::<Vec<_>>(), shown, "existing addresses are preserved");
-        Ok::<_, AddressError>(shown)
+        let reallocated = task.addresses.iter().map(|it| (it.network.0.0, it.address.octets()[3]));
+        assert_eq!(reallocated.collect::<Vec<_>>(), allocated, "existing addresses are preserved");
+        Ok::<_, AddressError>(allocated)
     };
-    assert_eq!(give(vec![], &[]), Ok(vec![(2, 2)]));
-    assert_eq!(give(vec![ingress(80, 80)], &[3]), Ok(vec![(1, 2), (3, 2)]));
-    assert_eq!(give(vec![], &[3, 3, 2]), Ok(vec![(2, 3), (3, 3)]), "one per network");
+    assert_eq!(allocate(vec![], &[]), Ok(vec![(2, 2)]));
+    assert_eq!(allocate(vec![ingress(80, 80)], &[3]), Ok(vec![(1, 2), (3, 2)]));
+    assert_eq!(allocate(vec![], &[3, 3, 2]), Ok(vec![(2, 3), (3, 3)]), "one per network");
     let missing = AddressError::NoNetwork(NetworkId::new(9));
-    assert_eq!(give(vec![], &[9]), Err(missing));
-    assert_eq!(give(vec![], &[]), Ok(vec![(2, 4)]), "a failure consumes no address");
+    assert_eq!(allocate(vec![], &[9]), Err(missing));
+    assert_eq!(allocate(vec![], &[]), Ok(vec![(2, 4)]), "a failure consumes no address");
 }
 
 #[test]
@@ -128,13 +129,13 @@ fn service_gets_a_vip_per_network_unless_dnsrr() {
     let attach = |id| NetworkAttachment { network: NetworkId::new(id), aliases: Vec::new() };
     let mut service = fixture::service(1, "web");
     service.ports = vec![ingress(80, 80)];
-    let mut picker = Picker::default();
+    let mut picker = AddressPicker::default();
     let mut lease = |networks: &[u128], mode| {
         service.spec.task.networks = networks.iter().copied().map(attach).collect();
         service.spec.endpoint.mode = mode;
         service.vips = vips(&store, &mut picker, &service)?;
-        let shown = service.vips.iter().map(|it| (it.network.0.0, it.address.octets()[3]));
-        Ok::<Vec<_>, AddressError>(shown.collect())
+        let allocated = service.vips.iter().map(|it| (it.network.0.0, it.address.octets()[3]));
+        Ok::<Vec<_>, AddressError>(allocated.collect())
     };
     use EndpointMode::{Dnsrr, Vip};
     assert_eq!(lease(&[], Vip), Ok(vec![]), "published ports need none");
@@ -153,13 +154,13 @@ fn ingress(published: u16, target: u16) -> Port {
     port(published, target, PublishMode::Ingress)
 }
 
-fn wanting(ports: &[Port]) -> ServiceSpec {
+fn spec_with_ports(ports: &[Port]) -> ServiceSpec {
     let mut spec = fixture::spec("new", "image", 1);
     spec.endpoint.ports = ports.to_vec();
     spec
 }
 
-fn holding(id: u128, ports: Vec<Port>) -> Service {
+fn service_with_ports(id: u128, ports: Vec<Port>) -> Service {
     Service { ports, ..fixture::service(id, &format!("s{id}")) }
 }
 
@@ -168,8 +169,8 @@ fn store(services: Vec<Service>) -> Store {
     fixture::store(services.into_iter().map(object).collect())
 }
 
-fn leased(store: &Store, wanted: &[Port], old: &[Port]) -> Result<Vec<u16>, PortError> {
-    let ports = ports(store, &wanting(wanted), ServiceId::new(9), old)?;
+fn allocate_ports(store: &Store, wanted: &[Port], old: &[Port]) -> Result<Vec<u16>, PortError> {
+    let ports = ports(store, &spec_with_ports(wanted), ServiceId::new(9), old)?;
     assert_eq!(ports.len(), wanted.len());
     Ok(ports.iter().map(|port| port.published).collect())
 }
@@ -183,44 +184,46 @@ fn a_port_is_refused_when_either_service_publishes_it_on_every_node() {
             ServiceId::new(1)
         ))
     };
-    let (on_all, on_host) = (text("an ingress port"), text("a host-published port"));
-    for (held, asked, published, protocol, error) in [
-        (Ingress, Ingress, 80, Protocol::Tcp, &on_all),
-        (Ingress, Host, 80, Protocol::Tcp, &on_all),
+    let (ingress_mode, on_host) = (text("an ingress port"), text("a host-published port"));
+    for (held, requested, published, protocol, error) in [
+        (Ingress, Ingress, 80, Protocol::Tcp, &ingress_mode),
+        (Ingress, Host, 80, Protocol::Tcp, &ingress_mode),
         (Host, Ingress, 80, Protocol::Tcp, &on_host),
         // The scheduler handles conflicts between host-mode ports.
         (Host, Host, 80, Protocol::Tcp, &None),
         (Ingress, Ingress, 80, Protocol::Udp, &None),
         (Ingress, Ingress, 81, Protocol::Tcp, &None),
     ] {
-        let store = store(vec![holding(1, vec![port(80, 80, held)])]);
-        let wanted = Port { protocol, ..port(published, 80, asked) };
-        let result = leased(&store, &[wanted], &[]);
-        assert_eq!(result.err().map(|error| error.to_string()), *error, "{held:?} {asked:?}");
+        let store = store(vec![service_with_ports(1, vec![port(80, 80, held)])]);
+        let wanted = Port { protocol, ..port(published, 80, requested) };
+        let result = allocate_ports(&store, &[wanted], &[]);
+        assert_eq!(result.err().map(|error| error.to_string()), *error, "{held:?} {requested:?}");
     }
 }
 
 #[test]
 fn a_port_that_a_node_has_picked_for_a_task_is_taken() {
-    let number = *OPEN_PORTS.start();
+    let number = *EPHEMERAL_PORTS.start();
     let mut task = fixture::task(5, 1);
     task.status.ports = vec![port(number, 80, PublishMode::Host)];
     let open = port(0, 80, PublishMode::Host);
-    let service = Object::Service(Box::new(holding(1, vec![open])));
+    let service = Object::Service(Box::new(service_with_ports(1, vec![open])));
     let store = fixture::store(vec![service, Object::Task(Box::new(task))]);
-    let error = leased(&store, &[ingress(number, 80)], &[]).unwrap_err().to_string();
+    let error = allocate_ports(&store, &[ingress(number, 80)], &[]).unwrap_err().to_string();
     assert!(error.contains("by service 's1'"), "{error}");
     assert!(error.ends_with("as a host-published port"), "{error}");
-    assert!(leased(&store, &[ingress(number + 1, 80)], &[]).is_ok());
-    assert!(leased(&store, &[ingress(number, 80)], &[ingress(number, 80)]).is_ok());
-    assert!(ports(&store, &wanting(&[ingress(number, 80)]), ServiceId::new(1), &[]).is_ok());
+    assert!(allocate_ports(&store, &[ingress(number + 1, 80)], &[]).is_ok());
+    assert!(allocate_ports(&store, &[ingress(number, 80)], &[ingress(number, 80)]).is_ok());
+    assert!(
+        ports(&store, &spec_with_ports(&[ingress(number, 80)]), ServiceId::new(1), &[]).is_ok()
+    );
 }
 
 #[test]
 fn a_port_on_one_address_leaves_the_others_free() {
-    let on = |ip: Option<[u8; 4]>, link: &str| {
+    let on = |ip: Option<[u8; 4]>, interface: &str| {
         let host_ip = ip.map(std::net::IpAddr::from);
-        Port { host_ip, interface: link.to_owned(), ..ingress(80, 80) }
+        Port { host_ip, interface: interface.to_owned(), ..ingress(80, 80) }
     };
     let (a, b) = (Some([192, 0, 2, 1]), Some([192, 0, 2, 2]));
     for (held, wanted, free) in [
@@ -234,9 +237,9 @@ fn a_port_on_one_address_leaves_the_others_free() {
         // The interface might have that address.
         (on(None, "eth0"), on(a, ""), false),
     ] {
-        let store = store(vec![holding(1, vec![held.clone()])]);
+        let store = store(vec![service_with_ports(1, vec![held.clone()])]);
         assert_eq!(
-            leased(&store, std::slice::from_ref(&wanted), &[]).is_ok(),
+            allocate_ports(&store, std::slice::from_ref(&wanted), &[]).is_ok(),
             free,
             "{held:?} {wanted:?}"
         );
@@ -269,7 +272,7 @@ fn internal_only_task_gets_no_outbound_address() {
         let mut task = fixture::task(1, 1);
         task.ports = ports;
         task.spec.networks = networks.iter().map(attach).collect();
-        addresses(&store, &mut Picker::default(), &mut task).unwrap();
+        addresses(&store, &mut AddressPicker::default(), &mut task).unwrap();
         let got: Vec<u128> = task.addresses.iter().map(|it| it.network.0.0).collect();
         assert_eq!(got, on);
     }
@@ -284,16 +287,16 @@ fn addresses_come_from_the_networks_range_and_never_are_its_gateway() {
         gateway: [10, 0, 0, 5].into(),
         ..fixture::network(1, "a", 24)
     };
-    let mut picker = Picker::default();
+    let mut picker = AddressPicker::default();
     let mut pick = || picker.pick(&Store::default(), &network).map(|it| it.address.octets()[3]);
     assert_eq!([pick(), pick(), pick(), pick()], [Some(4), Some(6), Some(7), None]);
 }
 
 #[test]
 fn a_service_keeps_its_own_ports() {
-    let store = store(vec![holding(9, vec![ingress(80, 80), ingress(30_000, 81)])]);
-    assert_eq!(leased(&store, &[ingress(80, 80)], &[]), Ok(vec![80]), "no self-conflict");
-    assert_eq!(leased(&store, &[port(80, 80, PublishMode::Host)], &[]), Ok(vec![80]));
+    let store = store(vec![service_with_ports(9, vec![ingress(80, 80), ingress(30_000, 81)])]);
+    assert_eq!(allocate_ports(&store, &[ingress(80, 80)], &[]), Ok(vec![80]), "no self-conflict");
+    assert_eq!(allocate_ports(&store, &[port(80, 80, PublishMode::Host)], &[]), Ok(vec![80]));
 }
 
 /// Nodes identify a published port to each other by its number alone.
@@ -304,12 +307,12 @@ fn same_port_on_two_addresses_needs_the_same_target() {
     let host = Port { mode: PublishMode::Host, ..on(2, 81) };
     let udp = Port { protocol: Protocol::Udp, ..on(2, 81) };
     let client = Port { source: crate::model::route::Source::Client, ..on(2, 80) };
-    for (other, good) in
+    for (other, is_valid) in
         [(on(2, 80), true), (host, true), (udp, true), (on(2, 81), false), (client, false)]
     {
         let mut spec = fixture::spec("web", "web", 1);
         spec.endpoint.ports = vec![on(1, 80), other.clone()];
-        assert_eq!(spec.validate().is_ok(), good, "{other:?}");
+        assert_eq!(spec.validate().is_ok(), is_valid, "{other:?}");
     }
 }
 
@@ -317,18 +320,18 @@ fn same_port_on_two_addresses_needs_the_same_target() {
 fn dynamic_port_gets_the_lowest_free_number() {
     let host = port(30_002, 80, PublishMode::Host);
     let udp = Port { protocol: Protocol::Udp, ..ingress(30_003, 80) };
-    let store = store(vec![holding(1, vec![ingress(30_000, 80), host, udp])]);
+    let store = store(vec![service_with_ports(1, vec![ingress(30_000, 80), host, udp])]);
     let wanted = [ingress(0, 80), ingress(30_001, 81), ingress(0, 82), ingress(0, 80)];
-    assert_eq!(leased(&store, &wanted, &[]), Ok(vec![30_003, 30_001, 30_004, 30_005]));
+    assert_eq!(allocate_ports(&store, &wanted, &[]), Ok(vec![30_003, 30_001, 30_004, 30_005]));
     let open_on_host = [port(0, 80, PublishMode::Host)];
-    assert_eq!(leased(&store, &open_on_host, &[]), Ok(vec![0]), "the node picks that one");
+    assert_eq!(allocate_ports(&store, &open_on_host, &[]), Ok(vec![0]), "the node picks that one");
 }
 
 #[test]
 fn an_update_keeps_the_numbers_that_were_picked() {
     let empty = store(Vec::new());
     let old = [ingress(30_005, 80), ingress(30_007, 80), ingress(30_009, 443)];
-    for (wanted, kept) in [
+    for (wanted, expected) in [
         (vec![ingress(0, 80), ingress(0, 80), ingress(0, 443)], vec![30_005, 30_007, 30_009]),
         (vec![ingress(0, 443), ingress(0, 80)], vec![30_009, 30_005]),
         (vec![ingress(0, 81), ingress(0, 443)], vec![30_000, 30_009]),
@@ -337,30 +340,30 @@ fn an_update_keeps_the_numbers_that_were_picked() {
         (vec![Port { protocol: Protocol::Udp, ..ingress(0, 80) }], vec![30_000]),
         (vec![ingress(30_005, 81), ingress(0, 80)], vec![30_005, 30_007]),
     ] {
-        assert_eq!(leased(&empty, &wanted, &old), Ok(kept), "{wanted:?}");
+        assert_eq!(allocate_ports(&empty, &wanted, &old), Ok(expected), "{wanted:?}");
     }
-    assert_eq!(leased(&empty, &[ingress(0, 80)], &[ingress(8_080, 80)]), Ok(vec![30_000]));
+    assert_eq!(allocate_ports(&empty, &[ingress(0, 80)], &[ingress(8_080, 80)]), Ok(vec![30_000]));
     // A new port does not take the number of one that stays.
     let wanted = [ingress(0, 81), ingress(0, 80)];
-    assert_eq!(leased(&empty, &wanted, &[ingress(30_000, 80)]), Ok(vec![30_001, 30_000]));
+    assert_eq!(allocate_ports(&empty, &wanted, &[ingress(30_000, 80)]), Ok(vec![30_001, 30_000]));
 }
 
 #[test]
 fn exhausted_port_range_is_an_error() {
     let all = || DYNAMIC_PORTS.map(|number| ingress(number, 80));
-    let full = store(vec![holding(1, all().collect())]);
-    let error = leased(&full, &[ingress(0, 80)], &[]).unwrap_err();
+    let full = store(vec![service_with_ports(1, all().collect())]);
+    let error = allocate_ports(&full, &[ingress(0, 80)], &[]).unwrap_err();
     let text = "no port is free between 30000 and 32767; publish a port by its number";
     assert_eq!(error.to_string(), text);
     let udp = Port { protocol: Protocol::Udp, ..ingress(0, 80) };
-    assert_eq!(leased(&full, &[udp], &[]), Ok(vec![30_000]));
-    assert_eq!(leased(&full, &[ingress(80, 80)], &[]), Ok(vec![80]));
-    let but_one = all().filter(|port| port.published != 31_234).collect();
-    let but_one = store(vec![holding(1, but_one)]);
-    assert_eq!(leased(&but_one, &[ingress(0, 80)], &[]), Ok(vec![31_234]));
+    assert_eq!(allocate_ports(&full, &[udp], &[]), Ok(vec![30_000]));
+    assert_eq!(allocate_ports(&full, &[ingress(80, 80)], &[]), Ok(vec![80]));
+    let one_free = all().filter(|port| port.published != 31_234).collect();
+    let one_free = store(vec![service_with_ports(1, one_free)]);
+    assert_eq!(allocate_ports(&one_free, &[ingress(0, 80)], &[]), Ok(vec![31_234]));
 }
 
-fn wanted_port() -> impl Strategy<Value = Port> {
+fn port_strategy() -> impl Strategy<Value = Port> {
     let published = prop_oneof![2 => Just(0u16), 1 => 30_000..30_004u16, 1 => 80..82u16];
     let udp = any::<bool>();
     let host = proptest::bool::weighted(0.3);
@@ -374,19 +377,19 @@ fn wanted_port() -> impl Strategy<Value = Port> {
 proptest! {
     #[test]
     fn no_two_services_share_a_port_and_the_same_spec_gets_the_same_ports(
-        asked in proptest::collection::vec(
-            (1..6u128, proptest::collection::vec(wanted_port(), 0..4)),
+        requested in proptest::collection::vec(
+            (1..6u128, proptest::collection::vec(port_strategy(), 0..4)),
             0..12,
         )
     ) {
         let mut store = Store::default();
-        for (id, wanted) in asked {
+        for (id, wanted) in requested {
             let id = ServiceId::new(id);
-            let spec = wanting(&wanted);
+            let spec = spec_with_ports(&wanted);
             let Ok(spec) = spec.validate().map(|spec| spec.into_spec()) else { continue };
             let old = store.service(id).map(|it| it.ports.clone()).unwrap_or_default();
             let Ok(got) = ports(&store, &spec, id, &old) else { continue };
-            let mut service = holding(id.0.0, got.clone());
+            let mut service = service_with_ports(id.0.0, got.clone());
             service.spec.endpoint = spec.endpoint.clone();
             write(&mut store, Change::Put(Object::Service(Box::new(service))));
             prop_assert_eq!(ports(&store, &spec, id, &got), Ok(got.clone()));
@@ -397,9 +400,9 @@ proptest! {
                 prop_assert_eq!(open, port.published == 0);
             }
             let all = || store.services().flat_map(|it| it.ports.iter().map(|port| (it.id, port)));
-            let on_all = all().filter(|(_, port)| port.mode == PublishMode::Ingress);
+            let ingress_mode = all().filter(|(_, port)| port.mode == PublishMode::Ingress);
             let mut seen = BTreeSet::new();
-            for (id, port) in on_all {
+            for (id, port) in ingress_mode {
                 let key = (port.published, port.protocol);
                 prop_assert!(seen.insert(key), "{:?} twice", key);
                 let host = |(other, it): (ServiceId, &Port)| {

@@ -43,7 +43,8 @@ impl CloneDetector {
         if current == new {
             return false;
         }
-        let empty = || AddressHistory { addresses: vec![current], cloned: false, last_conflict: now };
+        let empty =
+            || AddressHistory { addresses: vec![current], cloned: false, last_conflict: now };
         let history = self.0.entry(node).or_insert_with(empty);
         history.last_conflict = now;
         history.cloned |= history.addresses.contains(&new);

@@ -10,7 +10,7 @@ use crate::logic::manager::{self, Manager};
 use crate::logic::security::trust::TrustRecord;
 use crate::logic::worker;
 use crate::model::node::{NodeDescription, Role};
-use crate::model::peer::{Certified, CloseReason, ManagerAddress, Refusal, SessionUpdate};
+use crate::model::peer::{CertificateId, CloseReason, ManagerAddress, Refusal, SessionUpdate};
 
 /// Identifies one session. A node's next session has a different number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct SessionRequest {
     pub id: SessionId,
     /// The role in the node's certificate.
     pub role: Role,
-    pub certificate: Certified,
+    pub certificate: CertificateId,
     /// The connection's source address.
     pub source: SocketAddr,
     /// The advertised `host:port`. The host may be empty.

@@ -23,14 +23,14 @@ use self::session::Session;
 use self::task_log::TaskLog;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
+use crate::logic::failure_detector::{FailureDetector, PING_INTERVAL};
 use crate::logic::manager::Manager;
 use crate::logic::manager::io::{Command, Input as ManagerInput};
-use crate::logic::membership::{Membership, PING};
 use crate::logic::security::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
 use crate::logic::worker;
 use crate::model::address::stored_address;
 use crate::model::node::{NodeState, Role};
-use crate::model::peer::{Certified, CloseReason, Refusal, SessionUpdate};
+use crate::model::peer::{CertificateId, CloseReason, Refusal, SessionUpdate};
 
 /// Interval for contacting nodes without a session. Such a node may be back but not know the
 /// managers' current addresses.
@@ -43,7 +43,7 @@ pub struct Dispatcher {
     sessions: BTreeMap<NodeId, Session>,
     /// Each node's latest session number, even if that session has ended.
     latest_sessions: BTreeMap<NodeId, u64>,
-    detector: Membership,
+    detector: FailureDetector,
     /// The nodes that `detector` tracks: all in the store except the leader.
     tracked: BTreeSet<NodeId>,
     /// The node states last sent to the other managers.
@@ -71,7 +71,7 @@ impl Dispatcher {
             local,
             sessions: BTreeMap::new(),
             latest_sessions: BTreeMap::new(),
-            detector: Membership::default(),
+            detector: FailureDetector::default(),
             tracked: BTreeSet::new(),
             sent_states: BTreeMap::new(),
             next_probe: Time(0),
@@ -95,7 +95,7 @@ impl Dispatcher {
             },
             Input::Heartbeat(id) => {
                 if self.touch(now, id).is_some() {
-                    out.push(Output::Manager(ManagerInput::Heard { node: id.node }));
+                    out.push(Output::Manager(ManagerInput::WorkerResponded { node: id.node }));
                     self.reconcile_session(now, id.node, cx, out);
                 }
             }
@@ -108,11 +108,14 @@ impl Dispatcher {
                 if let Some(session) = self.touch(now, id) {
                     let (node, description) = (id.node, *description);
                     session.description = description.clone();
-                    out.push(Output::Manager(ManagerInput::Described { node, description }));
+                    out.push(Output::Manager(ManagerInput::DescriptionChanged {
+                        node,
+                        description,
+                    }));
                 }
             }
             Input::Closed(id, reason) => self.close(id, reason, out),
-            Input::ProbeAnswered(node) => self.detector.host_heard(now, node),
+            Input::ProbeAnswered(node) => self.detector.record_probe_response(now, node),
             Input::StoreChanged => self.track_nodes(now, cx, out),
             Input::ManagersChanged => {
                 self.broadcast(&SessionUpdate::Managers(cx.managers.to_vec()), None, out);
@@ -142,14 +145,14 @@ impl Dispatcher {
     #[must_use]
     pub fn deadline(&self, now: Time) -> Option<Time> {
         let heartbeat = (self.sole_manager == Some(false)).then_some(self.next_heartbeat);
-        let probe = self.detector.silent(now).next().map(|_| self.next_probe);
+        let probe = self.detector.nodes_to_probe(now).next().map(|_| self.next_probe);
         let announce = (self.sessions.len() < self.tracked.len()).then_some(self.next_announcement);
         let (detector, task_log) = (self.detector.deadline(now), self.task_log.deadline());
         [detector, heartbeat, probe, announce, task_log].into_iter().flatten().min()
     }
 
     /// The certificate with which each connected node opened its session.
-    pub fn certificates(&self) -> impl Iterator<Item = (NodeId, Certified)> {
+    pub fn certificates(&self) -> impl Iterator<Item = (NodeId, CertificateId)> {
         self.sessions.iter().map(|(node, session)| (*node, session.certificate))
     }
 
@@ -199,7 +202,7 @@ impl Dispatcher {
         let (id, node) = (request.id, request.id.node);
         self.latest_sessions.insert(node, id.number);
         self.sessions.insert(node, Session::new(&request));
-        self.detector.begin(now, node);
+        self.detector.session_opened(now, node);
         self.node_log.record(node, NodeState::Ready, CloseReason::Silent);
         out.push(Output::Accept(id));
         let SessionRequest { role, description, feature_level, restarted, .. } = request;
@@ -222,7 +225,7 @@ impl Dispatcher {
             return;
         }
         // Apply the node's close reason even if the session was dropped before it arrived.
-        self.detector.end(node, reason);
+        self.detector.session_closed(node, reason);
         if self.sessions.remove(&node).is_some() {
             log::debug!("the session of node {node} ended");
             out.extend([Output::Close(node), Output::Manager(ManagerInput::WorkerLeft { node })]);
@@ -236,7 +239,7 @@ impl Dispatcher {
     /// Records activity in a session and returns it, unless it has been replaced or closed.
     fn touch(&mut self, now: Time, id: SessionId) -> Option<&mut Session> {
         let session = self.sessions.get_mut(&id.node).filter(|session| session.id == id)?;
-        self.detector.hear(now, id.node);
+        self.detector.record_message(now, id.node);
         Some(session)
     }
 
@@ -246,14 +249,18 @@ impl Dispatcher {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         let Some(node) = cx.manager.store().node(id) else { return };
         // A demoted manager keeps its certificate until it has left the Raft group.
-        let is_leaving_raft = node.spec.role == Role::Worker && cx.manager.raft().takes_part(id);
+        let is_leaving_raft =
+            node.spec.role == Role::Worker && cx.manager.raft().is_participant(id);
         if node.spec.role != session.role && !is_leaving_raft {
             return session.request_new_role(now, out);
         }
         // Rate-limited across sessions, since a certificate issued in the same second as the
         // rotation may also be stale.
         if cx.trust.is_some_and(|trust| trust.is_stale(&session.certificate))
-            && self.stale_renewals.get(&id).is_none_or(|at| now.since(*at) >= STALE_RENEWAL_INTERVAL)
+            && self
+                .stale_renewals
+                .get(&id)
+                .is_none_or(|at| now.since(*at) >= STALE_RENEWAL_INTERVAL)
         {
             self.stale_renewals.insert(id, now);
             out.push(Output::Send(session.id, SessionUpdate::Renew));
@@ -281,7 +288,7 @@ impl Dispatcher {
             return;
         }
         for removed in self.tracked.difference(&nodes) {
-            self.detector.forget(*removed);
+            self.detector.untrack(*removed);
             self.sent_states.remove(removed);
             self.stale_renewals.remove(removed);
             self.latest_sessions.remove(removed);
@@ -293,7 +300,7 @@ impl Dispatcher {
         let heartbeats = (cx.gossip_heartbeats)();
         for added in nodes.difference(&self.tracked) {
             // A node unknown to gossip is assumed alive until it is probed.
-            self.detector.watch(now, *added, heartbeats.get(added).copied().unwrap_or(now));
+            self.detector.track(now, *added, heartbeats.get(added).copied().unwrap_or(now));
         }
         self.tracked = nodes;
     }
@@ -301,24 +308,27 @@ impl Dispatcher {
     fn heartbeat_local_worker(&mut self, now: Time, manager: &Manager, out: &mut Vec<Output>) {
         let alone = is_sole_manager(manager);
         if self.sole_manager != Some(alone) || (!alone && self.next_heartbeat <= now) {
-            (self.sole_manager, self.next_heartbeat) = (Some(alone), now + PING);
-            out.push(Output::Worker(worker::io::Input::LeaderHeard { at: now, alone }));
-            out.push(Output::Manager(ManagerInput::Heard { node: self.local }));
+            (self.sole_manager, self.next_heartbeat) = (Some(alone), now + PING_INTERVAL);
+            out.push(Output::Worker(worker::io::Input::LeaderResponded {
+                at: now,
+                single_manager: alone,
+            }));
+            out.push(Output::Manager(ManagerInput::WorkerResponded { node: self.local }));
         }
     }
 
     fn detect_failures(&mut self, now: Time, cx: Context<'_>, out: &mut Vec<Output>) {
-        if self.detector.silent(now).next().is_some() {
+        if self.detector.nodes_to_probe(now).next().is_some() {
             for (node, at) in (cx.gossip_heartbeats)() {
-                self.detector.gossip_heard(at, node);
+                self.detector.record_gossip(at, node);
             }
         }
-        for (node, state) in self.detector.judge(now) {
-            let reason = self.detector.parting(node);
+        for (node, state) in self.detector.evaluate(now) {
+            let reason = self.detector.close_reason(node);
             self.node_log.record(node, state, reason);
             out.push(Output::Manager(match reason {
-                CloseReason::GoesDown => ManagerInput::NodeShutDown { node },
-                CloseReason::Silent | CloseReason::Restarts => ManagerInput::Health { node, state },
+                CloseReason::Shutdown => ManagerInput::NodeShutDown { node },
+                CloseReason::Silent | CloseReason::Restart => ManagerInput::Health { node, state },
             }));
         }
     }
@@ -335,8 +345,8 @@ impl Dispatcher {
         if self.next_probe > now {
             return;
         }
-        for id in self.detector.silent(now) {
-            self.next_probe = now + PING;
+        for id in self.detector.nodes_to_probe(now) {
+            self.next_probe = now + PING_INTERVAL;
             let Some(node) = store.node(id) else { continue };
             let session = self.sessions.get(&id).map(|session| session.address.clone());
             out.push(Output::Probe(id, session.unwrap_or_else(|| stored_address(node))));
@@ -375,5 +385,8 @@ pub fn is_sole_manager(manager: &Manager) -> bool {
 
 fn trust_updates(record: &TrustRecord) -> [SessionUpdate; 2] {
     let trust = record.trust();
-    [SessionUpdate::Roots(trust.roots.clone()), SessionUpdate::GossipKeys(trust.gossip_keys.clone())]
+    [
+        SessionUpdate::Roots(trust.roots.clone()),
+        SessionUpdate::GossipKeys(trust.gossip_keys.clone()),
+    ]
 }

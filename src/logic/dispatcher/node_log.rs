@@ -22,12 +22,7 @@ pub(super) struct NodeLog {
 impl NodeLog {
     /// Records a node's state. `Unknown` is logged only for a node that was ready: it is normal
     /// while a node joins, returns or looks for a new leader.
-    pub(super) fn record(
-        &mut self,
-        node: NodeId,
-        state: NodeState,
-        reason: CloseReason,
-    ) {
+    pub(super) fn record(&mut self, node: NodeId, state: NodeState, reason: CloseReason) {
         let last = self.states.get(&node).copied();
         let expected = state == NodeState::Unknown && last != Some(NodeState::Ready);
         if last != Some(state) && !expected {
@@ -42,24 +37,20 @@ impl NodeLog {
     }
 
     /// The lines for the changes since the last call, which `manager` must have processed.
-    pub(super) fn lines(
-        &mut self,
-        now: Time,
-        manager: &Manager,
-    ) -> Vec<(Level, String)> {
+    pub(super) fn lines(&mut self, now: Time, manager: &Manager) -> Vec<(Level, String)> {
         let line = |(node, state, reason)| {
             let (level, text) = match (state, reason) {
                 (NodeState::Ready, _) => (Level::Info, "Ready"),
-                (NodeState::Unknown, CloseReason::Restarts) => {
+                (NodeState::Unknown, CloseReason::Restart) => {
                     (Level::Info, "Unknown: its daemon stopped; its tasks keep running")
                 }
-                (NodeState::Unknown, CloseReason::Silent | CloseReason::GoesDown) => {
+                (NodeState::Unknown, CloseReason::Silent | CloseReason::Shutdown) => {
                     (Level::Warn, "Unknown: the connection to its daemon was lost")
                 }
-                (NodeState::Down, CloseReason::GoesDown) => {
+                (NodeState::Down, CloseReason::Shutdown) => {
                     (Level::Info, "Down: it shut down or left")
                 }
-                (NodeState::Down, CloseReason::Silent | CloseReason::Restarts) => {
+                (NodeState::Down, CloseReason::Silent | CloseReason::Restart) => {
                     (Level::Warn, "Down: it does not respond")
                 }
             };

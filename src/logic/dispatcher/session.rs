@@ -7,7 +7,7 @@ use crate::base::time::{Span, Time};
 use crate::logic::manager::io::Command;
 use crate::model::address::{advertised_or_source, host_of};
 use crate::model::node::{Node, NodeDescription, Role};
-use crate::model::peer::{Certified, SessionUpdate};
+use crate::model::peer::{CertificateId, SessionUpdate};
 
 /// Delay before repeating a renewal request to a node whose role changed.
 const ROLE_RENEWAL_INTERVAL: Span = Span::from_secs(5);
@@ -17,7 +17,7 @@ pub(super) struct Session {
     pub(super) id: SessionId,
     /// The role in the node's certificate, which lags behind its role in the store.
     pub(super) role: Role,
-    pub(super) certificate: Certified,
+    pub(super) certificate: CertificateId,
     /// The connection's source address.
     pub(super) source: IpAddr,
     /// The node's `host:port`.

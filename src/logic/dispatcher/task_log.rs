@@ -168,7 +168,7 @@ mod tests {
     use super::*;
     use crate::base::id::TaskId;
     use crate::base::time::Wall;
-    use crate::logic::store::OWN_REQUEST;
+    use crate::logic::store::INTERNAL_REQUEST;
     use crate::model::entry::{Change, Entry};
     use crate::model::name::Name;
     use crate::model::object::Object;
@@ -199,9 +199,13 @@ mod tests {
 
         fn commit(&mut self, object: Object) -> Vec<String> {
             let (index, changes) = (self.store.index() + 1, vec![Change::Put(object)]);
-            let entry =
-                Entry { request: OWN_REQUEST, time: Wall(index), preconditions: vec![], changes };
-            self.feed.note(index, &self.store.apply(index, &entry));
+            let entry = Entry {
+                request: INTERNAL_REQUEST,
+                time: Wall(index),
+                preconditions: vec![],
+                changes,
+            };
+            self.feed.record(index, &self.store.apply(index, &entry));
             self.lines()
         }
 

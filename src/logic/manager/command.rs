@@ -7,7 +7,7 @@ use super::io::{Command, CommandError, Output, Reply, View};
 use super::nodes::NewNode;
 use super::spec_rules::{check_change, check_expressions};
 use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
-use super::{EARLY_MAX, Leads, Manager, credentials};
+use super::{Leadership, Manager, QUEUED_COMMANDS_MAX, credentials};
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::time::Now;
 use crate::logic::allocator;
@@ -21,10 +21,10 @@ use crate::model::service::{Mode, Port, Service, ServiceSpec, UpdateState, Updat
 use crate::model::spec_check::ValidSpec;
 
 /// An immediate reply, or `None` if an entry was proposed and the reply follows its commit.
-pub(super) type Asked = Result<Option<Reply>, CommandError>;
+pub(super) type CommandOutcome = Result<Option<Reply>, CommandError>;
 
 impl Manager {
-    pub(super) fn command(
+    pub(super) fn handle_command(
         &mut self,
         now: Now,
         request: RequestId,
@@ -32,27 +32,27 @@ impl Manager {
         out: &mut Vec<Output>,
     ) {
         if matches!(command, Command::Read) {
-            return self.read(now, request, out);
+            return self.start_read(now, request, out);
         }
-        match self.leads {
-            Leads::Yes => {}
-            Leads::From(_) if self.lead.early.len() < EARLY_MAX => {
-                return self.lead.early.push_back((request, command));
+        match self.leadership {
+            Leadership::Active => {}
+            Leadership::Elected(_) if self.leader.queued_commands.len() < QUEUED_COMMANDS_MAX => {
+                return self.leader.queued_commands.push_back((request, command));
             }
-            Leads::From(_) => {
+            Leadership::Elected(_) => {
                 let text = "this manager has just become the leader; try again in a moment";
                 let reply = Err(CommandError::Busy(text.to_owned()));
                 return out.push(Output::Reply { request, reply });
             }
-            Leads::No => {
+            Leadership::Follower => {
                 let reply = Err(CommandError::NotLeader { leader: self.raft.leader() });
                 return out.push(Output::Reply { request, reply });
             }
         }
-        if let Some(result) = self.committed.answer(request) {
+        if let Some(result) = self.committed.cached_result(request) {
             return out.push(Output::Reply { request, reply: reply(result) });
         }
-        if self.lead.flight.wait_too(request) {
+        if self.leader.in_flight.attach_retry(request) {
             return;
         }
         match self.execute(now, request, command, out) {
@@ -69,7 +69,7 @@ impl Manager {
         request: RequestId,
         command: Command,
         out: &mut Vec<Output>,
-    ) -> Asked {
+    ) -> CommandOutcome {
         match command {
             Command::CreateService { spec } => self.create_service(now, request, *spec),
             Command::UpdateService { id, version, spec } => {
@@ -104,9 +104,9 @@ impl Manager {
             Command::UpdateCluster { version, spec } => {
                 self.update_cluster(now, request, version, *spec)
             }
-            Command::CreateNetwork(wanted) => self.create_network(now, request, *wanted),
+            Command::CreateNetwork(requested) => self.create_network(now, request, *requested),
             Command::RemoveNetwork { id } => self.remove_network(now, request, id),
-            Command::Transfer { to } => self.transfer(now, to, out),
+            Command::Transfer { to } => self.transfer_leadership(now, to, out),
             Command::FinalizeUpgrade(level) => self.finalize_upgrade(now, request, level),
             Command::ReleaseVolume(name) => self.release_volume(now, request, &name),
             Command::Read => Ok(None),
@@ -115,23 +115,28 @@ impl Manager {
 
     /// Starts a linearizable read, which completes once a quorum confirms that this manager is up
     /// to date.
-    fn read(&mut self, now: Now, request: RequestId, out: &mut Vec<Output>) {
-        let mut wants = Vec::new();
-        self.raft.read(now.mono, request, &mut wants);
-        self.obey(now, wants, out);
+    fn start_read(&mut self, now: Now, request: RequestId, out: &mut Vec<Output>) {
+        let mut raft_outputs = Vec::new();
+        self.raft.read(now.mono, request, &mut raft_outputs);
+        self.handle_raft_outputs(now, raft_outputs, out);
     }
 
-    fn transfer(&mut self, now: Now, to: Option<NodeId>, out: &mut Vec<Output>) -> Asked {
-        let mut wants = Vec::new();
-        let asked = self.raft.transfer(now.mono, to, &mut wants);
-        asked.map_err(|error| self.not_now(error))?;
-        self.obey(now, wants, out);
+    fn transfer_leadership(
+        &mut self,
+        now: Now,
+        to: Option<NodeId>,
+        out: &mut Vec<Output>,
+    ) -> CommandOutcome {
+        let mut raft_outputs = Vec::new();
+        let result = self.raft.transfer(now.mono, to, &mut raft_outputs);
+        result.map_err(|error| self.proposal_error(error))?;
+        self.handle_raft_outputs(now, raft_outputs, out);
         Ok(Some(Reply::Done))
     }
 
-    fn create_service(&mut self, now: Now, request: RequestId, spec: ValidSpec) -> Asked {
+    fn create_service(&mut self, now: Now, request: RequestId, spec: ValidSpec) -> CommandOutcome {
         let spec = spec.into_spec();
-        if self.lead.planned.service_named(&spec.name).is_some() {
+        if self.leader.planned.service_named(&spec.name).is_some() {
             return Err(CommandError::Conflict(format!(
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: \
                  service {} already exists",
@@ -154,7 +159,7 @@ impl Manager {
         };
         let absent = Precondition::Absent(ObjectId::Service(id));
         let put = Change::Put(Object::Service(Box::new(service)));
-        self.write_asked(now, request, vec![absent], vec![put])?;
+        self.write_request(now, request, vec![absent], vec![put])?;
         Ok(None)
     }
 
@@ -165,8 +170,8 @@ impl Manager {
         id: ServiceId,
         version: u64,
         spec: Option<ValidSpec>,
-    ) -> Asked {
-        let old = self.lead.planned.service(id).ok_or_else(|| no_service(id))?;
+    ) -> CommandOutcome {
+        let old = self.leader.planned.service(id).ok_or_else(|| service_not_found(id))?;
         if old.meta.version != version {
             return Err(CommandError::OutOfSequence);
         }
@@ -196,8 +201,8 @@ impl Manager {
         check_change(&service.spec, &spec)?;
         self.check_spec(&spec, id)?;
         let ports = self.lease_ports(&spec, id, &service.ports)?;
-        let another_run = spec.mode.is_job();
-        if another_run || spec.concerns_tasks(&service.spec) || ports != service.ports {
+        let is_new_job_run = spec.mode.is_job();
+        if is_new_job_run || spec.differs_for_tasks(&service.spec) || ports != service.ports {
             service.spec_version = self.raft.last_index() + 1;
         }
         // An update with an identical spec must not overwrite the rollback target.
@@ -207,10 +212,11 @@ impl Manager {
         service.ports = ports;
         service.job = jobs::next_run(service.spec.mode, service.job, now.wall);
         let current = Precondition::Version(ObjectId::Service(id), version);
-        let unused = credentials::remove_unused(&self.lead.planned, now.wall, old, Some(&service));
+        let unused =
+            credentials::remove_unused(&self.leader.planned, now.wall, old, Some(&service));
         let mut changes = vec![Change::Put(Object::Service(Box::new(service)))];
         changes.extend(unused);
-        self.write_asked(now, request, vec![current], changes)?;
+        self.write_request(now, request, vec![current], changes)?;
         Ok(None)
     }
 
@@ -221,8 +227,8 @@ impl Manager {
         request: RequestId,
         condition: Precondition,
         object: Object,
-    ) -> Asked {
-        self.write_asked(now, request, vec![condition], vec![Change::Put(object)])?;
+    ) -> CommandOutcome {
+        self.write_request(now, request, vec![condition], vec![Change::Put(object)])?;
         Ok(None)
     }
 
@@ -233,19 +239,19 @@ impl Manager {
         request: RequestId,
         id: ObjectId,
         version: u64,
-    ) -> Asked {
+    ) -> CommandOutcome {
         let current = Precondition::Version(id, version);
-        self.write_asked(now, request, vec![current], vec![Change::Remove(id)])?;
+        self.write_request(now, request, vec![current], vec![Change::Remove(id)])?;
         Ok(None)
     }
 
-    fn remove_service(&mut self, now: Now, request: RequestId, id: ServiceId) -> Asked {
-        let service = self.lead.planned.service(id).ok_or_else(|| no_service(id))?;
+    fn remove_service(&mut self, now: Now, request: RequestId, id: ServiceId) -> CommandOutcome {
+        let service = self.leader.planned.service(id).ok_or_else(|| service_not_found(id))?;
         let version = service.meta.version;
         let current = Precondition::Version(ObjectId::Service(id), version);
         let mut changes = vec![Change::Remove(ObjectId::Service(id))];
-        changes.extend(credentials::remove_unused(&self.lead.planned, now.wall, service, None));
-        self.write_asked(now, request, vec![current], changes)?;
+        changes.extend(credentials::remove_unused(&self.leader.planned, now.wall, service, None));
+        self.write_request(now, request, vec![current], changes)?;
         Ok(None)
     }
 
@@ -253,55 +259,57 @@ impl Manager {
     fn check_spec(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
         check_expressions(spec)?;
         self.check_files(&spec.task.container)?;
-        let planned = &self.lead.planned;
-        let wanted = replicas(&spec.mode);
-        let had = planned.service(id).map_or(0, |service| replicas(&service.spec.mode));
+        let planned = &self.leader.planned;
+        let requested = replicas(&spec.mode);
+        let current = planned.service(id).map_or(0, |service| replicas(&service.spec.mode));
         let others = planned.services().filter(|other| other.id != id);
-        let all = others.fold(0u64, |all, other| {
+        let total_other = others.fold(0u64, |total_other, other| {
             // A job's completed tasks do not count.
             let live =
                 || planned.tasks_of_service(other.id).filter(|task| task.is_active()).count();
             let now = if other.spec.mode.is_job() { u64::try_from(live()).ok() } else { None };
-            all.saturating_add(now.unwrap_or_else(|| replicas(&other.spec.mode)))
+            total_other.saturating_add(now.unwrap_or_else(|| replicas(&other.spec.mode)))
         });
         let nodes = u64::try_from(planned.nodes().count()).unwrap_or(1).max(1);
         let limit = TASKS_PER_NODE_MAX.saturating_mul(nodes);
-        if wanted > had && all.saturating_add(wanted) > limit {
+        if requested > current && total_other.saturating_add(requested) > limit {
             return Err(CommandError::Busy(format!(
-                "{wanted} replicas plus {all} of other services exceed the {limit} that \
+                "{requested} replicas plus {total_other} of other services exceed the {limit} that \
                  {nodes} nodes can hold"
             )));
         }
-        self.check_room(spec, id)?;
+        self.check_state_size(spec, id)?;
         self.check_networks(spec)?;
         self.check_ports(spec, id)
     }
 
     /// Checks that the service's tasks and their history fit in the state. Each task holds a copy
     /// of the spec, and the managers' internal writes are never rejected for size.
-    fn check_room(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
-        let planned = &self.lead.planned;
+    fn check_state_size(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
+        let planned = &self.leader.planned;
         let nodes = u64::try_from(planned.nodes().count()).unwrap_or(u64::MAX);
         let history = planned.cluster().map_or(0, |it| it.task_history_limit);
-        let need = |spec: &ServiceSpec| {
+        let bytes_needed = |spec: &ServiceSpec| {
             let tasks = match spec.mode {
                 Mode::Replicated { replicas } => replicas,
                 Mode::ReplicatedJob { total, .. } => total,
                 Mode::Global | Mode::GlobalJob => nodes,
             };
-            let ended = u64::try_from(history_limit(spec, history)).unwrap_or(u64::MAX);
-            tasks.saturating_mul(1 + ended).saturating_mul(spec_bytes(spec))
+            let history_tasks = u64::try_from(history_limit(spec, history)).unwrap_or(u64::MAX);
+            tasks.saturating_mul(1 + history_tasks).saturating_mul(spec_bytes(spec))
         };
-        let wanted = need(spec);
-        let had = planned.service(id).map_or(0, |service| need(&service.spec));
+        let requested = bytes_needed(spec);
+        let current = planned.service(id).map_or(0, |service| bytes_needed(&service.spec));
         let others = planned.services().filter(|other| other.id != id);
-        let all = others.fold(wanted, |all, other| all.saturating_add(need(&other.spec)));
-        if wanted > had && all > STATE_BYTES_MAX {
+        let total_bytes = others.fold(requested, |total_bytes, other| {
+            total_bytes.saturating_add(bytes_needed(&other.spec))
+        });
+        if requested > current && total_bytes > STATE_BYTES_MAX {
             return Err(CommandError::Busy(format!(
                 "the tasks of all services would use {} MiB of manager memory, but the limit is \
                  {} MiB; use fewer replicas or a smaller spec, or retain fewer \
                  finished tasks (--restart-max-attempts, --task-history-limit)",
-                all >> 20,
+                total_bytes >> 20,
                 STATE_BYTES_MAX >> 20
             )));
         }
@@ -311,14 +319,14 @@ impl Manager {
     /// Checks that one node can listen on all published ports. An existing service may still be
     /// updated if it adds no ports.
     fn check_ports(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
-        let wanted = spec.endpoint.ports.len();
-        let had =
-            self.lead.planned.service(id).map_or(0, |service| service.spec.endpoint.ports.len());
-        let others = self.lead.planned.services().filter(|other| other.id != id);
-        let all: usize = others.map(|other| other.spec.endpoint.ports.len()).sum();
-        if wanted > had && all + wanted > LISTENERS_MAX {
+        let requested = spec.endpoint.ports.len();
+        let current =
+            self.leader.planned.service(id).map_or(0, |service| service.spec.endpoint.ports.len());
+        let others = self.leader.planned.services().filter(|other| other.id != id);
+        let total_other: usize = others.map(|other| other.spec.endpoint.ports.len()).sum();
+        if requested > current && total_other + requested > LISTENERS_MAX {
             return Err(CommandError::Busy(format!(
-                "{wanted} published ports plus {all} of other services exceed the \
+                "{requested} published ports plus {total_other} of other services exceed the \
                  {LISTENERS_MAX} that a node can listen on"
             )));
         }
@@ -331,7 +339,7 @@ impl Manager {
         id: ServiceId,
         old: &[Port],
     ) -> Result<Vec<Port>, CommandError> {
-        allocator::ports(&self.lead.planned, spec, id, old).map_err(|error| {
+        allocator::ports(&self.leader.planned, spec, id, old).map_err(|error| {
             CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {error}"))
         })
     }
@@ -356,7 +364,7 @@ impl Manager {
                 .filter(|it| it.kind == registry_auth::KIND)
                 .cloned()
                 .collect(),
-            tasks: store.tasks().map(|task| self.lead.reports.newest(task)).collect(),
+            tasks: store.tasks().map(|task| self.leader.reports.newest(task)).collect(),
             volumes: store.volumes().collect(),
         }
     }
@@ -371,6 +379,6 @@ fn replicas(mode: &Mode) -> u64 {
     }
 }
 
-fn no_service(id: ServiceId) -> CommandError {
+fn service_not_found(id: ServiceId) -> CommandError {
     CommandError::NotFound(format!("service {id} not found"))
 }

@@ -23,12 +23,12 @@ const _: () = assert!(CONFIG_BYTES_MAX <= RESPONSE_BYTES_MAX);
 
 /// What applies to all nodes, read once for each round of assignments.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Settings {
+pub(super) struct DeliverySettings {
     autolock: bool,
     has_credentials: bool,
 }
 
-impl Settings {
+impl DeliverySettings {
     pub(super) fn read(store: &Store) -> Self {
         let lock = store.resource_named(unlock_key::RESOURCE_KIND, unlock_key::RESOURCE_NAME);
         let is_off = |payload| Autolock::decode(payload).is_ok_and(|it| it.key.is_none());
@@ -40,7 +40,7 @@ impl Settings {
 }
 
 /// Whether a committed write may change autolock or any credentials.
-pub(super) fn concerns_all_nodes(effect: &Effect) -> bool {
+pub(super) fn affects_all_nodes(effect: &Effect) -> bool {
     if let Effect::Resource(it) = effect {
         return it.kind == registry_auth::KIND || it.name == unlock_key::RESOURCE_NAME;
     }
@@ -62,10 +62,10 @@ impl Recipient {
     }
 
     /// What to send with the node's next assignments, and whether any of it is new to the node.
-    pub(super) fn next(
+    pub(super) fn next_delivery(
         &mut self,
         store: &Store,
-        settings: Settings,
+        settings: DeliverySettings,
         node: NodeId,
         complete: bool,
     ) -> (Delivery, bool) {

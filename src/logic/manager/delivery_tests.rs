@@ -38,10 +38,10 @@ impl Leader {
 
     fn commit(&mut self, change: Change) -> Option<Delivery> {
         let mut entry = sample::entry(sample::objects());
-        entry.request = crate::logic::store::OWN_REQUEST;
+        entry.request = crate::logic::store::INTERNAL_REQUEST;
         (entry.preconditions, entry.changes) = (Vec::new(), vec![change]);
         let applied = self.store.apply(self.store.index() + 1, &entry);
-        applied.effects.iter().for_each(|effect| self.dispatch.note(effect));
+        applied.effects.iter().for_each(|effect| self.dispatch.on_commit(effect));
         self.flush()
     }
 

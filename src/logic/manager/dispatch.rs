@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::delivery::{self, Recipient, Settings};
+use super::delivery::{self, DeliverySettings, Recipient};
 use super::io::{Assignments, Fence, Output};
 use super::report::Reports;
 use crate::base::id::{NetworkId, NodeId, TaskId};
@@ -23,12 +23,12 @@ use crate::model::task::TaskState;
 #[derive(Debug, Default)]
 struct Session {
     /// The worker needs the full assignments.
-    fresh: bool,
+    needs_full_sync: bool,
     /// Nothing is sent until this entry is committed.
-    after: u64,
+    wait_for_index: u64,
     /// The highest feature level that the worker supports.
     level: u32,
-    known: BTreeMap<TaskId, TaskState>,
+    sent_states: BTreeMap<TaskId, TaskState>,
     changed: BTreeSet<TaskId>,
     recipient: Recipient,
     /// Its delivery may have changed, even if its tasks have not.
@@ -41,30 +41,35 @@ pub(super) struct Dispatch {
     sessions: BTreeMap<NodeId, Session>,
     /// Some session has a pending update. When false, a step's cost does not depend on the number
     /// of workers.
-    has_news: bool,
+    has_pending: bool,
     /// The epoch of the last assignments sent.
     epoch: u64,
 }
 
 impl Dispatch {
-    /// Starts a worker's session. It gets the full assignments once entry `after` is committed.
-    pub(super) fn join(&mut self, node: NodeId, after: u64, level: u32) {
-        self.sessions.insert(node, Session { fresh: true, after, level, ..Session::default() });
-        self.has_news = true;
+    /// Starts a worker's session. It gets the full assignments once entry `wait_for_index` is committed.
+    pub(super) fn join(&mut self, node: NodeId, wait_for_index: u64, level: u32) {
+        self.sessions.insert(
+            node,
+            Session { needs_full_sync: true, wait_for_index, level, ..Session::default() },
+        );
+        self.has_pending = true;
     }
 
     /// Resends the full assignments to every worker, without waiting for previously planned
     /// entries.
-    pub(super) fn begin_again(&mut self) {
-        self.sessions.values_mut().for_each(|it| (it.fresh, it.after) = (true, 0));
-        self.has_news = true;
+    pub(super) fn resync_all(&mut self) {
+        self.sessions
+            .values_mut()
+            .for_each(|it| (it.needs_full_sync, it.wait_for_index) = (true, 0));
+        self.has_pending = true;
     }
 
     /// Instructs a worker to remove a task that is not assigned to it.
-    pub(super) fn refuse(&mut self, node: NodeId, task: TaskId) {
+    pub(super) fn reject_task(&mut self, node: NodeId, task: TaskId) {
         if let Some(session) = self.sessions.get_mut(&node) {
             session.changed.insert(task);
-            self.has_news = true;
+            self.has_pending = true;
         }
     }
 
@@ -72,7 +77,7 @@ impl Dispatch {
     pub(super) fn request(&mut self, node: NodeId, keys: Vec<Key>) {
         if let Some(session) = self.sessions.get_mut(&node).filter(|_| !keys.is_empty()) {
             session.recipient.requested = keys;
-            (session.recheck, self.has_news) = (true, true);
+            (session.recheck, self.has_pending) = (true, true);
         }
     }
 
@@ -82,7 +87,7 @@ impl Dispatch {
     }
 
     /// Records a committed change.
-    pub(super) fn note(&mut self, effect: &Effect) {
+    pub(super) fn on_commit(&mut self, effect: &Effect) {
         match effect.task() {
             Some((id, Some(task))) => {
                 let Some(session) = task.node.and_then(|node| self.sessions.get_mut(&node)) else {
@@ -92,32 +97,32 @@ impl Dispatch {
                     return;
                 }
                 if task.status.state.is_terminal() && session.recipient.has_credentials() {
-                    (session.recheck, self.has_news) = (true, true);
+                    (session.recheck, self.has_pending) = (true, true);
                 }
-                if session.known.get(&id) != Some(&task.desired) {
+                if session.sent_states.get(&id) != Some(&task.desired) {
                     session.changed.insert(id);
-                    self.has_news = true;
+                    self.has_pending = true;
                 }
             }
             Some((id, None)) => {
                 for session in self.sessions.values_mut() {
-                    if session.known.contains_key(&id) {
+                    if session.sent_states.contains_key(&id) {
                         session.changed.insert(id);
-                        self.has_news = true;
+                        self.has_pending = true;
                     }
                 }
             }
             None => {}
         }
-        if delivery::concerns_all_nodes(effect) {
+        if delivery::affects_all_nodes(effect) {
             self.sessions.values_mut().for_each(|session| session.recheck = true);
-            self.has_news = true;
+            self.has_pending = true;
         }
         if let Effect::Cluster(cluster) = effect
             && (1..cluster.epoch).contains(&self.epoch)
         {
             // Workers may have ignored assignments from the previous epoch.
-            self.begin_again();
+            self.resync_all();
         }
     }
 
@@ -130,21 +135,21 @@ impl Dispatch {
         term: u64,
         out: &mut Vec<Output>,
     ) {
-        if !std::mem::take(&mut self.has_news) {
+        if !std::mem::take(&mut self.has_pending) {
             return;
         }
-        let settings = Settings::read(store);
+        let settings = DeliverySettings::read(store);
         for (node, session) in &mut self.sessions {
-            if store.index() < session.after {
-                self.has_news = true;
+            if store.index() < session.wait_for_index {
+                self.has_pending = true;
                 continue;
             }
-            let complete = std::mem::take(&mut session.fresh);
+            let complete = std::mem::take(&mut session.needs_full_sync);
             let changed = std::mem::take(&mut session.changed);
             let has_tasks = complete || !changed.is_empty();
             let recheck = std::mem::take(&mut session.recheck);
             let (delivery, is_new) = if session.level >= LEVEL && (has_tasks || recheck) {
-                session.recipient.next(store, settings, *node, complete)
+                session.recipient.next_delivery(store, settings, *node, complete)
             } else {
                 (Delivery::default(), false)
             };
@@ -172,15 +177,16 @@ impl Dispatch {
                 });
             }
             for id in &removed {
-                session.known.remove(id);
+                session.sent_states.remove(id);
             }
-            session.known.extend(tasks.iter().map(|task| (task.id, task.desired)));
+            session.sent_states.extend(tasks.iter().map(|task| (task.id, task.desired)));
             let epoch = store.cluster().map_or(0, |cluster| cluster.epoch);
             self.epoch = epoch;
             let fence = Fence { epoch, term, index: store.index() };
-            let on = tasks.iter().flat_map(|task| &task.addresses).map(|it| it.network);
-            let on: BTreeSet<NetworkId> = on.collect();
-            let networks = store.networks().filter(|it| on.contains(&it.id)).cloned().collect();
+            let network_ids = tasks.iter().flat_map(|task| &task.addresses).map(|it| it.network);
+            let network_ids: BTreeSet<NetworkId> = network_ids.collect();
+            let networks =
+                store.networks().filter(|it| network_ids.contains(&it.id)).cloned().collect();
             let assignments = Assignments { fence, complete, tasks, removed, networks, delivery };
             out.push(Output::Assign { node: *node, assignments });
         }

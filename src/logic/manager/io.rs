@@ -74,12 +74,12 @@ pub enum Input {
         feature_level: u32,
     },
     /// A node's description changed during its session.
-    Described { node: NodeId, description: NodeDescription },
+    DescriptionChanged { node: NodeId, description: NodeDescription },
     /// A worker's session ended.
     WorkerLeft { node: NodeId },
     /// A worker responded in its session. Only extends the time for which its tasks with
     /// [`OnDisconnect::Stop`](crate::model::service::OnDisconnect) are assumed to be running.
-    Heard { node: NodeId },
+    WorkerResponded { node: NodeId },
     /// A node's memory usage. Among otherwise equal nodes, the scheduler picks the lowest.
     Load {
         node: NodeId,
@@ -164,7 +164,7 @@ pub enum Output {
     Removed,
     /// The log contains data that this release cannot read, so the process must exit. Emitted once,
     /// after which the state machine does nothing.
-    Broken { reason: String },
+    Fatal { reason: String },
     /// The reply to a command.
     Reply { request: RequestId, reply: Result<Reply, CommandError> },
     /// Send assignments to a worker.

@@ -14,35 +14,35 @@ use crate::logic::raft::io::{MEMBERS_MAX, MemberChange, ProposeError};
 use crate::model::node::Role;
 
 /// Retry delay for a change that is temporarily impossible.
-const ROLES_EVERY: Span = Span::from_secs(1);
+const MEMBERSHIP_RETRY_INTERVAL: Span = Span::from_secs(1);
 
 impl Manager {
     /// Proposes the next membership change, if one is needed and none is in progress.
-    pub(super) fn arrange_members(&mut self, now: Now) {
-        let due = self.lead.roles_at.is_some_and(|at| at <= now.mono);
+    pub(super) fn reconcile_members(&mut self, now: Now) {
+        let due = self.leader.reconcile_members_at.is_some_and(|at| at <= now.mono);
         if !due {
             return;
         }
-        self.lead.roles_at = None;
+        self.leader.reconcile_members_at = None;
         if self.committed.cluster().is_none() {
             return;
         }
-        let nodes = self.lead.planned.nodes();
-        let wanted: BTreeSet<NodeId> = nodes
+        let nodes = self.leader.planned.nodes();
+        let desired: BTreeSet<NodeId> = nodes
             .filter(|node| node.spec.role == Role::Manager && node.manager.is_some())
             .map(|node| node.id)
             .collect();
         let members = self.raft.members();
         let all: BTreeSet<NodeId> = members.voters.union(&members.learners).copied().collect();
-        let caught_up = &self.lead.caught_up;
-        let promote = members.learners.intersection(&wanted).find(|id| caught_up.contains(id));
+        let caught_up = &self.leader.caught_up;
+        let promote = members.learners.intersection(&desired).find(|id| caught_up.contains(id));
         // At the member limit, a removal must come first.
-        let mut new = wanted.difference(&all).filter(|id| !self.is_too_old(**id));
+        let mut new = desired.difference(&all).filter(|id| !self.is_too_old(**id));
         let add = new.next().filter(|_| all.len() < MEMBERS_MAX);
         // Remove this manager last, so that the others keep a leader until then.
         let me = self.config.node;
-        let gone = || all.difference(&wanted);
-        let remove = gone().find(|id| **id != me).or_else(|| gone().next());
+        let surplus = || all.difference(&desired);
+        let remove = surplus().find(|id| **id != me).or_else(|| surplus().next());
         let change = promote
             .map(|id| MemberChange::Promote(*id))
             .or_else(|| add.map(|id| MemberChange::Add(*id)))
@@ -50,15 +50,15 @@ impl Manager {
         let Some(change) = change else { return };
         match self.raft.change_members(now.mono, change) {
             Ok(index) => {
-                self.lead.planned.skip(index);
-                self.lead.flight.push(index, 0, None);
+                self.leader.planned.skip(index);
+                self.leader.in_flight.push(index, 0, None);
             }
             // The pending change's commit triggers another attempt, and `caught_up` is preserved
             // for it.
-            Err(ProposeError::ChangeUnderWay | ProposeError::NotLeader) => {}
+            Err(ProposeError::ChangeInProgress | ProposeError::NotLeader) => {}
             // Raft reports again when the learner has caught up.
-            Err(ProposeError::BadChange) => {
-                self.lead.caught_up.retain(|id| MemberChange::Promote(*id) != change);
+            Err(ProposeError::InvalidChange) => {
+                self.leader.caught_up.retain(|id| MemberChange::Promote(*id) != change);
             }
             // These conditions are transient.
             Err(
@@ -66,19 +66,19 @@ impl Manager {
                 | ProposeError::Transferring
                 | ProposeError::Full
                 | ProposeError::TooLarge(_),
-            ) => self.lead.roles_at = Some(now.mono + ROLES_EVERY),
+            ) => self.leader.reconcile_members_at = Some(now.mono + MEMBERSHIP_RETRY_INTERVAL),
         }
     }
 
     /// Whether a quorum of the remaining voters is reachable without this one.
-    pub(super) fn can_lose(&self, now: Now, id: NodeId) -> bool {
+    pub(super) fn has_quorum_without(&self, now: Now, id: NodeId) -> bool {
         let members = self.raft.members();
         if !members.voters.contains(&id) {
             return true;
         }
-        let left = || members.voters.iter().filter(|voter| **voter != id);
-        let reachable = left().filter(|voter| self.raft.has_answered(now.mono, **voter));
-        reachable.count() > left().count() / 2
+        let remaining = || members.voters.iter().filter(|voter| **voter != id);
+        let reachable = remaining().filter(|voter| self.raft.has_responded(now.mono, **voter));
+        reachable.count() > remaining().count() / 2
     }
 }
 
@@ -125,13 +125,13 @@ mod tests {
         step(manager, Input::Command { request: RequestId::new(id), command })
     }
 
-    fn said(manager: &Manager, from: u128, body: Body) -> Input {
+    fn peer_message(manager: &Manager, from: u128, body: Body) -> Input {
         let message = Message { epoch: 1, term: manager.raft.term(), body };
         Input::Peer { from: NodeId::new(from), message }
     }
 
     /// A cluster of one.
-    fn alone() -> Manager {
+    fn single_manager() -> Manager {
         let config = Config {
             node: NodeId::new(7),
             cluster: ClusterId::new(1),
@@ -151,10 +151,10 @@ mod tests {
 
     #[test]
     fn demotion_at_the_member_limit_admits_a_waiting_manager() {
-        let mut manager = alone();
+        let mut manager = single_manager();
         for id in 100..100 + MEMBERS_MAX as u128 {
-            let asked = add(&mut manager, id);
-            settle(&mut manager, asked);
+            let inputs = add(&mut manager, id);
+            settle(&mut manager, inputs);
         }
         let learner = |id: u128| NodeId::new(id);
         let members = manager.raft.members();
@@ -163,26 +163,26 @@ mod tests {
         let node = manager.store().node(learner(100)).unwrap();
         let (version, spec) = (node.meta.version, NodeSpec::default());
         let command = Command::UpdateNode { id: learner(100), version, spec };
-        let asked = step(&mut manager, Input::Command { request: RequestId::new(1), command });
-        settle(&mut manager, asked);
+        let inputs = step(&mut manager, Input::Command { request: RequestId::new(1), command });
+        settle(&mut manager, inputs);
         let members = manager.raft.members();
         assert!(!members.contains(learner(100)) && members.contains(learner(114)), "{members:?}");
     }
 
     #[test]
     fn learner_is_promoted_after_a_concurrent_add() {
-        let mut manager = alone();
-        let asked = add(&mut manager, 8);
-        settle(&mut manager, asked);
+        let mut manager = single_manager();
+        let inputs = add(&mut manager, 8);
+        settle(&mut manager, inputs);
         let index = manager.raft.commit();
-        let lives = said(&manager, 8, Body::HeartbeatReply { read: 0 });
-        step(&mut manager, lives);
+        let heartbeat_reply = peer_message(&manager, 8, Body::HeartbeatReply { read: 0 });
+        step(&mut manager, heartbeat_reply);
 
         // Node 8 catches up while the addition of node 9 is being persisted.
-        let mut asked = add(&mut manager, 9);
-        let has_it_all = said(&manager, 8, Body::AppendOk { index });
-        asked.extend(step(&mut manager, has_it_all));
-        settle(&mut manager, asked);
+        let mut inputs = add(&mut manager, 9);
+        let append_ok = peer_message(&manager, 8, Body::AppendOk { index });
+        inputs.extend(step(&mut manager, append_ok));
+        settle(&mut manager, inputs);
         let voters: Vec<NodeId> = manager.raft.members().voters.iter().copied().collect();
         assert_eq!(voters, [NodeId::new(7), NodeId::new(8)]);
     }

@@ -11,9 +11,9 @@ use std::net::IpAddr;
 
 use super::io::Output;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::logic::mesh::{Facts, Key, MeshRecord, Published, Update};
+use crate::logic::mesh::{MeshRecord, MeshRecords, PublishedPort, RecordKey, Update};
 use crate::logic::store::{Applied, Effect, Store, Stored};
-use crate::model::network::{Network, Reach};
+use crate::model::network::{Connectivity, Network};
 use crate::model::object::ObjectId;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
@@ -22,7 +22,7 @@ use crate::model::task::{Task, TaskState};
 #[derive(Debug, Default)]
 struct Session {
     /// The node needs the full set.
-    fresh: bool,
+    needs_full_sync: bool,
     networks: BTreeSet<NetworkId>,
 }
 
@@ -30,23 +30,23 @@ struct Session {
 #[derive(Debug, Default)]
 pub(super) struct Mesh {
     sessions: BTreeMap<NodeId, Session>,
-    facts: Facts,
+    records: MeshRecords,
     /// Objects whose records may have changed.
     nodes: BTreeSet<NodeId>,
     services: BTreeSet<ServiceId>,
     /// Tasks, paired with each current or former network.
     tasks: BTreeSet<(TaskId, NetworkId)>,
     /// Nodes whose set of networks may have changed.
-    moved: BTreeSet<NodeId>,
+    stale_subscriptions: BTreeSet<NodeId>,
     /// Some session needs the full set.
-    has_fresh: bool,
+    has_pending_full_sync: bool,
 }
 
 impl Mesh {
     /// Starts a node's session. It gets the full set.
     pub(super) fn join(&mut self, node: NodeId) {
-        self.sessions.insert(node, Session { fresh: true, ..Session::default() });
-        self.has_fresh = true;
+        self.sessions.insert(node, Session { needs_full_sync: true, ..Session::default() });
+        self.has_pending_full_sync = true;
     }
 
     /// A node's session ended.
@@ -55,26 +55,26 @@ impl Mesh {
     }
 
     /// Recomputes and resends all records when this manager starts leading.
-    pub(super) fn begin_again(&mut self, store: &Store) {
-        self.sessions.values_mut().for_each(|session| session.fresh = true);
-        self.has_fresh = true;
-        self.facts = Facts::default();
+    pub(super) fn resync_all(&mut self, store: &Store) {
+        self.sessions.values_mut().for_each(|session| session.needs_full_sync = true);
+        self.has_pending_full_sync = true;
+        self.records = MeshRecords::default();
         self.nodes = store.nodes().map(|node| node.id).collect();
         self.services = store.services().map(|service| service.id).collect();
-        self.tasks = store.tasks().flat_map(|task| places(task)).collect();
+        self.tasks = store.tasks().flat_map(|task| task_networks(task)).collect();
     }
 
     /// A node went down, or came back.
     pub(super) fn state_changed(&mut self, store: &Store, node: NodeId) {
-        self.tasks.extend(store.tasks_of_node(node).flat_map(|task| places(task)));
+        self.tasks.extend(store.tasks_of_node(node).flat_map(|task| task_networks(task)));
     }
 
     /// An entry is committed.
-    pub(super) fn note(&mut self, applied: &Applied) {
+    pub(super) fn on_commit(&mut self, applied: &Applied) {
         for old in applied.before.iter().flatten() {
             if let Stored::Task(task) = old {
-                self.moved.extend(task.node);
-                self.tasks.extend(places(task));
+                self.stale_subscriptions.extend(task.node);
+                self.tasks.extend(task_networks(task));
             }
         }
         for effect in &applied.effects {
@@ -86,13 +86,13 @@ impl Mesh {
                     self.services.insert(service.id);
                 }
                 Effect::Task(task) => {
-                    self.tasks.extend(places(task));
-                    self.moved.extend(task.node);
+                    self.tasks.extend(task_networks(task));
+                    self.stale_subscriptions.extend(task.node);
                 }
-                Effect::Network(_) => self.moved.extend(self.sessions.keys()),
+                Effect::Network(_) => self.stale_subscriptions.extend(self.sessions.keys()),
                 Effect::Remove(ObjectId::Network(id)) => {
-                    self.facts.take(Update { left: vec![*id], ..Update::default() });
-                    self.moved.extend(self.sessions.keys());
+                    self.records.apply(Update { left_networks: vec![*id], ..Update::default() });
+                    self.stale_subscriptions.extend(self.sessions.keys());
                 }
                 Effect::Remove(ObjectId::Node(id)) => {
                     self.nodes.insert(*id);
@@ -122,36 +122,39 @@ impl Mesh {
         is_down: impl Fn(NodeId) -> bool,
         out: &mut Vec<Output>,
     ) {
-        let changed = self.look(store, is_down);
-        let moved = std::mem::take(&mut self.moved);
-        if !std::mem::take(&mut self.has_fresh) && changed.is_empty() && moved.is_empty() {
+        let changed = self.refresh_records(store, is_down);
+        let stale_subscriptions = std::mem::take(&mut self.stale_subscriptions);
+        if !std::mem::take(&mut self.has_pending_full_sync)
+            && changed.is_empty()
+            && stale_subscriptions.is_empty()
+        {
             return;
         }
         for (node, session) in &mut self.sessions {
-            let complete = std::mem::take(&mut session.fresh);
-            if !complete && changed.is_empty() && !moved.contains(node) {
+            let complete = std::mem::take(&mut session.needs_full_sync);
+            if !complete && changed.is_empty() && !stale_subscriptions.contains(node) {
                 continue;
             }
             let mut update = Update { complete, ..Update::default() };
             if complete {
                 session.networks.clear();
-                update.put.extend(self.facts.nodes().cloned());
+                update.put.extend(self.records.nodes().cloned());
             } else {
-                let known =
-                    |key: &Key| key.network().is_none_or(|it| session.networks.contains(&it));
-                for key in changed.iter().filter(|key| known(key)) {
-                    match self.facts.get(*key) {
-                        Some(fact) => update.put.push(fact.clone()),
-                        None => update.gone.push(*key),
+                let is_subscribed =
+                    |key: &RecordKey| key.network().is_none_or(|it| session.networks.contains(&it));
+                for key in changed.iter().filter(|key| is_subscribed(key)) {
+                    match self.records.get(*key) {
+                        Some(record) => update.put.push(record.clone()),
+                        None => update.removed.push(*key),
                     }
                 }
             }
-            if complete || moved.contains(node) {
+            if complete || stale_subscriptions.contains(node) {
                 let networks = networks_of(store, *node);
                 for network in networks.difference(&session.networks) {
-                    update.put.extend(self.facts.of(*network).cloned());
+                    update.put.extend(self.records.in_network(*network).cloned());
                 }
-                update.left = session.networks.difference(&networks).copied().collect();
+                update.left_networks = session.networks.difference(&networks).copied().collect();
                 session.networks = networks;
             }
             if !update.is_empty() {
@@ -161,36 +164,43 @@ impl Mesh {
     }
 
     /// Updates the records and returns the keys that were added, changed or removed.
-    fn look(&mut self, store: &Store, is_down: impl Fn(NodeId) -> bool) -> Vec<Key> {
+    fn refresh_records(
+        &mut self,
+        store: &Store,
+        is_down: impl Fn(NodeId) -> bool,
+    ) -> Vec<RecordKey> {
         let mut changed = Vec::new();
-        let facts = &mut self.facts;
-        let mut set = |key: Key, fact: Option<MeshRecord>| {
-            if facts.set(key, fact) {
+        let records = &mut self.records;
+        let mut set = |key: RecordKey, record: Option<MeshRecord>| {
+            if records.set(key, record) {
                 changed.push(key);
             }
         };
         for id in std::mem::take(&mut self.nodes) {
             let address = store.node(id).and_then(|node| node.address.parse::<IpAddr>().ok());
-            set(Key::Node(id), address.map(|address| MeshRecord::Node { node: id, address }));
+            set(RecordKey::Node(id), address.map(|address| MeshRecord::Node { node: id, address }));
         }
         for id in std::mem::take(&mut self.services) {
             for network in store.networks() {
-                let fact = store.service(id).and_then(|service| of_service(network, service));
-                set(Key::Service(network.id, id), fact);
+                let record = store.service(id).and_then(|service| service_record(network, service));
+                set(RecordKey::Service(network.id, id), record);
             }
         }
-        for (id, on) in std::mem::take(&mut self.tasks) {
+        for (id, network_id) in std::mem::take(&mut self.tasks) {
             let up = |node| !is_down(node);
             let task = store.task(id).filter(|task| task.node.is_some_and(up));
-            let fact = store.network(on).zip(task).and_then(|(on, task)| of_task(on, task));
-            set(Key::Task(on, id), fact);
+            let record = store
+                .network(network_id)
+                .zip(task)
+                .and_then(|(network_id, task)| task_record(network_id, task));
+            set(RecordKey::Task(network_id, id), record);
         }
         changed
     }
 }
 
 /// A task with each of its networks.
-fn places(task: &Task) -> impl Iterator<Item = (TaskId, NetworkId)> {
+fn task_networks(task: &Task) -> impl Iterator<Item = (TaskId, NetworkId)> {
     task.addresses.iter().map(|address| (task.id, address.network))
 }
 
@@ -199,13 +209,13 @@ fn networks_of(store: &Store, node: NodeId) -> BTreeSet<NetworkId> {
     let live = store.tasks_of_node(node).filter(|task| !task.status.state.is_terminal());
     let attached = live.flat_map(|task| &task.addresses).map(|address| address.network);
     let attached: BTreeSet<NetworkId> = attached.collect();
-    let told = |it: &&std::sync::Arc<Network>| it.ingress || attached.contains(&it.id);
-    store.networks().filter(told).map(|network| network.id).collect()
+    let is_subscribed = |it: &&std::sync::Arc<Network>| it.ingress || attached.contains(&it.id);
+    store.networks().filter(is_subscribed).map(|network| network.id).collect()
 }
 
-fn of_service(network: &Network, service: &Service) -> Option<MeshRecord> {
+fn service_record(network: &Network, service: &Service) -> Option<MeshRecord> {
     let ports = match network.ingress {
-        true => Published::on_every_node(&service.ports),
+        true => PublishedPort::ingress_ports(&service.ports),
         false => Vec::new(),
     };
     let attached = service.spec.task.networks.iter().find(|it| it.network == network.id);
@@ -225,25 +235,27 @@ fn of_service(network: &Network, service: &Service) -> Option<MeshRecord> {
 
 /// A task's record on a network. On ingress, only serving tasks have one. Elsewhere, starting and
 /// stopping tasks do too, because peers that they call may look them up.
-fn of_task(network: &Network, task: &Task) -> Option<MeshRecord> {
+fn task_record(network: &Network, task: &Task) -> Option<MeshRecord> {
     let address = task.addresses.iter().find(|address| address.network == network.id)?;
     let state = task.status.state;
-    let serves = state == TaskState::Running && task.is_wanted();
-    let ports = Published::on_every_node(&task.ports);
-    let told = match network.ingress {
+    let serves = state == TaskState::Running && task.should_run();
+    let ports = PublishedPort::ingress_ports(&task.ports);
+    let has_record = match network.ingress {
         true => serves && !ports.is_empty(),
         false => {
-            network.reach() != Reach::Apart && state >= TaskState::Assigned && !state.is_terminal()
+            network.connectivity() != Connectivity::ExternalOnly
+                && state >= TaskState::Assigned
+                && !state.is_terminal()
         }
     };
-    told.then_some(MeshRecord::Task {
+    has_record.then_some(MeshRecord::Task {
         network: network.id,
         task: task.id,
         service: task.service,
         slot: task.slot,
         node: task.node?,
         address: address.address,
-        serves,
+        serving: serves,
         ports: if network.ingress { ports } else { Vec::new() },
     })
 }

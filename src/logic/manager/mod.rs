@@ -14,26 +14,26 @@
 //! the first entry of its term is applied. Replies to writes and assignments are sent only after
 //! commit. An idle manager without peers has no deadline.
 
-mod begin;
+mod bootstrap;
 #[cfg(test)]
-mod begin_tests;
+mod bootstrap_tests;
 mod command;
 mod credentials;
 mod delivery;
 #[cfg(test)]
 mod delivery_tests;
+mod disk_full;
+#[cfg(test)]
+mod disk_full_cluster_tests;
+#[cfg(test)]
+mod disk_full_tests;
 mod dispatch;
-mod flight;
-mod full;
+mod feature_level;
 #[cfg(test)]
-mod full_site_tests;
-#[cfg(test)]
-mod full_tests;
+mod feature_level_tests;
+mod inflight;
 pub mod io;
-mod lead;
-mod level;
-#[cfg(test)]
-mod level_tests;
+mod maintenance;
 mod members;
 mod mesh;
 #[cfg(test)]
@@ -43,10 +43,10 @@ mod networks;
 mod networks_tests;
 mod nodes;
 mod payloads;
+mod raft_outputs;
 mod recover;
 mod report;
 mod spec_rules;
-mod tend;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -57,12 +57,12 @@ mod write;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use self::disk_full::DiskBackoff;
 use self::dispatch::Dispatch;
-use self::flight::Flight;
-use self::full::Blocked;
+use self::feature_level::ScheduledRaise;
+pub use self::feature_level::{RAISE_AFTER, TooOld};
+use self::inflight::InFlightQueue;
 use self::io::{Adopted, Command, Config, Input, Output};
-use self::level::Raise;
-pub use self::level::{RAISE_AFTER, TooOld};
 use self::mesh::Mesh;
 pub use self::recover::RecoverError;
 use self::report::Reports;
@@ -71,35 +71,35 @@ use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time};
 use crate::logic::failover::Failover;
-use crate::logic::orchestrator::{self, Draft, Memory};
+use crate::logic::orchestrator::{self, ServiceState, Transaction};
 use crate::logic::raft::Raft;
 use crate::logic::raft::io::{self as raft, Ticket};
-use crate::logic::scheduler::Nodes;
-use crate::logic::scheduler::rebalance::Moved;
+use crate::logic::scheduler::NodeTable;
+use crate::logic::scheduler::rebalance::LastMove;
 use crate::logic::store::{Feed, Store};
 use crate::model::cluster::BootstrapOptions;
 use crate::model::entry::Change;
 use crate::model::node::{NodeDescription, NodeState};
 
 /// Minimum backoff before retrying internal writes after the disk rejected one.
-pub const REFUSED_WAIT_MIN: Span = Span::from_secs(1);
+pub const DISK_BACKOFF_MIN: Span = Span::from_secs(1);
 
 /// Maximum backoff.
-pub const REFUSED_WAIT_MAX: Span = Span::from_secs(30);
+pub const DISK_BACKOFF_MAX: Span = Span::from_secs(30);
 
 /// Maximum number of commands queued until a new leader's first entry is applied. Further clients
 /// are asked to retry.
-const EARLY_MAX: usize = 256;
+const QUEUED_COMMANDS_MAX: usize = 256;
 
 /// This manager's leadership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Leads {
+enum Leadership {
     /// Not the leader.
-    No,
+    Follower,
     /// Elected, and waiting for the entry at this index to be applied.
-    From(u64),
+    Elected(u64),
     /// The active leader.
-    Yes,
+    Active,
 }
 
 /// The manager state machine.
@@ -116,53 +116,53 @@ pub struct Manager {
     /// Term of the entry that `committed` is at.
     committed_term: u64,
     /// Bytes committed since the last snapshot request.
-    grown_bytes: u64,
+    bytes_since_snapshot: u64,
     /// Bytes of the store in the last snapshot.
     state_bytes: u64,
     /// Reads that may be answered once this index is applied.
     reads: Vec<(RequestId, u64)>,
     /// This node's description, if it is bootstrapping the cluster.
-    founder: Option<NodeDescription>,
+    bootstrap_description: Option<NodeDescription>,
     /// Options for the bootstrap.
-    founding: BootstrapOptions,
+    bootstrap_options: BootstrapOptions,
     /// Backoff after the disk rejected a write.
-    blocked: Option<Blocked>,
+    disk_backoff: Option<DiskBackoff>,
     /// The latest write, if it was urgent.
-    urgent: Option<Ticket>,
+    urgent_ticket: Option<Ticket>,
     /// The disk's last error message.
-    refusal: String,
-    broken: bool,
+    last_disk_error: String,
+    halted: bool,
     /// Outputs produced during recovery, emitted by the first step.
     pending: Vec<Output>,
-    leads: Leads,
-    lead: Lead,
+    leadership: Leadership,
+    leader: LeaderState,
 }
 
 /// Leader-only state. Empty on followers.
 #[derive(Debug, Default)]
-struct Lead {
+struct LeaderState {
     planned: Store,
-    flight: Flight,
+    in_flight: InFlightQueue,
     /// Commands received before the first entry of the term was applied.
-    early: VecDeque<(RequestId, Command)>,
+    queued_commands: VecDeque<(RequestId, Command)>,
     /// Follows `planned`.
-    nodes: Nodes,
+    nodes: NodeTable,
     /// Which nodes are down. `nodes` has them as `Unknown` until their tasks are to be replaced.
     failover: Failover,
     /// When each node last responded.
-    heard: BTreeMap<NodeId, Time>,
+    last_contact: BTreeMap<NodeId, Time>,
     reports: Reports,
     dispatch: Dispatch,
     mesh: Mesh,
-    memories: BTreeMap<ServiceId, Memory>,
+    service_states: BTreeMap<ServiceId, ServiceState>,
     /// Services to reconcile in this step.
     dirty: BTreeSet<ServiceId>,
     /// Services whose changes are deferred until the disk has space.
-    held: BTreeSet<ServiceId>,
+    deferred: BTreeSet<ServiceId>,
     /// Services with a task that waits for a node or an address.
     waiting: BTreeSet<ServiceId>,
     /// Timers for reconciling services.
-    wakes: BTreeMap<ServiceId, Time>,
+    timers: BTreeMap<ServiceId, Time>,
     /// Nodes that are down, and when their tasks become orphaned.
     down: BTreeMap<NodeId, Time>,
     /// Nodes that reconnected after being down and have not yet reported their tasks.
@@ -174,15 +174,15 @@ struct Lead {
     /// The highest feature level that each connected node supports.
     levels: BTreeMap<NodeId, u32>,
     /// The scheduled raise of the cluster's feature level.
-    raise: Option<Raise>,
+    raise: Option<ScheduledRaise>,
     /// Successor chains reported while writes were impossible, at most one per task.
-    unadopted: Vec<(NodeId, Adopted)>,
+    pending_adoptions: Vec<(NodeId, Adopted)>,
     /// The last task moved by rebalancing.
-    moved: Option<Moved>,
+    last_move: Option<LastMove>,
     /// When to check for rebalancing next.
     rebalance_at: Option<Time>,
     /// When to reconcile Raft membership with node roles.
-    roles_at: Option<Time>,
+    reconcile_members_at: Option<Time>,
     /// Learners that have caught up.
     caught_up: BTreeSet<NodeId>,
 }
@@ -191,95 +191,97 @@ impl Manager {
     /// Processes one input. Never blocks or fails.
     pub fn step(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
         out.append(&mut self.pending);
-        if self.broken {
+        if self.halted {
             return;
         }
-        self.take(now, input, out);
+        self.handle_input(now, input, out);
         if self.raft.deadline().is_some_and(|at| at <= now.mono) {
-            self.consensus(now, raft::Input::Tick, out);
+            self.step_raft(now, raft::Input::Tick, out);
         }
-        self.bootstrap_again(now, out);
+        self.retry_bootstrap(now, out);
         self.evict_nodes(now);
-        let can = self.leads == Leads::Yes && self.raft.takes_proposals();
-        if can && self.is_blocked(now) {
+        let can_propose = self.leadership == Leadership::Active && self.raft.accepts_proposals();
+        if can_propose && self.is_blocked(now) {
             if self.has_reserve() {
-                self.look(now);
+                self.reconcile_services(now);
             }
-        } else if can {
-            self.found(now);
-            self.begin_epoch(now);
-            self.arrange_members(now);
-            self.tend(now);
+        } else if can_propose {
+            self.write_initial_objects(now);
+            self.record_new_epoch(now);
+            self.reconcile_members(now);
+            self.run_maintenance(now);
             // A command's effects are planned with the task states that its client has seen.
-            self.flush_reports(now, self.lead.flight.has_new());
-            self.look(now);
-            if self.lead.flight.has_new() && self.flush_reports(now, true) {
-                self.look(now);
+            self.flush_reports(now, self.leader.in_flight.has_new());
+            self.reconcile_services(now);
+            if self.leader.in_flight.has_new() && self.flush_reports(now, true) {
+                self.reconcile_services(now);
             }
         }
         self.flush(now, out);
         self.save_snapshot(out);
-        self.answer_reads(out);
-        if self.leads == Leads::Yes {
+        self.complete_reads(out);
+        if self.leadership == Leadership::Active {
             let term = self.raft.durable_term();
-            let Lead { dispatch, mesh, reports, failover, .. } = &mut self.lead;
+            let LeaderState { dispatch, mesh, reports, failover, .. } = &mut self.leader;
             // Send mesh updates first, so that a new task can resolve its peers when it starts.
             mesh.flush(&self.committed, |node| failover.is_down(node), out);
             dispatch.flush(&self.committed, reports, term, out);
         }
     }
 
-    fn take(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
+    fn handle_input(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
         match input {
             Input::Tick => {}
-            Input::Command { request, command } => self.command(now, request, command, out),
+            Input::Command { request, command } => self.handle_command(now, request, command, out),
             Input::Peer { from, message } => {
-                self.consensus(now, raft::Input::Message { from, message }, out);
+                self.step_raft(now, raft::Input::Message { from, message }, out);
             }
             Input::Reachable { peer } => {
-                self.consensus(now, raft::Input::Reachable { peer }, out);
+                self.step_raft(now, raft::Input::Reachable { peer }, out);
             }
             Input::Persisted { ticket } => {
-                self.written(ticket);
-                self.consensus(now, raft::Input::Persisted { ticket }, out);
+                self.on_persisted(ticket);
+                self.step_raft(now, raft::Input::Persisted { ticket }, out);
             }
-            Input::PersistRefused { ticket, reason } => self.refused(now, ticket, reason, out),
+            Input::PersistRefused { ticket, reason } => {
+                self.on_persist_refused(now, ticket, reason, out)
+            }
             // The log is compacted only once the snapshot is durable.
             Input::SnapshotSaved { index } => self.raft.compact(index),
             Input::SnapshotRefused { index: _ } => {}
             Input::Stopping => {
-                let mut wants = Vec::new();
+                let mut raft_outputs = Vec::new();
                 // The transfer fails if there is no other manager.
-                if self.raft.transfer(now.mono, None, &mut wants).is_ok() {
-                    self.obey(now, wants, out);
+                if self.raft.transfer(now.mono, None, &mut raft_outputs).is_ok() {
+                    self.handle_raft_outputs(now, raft_outputs, out);
                 }
             }
             Input::WorkerJoined { node, description, feature_level } => {
                 self.worker_joined(now, node, description, feature_level);
             }
-            Input::Described { node, description } => {
-                if self.leads != Leads::No {
-                    self.lead.descriptions.insert(node, description);
+            Input::DescriptionChanged { node, description } => {
+                if self.leadership != Leadership::Follower {
+                    self.leader.descriptions.insert(node, description);
                 }
             }
             Input::WorkerLeft { node } => {
-                self.lead.dispatch.leave(node);
-                self.lead.mesh.leave(node);
-                self.lead.levels.remove(&node);
-                self.lead.deferred_descriptions.remove(&node);
+                self.leader.dispatch.leave(node);
+                self.leader.mesh.leave(node);
+                self.leader.levels.remove(&node);
+                self.leader.deferred_descriptions.remove(&node);
             }
-            Input::Heard { node } => {
-                if self.leads != Leads::No {
-                    self.lead.heard.insert(node, now.mono);
+            Input::WorkerResponded { node } => {
+                if self.leadership != Leadership::Follower {
+                    self.leader.last_contact.insert(node, now.mono);
                 }
             }
-            Input::Load { node, tenths } => self.lead.nodes.set_memory(node, tenths),
-            Input::Health { node, state } => self.health(now, node, state),
+            Input::Load { node, tenths } => self.leader.nodes.set_memory(node, tenths),
+            Input::Health { node, state } => self.on_health_changed(now, node, state),
             Input::NodeShutDown { node } => self.node_shut_down(now, node),
-            Input::NodeRestarted { node } => self.lead.failover.restarted(node),
+            Input::NodeRestarted { node } => self.leader.failover.restarted(node),
             Input::Report { node, mut report } => {
-                self.lead.dispatch.request(node, std::mem::take(&mut report.requested));
-                self.report(now, node, report);
+                self.leader.dispatch.request(node, std::mem::take(&mut report.requested));
+                self.handle_report(now, node, report);
             }
         }
     }
@@ -287,26 +289,30 @@ impl Manager {
     /// When to call [`Manager::step`] with [`Input::Tick`] even if nothing happens.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
-        if self.broken {
+        if self.halted {
             return None;
         }
         let mut due = None;
-        if self.leads == Leads::Yes {
-            let lead = &self.lead;
-            let wake = lead.wakes.values().min().copied();
+        if self.leadership == Leadership::Active {
+            let leader = &self.leader;
+            let wake = leader.timers.values().min().copied();
             // While too many entries are in flight, remaining work resumes on their completion and
             // needs no timer.
-            let can = !lead.flight.is_full() && self.raft.takes_proposals();
-            let left =
-                !lead.dirty.is_empty() || !lead.held.is_empty() || !lead.unadopted.is_empty();
-            let start = left.then_some(Time(0));
-            let own =
-                [wake, start, lead.reports.due(), lead.tend_due()].into_iter().flatten().min();
-            let own = own.filter(|_| can);
-            due = own.map(|due| self.blocked.map_or(due, |blocked| due.max(blocked.until)));
+            let can_propose = !leader.in_flight.is_full() && self.raft.accepts_proposals();
+            let has_work = !leader.dirty.is_empty()
+                || !leader.deferred.is_empty()
+                || !leader.pending_adoptions.is_empty();
+            let start = has_work.then_some(Time(0));
+            let next_work = [wake, start, leader.reports.due(), leader.maintenance_deadline()]
+                .into_iter()
+                .flatten()
+                .min();
+            let next_work = next_work.filter(|_| can_propose);
+            due = next_work
+                .map(|due| self.disk_backoff.map_or(due, |blocked| due.max(blocked.until)));
         }
-        let evict = self.lead.failover.deadline();
-        [due, evict, self.begins_at(), self.raft.deadline()].into_iter().flatten().min()
+        let evict = self.leader.failover.deadline();
+        [due, evict, self.bootstrap_retry_at(), self.raft.deadline()].into_iter().flatten().min()
     }
 
     /// Whether the cluster's first entry is committed.
@@ -318,7 +324,7 @@ impl Manager {
     /// Whether this manager is the active leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.leads == Leads::Yes
+        self.leadership == Leadership::Active
     }
 
     /// The Raft state machine, for checks and metrics.
@@ -346,55 +352,56 @@ impl Manager {
     }
 
     /// Reconciles every service that changed or whose timer expired. While the disk is full, only
-    /// changes that free space are written ([`full`]).
-    fn look(&mut self, now: Now) {
+    /// changes that free space are written ([`disk_full`]).
+    fn reconcile_services(&mut self, now: Now) {
         let blocked = self.is_blocked(now);
-        let lead = &mut self.lead;
+        let leader = &mut self.leader;
         if !blocked {
-            lead.dirty.append(&mut lead.held);
+            leader.dirty.append(&mut leader.deferred);
         }
         let due: Vec<ServiceId> =
-            lead.wakes.iter().filter(|(_, at)| **at <= now.mono).map(|(id, _)| *id).collect();
-        lead.dirty.extend(due);
-        while !self.lead.flight.is_full() && self.raft.takes_proposals() {
-            let lead = &mut self.lead;
-            let Some(id) = lead.dirty.pop_first() else { break };
-            lead.wakes.remove(&id);
-            lead.waiting.remove(&id);
-            let before = blocked.then(|| lead.memories.get(&id).cloned().unwrap_or_default());
-            let mut draft = Draft::new(&lead.planned, &lead.nodes, &mut self.rng, now)
-                .with_last_heard(&lead.heard)
-                .with_deferred(&lead.deferred_descriptions);
-            if let Some(service) = lead.planned.service(id) {
-                let memory = lead.memories.entry(id).or_default();
-                let looked = orchestrator::reconcile(&mut draft, service, memory);
-                if let Some(at) = looked.wake.time() {
-                    lead.wakes.insert(id, at);
+            leader.timers.iter().filter(|(_, at)| **at <= now.mono).map(|(id, _)| *id).collect();
+        leader.dirty.extend(due);
+        while !self.leader.in_flight.is_full() && self.raft.accepts_proposals() {
+            let leader = &mut self.leader;
+            let Some(id) = leader.dirty.pop_first() else { break };
+            leader.timers.remove(&id);
+            leader.waiting.remove(&id);
+            let before =
+                blocked.then(|| leader.service_states.get(&id).cloned().unwrap_or_default());
+            let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now)
+                .with_last_contact(&leader.last_contact)
+                .with_deferred(&leader.deferred_descriptions);
+            if let Some(service) = leader.planned.service(id) {
+                let state = leader.service_states.entry(id).or_default();
+                let outcome = orchestrator::reconcile(&mut tx, service, state);
+                if let Some(at) = outcome.wake.time() {
+                    leader.timers.insert(id, at);
                 }
-                if looked.waits {
-                    lead.waiting.insert(id);
+                if outcome.has_pending {
+                    leader.waiting.insert(id);
                 }
             } else {
-                lead.memories.remove(&id);
-                orchestrator::remove_all(&mut draft, id);
+                leader.service_states.remove(&id);
+                orchestrator::remove_all(&mut tx, id);
             }
-            let changes = draft.into_changes();
-            if blocked && !changes.iter().all(Change::makes_room) {
-                self.lead.memories.extend(before.map(|before| (id, before)));
-                self.lead.held.insert(id);
+            let changes = tx.into_changes();
+            if blocked && !changes.iter().all(Change::frees_space) {
+                self.leader.service_states.extend(before.map(|before| (id, before)));
+                self.leader.deferred.insert(id);
                 continue;
             }
-            if !self.write_own(now, changes) {
+            if !self.write_internal(now, changes) {
                 // Reset, so that the rejected changes are planned again.
-                if let Some(memory) = self.lead.memories.get_mut(&id) {
-                    memory.reset();
+                if let Some(state) = self.leader.service_states.get_mut(&id) {
+                    state.reset();
                 }
-                if self.lead.flight.is_full() || !self.raft.takes_proposals() {
-                    self.lead.dirty.insert(id);
+                if self.leader.in_flight.is_full() || !self.raft.accepts_proposals() {
+                    self.leader.dirty.insert(id);
                     break;
                 }
                 // These changes cannot be written. Retry later, so that other services can proceed.
-                self.lead.wakes.insert(id, now.mono + REFUSED_WAIT_MAX);
+                self.leader.timers.insert(id, now.mono + DISK_BACKOFF_MAX);
             }
         }
     }

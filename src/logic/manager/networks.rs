@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Manager;
-use super::command::Asked;
+use super::command::CommandOutcome;
 use super::io::CommandError;
 use crate::base::id::{NetworkId, RequestId};
 use crate::base::time::Now;
@@ -23,20 +23,20 @@ impl Manager {
         &mut self,
         now: Now,
         request: RequestId,
-        wanted: NetworkSpec,
-    ) -> Asked {
-        self.check_new(&wanted)?;
-        let planned = &self.lead.planned;
-        let subnet = match wanted.subnet {
+        spec: NetworkSpec,
+    ) -> CommandOutcome {
+        self.check_new_network(&spec)?;
+        let planned = &self.leader.planned;
+        let subnet = match spec.subnet {
             Some(subnet) => subnet,
-            None => subnets::next(planned).ok_or_else(|| {
+            None => subnets::next_subnet(planned).ok_or_else(|| {
                 CommandError::Precondition(
                     "the address pools of this swarm are exhausted; specify a subnet with --subnet"
                         .to_owned(),
                 )
             })?,
         };
-        check_addresses(&wanted, subnet)?;
+        check_addresses(&spec, subnet)?;
         if let Some(holder) = subnets::holder(planned, subnet) {
             return Err(CommandError::Invalid(format!(
                 "invalid pool request: Pool overlaps with other one on this address space: {subnet} \
@@ -44,24 +44,24 @@ impl Manager {
             )));
         }
         let id = NetworkId::new(self.rng.next_u128());
-        let plain = Network::new(id, wanted.name, subnet);
+        let defaults = Network::new(id, spec.name, subnet);
         let network = Network {
-            labels: wanted.labels,
-            range: wanted.range,
-            gateway: wanted.gateway.unwrap_or(plain.gateway),
-            ingress: wanted.ingress,
-            internal: wanted.internal,
-            attachable: wanted.attachable,
-            options: wanted.options,
-            ..plain
+            labels: spec.labels,
+            range: spec.range,
+            gateway: spec.gateway.unwrap_or(defaults.gateway),
+            ingress: spec.ingress,
+            internal: spec.internal,
+            attachable: spec.attachable,
+            options: spec.options,
+            ..defaults
         };
         let absent = Precondition::Absent(ObjectId::Network(id));
         self.put(now, request, absent, Object::Network(Box::new(network)))
     }
 
-    fn check_new(&self, wanted: &NetworkSpec) -> Result<(), CommandError> {
-        let planned = &self.lead.planned;
-        let name = &wanted.name;
+    fn check_new_network(&self, spec: &NetworkSpec) -> Result<(), CommandError> {
+        let planned = &self.leader.planned;
+        let name = &spec.name;
         Name::new(name).map_err(|bad| CommandError::Invalid(bad.to_string()))?;
         if PREDEFINED.contains(&name.as_str()) || planned.network_named(name).is_some() {
             return Err(CommandError::Conflict(format!("network with name {name} already exists")));
@@ -71,10 +71,10 @@ impl Manager {
                 "a swarm has at most {NETWORKS_MAX} networks; remove one first"
             )));
         }
-        if !wanted.ingress {
+        if !spec.ingress {
             return Ok(());
         }
-        if wanted.attachable {
+        if spec.attachable {
             return Err(CommandError::Invalid("ingress network cannot be attachable".to_owned()));
         }
         match planned.networks().find(|network| network.ingress) {
@@ -88,8 +88,13 @@ impl Manager {
 
     /// Removes an unused network. Stopping tasks keep their addresses until they exit, but do not
     /// block the removal.
-    pub(super) fn remove_network(&mut self, now: Now, request: RequestId, id: NetworkId) -> Asked {
-        let planned = &self.lead.planned;
+    pub(super) fn remove_network(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        id: NetworkId,
+    ) -> CommandOutcome {
+        let planned = &self.leader.planned;
         let missing = || CommandError::NotFound(format!("network {id} not found"));
         let network = planned.network(id).ok_or_else(missing)?;
         if network.name == GWBRIDGE {
@@ -108,16 +113,16 @@ impl Manager {
                 service.id
             )));
         }
-        if let Some(service) = planned.services_with(ObjectId::Network(id)).next() {
+        if let Some(service) = planned.services_using(ObjectId::Network(id)).next() {
             return Err(CommandError::Precondition(format!(
                 "network {id} is in use by service {}",
                 service.id
             )));
         }
-        let is_on = |task: &&Arc<Task>| {
+        let is_attached = |task: &&Arc<Task>| {
             task.is_active() && task.addresses.iter().any(|address| address.network == id)
         };
-        if let Some(task) = planned.tasks().find(is_on) {
+        if let Some(task) = planned.tasks().find(is_attached) {
             return Err(CommandError::Precondition(format!(
                 "network {id} is in use by task {}",
                 task.id
@@ -129,7 +134,7 @@ impl Manager {
 
     /// Checks that a service's networks exist.
     pub(super) fn check_networks(&self, spec: &ServiceSpec) -> Result<(), CommandError> {
-        allocator::check_networks(&self.lead.planned, spec).map_err(|error| match error {
+        allocator::check_networks(&self.leader.planned, spec).map_err(|error| match error {
             AddressError::NoNetwork(_) => CommandError::NotFound(error.to_string()),
             AddressError::NoIngress | AddressError::Exhausted(_) => {
                 CommandError::Precondition(error.to_string())
@@ -139,14 +144,14 @@ impl Manager {
 }
 
 /// Checks that the gateway and range are inside the subnet.
-fn check_addresses(wanted: &NetworkSpec, subnet: Subnet) -> Result<(), CommandError> {
+fn check_addresses(spec: &NetworkSpec, subnet: Subnet) -> Result<(), CommandError> {
     let refuse = |what: String| {
         Err(CommandError::Invalid(format!("invalid network config: {what}: it is not in {subnet}")))
     };
-    if let Some(gateway) = wanted.gateway.filter(|gateway| !subnet.contains(*gateway)) {
+    if let Some(gateway) = spec.gateway.filter(|gateway| !subnet.contains(*gateway)) {
         return refuse(format!("invalid gateway {gateway}"));
     }
-    match wanted.range {
+    match spec.range {
         Some(range) if !subnet.contains(range.base) || range.prefix < subnet.prefix => {
             refuse(format!("invalid ip-range {range}"))
         }

@@ -1,14 +1,14 @@
 //! Adds, updates and removes nodes, and tracks their sessions and health.
 
-use super::command::Asked;
+use super::command::CommandOutcome;
 use super::io::CommandError;
-use super::tend::LOST_JOIN_AFTER;
+use super::maintenance::ABANDONED_JOIN_TIMEOUT;
 use super::write::LOSS_OF_QUORUM;
-use super::{Lead, Leads, Manager};
+use super::{LeaderState, Leadership, Manager};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::{Now, Span, Time};
-use crate::logic::membership::SILENCE;
-use crate::logic::orchestrator::{self, Draft, ORPHAN_AFTER};
+use crate::logic::failure_detector::SESSION_TIMEOUT;
+use crate::logic::orchestrator::{self, ORPHAN_AFTER, Transaction};
 use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::dispatcher::{self, Dispatcher};
 use crate::model::entry::{Change, Precondition};
@@ -19,9 +19,14 @@ use crate::model::schema;
 
 impl Manager {
     /// Adds a node that joined, or updates the address of an existing one.
-    pub(super) fn add_node(&mut self, now: Now, request: RequestId, new: NewNode) -> Asked {
+    pub(super) fn add_node(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        new: NewNode,
+    ) -> CommandOutcome {
         let NewNode { id, description, role, address, manager } = new;
-        let (condition, node) = match self.lead.planned.node(id) {
+        let (condition, node) = match self.leader.planned.node(id) {
             // Preserve the existing spec.
             Some(old) => {
                 let condition = Precondition::Version(ObjectId::Node(id), old.meta.version);
@@ -38,7 +43,7 @@ impl Manager {
             }
         };
         let put = Change::Put(Object::Node(Box::new(node)));
-        self.write_asked(now, request, vec![condition], vec![put])?;
+        self.write_request(now, request, vec![condition], vec![put])?;
         Ok(None)
     }
 
@@ -50,17 +55,17 @@ impl Manager {
         id: NodeId,
         version: u64,
         spec: NodeSpec,
-    ) -> Asked {
-        let old = self.lead.planned.node(id).ok_or_else(|| no_node(id))?;
+    ) -> CommandOutcome {
+        let old = self.leader.planned.node(id).ok_or_else(|| node_not_found(id))?;
         if old.meta.version != version {
             return Err(CommandError::OutOfSequence);
         }
         if old.spec.role == Role::Manager && spec.role == Role::Worker {
-            let managers = self.lead.planned.nodes().filter(|it| it.spec.role == Role::Manager);
+            let managers = self.leader.planned.nodes().filter(|it| it.spec.role == Role::Manager);
             if managers.count() <= 1 {
                 return Err(CommandError::Precondition(LAST_MANAGER.to_owned()));
             }
-            if !self.can_lose(now, id) {
+            if !self.has_quorum_without(now, id) {
                 return Err(CommandError::Precondition(LOSS_OF_QUORUM.to_owned()));
             }
         }
@@ -76,7 +81,7 @@ impl Manager {
         node.spec = spec;
         let current = Precondition::Version(ObjectId::Node(id), version);
         let put = Change::Put(Object::Node(Box::new(node)));
-        self.write_asked(now, request, vec![current], vec![put])?;
+        self.write_request(now, request, vec![current], vec![put])?;
         Ok(None)
     }
 
@@ -87,8 +92,8 @@ impl Manager {
         request: RequestId,
         id: NodeId,
         force: bool,
-    ) -> Asked {
-        let node = self.lead.planned.node(id).ok_or_else(|| no_node(id))?;
+    ) -> CommandOutcome {
+        let node = self.leader.planned.node(id).ok_or_else(|| node_not_found(id))?;
         let members = self.raft.members();
         let member = members.voters.contains(&id) || members.learners.contains(&id);
         if node.spec.role == Role::Manager || member {
@@ -97,24 +102,24 @@ impl Manager {
                  a member of the raft cluster. It must be demoted to worker before removal"
             )));
         }
-        if !force && self.lead.nodes.state(id) == NodeState::Ready {
+        if !force && self.leader.nodes.state(id) == NodeState::Ready {
             return Err(CommandError::Precondition(format!(
                 "rpc error: code = FailedPrecondition desc = node {id} is not down and can't be \
                  removed"
             )));
         }
         let current = Precondition::Version(ObjectId::Node(id), node.meta.version);
-        let mut changes: Vec<Change> = self.void_certificate(id).into_iter().collect();
+        let mut changes: Vec<Change> = self.revoke_certificate(id).into_iter().collect();
         changes.push(Change::Remove(ObjectId::Node(id)));
-        self.write_asked(now, request, vec![current], changes)?;
+        self.write_request(now, request, vec![current], changes)?;
         // Orphan its tasks. If this write is lost, reconciling the services repeats it.
-        let lead = &self.lead;
-        let mut draft = Draft::new(&lead.planned, &lead.nodes, &mut self.rng, now);
-        orchestrator::orphan_all(&mut draft, id);
-        let changes = draft.into_changes();
+        let leader = &self.leader;
+        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now);
+        orchestrator::orphan_all(&mut tx, id);
+        let changes = tx.into_changes();
         // On a full disk, a non-urgent write would get the removal rejected along with it.
-        if !self.is_blocked(now) || changes.iter().all(Change::makes_room) {
-            self.write_own(now, changes);
+        if !self.is_blocked(now) || changes.iter().all(Change::frees_space) {
+            self.write_internal(now, changes);
         }
         Ok(None)
     }
@@ -122,10 +127,10 @@ impl Manager {
     /// The change that revokes a node's certificate. It shares an entry with the removal, so that a
     /// leader change cannot lose it. `None` if the trust resource is missing or from a newer
     /// release, in which case this manager issues no certificates.
-    pub(super) fn void_certificate(&self, id: NodeId) -> Option<Change> {
-        let old = self.lead.planned.resource_named(RESOURCE_KIND, RESOURCE_NAME)?;
+    pub(super) fn revoke_certificate(&self, id: NodeId) -> Option<Change> {
+        let old = self.leader.planned.resource_named(RESOURCE_KIND, RESOURCE_NAME)?;
         let mut trust = ClusterTrust::decode(&old.payload).ok()?;
-        trust.remove(id);
+        trust.revoke(id);
         let resource = Resource { payload: trust.encode().ok()?, ..old.as_ref().clone() };
         Some(Change::Put(Object::Resource(Box::new(resource))))
     }
@@ -138,30 +143,30 @@ impl Manager {
         description: NodeDescription,
         feature_level: u32,
     ) {
-        if self.leads == Leads::No {
+        if self.leadership == Leadership::Follower {
             return;
         }
-        self.lead.heard.insert(id, now.mono);
-        self.lead.dispatch.join(id, self.lead.planned.index(), feature_level);
-        self.lead.mesh.join(id);
-        self.lead.descriptions.insert(id, description);
-        if self.lead.levels.insert(id, feature_level) != Some(feature_level) {
+        self.leader.last_contact.insert(id, now.mono);
+        self.leader.dispatch.join(id, self.leader.planned.index(), feature_level);
+        self.leader.mesh.join(id);
+        self.leader.descriptions.insert(id, description);
+        if self.leader.levels.insert(id, feature_level) != Some(feature_level) {
             // The node may have been waiting for an upgrade to become a Raft member.
-            self.lead.roles_at = Some(now.mono);
+            self.leader.reconcile_members_at = Some(now.mono);
         }
-        let down = self.lead.nodes.state(id) == NodeState::Down;
-        if down && self.lead.planned.tasks_of_node(id).any(|task| task.is_active()) {
-            self.lead.returning.insert(id);
+        let down = self.leader.nodes.state(id) == NodeState::Down;
+        if down && self.leader.planned.tasks_of_node(id).any(|task| task.is_active()) {
+            self.leader.returning.insert(id);
         } else {
             self.set_state(now, id, NodeState::Ready);
         }
     }
 
     /// Writes changed node descriptions to the log, retaining each until it is committed.
-    pub(super) fn describe(&mut self, now: Now) {
+    pub(super) fn write_descriptions(&mut self, now: Now) {
         let mut changes = Vec::new();
         let (level, committed) = (self.log_level(), &self.committed);
-        let Lead { descriptions, deferred_descriptions, planned, .. } = &mut self.lead;
+        let LeaderState { descriptions, deferred_descriptions, planned, .. } = &mut self.leader;
         descriptions.retain(|id, reported| {
             deferred_descriptions.remove(id);
             let Some(node) = planned.node(*id) else { return false };
@@ -178,43 +183,43 @@ impl Manager {
             committed.node(*id).is_none_or(|node| node.description != *description)
         });
         let claims = self.obsolete_claims(now, &changes);
-        self.write_own(now, [changes, claims].concat());
+        self.write_internal(now, [changes, claims].concat());
     }
 
     /// Handles a change in a node's health.
-    pub(super) fn health(&mut self, now: Now, id: NodeId, state: NodeState) {
-        if self.leads == Leads::No {
+    pub(super) fn on_health_changed(&mut self, now: Now, id: NodeId, state: NodeState) {
+        if self.leadership == Leadership::Follower {
             return;
         }
         if state == NodeState::Ready {
-            self.lead.heard.insert(id, now.mono);
-            if self.lead.returning.contains(&id) {
+            self.leader.last_contact.insert(id, now.mono);
+            if self.leader.returning.contains(&id) {
                 return;
             }
         }
-        self.lead.returning.remove(&id);
+        self.leader.returning.remove(&id);
         self.set_state(now, id, state);
     }
 
     /// A node announced that it shuts down or leaves.
     pub(super) fn node_shut_down(&mut self, now: Now, id: NodeId) {
-        if self.leads != Leads::No {
-            self.lead.failover.shut_down(now.mono, id);
-            self.lead.mesh.state_changed(&self.committed, id);
-            self.health(now, id, NodeState::Down);
+        if self.leadership != Leadership::Follower {
+            self.leader.failover.shut_down(now.mono, id);
+            self.leader.mesh.state_changed(&self.committed, id);
+            self.on_health_changed(now, id, NodeState::Down);
         }
     }
 
     /// A node's state as users and the mesh see it.
     #[must_use]
     pub fn node_state(&self, id: NodeId) -> NodeState {
-        if self.lead.failover.is_down(id) { NodeState::Down } else { self.lead.nodes.state(id) }
+        if self.leader.failover.is_down(id) { NodeState::Down } else { self.leader.nodes.state(id) }
     }
 
     /// When the tasks of a node that is down will be replaced. `None` if they are not waiting.
     #[must_use]
     pub fn eviction_time(&self, id: NodeId) -> Option<Time> {
-        self.lead.failover.eviction_time(id)
+        self.leader.failover.eviction_time(id)
     }
 
     /// The cluster's heartbeat setting.
@@ -226,19 +231,19 @@ impl Manager {
 
     /// Lets the orchestrator replace the tasks of nodes whose failover delay is over.
     pub(super) fn evict_nodes(&mut self, now: Now) {
-        if self.lead.failover.deadline().is_none() {
+        if self.leader.failover.deadline().is_none() {
             return;
         }
-        // A node has already been silent for `SILENCE` when it is marked down.
-        let delay = self.dispatcher().replace_after().0.saturating_sub(SILENCE.0);
-        self.lead.failover.set_delay(Span(delay));
-        for id in self.lead.failover.evict_due(now.mono) {
+        // A node has already been silent for `SESSION_TIMEOUT` when it is marked down.
+        let delay = self.dispatcher().replace_after().0.saturating_sub(SESSION_TIMEOUT.0);
+        self.leader.failover.set_delay(Span(delay));
+        for id in self.leader.failover.evict_due(now.mono) {
             self.set_scheduling_state(now, id, NodeState::Down);
         }
     }
 
     fn set_state(&mut self, now: Now, id: NodeId, state: NodeState) {
-        let Lead { failover, mesh, .. } = &mut self.lead;
+        let LeaderState { failover, mesh, .. } = &mut self.leader;
         let was_down = failover.is_down(id);
         match state {
             NodeState::Ready => failover.ready(now.mono, id),
@@ -252,30 +257,35 @@ impl Manager {
             mesh.state_changed(&self.committed, id);
         }
         // The orchestrator leaves the tasks of an unknown node alone, until `evict_nodes` runs.
-        let waits = state == NodeState::Down && !failover.is_evicted(id);
-        self.set_scheduling_state(now, id, if waits { NodeState::Unknown } else { state });
+        let awaits_eviction = state == NodeState::Down && !failover.is_evicted(id);
+        self.set_scheduling_state(
+            now,
+            id,
+            if awaits_eviction { NodeState::Unknown } else { state },
+        );
     }
 
     /// Sets the state that the orchestrator and the scheduler see.
     fn set_scheduling_state(&mut self, now: Now, id: NodeId, state: NodeState) {
-        let patience = if self.never_came(id) { LOST_JOIN_AFTER } else { ORPHAN_AFTER };
-        let lead = &mut self.lead;
+        let timeout =
+            if self.has_never_connected(id) { ABANDONED_JOIN_TIMEOUT } else { ORPHAN_AFTER };
+        let leader = &mut self.leader;
         if state == NodeState::Down {
-            lead.down.entry(id).or_insert(now.mono + patience);
+            leader.down.entry(id).or_insert(now.mono + timeout);
         } else {
-            lead.down.remove(&id);
+            leader.down.remove(&id);
         }
-        if lead.nodes.state(id) != state {
-            lead.nodes.set_state(id, state);
+        if leader.nodes.state(id) != state {
+            leader.nodes.set_state(id, state);
             self.node_changed(id);
-            self.look_at_spread(now);
+            self.schedule_rebalance(now);
         }
     }
 
     /// Marks a reconnected node ready once it has reported its tasks. Doing so earlier could
     /// withdraw the replacement of a task that turns out to be dead.
-    pub(super) fn returned(&mut self, now: Now, id: NodeId) {
-        if self.lead.returning.remove(&id) {
+    pub(super) fn on_node_returned(&mut self, now: Now, id: NodeId) {
+        if self.leader.returning.remove(&id) {
             self.set_state(now, id, NodeState::Ready);
         }
     }
@@ -295,6 +305,6 @@ pub(super) struct NewNode {
 const LAST_MANAGER: &str = "rpc error: code = FailedPrecondition desc = attempting to demote the \
     last manager of the swarm";
 
-fn no_node(id: NodeId) -> CommandError {
+fn node_not_found(id: NodeId) -> CommandError {
     CommandError::NotFound(format!("node {id} not found"))
 }

@@ -2,7 +2,7 @@
 //! immutable, and a service refers to a specific one.
 
 use super::Manager;
-use super::command::Asked;
+use super::command::CommandOutcome;
 use super::io::{CommandError, Payload};
 use crate::base::id::{ConfigId, RequestId, ResourceId, SecretId};
 use crate::base::time::Now;
@@ -13,10 +13,15 @@ use crate::model::resource::{PAYLOAD_BYTES_MAX, Resource};
 use crate::model::service::{ContainerSpec, Labels};
 
 impl Manager {
-    pub(super) fn create_secret(&mut self, now: Now, request: RequestId, new: Payload) -> Asked {
-        check(PayloadKind::Secret, &new)?;
-        if self.lead.planned.secret_named(&new.name).is_some() {
-            return Err(taken("secret", &new.name));
+    pub(super) fn create_secret(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        new: Payload,
+    ) -> CommandOutcome {
+        check_payload(PayloadKind::Secret, &new)?;
+        if self.leader.planned.secret_named(&new.name).is_some() {
+            return Err(already_exists("secret", &new.name));
         }
         let id = SecretId::new(self.rng.next_u128());
         let Payload { name, labels, data, templating } = new;
@@ -29,10 +34,15 @@ impl Manager {
         )
     }
 
-    pub(super) fn create_config(&mut self, now: Now, request: RequestId, new: Payload) -> Asked {
-        check(PayloadKind::Config, &new)?;
-        if self.lead.planned.config_named(&new.name).is_some() {
-            return Err(taken("config", &new.name));
+    pub(super) fn create_config(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        new: Payload,
+    ) -> CommandOutcome {
+        check_payload(PayloadKind::Config, &new)?;
+        if self.leader.planned.config_named(&new.name).is_some() {
+            return Err(already_exists("config", &new.name));
         }
         let id = ConfigId::new(self.rng.next_u128());
         let Payload { name, labels, data, templating } = new;
@@ -52,11 +62,11 @@ impl Manager {
         id: SecretId,
         version: u64,
         labels: Labels,
-    ) -> Asked {
-        let old = self.lead.planned.secret(id).ok_or_else(|| missing("secret", &id))?;
+    ) -> CommandOutcome {
+        let old = self.leader.planned.secret(id).ok_or_else(|| not_found("secret", &id))?;
         let secret = Secret { labels, ..old.as_ref().clone() };
         let current = Precondition::Version(ObjectId::Secret(id), version);
-        in_sequence(old.meta.version, version)?;
+        check_version(old.meta.version, version)?;
         self.put(now, request, current, Object::Secret(Box::new(secret)))
     }
 
@@ -67,25 +77,35 @@ impl Manager {
         id: ConfigId,
         version: u64,
         labels: Labels,
-    ) -> Asked {
-        let old = self.lead.planned.config(id).ok_or_else(|| missing("config", &id))?;
+    ) -> CommandOutcome {
+        let old = self.leader.planned.config(id).ok_or_else(|| not_found("config", &id))?;
         let config = Config { labels, ..old.as_ref().clone() };
         let current = Precondition::Version(ObjectId::Config(id), version);
-        in_sequence(old.meta.version, version)?;
+        check_version(old.meta.version, version)?;
         self.put(now, request, current, Object::Config(Box::new(config)))
     }
 
-    pub(super) fn remove_secret(&mut self, now: Now, request: RequestId, id: SecretId) -> Asked {
-        let old = self.lead.planned.secret(id).ok_or_else(|| missing("secret", &id))?;
-        let users = self.lead.planned.services_with(ObjectId::Secret(id));
-        in_use("secret", &old.name, users.map(|it| it.spec.name.to_string()).collect())?;
+    pub(super) fn remove_secret(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        id: SecretId,
+    ) -> CommandOutcome {
+        let old = self.leader.planned.secret(id).ok_or_else(|| not_found("secret", &id))?;
+        let users = self.leader.planned.services_using(ObjectId::Secret(id));
+        check_unused("secret", &old.name, users.map(|it| it.spec.name.to_string()).collect())?;
         self.remove(now, request, ObjectId::Secret(id), old.meta.version)
     }
 
-    pub(super) fn remove_config(&mut self, now: Now, request: RequestId, id: ConfigId) -> Asked {
-        let old = self.lead.planned.config(id).ok_or_else(|| missing("config", &id))?;
-        let users = self.lead.planned.services_with(ObjectId::Config(id));
-        in_use("config", &old.name, users.map(|it| it.spec.name.to_string()).collect())?;
+    pub(super) fn remove_config(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        id: ConfigId,
+    ) -> CommandOutcome {
+        let old = self.leader.planned.config(id).ok_or_else(|| not_found("config", &id))?;
+        let users = self.leader.planned.services_using(ObjectId::Config(id));
+        check_unused("config", &old.name, users.map(|it| it.spec.name.to_string()).collect())?;
         self.remove(now, request, ObjectId::Config(id), old.meta.version)
     }
 
@@ -94,7 +114,7 @@ impl Manager {
         if container.implicit_level() > self.log_level() {
             return Err(self.level_too_low(container.implicit_level()));
         }
-        self.lead.planned.check_files(container).map_err(CommandError::Invalid)
+        self.leader.planned.check_files(container).map_err(CommandError::Invalid)
     }
 
     /// Checks that nothing which the previous spec uses has been removed since.
@@ -102,10 +122,10 @@ impl Manager {
         &self,
         previous: &ContainerSpec,
     ) -> Result<(), CommandError> {
-        self.lead.planned.check_files(previous).map_err(|why| {
+        self.leader.planned.check_files(previous).map_err(|reason| {
             CommandError::Invalid(format!(
                 "cannot roll back, because the previous spec uses something that was removed: \
-                 {why}; create it again and use 'service update' instead"
+                 {reason}; create it again and use 'service update' instead"
             ))
         })
     }
@@ -118,18 +138,18 @@ impl Manager {
         (kind, name): (String, String),
         version: Option<u64>,
         payload: Vec<u8>,
-    ) -> Asked {
+    ) -> CommandOutcome {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(CommandError::Invalid(format!(
                 "resource of {} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes",
                 payload.len()
             )));
         }
-        let old = self.lead.planned.resource_named(&kind, &name);
+        let old = self.leader.planned.resource_named(&kind, &name);
         let mut conditions = Vec::new();
         if let Some(version) = version {
             let old = old.ok_or(CommandError::OutOfSequence)?;
-            in_sequence(old.meta.version, version)?;
+            check_version(old.meta.version, version)?;
             conditions.push(Precondition::Version(ObjectId::Resource(old.id), version));
         }
         let resource = match old {
@@ -141,7 +161,7 @@ impl Manager {
             }
         };
         let put = Change::Put(Object::Resource(Box::new(resource)));
-        self.write_asked(now, request, conditions, vec![put])?;
+        self.write_request(now, request, conditions, vec![put])?;
         Ok(None)
     }
 
@@ -150,40 +170,40 @@ impl Manager {
         now: Now,
         request: RequestId,
         id: ResourceId,
-    ) -> Asked {
-        let old = self.lead.planned.resource(id).ok_or_else(|| missing("resource", &id))?;
+    ) -> CommandOutcome {
+        let old = self.leader.planned.resource(id).ok_or_else(|| not_found("resource", &id))?;
         self.remove(now, request, ObjectId::Resource(id), old.meta.version)
     }
 }
 
-fn in_sequence(is: u64, asked: u64) -> Result<(), CommandError> {
-    if is == asked { Ok(()) } else { Err(CommandError::OutOfSequence) }
+fn check_version(current: u64, expected: u64) -> Result<(), CommandError> {
+    if current == expected { Ok(()) } else { Err(CommandError::OutOfSequence) }
 }
 
-fn check(kind: PayloadKind, new: &Payload) -> Result<(), CommandError> {
+fn check_payload(kind: PayloadKind, new: &Payload) -> Result<(), CommandError> {
     check_name(&new.name).and_then(|()| kind.check_size(new.data.len())).map_err(|text| {
         CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
     })
 }
 
-fn taken(what: &str, name: &str) -> CommandError {
+fn already_exists(kind: &str, name: &str) -> CommandError {
     CommandError::Conflict(format!(
-        "rpc error: code = AlreadyExists desc = {what} {name} already exists"
+        "rpc error: code = AlreadyExists desc = {kind} {name} already exists"
     ))
 }
 
-fn missing(what: &str, id: &dyn std::fmt::Display) -> CommandError {
-    CommandError::NotFound(format!("{what} {id} not found"))
+fn not_found(kind: &str, id: &dyn std::fmt::Display) -> CommandError {
+    CommandError::NotFound(format!("{kind} {id} not found"))
 }
 
-fn in_use(what: &str, name: &str, users: Vec<String>) -> Result<(), CommandError> {
+fn check_unused(kind: &str, name: &str, users: Vec<String>) -> Result<(), CommandError> {
     let services = match users.len() {
         0 => return Ok(()),
         1 => "service",
         _ => "services",
     };
     Err(CommandError::Invalid(format!(
-        "rpc error: code = InvalidArgument desc = {what} '{name}' is in use by the following \
+        "rpc error: code = InvalidArgument desc = {kind} '{name}' is in use by the following \
          {services}: {}",
         users.join(", ")
     )))
@@ -193,7 +213,7 @@ fn in_use(what: &str, name: &str, users: Vec<String>) -> Result<(), CommandError
 mod tests {
     use super::*;
     use crate::base::time::{Time, Wall};
-    use crate::logic::manager::begin_tests;
+    use crate::logic::manager::bootstrap_tests;
     use crate::logic::manager::io::{Command, Input, Output, Reply};
     use crate::logic::raft::io::Recovered;
     use crate::model::node::NodeDescription;
@@ -201,34 +221,38 @@ mod tests {
     const NOW: Now = Now { mono: Time(1), wall: Wall(1) };
 
     /// Acknowledges all writes immediately and returns the reply, if any.
-    fn perform(manager: &mut Manager, out: Vec<Output>) -> Option<Result<Reply, CommandError>> {
-        let mut answer = None;
+    fn handle_outputs(
+        manager: &mut Manager,
+        out: Vec<Output>,
+    ) -> Option<Result<Reply, CommandError>> {
+        let mut response = None;
         for output in out {
             let mut more = Vec::new();
             match output {
                 Output::Persist { ticket, .. } => {
                     manager.step(NOW, Input::Persisted { ticket }, &mut more);
                 }
-                Output::Reply { reply, .. } => answer = Some(reply),
+                Output::Reply { reply, .. } => response = Some(reply),
                 _ => {}
             }
-            answer = perform(manager, more).or(answer);
+            response = handle_outputs(manager, more).or(response);
         }
-        answer
+        response
     }
 
     #[test]
     fn replace_resource_rejects_a_stale_version() {
-        let mut manager = Manager::new(begin_tests::config(), Recovered::default(), NOW).unwrap();
+        let mut manager =
+            Manager::new(bootstrap_tests::config(), Recovered::default(), NOW).unwrap();
         let mut out = Vec::new();
         manager.bootstrap(NOW, NodeDescription::default(), &mut out);
-        perform(&mut manager, out);
+        handle_outputs(&mut manager, out);
         let mut request = 0;
-        let mut ask = |manager: &mut Manager, command| {
+        let mut execute = |manager: &mut Manager, command| {
             request += 1;
             let (request, mut out) = (RequestId::new(request), Vec::new());
             manager.step(NOW, Input::Command { request, command }, &mut out);
-            perform(manager, out).unwrap()
+            handle_outputs(manager, out).unwrap()
         };
         let (kind, name) = (|| "trust".to_owned(), || "cluster".to_owned());
         let replace = |version, payload| {
@@ -236,19 +260,19 @@ mod tests {
             Command::ReplaceResource { kind: kind(), name: name(), version, payload }
         };
         let stale = CommandError::OutOfSequence;
-        assert_eq!(ask(&mut manager, replace(1, 1)).unwrap_err(), stale, "no such resource");
+        assert_eq!(execute(&mut manager, replace(1, 1)).unwrap_err(), stale, "no such resource");
         let set = Command::SetResource { kind: kind(), name: name(), payload: vec![1] };
-        ask(&mut manager, set).unwrap();
-        let held = |manager: &Manager| {
-            let held = manager.store().resource_named("trust", "cluster").unwrap();
-            (held.meta.version, held.payload.clone())
+        execute(&mut manager, set).unwrap();
+        let stored = |manager: &Manager| {
+            let stored = manager.store().resource_named("trust", "cluster").unwrap();
+            (stored.meta.version, stored.payload.clone())
         };
-        let (seen, _) = held(&manager);
-        ask(&mut manager, replace(seen, 2)).unwrap();
-        assert_eq!(ask(&mut manager, replace(seen, 3)).unwrap_err(), stale);
-        let (next, payload) = held(&manager);
+        let (version_read, _) = stored(&manager);
+        execute(&mut manager, replace(version_read, 2)).unwrap();
+        assert_eq!(execute(&mut manager, replace(version_read, 3)).unwrap_err(), stale);
+        let (next, payload) = stored(&manager);
         assert_eq!(payload, [2]);
-        ask(&mut manager, replace(next, 3)).unwrap();
-        assert_eq!(held(&manager).1, [3]);
+        execute(&mut manager, replace(next, 3)).unwrap();
+        assert_eq!(stored(&manager).1, [3]);
     }
 }

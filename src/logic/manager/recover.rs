@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::level::TooOld;
-use super::{Lead, Leads, Manager};
+use super::feature_level::TooOld;
+use super::{LeaderState, Leadership, Manager};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span};
@@ -16,7 +16,7 @@ use crate::model::entry::Change;
 use crate::model::object::Object;
 
 /// Limit on proposed but uncommitted bytes. Background work stops well below it
-/// ([`super::flight`]), leaving capacity for user requests.
+/// ([`super::in_flight`]), leaving capacity for user requests.
 const UNCOMMITTED_BYTES_MAX: u64 = 16 << 20;
 
 /// Limit on bytes in flight to one follower.
@@ -72,7 +72,7 @@ impl Manager {
         now: Now,
     ) -> Result<Self, RecoverError> {
         let (mut committed, mut term, mut members) = (Store::default(), 0, Members::default());
-        adopt_single(&config, &mut recovered);
+        migrate_single_manager_log(&config, &mut recovered);
         let state_bytes = recovered.snapshot.as_ref().map_or(0, |it| it.data.len() as u64);
         if let Some(snapshot) = recovered.snapshot.as_ref() {
             if snapshot.index > 0 {
@@ -99,17 +99,17 @@ impl Manager {
             feed: Feed::new(&committed),
             committed,
             committed_term: term,
-            grown_bytes: 0,
+            bytes_since_snapshot: 0,
             state_bytes,
             reads: Vec::new(),
-            founder: None,
-            founding: BootstrapOptions::default(),
-            blocked: None,
-            urgent: None,
-            refusal: String::new(),
-            broken: false,
-            leads: Leads::No,
-            lead: Lead::default(),
+            bootstrap_description: None,
+            bootstrap_options: BootstrapOptions::default(),
+            disk_backoff: None,
+            urgent_ticket: None,
+            last_disk_error: String::new(),
+            halted: false,
+            leadership: Leadership::Follower,
+            leader: LeaderState::default(),
             pending: Vec::new(),
             config,
         };
@@ -123,11 +123,11 @@ impl Manager {
 }
 
 /// Makes this manager the sole voter of a log that predates membership entries.
-fn adopt_single(config: &Config, recovered: &mut raft::Recovered) {
-    let found = recovered.snapshot.is_some() || !recovered.entries.is_empty();
-    let told = recovered.snapshot.as_ref().is_some_and(|s| !s.members.voters.is_empty())
+fn migrate_single_manager_log(config: &Config, recovered: &mut raft::Recovered) {
+    let has_data = recovered.snapshot.is_some() || !recovered.entries.is_empty();
+    let has_members = recovered.snapshot.as_ref().is_some_and(|s| !s.members.voters.is_empty())
         || recovered.entries.iter().any(|entry| matches!(entry.payload, Payload::Members(_)));
-    if !found || told {
+    if !has_data || has_members {
         return;
     }
     let members = Members { voters: [config.node].into(), ..Members::default() };
@@ -161,9 +161,9 @@ fn epoch(committed: &Store, recovered: &raft::Recovered) -> u64 {
             }
             Payload::Members(next) => {
                 let before = members.replace(next);
-                epoch += u64::from(before.is_some_and(|before| before.lost(next) > 1));
+                epoch += u64::from(before.is_some_and(|before| before.count_removed(next) > 1));
             }
-            Payload::Nothing => {}
+            Payload::Noop => {}
         }
     }
     epoch

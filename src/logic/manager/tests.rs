@@ -37,12 +37,12 @@ use crate::model::wire::HardState;
 
 const NODE: NodeId = NodeId::new(7);
 
-struct Lab {
+struct Harness {
     manager: Manager,
     now: Time,
     log: Vec<Entry>,
     hard_state: HardState,
-    full: bool,
+    disk_full: bool,
     requests: u128,
     text: String,
 }
@@ -67,19 +67,24 @@ fn manager(log: &[Entry], hard_state: HardState, now: Now) -> Manager {
     Manager::new(config, recovered, now).unwrap()
 }
 
-impl Lab {
+impl Harness {
     fn new() -> Self {
         let now = Time(0);
         let hard_state = HardState::default();
         let manager = manager(&[], hard_state, Now { mono: now, wall: Wall(0) });
         let (log, text) = (Vec::new(), String::new());
-        let mut lab = Self { manager, now, log, hard_state, full: false, requests: 0, text };
+        let mut harness =
+            Self { manager, now, log, hard_state, disk_full: false, requests: 0, text };
         let mut out = Vec::new();
-        lab.manager.bootstrap(lab.wall(), description(), &mut out);
-        lab.outputs(out);
-        lab.step(Input::WorkerJoined { node: NODE, description: description(), feature_level: 1 });
-        lab.text.clear();
-        lab
+        harness.manager.bootstrap(harness.wall(), description(), &mut out);
+        harness.handle_outputs(out);
+        harness.step(Input::WorkerJoined {
+            node: NODE,
+            description: description(),
+            feature_level: 1,
+        });
+        harness.text.clear();
+        harness
     }
 
     fn wall(&self) -> Now {
@@ -89,10 +94,10 @@ impl Lab {
     fn step(&mut self, input: Input) {
         let mut out = Vec::new();
         self.manager.step(self.wall(), input, &mut out);
-        self.outputs(out);
+        self.handle_outputs(out);
     }
 
-    fn outputs(&mut self, out: Vec<Output>) {
+    fn handle_outputs(&mut self, out: Vec<Output>) {
         let mut next = None;
         for output in out {
             match output {
@@ -102,7 +107,7 @@ impl Lab {
                     };
                     writeln!(self.text, "persist {}", entries.len()).unwrap();
                     let reason = "no space left on device".to_owned();
-                    next = Some(if self.full {
+                    next = Some(if self.disk_full {
                         Input::PersistRefused { ticket, reason }
                     } else {
                         self.hard_state = hard_state.unwrap_or(self.hard_state);
@@ -129,7 +134,7 @@ impl Lab {
                     writeln!(self.text, "assign{all} {names:?} removed {removed}").unwrap();
                 }
                 Output::Leader { .. } | Output::Mesh { .. } => {}
-                Output::Send { .. } | Output::Removed | Output::Broken { .. } => {
+                Output::Send { .. } | Output::Removed | Output::Fatal { .. } => {
                     panic!("unexpected for a single manager: {output:?}")
                 }
             }
@@ -176,48 +181,48 @@ impl Lab {
         };
         let (service, slot) = text.split_once('.').expect("service.slot");
         let slot: u64 = slot.parse().unwrap();
-        let over = |task: &Task| task.status.state.is_terminal();
-        let fits = |task: &&Task| {
-            task.slot == slot && !over(task) && (task.desired > TaskState::Running) == old
+        let is_terminal = |task: &Task| task.status.state.is_terminal();
+        let is_match = |task: &&Task| {
+            task.slot == slot && !is_terminal(task) && (task.desired > TaskState::Running) == old
         };
         self.tasks(service)
             .iter()
-            .find(fits)
+            .find(is_match)
             .unwrap_or_else(|| panic!("no task {text} {:#?}", self.tasks(service)))
             .clone()
     }
 
-    fn told(&mut self, id: TaskId, state: TaskState, message: &str, err: &str) {
+    fn report_status(&mut self, id: TaskId, state: TaskState, message: &str, err: &str) {
         let mut status: TaskStatus = status(state, self.wall().wall, message);
         err.clone_into(&mut status.err);
         let cleaned = if state.is_terminal() { vec![id] } else { Vec::new() };
-        self.tell_all(Report { statuses: vec![(id, status)], cleaned, ..Report::default() });
+        self.send_report(Report { statuses: vec![(id, status)], cleaned, ..Report::default() });
     }
 
-    fn tell_all(&mut self, report: Report) {
+    fn send_report(&mut self, report: Report) {
         self.step(Input::Report { node: NODE, report });
         self.now = self.now + Span::from_millis(100);
         self.step(Input::Tick);
     }
 
-    fn ask(&mut self, command: Command) {
+    fn send_command(&mut self, command: Command) {
         self.requests += 1;
         let request = RequestId::new(self.requests);
         self.step(Input::Command { request, command });
     }
 
-    fn change(&mut self, service: &str, change: impl Fn(&mut ServiceSpec)) {
+    fn update_service(&mut self, service: &str, change: impl Fn(&mut ServiceSpec)) {
         let name = Name::new(service).unwrap();
         let service = self.manager.store().service_named(&name).expect("a service").clone();
         let mut spec = service.spec.clone();
         change(&mut spec);
         let spec = Some(Box::new(spec.validate().unwrap()));
         let (id, version) = (service.id, service.meta.version);
-        self.ask(Command::UpdateService { id, version, spec });
+        self.send_command(Command::UpdateService { id, version, spec });
     }
 
     fn run(&mut self, line: &str) {
-        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
+        let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         let (target, text) = match rest.strip_prefix("old ") {
             Some(old) => {
                 let (target, text) = old.split_once(' ').unwrap_or((old, ""));
@@ -228,24 +233,26 @@ impl Lab {
                 (target.to_owned(), text)
             }
         };
-        match (word, target.as_str()) {
+        match (verb, target.as_str()) {
             ("create", name) => {
                 let mut spec = fixture::spec(name, "image", 1);
-                set(&mut spec, text);
+                apply_options(&mut spec, text);
                 let spec = Box::new(spec.validate().unwrap());
-                self.ask(Command::CreateService { spec: spec.clone() });
+                self.send_command(Command::CreateService { spec: spec.clone() });
                 if text.contains("retried=true") {
                     self.requests -= 1;
-                    self.ask(Command::CreateService { spec });
+                    self.send_command(Command::CreateService { spec });
                 }
             }
-            ("update", name) => self.change(name, |spec| set(spec, text)),
-            ("scale", name) => self.change(name, |spec| set(spec, &format!("replicas={text}"))),
+            ("update", name) => self.update_service(name, |spec| apply_options(spec, text)),
+            ("scale", name) => {
+                self.update_service(name, |spec| apply_options(spec, &format!("replicas={text}")))
+            }
             ("rollback" | "rm", name) => {
                 let name = Name::new(name).unwrap();
                 let service = self.manager.store().service_named(&name).expect("a service");
                 let (id, version) = (service.id, service.meta.version);
-                self.ask(match word {
+                self.send_command(match verb {
                     "rm" => Command::RemoveService { id },
                     _ => Command::UpdateService { id, version, spec: None },
                 });
@@ -265,10 +272,10 @@ impl Lab {
                 let mut spec = cluster.spec();
                 spec.task_history_limit = limit.parse().unwrap();
                 spec.rebalance |= text == "rebalance";
-                self.ask(Command::UpdateCluster { version, spec: Box::new(spec) });
+                self.send_command(Command::UpdateCluster { version, spec: Box::new(spec) });
             }
-            ("full", _) => self.full = true,
-            ("space", _) => self.full = false,
+            ("full", _) => self.disk_full = true,
+            ("space", _) => self.disk_full = false,
             ("restart", _) => {
                 self.manager = manager(&self.log, self.hard_state, self.wall());
                 self.step(Input::WorkerJoined {
@@ -285,27 +292,29 @@ impl Lab {
                 let leases = self.manager.store().tasks().map(|task| task.addresses.len());
                 writeln!(self.text, "{}", leases.sum::<usize>()).unwrap();
             }
-            _ => assert!(self.told_by_worker(word, &target, text), "unknown command {line:?}"),
+            _ => assert!(self.run_worker_command(verb, &target, text), "unknown command {line:?}"),
         }
     }
 
     /// Runs a command that simulates a worker report. Returns false for any other command.
-    fn told_by_worker(&mut self, word: &str, target: &str, text: &str) -> bool {
-        match (word, target) {
+    fn run_worker_command(&mut self, verb: &str, target: &str, text: &str) -> bool {
+        match (verb, target) {
             ("run", "all") => self.run_all(),
-            ("gone", "all") => self.gone_all(),
-            ("prepared", task) => self.told(self.task(task).id, TaskState::Ready, "prepared", ""),
+            ("gone", "all") => self.report_all_removed(),
+            ("prepared", task) => {
+                self.report_status(self.task(task).id, TaskState::Ready, "prepared", "")
+            }
             ("early", task) => self.report(task, TaskState::Preparing, "preparing", ""),
             ("crash", task) => {
                 let status = status(TaskState::Failed, self.wall().wall, "started");
                 let statuses = vec![(self.task(task).id, status)];
-                self.tell_all(Report { statuses, ..Report::default() });
+                self.send_report(Report { statuses, ..Report::default() });
             }
             ("cleaned", "all") => {
                 let tasks = self.manager.view().tasks;
                 let ended = tasks.iter().filter(|task| task.status.state.is_terminal());
                 let cleaned = ended.map(|task| task.id).collect();
-                self.tell_all(Report { cleaned, ..Report::default() });
+                self.send_report(Report { cleaned, ..Report::default() });
             }
             ("run", task) => self.report(task, TaskState::Running, "started", ""),
             ("fail", task) => self.report(task, TaskState::Failed, "started", text),
@@ -320,12 +329,12 @@ impl Lab {
     fn run_all(&mut self) {
         for task in self.manager.view().tasks {
             if task.desired == TaskState::Running && task.status.state < TaskState::Running {
-                self.told(task.id, TaskState::Running, "started", "");
+                self.report_status(task.id, TaskState::Running, "started", "");
             }
         }
     }
 
-    fn gone_all(&mut self) {
+    fn report_all_removed(&mut self) {
         let tasks = self.manager.view().tasks;
         let removed = tasks.iter().filter(|task| task.desired == TaskState::Remove);
         let removed = removed.map(|task| task.id).collect();
@@ -336,7 +345,7 @@ impl Lab {
 
     fn report(&mut self, task: &str, state: TaskState, message: &str, err: &str) {
         let id = self.task(task).id;
-        self.told(id, state, message, err);
+        self.report_status(id, state, message, err);
     }
 
     fn ps(&mut self, service: &str) {
@@ -354,9 +363,9 @@ fn name(task: &Task) -> String {
     format!("{}.{}", task.service_name, task.slot)
 }
 
-fn set(spec: &mut ServiceSpec, text: &str) {
-    for word in text.split_whitespace() {
-        let (key, value) = word.split_once('=').expect("key=value");
+fn apply_options(spec: &mut ServiceSpec, text: &str) {
+    for option in text.split_whitespace() {
+        let (key, value) = option.split_once('=').expect("key=value");
         let number = || value.parse::<u64>().expect("a number");
         let mut update = spec.update.unwrap_or_default();
         match key {
@@ -405,14 +414,14 @@ fn set(spec: &mut ServiceSpec, text: &str) {
 }
 
 fn check(script: &str, file: &expect_test::ExpectFile) {
-    let mut lab = Lab::new();
+    let mut harness = Harness::new();
     let mut all = String::new();
     for line in script.lines() {
         if let Some(command) = line.strip_prefix("> ") {
-            lab.text.clear();
-            lab.run(command);
-            writeln!(all, "{line}\n{}", lab.text.trim_end()).unwrap();
-            if lab.text.is_empty() {
+            harness.text.clear();
+            harness.run(command);
+            writeln!(all, "{line}\n{}", harness.text.trim_end()).unwrap();
+            if harness.text.is_empty() {
                 all.pop();
             }
         } else if line.is_empty() || line.starts_with('#') {
@@ -436,26 +445,30 @@ scripts! { service, restart, update, placement, disk_full, states, cluster }
 
 #[test]
 fn address_exhaustion_is_reported_and_freed_addresses_go_to_waiting_tasks() {
-    let mut lab = Lab::new();
-    lab.run("create web replicas=253 port=80 condition=none");
-    assert!(lab.tasks("web").iter().all(|task| task.status.state == TaskState::Assigned));
-    lab.run("create other port=81");
-    lab.run("create inside");
-    let state = |lab: &Lab, name: &str| {
-        let status = lab.tasks(name)[0].status.clone();
+    let mut harness = Harness::new();
+    harness.run("create web replicas=253 port=80 condition=none");
+    assert!(harness.tasks("web").iter().all(|task| task.status.state == TaskState::Assigned));
+    harness.run("create other port=81");
+    harness.run("create inside");
+    let state = |harness: &Harness, name: &str| {
+        let status = harness.tasks(name)[0].status.clone();
         (status.state, status.err)
     };
     let full = "no address is free in network ingress".to_owned();
-    assert_eq!(state(&lab, "other"), (TaskState::New, full));
-    assert_eq!(state(&lab, "inside"), (TaskState::Assigned, String::new()), "another network");
-    assert_eq!(lab.manager.deadline(), None, "allocation is not polled");
-    lab.run("crash web.1");
-    lab.run("advance 6");
-    assert_eq!(state(&lab, "other").0, TaskState::New, "an exited task still holds its address");
-    lab.run("cleaned all");
-    assert_eq!(state(&lab, "other"), (TaskState::Assigned, String::new()));
+    assert_eq!(state(&harness, "other"), (TaskState::New, full));
+    assert_eq!(state(&harness, "inside"), (TaskState::Assigned, String::new()), "another network");
+    assert_eq!(harness.manager.deadline(), None, "allocation is not polled");
+    harness.run("crash web.1");
+    harness.run("advance 6");
+    assert_eq!(
+        state(&harness, "other").0,
+        TaskState::New,
+        "an exited task still holds its address"
+    );
+    harness.run("cleaned all");
+    assert_eq!(state(&harness, "other"), (TaskState::Assigned, String::new()));
     let mut addresses: Vec<_> =
-        lab.manager.store().tasks().flat_map(|task| task.addresses.clone()).collect();
+        harness.manager.store().tasks().flat_map(|task| task.addresses.clone()).collect();
     addresses.sort_by_key(|lease| (lease.network, lease.address));
     addresses.dedup();
     assert_eq!(addresses.len(), 254, "each has one holder, and all are leased");
@@ -463,12 +476,12 @@ fn address_exhaustion_is_reported_and_freed_addresses_go_to_waiting_tasks() {
 
 #[test]
 fn commands_are_refused_at_the_in_flight_limit() {
-    let mut lab = Lab::new();
+    let mut harness = Harness::new();
     let (mut replies, mut last) = (Vec::new(), Ticket::default());
-    let now = lab.wall();
-    let mut step = |lab: &mut Lab, input| {
+    let now = harness.wall();
+    let mut step = |harness: &mut Harness, input| {
         let mut out = Vec::new();
-        lab.manager.step(now, input, &mut out);
+        harness.manager.step(now, input, &mut out);
         for output in out {
             match output {
                 Output::Persist { ticket, .. } => last = ticket,
@@ -478,19 +491,19 @@ fn commands_are_refused_at_the_in_flight_limit() {
         }
         last
     };
-    let asked = 1_200;
-    for n in 1..=asked {
+    let request_count = 1_200;
+    for n in 1..=request_count {
         let spec = fixture::spec(&format!("s{n}"), "image", 0);
         let command = Command::CreateService { spec: Box::new(spec.validate().unwrap()) };
-        step(&mut lab, Input::Command { request: RequestId::new(n), command });
+        step(&mut harness, Input::Command { request: RequestId::new(n), command });
     }
-    let ticket = step(&mut lab, Input::Tick);
-    step(&mut lab, Input::Persisted { ticket });
+    let ticket = step(&mut harness, Input::Tick);
+    step(&mut harness, Input::Persisted { ticket });
     let busy = "too many writes are waiting for the disk; try again in a moment";
     let refused = replies.iter().filter_map(|reply| reply.as_ref().err());
     let refused: Vec<String> = refused.map(ToString::to_string).collect();
     assert_eq!(refused, vec![busy; 1_200 - 1_024]);
     assert_eq!(replies.len(), 1_200);
-    assert_eq!(lab.manager.store().services().count(), 1_024);
-    assert_eq!(lab.manager.deadline(), None);
+    assert_eq!(harness.manager.store().services().count(), 1_024);
+    assert_eq!(harness.manager.deadline(), None);
 }

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::io::{Assignments, Command, CommandError, Reply, Report};
 use crate::base::id::{Id, RequestId};
-use crate::logic::codec::{CodecError, frame, whole};
+use crate::logic::codec::{CodecError, frame, parse_frame};
 use crate::logic::mesh;
 use crate::logic::raft::io::PROPOSAL_BYTES_MAX;
-use crate::logic::store::OWN_REQUEST;
+use crate::logic::store::INTERNAL_REQUEST;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::NodeDescription;
 use crate::model::wire::{Kind, WireError, check_level};
@@ -38,7 +38,7 @@ pub const DESCRIPTION_BYTES_MAX: usize = 64 << 10;
 
 /// A command forwarded to the leader. Retries with the same request id are applied once.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Asked {
+pub struct ForwardedCommand {
     /// The idempotency key.
     pub request: RequestId,
     pub command: Command,
@@ -46,7 +46,7 @@ pub struct Asked {
 
 /// The leader's response to a forwarded command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum CommandResponse {
     /// The object was created.
     Created(Id),
     /// The command succeeded.
@@ -55,7 +55,7 @@ pub enum Answer {
     Refused(CommandError),
 }
 
-impl Answer {
+impl CommandResponse {
     /// Converts a manager's reply to its wire form.
     #[must_use]
     pub fn new(reply: Result<Reply, CommandError>) -> Self {
@@ -90,50 +90,53 @@ fn encode<T: Serialize>(
 }
 
 fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8], limit: usize) -> Result<T, CodecError> {
-    whole(bytes, limit)?.decode(kind, VERSION).map_err(CodecError::Wire)
+    parse_frame(bytes, limit)?.decode(kind, VERSION).map_err(CodecError::Wire)
 }
 
 /// Encodes a command for the leader.
 ///
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
-pub fn encode_asked(asked: &Asked, level: u32) -> Result<Vec<u8>, CodecError> {
+pub fn encode_command(forwarded: &ForwardedCommand, level: u32) -> Result<Vec<u8>, CodecError> {
     // An older leader would accept references to secrets and configs, and never deliver them.
     if let Command::CreateService { spec } | Command::UpdateService { spec: Some(spec), .. } =
-        &asked.command
+        &forwarded.command
     {
         check_level(spec.as_spec().task.container.implicit_level(), level)
             .map_err(CodecError::Wire)?;
     }
-    encode(Kind::COMMAND, asked, level, COMMAND_BYTES_MAX)
+    encode(Kind::COMMAND, forwarded, level, COMMAND_BYTES_MAX)
 }
 
 /// Decodes a command forwarded by another manager.
 ///
 /// # Errors
 /// When the kind, version, length, structure or contained spec is invalid.
-pub fn decode_asked(bytes: &[u8]) -> Result<Asked, CodecError> {
-    let asked: Asked = decode(Kind::COMMAND, bytes, COMMAND_BYTES_MAX)?;
-    if asked.request == OWN_REQUEST {
-        return Err(CodecError::Wire(WireError::Shape { kind: Kind::COMMAND, version: VERSION }));
+pub fn decode_command(bytes: &[u8]) -> Result<ForwardedCommand, CodecError> {
+    let forwarded: ForwardedCommand = decode(Kind::COMMAND, bytes, COMMAND_BYTES_MAX)?;
+    if forwarded.request == INTERNAL_REQUEST {
+        return Err(CodecError::Wire(WireError::Malformed {
+            kind: Kind::COMMAND,
+            version: VERSION,
+        }));
     }
-    Ok(asked)
+    Ok(forwarded)
 }
 
 /// Encodes the leader's response.
 ///
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
-pub fn encode_answer(answer: &Answer, level: u32) -> Result<Vec<u8>, CodecError> {
-    encode(Kind::ANSWER, answer, level, COMMAND_BYTES_MAX)
+pub fn encode_response(response: &CommandResponse, level: u32) -> Result<Vec<u8>, CodecError> {
+    encode(Kind::COMMAND_RESPONSE, response, level, COMMAND_BYTES_MAX)
 }
 
 /// Decodes the leader's response.
 ///
 /// # Errors
-/// As [`decode_asked`].
-pub fn decode_answer(bytes: &[u8]) -> Result<Answer, CodecError> {
-    decode(Kind::ANSWER, bytes, COMMAND_BYTES_MAX)
+/// As [`decode_command`].
+pub fn decode_response(bytes: &[u8]) -> Result<CommandResponse, CodecError> {
+    decode(Kind::COMMAND_RESPONSE, bytes, COMMAND_BYTES_MAX)
 }
 
 /// Encodes a worker's assignments.
@@ -147,7 +150,7 @@ pub fn encode_assignments(assignments: &Assignments, level: u32) -> Result<Vec<u
 /// Decodes a worker's assignments.
 ///
 /// # Errors
-/// As [`decode_asked`].
+/// As [`decode_command`].
 pub fn decode_assignments(bytes: &[u8]) -> Result<Assignments, CodecError> {
     decode(Kind::ASSIGNMENTS, bytes, ASSIGNMENTS_BYTES_MAX)
 }
@@ -163,7 +166,7 @@ pub fn encode_mesh(update: &mesh::Update, level: u32) -> Result<Vec<u8>, CodecEr
 /// Decodes a mesh update.
 ///
 /// # Errors
-/// As [`decode_asked`].
+/// As [`decode_command`].
 pub fn decode_mesh(bytes: &[u8]) -> Result<mesh::Update, CodecError> {
     decode(Kind::MESH, bytes, ASSIGNMENTS_BYTES_MAX)
 }
@@ -179,7 +182,7 @@ pub fn encode_report(report: &Report, level: u32) -> Result<Vec<u8>, CodecError>
 /// Decodes a worker's report.
 ///
 /// # Errors
-/// As [`decode_asked`].
+/// As [`decode_command`].
 pub fn decode_report(bytes: &[u8]) -> Result<Report, CodecError> {
     decode(Kind::REPORT, bytes, REPORT_BYTES_MAX)
 }
@@ -192,10 +195,10 @@ pub fn encode_description(
     description: &NodeDescription,
     level: u32,
 ) -> Result<Vec<u8>, CodecError> {
-    introduce(description, FEATURE_LEVEL, level)
+    encode_description_with_level(description, FEATURE_LEVEL, level)
 }
 
-fn introduce(
+fn encode_description_with_level(
     description: &NodeDescription,
     supported: u32,
     level: u32,
@@ -207,14 +210,14 @@ fn introduce(
 /// Decodes a node's description and the highest feature level that it supports.
 ///
 /// # Errors
-/// As [`decode_asked`].
+/// As [`decode_command`].
 pub fn decode_description(bytes: &[u8]) -> Result<(NodeDescription, u32), CodecError> {
-    let frame = whole(bytes, DESCRIPTION_BYTES_MAX)?;
-    let said = match frame.version {
+    let frame = parse_frame(bytes, DESCRIPTION_BYTES_MAX)?;
+    let decoded = match frame.version {
         VERSION => frame.decode(Kind::DESCRIPTION, VERSION).map(|description| (description, 1)),
         _ => frame.decode(Kind::DESCRIPTION, DESCRIPTION_VERSION),
     };
-    said.map_err(CodecError::Wire)
+    decoded.map_err(CodecError::Wire)
 }
 
 #[cfg(test)]
@@ -231,13 +234,13 @@ mod tests {
     #[test]
     fn description_encoding_is_frozen() {
         let description = sample::node().description;
-        let bytes = introduce(&description, 7, 1).unwrap();
+        let bytes = encode_description_with_level(&description, 7, 1).unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_file!["../../../tests/data/wire/description-3.hex"].assert_eq(&format!("{text}\n"));
         assert_eq!(decode_description(&bytes).unwrap(), (description.clone(), 7));
-        let before = encode(Kind::DESCRIPTION, &description, 1, DESCRIPTION_BYTES_MAX).unwrap();
+        let legacy = encode(Kind::DESCRIPTION, &description, 1, DESCRIPTION_BYTES_MAX).unwrap();
         assert_eq!(
-            decode_description(&before).unwrap(),
+            decode_description(&legacy).unwrap(),
             (description, 1),
             "a release without feature levels is at level 1"
         );
@@ -254,19 +257,20 @@ mod tests {
             let command = Unchecked::CreateService { spec: spec.clone() };
             encode(Kind::COMMAND, &(RequestId::new(4), command), 1, COMMAND_BYTES_MAX).unwrap()
         };
-        assert!(decode_asked(&bytes(&spec)).is_ok());
+        assert!(decode_command(&bytes(&spec)).is_ok());
         spec.task.container.image = "not an image".to_owned();
-        assert!(decode_asked(&bytes(&spec)).is_err());
+        assert!(decode_command(&bytes(&spec)).is_err());
     }
 
     #[test]
     fn truncated_padded_or_wrong_kind_messages_are_rejected() {
         let command = Command::Transfer { to: Some(NodeId::new(1)) };
-        let bytes = encode_asked(&Asked { request: RequestId::new(4), command }, 1).unwrap();
+        let bytes =
+            encode_command(&ForwardedCommand { request: RequestId::new(4), command }, 1).unwrap();
         for end in 0..bytes.len() {
-            assert!(decode_asked(&bytes[..end]).is_err(), "{end}");
+            assert!(decode_command(&bytes[..end]).is_err(), "{end}");
         }
-        assert!(decode_answer(&bytes).is_err());
-        assert!(decode_asked(&[bytes.as_slice(), &[0]].concat()).is_err());
+        assert!(decode_response(&bytes).is_err());
+        assert!(decode_command(&[bytes.as_slice(), &[0]].concat()).is_err());
     }
 }

@@ -10,7 +10,7 @@ use expect_test::expect_file;
 use serde::de::DeserializeOwned;
 
 use super::io::{Adopted, Assignments, Command, CommandError, Fence, Payload, Report};
-use super::wire::{self, Answer, Asked};
+use super::wire::{self, CommandResponse, ForwardedCommand};
 use crate::base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
@@ -56,8 +56,8 @@ impl Golden {
 
     fn add_command(&mut self, command: Command) {
         let name = format!("command.{}", variant(&command));
-        let request = Asked { request: RequestId::new(11), command };
-        self.add(&name, &request, wire::encode_asked, wire::decode_asked);
+        let request = ForwardedCommand { request: RequestId::new(11), command };
+        self.add(&name, &request, wire::encode_command, wire::decode_command);
     }
 }
 
@@ -166,9 +166,9 @@ fn errors() -> Vec<CommandError> {
     ]
 }
 
-fn responses() -> Vec<Answer> {
-    let successes = [Answer::Created(ServiceId::new(4).0), Answer::Done];
-    successes.into_iter().chain(errors().into_iter().map(Answer::Refused)).collect()
+fn responses() -> Vec<CommandResponse> {
+    let successes = [CommandResponse::Created(ServiceId::new(4).0), CommandResponse::Done];
+    successes.into_iter().chain(errors().into_iter().map(CommandResponse::Refused)).collect()
 }
 
 const TASK_STATES: [TaskState; 14] = [
@@ -229,10 +229,10 @@ fn level_1_messages() {
     commands().into_iter().for_each(|command| golden.add_command(command));
     for response in responses() {
         let name = match &response {
-            Answer::Refused(error) => format!("response.{}", variant(error)),
+            CommandResponse::Refused(error) => format!("response.{}", variant(error)),
             success => format!("response.{}", variant(success)),
         };
-        golden.add(&name, &response, wire::encode_answer, wire::decode_answer);
+        golden.add(&name, &response, wire::encode_response, wire::decode_response);
     }
     let assignments = assignments(sample::task());
     golden.add("assignments", &assignments, wire::encode_assignments, wire::decode_assignments);
@@ -283,14 +283,15 @@ fn level_3_delivery() {
 #[test]
 fn an_older_peer_never_receives_a_newer_format() {
     let refused = Err(CodecError::Wire(WireError::Level { needed: 2, supported: 1 }));
-    let request = Asked { request: RequestId::new(11), command: Command::FinalizeUpgrade(2) };
-    assert_eq!(wire::encode_asked(&request, 1), refused);
+    let request =
+        ForwardedCommand { request: RequestId::new(11), command: Command::FinalizeUpgrade(2) };
+    assert_eq!(wire::encode_command(&request, 1), refused);
     assert_eq!(wire::encode_assignments(&assignments(level_2_task()), 1), refused);
     assert_eq!(wire::encode_report(&report(level_2_task()), 1), refused);
 
     let mut objects = sample::objects();
     let Some(Object::Resource(resource)) = objects.last_mut() else { unreachable!() };
-    resource.payload = wire::encode_asked(&request, 2).unwrap();
+    resource.payload = wire::encode_command(&request, 2).unwrap();
     assert_eq!(codec::encode_entry(&sample::entry(objects), 1), refused, "nested in a resource");
 
     let describe = |node: Node| wire::encode_description(&node.description, 1).unwrap();

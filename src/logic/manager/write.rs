@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Manager;
-use super::flight::Own;
+use super::inflight::Proposal;
 use super::io::{CommandError, Reply};
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::time::{Now, Time};
 use crate::logic::codec::{self, CodecError};
 use crate::logic::orchestrator;
 use crate::logic::raft::io::ProposeError;
-use crate::logic::store::{ApplyResult, Effect, OWN_REQUEST, Store};
+use crate::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Store};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::entry::{Change, ENTRY_CHANGES_MAX, Entry, Precondition};
 use crate::model::object::ObjectId;
@@ -27,54 +27,54 @@ pub(super) const ENTRY_BYTES_MAX: usize = 512 << 10;
 /// manager's own writes always fit.
 pub(super) const STATE_BYTES_MAX: u64 = SNAPSHOT_BYTES_MAX as u64 / 2;
 
-const TOO_MUCH: &str = "the cluster state has reached its size limit; remove services, \
+const STATE_LIMIT_MESSAGE: &str = "the cluster state has reached its size limit; remove services, \
     secrets or configs that are no longer needed";
 
 impl Manager {
     /// Proposes a client's request. The reply is sent on commit.
-    pub(super) fn write_asked(
+    pub(super) fn write_request(
         &mut self,
         now: Now,
         request: RequestId,
         preconditions: Vec<Precondition>,
         changes: Vec<Change>,
     ) -> Result<(), CommandError> {
-        if self.lead.flight.is_full() {
-            return Err(busy());
+        if self.leader.in_flight.is_full() {
+            return Err(busy_error());
         }
         let entry = Entry { request, time: now.wall, preconditions, changes };
-        if self.state_bytes.saturating_add(self.grown_bytes) > STATE_BYTES_MAX
-            && !entry.makes_room()
+        if self.state_bytes.saturating_add(self.bytes_since_snapshot) > STATE_BYTES_MAX
+            && !entry.frees_space()
         {
-            return Err(CommandError::Busy(TOO_MUCH.to_owned()));
+            return Err(CommandError::Busy(STATE_LIMIT_MESSAGE.to_owned()));
         }
         self.propose(now, entry, vec![request])
     }
 
     /// Proposes the manager's own changes, split into entries as needed. Returns false if some were
     /// not accepted; the next reconcile recomputes those.
-    pub(super) fn write_own(&mut self, now: Now, changes: Vec<Change>) -> bool {
+    pub(super) fn write_internal(&mut self, now: Now, changes: Vec<Change>) -> bool {
         let mut batch = Vec::new();
         let mut bytes = 0;
         for change in changes {
-            let size = size(&change);
+            let size_estimate = change_size(&change);
             if !batch.is_empty()
-                && (batch.len() >= ENTRY_CHANGES_MAX || bytes + size > ENTRY_BYTES_MAX)
+                && (batch.len() >= ENTRY_CHANGES_MAX || bytes + size_estimate > ENTRY_BYTES_MAX)
             {
-                if !self.propose_own(now, std::mem::take(&mut batch)) {
+                if !self.propose_internal(now, std::mem::take(&mut batch)) {
                     return false;
                 }
                 bytes = 0;
             }
-            bytes += size;
+            bytes += size_estimate;
             batch.push(change);
         }
-        batch.is_empty() || self.propose_own(now, batch)
+        batch.is_empty() || self.propose_internal(now, batch)
     }
 
-    fn propose_own(&mut self, now: Now, changes: Vec<Change>) -> bool {
+    fn propose_internal(&mut self, now: Now, changes: Vec<Change>) -> bool {
         let time = now.wall;
-        let entry = Entry { request: OWN_REQUEST, time, preconditions: Vec::new(), changes };
+        let entry = Entry { request: INTERNAL_REQUEST, time, preconditions: Vec::new(), changes };
         self.propose(now, entry, Vec::new()).is_ok()
     }
 
@@ -85,7 +85,7 @@ impl Manager {
         waiting: Vec<RequestId>,
     ) -> Result<(), CommandError> {
         let level = self.log_level();
-        let encoded = codec::encode_entry(&entry, level).map_err(|error| match error {
+        let encoded_entry = codec::encode_entry(&entry, level).map_err(|error| match error {
             CodecError::Wire(WireError::Level { needed, .. }) => self.level_too_low(needed),
             CodecError::Wire(WireError::TooLong { length, limit, .. }) => {
                 CommandError::Invalid(format!(
@@ -99,80 +99,82 @@ impl Manager {
             // The leader must apply exactly what its followers decode.
             entry = schema::downgraded(&entry, level).unwrap_or(entry);
         }
-        let bytes = encoded.len();
-        let index =
-            self.raft.propose(now.mono, Arc::from(encoded)).map_err(|error| self.not_now(error))?;
-        let applied = self.lead.planned.apply(index, &entry);
+        let bytes = encoded_entry.len();
+        let index = self
+            .raft
+            .propose(now.mono, Arc::from(encoded_entry))
+            .map_err(|error| self.proposal_error(error))?;
+        let applied = self.leader.planned.apply(index, &entry);
         for effect in &applied.effects {
-            self.touch(effect);
-            self.lead.nodes.note(effect);
+            self.mark_dirty(effect);
+            self.leader.nodes.apply(effect);
         }
-        let spreads = |it: &Effect| matches!(it, Effect::Node(_) | Effect::Service(_));
-        if applied.effects.iter().any(spreads) {
-            self.look_at_spread(now);
+        let affects_balance = |it: &Effect| matches!(it, Effect::Node(_) | Effect::Service(_));
+        if applied.effects.iter().any(affects_balance) {
+            self.schedule_rebalance(now);
         }
-        self.lead.flight.push(index, bytes, Some(Own { entry, applied, waiting }));
+        self.leader.in_flight.push(index, bytes, Some(Proposal { entry, applied, waiting }));
         Ok(())
     }
 
     /// Converts a Raft proposal error to a user-facing error.
-    pub(super) fn not_now(&self, error: ProposeError) -> CommandError {
+    pub(super) fn proposal_error(&self, error: ProposeError) -> CommandError {
         match error {
             ProposeError::NotLeader => CommandError::NotLeader { leader: self.raft.leader() },
             // The client retries with the next leader.
             ProposeError::Transferring => CommandError::NotLeader { leader: None },
-            ProposeError::Full => busy(),
-            ProposeError::ChangeUnderWay => {
+            ProposeError::Full => busy_error(),
+            ProposeError::ChangeInProgress => {
                 CommandError::Busy(format!("{error}; try again in a moment"))
             }
             ProposeError::TooLarge(_) => {
                 CommandError::Invalid(format!("cannot write this change: {error}"))
             }
             ProposeError::QuorumLost => CommandError::Precondition(LOSS_OF_QUORUM.to_owned()),
-            ProposeError::BadChange => CommandError::Precondition(error.to_string()),
+            ProposeError::InvalidChange => CommandError::Precondition(error.to_string()),
         }
     }
 
     /// Marks the services affected by a write as dirty.
-    fn touch(&mut self, effect: &Effect) {
-        let lead = &mut self.lead;
+    fn mark_dirty(&mut self, effect: &Effect) {
+        let leader = &mut self.leader;
         match effect {
             // The service may have released addresses.
             Effect::Service(service) => {
-                lead.dirty.insert(service.id);
-                lead.dirty.extend(&lead.waiting);
+                leader.dirty.insert(service.id);
+                leader.dirty.extend(&leader.waiting);
             }
             Effect::Task(task) => {
                 if task.status.state.is_terminal() || task.addresses.is_empty() {
-                    lead.dirty.extend(&lead.waiting);
+                    leader.dirty.extend(&leader.waiting);
                 }
             }
             Effect::Remove(ObjectId::Service(id)) => {
-                lead.dirty.insert(*id);
-                lead.dirty.extend(&lead.waiting);
+                leader.dirty.insert(*id);
+                leader.dirty.extend(&leader.waiting);
             }
-            Effect::Remove(ObjectId::Task(_)) => lead.dirty.extend(&lead.waiting),
+            Effect::Remove(ObjectId::Task(_)) => leader.dirty.extend(&leader.waiting),
             Effect::Node(node) => self.node_changed(node.id),
             Effect::Remove(ObjectId::Node(id)) => self.node_changed(*id),
             Effect::Cluster(cluster) => {
                 // The feature level may have risen.
-                for (id, description) in std::mem::take(&mut lead.deferred_descriptions) {
-                    lead.descriptions.entry(id).or_insert(description);
+                for (id, description) in std::mem::take(&mut leader.deferred_descriptions) {
+                    leader.descriptions.entry(id).or_insert(description);
                 }
                 if cluster.rebalance {
-                    lead.rebalance_at.get_or_insert(Time(0));
+                    leader.rebalance_at.get_or_insert(Time(0));
                 }
                 // The task history limit may have changed.
-                lead.dirty.extend(lead.planned.services().map(|service| service.id));
+                leader.dirty.extend(leader.planned.services().map(|service| service.id));
             }
             Effect::Network(_) => {
-                lead.dirty.extend(lead.planned.services().map(|service| service.id));
+                leader.dirty.extend(leader.planned.services().map(|service| service.id));
             }
             // No task waits for these: they must exist before a spec that names them is accepted.
             Effect::Secret(_) | Effect::Config(_) => {}
             // A volume claim may have changed.
             Effect::Resource(_) | Effect::Remove(ObjectId::Resource(_)) => {
-                lead.dirty.extend(&lead.waiting);
+                leader.dirty.extend(&leader.waiting);
             }
             Effect::Remove(
                 ObjectId::Cluster(_)
@@ -188,10 +190,10 @@ impl Manager {
     /// Handles an added, changed or removed node: marks services with tasks on it, global services
     /// and waiting services as dirty.
     pub(super) fn node_changed(&mut self, id: NodeId) {
-        let lead = &mut self.lead;
-        lead.roles_at = Some(Time(0));
-        lead.dirty.extend(orchestrator::concerned(&lead.planned, id));
-        lead.dirty.extend(&lead.waiting);
+        let leader = &mut self.leader;
+        leader.reconcile_members_at = Some(Time(0));
+        leader.dirty.extend(orchestrator::affected_services(&leader.planned, id));
+        leader.dirty.extend(&leader.waiting);
     }
 }
 
@@ -199,7 +201,7 @@ impl Manager {
 pub(super) const LOSS_OF_QUORUM: &str = "rpc error: code = FailedPrecondition desc = can't remove \
     member from the raft: this would result in a loss of quorum";
 
-fn busy() -> CommandError {
+fn busy_error() -> CommandError {
     CommandError::Busy("too many writes are waiting for the disk; try again in a moment".to_owned())
 }
 
@@ -219,19 +221,20 @@ pub(super) fn reply(result: ApplyResult) -> Result<Reply, CommandError> {
 }
 
 /// A slight overestimate of a change's encoded size.
-fn size(change: &Change) -> usize {
-    64 + encoded(change)
+fn change_size(change: &Change) -> usize {
+    64 + encoded_size(change)
 }
 
 /// About how many bytes of state each task of a service takes.
 pub(super) fn spec_bytes(spec: &ServiceSpec) -> u64 {
-    let bytes = 256 + encoded(&spec.task) + encoded(&spec.labels) + encoded(&spec.endpoint);
+    let bytes =
+        256 + encoded_size(&spec.task) + encoded_size(&spec.labels) + encoded_size(&spec.endpoint);
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-fn encoded(data: &impl serde::Serialize) -> usize {
-    let size = postcard::ser_flavors::Size::default();
-    postcard::serialize_with_flavor(data, size).unwrap_or(0)
+fn encoded_size(data: &impl serde::Serialize) -> usize {
+    let size_estimate = postcard::ser_flavors::Size::default();
+    postcard::serialize_with_flavor(data, size_estimate).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -245,10 +248,10 @@ mod tests {
         let mut task = fixture::task(1, 2);
         task.service_labels.insert("note".to_owned(), "x".repeat(5_000));
         let change = Change::Put(Object::Task(Box::new(task)));
-        assert!(size(&change) > 5_000, "{}", size(&change));
+        assert!(change_size(&change) > 5_000, "{}", change_size(&change));
         let mut service = fixture::service(2, "web");
         service.spec.task.container.env.push("y".repeat(9_000));
         let change = Change::Put(Object::Service(Box::new(service)));
-        assert!(size(&change) > 9_000, "{}", size(&change));
+        assert!(change_size(&change) > 9_000, "{}", change_size(&change));
     }
 }

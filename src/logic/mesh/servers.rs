@@ -19,9 +19,11 @@ pub fn name_servers<'a>(
     };
     let servers: Vec<Ipv4Addr> =
         dns.into_iter().flat_map(|dns| &dns.servers).filter_map(v4).collect();
-    let is_task = networks.any(|it| servers.iter().any(|server| it.subnet.contains(*server)));
-    let is_own = servers.iter().any(|server| server.is_loopback() || server.is_unspecified());
-    if is_task || is_own { Vec::new() } else { servers }
+    let any_on_overlay =
+        networks.any(|it| servers.iter().any(|server| it.subnet.contains(*server)));
+    let any_in_container =
+        servers.iter().any(|server| server.is_loopback() || server.is_unspecified());
+    if any_on_overlay || any_in_container { Vec::new() } else { servers }
 }
 
 #[cfg(test)]
@@ -35,7 +37,7 @@ mod tests {
         let subnet = Subnet { base: [10, 0, 1, 0].into(), prefix: 24 };
         let network = Network::new(NetworkId::new(1), "front".to_owned(), subnet);
         let lan = ["192.0.2.8", "192.0.2.7"];
-        for (chosen, asked) in [
+        for (configured, expected) in [
             (&lan[..], &lan[..]),
             (&["2001:db8::1", "192.0.2.7"], &["192.0.2.7"]),
             (&["2001:db8::1"], &[]),
@@ -43,11 +45,11 @@ mod tests {
             (&["127.0.0.1", "192.0.2.8"], &[]),
             (&["0.0.0.0"], &[]),
         ] {
-            let servers = chosen.iter().map(|server| server.parse().unwrap()).collect();
+            let servers = configured.iter().map(|server| server.parse().unwrap()).collect();
             let dns = Dns { servers, ..Dns::default() };
             let found = name_servers(Some(&dns), [&network].into_iter());
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-            assert_eq!(found, asked, "{chosen:?}");
+            assert_eq!(found, expected, "{configured:?}");
         }
         assert!(name_servers(None, [&network].into_iter()).is_empty());
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use expect_test::{Expect, expect, expect_file};
 
-use super::{Facts, Links, Local, MeshRecord, Published, Update, table};
+use super::{InterfaceAddresses, LocalTask, MeshRecord, MeshRecords, PublishedPort, Update, table};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::logic::fixture;
 use crate::logic::manager::wire;
@@ -13,16 +13,16 @@ use crate::model::route::{BACKENDS_MAX, Backend, OVERLAY_MAX, OverlayRoute, Rout
 use crate::model::service::{NetworkAttachment, Port, PublishMode};
 use crate::model::task::Address;
 
-const OWN: NodeId = NodeId::new(1);
+const LOCAL_NODE: NodeId = NodeId::new(1);
 const INGRESS: NetworkId = NetworkId::new(1);
 const NET: NetworkId = NetworkId::new(2);
 
-fn links() -> Links {
+fn interfaces() -> InterfaceAddresses {
     [("eth1".to_owned(), vec![[192, 168, 1, 5].into(), [192, 168, 1, 6].into()])].into()
 }
 
-fn port(published: u16) -> Published {
-    Published::new(&fixture::port(published, PublishMode::Ingress), published)
+fn port(published: u16) -> PublishedPort {
+    PublishedPort::new(&fixture::port(published, PublishMode::Ingress), published)
 }
 
 fn node(id: u128) -> MeshRecord {
@@ -42,7 +42,7 @@ fn service(network: NetworkId, id: u128, name: &str, vip: u8, ports: &[u16]) -> 
 }
 
 /// Task `id` of service 1 on a node, at 10.0.NETWORK.ID.
-fn task(network: NetworkId, id: u8, on: u128, serves: bool, ports: &[u16]) -> MeshRecord {
+fn task(network: NetworkId, id: u8, on: u128, serving: bool, ports: &[u16]) -> MeshRecord {
     let third = if network == INGRESS { 0 } else { 1 };
     MeshRecord::Task {
         network,
@@ -51,36 +51,36 @@ fn task(network: NetworkId, id: u8, on: u128, serves: bool, ports: &[u16]) -> Me
         slot: u64::from(id),
         node: NodeId::new(on),
         address: [10, 0, third, id].into(),
-        serves,
+        serving,
         ports: ports.iter().copied().map(port).collect(),
     }
 }
 
-fn local(id: u8, serves: bool, ports: &[u16], attached: bool) -> Local {
+fn local(id: u8, serving: bool, ports: &[u16], attached: bool) -> LocalTask {
     let mut task = fixture::task(u128::from(id), 1);
     task.slot = u64::from(id);
     let address = |network, third| Address { network, address: [10, 0, third, id].into() };
     task.addresses = vec![address(INGRESS, 0), address(NET, 1)];
     let aliases = vec!["known".to_owned()];
     task.spec.networks = vec![NetworkAttachment { network: NET, aliases }];
-    Local {
-        known: task.id,
-        outside: true,
+    LocalTask {
+        advertised_id: task.id,
+        has_external_access: true,
         servers: Vec::new(),
         attached: attached.then(|| (task.addresses[1], "Front".to_owned())).into_iter().collect(),
         task: Arc::new(task),
         ports: ports.iter().copied().map(port).collect(),
-        serves,
+        serving,
     }
 }
 
-fn facts(put: Vec<MeshRecord>) -> Facts {
-    let mut facts = Facts::default();
-    facts.take(Update { complete: true, put, ..Update::default() });
-    facts
+fn records(put: Vec<MeshRecord>) -> MeshRecords {
+    let mut records = MeshRecords::default();
+    records.apply(Update { complete: true, put, ..Update::default() });
+    records
 }
 
-fn shown(table: &RouteTable) -> String {
+fn format_table(table: &RouteTable) -> String {
     let mut text = String::new();
     let all = |backends: &[Backend]| {
         let one = |it: &Backend| match it.node {
@@ -113,14 +113,14 @@ fn shown(table: &RouteTable) -> String {
     text
 }
 
-fn check(locals: &[Local], put: Vec<MeshRecord>, expect: &Expect) {
-    let (table, left_out) = table(OWN, &links(), locals, &facts(put));
-    assert_eq!(left_out, None);
-    expect.assert_eq(&shown(&table));
+fn check(locals: &[LocalTask], put: Vec<MeshRecord>, expect: &Expect) {
+    let (table, first_error) = table(LOCAL_NODE, &interfaces(), locals, &records(put));
+    assert_eq!(first_error, None);
+    expect.assert_eq(&format_table(&table));
 }
 
 #[test]
-fn a_published_port_is_held_by_every_node() {
+fn every_node_listens_on_a_published_port() {
     let web = || service(INGRESS, 1, "web", 0, &[80]);
     check(&[], vec![node(1), node(2)], &expect![""]);
     check(
@@ -133,8 +133,8 @@ fn a_published_port_is_held_by_every_node() {
     );
     // Local state wins for local tasks: 5 has exited here, and the leader does not know yet that 4
     // serves.
-    let told = [(3, 2), (5, 1)].map(|(id, on)| task(INGRESS, id, on, true, &[80]));
-    let put = [node(2), web()].into_iter().chain(told).collect();
+    let task_records = [(3, 2), (5, 1)].map(|(id, on)| task(INGRESS, id, on, true, &[80]));
+    let put = [node(2), web()].into_iter().chain(task_records).collect();
     check(
         &[local(4, true, &[80], false), local(6, false, &[80, 81], false)],
         put,
@@ -147,8 +147,8 @@ fn a_published_port_is_held_by_every_node() {
 }
 
 #[test]
-fn a_port_of_an_interface_is_held_on_its_addresses_alone() {
-    let on = |interface: &str, published| Published {
+fn interface_port_listens_only_on_its_addresses() {
+    let on = |interface: &str, published| PublishedPort {
         interface: interface.to_owned(),
         ..port(published)
     };
@@ -167,11 +167,11 @@ fn a_port_of_an_interface_is_held_on_its_addresses_alone() {
 }
 
 #[test]
-fn a_port_on_another_nodes_address_is_not_held_here() {
+fn port_on_remote_address_is_not_bound_locally() {
     let on = |ip: [u8; 4], mode, published| {
         let host_ip = Some(ip.into());
         let port = Port { host_ip, ..fixture::port(published, mode) };
-        Published::new(&port, published)
+        PublishedPort::new(&port, published)
     };
     let mut web = service(INGRESS, 1, "web", 0, &[]);
     if let MeshRecord::Service { ports, .. } = &mut web {
@@ -223,10 +223,10 @@ fn a_port_leads_to_the_service_that_publishes_it_now() {
 fn old_tasks_serve_the_current_listen_address() {
     let on = |ip: Option<[u8; 4]>| {
         let port = Port { host_ip: ip.map(Into::into), ..fixture::port(80, PublishMode::Ingress) };
-        Published::new(&port, 80)
+        PublishedPort::new(&port, 80)
     };
     let narrow = Some([127, 0, 0, 1]);
-    for (now, before, shown) in [
+    for (now, before, rendered) in [
         (narrow, None, expect![["127.0.0.1:80/tcp: 10.0.0.5:80 10.0.0.6:80\n"]]),
         (None, narrow, expect![["80/tcp: 10.0.0.5:80 10.0.0.6:80\n"]]),
     ] {
@@ -239,28 +239,29 @@ fn old_tasks_serve_the_current_listen_address() {
             task.ports = vec![on(ip)];
             task
         });
-        check(&tasks, vec![web], &shown);
+        check(&tasks, vec![web], &rendered);
     }
     // A loopback-only port must not be exposed to everyone.
     let mut before = local(5, true, &[], false);
-    before.ports = vec![Published { target: 8080, ..on(narrow) }];
+    before.ports = vec![PublishedPort { target: 8080, ..on(narrow) }];
     check(&[before], vec![service(INGRESS, 1, "web", 0, &[80])], &expect![["80/tcp:\n"]]);
 }
 
 #[test]
 fn host_port_does_not_join_another_services_listener() {
-    let own = |outside| {
+    let local_task = |outside| {
         let mut task = local(5, true, &[80], false);
-        task.outside = outside;
+        task.has_external_access = outside;
         task.ports[0].mode = PublishMode::Host;
         task.ports[0].source = Source::Client;
         task
     };
     let green = service(INGRESS, 2, "green", 0, &[80]);
-    check(&[own(true)], vec![green], &expect![["80/tcp:\n"]]);
+    check(&[local_task(true)], vec![green], &expect![["80/tcp:\n"]]);
     // A task without external connectivity can reply only to its gateway.
     for (outside, source) in [(true, Source::Client), (false, Source::Gateway)] {
-        let (table, _) = table(OWN, &links(), &[own(outside)], &Facts::default());
+        let (table, _) =
+            table(LOCAL_NODE, &interfaces(), &[local_task(outside)], &MeshRecords::default());
         assert_eq!(table.listeners().next().map(|it| it.source), Some(source));
     }
 }
@@ -268,8 +269,8 @@ fn host_port_does_not_join_another_services_listener() {
 #[test]
 fn locally_restarted_task_is_routed_by_its_known_id() {
     let mut restarted = local(5, true, &[80], true);
-    restarted.known = TaskId::new(4);
-    restarted.outside = false;
+    restarted.advertised_id = TaskId::new(4);
+    restarted.has_external_access = false;
     check(
         &[restarted],
         Vec::new(),
@@ -291,15 +292,15 @@ fn locally_restarted_task_is_routed_by_its_known_id() {
 #[test]
 fn aliases_cannot_override_resolver_settings() {
     let servers = vec![[192, 0, 2, 8].into(), [192, 0, 2, 7].into()];
-    let own = Local { servers, ..local(5, true, &[], true) };
+    let local_task = LocalTask { servers, ..local(5, true, &[], true) };
     let mut other = service(NET, 9, "other", 0, &[]);
     if let MeshRecord::Service { aliases, .. } = &mut other {
         *aliases = vec!["..10.0.1.5".to_owned(), ".".to_owned()];
     }
-    let (table, _) = table(OWN, &links(), &[own], &facts(vec![other]));
-    let shown = shown(&table);
-    assert!(shown.contains("name ..10.0.1.5: [192.0.2.8, 192.0.2.7]\n"), "{shown}");
-    assert!(!shown.contains("name .:"), "{shown}");
+    let (table, _) = table(LOCAL_NODE, &interfaces(), &[local_task], &records(vec![other]));
+    let rendered = format_table(&table);
+    assert!(rendered.contains("name ..10.0.1.5: [192.0.2.8, 192.0.2.7]\n"), "{rendered}");
+    assert!(!rendered.contains("name .:"), "{rendered}");
 }
 
 #[test]
@@ -362,7 +363,7 @@ fn overlay_routes_and_names() {
 }
 
 #[test]
-fn own_tasks_are_never_left_out_for_others() {
+fn local_backends_survive_truncation() {
     let many = u128::try_from(BACKENDS_MAX).unwrap() + 5;
     let put = (100..100 + many).map(|id| MeshRecord::Task {
         network: INGRESS,
@@ -371,12 +372,12 @@ fn own_tasks_are_never_left_out_for_others() {
         slot: 1,
         node: NodeId::new(2),
         address: [10, 0, 0, 9].into(),
-        serves: true,
+        serving: true,
         ports: vec![port(80)],
     });
-    let (table, left_out) =
-        table(OWN, &links(), &[local(50, true, &[80], false)], &facts(put.collect()));
-    assert_eq!(left_out, None);
+    let (table, first_error) =
+        table(LOCAL_NODE, &interfaces(), &[local(50, true, &[80], false)], &records(put.collect()));
+    assert_eq!(first_error, None);
     let listener = table.listeners().next().unwrap();
     assert_eq!(listener.backends.len(), BACKENDS_MAX);
     assert_eq!(listener.backends[0].node, None);
@@ -391,24 +392,30 @@ fn peer_routes_survive_table_overflow() {
         slot: 1,
         node: NodeId::new(2),
         address: (0x0a00_0000 + n).into(),
-        serves: false,
+        serving: false,
         ports: Vec::new(),
     });
-    let (table, left_out) = table(OWN, &links(), &[], &facts(many.chain([node(2)]).collect()));
-    assert!(left_out.is_some());
-    let is_way = |route: &OverlayRoute| matches!(route, OverlayRoute::Peer { .. });
-    assert_eq!(table.overlays().filter(|route| is_way(route)).count(), 1);
+    let (table, first_error) =
+        table(LOCAL_NODE, &interfaces(), &[], &records(many.chain([node(2)]).collect()));
+    assert!(first_error.is_some());
+    let is_peer_route = |route: &OverlayRoute| matches!(route, OverlayRoute::Peer { .. });
+    assert_eq!(table.overlays().filter(|route| is_peer_route(route)).count(), 1);
 }
 
 #[test]
 fn incremental_and_complete_updates_apply() {
-    let mut known =
-        facts(vec![node(2), service(NET, 1, "web", 9, &[]), task(INGRESS, 3, 2, true, &[80])]);
-    let gone = vec![node(2).key()];
-    known.take(Update { left: vec![NET], gone, put: vec![node(3)], ..Update::default() });
-    assert_eq!(known, facts(vec![node(3), task(INGRESS, 3, 2, true, &[80])]));
-    known.take(Update { complete: true, ..Update::default() });
-    assert_eq!(known, Facts::default());
+    let mut cached =
+        records(vec![node(2), service(NET, 1, "web", 9, &[]), task(INGRESS, 3, 2, true, &[80])]);
+    let removed = vec![node(2).key()];
+    cached.apply(Update {
+        left_networks: vec![NET],
+        removed,
+        put: vec![node(3)],
+        ..Update::default()
+    });
+    assert_eq!(cached, records(vec![node(3), task(INGRESS, 3, 2, true, &[80])]));
+    cached.apply(Update { complete: true, ..Update::default() });
+    assert_eq!(cached, MeshRecords::default());
 }
 
 /// A difference breaks mesh updates between releases: add a new message version instead.
@@ -416,8 +423,8 @@ fn incremental_and_complete_updates_apply() {
 fn update_encoding_is_frozen() {
     let update = Update {
         complete: true,
-        left: vec![NET],
-        gone: vec![
+        left_networks: vec![NET],
+        removed: vec![
             node(2).key(),
             service(NET, 1, "web", 9, &[]).key(),
             task(NET, 3, 2, true, &[]).key(),

@@ -7,39 +7,39 @@
 //! the chain is rejected: the worker sees this in the base's desired state, stops the chain, and
 //! reports when the address is free.
 
-use super::draft::Draft;
+use super::transaction::Transaction;
 use crate::base::id::TaskId;
 use crate::logic::worker::CHAIN_MAX;
 use crate::model::object::Meta;
 use crate::model::task::{Task, TaskState, TaskStatus};
 
 /// The error for a task whose final status the worker has lost.
-const UNKNOWN_END: &str = "how it ended is not known any more";
+const ERR_STATUS_LOST: &str = "how it ended is not known any more";
 
 /// The successors that a worker created for one task on its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Chain {
+pub struct RestartChain {
     /// The task that the managers know.
     pub base: TaskId,
     /// The base's final status; `None` if the worker has lost it.
     pub status: Option<TaskStatus>,
     /// Successors that have also exited, oldest first. The worker keeps only the last few.
-    pub ended: Vec<(TaskId, TaskStatus)>,
+    pub exited: Vec<(TaskId, TaskStatus)>,
     /// The newest successor.
     pub last: (TaskId, TaskStatus),
 }
 
 /// Stores a chain. Idempotent. Returns false if the chain is rejected.
-pub fn adopt(draft: &mut Draft<'_>, chain: &Chain) -> bool {
+pub fn adopt(tx: &mut Transaction<'_>, chain: &RestartChain) -> bool {
     let (id, status) = &chain.last;
-    if draft.task(*id).is_some() {
+    if tx.task(*id).is_some() {
         return true;
     }
-    let Some(base) = draft.task(chain.base).filter(|base| base.is_wanted()).cloned() else {
+    let Some(base) = tx.task(chain.base).filter(|base| base.should_run()).cloned() else {
         return false;
     };
-    if is_replaced(draft, &base) {
-        draft.want(base.id, TaskState::Shutdown);
+    if is_replaced(tx, &base) {
+        tx.set_desired(base.id, TaskState::Shutdown);
         return false;
     }
     let mut last = Task {
@@ -51,36 +51,40 @@ pub fn adopt(draft: &mut Draft<'_>, chain: &Chain) -> bool {
     };
     // Only managers may set earlier states.
     last.status.state = last.status.state.max(TaskState::Assigned);
-    let mut before = base.id;
+    let mut previous_id = base.id;
     // A well-behaved worker sends neither longer chains nor existing tasks.
-    let skipped = chain.ended.len().saturating_sub(CHAIN_MAX);
-    for (id, status) in &chain.ended[skipped..] {
-        if draft.task(*id).is_some() {
+    let skipped = chain.exited.len().saturating_sub(CHAIN_MAX);
+    for (id, status) in &chain.exited[skipped..] {
+        if tx.task(*id).is_some() {
             continue;
         }
-        let ended =
-            Task { id: *id, status: status.clone(), adopted_from: Some(before), ..last.clone() };
-        before = *id;
-        draft.insert(history(ended));
+        let ended = Task {
+            id: *id,
+            status: status.clone(),
+            adopted_from: Some(previous_id),
+            ..last.clone()
+        };
+        previous_id = *id;
+        tx.insert(into_history(ended));
     }
-    last.adopted_from = Some(before);
-    draft.insert(last);
-    let mut base = history(base);
+    last.adopted_from = Some(previous_id);
+    tx.insert(last);
+    let mut base = into_history(base);
     if !base.status.state.is_terminal() {
         let unknown = TaskStatus {
             state: TaskState::Failed,
-            timestamp: draft.now.wall,
-            err: UNKNOWN_END.to_owned(),
+            timestamp: tx.now.wall,
+            err: ERR_STATUS_LOST.to_owned(),
             ..base.status.clone()
         };
         base.status = chain.status.clone().unwrap_or(unknown);
     }
-    draft.insert(base);
+    tx.insert(base);
     true
 }
 
 /// Turns a task into a history entry that holds no resources.
-fn history(mut task: Task) -> Task {
+fn into_history(mut task: Task) -> Task {
     task.desired = task.desired.max(TaskState::Shutdown);
     task.addresses.clear();
     task.generic.clear();
@@ -88,15 +92,15 @@ fn history(mut task: Task) -> Task {
 }
 
 /// Whether a running replacement owns the slot.
-fn is_replaced(draft: &Draft<'_>, base: &Task) -> bool {
-    let Some(service) = draft.store.service(base.service) else { return true };
-    let keeps = |other: &Task| {
+fn is_replaced(tx: &Transaction<'_>, base: &Task) -> bool {
+    let Some(service) = tx.store.service(base.service) else { return true };
+    let owns_slot = |other: &Task| {
         let global = service.spec.mode.is_global();
-        let same = if global { other.node == base.node } else { other.slot == base.slot };
-        let runs = other.is_active() && other.status.state == TaskState::Running;
+        let same_slot = if global { other.node == base.node } else { other.slot == base.slot };
+        let is_running = other.is_active() && other.status.state == TaskState::Running;
         let newer = other.id != base.id && !other.is_outdated(service);
-        same && runs && newer && !draft.is_lost(other)
+        same_slot && is_running && newer && !tx.is_lost(other)
     };
-    let tasks = draft.tasks_of(base.service);
-    tasks.into_iter().any(|id| draft.task(id).is_some_and(keeps))
+    let tasks = tx.tasks_of(base.service);
+    tasks.into_iter().any(|id| tx.task(id).is_some_and(owns_slot))
 }

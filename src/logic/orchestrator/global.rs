@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::draft::{Draft, SlotKey};
+use super::transaction::{SlotKey, Transaction};
 use super::{nodes, restart};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
@@ -14,29 +14,29 @@ use crate::model::service::TaskSpec;
 use crate::model::task::{Task, TaskState};
 
 /// Ensures one task on each eligible node, and shuts down tasks on the others.
-pub(super) fn spread(draft: &mut Draft<'_>) {
-    remove_gone(draft);
-    let slots = draft.slots();
-    let nodes: Vec<_> = draft.nodes().ids().collect();
-    let task = probe(draft);
+pub(super) fn reconcile_global(tx: &mut Transaction<'_>) {
+    remove_from_deleted_nodes(tx);
+    let slots = tx.slots();
+    let nodes: Vec<_> = tx.nodes().ids().collect();
+    let task = template_task(tx);
     for node in nodes {
         let key = SlotKey::Node(node);
-        let eligible = is_eligible(draft, node, &task.spec);
-        let open = draft.nodes().is_active(node);
-        let down = draft.state(node) == NodeState::Down;
-        match (eligible, slots.held.get(&key)) {
-            (true, None) if open => {
-                draft.create(key, TaskState::Ready, Span::ZERO);
+        let eligible = is_eligible(tx, node, &task.spec);
+        let is_active = tx.nodes().is_active(node);
+        let down = tx.node_state(node) == NodeState::Down;
+        match (eligible, slots.occupied.get(&key)) {
+            (true, None) if is_active => {
+                tx.create(key, TaskState::Ready, Span::ZERO);
             }
-            (false, Some(_)) if down && !is_drained(draft, node) => {}
+            (false, Some(_)) if down && !is_drained(tx, node) => {}
             (false, Some(ids)) => {
                 for id in ids {
-                    draft.want(*id, TaskState::Shutdown);
+                    tx.set_desired(*id, TaskState::Shutdown);
                 }
             }
             // The node was temporarily ineligible, and its task was shut down.
-            (true, Some(ids)) if open && stopped(draft, ids) => {
-                draft.create(key, TaskState::Ready, Span::ZERO);
+            (true, Some(ids)) if is_active && needs_new_task(tx, ids) => {
+                tx.create(key, TaskState::Ready, Span::ZERO);
             }
             (true, Some(_) | None) | (false, None) => {}
         }
@@ -44,60 +44,60 @@ pub(super) fn spread(draft: &mut Draft<'_>) {
 }
 
 /// Removes tasks on nodes that no longer exist.
-pub(super) fn remove_gone(draft: &mut Draft<'_>) {
-    let slots = draft.slots();
-    for (key, ids) in &slots.held {
-        let gone = match key {
-            SlotKey::Node(node) => draft.store.node(*node).is_none(),
+pub(super) fn remove_from_deleted_nodes(tx: &mut Transaction<'_>) {
+    let slots = tx.slots();
+    for (key, ids) in &slots.occupied {
+        let node_deleted = match key {
+            SlotKey::Node(node) => tx.store.node(*node).is_none(),
             SlotKey::Slot(_) => true,
         };
-        for id in ids.iter().filter(|_| gone) {
-            draft.want(*id, TaskState::Remove);
+        for id in ids.iter().filter(|_| node_deleted) {
+            tx.set_desired(*id, TaskState::Remove);
         }
     }
 }
 
-fn is_drained(draft: &Draft<'_>, node: NodeId) -> bool {
+fn is_drained(tx: &Transaction<'_>, node: NodeId) -> bool {
     let drained = |node: &Node| node.spec.availability == Availability::Drain;
-    draft.store.node(node).is_some_and(|node| drained(node))
+    tx.store.node(node).is_some_and(|node| drained(node))
 }
 
 /// Nodes on which the service may get a new task; a paused one only keeps what it has.
-pub(super) fn open_nodes(draft: &mut Draft<'_>) -> Vec<NodeId> {
-    let task = probe(draft);
-    let mut nodes: Vec<NodeId> = draft.nodes().ids().collect();
-    nodes.retain(|node| is_eligible(draft, *node, &task.spec) && draft.nodes().is_active(*node));
+pub(super) fn schedulable_nodes(tx: &mut Transaction<'_>) -> Vec<NodeId> {
+    let task = template_task(tx);
+    let mut nodes: Vec<NodeId> = tx.nodes().ids().collect();
+    nodes.retain(|node| is_eligible(tx, *node, &task.spec) && tx.nodes().is_active(*node));
     nodes
 }
 
 /// Whether the service is to have a task on the node. An image that lacks the node's platform does not
 /// remove a running task: it is a failed update, whose new task waits and says why.
-fn is_eligible(draft: &mut Draft<'_>, node: NodeId, spec: &TaskSpec) -> bool {
-    if draft.nodes().eligible(node, spec) {
+fn is_eligible(tx: &mut Transaction<'_>, node: NodeId, spec: &TaskSpec) -> bool {
+    if tx.nodes().is_eligible(node, spec) {
         return true;
     }
-    let runs = |task: &Arc<Task>| task.is_active() && task.status.state == TaskState::Running;
-    if !draft.store.tasks_of_global(draft.service().id, node).any(runs) {
+    let is_running = |task: &Arc<Task>| task.is_active() && task.status.state == TaskState::Running;
+    if !tx.store.tasks_of_global(tx.service().id, node).any(is_running) {
         return false;
     }
     let mut any_platform = spec.clone();
     any_platform.placement.platforms.clear();
-    draft.nodes().eligible(node, &any_platform)
+    tx.nodes().is_eligible(node, &any_platform)
 }
 
 /// A throwaway task whose spec is used to check node eligibility.
-fn probe(draft: &mut Draft<'_>) -> Task {
-    draft.new_task(SlotKey::Slot(0), TaskState::Running, Span::ZERO)
+fn template_task(tx: &mut Transaction<'_>) -> Task {
+    tx.new_task(SlotKey::Slot(0), TaskState::Running, Span::ZERO)
 }
 
 /// Whether the slot needs a new task: none is desired, and the last one was shut down, or exited
 /// during shutdown and the restart policy calls for a successor.
-fn stopped(draft: &Draft<'_>, ids: &[TaskId]) -> bool {
-    let tasks = || ids.iter().filter_map(|id| draft.task(*id));
-    let asked = |task: &Task| match task.status.state {
+fn needs_new_task(tx: &Transaction<'_>, ids: &[TaskId]) -> bool {
+    let tasks = || ids.iter().filter_map(|id| tx.task(*id));
+    let needs_successor = |task: &Task| match task.status.state {
         TaskState::Shutdown | TaskState::Orphaned => true,
         _ if nodes::was_unfit(task) => true,
-        state => state.is_terminal() && restart::wanted(draft, task, ids),
+        state => state.is_terminal() && restart::should_restart(tx, task, ids),
     };
-    tasks().all(|task| !task.is_wanted()) && tasks().next_back().is_some_and(asked)
+    tasks().all(|task| !task.should_run()) && tasks().next_back().is_some_and(needs_successor)
 }

@@ -7,7 +7,7 @@
 //!
 //! **Invariant:** a successor that fails to prepare never causes the old task to stop.
 
-use super::draft::Draft;
+use super::transaction::Transaction;
 use super::{update, volumes};
 use crate::base::id::TaskId;
 use crate::logic::store::Store;
@@ -16,53 +16,53 @@ use crate::model::node::NodeState;
 use crate::model::task::{Task, TaskState};
 
 /// Whether an update keeps this outdated task until its successor is prepared.
-pub(super) fn is_serving(draft: &Draft<'_>, task: &Task) -> bool {
+pub(super) fn is_serving(tx: &Transaction<'_>, task: &Task) -> bool {
     // A leader of the first release would start the successor beside it, on the same volume.
-    let unsafe_to_keep = draft.is_in_rollback_window()
-        && exclusive_volume(&task.spec, draft.service().spec.mode).is_some()
-        && draft.is_outdated(task);
+    let unsafe_to_keep = tx.is_in_rollback_window()
+        && exclusive_volume(&task.spec, tx.service().spec.mode).is_some()
+        && tx.is_outdated(task);
     task.is_active()
         && task.status.state >= TaskState::Starting
         && !unsafe_to_keep
-        && (!draft.is_lost(task) || volumes::is_on_claimed_node(draft, task))
+        && (!tx.is_lost(task) || volumes::is_on_claimed_node(tx, task))
 }
 
 /// The slot's tasks that are desired to run and that `task` will replace.
-pub(super) fn predecessors(draft: &Draft<'_>, slot: &[TaskId], task: &Task) -> Vec<TaskId> {
+pub(super) fn predecessors(tx: &Transaction<'_>, slot: &[TaskId], task: &Task) -> Vec<TaskId> {
     let precedes = |other: &Task| {
-        let runs = other.is_active() && other.desired >= TaskState::Running;
-        let differs = || draft.is_outdated(other) || draft.is_outdated(task);
-        other.id != task.id && runs && !draft.is_lost(other) && differs()
+        let should_run = other.is_active() && other.desired >= TaskState::Running;
+        let differs = || tx.is_outdated(other) || tx.is_outdated(task);
+        other.id != task.id && should_run && !tx.is_lost(other) && differs()
     };
-    slot.iter().copied().filter(|id| draft.task(*id).is_some_and(precedes)).collect()
+    slot.iter().copied().filter(|id| tx.task(*id).is_some_and(precedes)).collect()
 }
 
 /// Whether the task waits to take the place of another one on its node. It uses that task's
 /// reservations.
 pub(super) fn is_standby(store: &Store, task: &Task) -> bool {
     let precedes = |other: &Task| {
-        let same = (other.service, other.slot) == (task.service, task.slot);
-        same && other.is_active() && other.desired >= TaskState::Running
+        let same_slot = (other.service, other.slot) == (task.service, task.slot);
+        same_slot && other.is_active() && other.desired >= TaskState::Running
     };
     task.desired < TaskState::Running
         && task.node.is_some_and(|node| store.tasks_of_node(node).any(|other| precedes(other)))
 }
 
 /// Removes successors that are no longer needed, because the update was paused or superseded.
-pub(super) fn discard_successors(draft: &mut Draft<'_>) {
-    let paused = update::is_paused(draft.service());
-    let slots = draft.slots();
-    for ids in slots.held.values().filter(|ids| ids.len() > 1) {
+pub(super) fn discard_successors(tx: &mut Transaction<'_>) {
+    let paused = update::is_paused(tx.service());
+    let slots = tx.slots();
+    for ids in slots.occupied.values().filter(|ids| ids.len() > 1) {
         for id in ids {
             let unneeded = |task: &Task| {
-                let superseded = task.desired < TaskState::Running && draft.is_outdated(task);
+                let superseded = task.desired < TaskState::Running && tx.is_outdated(task);
                 let halted = paused && task.status.state < TaskState::Running;
                 task.is_active()
-                    && (superseded || (halted && !draft.is_outdated(task)))
-                    && !predecessors(draft, ids, task).is_empty()
+                    && (superseded || (halted && !tx.is_outdated(task)))
+                    && !predecessors(tx, ids, task).is_empty()
             };
-            if draft.task(*id).is_some_and(unneeded) {
-                draft.want(*id, TaskState::Remove);
+            if tx.task(*id).is_some_and(unneeded) {
+                tx.set_desired(*id, TaskState::Remove);
             }
         }
     }
@@ -70,15 +70,15 @@ pub(super) fn discard_successors(draft: &mut Draft<'_>) {
 
 /// Stops the predecessors `old` once the task is prepared, unless it may start beside them. False
 /// while the task is not ready to take over.
-pub(super) fn take_over(draft: &mut Draft<'_>, task: &Task, old: &[TaskId]) -> bool {
+pub(super) fn take_over(tx: &mut Transaction<'_>, task: &Task, old: &[TaskId]) -> bool {
     let Some(node) = task.node.filter(|_| task.is_assigned()) else { return false };
     // If both do not fit on the node at once, start-first would wait forever.
-    if update::starts_first(draft) && draft.nodes().has_own_room(task) {
+    if update::starts_first(tx) && tx.nodes().fits_without_replacing(task) {
         return true;
     }
-    let prepared = task.status.state >= TaskState::Ready && draft.state(node) == NodeState::Ready;
+    let prepared = task.status.state >= TaskState::Ready && tx.node_state(node) == NodeState::Ready;
     if prepared {
-        old.iter().for_each(|id| draft.want(*id, TaskState::Shutdown));
+        old.iter().for_each(|id| tx.set_desired(*id, TaskState::Shutdown));
     }
     prepared
 }

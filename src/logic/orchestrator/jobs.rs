@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use super::draft::{Draft, SlotKey};
+use super::transaction::{SlotKey, Transaction};
 use super::{global, nodes, restart};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Wall};
@@ -31,60 +31,60 @@ pub(super) fn iteration(service: &Service) -> u64 {
 }
 
 /// Whether the task belongs to the current run. Always true for non-jobs.
-pub(super) fn is_of_run(task: &Task, service: &Service) -> bool {
+pub(super) fn is_in_current_run(task: &Task, service: &Service) -> bool {
     !service.spec.mode.is_job() || task.job_iteration == iteration(service)
 }
 
 /// Stops what is left of earlier runs.
-pub(super) fn end_old_runs(draft: &mut Draft<'_>) {
-    let end =
-        if draft.service().spec.mode.is_global() { TaskState::Shutdown } else { TaskState::Remove };
-    let slots = draft.slots();
-    for id in slots.held.values().flatten() {
-        let old = |task: &&Task| task.is_wanted() && !is_of_run(task, draft.service());
-        let Some(task) = draft.task(*id).filter(old) else { continue };
+pub(super) fn stop_previous_runs(tx: &mut Transaction<'_>) {
+    let desired =
+        if tx.service().spec.mode.is_global() { TaskState::Shutdown } else { TaskState::Remove };
+    let slots = tx.slots();
+    for id in slots.occupied.values().flatten() {
+        let old = |task: &&Task| task.should_run() && !is_in_current_run(task, tx.service());
+        let Some(task) = tx.task(*id).filter(old) else { continue };
         if !task.status.state.is_terminal() {
-            draft.want(*id, end);
+            tx.set_desired(*id, desired);
         } else if task.status.state != TaskState::Complete {
-            draft.want(*id, TaskState::Shutdown);
+            tx.set_desired(*id, TaskState::Shutdown);
         }
     }
 }
 
 /// Reconciles a replicated job: starts free slots, lowest first.
-pub(super) fn run(draft: &mut Draft<'_>, max_concurrent: u64, total: u64) {
-    let slots = draft.slots();
+pub(super) fn reconcile_replicated(tx: &mut Transaction<'_>, max_concurrent: u64, total: u64) {
+    let slots = tx.slots();
     let mut active = 0;
-    let mut begun = BTreeSet::new();
-    for (key, ids) in &slots.held {
-        if of_run(draft, ids).next().is_none() {
+    let mut started = BTreeSet::new();
+    for (key, ids) in &slots.occupied {
+        if current_run_tasks(tx, ids).next().is_none() {
             continue;
         }
-        begun.insert(*key);
-        if !complete(draft, ids) && of_run(draft, ids).any(Task::is_wanted) {
+        started.insert(*key);
+        if !finish_if_complete(tx, ids) && current_run_tasks(tx, ids).any(Task::should_run) {
             active += 1;
         }
     }
-    let free = (0..total).map(SlotKey::Slot).filter(|key| !begun.contains(key));
+    let free = (0..total).map(SlotKey::Slot).filter(|key| !started.contains(key));
     let count = usize::try_from(max_concurrent.saturating_sub(active)).unwrap_or(usize::MAX);
     for key in free.take(count) {
-        draft.create(key, TaskState::Ready, Span::ZERO);
+        tx.create(key, TaskState::Ready, Span::ZERO);
     }
 }
 
 /// Reconciles a global job: one completion on each eligible node, including nodes that join later.
-pub(super) fn run_everywhere(draft: &mut Draft<'_>) {
-    global::remove_gone(draft);
-    let slots = draft.slots();
-    for ids in slots.held.values() {
-        complete(draft, ids);
+pub(super) fn reconcile_global(tx: &mut Transaction<'_>) {
+    global::remove_from_deleted_nodes(tx);
+    let slots = tx.slots();
+    for ids in slots.occupied.values() {
+        finish_if_complete(tx, ids);
     }
-    for node in global::open_nodes(draft) {
+    for node in global::schedulable_nodes(tx) {
         let key = SlotKey::Node(node);
-        let ids = slots.held.get(&key).map_or(&[][..], Vec::as_slice);
+        let ids = slots.occupied.get(&key).map_or(&[][..], Vec::as_slice);
         // Restart a task that was stopped by a drain.
-        if of_run(draft, ids).next().is_none() || was_stopped(draft, ids) {
-            draft.create(key, TaskState::Ready, Span::ZERO);
+        if current_run_tasks(tx, ids).next().is_none() || was_stopped(tx, ids) {
+            tx.create(key, TaskState::Ready, Span::ZERO);
         }
     }
 }
@@ -92,36 +92,37 @@ pub(super) fn run_everywhere(draft: &mut Draft<'_>) {
 /// Whether the slot has no desired task of this run and its last task was told to stop. A task that
 /// failed meanwhile has no successor yet; it gets one unless the run's attempts are exhausted,
 /// regardless of the window.
-fn was_stopped(draft: &Draft<'_>, ids: &[TaskId]) -> bool {
-    let policy = &draft.service().spec.task.restart;
-    let failed = of_run(draft, ids).filter(|task| restart::ended_by_itself(task)).count();
-    let tries = policy.max_attempts == 0
+fn was_stopped(tx: &Transaction<'_>, ids: &[TaskId]) -> bool {
+    let policy = &tx.service().spec.task.restart;
+    let failed = current_run_tasks(tx, ids).filter(|task| restart::exited_on_its_own(task)).count();
+    let has_attempts_left = policy.max_attempts == 0
         || u64::try_from(failed).is_ok_and(|failed| failed <= policy.max_attempts);
-    let again = tries && policy.condition != RestartCondition::None;
-    let asked = |task: &Task| match task.status.state {
+    let may_retry = has_attempts_left && policy.condition != RestartCondition::None;
+    let needs_successor = |task: &Task| match task.status.state {
         TaskState::Shutdown | TaskState::Orphaned => true,
-        state => nodes::was_unfit(task) || (state.is_terminal() && again),
+        state => nodes::was_unfit(task) || (state.is_terminal() && may_retry),
     };
-    let mut run = of_run(draft, ids);
-    !run.any(|task| task.is_wanted() || task.status.state == TaskState::Complete)
-        && of_run(draft, ids).next_back().is_some_and(asked)
+    let mut tasks = current_run_tasks(tx, ids);
+    !tasks.any(|task| task.should_run() || task.status.state == TaskState::Complete)
+        && current_run_tasks(tx, ids).next_back().is_some_and(needs_successor)
 }
 
-fn of_run<'a>(
-    draft: &'a Draft<'_>,
+fn current_run_tasks<'a>(
+    tx: &'a Transaction<'_>,
     ids: &'a [TaskId],
 ) -> impl DoubleEndedIterator<Item = &'a Task> {
-    let tasks = ids.iter().filter_map(|id| draft.task(*id));
-    tasks.filter(|task| is_of_run(task, draft.service()))
+    let tasks = ids.iter().filter_map(|id| tx.task(*id));
+    tasks.filter(|task| is_in_current_run(task, tx.service()))
 }
 
 /// Returns whether the slot has completed, and if so shuts down its other tasks.
-fn complete(draft: &mut Draft<'_>, ids: &[TaskId]) -> bool {
-    let complete = of_run(draft, ids).any(|task| task.status.state == TaskState::Complete);
-    for id in ids.iter().filter(|_| complete) {
-        if draft.task(*id).is_some_and(Task::is_active) {
-            draft.want(*id, TaskState::Shutdown);
+fn finish_if_complete(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
+    let is_complete =
+        current_run_tasks(tx, ids).any(|task| task.status.state == TaskState::Complete);
+    for id in ids.iter().filter(|_| is_complete) {
+        if tx.task(*id).is_some_and(Task::is_active) {
+            tx.set_desired(*id, TaskState::Shutdown);
         }
     }
-    complete
+    is_complete
 }

@@ -3,38 +3,38 @@
 //! [`reconcile`] is level-triggered: it acts on current state, not on events, so a new leader, a
 //! failed write or a missed event needs no special handling. It produces a fully determined list of
 //! changes and a wake-up time. State that must survive a manager restart is in the store;
-//! [`Memory`] holds only monotonic times that are rebuilt from it.
+//! [`ServiceState`] holds only monotonic times that are rebuilt from it.
 //!
 //! **Invariant:** outside a start-first update, at most one task per slot has desired state
 //! `Running`, apart from one on an unreachable node. [`nodes`] has the exact rule.
 
 mod adopt;
-mod draft;
 mod global;
 mod handover;
 pub mod jobs;
 mod nodes;
-#[cfg(test)]
-mod place_tests;
 mod placement;
+#[cfg(test)]
+mod placement_tests;
+#[cfg(test)]
+mod property_tests;
 mod reaper;
 mod replicated;
 mod restart;
 #[cfg(test)]
 mod tests;
+mod transaction;
 mod update;
 mod volumes;
-#[cfg(test)]
-mod walk_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use self::adopt::{Chain, adopt};
-pub(crate) use self::draft::status;
-pub use self::draft::{Draft, SlotKey};
-pub use self::nodes::{ORPHAN_AFTER, concerned, ended, move_task, orphan_all};
+pub use self::adopt::{RestartChain, adopt};
+pub use self::nodes::{ORPHAN_AFTER, affected_services, final_status, move_task, orphan_all};
 pub use self::reaper::limit as history_limit;
-pub use self::restart::{BACKOFF_MAX, is_early_end};
+pub use self::restart::{BACKOFF_MAX, is_early_exit};
+pub(crate) use self::transaction::status;
+pub use self::transaction::{SlotKey, Transaction};
 pub use self::volumes::{drop_obsolete_claims, release as release_volume};
 
 use crate::base::id::{ServiceId, TaskId};
@@ -44,20 +44,20 @@ use crate::model::task::TaskState;
 
 /// Per-service in-memory state.
 #[derive(Clone, Debug, Default)]
-pub struct Memory {
+pub struct ServiceState {
     /// When each task with desired state `Ready` may be promoted to `Running`.
-    starts: BTreeMap<TaskId, Time>,
+    start_times: BTreeMap<TaskId, Time>,
     /// For `on_disconnect=stop` tasks: when their node was first seen down.
-    down: BTreeMap<TaskId, Time>,
+    down_since: BTreeMap<TaskId, Time>,
     /// Tasks on down nodes that already got a replacement.
     replaced: BTreeSet<TaskId>,
     /// Moves in progress: new task to old task.
     moving: BTreeMap<TaskId, TaskId>,
     /// The update in progress.
-    update: Option<update::Update>,
+    update: Option<update::RollingUpdate>,
 }
 
-impl Memory {
+impl ServiceState {
     /// Clears the state, which is then rebuilt from the store.
     pub fn reset(&mut self) {
         *self = Self::default();
@@ -66,9 +66,9 @@ impl Memory {
 
 /// When to reconcile next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wake(Option<Time>);
+pub struct WakeTime(Option<Time>);
 
-impl Wake {
+impl WakeTime {
     /// Wakes no later than `time`.
     pub fn at(&mut self, time: Time) {
         self.0 = Some(self.0.map_or(time, |old| old.min(time)));
@@ -82,52 +82,58 @@ impl Wake {
 
 /// The result of a reconcile.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Looked {
+pub struct ReconcileOutcome {
     /// When to reconcile again, absent other events.
-    pub wake: Wake,
+    pub wake: WakeTime,
     /// A task waits for a node or an address: reconcile again when resources are freed.
-    pub waits: bool,
+    pub has_pending: bool,
 }
 
 /// Reconciles the service's tasks with its spec, writing to `draft`.
-pub fn reconcile(draft: &mut Draft<'_>, service: &Service, memory: &mut Memory) -> Looked {
-    let mut looked = Looked::default();
-    let wake = &mut looked.wake;
-    draft.set_service(service.clone());
-    memory.starts.retain(|id, _| draft.task(*id).is_some());
-    jobs::end_old_runs(draft);
-    nodes::leave(draft);
-    nodes::end_moves(draft, memory);
-    nodes::settle(draft, memory);
-    restart::replace_ended(draft, memory, wake);
+pub fn reconcile(
+    tx: &mut Transaction<'_>,
+    service: &Service,
+    service_state: &mut ServiceState,
+) -> ReconcileOutcome {
+    let mut outcome = ReconcileOutcome::default();
+    let wake = &mut outcome.wake;
+    tx.set_service(service.clone());
+    service_state.start_times.retain(|id, _| tx.task(*id).is_some());
+    jobs::stop_previous_runs(tx);
+    nodes::evict(tx);
+    nodes::cancel_failed_moves(tx, service_state);
+    nodes::reconcile_lost(tx, service_state);
+    restart::replace_exited(tx, service_state, wake);
     match service.spec.mode {
-        Mode::Replicated { replicas } => replicated::scale(draft, replicas),
-        Mode::Global => global::spread(draft),
-        Mode::ReplicatedJob { max_concurrent, total } => jobs::run(draft, max_concurrent, total),
-        Mode::GlobalJob => jobs::run_everywhere(draft),
+        Mode::Replicated { replicas } => replicated::scale(tx, replicas),
+        Mode::Global => global::reconcile_global(tx),
+        Mode::ReplicatedJob { max_concurrent, total } => {
+            jobs::reconcile_replicated(tx, max_concurrent, total)
+        }
+        Mode::GlobalJob => jobs::reconcile_global(tx),
     }
-    volumes::reconcile_claims(draft);
+    volumes::reconcile_claims(tx);
     if !service.spec.mode.is_job() {
-        update::advance(draft, &mut memory.update, wake);
-        restart::retry(draft);
-        handover::discard_successors(draft);
+        update::advance(tx, &mut service_state.update, wake);
+        restart::retry(tx);
+        handover::discard_successors(tx);
     }
-    looked.waits = placement::place_tasks(draft);
-    update::park_unplaced(draft, memory.update.as_mut(), wake);
-    restart::promote(draft, memory, wake);
-    nodes::end_moves(draft, memory);
-    reaper::reap(draft);
-    draft.finish_removed(service.id);
-    looked
+    outcome.has_pending = placement::place_tasks(tx);
+    update::park_unplaced(tx, service_state.update.as_mut(), wake);
+    restart::promote(tx, service_state, wake);
+    nodes::cancel_failed_moves(tx, service_state);
+    reaper::reap(tx);
+    tx.delete_removed(service.id);
+    outcome
 }
 
 /// Removes the tasks of a deleted service.
-pub fn remove_all(draft: &mut Draft<'_>, service: ServiceId) {
-    for id in draft.tasks_of(service) {
-        draft.want(id, TaskState::Remove);
-        if draft.task(id).is_some_and(|task| nodes::is_gone(draft, task)) {
-            draft.orphan(id);
+pub fn remove_all(tx: &mut Transaction<'_>, service: ServiceId) {
+    for id in tx.tasks_of(service) {
+        tx.set_desired(id, TaskState::Remove);
+        if tx.task(id).is_some_and(|task| nodes::is_node_removed(tx, task)) {
+            tx.orphan(id);
         }
     }
-    draft.finish_removed(service);
+    tx.delete_removed(service);
 }

@@ -23,8 +23,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::Memory;
-use super::draft::{Draft, SlotKey, fulfils};
+use super::ServiceState;
+use super::transaction::{SlotKey, Transaction, satisfies_constraints};
 use super::{handover, restart, update, volumes};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Time};
@@ -46,132 +46,134 @@ const ERR_UNFIT: &str = "assigned node no longer meets constraints";
 
 /// Whether a task may stay on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    Stays,
+enum Eviction {
+    Keep,
     /// The node is being drained.
     Drained,
     /// The node no longer meets the task's requirements.
     Unfit,
     /// The node was removed.
-    Gone,
+    NodeRemoved,
 }
 
 /// The reachability of a task's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum At {
+enum Reachability {
     /// Its node is `Ready`, or it is unassigned.
-    Here,
+    Reachable,
     /// Its node is `Unknown`.
-    Unsure,
+    Unknown,
     /// Its node is `Down`.
     Lost,
 }
 
 /// A desired, unfinished task of a slot.
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct ActiveTask {
     id: TaskId,
-    at: At,
+    reachability: Reachability,
     outdated: bool,
     adopted: bool,
     state: TaskState,
 }
 
 /// Evicts tasks from nodes that may no longer run them.
-pub(super) fn leave(draft: &mut Draft<'_>) {
-    let slots = draft.slots();
-    for id in slots.leaving.values().flatten() {
-        if draft.task(*id).is_some_and(|task| is_gone(draft, task)) {
-            draft.orphan(*id);
+pub(super) fn evict(tx: &mut Transaction<'_>) {
+    let slots = tx.slots();
+    for id in slots.removing.values().flatten() {
+        if tx.task(*id).is_some_and(|task| is_node_removed(tx, task)) {
+            tx.orphan(*id);
         }
     }
-    for (key, ids) in &slots.held {
+    for (key, ids) in &slots.occupied {
         // One successor, also if both the old and the new task of an update leave.
         let mut successor_delay = None;
         for id in ids {
-            let Some(task) = draft.task(*id) else { continue };
-            match verdict(draft, task) {
-                Verdict::Stays => {}
-                Verdict::Gone => draft.orphan(*id),
-                Verdict::Drained => {
-                    draft.want(*id, TaskState::Shutdown);
+            let Some(task) = tx.task(*id) else { continue };
+            match check_eviction(tx, task) {
+                Eviction::Keep => {}
+                Eviction::NodeRemoved => tx.orphan(*id),
+                Eviction::Drained => {
+                    tx.set_desired(*id, TaskState::Shutdown);
                     successor_delay = Some(Span::ZERO);
                 }
-                Verdict::Unfit => {
-                    let delay = draft.service().spec.task.restart.delay;
+                Eviction::Unfit => {
+                    let delay = tx.service().spec.task.restart.delay;
                     // It runs until its worker has stopped it.
-                    if let Some(task) = draft.edit(*id) {
+                    if let Some(task) = tx.edit(*id) {
                         MESSAGE_UNFIT.clone_into(&mut task.status.message);
                         ERR_UNFIT.clone_into(&mut task.status.err);
                     }
-                    draft.want(*id, TaskState::Shutdown);
+                    tx.set_desired(*id, TaskState::Shutdown);
                     successor_delay = Some(delay);
                 }
             }
         }
         if let Some(delay) = successor_delay {
-            succeed(draft, *key, ids, delay);
+            create_successor(tx, *key, ids, delay);
         }
     }
 }
 
-pub(super) fn is_gone(draft: &Draft<'_>, task: &Task) -> bool {
+pub(super) fn is_node_removed(tx: &Transaction<'_>, task: &Task) -> bool {
     let placed = task.status.state >= TaskState::Assigned;
-    placed && task.node.is_some_and(|node| draft.store.node(node).is_none())
+    placed && task.node.is_some_and(|node| tx.store.node(node).is_none())
 }
 
-fn verdict(draft: &Draft<'_>, task: &Task) -> Verdict {
+fn check_eviction(tx: &Transaction<'_>, task: &Task) -> Eviction {
     let placed = task.status.state >= TaskState::Assigned;
-    let Some(id) = task.node.filter(|_| placed) else { return Verdict::Stays };
-    let Some(node) = draft.store.node(id) else { return Verdict::Gone };
+    let Some(id) = task.node.filter(|_| placed) else { return Eviction::Keep };
+    let Some(node) = tx.store.node(id) else { return Eviction::NodeRemoved };
     // Tasks on a down node are replaced instead of evicted.
-    if !task.is_active() || draft.state(id) == NodeState::Down {
-        return Verdict::Stays;
+    if !task.is_active() || tx.node_state(id) == NodeState::Down {
+        return Eviction::Keep;
     }
     match node.spec.availability {
-        Availability::Drain => Verdict::Drained,
-        Availability::Pause => Verdict::Stays,
+        Availability::Drain => Eviction::Drained,
+        Availability::Pause => Eviction::Keep,
         Availability::Active
-            if constraints_hold(draft, node, task)
-                && scheduler::devices_there(node, &task.spec)
-                && has_room(draft, node, task) =>
+            if meets_constraints(tx, node, task)
+                && scheduler::has_devices(node, &task.spec)
+                && has_capacity(tx, node, task) =>
         {
-            Verdict::Stays
+            Eviction::Keep
         }
-        Availability::Active => Verdict::Unfit,
+        Availability::Active => Eviction::Unfit,
     }
 }
 
 /// Whether the node meets the current constraints, or the task's original ones while an update has
 /// yet to replace it.
-fn constraints_hold(draft: &Draft<'_>, node: &Node, task: &Task) -> bool {
-    let service = draft.service();
+fn meets_constraints(tx: &Transaction<'_>, node: &Node, task: &Task) -> bool {
+    let service = tx.service();
     let state = service.update_status.as_ref().map(|status| status.state);
-    let over = matches!(state, Some(UpdateState::Completed | UpdateState::RollbackCompleted));
-    fulfils(node, &service.spec.task.placement.constraints)
-        || (!over && fulfils(node, &task.spec.placement.constraints))
+    let update_finished =
+        matches!(state, Some(UpdateState::Completed | UpdateState::RollbackCompleted));
+    satisfies_constraints(node, &service.spec.task.placement.constraints)
+        || (!update_finished && satisfies_constraints(node, &task.spec.placement.constraints))
 }
 
 /// Whether the node can still honor the task's reservations, granted in task id order (swarmkit
 /// `constraintenforcer`). Other tasks are scanned only if this one reserves something.
-fn has_room(draft: &Draft<'_>, node: &Arc<Node>, task: &Task) -> bool {
+fn has_capacity(tx: &Transaction<'_>, node: &Arc<Node>, task: &Task) -> bool {
     let resources = &task.spec.resources;
-    let power = (resources.reserve_nano_cpus, resources.reserve_memory_bytes);
-    let holds = |task: &&Arc<Task>| task.is_active() && !handover::is_standby(draft.store, task);
-    let others = || draft.store.tasks_of_node(node.id).filter(holds);
-    let nothing = power == (0, 0) && resources.reserve_generic.is_empty();
-    nothing || scheduler::still_has(node, others(), task.id)
+    let cpu_and_memory = (resources.reserve_nano_cpus, resources.reserve_memory_bytes);
+    let holds_reservation =
+        |task: &&Arc<Task>| task.is_active() && !handover::is_standby(tx.store, task);
+    let others = || tx.store.tasks_of_node(node.id).filter(holds_reservation);
+    let reserves_nothing = cpu_and_memory == (0, 0) && resources.reserve_generic.is_empty();
+    reserves_nothing || scheduler::reservations_still_fit(node, others(), task.id)
 }
 
 /// Maps the final status that a worker reported to the stored one: a task evicted from an
 /// unsuitable node becomes `Rejected`.
 #[must_use]
-pub fn ended(task: &Task, told: TaskStatus) -> TaskStatus {
-    if told.state != TaskState::Shutdown || task.status.err != ERR_UNFIT {
-        return told;
+pub fn final_status(task: &Task, reported: TaskStatus) -> TaskStatus {
+    if reported.state != TaskState::Shutdown || task.status.err != ERR_UNFIT {
+        return reported;
     }
     let (message, err) = (MESSAGE_UNFIT.to_owned(), ERR_UNFIT.to_owned());
-    TaskStatus { state: TaskState::Rejected, message, err, ..told }
+    TaskStatus { state: TaskState::Rejected, message, err, ..reported }
 }
 
 /// Whether the task was evicted from an unsuitable node. Like a drain, this is not a failure of the
@@ -181,119 +183,141 @@ pub(super) fn was_unfit(task: &Task) -> bool {
 }
 
 /// Creates a successor for an evicted task, unless its slot already has one.
-pub(super) fn succeed(draft: &mut Draft<'_>, key: SlotKey, ids: &[TaskId], delay: Span) {
-    let service = draft.service();
-    let other = |task: &Task| task.is_active() && !draft.is_outdated(task) && !draft.is_lost(task);
-    let other = ids.iter().any(|id| draft.task(*id).is_some_and(other));
-    if !other && !service.spec.mode.is_global() && restart::may_move(service) {
-        draft.create(key, TaskState::Ready, delay);
+pub(super) fn create_successor(
+    tx: &mut Transaction<'_>,
+    key: SlotKey,
+    ids: &[TaskId],
+    delay: Span,
+) {
+    let service = tx.service();
+    let other = |task: &Task| task.is_active() && !tx.is_outdated(task) && !tx.is_lost(task);
+    let other = ids.iter().any(|id| tx.task(*id).is_some_and(other));
+    if !other && !service.spec.mode.is_global() && restart::may_reschedule(service) {
+        tx.create(key, TaskState::Ready, delay);
     }
 }
 
 /// Replaces tasks on down nodes, and reduces each slot to one task when the nodes return.
-pub(super) fn settle(draft: &mut Draft<'_>, memory: &mut Memory) {
-    let slots = draft.slots();
-    memory.down.retain(|id, _| draft.task(*id).is_some_and(|task| draft.is_lost(task)));
-    memory.replaced.retain(|id| draft.task(*id).is_some_and(|task| draft.is_lost(task)));
-    for (key, ids) in &slots.held {
+pub(super) fn reconcile_lost(tx: &mut Transaction<'_>, service_state: &mut ServiceState) {
+    let slots = tx.slots();
+    service_state.down_since.retain(|id, _| tx.task(*id).is_some_and(|task| tx.is_lost(task)));
+    service_state.replaced.retain(|id| tx.task(*id).is_some_and(|task| tx.is_lost(task)));
+    for (key, ids) in &slots.occupied {
         if let [id] = ids.as_slice()
-            && !draft.task(*id).is_some_and(|task| draft.is_lost(task))
+            && !tx.task(*id).is_some_and(|task| tx.is_lost(task))
         {
             continue;
         }
-        let mut held: Vec<Held> = ids.iter().filter_map(|id| held(draft, memory, *id)).collect();
-        if held.len() > 1 {
-            leave_one(draft, &held);
-            held.retain(|it| draft.task(it.id).is_some_and(Task::is_active));
+        let mut active: Vec<ActiveTask> =
+            ids.iter().filter_map(|id| active_task(tx, service_state, *id)).collect();
+        if active.len() > 1 {
+            stop_redundant(tx, &active);
+            active.retain(|it| tx.task(it.id).is_some_and(Task::is_active));
         }
-        if held.iter().any(|it| it.at == At::Lost) {
-            replace_lost(draft, memory, *key, &held);
+        if active.iter().any(|it| it.reachability == Reachability::Lost) {
+            replace_lost(tx, service_state, *key, &active);
         }
     }
 }
 
-fn held(draft: &Draft<'_>, memory: &Memory, id: TaskId) -> Option<Held> {
-    let task = draft.task(id).filter(|task| task.is_active())?;
+fn active_task(
+    tx: &Transaction<'_>,
+    service_state: &ServiceState,
+    id: TaskId,
+) -> Option<ActiveTask> {
+    let task = tx.task(id).filter(|task| task.is_active())?;
     let placed = task.node.filter(|_| task.status.state >= TaskState::Assigned);
-    let at = match placed.map(|node| draft.state(node)) {
-        None | Some(NodeState::Ready) => At::Here,
-        Some(NodeState::Unknown) => At::Unsure,
-        Some(NodeState::Down) => At::Lost,
+    let reachability = match placed.map(|node| tx.node_state(node)) {
+        None | Some(NodeState::Ready) => Reachability::Reachable,
+        Some(NodeState::Unknown) => Reachability::Unknown,
+        Some(NodeState::Down) => Reachability::Lost,
     };
     // A moving task stops once its replacement runs, as in a start-first update.
-    let moves = memory.moving.values().any(|old| *old == id);
-    let (outdated, adopted) = (moves || draft.is_outdated(task), task.adopted_from.is_some());
-    Some(Held { id, at, outdated, adopted, state: task.status.state })
+    let moves = service_state.moving.values().any(|old| *old == id);
+    let (outdated, adopted) = (moves || tx.is_outdated(task), task.adopted_from.is_some());
+    Some(ActiveTask { id, reachability, outdated, adopted, state: task.status.state })
 }
 
 /// Stops the redundant tasks of a slot with several desired ones.
-fn leave_one(draft: &mut Draft<'_>, held: &[Held]) {
-    let here = |it: &&Held| it.at == At::Here;
-    let runs = |it: &&Held| it.state == TaskState::Running;
+fn stop_redundant(tx: &mut Transaction<'_>, active: &[ActiveTask]) {
+    let is_reachable = |it: &&ActiveTask| it.reachability == Reachability::Reachable;
+    let is_running = |it: &&ActiveTask| it.state == TaskState::Running;
     // The newest running task keeps the slot, so a replacement beats a returning task.
-    let newest = held.iter().filter(here).filter(runs).rfind(|it| !it.outdated);
-    if let Some(keeper) = newest {
-        for it in held.iter().filter(|it| it.id != keeper.id) {
+    let newest = active.iter().filter(is_reachable).filter(is_running).rfind(|it| !it.outdated);
+    if let Some(survivor) = newest {
+        for it in active.iter().filter(|it| it.id != survivor.id) {
             // A replacement that was not needed leaves no history.
-            let unused = it.state < TaskState::Starting && it.at == At::Here && !it.outdated;
-            draft.want(it.id, if unused { TaskState::Remove } else { TaskState::Shutdown });
+            let unused = it.state < TaskState::Starting
+                && it.reachability == Reachability::Reachable
+                && !it.outdated;
+            tx.set_desired(it.id, if unused { TaskState::Remove } else { TaskState::Shutdown });
         }
         return;
     }
     for outdated in [false, true] {
         // Do not wait for an outdated task's node to return.
         let group = || {
-            let counts = move |it: &&Held| it.at == At::Here || (outdated && it.at == At::Unsure);
-            held.iter().filter(counts).filter(move |it| it.outdated == outdated)
+            let counts = move |it: &&ActiveTask| {
+                it.reachability == Reachability::Reachable
+                    || (outdated && it.reachability == Reachability::Unknown)
+            };
+            active.iter().filter(counts).filter(move |it| it.outdated == outdated)
         };
         // Prefer the returning task to its newer replacement.
-        let keeper = group().rfind(|it| runs(it)).or_else(|| group().find(|it| it.adopted));
-        let Some(keeper) = keeper.or_else(|| group().next()) else { continue };
-        for it in group().filter(|it| it.id != keeper.id) {
+        let survivor = group().rfind(|it| is_running(it)).or_else(|| group().find(|it| it.adopted));
+        let Some(survivor) = survivor.or_else(|| group().next()) else { continue };
+        for it in group().filter(|it| it.id != survivor.id) {
             let started = it.state >= TaskState::Starting;
-            draft.want(it.id, if started { TaskState::Shutdown } else { TaskState::Remove });
+            tx.set_desired(it.id, if started { TaskState::Shutdown } else { TaskState::Remove });
         }
     }
 }
 
 /// Creates a replacement for a slot whose task is on a down node.
-fn replace_lost(draft: &mut Draft<'_>, memory: &mut Memory, key: SlotKey, held: &[Held]) {
-    let lost = || held.iter().filter(|it| it.at == At::Lost);
-    let global = draft.service().spec.mode.is_global();
-    if !global && !restart::may_move(draft.service()) {
+fn replace_lost(
+    tx: &mut Transaction<'_>,
+    service_state: &mut ServiceState,
+    key: SlotKey,
+    active: &[ActiveTask],
+) {
+    let lost = || active.iter().filter(|it| it.reachability == Reachability::Lost);
+    let global = tx.service().spec.mode.is_global();
+    if !global && !restart::may_reschedule(tx.service()) {
         return;
     }
     // Keep a running task whose data is on the lost node.
-    let pinned = |it: &Held| draft.task(it.id).is_some_and(|it| handover::is_serving(draft, it));
+    let pinned = |it: &ActiveTask| tx.task(it.id).is_some_and(|it| handover::is_serving(tx, it));
     let pinned = lost().rfind(|it| pinned(it)).map(|it| it.id);
     // Also keep the last working task while the new spec is known to fail.
-    let paused = update::is_paused(draft.service());
-    let kept =
+    let paused = update::is_paused(tx.service());
+    let retained =
         pinned.or(lost().rfind(|it| paused && it.state == TaskState::Running).map(|it| it.id));
-    for it in lost().filter(|it| it.outdated && Some(it.id) != kept) {
+    for it in lost().filter(|it| it.outdated && Some(it.id) != retained) {
         // It would need replacing on return anyway.
-        draft.want(it.id, TaskState::Shutdown);
+        tx.set_desired(it.id, TaskState::Shutdown);
     }
-    let fresh = lost().any(|it| !it.outdated);
-    let served = held.iter().any(|it| it.at != At::Lost && !(it.outdated && fresh));
+    let has_up_to_date = lost().any(|it| !it.outdated);
+    let served = active
+        .iter()
+        .any(|it| it.reachability != Reachability::Lost && !(it.outdated && has_up_to_date));
     // Once a replacement was created, the restart policy governs it. A pinned task's replacement
     // has never run, so it is exempt.
-    let replaced = pinned.is_none() && lost().all(|it| memory.replaced.contains(&it.id));
+    let replaced = pinned.is_none() && lost().all(|it| service_state.replaced.contains(&it.id));
     if global || served || replaced {
         return;
     }
     // Keep the newest started task in case its node returns soon.
-    let stay = lost().rfind(|it| it.state >= TaskState::Starting && !it.outdated);
-    let stay = kept.or(stay.map(|it| it.id));
-    for it in lost().filter(|it| Some(it.id) != stay) {
-        draft.want(it.id, TaskState::Shutdown);
+    let survivor = lost().rfind(|it| it.state >= TaskState::Starting && !it.outdated);
+    let survivor = retained.or(survivor.map(|it| it.id));
+    for it in lost().filter(|it| Some(it.id) != survivor) {
+        tx.set_desired(it.id, TaskState::Shutdown);
     }
-    memory.replaced.extend(lost().map(|it| it.id));
-    draft.create(key, TaskState::Ready, Span::ZERO);
+    service_state.replaced.extend(lost().map(|it| it.id));
+    tx.create(key, TaskState::Ready, Span::ZERO);
 }
 
 /// Whether the worker stops the task when it is disconnected.
-fn stops_alone(task: &Task) -> bool {
+fn stops_on_disconnect(task: &Task) -> bool {
     match task.spec.on_disconnect {
         OnDisconnect::Keep => false,
         OnDisconnect::Stop => true,
@@ -301,69 +325,77 @@ fn stops_alone(task: &Task) -> bool {
 }
 
 /// When the worker has certainly stopped a lost task; `None` if it keeps the task running.
-fn lease_end(draft: &Draft<'_>, memory: &mut Memory, id: TaskId) -> Option<Time> {
-    let task = draft.task(id).filter(|task| stops_alone(task))?;
-    let first = *memory.down.entry(id).or_insert(draft.now.mono);
-    let heard = task.node.and_then(|node| draft.last_heard(node)).unwrap_or(first);
-    Some(heard + LEASE + LEASE_MARGIN)
+fn lease_expiry(
+    tx: &Transaction<'_>,
+    service_state: &mut ServiceState,
+    id: TaskId,
+) -> Option<Time> {
+    let task = tx.task(id).filter(|task| stops_on_disconnect(task))?;
+    let first = *service_state.down_since.entry(id).or_insert(tx.now.mono);
+    let last_contact = task.node.and_then(|node| tx.last_contact(node)).unwrap_or(first);
+    Some(last_contact + LEASE + LEASE_MARGIN)
 }
 
 /// What a successor must wait for before it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Before {
+pub(super) enum StartBlocker {
     /// Nothing runs in the slot.
     Nothing,
     /// A previous task is stopping.
-    Stops {
+    Stopping {
         /// Wait without a timeout: it must never overlap with its successor.
-        alone: bool,
+        exclusive: bool,
     },
     /// The lost worker's lease ends at this time.
     Lease(Time),
 }
 
 /// Checks whether a previous task may still be running in the slot.
-pub(super) fn before(draft: &Draft<'_>, memory: &mut Memory, ids: &[TaskId]) -> Before {
-    let mut found = Before::Nothing;
+pub(super) fn start_blocker(
+    tx: &Transaction<'_>,
+    service_state: &mut ServiceState,
+    ids: &[TaskId],
+) -> StartBlocker {
+    let mut blocker = StartBlocker::Nothing;
     for id in ids {
-        let Some(task) = draft.task(*id) else { continue };
+        let Some(task) = tx.task(*id) else { continue };
         let live = task.status.state >= TaskState::Assigned && !task.status.state.is_terminal();
-        let alone = stops_alone(task);
-        let lost = draft.is_lost(task);
-        let silent = task.node.is_some_and(|node| draft.state(node) != NodeState::Ready);
-        if live && silent && volumes::is_on_claimed_node(draft, task) {
+        let exclusive = stops_on_disconnect(task);
+        let lost = tx.is_lost(task);
+        let not_ready = task.node.is_some_and(|node| tx.node_state(node) != NodeState::Ready);
+        if live && not_ready && volumes::is_on_claimed_node(tx, task) {
             // The successor needs the same node, where this task may still be writing.
-            return Before::Stops { alone: true };
+            return StartBlocker::Stopping { exclusive: true };
         }
         // A desired but unreachable task is replaced only once it is certainly dead.
-        let unsure = task.node.is_some_and(|node| draft.state(node) == NodeState::Unknown);
-        let unheard = lost || (unsure && !draft.is_outdated(task));
-        if !live || (task.is_wanted() && !(alone && unheard)) {
+        let state_unknown = task.node.is_some_and(|node| tx.node_state(node) == NodeState::Unknown);
+        let unreachable = lost || (state_unknown && !tx.is_outdated(task));
+        if !live || (task.should_run() && !(exclusive && unreachable)) {
             continue;
         }
         if !lost {
-            let other = matches!(found, Before::Stops { alone: true });
-            found = Before::Stops { alone: alone || other };
-        } else if let Some(end) = lease_end(draft, memory, *id)
-            && draft.now.mono < end
+            let other = matches!(blocker, StartBlocker::Stopping { exclusive: true });
+            blocker = StartBlocker::Stopping { exclusive: exclusive || other };
+        } else if let Some(end) = lease_expiry(tx, service_state, *id)
+            && tx.now.mono < end
         {
-            match found {
-                Before::Stops { .. } => {}
-                Before::Nothing => found = Before::Lease(end),
-                Before::Lease(other) => found = Before::Lease(end.max(other)),
+            match blocker {
+                StartBlocker::Stopping { .. } => {}
+                StartBlocker::Nothing => blocker = StartBlocker::Lease(end),
+                StartBlocker::Lease(other) => blocker = StartBlocker::Lease(end.max(other)),
             }
         }
     }
-    found
+    blocker
 }
 
 /// Shuts down lost tasks that their workers must have stopped by now, so that a successor may run.
-pub(super) fn give_up_dead(draft: &mut Draft<'_>, ids: &[TaskId]) {
-    let is_dead = |task: &Task| draft.is_lost(task) && stops_alone(task) && task.is_wanted();
+pub(super) fn shut_down_expired(tx: &mut Transaction<'_>, ids: &[TaskId]) {
+    let is_dead = |task: &Task| tx.is_lost(task) && stops_on_disconnect(task) && task.should_run();
     let dead: Vec<TaskId> =
-        ids.iter().copied().filter(|id| draft.task(*id).is_some_and(is_dead)).collect();
+        ids.iter().copied().filter(|id| tx.task(*id).is_some_and(is_dead)).collect();
     for id in dead {
-        draft.want(id, TaskState::Shutdown);
+        tx.set_desired(id, TaskState::Shutdown);
     }
 }
 
@@ -374,43 +406,44 @@ pub(super) fn give_up_dead(draft: &mut Draft<'_>, ids: &[TaskId]) {
 /// Returns false and does nothing during an update, or if the task is not running or must not run
 /// twice.
 pub fn move_task(
-    draft: &mut Draft<'_>,
+    tx: &mut Transaction<'_>,
     service: &Service,
-    memory: &mut Memory,
+    service_state: &mut ServiceState,
     id: TaskId,
 ) -> bool {
-    draft.set_service(service.clone());
-    let slots = draft.slots();
-    let slot = slots.held.iter().find(|(_, ids)| ids.contains(&id));
-    let Some((key, ids)) = slot.filter(|_| memory.update.is_none()) else { return false };
+    tx.set_service(service.clone());
+    let slots = tx.slots();
+    let slot = slots.occupied.iter().find(|(_, ids)| ids.contains(&id));
+    let Some((key, ids)) = slot.filter(|_| service_state.update.is_none()) else { return false };
     let mode = service.spec.mode;
-    let fits = |task: &Task| {
-        let runs = task.is_active() && task.status.state == TaskState::Running;
-        runs && !stops_alone(task) && !draft.is_outdated(task)
+    let is_movable = |task: &Task| {
+        let is_running = task.is_active() && task.status.state == TaskState::Running;
+        is_running && !stops_on_disconnect(task) && !tx.is_outdated(task)
     };
-    let active = ids.iter().filter(|id| draft.task(**id).is_some_and(Task::is_active)).count();
-    if mode.is_global() || mode.is_job() || active > 1 || !draft.task(id).is_some_and(fits) {
+    let active = ids.iter().filter(|id| tx.task(**id).is_some_and(Task::is_active)).count();
+    if mode.is_global() || mode.is_job() || active > 1 || !tx.task(id).is_some_and(is_movable) {
         return false;
     }
-    let new = draft.create(*key, TaskState::Running, Span::ZERO);
-    memory.moving.insert(new, id);
+    let new = tx.create(*key, TaskState::Running, Span::ZERO);
+    service_state.moving.insert(new, id);
     true
 }
 
 /// Cancels moves that failed.
-pub(super) fn end_moves(draft: &mut Draft<'_>, memory: &mut Memory) {
-    memory.moving.retain(|new, old| {
-        let Some(task) = draft.task(*new).filter(|task| task.is_active()) else { return false };
-        let Some(left) = draft.task(*old).filter(|task| task.is_active()) else { return false };
-        let new_here = draft.store.task(*new).is_none();
+pub(super) fn cancel_failed_moves(tx: &mut Transaction<'_>, service_state: &mut ServiceState) {
+    service_state.moving.retain(|new, old| {
+        let Some(task) = tx.task(*new).filter(|task| task.is_active()) else { return false };
+        let Some(old_task) = tx.task(*old).filter(|task| task.is_active()) else { return false };
+        let is_uncommitted = tx.store.task(*new).is_none();
         // A task created in this transaction is not scheduled yet.
-        let unplaced = new_here && task.status.state == TaskState::New;
-        let nowhere = task.status.state < TaskState::Assigned && !unplaced;
-        if nowhere || (task.node.is_some() && task.node == left.node) || draft.is_lost(task) {
-            if new_here {
-                draft.remove(*new);
+        let unplaced = is_uncommitted && task.status.state == TaskState::New;
+        let unschedulable = task.status.state < TaskState::Assigned && !unplaced;
+        if unschedulable || (task.node.is_some() && task.node == old_task.node) || tx.is_lost(task)
+        {
+            if is_uncommitted {
+                tx.remove(*new);
             } else {
-                draft.want(*new, TaskState::Remove);
+                tx.set_desired(*new, TaskState::Remove);
             }
             return false;
         }
@@ -421,22 +454,23 @@ pub(super) fn end_moves(draft: &mut Draft<'_>, memory: &mut Memory) {
 /// Orphans the tasks of a removed or long-down node and releases their addresses. Global tasks that
 /// only wait for the node hold nothing there. A task whose data is on a node that may still return
 /// is kept, because nothing can replace it.
-pub fn orphan_all(draft: &mut Draft<'_>, node: NodeId) {
+pub fn orphan_all(tx: &mut Transaction<'_>, node: NodeId) {
     let placed = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned;
-    let member = draft.store.node(node).is_some();
-    let kept = |task: &Task| member && task.is_active() && volumes::is_on_claimed_node(draft, task);
-    let there = draft.store.tasks_of_node(node).filter(placed).filter(|task| !kept(task));
-    let ids: Vec<TaskId> = there.map(|task| task.id).collect();
+    let member = tx.store.node(node).is_some();
+    let retained =
+        |task: &Task| member && task.is_active() && volumes::is_on_claimed_node(tx, task);
+    let on_node = tx.store.tasks_of_node(node).filter(placed).filter(|task| !retained(task));
+    let ids: Vec<TaskId> = on_node.map(|task| task.id).collect();
     for id in ids {
-        draft.orphan(id);
+        tx.orphan(id);
     }
 }
 
 /// The services affected by a node change: those with a task on it, and global ones. The caller
 /// adds services with waiting tasks.
 #[must_use]
-pub fn concerned(store: &Store, node: NodeId) -> BTreeSet<ServiceId> {
-    let everywhere = store.services().filter(|service| service.spec.mode.is_global());
-    let there = store.tasks_of_node(node).map(|task| task.service);
-    there.chain(everywhere.map(|service| service.id)).collect()
+pub fn affected_services(store: &Store, node: NodeId) -> BTreeSet<ServiceId> {
+    let global = store.services().filter(|service| service.spec.mode.is_global());
+    let on_node = store.tasks_of_node(node).map(|task| task.service);
+    on_node.chain(global.map(|service| service.id)).collect()
 }

@@ -1,7 +1,7 @@
 //! Prunes each slot's history of finished tasks.
 
-use super::draft::Draft;
 use super::jobs;
+use super::transaction::Transaction;
 use crate::model::service::ServiceSpec;
 use crate::model::task::{Task, TaskState};
 
@@ -13,38 +13,41 @@ const HISTORY_MAX: usize = 1_000;
 /// means unlimited.
 pub fn limit(spec: &ServiceSpec, cluster_limit: i64) -> usize {
     let attempts = spec.task.restart.max_attempts;
-    let wanted = if attempts > 0 {
+    let requested = if attempts > 0 {
         usize::try_from(attempts.saturating_add(1))
     } else {
         usize::try_from(cluster_limit)
     };
-    wanted.map_or(HISTORY_MAX, |wanted| wanted.min(HISTORY_MAX))
+    requested.map_or(HISTORY_MAX, |requested| requested.min(HISTORY_MAX))
 }
 
 /// Removes the oldest finished tasks above the limit, once their addresses are released. A job's
 /// completed tasks are its result and stay until the next run.
-pub(super) fn reap(draft: &mut Draft<'_>) {
-    let cluster_limit = draft.store.cluster().map_or(0, |cluster| cluster.task_history_limit);
-    let limit = limit(&draft.service().spec, cluster_limit);
-    let slots = draft.slots();
-    for ids in slots.held.values().filter(|ids| ids.len() > limit) {
-        let service = draft.service();
-        let ended = |task: &Task| {
+pub(super) fn reap(tx: &mut Transaction<'_>) {
+    let cluster_limit = tx.store.cluster().map_or(0, |cluster| cluster.task_history_limit);
+    let limit = limit(&tx.service().spec, cluster_limit);
+    let slots = tx.slots();
+    for ids in slots.occupied.values().filter(|ids| ids.len() > limit) {
+        let service = tx.service();
+        let finished = |task: &Task| {
             // This includes a task that completed while being shut down by a drain.
-            let result = service.spec.mode.is_job() && task.status.state == TaskState::Complete;
-            let kept = (task.is_wanted() || result) && jobs::is_of_run(task, service);
-            task.status.state.is_terminal() && !kept
+            let is_job_result =
+                service.spec.mode.is_job() && task.status.state == TaskState::Complete;
+            let retained =
+                (task.should_run() || is_job_result) && jobs::is_in_current_run(task, service);
+            task.status.state.is_terminal() && !retained
         };
-        let ended: Vec<_> =
-            ids.iter().copied().filter(|id| draft.task(*id).is_some_and(ended)).collect();
+        let finished: Vec<_> =
+            ids.iter().copied().filter(|id| tx.task(*id).is_some_and(finished)).collect();
         // Without a successor, keep the last task: an empty slot would be started again.
-        let last = ids.last().and_then(|id| draft.task(*id));
-        let alone = ended.len() == ids.len() && last.is_some_and(|it| jobs::is_of_run(it, service));
-        let limit = limit.max(usize::from(alone));
-        let surplus = ended.len().saturating_sub(limit);
-        for id in ended.into_iter().take(surplus) {
-            if draft.task(id).is_some_and(|task| task.addresses.is_empty()) {
-                draft.remove(id);
+        let last = ids.last().and_then(|id| tx.task(*id));
+        let has_no_successor = finished.len() == ids.len()
+            && last.is_some_and(|it| jobs::is_in_current_run(it, service));
+        let limit = limit.max(usize::from(has_no_successor));
+        let surplus = finished.len().saturating_sub(limit);
+        for id in finished.into_iter().take(surplus) {
+            if tx.task(id).is_some_and(|task| task.addresses.is_empty()) {
+                tx.remove(id);
             }
         }
     }

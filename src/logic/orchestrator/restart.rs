@@ -5,16 +5,16 @@
 //! previous task has stopped (swarmkit `orchestrator/restart`).
 //!
 //! Swarm's delay is constant. Here a slot whose tasks repeatedly fail soon after starting backs
-//! off: after [`PLAIN_FAILURES`] the delay doubles up to [`BACKOFF_MAX`], so that a crash loop does
+//! off: after [`FAILURES_BEFORE_BACKOFF`] the delay doubles up to [`BACKOFF_MAX`], so that a crash loop does
 //! not wear out an SD card.
 //!
 //! Attempts are counted in the slot's history, which is kept long enough for that, so they survive
 //! a manager restart. The window uses the tasks' wall-clock exit times; a clock jump can only lower
 //! the count.
 
-use super::draft::{Draft, SlotKey};
-use super::nodes::{self, Before};
-use super::{Memory, Wake, handover, jobs, reaper, update};
+use super::nodes::{self, StartBlocker};
+use super::transaction::{SlotKey, Transaction};
+use super::{ServiceState, WakeTime, handover, jobs, reaper, update};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time, Wall};
 use crate::logic::volumes::exclusive_volume;
@@ -23,13 +23,13 @@ use crate::model::task::{Task, TaskState};
 
 /// How long a successor waits for its predecessor to stop. There is no limit if it needs that
 /// task's volume, ports or reservations.
-pub(super) const OLD_TASK_WAIT: Span = Span::from_secs(60);
+pub(super) const PREDECESSOR_STOP_TIMEOUT: Span = Span::from_secs(60);
 
 /// A task that ran this long does not count as a startup failure.
 const STABLE_AFTER: Span = Span::from_secs(10);
 
 /// Consecutive failures before the backoff starts.
-pub(super) const PLAIN_FAILURES: usize = 3;
+pub(super) const FAILURES_BEFORE_BACKOFF: usize = 3;
 
 /// Shortest delay that is doubled.
 pub(super) const BACKOFF_MIN: Span = Span::from_secs(1);
@@ -40,7 +40,7 @@ pub const BACKOFF_MAX: Span = Span::from_secs(300);
 /// Whether the policy allows replacing tasks that did not exit on their own. As in Swarm, condition
 /// `none` also prevents rescheduling to another node. Jobs are always rescheduled, because they
 /// must complete.
-pub(super) fn may_move(service: &Service) -> bool {
+pub(super) fn may_reschedule(service: &Service) -> bool {
     service.spec.mode.is_job()
         || match service.spec.task.restart.condition {
             RestartCondition::None => false,
@@ -49,71 +49,75 @@ pub(super) fn may_move(service: &Service) -> bool {
 }
 
 /// Creates successors for exited tasks, as the policy allows.
-pub(super) fn replace_ended(draft: &mut Draft<'_>, memory: &mut Memory, wake: &mut Wake) {
-    let slots = draft.slots();
-    for (key, ids) in &slots.held {
+pub(super) fn replace_exited(
+    tx: &mut Transaction<'_>,
+    service_state: &mut ServiceState,
+    wake: &mut WakeTime,
+) {
+    let slots = tx.slots();
+    for (key, ids) in &slots.occupied {
         // The old and the new task of an update may end together.
         let mut replaced = false;
         for id in ids {
-            let ended = |task: &&Task| task.is_wanted() && task.status.state.is_terminal();
-            let Some(task) = draft.task(*id).filter(ended) else { continue };
-            if draft.service().spec.mode.is_job() && task.status.state == TaskState::Complete {
+            let exited = |task: &&Task| task.should_run() && task.status.state.is_terminal();
+            let Some(task) = tx.task(*id).filter(exited) else { continue };
+            if tx.service().spec.mode.is_job() && task.status.state == TaskState::Complete {
                 continue;
             }
             let task = task.clone();
             // A task that fails during its own delay is replaced only after that delay.
             if task.desired < TaskState::Running {
-                let due = due(draft, memory, &task);
-                if draft.now.mono < due {
-                    wake.at(due);
+                let start_at = start_time(tx, service_state, &task);
+                if tx.now.mono < start_at {
+                    wake.at(start_at);
                     continue;
                 }
             }
-            draft.want(*id, TaskState::Shutdown);
-            let other = |other: &Task| other.is_active() && !draft.is_lost(other);
-            let other = ids.iter().any(|id| draft.task(*id).is_some_and(other));
-            replaced = replaced || (!other && succeed(draft, *key, &task, ids));
+            tx.set_desired(*id, TaskState::Shutdown);
+            let other = |other: &Task| other.is_active() && !tx.is_lost(other);
+            let other = ids.iter().any(|id| tx.task(*id).is_some_and(other));
+            replaced = replaced || (!other && create_successor(tx, *key, &task, ids));
         }
     }
 }
 
 /// Retries slots where an update's new task exited while the old task is still active.
-pub(super) fn retry(draft: &mut Draft<'_>) {
-    if update::is_paused(draft.service()) {
+pub(super) fn retry(tx: &mut Transaction<'_>) {
+    if update::is_paused(tx.service()) {
         return;
     }
-    let slots = draft.slots();
-    for (key, ids) in slots.held.iter().filter(|(_, ids)| ids.len() > 1) {
-        let tasks = || ids.iter().filter_map(|id| draft.task(*id));
+    let slots = tx.slots();
+    for (key, ids) in slots.occupied.iter().filter(|(_, ids)| ids.len() > 1) {
+        let tasks = || ids.iter().filter_map(|id| tx.task(*id));
         let newest = tasks().next_back().filter(|task| {
-            !task.is_wanted() && task.status.state.is_terminal() && !draft.is_outdated(task)
+            !task.should_run() && task.status.state.is_terminal() && !tx.is_outdated(task)
         });
         // Compare spec versions, because managers' clocks differ.
         let is_old = |newest: &&Task| {
             let mut active = tasks().filter(|task| task.is_active()).peekable();
-            let older = |it: &Task| it.spec_version < newest.spec_version && draft.is_outdated(it);
+            let older = |it: &Task| it.spec_version < newest.spec_version && tx.is_outdated(it);
             active.peek().is_some() && active.all(older)
         };
         if let Some(task) = newest.filter(is_old).cloned() {
-            succeed(draft, *key, &task, ids);
+            create_successor(tx, *key, &task, ids);
         }
     }
 }
 
 /// Creates the successor of an exited task. Returns false if the policy forbids it.
-fn succeed(draft: &mut Draft<'_>, key: SlotKey, task: &Task, ids: &[TaskId]) -> bool {
+fn create_successor(tx: &mut Transaction<'_>, key: SlotKey, task: &Task, ids: &[TaskId]) -> bool {
     // Its node was removed: that is no fault of the task.
     let delay = if task.status.state == TaskState::Orphaned {
-        may_move(draft.service()).then_some(Span::ZERO)
+        may_reschedule(tx.service()).then_some(Span::ZERO)
     } else {
-        wanted(draft, task, ids).then(|| delay(draft, task, ids))
+        should_restart(tx, task, ids).then(|| delay(tx, task, ids))
     };
-    delay.map(|delay| draft.create(key, TaskState::Ready, delay)).is_some()
+    delay.map(|delay| tx.create(key, TaskState::Ready, delay)).is_some()
 }
 
 /// Whether the policy lets the task have a successor.
-pub(super) fn wanted(draft: &Draft<'_>, task: &Task, slot: &[TaskId]) -> bool {
-    let service = draft.service();
+pub(super) fn should_restart(tx: &Transaction<'_>, task: &Task, slot: &[TaskId]) -> bool {
+    let service = tx.service();
     let policy = &service.spec.task.restart;
     let condition = match policy.condition {
         RestartCondition::Any => true,
@@ -124,18 +128,18 @@ pub(super) fn wanted(draft: &Draft<'_>, task: &Task, slot: &[TaskId]) -> bool {
         return condition;
     }
     let recent = |other: &Task| {
-        let age = draft.now.wall.0.abs_diff(other.status.timestamp.0);
+        let age = tx.now.wall.0.abs_diff(other.status.timestamp.0);
         policy.window == Span::ZERO || age <= policy.window.0
     };
-    let ended = slot.iter().filter_map(|id| draft.task(*id)).filter(|other| {
-        let mine = !other.is_outdated(service) && jobs::is_of_run(other, service);
-        mine && ended_by_itself(other) && recent(other)
+    let exited = slot.iter().filter_map(|id| tx.task(*id)).filter(|other| {
+        let is_current = !other.is_outdated(service) && jobs::is_in_current_run(other, service);
+        is_current && exited_on_its_own(other) && recent(other)
     });
-    u64::try_from(ended.count()).unwrap_or(u64::MAX) <= policy.max_attempts
+    u64::try_from(exited.count()).unwrap_or(u64::MAX) <= policy.max_attempts
 }
 
 /// Whether the task exited without being told to stop.
-pub(super) fn ended_by_itself(task: &Task) -> bool {
+pub(super) fn exited_on_its_own(task: &Task) -> bool {
     match task.status.state {
         TaskState::Complete | TaskState::Failed => true,
         TaskState::Rejected => !nodes::was_unfit(task),
@@ -154,40 +158,40 @@ pub(super) fn ended_by_itself(task: &Task) -> bool {
 }
 
 /// How long a successor waits.
-fn delay(draft: &Draft<'_>, task: &Task, slot: &[TaskId]) -> Span {
-    let service = draft.service();
-    let plain = service.spec.task.restart.delay;
-    let tasks = slot.iter().rev().filter_map(|id| draft.task(*id));
+fn delay(tx: &Transaction<'_>, task: &Task, slot: &[TaskId]) -> Span {
+    let service = tx.service();
+    let base_delay = service.spec.task.restart.delay;
+    let tasks = slot.iter().rev().filter_map(|id| tx.task(*id));
     // Worker clocks may differ, so take the successor's creation time as the exit time.
-    let mut ended = draft.now.wall;
+    let mut exited = tx.now.wall;
     let failures = tasks
         .filter(|task| task.status.state.is_terminal())
         .take_while(|task| {
-            let by = std::mem::replace(&mut ended, task.meta.created);
-            failed_early(task, service, by)
+            let exit_time = std::mem::replace(&mut exited, task.meta.created);
+            failed_early(task, service, exit_time)
         })
         .count();
-    let cluster_limit = draft.store.cluster().map_or(0, |cluster| cluster.task_history_limit);
-    let kept = reaper::limit(&service.spec, cluster_limit);
-    if failures <= PLAIN_FAILURES.min(kept) {
-        return plain;
+    let cluster_limit = tx.store.cluster().map_or(0, |cluster| cluster.task_history_limit);
+    let history_limit = reaper::limit(&service.spec, cluster_limit);
+    if failures <= FAILURES_BEFORE_BACKOFF.min(history_limit) {
+        return base_delay;
     }
-    let last = waited(task).max(plain).max(BACKOFF_MIN);
-    Span(last.0.saturating_mul(2)).min(BACKOFF_MAX.max(plain))
+    let last = original_delay(task).max(base_delay).max(BACKOFF_MIN);
+    Span(last.0.saturating_mul(2)).min(BACKOFF_MAX.max(base_delay))
 }
 
-fn failed_early(task: &Task, service: &Service, ended: Wall) -> bool {
+fn failed_early(task: &Task, service: &Service, exited: Wall) -> bool {
     if task.is_outdated(service) || nodes::was_unfit(task) {
         return false;
     }
-    let wanted_from = task.not_before.unwrap_or_default().max(task.meta.created);
-    let ran = ended.0.saturating_sub(wanted_from.0);
-    is_early_end(task.status.state, Some(Span(ran)))
+    let started_at = task.not_before.unwrap_or_default().max(task.meta.created);
+    let ran = exited.0.saturating_sub(started_at.0);
+    is_early_exit(task.status.state, Some(Span(ran)))
 }
 
 /// Whether exiting in `state` after running for `ran` (`None`: never started) counts toward the
 /// backoff.
-pub fn is_early_end(state: TaskState, ran: Option<Span>) -> bool {
+pub fn is_early_exit(state: TaskState, ran: Option<Span>) -> bool {
     match state {
         TaskState::Rejected => true,
         TaskState::Failed => ran.is_none_or(|ran| ran < STABLE_AFTER),
@@ -207,66 +211,73 @@ pub fn is_early_end(state: TaskState, ran: Option<Span>) -> bool {
 }
 
 /// The delay that the task was created with.
-fn waited(task: &Task) -> Span {
+fn original_delay(task: &Task) -> Span {
     let until = task.not_before.unwrap_or_default();
     Span(until.0.saturating_sub(task.meta.created.0))
 }
 
 /// When a task with desired state `Ready` may start. A new leader recomputes the remaining delay; a
 /// wall-clock jump cannot extend it beyond the original.
-fn due(draft: &Draft<'_>, memory: &mut Memory, task: &Task) -> Time {
-    let left = || {
+fn start_time(tx: &Transaction<'_>, service_state: &mut ServiceState, task: &Task) -> Time {
+    let remaining = || {
         let until = task.not_before.unwrap_or_default();
-        Span(until.0.saturating_sub(draft.now.wall.0)).min(waited(task))
+        Span(until.0.saturating_sub(tx.now.wall.0)).min(original_delay(task))
     };
-    *memory.starts.entry(task.id).or_insert_with(|| draft.now.mono + left())
+    *service_state.start_times.entry(task.id).or_insert_with(|| tx.now.mono + remaining())
 }
 
 /// Whether the task must never run beside another one of its slot.
-fn conflicts_with_slot(draft: &mut Draft<'_>, task: &Task) -> bool {
-    exclusive_volume(&task.spec, draft.service().spec.mode).is_some()
-        || (task.is_assigned() && !draft.nodes().has_own_room(task))
+fn conflicts_with_slot(tx: &mut Transaction<'_>, task: &Task) -> bool {
+    exclusive_volume(&task.spec, tx.service().spec.mode).is_some()
+        || (task.is_assigned() && !tx.nodes().fits_without_replacing(task))
 }
 
 /// Promotes successors whose delay has passed.
-pub(super) fn promote(draft: &mut Draft<'_>, memory: &mut Memory, wake: &mut Wake) {
-    let slots = draft.slots();
-    for (key, ids) in &slots.held {
+pub(super) fn promote(
+    tx: &mut Transaction<'_>,
+    service_state: &mut ServiceState,
+    wake: &mut WakeTime,
+) {
+    let slots = tx.slots();
+    for (key, ids) in &slots.occupied {
         for id in ids {
-            let waits = |task: &&Task| {
-                let ended = task.status.state.is_terminal();
-                task.desired < TaskState::Running && !ended && !draft.is_lost(task)
+            let is_waiting = |task: &&Task| {
+                let exited = task.status.state.is_terminal();
+                task.desired < TaskState::Running && !exited && !tx.is_lost(task)
             };
-            let Some(task) = draft.task(*id).filter(waits).cloned() else { continue };
-            let mut due = due(draft, memory, &task);
-            let now = draft.now.mono;
-            if now < due {
-                wake.at(due);
+            let Some(task) = tx.task(*id).filter(is_waiting).cloned() else { continue };
+            let mut start_at = start_time(tx, service_state, &task);
+            let now = tx.now.mono;
+            if now < start_at {
+                wake.at(start_at);
                 continue;
             }
-            let old = handover::predecessors(draft, ids, &task);
+            let old = handover::predecessors(tx, ids, &task);
             if !old.is_empty() {
                 // The wait for the old task begins when it is asked to stop.
-                due = now;
-                memory.starts.insert(*id, now);
-                let parked = memory.update.as_ref().is_some_and(|update| update.is_parked(*key));
-                if parked || !handover::take_over(draft, &task, &old) {
+                start_at = now;
+                service_state.start_times.insert(*id, now);
+                let parked =
+                    service_state.update.as_ref().is_some_and(|update| update.is_parked(*key));
+                if parked || !handover::take_over(tx, &task, &old) {
                     continue;
                 }
             }
-            let leaving = slots.leaving.get(key).into_iter().flatten();
-            let others: Vec<TaskId> = leaving.chain(ids).copied().filter(|it| it != id).collect();
-            match nodes::before(draft, memory, &others) {
-                Before::Stops { alone: true } => {}
-                Before::Stops { alone: false } if conflicts_with_slot(draft, &task) => {}
-                Before::Stops { alone: false } if now < due + OLD_TASK_WAIT => {
-                    wake.at(due + OLD_TASK_WAIT);
+            let removing = slots.removing.get(key).into_iter().flatten();
+            let others: Vec<TaskId> = removing.chain(ids).copied().filter(|it| it != id).collect();
+            match nodes::start_blocker(tx, service_state, &others) {
+                StartBlocker::Stopping { exclusive: true } => {}
+                StartBlocker::Stopping { exclusive: false } if conflicts_with_slot(tx, &task) => {}
+                StartBlocker::Stopping { exclusive: false }
+                    if now < start_at + PREDECESSOR_STOP_TIMEOUT =>
+                {
+                    wake.at(start_at + PREDECESSOR_STOP_TIMEOUT);
                 }
-                Before::Lease(end) => wake.at(end),
-                Before::Nothing | Before::Stops { alone: false } => {
-                    nodes::give_up_dead(draft, &others);
-                    draft.want(*id, draft.furthest());
-                    memory.starts.remove(id);
+                StartBlocker::Lease(end) => wake.at(end),
+                StartBlocker::Nothing | StartBlocker::Stopping { exclusive: false } => {
+                    nodes::shut_down_expired(tx, &others);
+                    tx.set_desired(*id, tx.started_state());
+                    service_state.start_times.remove(id);
                 }
             }
         }

@@ -22,25 +22,26 @@
 //! prepare (all successors in an update) | run (all desired tasks) | stop (all undesired tasks) | advance SECONDS | ps
 //! ```
 
+mod args;
 mod invariants;
 mod volumes;
-mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
 
-use self::words::{seconds, set, state};
+use self::args::{apply_options, parse_seconds, parse_state};
 use super::{
-    Chain, Draft, Memory, adopt, ended, jobs, move_task, orphan_all, reconcile, remove_all, status,
+    RestartChain, ServiceState, Transaction, adopt, final_status, jobs, move_task, orphan_all,
+    reconcile, remove_all, status,
 };
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
-use crate::logic::scheduler::Nodes;
-use crate::logic::store::{OWN_REQUEST, Store};
+use crate::logic::scheduler::NodeTable;
+use crate::logic::store::{INTERNAL_REQUEST, Store};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::entry::{Change, Entry};
 use crate::model::node::{Availability, NodeState};
@@ -51,23 +52,23 @@ use crate::model::task::{LEASE, Task, TaskState};
 
 const SERVICE: ServiceId = ServiceId::new(1);
 
-pub(super) struct Lab {
+pub(super) struct Harness {
     pub(super) store: Store,
     states: BTreeMap<NodeId, NodeState>,
     /// Running tasks complete immediately.
-    pub(super) complete: bool,
+    pub(super) auto_complete: bool,
     /// Tasks that workers stopped on their own.
-    dead: BTreeSet<TaskId>,
+    self_stopped: BTreeSet<TaskId>,
     /// When each down node went down.
-    down: BTreeMap<NodeId, Time>,
+    down_since: BTreeMap<NodeId, Time>,
     rng: Rng,
-    memory: Memory,
+    service_state: ServiceState,
     now: Time,
     wall: u64,
-    workers: i64,
+    worker_clock_offset: i64,
     wake: Option<Time>,
     pub(super) numbers: BTreeMap<TaskId, usize>,
-    pub(super) text: String,
+    pub(super) output: String,
 }
 
 fn node_id(name: &str) -> NodeId {
@@ -80,7 +81,7 @@ fn letter(id: NodeId) -> char {
 }
 
 /// Whether this change makes the manager reconcile the service again (`manager::write`).
-fn is_looked_at(change: &Change) -> bool {
+fn triggers_reconcile(change: &Change) -> bool {
     match change {
         Change::Put(Object::Task(task)) => {
             task.status.state.is_terminal() || task.addresses.is_empty()
@@ -89,7 +90,7 @@ fn is_looked_at(change: &Change) -> bool {
     }
 }
 
-impl Lab {
+impl Harness {
     pub(super) fn new() -> Self {
         let objects = vec![
             Object::Cluster(Box::new(fixture::cluster(2))),
@@ -98,17 +99,17 @@ impl Lab {
         Self {
             store: fixture::store(objects),
             states: BTreeMap::new(),
-            complete: false,
-            dead: BTreeSet::new(),
-            down: BTreeMap::new(),
+            auto_complete: false,
+            self_stopped: BTreeSet::new(),
+            down_since: BTreeMap::new(),
             rng: Rng::new(1),
-            memory: Memory::default(),
+            service_state: ServiceState::default(),
             now: Time(0),
             wall: 1_000_000_000,
-            workers: 0,
+            worker_clock_offset: 0,
             wake: None,
             numbers: BTreeMap::new(),
-            text: String::new(),
+            output: String::new(),
         }
     }
 
@@ -117,7 +118,7 @@ impl Lab {
     }
 
     fn write(&mut self, changes: Vec<Change>) {
-        let (request, time) = (OWN_REQUEST, self.now().wall);
+        let (request, time) = (INTERNAL_REQUEST, self.now().wall);
         let entry = Entry { request, time, preconditions: Vec::new(), changes };
         self.store.apply(self.store.index() + 1, &entry);
     }
@@ -127,70 +128,70 @@ impl Lab {
     }
 
     /// Reconciles the service as often as the manager would.
-    fn look(&mut self) {
+    fn reconcile_until_idle(&mut self) {
         for _ in 0..20 {
             let now = self.now();
-            let nodes = Nodes::new(&self.store, &self.states);
-            let mut draft = Draft::new(&self.store, &nodes, &mut self.rng, now);
+            let nodes = NodeTable::new(&self.store, &self.states);
+            let mut tx = Transaction::new(&self.store, &nodes, &mut self.rng, now);
             match self.store.service(SERVICE) {
                 Some(service) => {
-                    self.wake = reconcile(&mut draft, service, &mut self.memory).wake.time();
+                    self.wake = reconcile(&mut tx, service, &mut self.service_state).wake.time();
                 }
                 None => {
-                    remove_all(&mut draft, SERVICE);
+                    remove_all(&mut tx, SERVICE);
                     self.wake = None;
                 }
             }
-            let changes = draft.into_changes();
+            let changes = tx.into_changes();
             if changes.is_empty() {
-                return self.check();
+                return self.check_invariants();
             }
-            self.show(&changes);
+            self.log_changes(&changes);
             let due = self.wake.is_some_and(|at| at <= self.now);
-            let again = due || changes.iter().any(is_looked_at);
+            let needs_another_pass = due || changes.iter().any(triggers_reconcile);
             self.write(changes);
-            if !again {
-                return self.check();
+            if !needs_another_pass {
+                return self.check_invariants();
             }
         }
-        panic!("reconciliation does not converge: {}", self.text);
+        panic!("reconciliation does not converge: {}", self.output);
     }
 
-    pub(super) fn hears(&self, task: &Task) -> bool {
-        hears(&self.states, task)
+    pub(super) fn is_worker_connected(&self, task: &Task) -> bool {
+        is_worker_connected(&self.states, task)
     }
 
     pub(super) fn is_global(&self) -> bool {
         self.store.service(SERVICE).is_some_and(|service| service.spec.mode.is_global())
     }
 
-    fn check(&self) {
+    fn check_invariants(&self) {
         self.invariant_one_task_holds_a_slot();
         self.invariant_addresses_are_leased();
         self.invariant_jobs_are_bounded();
     }
 
-    fn show(&mut self, changes: &[Change]) {
+    fn log_changes(&mut self, changes: &[Change]) {
         let mut tasks: Vec<&Task> = Vec::new();
         for change in changes {
             match change {
                 Change::Put(Object::Task(task)) => tasks.push(task),
                 Change::Put(Object::Service(service)) => {
                     let Some(status) = &service.update_status else {
-                        writeln!(self.text, "{} virtual addresses", service.vips.len()).unwrap();
+                        writeln!(self.output, "{} virtual addresses", service.vips.len()).unwrap();
                         continue;
                     };
                     let image = &service.spec.task.container.image;
                     let text = self.with_number(&status.message);
-                    writeln!(self.text, "{:?} to {image}: {text}", status.state).unwrap();
+                    writeln!(self.output, "{:?} to {image}: {text}", status.state).unwrap();
                 }
                 Change::Remove(ObjectId::Task(id)) => {
-                    writeln!(self.text, "-{}", self.numbers[id]).unwrap();
+                    writeln!(self.output, "-{}", self.numbers[id]).unwrap();
                 }
-                Change::Put(Object::Resource(record)) => self.show_claims(record),
+                Change::Put(Object::Resource(record)) => self.log_claims(record),
                 Change::Remove(ObjectId::Resource(id)) => {
                     let name = &self.store.resource(*id).unwrap().name;
-                    writeln!(self.text, "volume {name}: no claims").unwrap();
+                    writeln!(self.output, "volume {name}: no claims").unwrap();
                 }
                 other => panic!("the orchestrator does not write {other:?}"),
             }
@@ -199,8 +200,8 @@ impl Lab {
         for task in tasks {
             let next = self.numbers.len() + 1;
             let number = *self.numbers.entry(task.id).or_insert(next);
-            let line = line(number, task);
-            writeln!(self.text, "{}{line}", if number == next { "+" } else { " " }).unwrap();
+            let line_text = format_task(number, task);
+            writeln!(self.output, "{}{line_text}", if number == next { "+" } else { " " }).unwrap();
         }
     }
 
@@ -213,21 +214,21 @@ impl Lab {
         format!("{before}of task {}{after}", self.numbers[&id.parse::<TaskId>().unwrap()])
     }
 
-    fn service(&mut self, text: &str) {
+    fn apply_service(&mut self, text: &str) {
         let index = self.store.index() + 1;
         let Some(old) = self.store.service(SERVICE) else {
             let mut service = fixture::service(1, "web");
             service.spec_version = index;
-            set(&mut service.spec, text);
+            apply_options(&mut service.spec, text);
             service.ports.clone_from(&service.spec.endpoint.ports);
             service.job = jobs::next_run(service.spec.mode, None, self.now().wall);
             return self.put(Object::Service(Box::new(service)));
         };
         let mut service = old.as_ref().clone();
-        set(&mut service.spec, text);
+        apply_options(&mut service.spec, text);
         service.ports.clone_from(&service.spec.endpoint.ports);
         let (new, old) = (&service.spec, &old.spec);
-        if new.concerns_tasks(old) {
+        if new.differs_for_tasks(old) {
             service.spec_version = index;
         }
         if service.spec.mode.is_job() {
@@ -252,7 +253,7 @@ impl Lab {
         self.put(Object::Service(Box::new(service)));
     }
 
-    fn node(&mut self, name: &str, word: &str) {
+    fn apply_node(&mut self, name: &str, keyword: &str) {
         let id = node_id(name);
         let mut node = fixture::node(id.0.0);
         node.description.memory_bytes = 100;
@@ -261,29 +262,29 @@ impl Lab {
         node.description.volumes =
             self.store.node(id).and_then(|it| it.description.volumes.clone());
         node.spec.labels = [("name".to_owned(), name.to_owned())].into();
-        match word {
+        match keyword {
             "gone" => return self.write(vec![Change::Remove(ObjectId::Node(id))]),
             "orphan" => {
                 let now = self.now();
-                let nodes = Nodes::new(&self.store, &self.states);
-                let mut draft = Draft::new(&self.store, &nodes, &mut self.rng, now);
-                orphan_all(&mut draft, id);
-                let changes = draft.into_changes();
-                self.show(&changes);
+                let nodes = NodeTable::new(&self.store, &self.states);
+                let mut tx = Transaction::new(&self.store, &nodes, &mut self.rng, now);
+                orphan_all(&mut tx, id);
+                let changes = tx.into_changes();
+                self.log_changes(&changes);
                 return self.write(changes);
             }
             "down" => {
                 self.states.insert(id, NodeState::Down);
-                self.down.entry(id).or_insert(self.now);
+                self.down_since.entry(id).or_insert(self.now);
                 return;
             }
             "unknown" => {
                 self.states.insert(id, NodeState::Unknown);
-                return self.heard(id);
+                return self.mark_reconnected(id);
             }
             "ready" => {
                 self.states.insert(id, NodeState::Ready);
-                self.heard(id);
+                self.mark_reconnected(id);
                 if self.store.node(id).is_some() {
                     return;
                 }
@@ -298,30 +299,35 @@ impl Lab {
             "pause" => node.spec.availability = Availability::Pause,
             "drain" => node.spec.availability = Availability::Drain,
             "active" => {}
-            _ => panic!("unknown node change {word}"),
+            _ => panic!("unknown node change {keyword}"),
         }
         self.put(Object::Node(Box::new(node)));
     }
 
     /// Marks a node as back. If its lease expired, its worker has stopped the tasks that it had to.
-    fn heard(&mut self, id: NodeId) {
-        if self.down.remove(&id).is_some_and(|since| self.now >= since + LEASE) {
-            self.dead.extend(self.store.tasks_of_node(id).map(|task| task.id));
+    fn mark_reconnected(&mut self, id: NodeId) {
+        if self.down_since.remove(&id).is_some_and(|since| self.now >= since + LEASE) {
+            self.self_stopped.extend(self.store.tasks_of_node(id).map(|task| task.id));
         }
     }
 
-    /// Reports a state for the selected tasks. Exited tasks release their addresses unless `held`.
-    fn tell(&mut self, which: impl Fn(usize, &Task) -> bool, state: TaskState, held: bool) {
-        let now = Wall(self.now().wall.0.saturating_add_signed(self.workers));
+    /// Reports a state for the selected tasks. Exited tasks release their addresses unless `keeps_addresses`.
+    fn report_state(
+        &mut self,
+        selects: impl Fn(usize, &Task) -> bool,
+        state: TaskState,
+        keeps_addresses: bool,
+    ) {
+        let now = Wall(self.now().wall.0.saturating_add_signed(self.worker_clock_offset));
         let mut changes = Vec::new();
-        for task in self.store.tasks().filter(|task| which(self.numbers[&task.id], task)) {
+        for task in self.store.tasks().filter(|task| selects(self.numbers[&task.id], task)) {
             if state == TaskState::Running {
-                self.invariant_one_runs_with_a_lease(task);
+                self.invariant_leased_tasks_never_overlap(task);
                 self.invariant_a_volume_has_one_writer_on_its_node(task);
             }
             let mut task = task.as_ref().clone();
-            task.status = ended(&task, status(state, now, "reported"));
-            if state.is_terminal() && !held {
+            task.status = final_status(&task, status(state, now, "reported"));
+            if state.is_terminal() && !keeps_addresses {
                 task.addresses.clear();
             }
             changes.push(Change::Put(Object::Task(Box::new(task))));
@@ -333,11 +339,11 @@ impl Lab {
         for _ in 0..1_000 {
             let Some(at) = self.wake.filter(|at| *at <= end) else { break };
             self.now = self.now.max(at);
-            let before = self.text.len();
-            self.look();
-            if self.text.len() > before {
+            let before = self.output.len();
+            self.reconcile_until_idle();
+            if self.output.len() > before {
                 let at = format!("[{:.1} s]\n", self.now.0 as f64 / 1e6);
-                self.text.insert_str(before, &at);
+                self.output.insert_str(before, &at);
             }
         }
         assert!(self.wake.is_none_or(|at| at > end), "the wake-up time does not advance");
@@ -347,12 +353,12 @@ impl Lab {
     pub(super) fn run(&mut self, command: &str) {
         // Give each command a distinct timestamp.
         self.wall += 1;
-        let (word, rest) = command.split_once(' ').unwrap_or((command, ""));
-        match word {
-            "nodes" => rest.split(' ').for_each(|name| self.node(name, "ready")),
+        let (keyword, rest) = command.split_once(' ').unwrap_or((command, ""));
+        match keyword {
+            "nodes" => rest.split(' ').for_each(|name| self.apply_node(name, "ready")),
             "node" => {
-                let (name, what) = rest.split_once(' ').expect("a node name and a change");
-                self.node(name, what);
+                let (name, change) = rest.split_once(' ').expect("a node name and a change");
+                self.apply_node(name, change);
             }
             "history" => {
                 let limit = rest.parse().unwrap();
@@ -368,26 +374,28 @@ impl Lab {
                     self.put(Object::Network(Box::new(network)));
                 }
             },
-            "service" => self.service(rest),
+            "service" => self.apply_service(rest),
             "rollback" => self.rollback(),
             "remove" => self.write(vec![Change::Remove(ObjectId::Service(SERVICE))]),
-            "forget" => self.memory = Memory::default(),
-            "workers" => self.workers = seconds(rest),
-            "clock" => self.wall = self.wall.saturating_add_signed(seconds(rest)),
+            "forget" => self.service_state = ServiceState::default(),
+            "workers" => self.worker_clock_offset = parse_seconds(rest),
+            "clock" => self.wall = self.wall.saturating_add_signed(parse_seconds(rest)),
             "is" | "hold" => {
-                let mut words: Vec<&str> = rest.split(' ').collect();
-                let state = state(words.pop().expect("a state"));
-                let numbers: Vec<usize> = words.iter().map(|word| word.parse().unwrap()).collect();
-                self.tell(|number, _| numbers.contains(&number), state, word == "hold");
+                let mut args: Vec<&str> = rest.split(' ').collect();
+                let state = parse_state(args.pop().expect("a state"));
+                let numbers: Vec<usize> =
+                    args.iter().map(|keyword| keyword.parse().unwrap()).collect();
+                self.report_state(|number, _| numbers.contains(&number), state, keyword == "hold");
             }
             "run" => {
                 let states = self.states.clone();
-                let which = |_, task: &Task| waits(task) && hears(&states, task);
-                self.tell(which, TaskState::Running, false);
-                if self.complete {
+                let selects =
+                    |_, task: &Task| should_start(task) && is_worker_connected(&states, task);
+                self.report_state(selects, TaskState::Running, false);
+                if self.auto_complete {
                     let runs = |task: &Task| task.status.state == TaskState::Running;
-                    let which = |_, task: &Task| runs(task) && hears(&states, task);
-                    self.tell(which, TaskState::Complete, false);
+                    let selects = |_, task: &Task| runs(task) && is_worker_connected(&states, task);
+                    self.report_state(selects, TaskState::Complete, false);
                 }
             }
             "prepare" => self.prepare(),
@@ -397,8 +405,9 @@ impl Lab {
             "level" => self.set_level(rest.parse().unwrap()),
             "stop" => {
                 let states = self.states.clone();
-                let which = |_, task: &Task| stops(task) && hears(&states, task);
-                self.tell(which, TaskState::Shutdown, false);
+                let selects =
+                    |_, task: &Task| should_stop(task) && is_worker_connected(&states, task);
+                self.report_state(selects, TaskState::Shutdown, false);
             }
             "adopt" => self.adopt(rest),
             "move" => self.move_task(rest.parse().unwrap()),
@@ -406,19 +415,19 @@ impl Lab {
             "ps" => return self.ps(),
             _ => panic!("unknown command {command:?}"),
         }
-        self.look();
+        self.reconcile_until_idle();
     }
 
     /// The workers report the successors in an update as prepared.
     fn prepare(&mut self) {
         let (states, store) = (self.states.clone(), self.store.clone());
-        let which = |_, task: &Task| {
+        let selects = |_, task: &Task| {
             let mut slot = store.tasks().filter(|it| it.slot == task.slot);
             let succeeds = slot.any(|it| it.is_active() && it.desired > TaskState::Ready);
             let new = succeeds && task.status.state == TaskState::Assigned;
-            new && task.desired == TaskState::Ready && hears(&states, task)
+            new && task.desired == TaskState::Ready && is_worker_connected(&states, task)
         };
-        self.tell(which, TaskState::Ready, false);
+        self.report_state(selects, TaskState::Ready, false);
     }
 
     fn set_level(&mut self, feature_level: u32) {
@@ -430,39 +439,39 @@ impl Lab {
     /// `3 failed running`: task 3 failed and its successor runs. Each further state adds a
     /// successor.
     fn adopt(&mut self, text: &str) {
-        let mut words = text.split(' ');
-        let number: usize = words.next().and_then(|word| word.parse().ok()).expect("a task");
-        let found = self.numbers.iter().find(|(_, it)| **it == number);
-        let base = *found.expect("a task of that number").0;
+        let mut args = text.split(' ');
+        let number: usize = args.next().and_then(|keyword| keyword.parse().ok()).expect("a task");
+        let entry = self.numbers.iter().find(|(_, it)| **it == number);
+        let base = *entry.expect("a task of that number").0;
         let now = self.now();
-        let mut states = words.map(|word| status(state(word), now.wall, "reported"));
+        let mut states = args.map(|keyword| status(parse_state(keyword), now.wall, "reported"));
         let status = states.next();
-        let mut ended: Vec<_> =
+        let mut exited: Vec<_> =
             (1..).zip(states).map(|(n, status)| (base.successor(n), status)).collect();
-        let last = ended.pop().expect("a successor");
-        let nodes = Nodes::new(&self.store, &self.states);
-        let mut draft = Draft::new(&self.store, &nodes, &mut self.rng, now);
-        if !adopt(&mut draft, &Chain { base, status, ended, last }) {
-            self.text.push_str("not wanted\n");
+        let last = exited.pop().expect("a successor");
+        let nodes = NodeTable::new(&self.store, &self.states);
+        let mut tx = Transaction::new(&self.store, &nodes, &mut self.rng, now);
+        if !adopt(&mut tx, &RestartChain { base, status, exited, last }) {
+            self.output.push_str("not wanted\n");
         }
-        let changes = draft.into_changes();
-        self.show(&changes);
+        let changes = tx.into_changes();
+        self.log_changes(&changes);
         self.write(changes);
     }
 
     fn move_task(&mut self, number: usize) {
-        let found = self.numbers.iter().find(|(_, it)| **it == number);
-        let id = *found.expect("a task of that number").0;
+        let entry = self.numbers.iter().find(|(_, it)| **it == number);
+        let id = *entry.expect("a task of that number").0;
         let now = self.now();
         let service = self.store.service(SERVICE).expect("the service");
-        let nodes = Nodes::new(&self.store, &self.states);
-        let mut draft = Draft::new(&self.store, &nodes, &mut self.rng, now);
-        if !move_task(&mut draft, service, &mut self.memory, id) {
-            self.text.push_str("not moved\n");
+        let nodes = NodeTable::new(&self.store, &self.states);
+        let mut tx = Transaction::new(&self.store, &nodes, &mut self.rng, now);
+        if !move_task(&mut tx, service, &mut self.service_state, id) {
+            self.output.push_str("not moved\n");
         }
-        reconcile(&mut draft, service, &mut self.memory);
-        let changes = draft.into_changes();
-        self.show(&changes);
+        reconcile(&mut tx, service, &mut self.service_state);
+        let changes = tx.into_changes();
+        self.log_changes(&changes);
         self.write(changes);
     }
 
@@ -470,53 +479,53 @@ impl Lab {
         let mut tasks: Vec<(usize, String)> = Vec::new();
         for task in self.store.tasks() {
             let number = self.numbers[&task.id];
-            tasks.push((number, line(number, task)));
+            tasks.push((number, format_task(number, task)));
         }
         tasks.sort();
-        for (_, line) in tasks {
-            writeln!(self.text, " {line}").unwrap();
+        for (_, line_text) in tasks {
+            writeln!(self.output, " {line_text}").unwrap();
         }
     }
 }
 
 /// Whether the task's worker is connected.
-fn hears(states: &BTreeMap<NodeId, NodeState>, task: &Task) -> bool {
+fn is_worker_connected(states: &BTreeMap<NodeId, NodeState>, task: &Task) -> bool {
     task.node.is_some_and(|node| states.get(&node) == Some(&NodeState::Ready))
 }
 
-fn waits(task: &Task) -> bool {
+fn should_start(task: &Task) -> bool {
     let placed = task.status.state >= TaskState::Assigned;
-    let may = matches!(task.desired, TaskState::Running | TaskState::Complete);
-    may && placed && task.status.state < TaskState::Running
+    let may_run = matches!(task.desired, TaskState::Running | TaskState::Complete);
+    may_run && placed && task.status.state < TaskState::Running
 }
 
-fn stops(task: &Task) -> bool {
-    !task.is_wanted() && !task.status.state.is_terminal()
+fn should_stop(task: &Task) -> bool {
+    !task.should_run() && !task.status.state.is_terminal()
 }
 
-fn line(number: usize, task: &Task) -> String {
+fn format_task(number: usize, task: &Task) -> String {
     let (image, state) = (&task.spec.container.image, task.status.state.as_str());
     let on = task.node.map_or("nowhere".to_owned(), |node| format!("on {}", letter(node)));
-    let mut line = format!("{number}: slot {} {on} {image}", task.slot);
-    write!(line, ", wanted {}, {state}", task.desired.as_str()).unwrap();
+    let mut line_text = format!("{number}: slot {} {on} {image}", task.slot);
+    write!(line_text, ", wanted {}, {state}", task.desired.as_str()).unwrap();
     if !task.status.err.is_empty() {
-        write!(line, ": {}", task.status.err).unwrap();
+        write!(line_text, ": {}", task.status.err).unwrap();
     }
-    line
+    line_text
 }
 
-fn check(file: &expect_test::ExpectFile) {
+fn run_script(file: &expect_test::ExpectFile) {
     let script = file.data();
-    let mut lab = Lab::new();
+    let mut harness = Harness::new();
     let mut all = String::new();
-    for line in script.lines() {
-        if let Some(command) = line.strip_prefix("> ") {
-            lab.text.clear();
-            lab.run(command);
-            writeln!(all, "{line}").unwrap();
-            all.push_str(&lab.text);
-        } else if line.is_empty() || line.starts_with('#') {
-            writeln!(all, "{line}").unwrap();
+    for line_text in script.lines() {
+        if let Some(command) = line_text.strip_prefix("> ") {
+            harness.output.clear();
+            harness.run(command);
+            writeln!(all, "{line_text}").unwrap();
+            all.push_str(&harness.output);
+        } else if line_text.is_empty() || line_text.starts_with('#') {
+            writeln!(all, "{line_text}").unwrap();
         }
     }
     file.assert_eq(&all);
@@ -527,7 +536,7 @@ macro_rules! scripts {
         #[test]
         fn $name() {
             let path = concat!("../../../tests/data/logic/orchestrator/", stringify!($name), ".txt");
-            check(&expect_file![path]);
+            run_script(&expect_file![path]);
         }
     )* };
 }

@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::draft::{Draft, SlotKey};
-use super::restart::{ended_by_itself, may_move};
-use super::{Wake, global, handover};
+use super::restart::{exited_on_its_own, may_reschedule};
+use super::transaction::{SlotKey, Transaction};
+use super::{WakeTime, global, handover};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time};
 use crate::logic::allocator;
@@ -20,23 +20,23 @@ use crate::model::service::{
 use crate::model::task::{Task, TaskState};
 
 /// Added to the delay when that is at least as long as the monitor period.
-const WATCH_AFTER_DELAY: Span = Span::from_secs(1);
+const MONITOR_MARGIN: Span = Span::from_secs(1);
 
 /// An update in progress.
 #[derive(Clone, Debug)]
-pub(super) struct Update {
+pub(super) struct RollingUpdate {
     spec_version: u64,
     /// Number of slots that were outdated at the start.
     total: u64,
     /// Slots being replaced.
-    active: BTreeMap<SlotKey, Active>,
+    active: BTreeMap<SlotKey, ActiveSlot>,
     /// Slots whose new task has no node, or got one and waits for its turn. They do not count toward
     /// the parallelism, so they block no other slot.
     parked: BTreeMap<SlotKey, TaskId>,
     /// Slots already started; each is updated only once.
-    taken: BTreeSet<SlotKey>,
+    started_slots: BTreeSet<SlotKey>,
     /// The new tasks, and when each started running.
-    made: BTreeMap<TaskId, Option<Time>>,
+    new_tasks: BTreeMap<TaskId, Option<Time>>,
     failed: BTreeSet<TaskId>,
     /// When the last slot was done.
     last_done: Time,
@@ -44,15 +44,19 @@ pub(super) struct Update {
 
 /// A slot being replaced.
 #[derive(Clone, Copy, Debug)]
-struct Active {
+struct ActiveSlot {
     task: TaskId,
-    done: Option<Time>,
+    done_at: Option<Time>,
 }
 
 /// Advances the service's update, if any.
-pub(super) fn advance(draft: &mut Draft<'_>, update: &mut Option<Update>, wake: &mut Wake) {
-    let state = draft.service().update_status.as_ref().map(|status| status.state);
-    let back = match state {
+pub(super) fn advance(
+    tx: &mut Transaction<'_>,
+    update: &mut Option<RollingUpdate>,
+    wake: &mut WakeTime,
+) {
+    let state = tx.service().update_status.as_ref().map(|status| status.state);
+    let is_rollback = match state {
         Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
             *update = None;
             return;
@@ -61,56 +65,56 @@ pub(super) fn advance(draft: &mut Draft<'_>, update: &mut Option<Update>, wake: 
         Some(UpdateState::Updating | UpdateState::Completed | UpdateState::RollbackCompleted)
         | None => false,
     };
-    let config = config(draft, back);
-    update.take_if(|update| update.spec_version != draft.service().spec_version);
-    let outdated = outdated(draft);
-    let under_way = matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted));
+    let config = config(tx, is_rollback);
+    update.take_if(|update| update.spec_version != tx.service().spec_version);
+    let outdated_ids = outdated_slots(tx);
+    let in_progress = matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted));
     if update.is_none() {
-        if outdated.is_empty() {
-            if under_way {
-                complete(draft, back);
+        if outdated_ids.is_empty() {
+            if in_progress {
+                complete(tx, is_rollback);
             }
             return;
         }
-        if state.is_some() && !under_way {
-            if draft.service().spec.mode.is_global() {
-                catch_up(draft, outdated);
+        if state.is_some() && !in_progress {
+            if tx.service().spec.mode.is_global() {
+                catch_up(tx, outdated_ids);
             }
             return;
         }
-        *update = Some(Update::new(draft, outdated.len()));
-        if !under_way {
-            set_status(draft, UpdateState::Updating, "update in progress".to_owned());
+        *update = Some(RollingUpdate::new(tx, outdated_ids.len()));
+        if !in_progress {
+            set_status(tx, UpdateState::Updating, "update in progress".to_owned());
         }
-    } else if !under_way {
+    } else if !in_progress {
         // An unrelated write cleared the status, but the update continues.
-        set_status(draft, UpdateState::Updating, "update in progress".to_owned());
+        set_status(tx, UpdateState::Updating, "update in progress".to_owned());
     }
     let Some(current) = update else { return };
-    if let Some(task) = current.watch(draft, config) {
+    if let Some(task) = current.monitor(tx, config) {
         *update = None;
-        let gone_back = fail(draft, config, back, task);
-        if gone_back {
-            advance(draft, update, wake);
+        let rolled_back = handle_failure(tx, config, is_rollback, task);
+        if rolled_back {
+            advance(tx, update, wake);
         }
         return;
     }
-    current.finish_slots(draft, config, wake);
-    current.admit_parked(draft, config, wake);
-    let blocked = current.parked.keys().any(|key| outdated.contains_key(key));
-    current.replace_slots(draft, config, outdated);
+    current.finish_slots(tx, config, wake);
+    current.admit_parked(tx, config, wake);
+    let blocked = current.parked.keys().any(|key| outdated_ids.contains_key(key));
+    current.replace_slots(tx, config, outdated_ids);
     // A slot without an old task and without a node keeps the update open only if all are like that.
-    let untested = !current.parked.is_empty() && current.parked.len() == draft.slots().held.len();
+    let untested = !current.parked.is_empty() && current.parked.len() == tx.slots().occupied.len();
     if current.active.is_empty() && !blocked && !untested {
-        let watch = if config.delay >= config.monitor {
-            config.delay + WATCH_AFTER_DELAY
+        let monitor_period = if config.delay >= config.monitor {
+            config.delay + MONITOR_MARGIN
         } else {
             config.monitor
         };
-        let end = current.last_done + watch;
-        if draft.now.mono >= end {
+        let end = current.last_done + monitor_period;
+        if tx.now.mono >= end {
             *update = None;
-            complete(draft, back);
+            complete(tx, is_rollback);
         } else {
             wake.at(end);
         }
@@ -119,63 +123,67 @@ pub(super) fn advance(draft: &mut Draft<'_>, update: &mut Option<Update>, wake: 
 
 /// Parks the slots whose new task found no node, and admits parked ones that found one. To be called
 /// after tasks were placed.
-pub(super) fn park_unplaced(draft: &mut Draft<'_>, update: Option<&mut Update>, wake: &mut Wake) {
+pub(super) fn park_unplaced(
+    tx: &mut Transaction<'_>,
+    update: Option<&mut RollingUpdate>,
+    wake: &mut WakeTime,
+) {
     let Some(update) = update else { return };
-    let Update { active, parked, .. } = update;
+    let RollingUpdate { active, parked, .. } = update;
     active.retain(|key, active| {
-        let unplaced = |task: &Task| task.is_wanted() && !task.is_assigned();
-        if !draft.task(active.task).is_some_and(unplaced) {
+        let unplaced = |task: &Task| task.should_run() && !task.is_assigned();
+        if !tx.task(active.task).is_some_and(unplaced) {
             return true;
         }
         parked.insert(*key, active.task);
         // Another slot can take its turn.
-        wake.at(draft.now.mono);
+        wake.at(tx.now.mono);
         false
     });
-    update.admit_parked(draft, current_config(draft), wake);
+    update.admit_parked(tx, current_config(tx), wake);
 }
 
 /// Whether a new task may run beside the one that it replaces. It must not if both would write to
 /// a volume that allows one writer.
-pub(super) fn starts_first(draft: &Draft<'_>) -> bool {
-    let spec = &draft.service().spec;
-    current_config(draft).order == UpdateOrder::StartFirst
+pub(super) fn starts_first(tx: &Transaction<'_>) -> bool {
+    let spec = &tx.service().spec;
+    current_config(tx).order == UpdateOrder::StartFirst
         && exclusive_volume(&spec.task, spec.mode).is_none()
 }
 
-impl Update {
+impl RollingUpdate {
     /// Starts an update, or resumes a previous leader's. When resuming, slots whose new task is not
     /// running yet count as in progress.
-    fn new(draft: &mut Draft<'_>, outdated: usize) -> Self {
+    fn new(tx: &mut Transaction<'_>, outdated_count: usize) -> Self {
         let mut update = Self {
-            spec_version: draft.service().spec_version,
+            spec_version: tx.service().spec_version,
             total: 0,
             active: BTreeMap::new(),
             parked: BTreeMap::new(),
-            taken: BTreeSet::new(),
-            made: BTreeMap::new(),
+            started_slots: BTreeSet::new(),
+            new_tasks: BTreeMap::new(),
             failed: BTreeSet::new(),
-            last_done: draft.now.mono,
+            last_done: tx.now.mono,
         };
-        let slots = draft.slots();
-        let begun = |task: &&Task| {
-            task.is_wanted() && task.status.state < TaskState::Running && !draft.is_outdated(task)
+        let slots = tx.slots();
+        let is_starting = |task: &&Task| {
+            task.should_run() && task.status.state < TaskState::Running && !tx.is_outdated(task)
         };
-        let mut total = outdated.max(1);
-        let taken_over = is_under_way(draft);
-        for (key, ids) in slots.held.iter().filter(|(_, ids)| taken_over && ids.len() > 1) {
-            let tasks = || ids.iter().filter_map(|id| draft.task(*id));
-            if let Some(task) = tasks().find(begun) {
-                update.made.insert(task.id, None);
+        let mut total = outdated_count.max(1);
+        let is_resumed = is_in_progress(tx);
+        for (key, ids) in slots.occupied.iter().filter(|(_, ids)| is_resumed && ids.len() > 1) {
+            let tasks = || ids.iter().filter_map(|id| tx.task(*id));
+            if let Some(task) = tasks().find(is_starting) {
+                update.new_tasks.insert(task.id, None);
                 if task.desired < TaskState::Running {
                     update.parked.insert(*key, task.id);
                 } else {
-                    update.active.insert(*key, Active { task: task.id, done: None });
+                    update.active.insert(*key, ActiveSlot { task: task.id, done_at: None });
                 }
-                update.taken.insert(*key);
+                update.started_slots.insert(*key);
                 total += 1;
-            } else if tasks().any(|task| draft.is_outdated(task))
-                && tasks().next_back().is_some_and(|task| !draft.is_outdated(task))
+            } else if tasks().any(|task| tx.is_outdated(task))
+                && tasks().next_back().is_some_and(|task| !tx.is_outdated(task))
             {
                 // Replaced before.
                 total += 1;
@@ -186,16 +194,16 @@ impl Update {
     }
 
     /// Monitors the new tasks. Returns a failed one if the failure ratio is exceeded.
-    fn watch(&mut self, draft: &Draft<'_>, config: UpdateConfig) -> Option<TaskId> {
-        let now = draft.now.mono;
+    fn monitor(&mut self, tx: &Transaction<'_>, config: UpdateConfig) -> Option<TaskId> {
+        let now = tx.now.mono;
         let mut newest = None;
-        self.made.retain(|id, since| {
-            let Some(task) = draft.task(*id) else { return false };
+        self.new_tasks.retain(|id, since| {
+            let Some(task) = tx.task(*id) else { return false };
             if task.status.state == TaskState::Running {
                 since.get_or_insert(now);
             }
-            let early = since.is_none_or(|since| now.since(since) <= config.monitor);
-            if ended_by_itself(task) && early && self.failed.insert(*id) {
+            let in_monitor_period = since.is_none_or(|since| now.since(since) <= config.monitor);
+            if exited_on_its_own(task) && in_monitor_period && self.failed.insert(*id) {
                 newest = Some(*id);
             }
             true
@@ -211,37 +219,43 @@ impl Update {
     }
 
     /// Releases slots whose new task is running or has exited, after the delay.
-    fn finish_slots(&mut self, draft: &mut Draft<'_>, config: UpdateConfig, wake: &mut Wake) {
-        let now = draft.now.mono;
-        let slots = draft.slots();
+    fn finish_slots(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        config: UpdateConfig,
+        wake: &mut WakeTime,
+    ) {
+        let now = tx.now.mono;
+        let slots = tx.slots();
         for (key, active) in &mut self.active {
-            if let Some(task) = moved(draft, active.task, slots.held.get(key)) {
+            if let Some(task) = rescheduled_task(tx, active.task, slots.occupied.get(key)) {
                 active.task = task;
-                self.made.insert(task, None);
+                self.new_tasks.insert(task, None);
             }
             // A task that cannot be rescheduled waits for its down node.
-            let stays = draft.service().spec.mode.is_global() || !may_move(draft.service());
-            let done = draft.task(active.task).is_none_or(|task| {
-                let over = task.status.state >= TaskState::Running || !task.is_wanted();
-                over || (stays && draft.is_lost(task))
+            let stays_on_node = tx.service().spec.mode.is_global() || !may_reschedule(tx.service());
+            let done = tx.task(active.task).is_none_or(|task| {
+                let finished = task.status.state >= TaskState::Running || !task.should_run();
+                finished || (stays_on_node && tx.is_lost(task))
             });
-            if !done || active.done.is_some() {
+            if !done || active.done_at.is_some() {
                 continue;
             }
-            active.done = Some(now);
+            active.done_at = Some(now);
             self.last_done = now;
-            let task = draft.task(active.task);
-            if !task.is_some_and(|task| task.is_active() || ended_by_itself(task)) {
+            let task = tx.task(active.task);
+            if !task.is_some_and(|task| task.is_active() || exited_on_its_own(task)) {
                 // It was stopped, or is gone, before it could take the old one's place.
-                self.taken.remove(key);
+                self.started_slots.remove(key);
             } else if task.is_some_and(|task| task.status.state == TaskState::Running) {
-                for id in slots.held.get(key).into_iter().flatten().filter(|id| **id != active.task)
+                for id in
+                    slots.occupied.get(key).into_iter().flatten().filter(|id| **id != active.task)
                 {
-                    draft.want(*id, TaskState::Shutdown);
+                    tx.set_desired(*id, TaskState::Shutdown);
                 }
             }
         }
-        self.active.retain(|_, active| match active.done {
+        self.active.retain(|_, active| match active.done_at {
             Some(done) if now >= done + config.delay => false,
             Some(done) => {
                 wake.at(done + config.delay);
@@ -261,14 +275,14 @@ impl Update {
     }
 
     /// Resumes parked slots whose new task has a node or is gone, as far as the parallelism allows.
-    fn admit_parked(&mut self, draft: &Draft<'_>, config: UpdateConfig, wake: &mut Wake) {
+    fn admit_parked(&mut self, tx: &Transaction<'_>, config: UpdateConfig, wake: &mut WakeTime) {
         for (key, id) in self.parked.clone() {
-            let task = draft.task(id).filter(|task| task.is_active());
+            let task = tx.task(id).filter(|task| task.is_active());
             if task.is_none_or(|task| task.is_assigned() && self.has_capacity(config)) {
                 self.parked.remove(&key);
-                self.active.insert(key, Active { task: id, done: None });
+                self.active.insert(key, ActiveSlot { task: id, done_at: None });
                 // The task may be running or gone already, and then no event follows.
-                wake.at(draft.now.mono);
+                wake.at(tx.now.mono);
             }
         }
     }
@@ -276,87 +290,94 @@ impl Update {
     /// Starts as many slots as the parallelism allows, plus all that have no assigned task.
     fn replace_slots(
         &mut self,
-        draft: &mut Draft<'_>,
+        tx: &mut Transaction<'_>,
         config: UpdateConfig,
-        outdated: BTreeMap<SlotKey, Vec<TaskId>>,
+        outdated_ids: BTreeMap<SlotKey, Vec<TaskId>>,
     ) {
-        for (key, ids) in outdated {
-            let wanted = || ids.iter().filter_map(|id| draft.task(*id)).filter(|it| it.is_wanted());
-            let unplaced = wanted().next().is_some() && !wanted().any(Task::is_assigned);
-            if self.taken.contains(&key) || !(unplaced || self.has_capacity(config)) {
+        for (key, ids) in outdated_ids {
+            let desired = || ids.iter().filter_map(|id| tx.task(*id)).filter(|it| it.should_run());
+            let unplaced = desired().next().is_some() && !desired().any(Task::is_assigned);
+            if self.started_slots.contains(&key) || !(unplaced || self.has_capacity(config)) {
                 continue;
             }
-            self.taken.insert(key);
+            self.started_slots.insert(key);
             // The restart policy or a lost node may have given the slot a current task already.
-            let current = |task: &&Task| !draft.is_outdated(task) && !draft.is_lost(task);
-            let existing = wanted().rfind(current).map(|task| task.id);
-            stop_unless_serving(draft, &ids);
-            let task = existing.unwrap_or_else(|| draft.create(key, TaskState::Ready, Span::ZERO));
-            self.made.insert(task, None);
+            let current = |task: &&Task| !tx.is_outdated(task) && !tx.is_lost(task);
+            let existing = desired().rfind(current).map(|task| task.id);
+            stop_unless_serving(tx, &ids);
+            let task = existing.unwrap_or_else(|| tx.create(key, TaskState::Ready, Span::ZERO));
+            self.new_tasks.insert(task, None);
             if unplaced {
                 self.parked.insert(key, task);
             } else {
-                self.active.insert(key, Active { task, done: None });
+                self.active.insert(key, ActiveSlot { task, done_at: None });
             }
         }
     }
 }
 
 /// Stops the outdated tasks of a slot that are not worth keeping until their successor is prepared.
-fn stop_unless_serving(draft: &mut Draft<'_>, slot: &[TaskId]) {
+fn stop_unless_serving(tx: &mut Transaction<'_>, slot: &[TaskId]) {
     for id in slot {
-        let useless = |task: &Task| draft.is_outdated(task) && !handover::is_serving(draft, task);
-        if draft.task(*id).is_some_and(useless) {
-            draft.want(*id, TaskState::Shutdown);
+        let should_stop = |task: &Task| tx.is_outdated(task) && !handover::is_serving(tx, task);
+        if tx.task(*id).is_some_and(should_stop) {
+            tx.set_desired(*id, TaskState::Shutdown);
         }
     }
 }
 
 /// Replaces tasks on nodes that were paused or down during the update. This is not monitored and
 /// sets no update status (swarmkit `global.reconcileServicesOneNode`).
-fn catch_up(draft: &mut Draft<'_>, outdated: BTreeMap<SlotKey, Vec<TaskId>>) {
-    for (key, ids) in outdated {
-        let task = ids.last().and_then(|id| draft.task(*id));
+fn catch_up(tx: &mut Transaction<'_>, outdated_ids: BTreeMap<SlotKey, Vec<TaskId>>) {
+    for (key, ids) in outdated_ids {
+        let task = ids.last().and_then(|id| tx.task(*id));
         // Keep an old task whose replacement was already tried and failed.
-        if task.is_some_and(|task| draft.is_outdated(task)) {
-            stop_unless_serving(draft, &ids);
-            draft.create(key, TaskState::Ready, Span::ZERO);
+        if task.is_some_and(|task| tx.is_outdated(task)) {
+            stop_unless_serving(tx, &ids);
+            tx.create(key, TaskState::Ready, Span::ZERO);
         }
     }
 }
 
 /// The replacement of a task that was lost or evicted from its node.
-fn moved(draft: &Draft<'_>, task: TaskId, slot: Option<&Vec<TaskId>>) -> Option<TaskId> {
-    let stays = |task: &Task| ended_by_itself(task) || (task.is_active() && !draft.is_lost(task));
-    if draft.task(task).is_some_and(stays) {
+fn rescheduled_task(
+    tx: &Transaction<'_>,
+    task: TaskId,
+    slot: Option<&Vec<TaskId>>,
+) -> Option<TaskId> {
+    let stays_on_node =
+        |task: &Task| exited_on_its_own(task) || (task.is_active() && !tx.is_lost(task));
+    if tx.task(task).is_some_and(stays_on_node) {
         return None;
     }
     let other = |other: &Task| {
-        other.id != task && other.is_active() && !draft.is_lost(other) && !draft.is_outdated(other)
+        other.id != task && other.is_active() && !tx.is_lost(other) && !tx.is_outdated(other)
     };
-    slot?.iter().copied().rfind(|id| draft.task(*id).is_some_and(other))
+    slot?.iter().copied().rfind(|id| tx.task(*id).is_some_and(other))
 }
 
 /// Slots with a desired outdated task, or whose last task is outdated and was not replaced. For
 /// global services, only on nodes that accept a new task.
-fn outdated(draft: &mut Draft<'_>) -> BTreeMap<SlotKey, Vec<TaskId>> {
-    let slots = draft.slots();
+fn outdated_slots(tx: &mut Transaction<'_>) -> BTreeMap<SlotKey, Vec<TaskId>> {
+    let slots = tx.slots();
     let is_outdated = |ids: &[TaskId]| {
-        let tasks = || ids.iter().filter_map(|id| draft.task(*id));
-        let wanted = || tasks().filter(|task| task.is_wanted());
-        if wanted().next().is_some() {
-            wanted().any(|task| draft.is_outdated(task))
+        let tasks = || ids.iter().filter_map(|id| tx.task(*id));
+        let desired = || tasks().filter(|task| task.should_run());
+        if desired().next().is_some() {
+            desired().any(|task| tx.is_outdated(task))
         } else {
-            tasks().next_back().is_some_and(|task| draft.is_outdated(task))
+            tasks().next_back().is_some_and(|task| tx.is_outdated(task))
         }
     };
-    let outdated = slots.held.iter().filter(|(_, ids)| is_outdated(ids));
-    let mut outdated: BTreeMap<_, _> = outdated.map(|(key, ids)| (*key, ids.clone())).collect();
-    if !outdated.is_empty() && draft.service().spec.mode == Mode::Global {
-        let open: BTreeSet<_> = global::open_nodes(draft).into_iter().map(SlotKey::Node).collect();
-        outdated.retain(|key, _| open.contains(key));
+    let outdated_ids = slots.occupied.iter().filter(|(_, ids)| is_outdated(ids));
+    let mut outdated_ids: BTreeMap<_, _> =
+        outdated_ids.map(|(key, ids)| (*key, ids.clone())).collect();
+    if !outdated_ids.is_empty() && tx.service().spec.mode == Mode::Global {
+        let schedulable: BTreeSet<_> =
+            global::schedulable_nodes(tx).into_iter().map(SlotKey::Node).collect();
+        outdated_ids.retain(|key, _| schedulable.contains(key));
     }
-    outdated
+    outdated_ids
 }
 
 /// Whether the update or rollback is paused.
@@ -371,8 +392,8 @@ pub(super) fn is_paused(service: &Service) -> bool {
     })
 }
 
-fn is_under_way(draft: &Draft<'_>) -> bool {
-    let status = draft.service().update_status.as_ref();
+fn is_in_progress(tx: &Transaction<'_>) -> bool {
+    let status = tx.service().update_status.as_ref();
     status.is_some_and(|status| match status.state {
         UpdateState::Updating | UpdateState::RollbackStarted => true,
         UpdateState::Paused
@@ -383,50 +404,55 @@ fn is_under_way(draft: &Draft<'_>) -> bool {
 }
 
 /// The settings of the update or rollback that was started last.
-fn current_config(draft: &Draft<'_>) -> UpdateConfig {
+fn current_config(tx: &Transaction<'_>) -> UpdateConfig {
     use UpdateState::{RollbackCompleted, RollbackPaused, RollbackStarted};
-    let state = draft.service().update_status.as_ref().map(|status| status.state);
-    config(draft, matches!(state, Some(RollbackStarted | RollbackPaused | RollbackCompleted)))
+    let state = tx.service().update_status.as_ref().map(|status| status.state);
+    config(tx, matches!(state, Some(RollbackStarted | RollbackPaused | RollbackCompleted)))
 }
 
-fn config(draft: &Draft<'_>, back: bool) -> UpdateConfig {
-    let spec = &draft.service().spec;
-    if back { spec.rollback } else { spec.update }.unwrap_or_default()
+fn config(tx: &Transaction<'_>, is_rollback: bool) -> UpdateConfig {
+    let spec = &tx.service().spec;
+    if is_rollback { spec.rollback } else { spec.update }.unwrap_or_default()
 }
 
 /// Pauses or rolls back. Returns true if the previous spec was restored.
-fn fail(draft: &mut Draft<'_>, config: UpdateConfig, back: bool, task: TaskId) -> bool {
-    let because = format!("due to failure or early termination of task {task}");
-    let mut hindered = String::new();
-    if !back && config.on_failure == FailureAction::Rollback {
-        match go_back(draft) {
+fn handle_failure(
+    tx: &mut Transaction<'_>,
+    config: UpdateConfig,
+    is_rollback: bool,
+    task: TaskId,
+) -> bool {
+    let cause = format!("due to failure or early termination of task {task}");
+    let mut rollback_error = String::new();
+    if !is_rollback && config.on_failure == FailureAction::Rollback {
+        match restore_previous_spec(tx) {
             Ok(()) => {
-                let message = format!("update rolled back {because}");
-                set_status(draft, UpdateState::RollbackStarted, message);
+                let message = format!("update rolled back {cause}");
+                set_status(tx, UpdateState::RollbackStarted, message);
                 return true;
             }
-            Err(error) => hindered = format!("; no rollback: {error}"),
+            Err(error) => rollback_error = format!("; no rollback: {error}"),
         }
     }
-    if back {
-        set_status(draft, UpdateState::RollbackPaused, format!("rollback paused {because}"));
+    if is_rollback {
+        set_status(tx, UpdateState::RollbackPaused, format!("rollback paused {cause}"));
     } else {
-        set_status(draft, UpdateState::Paused, format!("update paused {because}{hindered}"));
+        set_status(tx, UpdateState::Paused, format!("update paused {cause}{rollback_error}"));
     }
     false
 }
 
 /// Restores the previous spec. Fails if there is none, or if something that it needs is no longer
 /// available.
-fn go_back(draft: &mut Draft<'_>) -> Result<(), String> {
-    let service = draft.service();
+fn restore_previous_spec(tx: &mut Transaction<'_>) -> Result<(), String> {
+    let service = tx.service();
     let spec = service.previous_spec.clone().ok_or("there is no previous spec")?;
-    allocator::check_networks(draft.store, &spec).map_err(|error| error.to_string())?;
-    draft.store.check_files(&spec.task.container)?;
-    let ports = allocator::ports(draft.store, &spec, service.id, &service.ports);
+    allocator::check_networks(tx.store, &spec).map_err(|error| error.to_string())?;
+    tx.store.check_files(&spec.task.container)?;
+    let ports = allocator::ports(tx.store, &spec, service.id, &service.ports);
     let ports = ports.map_err(|error| error.to_string())?;
-    let index = draft.index;
-    let service = draft.service_mut();
+    let index = tx.index;
+    let service = tx.service_mut();
     service.spec = *spec;
     service.previous_spec = None;
     service.ports = ports;
@@ -434,22 +460,22 @@ fn go_back(draft: &mut Draft<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn complete(draft: &mut Draft<'_>, back: bool) {
-    let (state, message) = if back {
+fn complete(tx: &mut Transaction<'_>, is_rollback: bool) {
+    let (state, message) = if is_rollback {
         (UpdateState::RollbackCompleted, "rollback completed")
     } else {
         (UpdateState::Completed, "update completed")
     };
-    set_status(draft, state, message.to_owned());
+    set_status(tx, state, message.to_owned());
 }
 
-fn set_status(draft: &mut Draft<'_>, state: UpdateState, message: String) {
-    let wall = draft.now.wall;
-    let service = draft.service_mut();
-    let begins = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
-    let ends = matches!(state, UpdateState::Completed | UpdateState::RollbackCompleted);
+fn set_status(tx: &mut Transaction<'_>, state: UpdateState, message: String) {
+    let wall = tx.now.wall;
+    let service = tx.service_mut();
+    let is_start = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
+    let is_finish = matches!(state, UpdateState::Completed | UpdateState::RollbackCompleted);
     let old = service.update_status.as_ref().and_then(|status| status.started);
-    let started = if begins { Some(wall) } else { old };
-    let completed = ends.then_some(wall);
+    let started = if is_start { Some(wall) } else { old };
+    let completed = is_finish.then_some(wall);
     service.update_status = Some(UpdateStatus { state, started, completed, message });
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::io::{Entry, Members, Message, PROPOSAL_BYTES_MAX, Payload};
-use crate::logic::codec::{CodecError, STORE_SNAPSHOT_BYTES_MAX, whole};
+use crate::logic::codec::{CodecError, STORE_SNAPSHOT_BYTES_MAX, parse_frame};
 use crate::model::wire::{self, Frame, Kind, RECORD_BYTES_MAX, WireError};
 
 /// Largest payload of a message's frame: one entry of the largest size, alone.
@@ -34,7 +34,7 @@ fn encode<T: Serialize>(kind: Kind, value: &T, limit: usize) -> Result<Vec<u8>, 
 }
 
 fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8], limit: usize) -> Result<T, CodecError> {
-    whole(bytes, limit)?.decode(kind, VERSION).map_err(CodecError::Wire)
+    parse_frame(bytes, limit)?.decode(kind, VERSION).map_err(CodecError::Wire)
 }
 
 /// Encodes a Raft message.
@@ -59,7 +59,7 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, CodecError> {
 /// When the members do not fit, which [`MEMBERS_MAX`](super::io::MEMBERS_MAX) rules out.
 pub fn to_record(entry: &Entry) -> Result<wire::Entry, CodecError> {
     let data = match &entry.payload {
-        Payload::Nothing => encode(Kind::RAFT_NOTHING, &(), MEMBERS_BYTES_MAX)?,
+        Payload::Noop => encode(Kind::RAFT_NOOP, &(), MEMBERS_BYTES_MAX)?,
         Payload::Members(members) => encode(Kind::RAFT_MEMBERS, members, MEMBERS_BYTES_MAX)?,
         Payload::Command(data) => data.to_vec(),
     };
@@ -72,12 +72,12 @@ pub fn to_record(entry: &Entry) -> Result<wire::Entry, CodecError> {
 /// When the kind is unknown or the payload is malformed.
 pub fn from_record(record: wire::Entry) -> Result<Entry, CodecError> {
     let wire::Entry { term, index, data } = record;
-    let Frame { kind, version, payload: _ } = whole(&data, RECORD_BYTES_MAX)?;
+    let Frame { kind, version, payload: _ } = parse_frame(&data, RECORD_BYTES_MAX)?;
     let payload = match kind {
         Kind::STORE_ENTRY => Payload::Command(data.into()),
-        Kind::RAFT_NOTHING => {
+        Kind::RAFT_NOOP => {
             decode::<()>(kind, &data, MEMBERS_BYTES_MAX)?;
-            Payload::Nothing
+            Payload::Noop
         }
         Kind::RAFT_MEMBERS => Payload::Members(decode(kind, &data, MEMBERS_BYTES_MAX)?),
         kind => return Err(CodecError::Wire(WireError::Unknown { kind, version })),

@@ -9,31 +9,31 @@
 use std::collections::BTreeSet;
 
 use super::io::{Body, Message, Output};
-use super::{Doubt, Raft, Role, quorum};
+use super::{Raft, Role, Truncation, quorum};
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 
 /// The votes received.
 #[derive(Debug, Default)]
-pub(super) struct Granted {
+pub(super) struct VoteTally {
     /// Voters with intact logs.
-    sure: BTreeSet<NodeId>,
+    intact: BTreeSet<NodeId>,
     /// Voters with possibly truncated logs.
-    doubtful: BTreeSet<NodeId>,
+    maybe_truncated: BTreeSet<NodeId>,
 }
 
-impl Granted {
-    fn insert(&mut self, voter: NodeId, doubtful: bool) {
-        if doubtful { &mut self.doubtful } else { &mut self.sure }.insert(voter);
+impl VoteTally {
+    fn insert(&mut self, voter: NodeId, maybe_truncated: bool) {
+        if maybe_truncated { &mut self.maybe_truncated } else { &mut self.intact }.insert(voter);
     }
 
     fn contains(&self, voter: NodeId) -> bool {
-        self.sure.contains(&voter) || self.doubtful.contains(&voter)
+        self.intact.contains(&voter) || self.maybe_truncated.contains(&voter)
     }
 
     /// A win needs a quorum of intact logs, or every voter.
-    fn wins(&self, voters: &BTreeSet<NodeId>) -> bool {
-        quorum::reached(voters, |voter| self.sure.contains(&voter))
+    fn has_won(&self, voters: &BTreeSet<NodeId>) -> bool {
+        quorum::reached(voters, |voter| self.intact.contains(&voter))
             || (!voters.is_empty() && voters.iter().all(|voter| self.contains(*voter)))
     }
 }
@@ -45,7 +45,7 @@ impl Raft {
             return;
         }
         if self.is_leader() {
-            return self.lead_on(now, out);
+            return self.tick_leader(now, out);
         }
         self.expire_reads(now, out);
         if self.election_at.is_some_and(|at| at <= now) {
@@ -58,7 +58,7 @@ impl Raft {
         if !self.may_campaign() {
             self.become_follower(now, self.term, None, out);
             // A non-voter waits for a leader; a member restoring a snapshot retries.
-            if !self.follow.is_restoring() {
+            if !self.follower.is_restoring() {
                 self.election_at = None;
             }
             return;
@@ -66,40 +66,46 @@ impl Raft {
         if !matches!(self.role, Role::PreCandidate { .. }) {
             // Forget the current leader.
             self.become_follower(now, self.term, None, out);
-            let mut granted = Granted::default();
-            granted.insert(self.config.id, self.is_doubtful());
+            let mut granted = VoteTally::default();
+            granted.insert(self.config.id, self.is_log_maybe_truncated());
             self.role = Role::PreCandidate { granted };
         }
         let half = Span(self.config.timing.election_min.0 / 2);
-        self.election_at = Some(now + self.draw(half, self.config.timing.election_min));
-        self.ask(true, false, None, out);
+        self.election_at = Some(now + self.random_span(half, self.config.timing.election_min));
+        self.request_votes(true, false, None, out);
     }
 
     /// Whether this member may campaign. A member demoted by an uncommitted entry may still be
     /// needed to commit it (thesis 4.2.2); its own vote does not count then.
     fn may_campaign(&self) -> bool {
         let (id, at) = (self.config.id, self.log.members_index());
-        let had_vote = || self.log.members_at(at.saturating_sub(1)).voters.contains(&id);
-        (self.log.members().voters.contains(&id) || (at > self.commit && had_vote()))
-            && !self.follow.is_restoring()
+        let was_voter = || self.log.members_at(at.saturating_sub(1)).voters.contains(&id);
+        (self.log.members().voters.contains(&id) || (at > self.commit && was_voter()))
+            && !self.follower.is_restoring()
     }
 
     /// Whether entries acknowledged before a restart may be missing.
-    fn is_doubtful(&self) -> bool {
-        self.doubt != Doubt::None && !self.is_alone()
+    fn is_log_maybe_truncated(&self) -> bool {
+        self.truncation != Truncation::None && !self.is_only_voter()
     }
 
     /// Starts a new term and votes for itself.
     fn campaign(&mut self, now: Time, transfer: bool, out: &mut Vec<Output>) {
         self.become_follower(now, self.term + 1, None, out);
-        self.role = Role::Candidate { granted: Granted::default() };
+        self.role = Role::Candidate { granted: VoteTally::default() };
         self.vote = Some(self.config.id);
-        self.need_hard_state();
-        self.ask(false, transfer, None, out);
+        self.request_hard_state_write();
+        self.request_votes(false, transfer, None, out);
     }
 
     /// Requests votes from all voters, or from `only`. The request carries the last durable index.
-    fn ask(&self, pre: bool, transfer: bool, only: Option<NodeId>, out: &mut Vec<Output>) {
+    fn request_votes(
+        &self,
+        pre: bool,
+        transfer: bool,
+        only: Option<NodeId>,
+        out: &mut Vec<Output>,
+    ) {
         let last_index = self.writes.durable();
         let last_term = self.log.term(last_index).unwrap_or(0);
         let term = if pre { self.term + 1 } else { self.term };
@@ -113,13 +119,13 @@ impl Raft {
     }
 
     /// Resends the pending vote request to a peer.
-    pub(super) fn ask_again(&self, peer: NodeId, out: &mut Vec<Output>) {
+    pub(super) fn resend_vote_request(&self, peer: NodeId, out: &mut Vec<Output>) {
         match &self.role {
             Role::PreCandidate { granted } if !granted.contains(peer) => {
-                self.ask(true, false, Some(peer), out);
+                self.request_votes(true, false, Some(peer), out);
             }
             Role::Candidate { granted } if !granted.contains(peer) => {
-                self.ask(false, false, Some(peer), out);
+                self.request_votes(false, false, Some(peer), out);
             }
             Role::PreCandidate { .. }
             | Role::Candidate { .. }
@@ -132,7 +138,7 @@ impl Raft {
     /// the leader, or had contact with it within the minimum election timeout.
     pub(super) fn has_lease(&self, now: Time) -> bool {
         let fresh = |at: Time| now.since(at) < self.config.timing.election_min;
-        self.is_leader() || (self.leader.is_some() && self.heard.is_some_and(fresh))
+        self.is_leader() || (self.leader.is_some() && self.last_leader_contact.is_some_and(fresh))
     }
 
     /// Whether the candidate's log is at least as up to date as this one (paper 5.4.1).
@@ -141,7 +147,7 @@ impl Raft {
     }
 
     /// Handles a pre-vote request for `term`.
-    pub(super) fn asked_before(
+    pub(super) fn handle_pre_vote(
         &mut self,
         now: Time,
         from: NodeId,
@@ -150,23 +156,23 @@ impl Raft {
         out: &mut Vec<Output>,
     ) {
         if self.has_lease(now) {
-            return self.tell_that_it_left(now, from);
+            return self.notify_removed_member(now, from);
         }
         // Break the tie between two simultaneous pre-candidates.
         let durable = self.writes.durable();
-        let mine = (self.log.term(durable).unwrap_or(0), durable, self.config.id);
-        let asks_too = matches!(self.role, Role::PreCandidate { .. });
-        let gives_way = !asks_too || (last.0, last.1, from) > mine;
-        let granted = term > self.term && self.is_up_to_date(last) && gives_way;
+        let local = (self.log.term(durable).unwrap_or(0), durable, self.config.id);
+        let is_pre_candidate = matches!(self.role, Role::PreCandidate { .. });
+        let yields = !is_pre_candidate || (last.0, last.1, from) > local;
+        let granted = term > self.term && self.is_up_to_date(last) && yields;
         if granted {
-            if asks_too {
+            if is_pre_candidate {
                 self.role = Role::Follower;
             }
-            self.postpone(now);
+            self.delay_campaign(now);
         }
         let term = if granted { term } else { self.term };
-        let doubtful = self.is_doubtful();
-        let body = Body::VoteReply { pre: true, granted, doubtful };
+        let maybe_truncated = self.is_log_maybe_truncated();
+        let body = Body::VoteReply { pre: true, granted, maybe_truncated };
         out.push(Output::Send {
             to: from,
             message: Message { epoch: self.config.epoch, term, body },
@@ -174,7 +180,7 @@ impl Raft {
     }
 
     /// Handles a vote request. A grant is sent only once it is durable.
-    pub(super) fn asked(
+    pub(super) fn handle_vote(
         &mut self,
         now: Time,
         from: NodeId,
@@ -185,49 +191,49 @@ impl Raft {
         if !transfer && self.has_lease(now) {
             return;
         }
-        let is_free = self.vote.map_or(self.leader.is_none(), |vote| vote == from);
-        if !is_free || !self.is_up_to_date(last) {
-            let body = Body::VoteReply { pre: false, granted: false, doubtful: false };
+        let can_vote = self.vote.map_or(self.leader.is_none(), |vote| vote == from);
+        if !can_vote || !self.is_up_to_date(last) {
+            let body = Body::VoteReply { pre: false, granted: false, maybe_truncated: false };
             return self.send(from, body, out);
         }
         if matches!(self.role, Role::PreCandidate { .. }) {
             self.role = Role::Follower;
         }
         self.vote = Some(from);
-        self.note_vote();
-        self.need_hard_state();
-        self.postpone(now);
+        self.record_vote();
+        self.request_hard_state_write();
+        self.delay_campaign(now);
     }
 
     /// Delays this member's own campaign.
-    fn postpone(&mut self, now: Time) {
+    fn delay_campaign(&mut self, now: Time) {
         let timing = self.config.timing;
-        let at = now + self.draw(timing.grant_min, timing.grant_max);
-        self.election_at = self.election_at.map(|own| own.max(at));
+        let at = now + self.random_span(timing.grant_min, timing.grant_max);
+        self.election_at = self.election_at.map(|current| current.max(at));
     }
 
-    /// Handles a vote response. `yes` is `None` if refused, otherwise whether the voter's log is
+    /// Handles a vote response. `grant` is `None` if refused, otherwise whether the voter's log is
     /// possibly truncated.
-    pub(super) fn answered(
+    pub(super) fn handle_vote_response(
         &mut self,
         now: Time,
         from: NodeId,
         pre: bool,
-        yes: Option<bool>,
+        grant: Option<bool>,
         term: u64,
         out: &mut Vec<Output>,
     ) {
-        let Some(doubtful) = yes else { return };
-        let (own_term, voters) = (self.term, &self.log.members().voters);
+        let Some(maybe_truncated) = grant else { return };
+        let (current_term, voters) = (self.term, &self.log.members().voters);
         match &mut self.role {
-            Role::PreCandidate { granted } if pre && term == own_term + 1 => {
-                granted.insert(from, doubtful);
-                if granted.wins(voters) {
+            Role::PreCandidate { granted } if pre && term == current_term + 1 => {
+                granted.insert(from, maybe_truncated);
+                if granted.has_won(voters) {
                     self.campaign(now, false, out);
                 }
             }
-            Role::Candidate { granted } if !pre && term == own_term => {
-                granted.insert(from, doubtful);
+            Role::Candidate { granted } if !pre && term == current_term => {
+                granted.insert(from, maybe_truncated);
             }
             Role::PreCandidate { .. }
             | Role::Candidate { .. }
@@ -237,32 +243,37 @@ impl Raft {
     }
 
     /// Once the vote is durable, sends it or counts this candidate's own.
-    pub(super) fn settle_votes(&mut self, now: Time, out: &mut Vec<Output>) {
+    pub(super) fn flush_votes(&mut self, now: Time, out: &mut Vec<Output>) {
         if !self.is_hard_state_durable() {
             return;
         }
-        let (id, doubtful) = (self.config.id, self.is_doubtful());
-        if std::mem::take(&mut self.follow.vote_due)
+        let (id, maybe_truncated) = (self.config.id, self.is_log_maybe_truncated());
+        if std::mem::take(&mut self.follower.vote_due)
             && let Some(candidate) = self.vote.filter(|vote| *vote != id)
         {
-            self.send(candidate, Body::VoteReply { pre: false, granted: true, doubtful }, out);
+            self.send(
+                candidate,
+                Body::VoteReply { pre: false, granted: true, maybe_truncated },
+                out,
+            );
         }
         let may_campaign = self.may_campaign();
         let Role::Candidate { granted } = &mut self.role else { return };
-        granted.insert(id, doubtful);
-        if may_campaign && granted.wins(&self.log.members().voters) {
-            if doubtful {
+        granted.insert(id, maybe_truncated);
+        if may_campaign && granted.has_won(&self.log.members().voters) {
+            if maybe_truncated {
                 // Every voter has compared this log, and none has a longer one.
-                self.doubt = Doubt::Until(self.log.last());
+                self.truncation = Truncation::Until(self.log.last());
             }
             self.become_leader(now, out);
         }
     }
 
     /// The leader hands over to this member (thesis 3.10).
-    pub(super) fn timeout_now(&mut self, now: Time, from: NodeId, out: &mut Vec<Output>) {
-        let able = self.may_campaign() && !self.is_doubtful() && !self.is_alone();
-        if self.leader == Some(from) && able {
+    pub(super) fn handle_timeout_now(&mut self, now: Time, from: NodeId, out: &mut Vec<Output>) {
+        let is_eligible =
+            self.may_campaign() && !self.is_log_maybe_truncated() && !self.is_only_voter();
+        if self.leader == Some(from) && is_eligible {
             self.campaign(now, true, out);
         }
     }

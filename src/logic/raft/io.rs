@@ -40,7 +40,7 @@ pub struct Members {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
     /// A new leader's no-op entry.
-    Nothing,
+    Noop,
     /// A membership change. It takes effect when appended, not when committed.
     Members(Members),
     /// An opaque command for the store.
@@ -103,7 +103,7 @@ pub enum Body {
         /// The voter's log is possibly truncated and may lack acknowledged entries. Its vote counts
         /// only in a unanimous election, where the longest log wins and no entry that survives on
         /// any disk is lost.
-        doubtful: bool,
+        maybe_truncated: bool,
     },
     /// Entries after `previous_index`; empty in a probe.
     Append {
@@ -160,7 +160,7 @@ pub enum Body {
         /// CRC-32 of the whole snapshot, so that chunks of different snapshots are never combined.
         checksum: u32,
         /// The chunk's bytes.
-        piece: Vec<u8>,
+        chunk: Vec<u8>,
     },
     /// Snapshot progress. `offset` equals `total` once the snapshot is durable.
     SnapshotReply {
@@ -184,7 +184,7 @@ pub enum Body {
     /// Campaign at once: leadership is handed over (thesis 3.10).
     TimeoutNow,
     /// The response to any message from an obsolete epoch.
-    GivenUp,
+    StaleEpoch,
 }
 
 /// An input to the state machine.
@@ -220,13 +220,13 @@ pub enum Output {
     /// The leader's snapshot is durable: replace the store with it.
     Restored { snapshot: Snapshot },
     /// This member became leader. Its first entry is at `index`.
-    Leads {
+    BecameLeader {
         term: u64,
         /// Index of the entry that must be committed before anything is decided.
         index: u64,
     },
     /// This member is not the leader.
-    Follows {
+    BecameFollower {
         term: u64,
         /// The leader, if known.
         leader: Option<NodeId>,
@@ -241,7 +241,7 @@ pub enum Output {
     ReadFailed { request: RequestId },
     /// A follower needs compacted entries: call `Raft::send_snapshot` with a snapshot at the
     /// applied index.
-    WantSnapshot { peer: NodeId },
+    SnapshotNeeded { peer: NodeId },
     /// A learner has caught up and may be promoted.
     CaughtUp { peer: NodeId },
     /// This member was removed, or the cluster has moved to a newer epoch without it.
@@ -257,9 +257,9 @@ pub enum Write {
         hard_state: Option<HardState>,
         /// Entries with consecutive indexes. If the first index already exists, it and all later entries are replaced.
         entries: Vec<Entry>,
-        /// The entries that a truncation may have lost are restored ([`Recovered::doubt`]): clear
+        /// The entries that a truncation may have lost are restored ([`Recovered::truncated_after`]): clear
         /// the truncation marker.
-        healed: bool,
+        clears_truncation: bool,
     },
     /// A snapshot from the leader. The log is discarded unless it contains the snapshot's last
     /// entry.
@@ -287,13 +287,13 @@ pub enum ProposeError {
     TooLarge(usize),
     /// Another membership change, or this leader's first entry, is uncommitted.
     #[error("another change of the manager set is in progress")]
-    ChangeUnderWay,
+    ChangeInProgress,
     /// The change would leave fewer reachable voters than a quorum.
     #[error("the change may leave the managers without a quorum")]
     QuorumLost,
     /// The member is unknown, already present, or not caught up.
     #[error("the change has no effect, or the member has not caught up")]
-    BadChange,
+    InvalidChange,
 }
 
 /// A membership change (thesis 4.1: one at a time).
@@ -371,17 +371,17 @@ pub struct Recovered {
     /// The log was truncated after this index. Unless it is the only voter, the member's vote
     /// counts only in a unanimous election until it holds the leader's last entry as of first
     /// contact.
-    pub doubt: Option<u64>,
+    pub truncated_after: Option<u64>,
 }
 
 /// Why a recovered log is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {
     /// Entries are not consecutive.
-    #[error("gap in the log: expected entry {wanted}, found {found}")]
+    #[error("gap in the log: expected entry {expected}, found {found}")]
     Gap {
         /// The expected index.
-        wanted: u64,
+        expected: u64,
         /// The actual index.
         found: u64,
     },

@@ -17,7 +17,7 @@ const MEMBER_BYTES: u64 = 20;
 
 /// An entry and the cumulative size of the log through it.
 #[derive(Debug)]
-struct Kept {
+struct SizedEntry {
     entry: Entry,
     end: u64,
 }
@@ -28,14 +28,14 @@ pub(super) struct Log {
     base: u64,
     base_term: u64,
     base_end: u64,
-    entries: VecDeque<Kept>,
+    entries: VecDeque<SizedEntry>,
     members: VecDeque<(u64, Members)>,
 }
 
 /// The accounted size of an entry.
-pub(super) fn size(payload: &Payload) -> u64 {
+pub(super) fn entry_size(payload: &Payload) -> u64 {
     let bytes = match payload {
-        Payload::Nothing => 0,
+        Payload::Noop => 0,
         Payload::Members(members) => {
             let count = members.voters.len() + members.learners.len();
             MEMBER_BYTES.saturating_mul(u64::try_from(count).unwrap_or(u64::MAX))
@@ -62,9 +62,9 @@ impl Log {
             members: VecDeque::from([(base, members)]),
         };
         for entry in entries {
-            let (wanted, found) = (log.last() + 1, entry.index);
-            if found != wanted {
-                return Err(RecoverError::Gap { wanted, found });
+            let (expected, found) = (log.last() + 1, entry.index);
+            if found != expected {
+                return Err(RecoverError::Gap { expected, found });
             }
             if entry.term < log.last_term() || entry.term > term {
                 return Err(RecoverError::Term { index: found, term: entry.term });
@@ -90,7 +90,7 @@ impl Log {
     }
 
     /// The entry's position in `entries`; `None` at or before `base`.
-    fn place(&self, index: u64) -> Option<usize> {
+    fn position(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.base + 1)?).ok()
     }
 
@@ -99,33 +99,33 @@ impl Log {
         if index == self.base {
             return Some(self.base_term);
         }
-        self.entries.get(self.place(index)?).map(|kept| kept.entry.term)
+        self.entries.get(self.position(index)?).map(|stored| stored.entry.term)
     }
 
     /// Cumulative bytes through `index`, clamped to the retained range.
-    fn end(&self, index: u64) -> u64 {
-        match self.place(index.min(self.last())) {
-            Some(place) => self.entries.get(place).map_or(self.base_end, |kept| kept.end),
+    fn cumulative_bytes(&self, index: u64) -> u64 {
+        match self.position(index.min(self.last())) {
+            Some(position) => self.entries.get(position).map_or(self.base_end, |stored| stored.end),
             None => self.base_end,
         }
     }
 
     /// Size of the entries in `(after, through]`.
     pub(super) fn bytes(&self, after: u64, through: u64) -> u64 {
-        self.end(through).saturating_sub(self.end(after))
+        self.cumulative_bytes(through).saturating_sub(self.cumulative_bytes(after))
     }
 
     /// The retained entries in `(after, through]`.
     pub(super) fn entries(&self, after: u64, through: u64) -> Vec<Entry> {
-        let place = |index: u64| self.place(index + 1).unwrap_or(0).min(self.entries.len());
-        let (from, to) = (place(after), place(through));
-        self.entries.range(from..to.max(from)).map(|kept| kept.entry.clone()).collect()
+        let position = |index: u64| self.position(index + 1).unwrap_or(0).min(self.entries.len());
+        let (from, to) = (position(after), position(through));
+        self.entries.range(from..to.max(from)).map(|stored| stored.entry.clone()).collect()
     }
 
     /// The entries after `after` that fit in `bytes`, but at least one if any exists.
     pub(super) fn batch(&self, after: u64, bytes: u64) -> Vec<Entry> {
-        let limit = self.end(after).saturating_add(bytes);
-        let fit = self.entries.partition_point(|kept| kept.end <= limit);
+        let limit = self.cumulative_bytes(after).saturating_add(bytes);
+        let fit = self.entries.partition_point(|stored| stored.end <= limit);
         let through = self.base + u64::try_from(fit).unwrap_or(u64::MAX);
         self.entries(after, through.max(after + 1))
     }
@@ -137,13 +137,15 @@ impl Log {
         if let Payload::Members(members) = &entry.payload {
             self.members.push_back((entry.index, members.clone()));
         }
-        let end = self.end(entry.index.saturating_sub(1)).saturating_add(size(&entry.payload));
-        self.entries.push_back(Kept { entry, end });
+        let end = self
+            .cumulative_bytes(entry.index.saturating_sub(1))
+            .saturating_add(entry_size(&entry.payload));
+        self.entries.push_back(SizedEntry { entry, end });
     }
 
     /// Drops the entries after `through`.
     pub(super) fn truncate(&mut self, through: u64) {
-        let keep = self.place(through + 1).unwrap_or(0);
+        let keep = self.position(through + 1).unwrap_or(0);
         self.entries.truncate(keep);
         while self.members.len() > 1 && self.members.back().is_some_and(|(at, _)| *at > through) {
             self.members.pop_back();
@@ -152,9 +154,9 @@ impl Log {
 
     /// Drops the entries at or before `through`.
     pub(super) fn compact(&mut self, through: u64) {
-        while let Some(kept) = self.entries.pop_front_if(|kept| kept.entry.index <= through) {
+        while let Some(stored) = self.entries.pop_front_if(|stored| stored.entry.index <= through) {
             (self.base, self.base_term, self.base_end) =
-                (kept.entry.index, kept.entry.term, kept.end);
+                (stored.entry.index, stored.entry.term, stored.end);
         }
         while self.members.get(1).is_some_and(|(at, _)| *at <= self.base) {
             self.members.pop_front();
@@ -162,13 +164,13 @@ impl Log {
     }
 
     /// The compaction point that retains at most `bytes` of entries up to `through`.
-    pub(super) fn tail(&self, through: u64, bytes: u64) -> u64 {
-        let limit = self.end(through).saturating_sub(bytes);
+    pub(super) fn compaction_point(&self, through: u64, bytes: u64) -> u64 {
+        let limit = self.cumulative_bytes(through).saturating_sub(bytes);
         if self.base_end >= limit {
             return self.base;
         }
-        let gone = self.entries.partition_point(|kept| kept.end < limit);
-        (self.base + u64::try_from(gone).unwrap_or(u64::MAX) + 1).min(through)
+        let dropped = self.entries.partition_point(|stored| stored.end < limit);
+        (self.base + u64::try_from(dropped).unwrap_or(u64::MAX) + 1).min(through)
     }
 
     /// Empties the log and restarts it after a snapshot.
@@ -180,7 +182,7 @@ impl Log {
 
     /// The latest membership.
     pub(super) fn members(&self) -> &Members {
-        self.members.back().map_or(&NOBODY, |(_, members)| members)
+        self.members.back().map_or(&NO_MEMBERS, |(_, members)| members)
     }
 
     /// Index of the entry that [`Log::members`] is from, or `base`.
@@ -191,19 +193,19 @@ impl Log {
     /// The membership as of `index`, or as of `base` for earlier indexes.
     pub(super) fn members_at(&self, index: u64) -> &Members {
         let found = self.members.iter().rev().find(|(at, _)| *at <= index);
-        found.or_else(|| self.members.front()).map_or(&NOBODY, |(_, members)| members)
+        found.or_else(|| self.members.front()).map_or(&NO_MEMBERS, |(_, members)| members)
     }
 
     /// The last entry at or before `index` with a term of at most `term`, and its term. This is
     /// where two logs may still match (end of paper 5.3: skips a whole term per round trip).
-    pub(super) fn agree(&self, index: u64, term: u64) -> (u64, u64) {
-        let fit = self.entries.partition_point(|kept| kept.entry.term <= term);
+    pub(super) fn find_match(&self, index: u64, term: u64) -> (u64, u64) {
+        let fit = self.entries.partition_point(|stored| stored.entry.term <= term);
         let found = (self.base + u64::try_from(fit).unwrap_or(u64::MAX)).min(index).max(self.base);
         (found, self.term(found).unwrap_or(self.base_term))
     }
 }
 
-static NOBODY: Members = Members {
+static NO_MEMBERS: Members = Members {
     voters: std::collections::BTreeSet::new(),
     learners: std::collections::BTreeSet::new(),
 };
@@ -240,7 +242,7 @@ mod tests {
         ]
     }
 
-    fn one(number: u64) -> Members {
+    fn single_voter(number: u64) -> Members {
         Members { voters: [NodeId::new(u128::from(number))].into(), learners: [].into() }
     }
 
@@ -257,7 +259,7 @@ mod tests {
             let named = self.all.iter().rev().filter(|it| it.index <= through);
             let mut named = named.filter_map(|it| match &it.payload {
                 Payload::Members(members) => Some(members.clone()),
-                Payload::Nothing | Payload::Command(_) => None,
+                Payload::Noop | Payload::Command(_) => None,
             });
             named.next().unwrap_or_default()
         }
@@ -275,23 +277,26 @@ mod tests {
                 let behind = |it: &&Entry| it.index > index.max(self.base);
                 let entries: Vec<Entry> = self.all.iter().filter(behind).cloned().collect();
                 assert_eq!(log.entries(index, u64::MAX - 1), entries);
-                let bytes: u64 = entries.iter().map(|it| size(&it.payload)).sum();
+                let bytes: u64 = entries.iter().map(|it| entry_size(&it.payload)).sum();
                 assert_eq!(log.bytes(index, log.last()), bytes);
                 let batch = log.batch(index, 300);
                 assert_eq!(batch, entries[..batch.len()]);
-                let used: u64 = batch.iter().map(|it| size(&it.payload)).sum();
-                let next = entries.get(batch.len()).map(|it| used + size(&it.payload));
+                let used: u64 = batch.iter().map(|it| entry_size(&it.payload)).sum();
+                let next = entries.get(batch.len()).map(|it| used + entry_size(&it.payload));
                 assert!(used <= 300 || batch.len() == 1, "{used} bytes");
                 assert!(next.is_none_or(|next| next > 300), "more would fit");
-                let cut = log.tail(index.min(self.last()), 300);
-                assert!(cut >= self.base && log.bytes(cut, index) <= 300);
-                assert!(cut == self.base || log.bytes(cut - 1, index) > 300, "more entries could be retained");
+                let compaction_point = log.compaction_point(index.min(self.last()), 300);
+                assert!(compaction_point >= self.base && log.bytes(compaction_point, index) <= 300);
+                assert!(
+                    compaction_point == self.base || log.bytes(compaction_point - 1, index) > 300,
+                    "more entries could be retained"
+                );
                 for term in 0..4 {
-                    let slow = (self.base..=index.min(self.last()))
+                    let expected = (self.base..=index.min(self.last()))
                         .rev()
                         .find(|it| self.term(*it) <= term)
                         .unwrap_or(self.base);
-                    assert_eq!(log.agree(index.min(self.last()), term).0, slow);
+                    assert_eq!(log.find_match(index.min(self.last()), term).0, expected);
                 }
             }
         }
@@ -309,8 +314,8 @@ mod tests {
                         let index = model.last() + 1;
                         let term = model.term(model.last()) + term;
                         let payload = match kind {
-                            0 => Payload::Nothing,
-                            1 => Payload::Members(one(index)),
+                            0 => Payload::Noop,
+                            1 => Payload::Members(single_voter(index)),
                             _ => Payload::Command(vec![0; usize::from(bytes)].into()),
                         };
                         let entry = Entry { index, term, payload };
@@ -328,11 +333,11 @@ mod tests {
                     }
                     Step::Reset(by) => {
                         let (index, term) = (model.last() + by, model.term(model.last()) + 1);
-                        let payload = Payload::Members(one(index));
+                        let payload = Payload::Members(single_voter(index));
                         model.all.retain(|it| it.index < index);
                         model.all.push(Entry { index, term, payload });
                         model.base = index;
-                        log.reset(index, term, one(index));
+                        log.reset(index, term, single_voter(index));
                     }
                 }
                 model.check(&log);
@@ -342,10 +347,10 @@ mod tests {
 
     #[test]
     fn index_gaps_and_invalid_terms_are_errors() {
-        let entry = |index, term| Entry { index, term, payload: Payload::Nothing };
+        let entry = |index, term| Entry { index, term, payload: Payload::Noop };
         let found = |entries| Log::new(None, entries, 5).map(|log| log.last());
         assert_eq!(found(vec![entry(1, 1), entry(2, 5)]), Ok(2));
-        let gap = RecoverError::Gap { wanted: 2, found: 3 };
+        let gap = RecoverError::Gap { expected: 2, found: 3 };
         assert_eq!(found(vec![entry(1, 1), entry(3, 1)]), Err(gap));
         let term = RecoverError::Term { index: 2, term: 1 };
         assert_eq!(found(vec![entry(1, 2), entry(2, 1)]), Err(term));

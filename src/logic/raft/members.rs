@@ -7,13 +7,13 @@
 use std::collections::BTreeSet;
 
 use super::io::{MEMBERS_MAX, MemberChange, Members, Output, Payload, ProposeError};
-use super::progress::{Flow, Progress};
+use super::progress::{Progress, ReplicationMode};
 use super::{Raft, Role, quorum};
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 
 /// A learner may be promoted when it is at most this many entries behind.
-pub(super) const NEAR: u64 = 64;
+pub(super) const PROMOTION_LAG_MAX: u64 = 64;
 
 /// Limit on removed members being notified at once. Any others retry.
 const LEAVING_MAX: usize = MEMBERS_MAX;
@@ -45,7 +45,7 @@ impl Members {
 
     /// How many of these members are missing from `next`.
     #[must_use]
-    pub fn lost(&self, next: &Self) -> usize {
+    pub fn count_removed(&self, next: &Self) -> usize {
         self.all().into_iter().filter(|id| !next.contains(*id)).count()
     }
 
@@ -55,18 +55,18 @@ impl Members {
     }
 
     /// The membership after `change`; `None` if the change is invalid.
-    fn changed(&self, change: MemberChange) -> Option<Self> {
+    fn with_change(&self, change: MemberChange) -> Option<Self> {
         let mut new = self.clone();
-        let is_fine = match change {
+        let is_valid = match change {
             MemberChange::Add(id) => {
-                let has_room = self.voters.len() + self.learners.len() < MEMBERS_MAX;
-                has_room && !self.contains(id) && new.learners.insert(id)
+                let has_capacity = self.voters.len() + self.learners.len() < MEMBERS_MAX;
+                has_capacity && !self.contains(id) && new.learners.insert(id)
             }
             MemberChange::Promote(id) => new.learners.remove(&id) && new.voters.insert(id),
             MemberChange::Demote(id) => new.voters.remove(&id) && new.learners.insert(id),
             MemberChange::Remove(id) => new.voters.remove(&id) || new.learners.remove(&id),
         };
-        is_fine.then_some(new)
+        is_valid.then_some(new)
     }
 }
 
@@ -75,38 +75,38 @@ impl Raft {
     /// membership entries. Does nothing if there are members already.
     pub fn bootstrap(&mut self, now: Time, out: &mut Vec<Output>) {
         if self.log.members().is_empty() {
-            self.become_sole(now, out);
+            self.become_sole_member(now, out);
         }
     }
 
     /// Recovers from quorum loss: this node becomes the only member in a new epoch, and its whole
     /// log is committed. The epoch never decreases.
     pub fn force_new_cluster(&mut self, now: Time, epoch: u64, out: &mut Vec<Output>) {
-        if self.retired || self.follow.is_restoring() {
+        if self.retired || self.follower.is_restoring() {
             return;
         }
         // Do not reveal the new epoch until it is durable.
-        self.forcing = Some((epoch, self.log.last() + 1));
-        self.become_sole(now, out);
+        self.pending_epoch = Some((epoch, self.log.last() + 1));
+        self.become_sole_member(now, out);
     }
 
     /// Switches to the new epoch once its entry is durable, or abandons it if the write failed.
-    pub(super) fn settle_epoch(&mut self) {
-        let Some((epoch, index)) = self.forcing else { return };
+    pub(super) fn finish_epoch_change(&mut self) {
+        let Some((epoch, index)) = self.pending_epoch else { return };
         if self.writes.durable() >= index {
             self.set_epoch(epoch);
         } else if self.log.last() >= index {
             return;
         }
-        self.forcing = None;
+        self.pending_epoch = None;
     }
 
-    fn become_sole(&mut self, now: Time, out: &mut Vec<Output>) {
-        if self.retired || self.follow.is_restoring() {
+    fn become_sole_member(&mut self, now: Time, out: &mut Vec<Output>) {
+        if self.retired || self.follower.is_restoring() {
             return;
         }
         self.fail_reads(out);
-        self.follow.new_term();
+        self.follower.new_term();
         self.role = Role::Follower;
         (self.term, self.vote) = (self.term + 1, Some(self.config.id));
         self.started = true;
@@ -124,20 +124,20 @@ impl Raft {
         self.may_propose()?;
         let Role::Leader(leader) = &self.role else { return Err(ProposeError::NotLeader) };
         if self.commit < leader.first || self.log.members_index() > self.commit {
-            return Err(ProposeError::ChangeUnderWay);
+            return Err(ProposeError::ChangeInProgress);
         }
-        let members = self.log.members().changed(change).ok_or(ProposeError::BadChange)?;
+        let members = self.log.members().with_change(change).ok_or(ProposeError::InvalidChange)?;
         match change {
             MemberChange::Add(_) => {}
             MemberChange::Promote(id) => {
-                let is_ready = leader.peers.get(&id).is_some_and(|peer| self.is_near(peer));
+                let is_ready = leader.peers.get(&id).is_some_and(|peer| self.is_promotable(peer));
                 if !is_ready || !self.is_active(now, id) {
-                    self.tell_again(id);
-                    return Err(ProposeError::BadChange);
+                    self.reset_caught_up(id);
+                    return Err(ProposeError::InvalidChange);
                 }
             }
             MemberChange::Demote(_) | MemberChange::Remove(_) => {
-                if !quorum::reached(&members.voters, |voter| self.has_answered(now, voter)) {
+                if !quorum::reached(&members.voters, |voter| self.has_responded(now, voter)) {
                     return Err(ProposeError::QuorumLost);
                 }
             }
@@ -152,15 +152,15 @@ impl Raft {
         Ok(index)
     }
 
-    fn is_near(&self, peer: &Progress) -> bool {
-        let is_whole = !matches!(peer.flow, Flow::Snapshot { .. }) && peer.matched > 0;
+    fn is_promotable(&self, peer: &Progress) -> bool {
+        let has_log = !matches!(peer.mode, ReplicationMode::Snapshot { .. }) && peer.matched > 0;
         // Promoting a member whose vote does not count yet could lose a working quorum.
-        let is_whole = is_whole && peer.holds_its_beginning() && peer.is_sure();
-        is_whole && self.log.last().saturating_sub(peer.matched) <= NEAR
+        let has_log = has_log && peer.has_add_entry() && peer.is_recovered();
+        has_log && self.log.last().saturating_sub(peer.matched) <= PROMOTION_LAG_MAX
     }
 
     /// Re-arms `CaughtUp` for a learner that turned out not to be ready.
-    fn tell_again(&mut self, id: NodeId) {
+    fn reset_caught_up(&mut self, id: NodeId) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&id)
         {
@@ -169,11 +169,11 @@ impl Raft {
     }
 
     /// Emits `CaughtUp` once for a learner that has caught up.
-    pub(super) fn tell_caught_up(&mut self, peer: NodeId, out: &mut Vec<Output>) {
+    pub(super) fn notify_caught_up(&mut self, peer: NodeId, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
-        let is_news = self.log.members().learners.contains(&peer)
-            && leader.peers.get(&peer).is_some_and(|it| !it.caught_up && self.is_near(it));
-        if let (true, Role::Leader(leader)) = (is_news, &mut self.role)
+        let should_notify = self.log.members().learners.contains(&peer)
+            && leader.peers.get(&peer).is_some_and(|it| !it.caught_up && self.is_promotable(it));
+        if let (true, Role::Leader(leader)) = (should_notify, &mut self.role)
             && let Some(progress) = leader.peers.get_mut(&peer)
         {
             progress.caught_up = true;
@@ -182,7 +182,7 @@ impl Raft {
     }
 
     /// Syncs the leader's peers with the membership. A removed member stays a peer until it learns
-    /// of its removal ([`Raft::part`]) or the membership changes again.
+    /// of its removal ([`Raft::drop_removed_peers`]) or the membership changes again.
     pub(super) fn sync_peers(&mut self, now: Time) {
         let next = self.log.last() + 1;
         let members = self.log.members().all();
@@ -201,7 +201,7 @@ impl Raft {
 
     /// Handles a vote request from a member that missed its own removal and would campaign forever:
     /// replicates to it until it learns.
-    pub(super) fn tell_that_it_left(&mut self, now: Time, id: NodeId) {
+    pub(super) fn notify_removed_member(&mut self, now: Time, id: NodeId) {
         let next = self.log.last() + 1;
         let is_member = self.log.members().contains(id);
         let is_settled = self.log.members_index() <= self.commit;
@@ -215,11 +215,11 @@ impl Raft {
     }
 
     /// Acts on a committed membership change.
-    pub(super) fn members_committed(&mut self, now: Time, out: &mut Vec<Output>) {
+    pub(super) fn on_members_committed(&mut self, now: Time, out: &mut Vec<Output>) {
         if !self.is_leader() || self.log.members_index() > self.commit {
             return;
         }
-        self.part(now, out);
+        self.drop_removed_peers(now, out);
         if !self.log.members().voters.contains(&self.config.id) {
             self.resign(now, out);
         }
@@ -227,7 +227,7 @@ impl Raft {
 
     /// Drops removed peers once they hold the removal entry and have been sent its commit, or have
     /// timed out.
-    pub(super) fn part(&mut self, now: Time, out: &mut Vec<Output>) {
+    pub(super) fn drop_removed_peers(&mut self, now: Time, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         let index = self.log.members_index();
         if index > self.commit {
@@ -239,7 +239,7 @@ impl Raft {
         let peers = leader.peers.iter().filter(|(id, peer)| is_done(**id, peer));
         let done: Vec<NodeId> = peers.map(|(id, _)| *id).collect();
         for id in done {
-            self.reach(id, out);
+            self.resume_peer(id, out);
             if let Role::Leader(leader) = &mut self.role {
                 leader.peers.remove(&id);
             }

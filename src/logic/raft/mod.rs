@@ -23,17 +23,17 @@
 
 pub mod codec;
 mod election;
-mod follow;
+mod follower;
 pub mod io;
-mod lead;
+mod leader;
 mod log;
 mod members;
 mod progress;
 mod quorum;
 mod read;
+mod receive;
 mod replicate;
 mod snapshot;
-mod term;
 #[cfg(test)]
 mod tests;
 mod writes;
@@ -44,15 +44,15 @@ use std::sync::Arc;
 const WRITE_BYTES_MAX: u64 = 2 << 20;
 
 pub use self::read::READS_MAX;
-pub use self::snapshot::{LOG_BYTES_MAX, PIECE_BYTES_MAX, SNAPSHOT_BYTES_MAX, TAIL_BYTES};
+pub use self::snapshot::{CHUNK_BYTES_MAX, LOG_BYTES_MAX, SNAPSHOT_BYTES_MAX, TAIL_BYTES};
 
-use self::election::Granted;
-use self::follow::Follow;
+use self::election::VoteTally;
+use self::follower::FollowerState;
 use self::io::{
     Body, Config, Entry, Input, Members, Message, Output, PROPOSAL_BYTES_MAX, Payload,
     ProposeError, RecoverError, Recovered, Ticket, Write,
 };
-use self::lead::Leader;
+use self::leader::Leader;
 use self::log::Log;
 use self::writes::Writes;
 use crate::base::id::NodeId;
@@ -72,20 +72,20 @@ enum Role {
     Follower,
     /// Running a pre-vote (thesis 9.6).
     PreCandidate {
-        granted: Granted,
+        granted: VoteTally,
     },
     Candidate {
-        granted: Granted,
+        granted: VoteTally,
     },
     Leader(Box<Leader>),
 }
 
 /// Whether the log is possibly truncated, so that acknowledged entries may be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Doubt {
+enum Truncation {
     None,
     /// The extent is unknown: no leader confirmed by a quorum has made contact since startup.
-    Unmeasured,
+    Unbounded,
     /// Until the log is durable through this index.
     Until(u64),
 }
@@ -105,11 +105,11 @@ pub struct Raft {
     role: Role,
     leader: Option<NodeId>,
     /// Time of the last contact with that leader.
-    heard: Option<Time>,
+    last_leader_contact: Option<Time>,
     /// The election deadline.
     election_at: Option<Time>,
-    follow: Follow,
-    doubt: Doubt,
+    follower: FollowerState,
+    truncation: Truncation,
     /// A write is needed.
     write_due: bool,
     /// After a failed write, optional writes wait until this time.
@@ -119,7 +119,7 @@ pub struct Raft {
     /// The cluster moved to a newer epoch without this member.
     retired: bool,
     /// A pending new epoch, and the index of its first entry, which is not durable yet.
-    forcing: Option<(u64, u64)>,
+    pending_epoch: Option<(u64, u64)>,
 }
 
 impl Raft {
@@ -129,7 +129,7 @@ impl Raft {
     /// # Errors
     /// When the entries do not follow the snapshot. The node must not continue.
     pub fn new(config: Config, recovered: Recovered, now: Time) -> Result<Self, RecoverError> {
-        let Recovered { hard_state, snapshot, entries, doubt } = recovered;
+        let Recovered { hard_state, snapshot, entries, truncated_after: truncation } = recovered;
         let term = hard_state.term.max(snapshot.as_ref().map_or(0, |it| it.term));
         let term = entries.last().map_or(term, |last| term.max(last.term));
         let log = Log::new(snapshot, entries, term)?;
@@ -145,21 +145,22 @@ impl Raft {
             log,
             role: Role::Follower,
             leader: None,
-            heard: None,
+            last_leader_contact: None,
             election_at: None,
-            follow: Follow::default(),
-            doubt: doubt.map_or(Doubt::None, |_cut| Doubt::Unmeasured),
+            follower: FollowerState::default(),
+            truncation: truncation.map_or(Truncation::None, |_index| Truncation::Unbounded),
             write_due: false,
             retry_at: now,
             started: false,
             retired: false,
-            forcing: None,
+            pending_epoch: None,
             config,
         };
-        raft.follow.question = raft.rng.next_u64();
-        raft.follow.reads = read::FollowerReads::new(raft.follow.question.wrapping_add(1));
+        raft.follower.confirmation_read_id = raft.rng.next_u64();
+        raft.follower.reads =
+            read::FollowerReads::new(raft.follower.confirmation_read_id.wrapping_add(1));
         raft.election_at = Some(raft.election_timeout(now));
-        raft.lead_alone(now, &mut Vec::new());
+        raft.lead_as_sole_voter(now, &mut Vec::new());
         Ok(raft)
     }
 
@@ -171,9 +172,9 @@ impl Raft {
         match input {
             Input::Tick => self.tick(now, out),
             Input::Message { from, message } => self.receive(now, from, message, out),
-            Input::Persisted { ticket } => self.persisted(ticket, out),
-            Input::PersistRefused { ticket } => self.refused(now, ticket, out),
-            Input::Reachable { peer } => self.reachable(peer, out),
+            Input::Persisted { ticket } => self.handle_persisted(ticket, out),
+            Input::PersistRefused { ticket } => self.handle_persist_refused(now, ticket, out),
+            Input::Reachable { peer } => self.handle_reachable(peer, out),
         }
         self.flush(now, out);
     }
@@ -188,9 +189,9 @@ impl Raft {
             return None;
         }
         match &self.role {
-            Role::Leader(leader) => self.beat_due(leader),
+            Role::Leader(leader) => self.heartbeat_deadline(leader),
             Role::Follower | Role::PreCandidate { .. } | Role::Candidate { .. } => {
-                [self.election_at, self.follow.reads.due()].into_iter().flatten().min()
+                [self.election_at, self.follower.reads.due()].into_iter().flatten().min()
             }
         }
     }
@@ -205,13 +206,13 @@ impl Raft {
             return Err(ProposeError::TooLarge(data.len()));
         }
         let payload = Payload::Command(data);
-        let waiting = self.log.bytes(self.commit, self.log.last());
+        let uncommitted = self.log.bytes(self.commit, self.log.last());
         let limit = self.config.uncommitted_bytes_max;
-        if waiting > 0 && waiting.saturating_add(log::size(&payload)) > limit {
+        if uncommitted > 0 && uncommitted.saturating_add(log::entry_size(&payload)) > limit {
             return Err(ProposeError::Full);
         }
         // A quorum can commit without this disk, so bound its backlog separately.
-        if self.undurable_bytes() > follow::UNDURABLE_BYTES_MAX {
+        if self.undurable_bytes() > follower::UNDURABLE_BYTES_MAX {
             return Err(ProposeError::Full);
         }
         Ok(self.append(now, payload))
@@ -230,13 +231,13 @@ impl Raft {
         }
         if !self.started {
             self.started = true;
-            self.announce(out);
+            self.announce_role(out);
         }
-        if self.log.members_index() <= self.writes.durable() && !self.follow.is_restoring() {
-            self.lead_alone(now, out);
+        if self.log.members_index() <= self.writes.durable() && !self.follower.is_restoring() {
+            self.lead_as_sole_voter(now, out);
         }
-        self.settle_votes(now, out);
-        self.settle_acks(out);
+        self.flush_votes(now, out);
+        self.flush_acks(out);
         self.replicate(now, out);
         self.write(now, out);
         self.deliver(now, out);
@@ -244,31 +245,32 @@ impl Raft {
 
     /// Writes new state to disk, if a write is needed.
     fn write(&mut self, now: Time, out: &mut Vec<Output>) {
-        let healed = self.heals();
-        let heals_now = healed && !self.is_alone() && now >= self.retry_at;
-        if !std::mem::take(&mut self.write_due) && !heals_now {
+        let clears_truncation = self.should_clear_truncation();
+        let clear_now = clears_truncation && !self.is_only_voter() && now >= self.retry_at;
+        if !std::mem::take(&mut self.write_due) && !clear_now {
             return;
         }
         let last = self.log.last();
         let mut through = self.writes.queued();
         // A torn write must not leave the commit index past the end of the log.
-        let hard = HardState { term: self.term, vote: self.vote, commit: self.commit.min(through) };
-        let mut old = self.writes.queued_hard();
-        let news = (hard.term, hard.vote) != (old.term, old.vote);
+        let current =
+            HardState { term: self.term, vote: self.vote, commit: self.commit.min(through) };
+        let mut old = self.writes.queued_hard_state();
+        let term_or_vote_changed = (current.term, current.vote) != (old.term, old.vote);
         // A sole voter's whole log counts as committed on restart.
-        let commit = hard.commit != old.commit && through < last && !self.is_alone();
-        if through >= last && !news && !healed {
+        let commit = current.commit != old.commit && through < last && !self.is_only_voter();
+        if through >= last && !term_or_vote_changed && !clears_truncation {
             return;
         }
-        let mut hard_state = (news || commit).then_some(hard);
+        let mut hard_state = (term_or_vote_changed || commit).then_some(current);
         loop {
             // Each write is atomic.
             let entries = self.log.batch(through, WRITE_BYTES_MAX);
             through = entries.last().map_or(last, |entry| entry.index);
-            let healed = healed && through == last;
+            let clears_truncation = clears_truncation && through == last;
             old = hard_state.unwrap_or(old);
-            let ticket = self.writes.put(now, through, old, healed);
-            let write = Write::Log { hard_state: hard_state.take(), entries, healed };
+            let ticket = self.writes.submit(now, through, old, clears_truncation);
+            let write = Write::Log { hard_state: hard_state.take(), entries, clears_truncation };
             out.push(Output::Persist { ticket, write });
             if through >= last {
                 return;
@@ -277,44 +279,44 @@ impl Raft {
     }
 
     /// Requests a write of term and vote, unless one is queued.
-    fn need_hard_state(&mut self) {
-        let queued = self.writes.queued_hard();
+    fn request_hard_state_write(&mut self) {
+        let queued = self.writes.queued_hard_state();
         self.write_due |= (queued.term, queued.vote) != (self.term, self.vote);
     }
 
     /// Whether the current term and vote are durable.
     fn is_hard_state_durable(&self) -> bool {
-        let hard = self.writes.hard();
-        (hard.term, hard.vote) == (self.term, self.vote)
+        let current = self.writes.hard_state();
+        (current.term, current.vote) == (self.term, self.vote)
     }
 
     /// Handles completion of all writes through `ticket`.
-    fn persisted(&mut self, ticket: Ticket, out: &mut Vec<Output>) {
-        let done = self.writes.persisted(ticket);
-        if done.healed {
-            self.doubt = Doubt::None;
+    fn handle_persisted(&mut self, ticket: Ticket, out: &mut Vec<Output>) {
+        let done = self.writes.mark_persisted(ticket);
+        if done.truncation_cleared {
+            self.truncation = Truncation::None;
         }
-        self.restored(done.ticket, out);
-        self.settle_epoch();
-        self.commit_by_count(out);
+        self.install_snapshot(done.ticket, out);
+        self.finish_epoch_change();
+        self.maybe_commit(out);
     }
 
     /// Handles the failure of all writes from `ticket` on: truncates the log to what is durable or
     /// committed. A leader with other voters steps down. A sole voter continues in a new term,
     /// since entries of the old one may have been seen.
-    fn refused(&mut self, now: Time, ticket: Ticket, out: &mut Vec<Output>) {
-        if !self.writes.refused(ticket) {
+    fn handle_persist_refused(&mut self, now: Time, ticket: Ticket, out: &mut Vec<Output>) {
+        if !self.writes.discard_from(ticket) {
             return;
         }
-        self.retry_at = now + REFUSED_WAIT;
+        self.retry_at = now + WRITE_RETRY_DELAY;
         self.write_due = false;
-        self.follow.refused(ticket);
+        self.follower.on_persist_refused(ticket);
         self.truncate(self.writes.queued().max(self.commit));
-        self.settle_epoch();
+        self.finish_epoch_change();
         match &self.role {
-            Role::Leader(_) if self.is_alone() => {
+            Role::Leader(_) if self.is_only_voter() => {
                 self.role = Role::Follower;
-                self.lead_alone(now, out);
+                self.lead_as_sole_voter(now, out);
             }
             Role::Leader(_) | Role::Candidate { .. } => {
                 self.become_follower(now, self.term, None, out)
@@ -341,7 +343,7 @@ impl Raft {
         assert!(through >= self.commit, "invariant: committed entries are never truncated");
         self.log.truncate(through);
         self.writes.truncate(through);
-        self.follow.truncate(through);
+        self.follower.truncate(through);
     }
 
     /// Emits newly committed entries.
@@ -349,7 +351,7 @@ impl Raft {
         if self.commit <= self.delivered {
             return;
         }
-        self.follow.forget_restoring(self.commit);
+        self.follower.drop_stale_snapshot(self.commit);
         let entries = self.log.entries(self.delivered, self.commit);
         let was_member = self.log.members_at(self.delivered).contains(self.config.id);
         self.delivered = self.commit;
@@ -358,7 +360,7 @@ impl Raft {
         if was_member && !is_member && !self.log.members().contains(self.config.id) {
             out.push(Output::Removed);
         }
-        self.members_committed(now, out);
+        self.on_members_committed(now, out);
     }
 
     fn send(&self, to: NodeId, body: Body, out: &mut Vec<Output>) {
@@ -367,22 +369,22 @@ impl Raft {
     }
 
     /// A uniformly random duration in `min..=max`.
-    fn draw(&mut self, min: Span, max: Span) -> Span {
+    fn random_span(&mut self, min: Span, max: Span) -> Span {
         Span(min.0.saturating_add(self.rng.below(max.0.saturating_sub(min.0).saturating_add(1))))
     }
 
     fn election_timeout(&mut self, now: Time) -> Time {
-        now + self.draw(self.config.timing.election_min, self.config.timing.election_max)
+        now + self.random_span(self.config.timing.election_min, self.config.timing.election_max)
     }
 
     /// Whether this member is the only voter.
-    fn is_alone(&self) -> bool {
+    fn is_only_voter(&self) -> bool {
         self.log.members().is_sole_voter(self.config.id)
     }
 }
 
 /// How long optional writes wait after a failed write.
-const REFUSED_WAIT: Span = Span::from_secs(1);
+const WRITE_RETRY_DELAY: Span = Span::from_secs(1);
 
 /// Accessors.
 impl Raft {
@@ -412,12 +414,12 @@ impl Raft {
     /// be revealed: after a crash another leader may reuse that number.
     #[must_use]
     pub const fn durable_term(&self) -> u64 {
-        self.writes.hard().term
+        self.writes.hard_state().term
     }
 
     #[must_use]
     pub fn is_sole_voter(&self) -> bool {
-        self.is_alone()
+        self.is_only_voter()
     }
 
     /// The latest membership.
@@ -429,10 +431,10 @@ impl Raft {
     /// Whether a node is a member, or its removal is uncommitted. Until that commits, its log and
     /// vote may still be needed.
     #[must_use]
-    pub fn takes_part(&self, id: NodeId) -> bool {
+    pub fn is_participant(&self, id: NodeId) -> bool {
         let at = self.log.members_index();
-        let had_part = || self.log.members_at(at.saturating_sub(1)).contains(id);
-        self.log.members().contains(id) || (at > self.commit && had_part())
+        let was_member = || self.log.members_at(at.saturating_sub(1)).contains(id);
+        self.log.members().contains(id) || (at > self.commit && was_member())
     }
 
     /// The membership as of `index`, for a snapshot.

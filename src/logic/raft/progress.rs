@@ -12,13 +12,13 @@ pub(super) const IN_FLIGHT_MAX: usize = 256;
 
 /// The replication mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Flow {
+pub(super) enum ReplicationMode {
     /// One message at a time.
     Probe {
         /// A probe is in flight.
-        waits: bool,
+        awaiting_response: bool,
         /// Send no entries: the follower may still be processing an earlier probe's.
-        bare: bool,
+        omit_payload: bool,
     },
     /// Pipelined appends.
     Replicate,
@@ -31,7 +31,7 @@ pub(super) enum Flow {
         /// When the last chunk was sent; `None` if nothing is in flight.
         sent: Option<Time>,
         /// Only query progress: the follower may still be processing the last chunk.
-        bare: bool,
+        omit_payload: bool,
     },
 }
 
@@ -42,26 +42,26 @@ pub(super) struct Progress {
     pub(super) matched: u64,
     /// The next entry to send.
     pub(super) next: u64,
-    pub(super) flow: Flow,
+    pub(super) mode: ReplicationMode,
     /// Time of its last response; initially, when tracking started.
-    heard: Time,
+    last_response: Time,
     /// It has responded since tracking started.
-    answered: bool,
+    responded: bool,
     /// A new member must hold the entry that added it, at this index, before it can be promoted.
-    since: u64,
+    added_at: u64,
     /// The leader's last index at the follower's first heartbeat response since it connected. An
     /// upper bound on what a follower with a truncated log must hold before it votes.
-    owes: Option<u64>,
-    /// It has since acknowledged `owes`.
-    sure: bool,
+    recovery_index: Option<u64>,
+    /// It has since acknowledged `recovery_index`.
+    recovered: bool,
     /// Newest read that it has confirmed.
     pub(super) read: u64,
     /// `CaughtUp` was already emitted.
     pub(super) caught_up: bool,
     /// It was removed and is still being notified.
     pub(super) leaving: bool,
-    under_way: VecDeque<(u64, u64, Time)>,
-    under_way_bytes: u64,
+    in_flight: VecDeque<(u64, u64, Time)>,
+    in_flight_bytes: u64,
 }
 
 impl Progress {
@@ -70,100 +70,109 @@ impl Progress {
         Self {
             matched: 0,
             next,
-            flow: Flow::Probe { waits: false, bare: false },
-            heard: now,
-            answered: false,
-            since: next - 1,
-            owes: None,
-            sure: false,
+            mode: ReplicationMode::Probe { awaiting_response: false, omit_payload: false },
+            last_response: now,
+            responded: false,
+            added_at: next - 1,
+            recovery_index: None,
+            recovered: false,
             read: 0,
             caught_up: false,
             leaving: false,
-            under_way: VecDeque::new(),
-            under_way_bytes: 0,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
         }
     }
 
     /// Records a response.
-    pub(super) const fn hear(&mut self, now: Time) {
-        (self.heard, self.answered) = (now, true);
+    pub(super) const fn record_response(&mut self, now: Time) {
+        (self.last_response, self.responded) = (now, true);
     }
 
     /// Time since its last response.
-    pub(super) const fn silent_for(&self, now: Time) -> Span {
-        now.since(self.heard)
+    pub(super) const fn idle_for(&self, now: Time) -> Span {
+        now.since(self.last_response)
     }
 
     /// Whether it has responded to the last heartbeat and everything before it.
-    pub(super) fn has_settled(&self, beaten: Time) -> bool {
-        self.heard > beaten && self.flow == Flow::Replicate && self.under_way.is_empty()
+    pub(super) fn is_idle_since(&self, last_heartbeat: Time) -> bool {
+        self.last_response > last_heartbeat
+            && self.mode == ReplicationMode::Replicate
+            && self.in_flight.is_empty()
     }
 
     /// Whether it has responded to this leader since it became a member.
-    pub(super) const fn has_answered(&self) -> bool {
-        self.answered
+    pub(super) const fn has_responded(&self) -> bool {
+        self.responded
     }
 
     /// Whether its log holds the entry that added it.
-    pub(super) const fn holds_its_beginning(&self) -> bool {
-        self.matched >= self.since
+    pub(super) const fn has_add_entry(&self) -> bool {
+        self.matched >= self.added_at
     }
 
     /// Records a heartbeat response while the leader's log ends at `last`.
-    pub(super) fn beat(&mut self, last: u64) {
-        self.owes.get_or_insert(last);
+    pub(super) fn record_heartbeat_response(&mut self, last: u64) {
+        self.recovery_index.get_or_insert(last);
     }
 
-    /// Records an acknowledgement. One that reaches `owes` proves that the follower has recovered
-    /// from any truncation ([`Raft::settle_acks`]).
+    /// Records an acknowledgement. One that reaches `recovery_index` proves that the follower has recovered
+    /// from any truncation ([`Raft::flush_acks`]).
     ///
-    /// [`Raft::settle_acks`]: super::Raft::settle_acks
-    pub(super) fn assure(&mut self, acked: u64) {
-        self.sure |= self.owes.is_some_and(|owes| acked >= owes);
+    /// [`Raft::flush_acks`]: super::Raft::settle_acks
+    pub(super) fn update_recovered(&mut self, acked: u64) {
+        self.recovered |= self.recovery_index.is_some_and(|recovery_index| acked >= recovery_index);
     }
 
-    pub(super) const fn is_sure(&self) -> bool {
-        self.sure
+    pub(super) const fn is_recovered(&self) -> bool {
+        self.recovered
     }
 
     /// Treats all in-flight appends as lost.
-    pub(super) fn forget_sent(&mut self) {
-        self.under_way.clear();
-        self.under_way_bytes = 0;
+    pub(super) fn clear_in_flight(&mut self) {
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
     }
 
-    /// Starts probing before `next`, with entries unless `bare`.
-    pub(super) fn probe(&mut self, next: u64, bare: bool) {
-        self.forget_sent();
+    /// Starts probing before `next`, with entries unless `omit_payload`.
+    pub(super) fn become_probe(&mut self, next: u64, omit_payload: bool) {
+        self.clear_in_flight();
         self.next = next.max(self.matched + 1);
-        self.flow = Flow::Probe { waits: false, bare };
+        self.mode = ReplicationMode::Probe { awaiting_response: false, omit_payload };
     }
 
     /// Starts pipelining after the entries of the last probe.
-    pub(super) fn replicate(&mut self) {
-        let sent = self.under_way.back().map_or(0, |(last, ..)| *last);
+    pub(super) fn become_replicate(&mut self) {
+        let sent = self.in_flight.back().map_or(0, |(last, ..)| *last);
         self.next = self.matched.max(sent) + 1;
-        self.flow = Flow::Replicate;
+        self.mode = ReplicationMode::Replicate;
     }
 
     /// Starts waiting for a snapshot.
-    pub(super) fn want_snapshot(&mut self) {
-        self.forget_sent();
-        self.flow = Flow::Snapshot { index: 0, offset: 0, sent: None, bare: false };
+    pub(super) fn become_snapshot(&mut self) {
+        self.clear_in_flight();
+        self.mode =
+            ReplicationMode::Snapshot { index: 0, offset: 0, sent: None, omit_payload: false };
     }
 
     /// Handles a reconnect: in-flight messages may be lost.
     pub(super) fn resume(&mut self) {
         // It may have restarted, and then determines again what it must hold.
-        (self.owes, self.sure) = (None, false);
-        match &mut self.flow {
-            Flow::Probe { waits, bare } => (*waits, *bare) = (false, *bare || *waits),
-            Flow::Snapshot { sent, bare, .. } => (*sent, *bare) = (None, *bare || sent.is_some()),
+        (self.recovery_index, self.recovered) = (None, false);
+        match &mut self.mode {
+            ReplicationMode::Probe { awaiting_response, omit_payload } => {
+                (*awaiting_response, *omit_payload) = (false, *omit_payload || *awaiting_response)
+            }
+            ReplicationMode::Snapshot { sent, omit_payload, .. } => {
+                (*sent, *omit_payload) = (None, *omit_payload || sent.is_some())
+            }
             // A restarted follower does not know its match point. Without a probe it would apply
             // nothing and serve no reads until there is a new entry.
-            Flow::Replicate if self.under_way.is_empty() => self.probe(self.matched + 1, false),
-            Flow::Replicate => {
-                for (.., at) in &mut self.under_way {
+            ReplicationMode::Replicate if self.in_flight.is_empty() => {
+                self.become_probe(self.matched + 1, false)
+            }
+            ReplicationMode::Replicate => {
+                for (.., at) in &mut self.in_flight {
                     *at = Time(0);
                 }
             }
@@ -171,37 +180,37 @@ impl Progress {
     }
 
     /// Whether the in-flight window has capacity.
-    pub(super) fn has_room(&self, bytes_max: u64) -> bool {
-        self.under_way.len() < IN_FLIGHT_MAX && self.under_way_bytes < bytes_max
+    pub(super) fn has_capacity(&self, bytes_max: u64) -> bool {
+        self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < bytes_max
     }
 
     /// Records that entries through `last` were sent. A probe does not advance `next`.
-    pub(super) fn sent(&mut self, now: Time, last: u64, bytes: u64) {
-        match &mut self.flow {
-            Flow::Probe { waits, .. } => *waits = true,
-            Flow::Replicate | Flow::Snapshot { .. } => self.next = last + 1,
+    pub(super) fn record_sent(&mut self, now: Time, last: u64, bytes: u64) {
+        match &mut self.mode {
+            ReplicationMode::Probe { awaiting_response, .. } => *awaiting_response = true,
+            ReplicationMode::Replicate | ReplicationMode::Snapshot { .. } => self.next = last + 1,
         }
-        self.under_way_bytes += bytes;
-        self.under_way.push_back((last, bytes, now));
+        self.in_flight_bytes += bytes;
+        self.in_flight.push_back((last, bytes, now));
     }
 
     /// Records an acknowledgement through `index`. Returns whether `matched` advanced.
-    pub(super) fn acked(&mut self, index: u64) -> bool {
-        while let Some((_, bytes, _)) = self.under_way.pop_front_if(|(last, ..)| *last <= index) {
-            self.under_way_bytes -= bytes;
+    pub(super) fn record_ack(&mut self, index: u64) -> bool {
+        while let Some((_, bytes, _)) = self.in_flight.pop_front_if(|(last, ..)| *last <= index) {
+            self.in_flight_bytes -= bytes;
         }
-        let news = index > self.matched;
+        let advanced = index > self.matched;
         self.matched = self.matched.max(index);
         self.next = self.next.max(self.matched + 1);
-        news
+        advanced
     }
 
     /// Whether an append sent before `limit` is still unacknowledged. If so, resets all send times
     /// to `now`, so each timeout is reported once.
     pub(super) fn take_overdue(&mut self, now: Time, limit: Time) -> bool {
-        let overdue = self.under_way.front().is_some_and(|(.., at)| *at <= limit);
+        let overdue = self.in_flight.front().is_some_and(|(.., at)| *at <= limit);
         if overdue {
-            for (.., at) in &mut self.under_way {
+            for (.., at) in &mut self.in_flight {
                 *at = now;
             }
         }

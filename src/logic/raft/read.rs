@@ -16,7 +16,7 @@ pub const READS_MAX: usize = 1_024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reader {
     /// This member.
-    Own(RequestId),
+    Local(RequestId),
     /// A follower and its request id.
     Peer(NodeId, u64),
 }
@@ -73,11 +73,11 @@ impl FollowerReads {
 
     pub(super) fn expire(&mut self, now: Time, out: &mut Vec<Output>) {
         self.waiting.retain(|_, (request, until)| {
-            let waits = *until > now;
-            if !waits {
+            let is_pending = *until > now;
+            if !is_pending {
                 out.push(Output::ReadFailed { request: *request });
             }
-            waits
+            is_pending
         });
     }
 }
@@ -87,23 +87,23 @@ impl Raft {
     /// or later. [`Raft::flush`] sends one heartbeat round for all reads since the last flush.
     pub fn read(&mut self, now: Time, request: RequestId, out: &mut Vec<Output>) {
         let id = self.config.id;
-        let is_taken = match (&mut self.role, self.leader) {
-            (Role::Leader(leader), _) => leader.reads.add(Reader::Own(request)),
+        let is_accepted = match (&mut self.role, self.leader) {
+            (Role::Leader(leader), _) => leader.reads.add(Reader::Local(request)),
             (Role::Follower, Some(to)) if to != id && !self.retired => {
-                let reads = &mut self.follow.reads;
-                let has_room = reads.waiting.len() < READS_MAX;
-                if has_room {
+                let reads = &mut self.follower.reads;
+                let has_capacity = reads.waiting.len() < READS_MAX;
+                if has_capacity {
                     let (number, until) = (reads.next, now + self.config.timing.election_max);
                     reads.next = reads.next.wrapping_add(1);
                     reads.waiting.insert(number, (request, until));
                     self.send(to, Body::Read { id: number }, out);
                 }
-                has_room
+                has_capacity
             }
             (Role::Follower | Role::PreCandidate { .. } | Role::Candidate { .. }, _) => false,
         };
-        if is_taken {
-            self.answer_reads(out);
+        if is_accepted {
+            self.complete_reads(out);
         } else {
             out.push(Output::ReadFailed { request });
         }
@@ -111,17 +111,17 @@ impl Raft {
 
     /// Handles a follower's read request. It must not count as liveness: a member that is verifying
     /// the leader cannot also be part of its quorum.
-    pub(super) fn read_asked(&mut self, from: NodeId, number: u64) {
+    pub(super) fn handle_read_request(&mut self, from: NodeId, number: u64) {
         let Role::Leader(leader) = &mut self.role else { return };
-        let asked = |(reader, _): &(Reader, u64)| *reader == Reader::Peer(from, number);
+        let is_duplicate = |(reader, _): &(Reader, u64)| *reader == Reader::Peer(from, number);
         // At the limit the request is dropped and times out on the follower.
-        if leader.peers.contains_key(&from) && !leader.reads.waiting.iter().any(asked) {
+        if leader.peers.contains_key(&from) && !leader.reads.waiting.iter().any(is_duplicate) {
             leader.reads.add(Reader::Peer(from, number));
         }
     }
 
     /// Handles the leader's read response.
-    pub(super) fn read_answered(
+    pub(super) fn handle_read_response(
         &mut self,
         from: NodeId,
         number: u64,
@@ -131,11 +131,11 @@ impl Raft {
         if self.leader != Some(from) {
             return;
         }
-        if number == self.follow.question && self.is_misled() {
+        if number == self.follower.confirmation_read_id && self.is_leader_unconfirmed() {
             return self.leader_confirmed(from, out);
         }
-        if let Some((request, _)) = self.follow.reads.waiting.remove(&number) {
-            self.commit_told(index);
+        if let Some((request, _)) = self.follower.reads.waiting.remove(&number) {
+            self.advance_commit(index);
             out.push(Output::ReadReady { request, index });
         }
     }
@@ -144,27 +144,29 @@ impl Raft {
     pub(super) fn confirm_reads(&mut self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &mut self.role else { return };
         if std::mem::take(&mut leader.reads.is_due) && !leader.reads.waiting.is_empty() {
-            self.beat(out);
+            self.broadcast_heartbeat(out);
         }
     }
 
     /// Completes the confirmed reads.
-    pub(super) fn answer_reads(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn complete_reads(&mut self, out: &mut Vec<Output>) {
         let (commit, id) = (self.commit, self.config.id);
         let voters = &self.log.members().voters;
-        let mut answers = Vec::new();
+        let mut confirmed = Vec::new();
         let Role::Leader(leader) = &mut self.role else { return };
         while let Some((reader, round)) = leader.reads.waiting.front().copied() {
-            let has = |voter| leader.peers.get(&voter).is_some_and(|peer| peer.read >= round);
-            if commit < leader.first || !quorum::reached(voters, |it| it == id || has(it)) {
+            let has_confirmed =
+                |voter| leader.peers.get(&voter).is_some_and(|peer| peer.read >= round);
+            if commit < leader.first || !quorum::reached(voters, |it| it == id || has_confirmed(it))
+            {
                 break;
             }
             leader.reads.waiting.pop_front();
-            answers.push(reader);
+            confirmed.push(reader);
         }
-        for reader in answers {
+        for reader in confirmed {
             match reader {
-                Reader::Own(request) => out.push(Output::ReadReady { request, index: commit }),
+                Reader::Local(request) => out.push(Output::ReadReady { request, index: commit }),
                 Reader::Peer(to, id) => self.send(to, Body::ReadReply { id, index: commit }, out),
             }
         }
@@ -172,12 +174,13 @@ impl Raft {
 
     /// Fails all pending reads.
     pub(super) fn fail_reads(&mut self, out: &mut Vec<Output>) {
-        let mine = std::mem::take(&mut self.follow.reads.waiting);
-        let mut failed: Vec<RequestId> = mine.into_values().map(|(request, _)| request).collect();
+        let forwarded = std::mem::take(&mut self.follower.reads.waiting);
+        let mut failed: Vec<RequestId> =
+            forwarded.into_values().map(|(request, _)| request).collect();
         if let Role::Leader(leader) = &mut self.role {
             for (reader, _) in leader.reads.waiting.drain(..) {
                 match reader {
-                    Reader::Own(request) => failed.push(request),
+                    Reader::Local(request) => failed.push(request),
                     Reader::Peer(..) => {}
                 }
             }

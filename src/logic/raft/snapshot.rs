@@ -1,16 +1,16 @@
 //! Log compaction and snapshot transfer. The follower requests each chunk by offset.
 
-use super::follow::Follow;
+use super::follower::FollowerState;
 use super::io::{Body, Members, Output, Snapshot, Ticket, Write};
-use super::lead::Leader;
-use super::progress::{Flow, Progress};
+use super::leader::Leader;
+use super::progress::{Progress, ReplicationMode};
 use super::{INDEX_MAX, Raft, Role};
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::model::wire::{self, HardState};
 
 /// Maximum chunk size.
-pub const PIECE_BYTES_MAX: usize = 256 << 10;
+pub const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// Larger snapshots are ignored, since they could not be stored.
 pub const SNAPSHOT_BYTES_MAX: u64 = wire::SNAPSHOT_BYTES_MAX as u64;
@@ -24,7 +24,7 @@ pub const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// A snapshot's identity. Chunks of different snapshots are never combined.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct SnapshotMeta {
     pub(super) index: u64,
     pub(super) term: u64,
     pub(super) members: Members,
@@ -34,8 +34,8 @@ pub(super) struct Head {
 
 /// A snapshot being received.
 #[derive(Debug)]
-pub(super) struct Restoring {
-    head: Head,
+pub(super) struct IncomingSnapshot {
+    meta: SnapshotMeta,
     data: Vec<u8>,
     /// Set once it is complete and being written.
     ticket: Option<Ticket>,
@@ -43,7 +43,7 @@ pub(super) struct Restoring {
 
 /// A snapshot being sent.
 #[derive(Debug)]
-pub(super) struct Sending {
+pub(super) struct OutgoingSnapshot {
     snapshot: Snapshot,
     checksum: u32,
 }
@@ -52,33 +52,33 @@ fn length(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
-impl Follow {
+impl FollowerState {
     /// Whether a snapshot is being written. Meanwhile the member neither appends nor campaigns.
     pub(super) fn is_restoring(&self) -> bool {
         self.restoring.as_ref().is_some_and(|it| it.ticket.is_some())
     }
 
     /// Drops a partial snapshot that the log has overtaken.
-    pub(super) fn forget_restoring(&mut self, commit: u64) {
-        self.restoring.take_if(|it| it.ticket.is_none() && it.head.index <= commit);
+    pub(super) fn drop_stale_snapshot(&mut self, commit: u64) {
+        self.restoring.take_if(|it| it.ticket.is_none() && it.meta.index <= commit);
     }
 
     /// Handles a failed write. The received data is kept and written when the leader retries.
-    pub(super) fn refused(&mut self, ticket: Ticket) {
+    pub(super) fn on_persist_refused(&mut self, ticket: Ticket) {
         (self.vote_due, self.ack_due) = (false, false);
         if let Some(restoring) = &mut self.restoring {
-            restoring.ticket = restoring.ticket.filter(|own| *own < ticket);
+            restoring.ticket = restoring.ticket.filter(|current| *current < ticket);
         }
     }
 }
 
 impl Leader {
     /// Drops the snapshot unless a live follower is receiving it.
-    pub(super) fn forget_snapshot(&mut self, now: Time, limit: Span) {
-        let gets = |peer: &Progress| {
-            matches!(peer.flow, Flow::Snapshot { .. }) && peer.silent_for(now) < limit
+    pub(super) fn drop_unused_snapshot(&mut self, now: Time, limit: Span) {
+        let is_receiving = |peer: &Progress| {
+            matches!(peer.mode, ReplicationMode::Snapshot { .. }) && peer.idle_for(now) < limit
         };
-        if !self.peers.values().any(gets) {
+        if !self.peers.values().any(is_receiving) {
             self.sending = None;
         }
     }
@@ -90,17 +90,17 @@ impl Raft {
     /// be written after it.
     pub fn compact(&mut self, through: u64) {
         let through = through.min(self.writes.durable()).min(self.delivered);
-        let mut cut = self.log.tail(through, TAIL_BYTES);
+        let mut compact_to = self.log.compaction_point(through, TAIL_BYTES);
         if let Role::Leader(leader) = &self.role
             && let Some(sending) = &leader.sending
             && self.log.bytes(self.log.base(), self.log.last()) < LOG_BYTES_MAX
         {
-            cut = cut.min(sending.snapshot.index);
+            compact_to = compact_to.min(sending.snapshot.index);
         }
-        self.log.compact(cut);
+        self.log.compact(compact_to);
     }
 
-    /// Supplies the snapshot, at the applied index, that [`Output::WantSnapshot`] requested.
+    /// Supplies the snapshot, at the applied index, that [`Output::SnapshotNeeded`] requested.
     pub fn send_snapshot(
         &mut self,
         now: Time,
@@ -111,35 +111,42 @@ impl Raft {
         let (base, commit) = (self.log.base(), self.commit);
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.peers.get_mut(&peer) else { return };
-        let is_wanted = matches!(progress.flow, Flow::Snapshot { index: 0, .. });
-        if !is_wanted || snapshot.index < base.max(1) || snapshot.index > commit {
+        let is_requested = matches!(progress.mode, ReplicationMode::Snapshot { index: 0, .. });
+        if !is_requested || snapshot.index < base.max(1) || snapshot.index > commit {
             return;
         }
-        progress.want_snapshot();
+        progress.become_snapshot();
         let checksum = crc32fast::hash(&snapshot.data);
-        leader.sending = Some(Sending { snapshot, checksum });
+        leader.sending = Some(OutgoingSnapshot { snapshot, checksum });
         self.flush(now, out);
     }
 
     /// Sends a follower its next chunk, or requests a snapshot. Returns whether there may be more
     /// to send.
-    pub(super) fn send_piece(&mut self, now: Time, peer: NodeId, out: &mut Vec<Output>) -> bool {
+    pub(super) fn send_chunk(&mut self, now: Time, peer: NodeId, out: &mut Vec<Output>) -> bool {
         let base = self.log.base();
         let Role::Leader(leader) = &mut self.role else { return false };
         let Some(progress) = leader.peers.get_mut(&peer) else { return false };
-        let Flow::Snapshot { index, offset, sent: None, bare } = progress.flow else {
+        let ReplicationMode::Snapshot { index, offset, sent: None, omit_payload } = progress.mode
+        else {
             return false;
         };
         let usable = leader.sending.as_ref().filter(|it| it.snapshot.index >= base);
-        let Some(Sending { snapshot, checksum }) = usable else {
-            progress.flow = Flow::Snapshot { index: 0, offset: 0, sent: Some(now), bare: false };
-            out.push(Output::WantSnapshot { peer });
+        let Some(OutgoingSnapshot { snapshot, checksum }) = usable else {
+            progress.mode = ReplicationMode::Snapshot {
+                index: 0,
+                offset: 0,
+                sent: Some(now),
+                omit_payload: false,
+            };
+            out.push(Output::SnapshotNeeded { peer });
             return false;
         };
         // The snapshot changed: restart at offset 0.
-        let (offset, bare) = if index == snapshot.index { (offset, bare) } else { (0, false) };
+        let (offset, omit_payload) =
+            if index == snapshot.index { (offset, omit_payload) } else { (0, false) };
         let from = usize::try_from(offset).unwrap_or(usize::MAX).min(snapshot.data.len());
-        let to = if bare { from } else { snapshot.data.len().min(from + PIECE_BYTES_MAX) };
+        let to = if omit_payload { from } else { snapshot.data.len().min(from + CHUNK_BYTES_MAX) };
         let body = Body::Snapshot {
             index: snapshot.index,
             term: snapshot.term,
@@ -147,16 +154,17 @@ impl Raft {
             offset,
             total: length(&snapshot.data),
             checksum: *checksum,
-            piece: snapshot.data.get(from..to).unwrap_or_default().to_vec(),
+            chunk: snapshot.data.get(from..to).unwrap_or_default().to_vec(),
         };
         let index = snapshot.index;
-        progress.flow = Flow::Snapshot { index, offset, sent: Some(now), bare: false };
+        progress.mode =
+            ReplicationMode::Snapshot { index, offset, sent: Some(now), omit_payload: false };
         self.send(peer, body, out);
         false
     }
 
     /// Handles a follower's snapshot progress.
-    pub(super) fn snapshot_reply(
+    pub(super) fn handle_snapshot_reply(
         &mut self,
         now: Time,
         peer: NodeId,
@@ -166,89 +174,92 @@ impl Raft {
     ) {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.peers.get_mut(&peer) else { return };
-        progress.hear(now);
-        let (Flow::Snapshot { index: own, .. }, Some(sending)) = (progress.flow, &leader.sending)
+        progress.record_response(now);
+        let (ReplicationMode::Snapshot { index: current, .. }, Some(sending)) =
+            (progress.mode, &leader.sending)
         else {
             return;
         };
-        if own != index || sending.snapshot.index != index {
+        if current != index || sending.snapshot.index != index {
             return;
         }
         if offset < length(&sending.snapshot.data) {
-            progress.flow = Flow::Snapshot { index, offset, sent: None, bare: false };
+            progress.mode =
+                ReplicationMode::Snapshot { index, offset, sent: None, omit_payload: false };
             return;
         }
-        progress.acked(index);
-        progress.replicate();
-        self.commit_by_count(out);
-        self.tell_caught_up(peer, out);
+        progress.record_ack(index);
+        progress.become_replicate();
+        self.maybe_commit(out);
+        self.notify_caught_up(peer, out);
     }
 
     /// Handles a snapshot chunk from the leader.
-    pub(super) fn snapshot_piece(
+    pub(super) fn handle_snapshot_chunk(
         &mut self,
         now: Time,
         from: NodeId,
-        head: Head,
+        meta: SnapshotMeta,
         offset: u64,
-        piece: &[u8],
+        chunk: &[u8],
         out: &mut Vec<Output>,
     ) {
-        let index = head.index;
+        let index = meta.index;
         if index <= self.commit {
-            return self.send(from, Body::SnapshotReply { index, offset: head.total }, out);
+            return self.send(from, Body::SnapshotReply { index, offset: meta.total }, out);
         }
-        let is_sound = head.total <= SNAPSHOT_BYTES_MAX && index <= INDEX_MAX;
-        if self.follow.is_restoring() || !is_sound || head.term > self.term {
+        let is_valid = meta.total <= SNAPSHOT_BYTES_MAX && index <= INDEX_MAX;
+        if self.follower.is_restoring() || !is_valid || meta.term > self.term {
             return;
         }
-        let kept = self.follow.restoring.take().filter(|it| it.head == head);
-        let mut it = kept.unwrap_or(Restoring { head, data: Vec::new(), ticket: None });
-        let have = length(&it.data);
-        if offset == have && length(piece) <= it.head.total - have {
-            it.data.extend_from_slice(piece);
+        let partial = self.follower.restoring.take().filter(|it| it.meta == meta);
+        let mut it = partial.unwrap_or(IncomingSnapshot { meta, data: Vec::new(), ticket: None });
+        let received = length(&it.data);
+        if offset == received && length(chunk) <= it.meta.total - received {
+            it.data.extend_from_slice(chunk);
         }
         let offset = length(&it.data);
-        if offset < it.head.total {
-            self.follow.restoring = Some(it);
+        if offset < it.meta.total {
+            self.follower.restoring = Some(it);
             return self.send(from, Body::SnapshotReply { index, offset }, out);
         }
-        if crc32fast::hash(&it.data) != it.head.checksum {
+        if crc32fast::hash(&it.data) != it.meta.checksum {
             return self.send(from, Body::SnapshotReply { index, offset: 0 }, out);
         }
         self.write_snapshot(now, it, out);
     }
 
     /// Writes a complete snapshot to disk.
-    fn write_snapshot(&mut self, now: Time, mut it: Restoring, out: &mut Vec<Output>) {
+    fn write_snapshot(&mut self, now: Time, mut it: IncomingSnapshot, out: &mut Vec<Output>) {
         // Power may fail between the two parts of this write, so the commit index must not exceed
         // the existing log. The snapshot's own index counts once it is on disk.
         let commit = self.commit.min(self.writes.queued());
         let hard_state = HardState { term: self.term, vote: self.vote, commit };
-        let ticket = self.writes.put(now, self.writes.queued(), hard_state, false);
+        let ticket = self.writes.submit(now, self.writes.queued(), hard_state, false);
         it.ticket = Some(ticket);
         let snapshot = it.snapshot();
-        self.follow.restoring = Some(it);
+        self.follower.restoring = Some(it);
         out.push(Output::Persist { ticket, write: Write::Snapshot { snapshot, hard_state } });
     }
 
     /// Installs the received snapshot if the writes through `ticket` include it.
-    pub(super) fn restored(&mut self, ticket: Ticket, out: &mut Vec<Output>) {
-        let is_durable = |it: &mut Restoring| it.ticket.is_some_and(|own| own <= ticket);
-        let Some(it) = self.follow.restoring.take_if(is_durable) else { return };
-        let Head { index, term, total, .. } = it.head;
+    pub(super) fn install_snapshot(&mut self, ticket: Ticket, out: &mut Vec<Output>) {
+        let is_durable =
+            |it: &mut IncomingSnapshot| it.ticket.is_some_and(|current| current <= ticket);
+        let Some(it) = self.follower.restoring.take_if(is_durable) else { return };
+        let SnapshotMeta { index, term, total, .. } = it.meta;
         if index > self.commit {
             let was_member = self.log.members_at(self.delivered).contains(self.config.id);
             if self.log.term(index) == Some(term) {
                 self.log.compact(index);
                 self.writes.skip_to(index);
             } else {
-                self.log.reset(index, term, it.head.members.clone());
+                self.log.reset(index, term, it.meta.members.clone());
                 self.writes.reset(index);
             }
             (self.commit, self.delivered) = (index, index);
-            self.follow.restored(index);
-            let is_member = it.head.members.contains(self.config.id);
+            self.follower.on_snapshot_restored(index);
+            let is_member = it.meta.members.contains(self.config.id);
             out.push(Output::Restored { snapshot: it.snapshot() });
             // The removal entry was compacted into the snapshot.
             if was_member && !is_member && !self.log.members().contains(self.config.id) {
@@ -261,9 +272,9 @@ impl Raft {
     }
 }
 
-impl Restoring {
+impl IncomingSnapshot {
     fn snapshot(&self) -> Snapshot {
-        let Head { index, term, members, .. } = self.head.clone();
+        let SnapshotMeta { index, term, members, .. } = self.meta.clone();
         Snapshot { index, term, members, data: self.data.clone().into() }
     }
 }

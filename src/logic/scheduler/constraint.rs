@@ -6,7 +6,7 @@ use crate::model::node::{Node, Role};
 
 /// An invalid constraint. `Display` gives Swarm's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadConstraint {
+pub enum ConstraintError {
     /// Neither `==` nor `!=`.
     #[error("constraint expected one operator from ==, !=")]
     Operator,
@@ -29,10 +29,10 @@ const PROPERTIES: [&str; 6] =
     ["node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch"];
 
 /// Prefix of user-assigned node labels.
-const NODE: &str = "node.labels.";
+const NODE_LABEL_PREFIX: &str = "node.labels.";
 
 /// Prefix of the daemon's own labels.
-const ENGINE: &str = "engine.labels.";
+const ENGINE_LABEL_PREFIX: &str = "engine.labels.";
 
 /// One constraint.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,25 +47,25 @@ impl<'a> Constraint<'a> {
     ///
     /// # Errors
     /// With Swarm's text if it is malformed.
-    pub fn parse(text: &'a str) -> Result<Self, BadConstraint> {
+    pub fn parse(text: &'a str) -> Result<Self, ConstraintError> {
         let (key, equal, value) = match (text.split_once("=="), text.split_once("!=")) {
             (Some((key, value)), None) => (key, true, value),
             (None, Some((key, value))) => (key, false, value),
             (Some(equal), Some(not)) if equal.0.len() < not.0.len() => (equal.0, true, equal.1),
             (Some(_), Some(not)) => (not.0, false, not.1),
-            (None, None) => return Err(BadConstraint::Operator),
+            (None, None) => return Err(ConstraintError::Operator),
         };
         let (key, value) = (key.trim(), value.trim());
-        let word = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        let starts = key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
-        if key.len() < 2 || !starts || !key.chars().all(word) {
-            return Err(BadConstraint::Key(key.to_owned()));
+        let is_key_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        let valid_start = key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
+        if key.len() < 2 || !valid_start || !key.chars().all(is_key_char) {
+            return Err(ConstraintError::Key(key.to_owned()));
         }
-        let legal = |c: char| {
+        let is_value_char = |c: char| {
             c.is_ascii_alphanumeric() || c.is_whitespace() || ":-_.*()?+[]\\^$|/".contains(c)
         };
-        if value.is_empty() || !value.chars().all(legal) {
-            return Err(BadConstraint::Value(value.to_owned()));
+        if value.is_empty() || !value.chars().all(is_value_char) {
+            return Err(ConstraintError::Value(value.to_owned()));
         }
         Ok(Self { key, equal, value })
     }
@@ -75,13 +75,15 @@ impl<'a> Constraint<'a> {
     ///
     /// # Errors
     /// Lists the valid keys.
-    pub fn check(&self) -> Result<(), BadConstraint> {
+    pub fn check(&self) -> Result<(), ConstraintError> {
         let key = self.key.to_ascii_lowercase();
-        let label = [NODE, ENGINE].iter().any(|it| key.len() > it.len() && key.starts_with(it));
+        let label = [NODE_LABEL_PREFIX, ENGINE_LABEL_PREFIX]
+            .iter()
+            .any(|it| key.len() > it.len() && key.starts_with(it));
         if label || PROPERTIES.contains(&key.as_str()) {
             Ok(())
         } else {
-            Err(BadConstraint::Unknown(self.key.to_owned()))
+            Err(ConstraintError::Unknown(self.key.to_owned()))
         }
     }
 
@@ -89,58 +91,62 @@ impl<'a> Constraint<'a> {
     /// matches no node.
     #[must_use]
     pub fn matches(&self, node: &Node) -> bool {
-        let is = |found: &str| found.eq_ignore_ascii_case(self.value) == self.equal;
+        let compare = |actual: &str| actual.eq_ignore_ascii_case(self.value) == self.equal;
         let label = |labels: &crate::model::service::Labels, key: &str| {
-            is(labels.get(key).map_or("", String::as_str))
+            compare(labels.get(key).map_or("", String::as_str))
         };
         let lower = self.key.to_ascii_lowercase();
         let description = &node.description;
         match lower.as_str() {
-            "node.id" => is(&node.id.to_string()),
-            "node.hostname" => is(&description.hostname),
-            "node.ip" => address_fits(self.value, &node.address) == Some(self.equal),
-            "node.role" => is(match node.spec.role {
+            "node.id" => compare(&node.id.to_string()),
+            "node.hostname" => compare(&description.hostname),
+            "node.ip" => address_matches(self.value, &node.address) == Some(self.equal),
+            "node.role" => compare(match node.spec.role {
                 Role::Worker => "worker",
                 Role::Manager => "manager",
             }),
-            "node.platform.os" => is(&description.platform.os),
+            "node.platform.os" => compare(&description.platform.os),
             "node.platform.arch" => {
-                let arch = normal_arch(&description.platform.arch);
-                arch.eq_ignore_ascii_case(normal_arch(self.value)) == self.equal
+                let arch = normalize_arch(&description.platform.arch);
+                arch.eq_ignore_ascii_case(normalize_arch(self.value)) == self.equal
             }
-            _ if lower.starts_with(NODE) => label(&node.spec.labels, &self.key[NODE.len()..]),
-            _ if lower.starts_with(ENGINE) => {
-                label(&description.engine_labels, &self.key[ENGINE.len()..])
+            _ if lower.starts_with(NODE_LABEL_PREFIX) => {
+                label(&node.spec.labels, &self.key[NODE_LABEL_PREFIX.len()..])
+            }
+            _ if lower.starts_with(ENGINE_LABEL_PREFIX) => {
+                label(&description.engine_labels, &self.key[ENGINE_LABEL_PREFIX.len()..])
             }
             _ => false,
         }
     }
 }
 
-/// Whether `found` matches the address or CIDR block `wanted`; `None` if `wanted` is neither.
-fn address_fits(wanted: &str, found: &str) -> Option<bool> {
-    let found: Option<IpAddr> = found.parse().ok();
-    if let Ok(wanted) = wanted.parse::<IpAddr>() {
-        return Some(found == Some(wanted));
+/// Whether `actual` matches the address or CIDR block `expected`; `None` if `expected` is neither.
+fn address_matches(expected: &str, actual: &str) -> Option<bool> {
+    let actual: Option<IpAddr> = actual.parse().ok();
+    if let Ok(expected) = expected.parse::<IpAddr>() {
+        return Some(actual == Some(expected));
     }
-    let (base, prefix) = wanted.split_once('/')?;
+    let (base, prefix) = expected.split_once('/')?;
     let (base, prefix): (IpAddr, u32) = (base.parse().ok()?, prefix.parse().ok()?);
-    let same = |base: u128, found: u128, bits: u32| {
-        (base ^ found).checked_shr(bits.saturating_sub(prefix)).unwrap_or(0) == 0
+    let same_prefix = |base: u128, actual: u128, bits: u32| {
+        (base ^ actual).checked_shr(bits.saturating_sub(prefix)).unwrap_or(0) == 0
     };
     let bits = if base.is_ipv4() { 32 } else { 128 };
-    (prefix <= bits).then_some(match (base, found) {
-        (IpAddr::V4(base), Some(IpAddr::V4(found))) => {
-            same(u32::from(base).into(), u32::from(found).into(), bits)
+    (prefix <= bits).then_some(match (base, actual) {
+        (IpAddr::V4(base), Some(IpAddr::V4(actual))) => {
+            same_prefix(u32::from(base).into(), u32::from(actual).into(), bits)
         }
-        (IpAddr::V6(base), Some(IpAddr::V6(found))) => same(base.into(), found.into(), bits),
+        (IpAddr::V6(base), Some(IpAddr::V6(actual))) => {
+            same_prefix(base.into(), actual.into(), bits)
+        }
         (_, _) => false,
     })
 }
 
 /// Normalizes architecture aliases.
 #[must_use]
-pub fn normal_arch(arch: &str) -> &str {
+pub fn normalize_arch(arch: &str) -> &str {
     match arch {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -174,8 +180,8 @@ mod tests {
             assert_eq!(Constraint::parse(good).unwrap().check(), Ok(()), "{good}");
         }
         for bad in ["node.label.a==b", "node.labels.==b", "hostname==pi", "node.platform==arm"] {
-            let said = Constraint::parse(bad).unwrap().check().unwrap_err().to_string();
-            assert!(said.starts_with("invalid expression: no node has '"), "{bad}: {said}");
+            let message = Constraint::parse(bad).unwrap().check().unwrap_err().to_string();
+            assert!(message.starts_with("invalid expression: no node has '"), "{bad}: {message}");
         }
     }
 
@@ -190,7 +196,7 @@ mod tests {
         node.description.platform.arch = "arm64".to_owned();
         node.spec.role = Role::Manager;
         node.address = "10.1.2.3".to_owned();
-        for (text, fulfilled) in [
+        for (text, expected) in [
             ("node.id==0000000000000000000000007", true),
             ("node.id!=0000000000000000000000007", false),
             ("node.hostname==PI", true),
@@ -226,7 +232,7 @@ mod tests {
             ("node.unknown!=x", false),
         ] {
             let constraint = Constraint::parse(text).expect(text);
-            assert_eq!(constraint.matches(&node), fulfilled, "{text}");
+            assert_eq!(constraint.matches(&node), expected, "{text}");
         }
     }
 }

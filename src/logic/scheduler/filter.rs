@@ -40,21 +40,21 @@ impl Filter {
         Self::FeatureLevel,
     ];
 
-    /// Whether the node, with `of_service` active tasks of the service, passes this filter.
-    fn passes(self, info: &NodeInfo, of_service: u64, task: &Task) -> bool {
+    /// Whether the node, with `service_tasks` active tasks of the service, passes this filter.
+    fn passes(self, info: &NodeInfo, service_tasks: u64, task: &Task) -> bool {
         match self {
             Self::Ready => {
                 info.state == NodeState::Ready
                     && info.node.spec.availability == Availability::Active
             }
-            Self::Resource => info.has_room(task),
-            Self::Device => devices_there(&info.node, &task.spec),
-            Self::Constraint => constraints_hold(&info.node, &task.spec),
-            Self::Platform => platform_fits(&info.node, &task.spec),
-            Self::HostPort => info.ports_free(task),
+            Self::Resource => info.has_capacity(task),
+            Self::Device => has_devices(&info.node, &task.spec),
+            Self::Constraint => meets_constraints(&info.node, &task.spec),
+            Self::Platform => supports_platform(&info.node, &task.spec),
+            Self::HostPort => info.has_free_ports(task),
             Self::MaxReplicas => {
                 let max = task.spec.placement.max_replicas;
-                max == 0 || of_service < max
+                max == 0 || service_tasks < max
             }
             Self::TaskLimit => info.tasks < TASKS_PER_NODE_MAX,
             Self::FeatureLevel => {
@@ -65,9 +65,9 @@ impl Filter {
     }
 
     fn explain(self, nodes: usize, outdated: &[String]) -> String {
-        let on = |what: &str| match nodes {
-            1 => format!("{what} on 1 node"),
-            n => format!("{what} on {n} nodes"),
+        let on = |problem: &str| match nodes {
+            1 => format!("{problem} on 1 node"),
+            n => format!("{problem} on {n} nodes"),
         };
         match self {
             Self::Ready if nodes == 1 => "1 node not available for new tasks".to_owned(),
@@ -88,25 +88,25 @@ impl Filter {
 }
 
 /// Whether the node passes all filters.
-pub(super) fn passes(info: &NodeInfo, of_service: u64, task: &Task) -> bool {
-    Filter::ALL.iter().all(|filter| filter.passes(info, of_service, task))
+pub(super) fn passes(info: &NodeInfo, service_tasks: u64, task: &Task) -> bool {
+    Filter::ALL.iter().all(|filter| filter.passes(info, service_tasks, task))
 }
 
 /// How many nodes each filter rejected.
 #[derive(Debug, Default)]
-pub(super) struct Refusals {
+pub(super) struct Rejections {
     counts: [usize; Filter::ALL.len()],
     /// Names of nodes that could run the task after an upgrade; at most [`NAMES_MAX`].
     outdated: Vec<String>,
 }
 
-impl Refusals {
+impl Rejections {
     /// Counts the first filter that rejects the node, if any.
-    pub(super) fn note(&mut self, info: &NodeInfo, of_service: u64, task: &Task) {
-        let at = Filter::ALL.iter().position(|filter| !filter.passes(info, of_service, task));
-        let Some(at) = at else { return };
-        self.counts[at] += 1;
-        if Filter::ALL[at] == Filter::FeatureLevel && self.outdated.len() < NAMES_MAX {
+    pub(super) fn record(&mut self, info: &NodeInfo, service_tasks: u64, task: &Task) {
+        let index = Filter::ALL.iter().position(|filter| !filter.passes(info, service_tasks, task));
+        let Some(index) = index else { return };
+        self.counts[index] += 1;
+        if Filter::ALL[index] == Filter::FeatureLevel && self.outdated.len() < NAMES_MAX {
             self.outdated.push(info.node.display_name());
         }
     }
@@ -132,31 +132,32 @@ impl Refusals {
 pub(super) fn eligible(info: &NodeInfo, task: &TaskSpec) -> bool {
     info.state != NodeState::Down
         && info.node.spec.availability != Availability::Drain
-        && constraints_hold(&info.node, task)
-        && platform_fits(&info.node, task)
-        && devices_there(&info.node, task)
+        && meets_constraints(&info.node, task)
+        && supports_platform(&info.node, task)
+        && has_devices(&info.node, task)
 }
 
-fn constraints_hold(node: &Node, task: &TaskSpec) -> bool {
+fn meets_constraints(node: &Node, task: &TaskSpec) -> bool {
     let mut constraints = task.placement.constraints.iter();
     constraints.all(|text| Constraint::parse(text).is_ok_and(|it| it.matches(node)))
 }
 
-fn platform_fits(node: &Node, task: &TaskSpec) -> bool {
+fn supports_platform(node: &Node, task: &TaskSpec) -> bool {
     let platforms = &task.placement.platforms;
-    let has = &node.description.platform;
-    platforms.is_empty() || platforms.iter().any(|wanted| platform::runs(has, wanted))
+    let node_platform = &node.description.platform;
+    platforms.is_empty()
+        || platforms.iter().any(|required| platform::can_run(node_platform, required))
 }
 
 /// Whether the node lists all of the task's devices. Nodes also list directories that contain
 /// devices.
 #[must_use]
-pub fn devices_there(node: &Node, task: &TaskSpec) -> bool {
+pub fn has_devices(node: &Node, task: &TaskSpec) -> bool {
     fn parts(path: &str) -> impl Iterator<Item = &str> {
         path.split('/').filter(|part| !matches!(*part, "" | "."))
     }
     let listed = &node.description.devices;
     let listed = || listed.iter().map(String::as_str).chain(["/dev"]);
-    let there = |wanted: &str| listed().any(|it| parts(it).eq(parts(wanted)));
-    task.container.devices.iter().all(|device| there(&device.path_on_host))
+    let is_listed = |required: &str| listed().any(|it| parts(it).eq(parts(required)));
+    task.container.devices.iter().all(|device| is_listed(&device.path_on_host))
 }

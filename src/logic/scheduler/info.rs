@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::generic::Held;
+use super::generic::GenericUsage;
 use crate::model::node::{Node, NodeState};
 use crate::model::resource::Generic;
 use crate::model::service::{Port, PublishMode};
@@ -16,10 +16,10 @@ pub struct NodeInfo {
     pub(super) state: NodeState,
     pub(super) tasks: u64,
     /// Reported memory use in tenths. Only a ranking hint, never a filter.
-    memory: u8,
+    memory_tenths: u8,
     nano_cpus: u128,
     memory_bytes: u128,
-    generic: Held,
+    generic: GenericUsage,
     /// Host-mode ports of the tasks, by their numbers.
     host_ports: BTreeMap<u16, Vec<Port>>,
 }
@@ -30,21 +30,21 @@ impl NodeInfo {
             node,
             state,
             tasks: 0,
-            memory: 0,
+            memory_tenths: 0,
             nano_cpus: 0,
             memory_bytes: 0,
-            generic: Held::default(),
+            generic: GenericUsage::default(),
             host_ports: BTreeMap::new(),
         }
     }
 
-    pub(super) fn set_memory(&mut self, memory: u8) {
-        self.memory = memory;
+    pub(super) fn set_memory_tenths(&mut self, memory_tenths: u8) {
+        self.memory_tenths = memory_tenths;
     }
 
     /// Tenths of its memory in use.
-    pub(super) const fn memory(&self) -> u8 {
-        self.memory
+    pub(super) const fn memory_tenths(&self) -> u8 {
+        self.memory_tenths
     }
 
     /// Adds an unfinished task's reservations.
@@ -66,10 +66,10 @@ impl NodeInfo {
         self.memory_bytes = self.memory_bytes.saturating_sub(resources.reserve_memory_bytes.into());
         self.generic.remove(task);
         for port in host_ports(task) {
-            if let Some(held) = self.host_ports.get_mut(&port.published) {
-                let at = held.iter().position(|held| held == port);
-                at.map(|at| held.swap_remove(at));
-                if held.is_empty() {
+            if let Some(in_use) = self.host_ports.get_mut(&port.published) {
+                let index = in_use.iter().position(|in_use| in_use == port);
+                index.map(|index| in_use.swap_remove(index));
+                if in_use.is_empty() {
                     self.host_ports.remove(&port.published);
                 }
             }
@@ -78,23 +78,24 @@ impl NodeInfo {
     }
 
     /// Whether the task's reservations fit.
-    pub(super) fn has_room(&self, task: &Task) -> bool {
+    pub(super) fn has_capacity(&self, task: &Task) -> bool {
         let generic = &task.spec.resources.reserve_generic;
-        self.has_power(task) && (generic.is_empty() || self.claim(task).is_some())
+        self.has_cpu_and_memory(task) && (generic.is_empty() || self.claim(task).is_some())
     }
 
     /// Whether the resources already assigned to the task are still available.
-    pub(super) fn keeps(&self, task: &Task) -> bool {
-        self.has_power(task) && self.generic.leaves(&self.node.description.generic, task)
+    pub(super) fn still_fits(&self, task: &Task) -> bool {
+        self.has_cpu_and_memory(task)
+            && self.generic.still_fits(&self.node.description.generic, task)
     }
 
-    fn has_power(&self, task: &Task) -> bool {
-        let (wanted, has) = (&task.spec.resources, &self.node.description);
-        let fits = |wanted: u64, taken: u128, all: u64| {
-            wanted == 0 || taken + u128::from(wanted) <= all.into()
+    fn has_cpu_and_memory(&self, task: &Task) -> bool {
+        let (requested, capacity) = (&task.spec.resources, &self.node.description);
+        let fits = |requested: u64, reserved: u128, total: u64| {
+            requested == 0 || reserved + u128::from(requested) <= total.into()
         };
-        fits(wanted.reserve_nano_cpus, self.nano_cpus, has.nano_cpus)
-            && fits(wanted.reserve_memory_bytes, self.memory_bytes, has.memory_bytes)
+        fits(requested.reserve_nano_cpus, self.nano_cpus, capacity.nano_cpus)
+            && fits(requested.reserve_memory_bytes, self.memory_bytes, capacity.memory_bytes)
     }
 
     /// The generic resources that the task would get here.
@@ -103,10 +104,10 @@ impl NodeInfo {
     }
 
     /// Whether the task's host-mode ports are free.
-    pub(super) fn ports_free(&self, task: &Task) -> bool {
+    pub(super) fn has_free_ports(&self, task: &Task) -> bool {
         host_ports(task).all(|port| {
-            let held = self.host_ports.get(&port.published);
-            !held.is_some_and(|held| held.iter().any(|held| held.collides(port)))
+            let in_use = self.host_ports.get(&port.published);
+            !in_use.is_some_and(|in_use| in_use.iter().any(|in_use| in_use.conflicts_with(port)))
         })
     }
 }

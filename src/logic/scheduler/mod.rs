@@ -1,7 +1,7 @@
 //! The scheduler: filters nodes in Swarm's order, explains rejections, and ranks the remaining
 //! nodes.
 //!
-//! [`Nodes`] tracks each node's reserved resources and is updated incrementally from the store's
+//! [`NodeTable`] tracks each node's reserved resources and is updated incrementally from the store's
 //! effects. [`Overlay`] adds one scheduling pass's own placements on top. [`rebalance()`] picks a
 //! task to move.
 //!
@@ -13,22 +13,22 @@ mod filter;
 mod generic;
 mod info;
 mod nodes;
-#[cfg(test)]
-mod order_tests;
 mod overlay;
 mod platform;
+#[cfg(test)]
+mod property_tests;
 mod rank;
+#[cfg(test)]
+mod ranking_tests;
 pub mod rebalance;
 #[cfg(test)]
 mod rebalance_tests;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod walk_tests;
 
-pub use self::filter::devices_there;
+pub use self::filter::has_devices;
 pub use self::info::NodeInfo;
-pub use self::nodes::{Nodes, still_has};
+pub use self::nodes::{NodeTable, reservations_still_fit};
 pub use self::overlay::Overlay;
 pub use self::rank::SPREAD_MAX;
 pub use self::rebalance::rebalance;

@@ -1,7 +1,7 @@
 //! The scheduler's node table, updated incrementally from the store's effects.
 //!
-//! **Invariants:** applying [`Nodes::note`] to each effect in order gives the same table as
-//! [`Nodes::new`], except for failures, which a new leader knows only from tasks still in the
+//! **Invariants:** applying [`NodeTable::apply`] to each effect in order gives the same table as
+//! [`NodeTable::new`], except for failures, which a new leader knows only from tasks still in the
 //! store. Applying an effect twice changes nothing.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,11 +17,11 @@ use crate::model::object::ObjectId;
 use crate::model::task::{Task, TaskState};
 
 /// Failures retained per service version and node. More do not lower the node's rank further.
-const FAILURES_KEPT: usize = 4 * FAILURES_MAX;
+const FAILURE_HISTORY_MAX: usize = 4 * FAILURES_MAX;
 
 /// All nodes and their reserved resources.
 #[derive(Clone, Debug, Default)]
-pub struct Nodes {
+pub struct NodeTable {
     infos: BTreeMap<NodeId, NodeInfo>,
     states: BTreeMap<NodeId, NodeState>,
     memory: BTreeMap<NodeId, u8>,
@@ -37,15 +37,15 @@ pub struct Nodes {
 struct Failures {
     version: u64,
     /// One entry per task, regardless of later writes to it.
-    at: VecDeque<(TaskId, Wall)>,
+    times: VecDeque<(TaskId, Wall)>,
 }
 
-impl Nodes {
+impl NodeTable {
     /// Builds the table from the store.
     #[must_use]
     pub fn new(store: &Store, states: &BTreeMap<NodeId, NodeState>) -> Self {
         let mut nodes = Self { states: states.clone(), ..Self::default() };
-        nodes.follow(store);
+        nodes.load(store);
         nodes
     }
 
@@ -54,10 +54,10 @@ impl Nodes {
     pub fn reset(&mut self, store: &Store) {
         let (states, memory) = (std::mem::take(&mut self.states), std::mem::take(&mut self.memory));
         *self = Self { states, memory, ..Self::default() };
-        self.follow(store);
+        self.load(store);
     }
 
-    fn follow(&mut self, store: &Store) {
+    fn load(&mut self, store: &Store) {
         for node in store.nodes() {
             self.put_node(node);
         }
@@ -67,12 +67,12 @@ impl Nodes {
     }
 
     /// Applies one store effect.
-    pub fn note(&mut self, effect: &Effect) {
+    pub fn apply(&mut self, effect: &Effect) {
         match effect {
             Effect::Node(node) => self.put_node(node),
             Effect::Task(task) => self.put_task(task),
             Effect::Remove(ObjectId::Node(id)) => self.remove_node(*id),
-            Effect::Remove(ObjectId::Task(id)) => self.take_back(*id),
+            Effect::Remove(ObjectId::Task(id)) => self.release_task(*id),
             Effect::Remove(ObjectId::Service(id)) => {
                 self.failures.retain(|(service, _), _| service != id);
             }
@@ -116,7 +116,7 @@ impl Nodes {
     pub fn set_memory(&mut self, id: NodeId, memory: u8) {
         self.memory.insert(id, memory);
         if let Some(info) = self.infos.get_mut(&id) {
-            info.set_memory(memory);
+            info.set_memory_tenths(memory);
         }
     }
 
@@ -126,7 +126,7 @@ impl Nodes {
             return;
         }
         let mut info = NodeInfo::new(Arc::clone(node), self.state(node.id));
-        info.set_memory(self.memory.get(&node.id).copied().unwrap_or_default());
+        info.set_memory_tenths(self.memory.get(&node.id).copied().unwrap_or_default());
         // The node was added after its tasks, which is rare.
         for task in self.counted.values().filter(|task| task.node == Some(node.id)) {
             info.add(task);
@@ -142,10 +142,10 @@ impl Nodes {
     }
 
     fn put_task(&mut self, task: &Arc<Task>) {
-        self.take_back(task.id);
+        self.release_task(task.id);
         let Some(node) = task.node else { return };
         if task.status.state.is_terminal() {
-            return self.note_failure(node, task);
+            return self.record_failure(node, task);
         }
         if !is_placed(task) {
             return;
@@ -159,7 +159,7 @@ impl Nodes {
         self.counted.insert(task.id, Arc::clone(task));
     }
 
-    fn take_back(&mut self, id: TaskId) {
+    fn release_task(&mut self, id: TaskId) {
         let Some(task) = self.counted.remove(&id) else { return };
         let Some(node) = task.node else { return };
         if let Some(info) = self.infos.get_mut(&node) {
@@ -178,22 +178,22 @@ impl Nodes {
 
     /// Counts a failed task against its node. Global tasks are skipped, since they have no choice
     /// of node.
-    fn note_failure(&mut self, node: NodeId, task: &Task) {
+    fn record_failure(&mut self, node: NodeId, task: &Task) {
         let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
         if !failed || task.slot == 0 {
             return;
         }
         let failures = self.failures.entry((task.service, node)).or_default();
         if task.spec_version > failures.version {
-            *failures = Failures { version: task.spec_version, at: VecDeque::new() };
+            *failures = Failures { version: task.spec_version, times: VecDeque::new() };
         }
-        let known = failures.at.iter().any(|(id, _)| *id == task.id);
-        if known || task.spec_version < failures.version {
+        let already_counted = failures.times.iter().any(|(id, _)| *id == task.id);
+        if already_counted || task.spec_version < failures.version {
             return;
         }
-        failures.at.push_back((task.id, task.meta.updated));
-        if failures.at.len() > FAILURES_KEPT {
-            failures.at.pop_front();
+        failures.times.push_back((task.id, task.meta.updated));
+        if failures.times.len() > FAILURE_HISTORY_MAX {
+            failures.times.pop_front();
         }
     }
 
@@ -205,13 +205,13 @@ impl Nodes {
             return 0;
         }
         let recent = |(_, at): &&(TaskId, Wall)| now.0.abs_diff(at.0) < FAILURES_WINDOW.0;
-        let count = failures.at.iter().filter(recent).count();
+        let count = failures.times.iter().filter(recent).count();
         if count >= FAILURES_MAX { count } else { 0 }
     }
 
     /// Everything but failures, for comparison.
     #[cfg(test)]
-    pub(super) fn shown(&self) -> String {
+    pub(super) fn debug_state(&self) -> String {
         let Self { infos, states, memory, active, counted, failures: _ } = self;
         format!("{infos:#?} {states:#?} {memory:#?} {active:#?} {:#?}", counted.keys())
     }
@@ -231,18 +231,18 @@ impl Nodes {
 
 /// Whether the node can still honor the reservations of task `id` after those of the tasks before
 /// it. Tasks that no longer fit, and pending tasks, hold nothing.
-pub fn still_has<'a>(
+pub fn reservations_still_fit<'a>(
     node: &Arc<Node>,
     tasks: impl IntoIterator<Item = &'a Arc<Task>>,
     id: TaskId,
 ) -> bool {
     let mut info = NodeInfo::new(Arc::clone(node), NodeState::Ready);
     for task in tasks.into_iter().filter(|task| is_placed(task)) {
-        let keeps = info.keeps(task);
+        let fits = info.still_fits(task);
         if task.id == id {
-            return keeps;
+            return fits;
         }
-        if keeps {
+        if fits {
             info.add(task);
         }
     }
@@ -257,5 +257,5 @@ pub(super) fn is_placed(task: &Task) -> bool {
 
 /// Whether a placed task counts for spreading: it is desired to run or to complete.
 pub(super) fn is_active(task: &Task) -> bool {
-    task.is_wanted()
+    task.should_run()
 }

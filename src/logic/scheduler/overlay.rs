@@ -6,10 +6,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use super::filter::{self, Refusals};
+use super::filter::{self, Rejections};
 use super::info::NodeInfo;
-use super::nodes::{Nodes, is_active, is_placed};
-use super::rank::{Rank, Tree};
+use super::nodes::{NodeTable, is_active, is_placed};
+use super::rank::{DecisionTree, Rank};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::Wall;
 use crate::model::node::Availability;
@@ -19,10 +19,10 @@ use crate::model::task::Task;
 /// A copy-on-write view of the node table.
 #[derive(Debug)]
 pub struct Overlay<'a> {
-    nodes: &'a Nodes,
+    nodes: &'a NodeTable,
     now: Wall,
     /// Nodes that differ from the table.
-    own: BTreeMap<NodeId, NodeInfo>,
+    modified: BTreeMap<NodeId, NodeInfo>,
     /// Active task counts that differ from the table.
     active: BTreeMap<(ServiceId, NodeId), u64>,
     /// Tasks that differ from the table; `None` holds no resources.
@@ -37,13 +37,13 @@ struct Group {
     spec: TaskSpec,
     spec_version: u64,
     ports: Vec<Port>,
-    tree: Tree,
+    tree: DecisionTree,
     /// Cached explanation of why no node fits.
-    refusal: Option<String>,
+    rejection: Option<String>,
 }
 
 impl Group {
-    fn is_of(&self, task: &Task) -> bool {
+    fn matches(&self, task: &Task) -> bool {
         self.service == task.service
             && self.spec_version == task.spec_version
             && self.spec == task.spec
@@ -54,11 +54,11 @@ impl Group {
 impl<'a> Overlay<'a> {
     /// An overlay without changes.
     #[must_use]
-    pub const fn new(nodes: &'a Nodes, now: Wall) -> Self {
+    pub const fn new(nodes: &'a NodeTable, now: Wall) -> Self {
         Self {
             nodes,
             now,
-            own: BTreeMap::new(),
+            modified: BTreeMap::new(),
             active: BTreeMap::new(),
             tasks: BTreeMap::new(),
             group: None,
@@ -67,16 +67,16 @@ impl<'a> Overlay<'a> {
 
     /// Overrides the table's version of a task.
     pub fn put(&mut self, task: &Task) {
-        self.take_back(task.id);
+        self.release_task(task.id);
         if is_placed(task) {
-            self.count(task);
+            self.add_task(task);
         }
     }
 
     /// Releases a task's resources.
-    pub fn take_back(&mut self, id: TaskId) {
+    pub fn release_task(&mut self, id: TaskId) {
         let old = match self.tasks.get_mut(&id) {
-            Some(own) => own.take(),
+            Some(modified) => modified.take(),
             None => self.nodes.counted(id).map(|task| task.as_ref().clone()),
         };
         let Some((old, node)) = old.and_then(|task| task.node.map(|node| (task, node))) else {
@@ -84,7 +84,7 @@ impl<'a> Overlay<'a> {
         };
         self.group = None;
         self.tasks.insert(id, None);
-        if let Some(info) = self.own_info(node) {
+        if let Some(info) = self.info_mut(node) {
             info.remove(&old);
         }
         if is_active(&old) {
@@ -93,10 +93,10 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    fn count(&mut self, task: &Task) {
+    fn add_task(&mut self, task: &Task) {
         let Some(node) = task.node else { return };
         self.group = None;
-        if let Some(info) = self.own_info(node) {
+        if let Some(info) = self.info_mut(node) {
             info.add(task);
         }
         if is_active(task) {
@@ -106,20 +106,20 @@ impl<'a> Overlay<'a> {
         self.tasks.insert(task.id, Some(task.clone()));
     }
 
-    fn own_info(&mut self, node: NodeId) -> Option<&mut NodeInfo> {
-        if !self.own.contains_key(&node) {
-            self.own.insert(node, self.nodes.infos().get(&node)?.clone());
+    fn info_mut(&mut self, node: NodeId) -> Option<&mut NodeInfo> {
+        if !self.modified.contains_key(&node) {
+            self.modified.insert(node, self.nodes.infos().get(&node)?.clone());
         }
-        self.own.get_mut(&node)
+        self.modified.get_mut(&node)
     }
 
     fn info(&self, node: NodeId) -> Option<&NodeInfo> {
-        self.own.get(&node).or_else(|| self.nodes.infos().get(&node))
+        self.modified.get(&node).or_else(|| self.nodes.infos().get(&node))
     }
 
     fn active(&self, service: ServiceId, node: NodeId) -> u64 {
-        let own = self.active.get(&(service, node)).copied();
-        own.unwrap_or_else(|| self.nodes.active(service, node))
+        let modified = self.active.get(&(service, node)).copied();
+        modified.unwrap_or_else(|| self.nodes.active(service, node))
     }
 
     /// Assigns the task to the best node and picks its generic resources.
@@ -127,27 +127,27 @@ impl<'a> Overlay<'a> {
     /// # Errors
     /// Why no node fits, in Swarm's wording, for the task's status.
     pub fn place(&mut self, task: &mut Task) -> Result<NodeId, String> {
-        self.take_back(task.id);
-        if self.group.as_ref().is_none_or(|group| !group.is_of(task)) {
-            self.group = Some(self.group_of(task));
+        self.release_task(task.id);
+        if self.group.as_ref().is_none_or(|group| !group.matches(task)) {
+            self.group = Some(self.build_group(task));
         }
         let Some(group) = &mut self.group else { return Err(String::new()) };
         let Some(node) = group.tree.best() else {
-            if group.refusal.is_none() {
-                let text = self.refusal(task);
+            if group.rejection.is_none() {
+                let text = self.explain_rejection(task);
                 if let Some(group) = &mut self.group {
-                    group.refusal = Some(text);
+                    group.rejection = Some(text);
                 }
             }
-            let refusal = self.group.as_ref().and_then(|group| group.refusal.clone());
-            return Err(refusal.unwrap_or_default());
+            let rejection = self.group.as_ref().and_then(|group| group.rejection.clone());
+            return Err(rejection.unwrap_or_default());
         };
         let group = self.group.take();
-        self.put_on(node, task);
+        self.assign_to(node, task);
         let rank = self.rank(node, task);
         self.group = group;
         if let Some(group) = &mut self.group {
-            group.tree.placed(node, rank);
+            group.tree.record_placement(node, rank);
         }
         Ok(node)
     }
@@ -163,76 +163,76 @@ impl<'a> Overlay<'a> {
         task: &mut Task,
         replaced: &[TaskId],
     ) -> Result<NodeId, String> {
-        self.take_back(task.id);
-        let mut refusals = Refusals::default();
+        self.release_task(task.id);
+        let mut rejections = Rejections::default();
         let ranked = nodes.iter().filter_map(|node| {
             // Free resources come first, so that both tasks can run at once if they need to.
-            let (info, of_service) = self
-                .without(*node, task.service, &[])
-                .filter(|(info, of_service)| filter::passes(info, *of_service, task))
-                .or_else(|| self.without(*node, task.service, replaced))?;
-            refusals.note(&info, of_service, task);
-            Some((self.rank_of(&info, of_service, task)?, info.claim(task)))
+            let (info, service_tasks) = self
+                .info_without(*node, task.service, &[])
+                .filter(|(info, service_tasks)| filter::passes(info, *service_tasks, task))
+                .or_else(|| self.info_without(*node, task.service, replaced))?;
+            rejections.record(&info, service_tasks, task);
+            Some((self.rank_of(&info, service_tasks, task)?, info.claim(task)))
         });
         let best = ranked.min_by_key(|(rank, _)| *rank);
-        let (rank, generic) = best.ok_or_else(|| refusals.explain())?;
+        let (rank, generic) = best.ok_or_else(|| rejections.explain())?;
         task.node = Some(rank.node);
         task.generic = generic.unwrap_or_default();
-        self.count(task);
+        self.add_task(task);
         Ok(rank.node)
     }
 
     /// Whether a placed task fits on its node beside all other tasks there.
     #[must_use]
-    pub fn has_own_room(&self, task: &Task) -> bool {
+    pub fn fits_without_replacing(&self, task: &Task) -> bool {
         let max = task.spec.placement.max_replicas;
-        let node = task.node.and_then(|node| self.without(node, task.service, &[task.id]));
-        node.is_some_and(|(info, of_service)| {
-            info.keeps(task) && info.ports_free(task) && (max == 0 || of_service < max)
+        let node = task.node.and_then(|node| self.info_without(node, task.service, &[task.id]));
+        node.is_some_and(|(info, service_tasks)| {
+            info.still_fits(task) && info.has_free_ports(task) && (max == 0 || service_tasks < max)
         })
     }
 
     /// Whether this version of the task's service has failed so often on the node that other nodes
     /// are preferred.
     #[must_use]
-    pub fn keeps_failing(&self, node: NodeId, task: &Task) -> bool {
+    pub fn has_repeated_failures(&self, node: NodeId, task: &Task) -> bool {
         self.nodes.failures(node, task, self.now) > 0
     }
 
     /// The node without some tasks of a service, and how many active tasks of the service remain.
-    fn without(
+    fn info_without(
         &self,
         node: NodeId,
         service: ServiceId,
         tasks: &[TaskId],
     ) -> Option<(Cow<'_, NodeInfo>, u64)> {
         let mut info = Cow::Borrowed(self.info(node)?);
-        let mut of_service = self.active(service, node);
+        let mut service_tasks = self.active(service, node);
         let counted = tasks.iter().filter_map(|id| match self.tasks.get(id) {
-            Some(own) => own.as_ref(),
+            Some(modified) => modified.as_ref(),
             None => self.nodes.counted(*id).map(AsRef::as_ref),
         });
         for task in counted.filter(|task| task.node == Some(node)) {
             info.to_mut().remove(task);
-            of_service = of_service.saturating_sub(is_active(task).into());
+            service_tasks = service_tasks.saturating_sub(is_active(task).into());
         }
-        Some((info, of_service))
+        Some((info, service_tasks))
     }
 
-    fn put_on(&mut self, node: NodeId, task: &mut Task) {
-        self.take_back(task.id);
+    fn assign_to(&mut self, node: NodeId, task: &mut Task) {
+        self.release_task(task.id);
         task.node = Some(node);
         task.generic = self.info(node).and_then(|info| info.claim(task)).unwrap_or_default();
-        self.count(task);
+        self.add_task(task);
     }
 
-    fn group_of(&self, task: &Task) -> Group {
-        let mut tree = Tree::new();
+    fn build_group(&self, task: &Task) -> Group {
+        let mut tree = DecisionTree::new();
         let spread = &task.spec.placement.spread;
         for id in self.nodes.infos().keys() {
             if let Some(info) = self.info(*id) {
-                let of_service = self.active(task.service, *id);
-                tree.insert(&info.node, spread, of_service, self.rank(*id, task));
+                let service_tasks = self.active(task.service, *id);
+                tree.insert(&info.node, spread, service_tasks, self.rank(*id, task));
             }
         }
         Group {
@@ -241,7 +241,7 @@ impl<'a> Overlay<'a> {
             spec_version: task.spec_version,
             ports: task.ports.clone(),
             tree,
-            refusal: None,
+            rejection: None,
         }
     }
 
@@ -250,36 +250,36 @@ impl<'a> Overlay<'a> {
         self.rank_of(self.info(node)?, self.active(task.service, node), task)
     }
 
-    fn rank_of(&self, info: &NodeInfo, of_service: u64, task: &Task) -> Option<Rank> {
+    fn rank_of(&self, info: &NodeInfo, service_tasks: u64, task: &Task) -> Option<Rank> {
         let node = info.node.id;
-        filter::passes(info, of_service, task).then(|| Rank {
+        filter::passes(info, service_tasks, task).then(|| Rank {
             failures: self.nodes.failures(node, task, self.now),
-            of_service,
+            service_tasks,
             tasks: info.tasks,
-            memory: info.memory(),
+            memory: info.memory_tenths(),
             node,
         })
     }
 
-    fn refusal(&self, task: &Task) -> String {
-        let mut refusals = Refusals::default();
+    fn explain_rejection(&self, task: &Task) -> String {
+        let mut rejections = Rejections::default();
         for id in self.nodes.infos().keys() {
             if let Some(info) = self.info(*id) {
-                refusals.note(info, self.active(task.service, *id), task);
+                rejections.record(info, self.active(task.service, *id), task);
             }
         }
-        refusals.explain()
+        rejections.explain()
     }
 
     /// The service's task counts as `(branch, count)` for each spread branch on the path to the
     /// node, and finally for the node itself.
     pub(super) fn spread_counts(&mut self, task: &Task, node: NodeId) -> Vec<(u128, u64)> {
-        if self.group.as_ref().is_none_or(|group| !group.is_of(task)) {
-            self.group = Some(self.group_of(task));
+        if self.group.as_ref().is_none_or(|group| !group.matches(task)) {
+            self.group = Some(self.build_group(task));
         }
         let branches = self.group.iter().flat_map(|group| group.tree.counts(node));
         let mut counts: Vec<(u128, u64)> =
-            branches.map(|(at, count)| (u128::try_from(at).unwrap_or(0), count)).collect();
+            branches.map(|(index, count)| (u128::try_from(index).unwrap_or(0), count)).collect();
         counts.push((node.0.0, self.active(task.service, node)));
         counts
     }
@@ -287,7 +287,7 @@ impl<'a> Overlay<'a> {
     /// Whether the node is eligible for a global service: it is neither down nor drained, and
     /// satisfies the constraints, platforms and devices.
     #[must_use]
-    pub fn eligible(&self, node: NodeId, task: &TaskSpec) -> bool {
+    pub fn is_eligible(&self, node: NodeId, task: &TaskSpec) -> bool {
         self.nodes.infos().get(&node).is_some_and(|info| filter::eligible(info, task))
     }
 

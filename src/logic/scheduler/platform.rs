@@ -1,25 +1,26 @@
 //! Which platforms a node runs (containerd `platforms.Only`; `host::images` picks an image's
 //! manifest by the same rules).
 
-use super::constraint::normal_arch;
+use super::constraint::normalize_arch;
 use crate::model::node::Platform;
 
-/// Whether a node of platform `has` can run `wanted`. Empty fields match anything: Docker sends no
+/// Whether a node of platform `node` can run `image`. Empty fields match anything: Docker sends no
 /// variant, and no architecture for ARM images.
-pub(super) fn runs(has: &Platform, wanted: &Platform) -> bool {
-    let (has_arch, has_version) = parts(has);
-    let (arch, version) = parts(wanted);
-    let open = wanted.variant.is_empty();
-    let same_os = wanted.os.is_empty() || wanted.os.eq_ignore_ascii_case(&has.os);
+pub(super) fn can_run(node: &Platform, image: &Platform) -> bool {
+    let (node_arch, node_version) = parts(node);
+    let (arch, version) = parts(image);
+    let any_variant = image.variant.is_empty();
+    let same_os = image.os.is_empty() || image.os.eq_ignore_ascii_case(&node.os);
     same_os
-        && match (has_arch, arch) {
+        && match (node_arch, arch) {
             (_, "") => true,
             // 64-bit ARM runs binaries for every 32-bit variant.
-            ("arm64", "arm") => open || version.is_some(),
-            ("arm", "arm") => open || version.is_some_and(|it| Some(it) <= has_version),
+            ("arm64", "arm") => any_variant || version.is_some(),
+            ("arm", "arm") => any_variant || version.is_some_and(|it| Some(it) <= node_version),
             ("amd64", "386") => true,
-            (has_arch, arch) => {
-                has_arch == arch && (open || version.is_some_and(|it| Some(it) <= has_version))
+            (node_arch, arch) => {
+                node_arch == arch
+                    && (any_variant || version.is_some_and(|it| Some(it) <= node_version))
             }
         }
 }
@@ -27,7 +28,7 @@ pub(super) fn runs(has: &Platform, wanted: &Platform) -> bool {
 /// The normalized architecture and variant number. The default variant is the architecture's first,
 /// except 7 for `arm`. `None` for an unknown variant.
 fn parts(platform: &Platform) -> (&str, Option<u8>) {
-    let arch = normal_arch(&platform.arch);
+    let arch = normalize_arch(&platform.arch);
     let number = platform.variant.trim_start_matches(['v', 'V']);
     let version = match (arch, number) {
         ("arm", "") => Some(7),
@@ -53,7 +54,7 @@ mod tests {
 
     #[test]
     fn node_runs_its_own_and_older_variants() {
-        for (has, wanted, fits) in [
+        for (node, image, fits) in [
             ("linux/arm64/v8", "linux/arm64", true),
             ("linux/arm64", "linux/arm64/v8", true),
             ("linux/aarch64", "linux/arm64/v8", true),
@@ -90,7 +91,7 @@ mod tests {
             ("linux/amd64", "", true),
             ("", "linux/amd64", false),
         ] {
-            assert_eq!(runs(&platform(has), &platform(wanted)), fits, "{wanted} on {has}");
+            assert_eq!(can_run(&platform(node), &platform(image)), fits, "{image} on {node}");
         }
     }
 }

@@ -15,7 +15,7 @@ pub(super) struct Rank {
     /// Failures of the service's version on the node, if above the threshold.
     pub(super) failures: usize,
     /// Active tasks of the service.
-    pub(super) of_service: u64,
+    pub(super) service_tasks: u64,
     /// All unfinished tasks on the node.
     pub(super) tasks: u64,
     /// Tenths of its memory in use.
@@ -30,10 +30,10 @@ pub(super) struct Rank {
 /// the branch with the best node. Placing tasks one by one spreads them as evenly as swarmkit's
 /// batch placement. Tasks on nodes that accept no more count too.
 #[derive(Debug)]
-pub(super) struct Tree {
+pub(super) struct DecisionTree {
     root: Branch,
     /// Each node's path of child indexes, and its rank while it is schedulable.
-    seats: BTreeMap<NodeId, (Vec<usize>, Option<Rank>)>,
+    positions: BTreeMap<NodeId, (Vec<usize>, Option<Rank>)>,
 }
 
 #[derive(Debug, Default)]
@@ -57,30 +57,30 @@ impl Branch {
         }
     }
 
-    /// Replaces a node's rank and adds `more` tasks along `path`.
-    fn update(&mut self, path: &[usize], old: Option<Rank>, new: Option<Rank>, more: u64) {
-        self.tasks += more;
-        let Some((at, rest)) = path.split_first() else {
+    /// Replaces a node's rank and adds `added_tasks` tasks along `path`.
+    fn update(&mut self, path: &[usize], old: Option<Rank>, new: Option<Rank>, added_tasks: u64) {
+        self.tasks += added_tasks;
+        let Some((index, rest)) = path.split_first() else {
             if let Some(old) = old {
                 self.ranks.remove(&old);
             }
             self.ranks.extend(new);
             return;
         };
-        let Some(child) = self.children.get_mut(*at) else { return };
+        let Some(child) = self.children.get_mut(*index) else { return };
         if let Some(best) = child.best() {
-            self.order.remove(&(child.tasks, best, *at));
+            self.order.remove(&(child.tasks, best, *index));
         }
-        child.update(rest, old, new, more);
+        child.update(rest, old, new, added_tasks);
         if let Some(best) = child.best() {
-            self.order.insert((child.tasks, best, *at));
+            self.order.insert((child.tasks, best, *index));
         }
     }
 }
 
-impl Tree {
+impl DecisionTree {
     pub(super) fn new() -> Self {
-        Self { root: Branch::default(), seats: BTreeMap::new() }
+        Self { root: Branch::default(), positions: BTreeMap::new() }
     }
 
     /// Adds a node with its count of the service's tasks, and its rank if it is schedulable.
@@ -93,21 +93,23 @@ impl Tree {
     ) {
         let mut path = Vec::new();
         let mut branch = &mut self.root;
-        for value in spread.iter().filter_map(|over| value(node, over)).take(SPREAD_MAX) {
+        for label_text in
+            spread.iter().filter_map(|descriptor| label_value(node, descriptor)).take(SPREAD_MAX)
+        {
             let next = branch.children.len();
-            let at = match branch.names.get(value) {
-                Some(at) => *at,
+            let index = match branch.names.get(label_text) {
+                Some(index) => *index,
                 None => {
-                    branch.names.insert(value.to_owned(), next);
+                    branch.names.insert(label_text.to_owned(), next);
                     branch.children.push(Branch::default());
                     next
                 }
             };
-            path.push(at);
-            branch = &mut branch.children[at];
+            path.push(index);
+            branch = &mut branch.children[index];
         }
         self.root.update(&path, None, rank, tasks);
-        self.seats.insert(node.id, (path, rank));
+        self.positions.insert(node.id, (path, rank));
     }
 
     /// The best node, if any may be chosen.
@@ -116,21 +118,21 @@ impl Tree {
     }
 
     /// Records a placement. `rank` is the node's new rank, or `None` if it is full.
-    pub(super) fn placed(&mut self, node: NodeId, rank: Option<Rank>) {
-        if let Some((path, seat)) = self.seats.get_mut(&node) {
-            let old = std::mem::replace(seat, rank);
+    pub(super) fn record_placement(&mut self, node: NodeId, rank: Option<Rank>) {
+        if let Some((path, current_rank)) = self.positions.get_mut(&node) {
+            let old = std::mem::replace(current_rank, rank);
             self.root.update(path, old, rank, 1);
         }
     }
 
     /// The service's task count in each branch on the path from the root to the node.
     pub(super) fn counts(&self, node: NodeId) -> Vec<(usize, u64)> {
-        let path = self.seats.get(&node).map_or(&[][..], |(path, _)| path);
+        let path = self.positions.get(&node).map_or(&[][..], |(path, _)| path);
         let mut branch = &self.root;
         let mut counts = Vec::new();
-        for at in path {
-            let Some(child) = branch.children.get(*at) else { break };
-            counts.push((*at, child.tasks));
+        for index in path {
+            let Some(child) = branch.children.get(*index) else { break };
+            counts.push((*index, child.tasks));
             branch = child;
         }
         counts
@@ -139,9 +141,9 @@ impl Tree {
 
 /// The node's value for `node.labels.X` or `engine.labels.X`. A missing label is empty and forms
 /// its own branch. `None` for other descriptors, which are skipped as in swarmkit.
-fn value<'a>(node: &'a Node, over: &str) -> Option<&'a str> {
+fn label_value<'a>(node: &'a Node, descriptor: &str) -> Option<&'a str> {
     let label = |prefix: &str| {
-        let (head, key) = over.split_at_checked(prefix.len())?;
+        let (head, key) = descriptor.split_at_checked(prefix.len())?;
         (head.eq_ignore_ascii_case(prefix) && !key.is_empty()).then_some(key)
     };
     let (labels, key) = match label("node.labels.") {

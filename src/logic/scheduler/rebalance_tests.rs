@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::rebalance::{Moved, REBALANCE_EVERY, REBALANCE_PATIENCE, Rebalance, rebalance};
+use super::rebalance::{LastMove, MOVE_TIMEOUT, REBALANCE_INTERVAL, RebalanceDecision, rebalance};
 use super::tests::node;
-use super::{Nodes, Overlay};
+use super::{NodeTable, Overlay};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
-use crate::logic::store::{OWN_REQUEST, Store};
+use crate::logic::store::{INTERNAL_REQUEST, Store};
 use crate::model::entry::{Change, Entry};
 use crate::model::node::NodeState;
 use crate::model::object::Object;
@@ -26,39 +26,39 @@ fn now(seconds: u64) -> Now {
 }
 
 /// A cluster with rebalancing enabled.
-struct Lab {
+struct Harness {
     store: Store,
-    nodes: Nodes,
+    nodes: NodeTable,
 }
 
-impl Lab {
+impl Harness {
     /// Service 1 with one task on each of these nodes, in slots from 1; nodes from 1 to 4.
     fn new(on: &[u128]) -> Self {
-        let mut lab = Self { store: Store::default(), nodes: Nodes::default() };
+        let mut harness = Self { store: Store::default(), nodes: NodeTable::default() };
         let mut cluster = fixture::cluster(1);
         cluster.rebalance = true;
-        lab.put(Object::Cluster(Box::new(cluster)));
+        harness.put(Object::Cluster(Box::new(cluster)));
         for id in 1..=4 {
-            lab.put(Object::Node(Box::new(node(id))));
-            lab.nodes.set_state(NodeId::new(id), NodeState::Ready);
+            harness.put(Object::Node(Box::new(node(id))));
+            harness.nodes.set_state(NodeId::new(id), NodeState::Ready);
         }
         let mut service = fixture::service(1, "web");
         service.spec.mode = Mode::Replicated { replicas: u64::try_from(on.len()).unwrap() };
-        lab.put(Object::Service(Box::new(service)));
+        harness.put(Object::Service(Box::new(service)));
         for (slot, on) in (1..).zip(on) {
             let mut task = fixture::task(u128::from(slot), 1);
             (task.slot, task.node) = (slot, Some(NodeId::new(*on)));
             task.status.state = TaskState::Running;
-            lab.put(Object::Task(Box::new(task)));
+            harness.put(Object::Task(Box::new(task)));
         }
-        lab
+        harness
     }
 
     fn put(&mut self, object: Object) {
         let (preconditions, changes) = (Vec::new(), vec![Change::Put(object)]);
-        let entry = Entry { request: OWN_REQUEST, time: Wall(0), preconditions, changes };
+        let entry = Entry { request: INTERNAL_REQUEST, time: Wall(0), preconditions, changes };
         for effect in self.store.apply(self.store.index() + 1, &entry).effects {
-            self.nodes.note(&effect);
+            self.nodes.apply(&effect);
         }
     }
 
@@ -77,7 +77,7 @@ impl Lab {
     }
 
     /// The number of the task that is to move.
-    fn moves(&self) -> Option<u128> {
+    fn task_to_move(&self) -> Option<u128> {
         rebalance(&self.store, &self.nodes, now(0), None).task.map(|(service, task)| {
             assert_eq!(service, SERVICE);
             task.0.0
@@ -100,16 +100,16 @@ fn task_moves_when_node_counts_differ_by_two() {
         (&[1], None),
         (&[], None),
     ] {
-        assert_eq!(Lab::new(on).moves(), moves, "{on:?}");
+        assert_eq!(Harness::new(on).task_to_move(), moves, "{on:?}");
     }
 }
 
 #[test]
 fn nothing_moves_when_rebalancing_is_disabled() {
-    let mut lab = Lab::new(&[1, 1, 1]);
-    lab.put(Object::Cluster(Box::new(fixture::cluster(1))));
-    let nothing = Rebalance::default();
-    assert_eq!(rebalance(&lab.store, &lab.nodes, now(0), None), nothing);
+    let mut harness = Harness::new(&[1, 1, 1]);
+    harness.put(Object::Cluster(Box::new(fixture::cluster(1))));
+    let nothing = RebalanceDecision::default();
+    assert_eq!(rebalance(&harness.store, &harness.nodes, now(0), None), nothing);
 }
 
 fn mount(kind: MountKind, read_only: bool) -> Mount {
@@ -158,10 +158,10 @@ fn only_stateless_settled_replicated_services_move() {
             false,
         ),
     ];
-    for (at, (change, moves)) in cases.into_iter().enumerate() {
-        let mut lab = Lab::new(&[1, 1, 1]);
-        lab.edit_service(change);
-        assert_eq!(lab.moves().is_some(), moves, "{at}");
+    for (index, (change, moves)) in cases.into_iter().enumerate() {
+        let mut harness = Harness::new(&[1, 1, 1]);
+        harness.edit_service(change);
+        assert_eq!(harness.task_to_move().is_some(), moves, "{index}");
     }
 }
 
@@ -173,118 +173,124 @@ fn unsettled_service_is_rechecked_later() {
         |task| task.desired = TaskState::Shutdown,
         |task| task.status.state = TaskState::Failed,
     ];
-    for (at, change) in changes.into_iter().enumerate() {
-        let mut lab = Lab::new(&[1, 1, 1]);
-        lab.edit_task(1, change);
-        let looked = rebalance(&lab.store, &lab.nodes, now(0), None);
-        let again = Some(Time(REBALANCE_EVERY.0));
-        assert_eq!(looked, Rebalance { task: None, again }, "{at}");
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut harness = Harness::new(&[1, 1, 1]);
+        harness.edit_task(1, change);
+        let decision = rebalance(&harness.store, &harness.nodes, now(0), None);
+        let next_check = Some(Time(REBALANCE_INTERVAL.0));
+        assert_eq!(decision, RebalanceDecision { task: None, next_check }, "{index}");
     }
-    let even = Lab::new(&[1, 2, 3]);
-    let looked = rebalance(&even.store, &even.nodes, now(0), None);
-    assert_eq!(looked, Rebalance::default(), "nothing to wait for");
+    let even = Harness::new(&[1, 2, 3]);
+    let decision = rebalance(&even.store, &even.nodes, now(0), None);
+    assert_eq!(decision, RebalanceDecision::default(), "nothing to wait for");
 }
 
 #[test]
 fn moves_are_serialized_and_rate_limited() {
-    let mut lab = Lab::new(&[1, 1, 1]);
+    let mut harness = Harness::new(&[1, 1, 1]);
     let mut other = fixture::service(2, "other");
     other.spec.mode = Mode::Replicated { replicas: 1 };
-    lab.put(Object::Service(Box::new(other)));
-    let last = Some(Moved { service: ServiceId::new(2), at: Time(0) });
-    let look = |lab: &Lab, seconds| rebalance(&lab.store, &lab.nodes, now(seconds), last);
-    assert_eq!(look(&lab, 59), Rebalance { task: None, again: Some(Time(REBALANCE_EVERY.0)) });
+    harness.put(Object::Service(Box::new(other)));
+    let last = Some(LastMove { service: ServiceId::new(2), at: Time(0) });
+    let check_at =
+        |harness: &Harness, seconds| rebalance(&harness.store, &harness.nodes, now(seconds), last);
+    assert_eq!(
+        check_at(&harness, 59),
+        RebalanceDecision { task: None, next_check: Some(Time(REBALANCE_INTERVAL.0)) }
+    );
     // The last moved service has not settled: it has no task.
-    assert_eq!(look(&lab, 60).task, None);
-    assert_eq!(look(&lab, REBALANCE_PATIENCE.0 / 1_000_000 - 1).task, None);
-    assert!(look(&lab, REBALANCE_PATIENCE.0 / 1_000_000).task.is_some());
+    assert_eq!(check_at(&harness, 60).task, None);
+    assert_eq!(check_at(&harness, MOVE_TIMEOUT.0 / 1_000_000 - 1).task, None);
+    assert!(check_at(&harness, MOVE_TIMEOUT.0 / 1_000_000).task.is_some());
     let mut task = fixture::task(9, 2);
     (task.node, task.status.state) = (Some(NodeId::new(1)), TaskState::Running);
-    lab.put(Object::Task(Box::new(task)));
-    assert!(look(&lab, 60).task.is_some());
-    assert_eq!(look(&lab, 60).again, Some(Time(2 * REBALANCE_EVERY.0)));
+    harness.put(Object::Task(Box::new(task)));
+    assert!(check_at(&harness, 60).task.is_some());
+    assert_eq!(check_at(&harness, 60).next_check, Some(Time(2 * REBALANCE_INTERVAL.0)));
 }
 
 #[test]
 fn services_take_turns() {
-    let mut lab = Lab::new(&[1, 1]);
+    let mut harness = Harness::new(&[1, 1]);
     let mut other = fixture::service(2, "other");
     other.spec.mode = Mode::Replicated { replicas: 2 };
-    lab.put(Object::Service(Box::new(other)));
+    harness.put(Object::Service(Box::new(other)));
     for slot in 1..=2 {
         let mut task = fixture::task(u128::from(10 + slot), 2);
         (task.slot, task.node) = (slot, Some(NodeId::new(1)));
         task.status.state = TaskState::Running;
-        lab.put(Object::Task(Box::new(task)));
+        harness.put(Object::Task(Box::new(task)));
     }
     let next = |last: Option<u128>| {
-        let last = last.map(|id| Moved { service: ServiceId::new(id), at: Time(0) });
-        let looked = rebalance(&lab.store, &lab.nodes, now(60), last);
-        looked.task.map(|(service, _)| service.0.0)
+        let last = last.map(|id| LastMove { service: ServiceId::new(id), at: Time(0) });
+        let decision = rebalance(&harness.store, &harness.nodes, now(60), last);
+        decision.task.map(|(service, _)| service.0.0)
     };
     assert_eq!([next(None), next(Some(1)), next(Some(2))], [Some(1), Some(2), Some(1)]);
 }
 
 #[test]
 fn nothing_moves_to_where_the_scheduler_would_not_place_it() {
-    let mut lab = Lab::new(&[1, 1, 1]);
-    lab.edit_service(|it| it.spec.task.placement.constraints = vec!["node.labels.zone==z1".into()]);
-    assert_eq!(lab.moves(), None);
-    lab.edit_service(|it| {
+    let mut harness = Harness::new(&[1, 1, 1]);
+    harness.edit_service(|it| {
+        it.spec.task.placement.constraints = vec!["node.labels.zone==z1".into()]
+    });
+    assert_eq!(harness.task_to_move(), None);
+    harness.edit_service(|it| {
         it.spec.task.placement.constraints = vec!["node.labels.zone!=z2".into()];
     });
-    assert_eq!(lab.moves(), Some(3));
+    assert_eq!(harness.task_to_move(), Some(3));
     for id in 2..=4 {
-        lab.nodes.set_state(NodeId::new(id), NodeState::Down);
+        harness.nodes.set_state(NodeId::new(id), NodeState::Down);
     }
-    assert_eq!(lab.moves(), None);
+    assert_eq!(harness.task_to_move(), None);
 }
 
 #[test]
 fn branches_of_a_preference_are_evened_out_first() {
     // Nodes 1 and 2 in one branch, 3 and 4 in another.
-    let lab = |on: &[u128]| {
-        let mut lab = Lab::new(on);
+    let harness = |on: &[u128]| {
+        let mut harness = Harness::new(on);
         for id in 1..=4 {
             let mut node = node(id);
             node.spec.labels = [("dc".to_owned(), (id / 3).to_string())].into();
-            lab.put(Object::Node(Box::new(node)));
+            harness.put(Object::Node(Box::new(node)));
         }
-        lab.edit_service(|it| it.spec.task.placement.spread = vec!["node.labels.dc".into()]);
-        lab
+        harness.edit_service(|it| it.spec.task.placement.spread = vec!["node.labels.dc".into()]);
+        harness
     };
-    assert_eq!(lab(&[1, 2, 3, 4]).moves(), None);
-    assert_eq!(lab(&[1, 2, 1, 3, 4]).moves(), None);
-    assert_eq!(lab(&[1, 2, 1, 3]).moves(), Some(3));
+    assert_eq!(harness(&[1, 2, 3, 4]).task_to_move(), None);
+    assert_eq!(harness(&[1, 2, 1, 3, 4]).task_to_move(), None);
+    assert_eq!(harness(&[1, 2, 1, 3]).task_to_move(), Some(3));
     // Inside a branch, too.
-    assert_eq!(lab(&[1, 1, 3, 4]).moves(), Some(2));
-    assert_eq!(lab(&[1, 1, 3]).moves(), Some(2));
+    assert_eq!(harness(&[1, 1, 3, 4]).task_to_move(), Some(2));
+    assert_eq!(harness(&[1, 1, 3]).task_to_move(), Some(2));
     // A difference of one between branches is balanced, even if the other branch has emptier nodes.
-    let mut even = lab(&[1, 2, 3]);
+    let mut even = harness(&[1, 2, 3]);
     for id in 1..=2 {
         let mut other = fixture::task(100 + id, 2);
         (other.node, other.status.state) = (Some(NodeId::new(id)), TaskState::Running);
         even.put(Object::Task(Box::new(other)));
     }
-    assert_eq!(even.moves(), None);
+    assert_eq!(even.task_to_move(), None);
 }
 
 proptest! {
     #[test]
     fn rebalancing_terminates_with_an_even_spread(on in proptest::collection::vec(1..5u128, 2..14)) {
-        let mut lab = Lab::new(&on);
+        let mut harness = Harness::new(&on);
         let mut moves = 0;
-        while let Some(id) = lab.moves() {
+        while let Some(id) = harness.task_to_move() {
             moves += 1;
             prop_assert!(moves <= on.len(), "rebalancing oscillates");
-            let mut task = lab.store.task(TaskId::new(id)).unwrap().as_ref().clone();
+            let mut task = harness.store.task(TaskId::new(id)).unwrap().as_ref().clone();
             task.node = None;
-            let nodes = lab.nodes.clone();
+            let nodes = harness.nodes.clone();
             prop_assert!(Overlay::new(&nodes, Wall(0)).place(&mut task).is_ok());
-            lab.put(Object::Task(Box::new(task)));
+            harness.put(Object::Task(Box::new(task)));
         }
         let mut counts = [0usize; 4];
-        for task in lab.store.tasks() {
+        for task in harness.store.tasks() {
             counts[usize::try_from(task.node.unwrap().0.0 - 1).unwrap()] += 1;
         }
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Nodes, Overlay, TASKS_PER_NODE_MAX, still_has};
+use super::{NodeTable, Overlay, TASKS_PER_NODE_MAX, reservations_still_fit};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::fixture;
@@ -15,7 +15,7 @@ use crate::model::service::{Device, Port, Protocol, PublishMode};
 use crate::model::task::{Task, TaskState};
 
 /// Test cluster of ready nodes, numbered from 1, each with 4 CPUs and 1000 bytes of memory.
-pub(super) struct Lab {
+pub(super) struct Harness {
     store: Store,
     states: BTreeMap<NodeId, NodeState>,
     tasks: Vec<Task>,
@@ -51,7 +51,7 @@ pub(super) fn placed(service: u128, on: u128) -> Task {
     task
 }
 
-impl Lab {
+impl Harness {
     /// The tasks are numbered from 1000.
     pub(super) fn new(nodes: Vec<Node>, mut tasks: Vec<Task>) -> Self {
         for (id, task) in (1_000..).zip(&mut tasks) {
@@ -62,21 +62,21 @@ impl Lab {
         Self { store: fixture::store(objects), states, tasks }
     }
 
-    pub(super) fn nodes(&self) -> Nodes {
-        let mut nodes = Nodes::new(&self.store, &self.states);
+    pub(super) fn nodes(&self) -> NodeTable {
+        let mut nodes = NodeTable::new(&self.store, &self.states);
         for task in &self.tasks {
-            nodes.note(&Effect::Task(Arc::new(task.clone())));
+            nodes.apply(&Effect::Task(Arc::new(task.clone())));
         }
         nodes
     }
 
     /// Schedules the task and returns the node's number or the rejection reason.
     pub(super) fn place(&self, task: &Task) -> Result<u128, String> {
-        self.give(task).map(|task| task.node.unwrap().0.0)
+        self.schedule(task).map(|task| task.node.unwrap().0.0)
     }
 
     /// Schedules the task and returns it with its node and assigned resources.
-    fn give(&self, task: &Task) -> Result<Task, String> {
+    fn schedule(&self, task: &Task) -> Result<Task, String> {
         let mut task = task.clone();
         Overlay::new(&self.nodes(), Wall(0)).place(&mut task)?;
         Ok(task)
@@ -93,12 +93,12 @@ type Change<T> = fn(&mut T);
 type Case = (Change<Node>, Change<Task>, Option<&'static str>);
 
 fn check(cases: &[Case]) {
-    for (at, (change_node, change_task, reason)) in cases.iter().enumerate() {
+    for (index, (change_node, change_task, reason)) in cases.iter().enumerate() {
         let (mut node, mut task) = (node(1), fixture::task(1, 1));
         change_node(&mut node);
         change_task(&mut task);
-        let wanted = reason.map_or(Ok(1), |text| Err(format!("no suitable node ({text})")));
-        assert_eq!(Lab::new(vec![node], Vec::new()).place(&task), wanted, "case {at}");
+        let expected = reason.map_or(Ok(1), |text| Err(format!("no suitable node ({text})")));
+        assert_eq!(Harness::new(vec![node], Vec::new()).place(&task), expected, "case {index}");
     }
 }
 
@@ -135,31 +135,35 @@ fn platforms(task: &mut Task, platforms: &[(&str, &str)]) {
     task.spec.placement.platforms = platforms.collect();
 }
 
-const BUSY: Option<&str> = Some("1 node not available for new tasks");
-const SMALL: Option<&str> = Some("insufficient resources on 1 node");
+const UNAVAILABLE: Option<&str> = Some("1 node not available for new tasks");
+const INSUFFICIENT: Option<&str> = Some("insufficient resources on 1 node");
 const CONSTRAINED: Option<&str> = Some("scheduling constraints not satisfied on 1 node");
-const FOREIGN: Option<&str> = Some("unsupported platform on 1 node");
+const WRONG_PLATFORM: Option<&str> = Some("unsupported platform on 1 node");
 
 #[test]
 fn paused_drained_or_small_node_is_rejected_with_dockers_message() {
     check(&[
         (|_| {}, |_| {}, None),
-        (|node| node.spec.availability = Availability::Pause, |_| {}, BUSY),
-        (|node| node.spec.availability = Availability::Drain, |_| {}, BUSY),
+        (|node| node.spec.availability = Availability::Pause, |_| {}, UNAVAILABLE),
+        (|node| node.spec.availability = Availability::Drain, |_| {}, UNAVAILABLE),
         (|_| {}, |task| task.spec.resources.reserve_memory_bytes = 1_000, None),
-        (|_| {}, |task| task.spec.resources.reserve_memory_bytes = 1_001, SMALL),
+        (|_| {}, |task| task.spec.resources.reserve_memory_bytes = 1_001, INSUFFICIENT),
         (|_| {}, |task| task.spec.resources.reserve_nano_cpus = 4_000_000_000, None),
-        (|_| {}, |task| task.spec.resources.reserve_nano_cpus = u64::MAX, SMALL),
+        (|_| {}, |task| task.spec.resources.reserve_nano_cpus = u64::MAX, INSUFFICIENT),
         (|_| {}, |task| gpus(task, "gpu", 2), None),
-        (|_| {}, |task| gpus(task, "gpu", 3), SMALL),
-        (|_| {}, |task| gpus(task, "fpga", 1), SMALL),
+        (|_| {}, |task| gpus(task, "gpu", 3), INSUFFICIENT),
+        (|_| {}, |task| gpus(task, "fpga", 1), INSUFFICIENT),
         (|_| {}, |task| gpus(task, "fpga", 0), None),
         (named_gpus, |task| gpus(task, "gpu", 2), None),
-        (named_gpus, |task| gpus(task, "gpu", 3), SMALL),
+        (named_gpus, |task| gpus(task, "gpu", 3), INSUFFICIENT),
         // Limits do not reserve anything.
         (|_| {}, |task| task.spec.resources.limit_memory_bytes = u64::MAX, None),
         // Filters run in swarmkit's order, and the first rejection is reported.
-        (|node| node.spec.availability = Availability::Drain, |task| gpus(task, "fpga", 1), BUSY),
+        (
+            |node| node.spec.availability = Availability::Drain,
+            |task| gpus(task, "fpga", 1),
+            UNAVAILABLE,
+        ),
     ]);
 }
 
@@ -175,8 +179,8 @@ fn constraint_or_platform_mismatch_is_rejected_with_dockers_message() {
         (|_| {}, |task| platforms(task, &[("linux", "aarch64")]), None),
         (|_| {}, |task| platforms(task, &[("linux", "amd64"), ("linux", "arm64")]), None),
         (|_| {}, |task| platforms(task, &[("", "")]), None),
-        (|_| {}, |task| platforms(task, &[("linux", "x86_64")]), FOREIGN),
-        (|_| {}, |task| platforms(task, &[("windows", "arm64")]), FOREIGN),
+        (|_| {}, |task| platforms(task, &[("linux", "x86_64")]), WRONG_PLATFORM),
+        (|_| {}, |task| platforms(task, &[("windows", "arm64")]), WRONG_PLATFORM),
         (
             |_| {},
             |task| {
@@ -220,7 +224,7 @@ fn a_node_without_the_device_is_refused() {
                 gpus(task, "fpga", 1);
                 devices(task, &["/dev/ttyUSB0"]);
             },
-            SMALL,
+            INSUFFICIENT,
         ),
     ]);
 }
@@ -232,31 +236,31 @@ fn named_resources_are_assigned_exclusively() {
     node.description.generic.push(count("ssd", 3));
     let mut task = fixture::task(1, 1);
     task.spec.resources.reserve_generic = vec![("ssd".to_owned(), 2), ("gpu".to_owned(), 2)];
-    let first = Lab::new(vec![node.clone()], Vec::new()).give(&task).unwrap();
+    let first = Harness::new(vec![node.clone()], Vec::new()).schedule(&task).unwrap();
     let got = vec![named("gpu", "a"), named("gpu", "b"), count("ssd", 2)];
     assert_eq!(first.generic, got);
 
     let mut holder = Task { generic: got, ..placed(2, 1) };
     gpus(&mut task, "gpu", 1);
-    let lab = |holder: &Task| Lab::new(vec![node.clone()], vec![holder.clone()]);
-    assert_eq!(lab(&holder).give(&task).unwrap().generic, [named("gpu", "c")]);
+    let harness = |holder: &Task| Harness::new(vec![node.clone()], vec![holder.clone()]);
+    assert_eq!(harness(&holder).schedule(&task).unwrap().generic, [named("gpu", "c")]);
     gpus(&mut task, "gpu", 2);
-    assert!(lab(&holder).give(&task).is_err());
+    assert!(harness(&holder).schedule(&task).is_err());
     gpus(&mut task, "ssd", 2);
-    assert!(lab(&holder).give(&task).is_err());
+    assert!(harness(&holder).schedule(&task).is_err());
     gpus(&mut task, "ssd", 1);
-    assert!(lab(&holder).give(&task).is_ok());
+    assert!(harness(&holder).schedule(&task).is_ok());
     holder.status.state = TaskState::Failed;
     gpus(&mut task, "gpu", 3);
-    assert!(lab(&holder).give(&task).is_ok(), "released after the task exits");
+    assert!(harness(&holder).schedule(&task).is_ok(), "released after the task exits");
 
     // A task placed by an older release has no assigned resources, so its reservation counts.
     let mut old = placed(2, 1);
     gpus(&mut old, "ssd", 2);
     gpus(&mut task, "ssd", 2);
-    assert!(lab(&old).give(&task).is_err());
+    assert!(harness(&old).schedule(&task).is_err());
     gpus(&mut task, "ssd", 1);
-    assert!(lab(&old).give(&task).is_ok());
+    assert!(harness(&old).schedule(&task).is_ok());
 }
 
 #[test]
@@ -266,43 +270,45 @@ fn wildcard_host_port_conflicts_with_specific_address() {
         vec![Port { host_ip, ..host_port(80, Protocol::Tcp) }]
     };
     let (all, a, b) = (None, Some([10, 0, 0, 1]), Some([10, 0, 0, 2]));
-    for (held, wanted, free) in
+    for (existing, requested, free) in
         [(all, all, false), (all, a, false), (a, all, false), (a, a, false), (a, b, true)]
     {
-        let holder = Task { ports: on(held), ..placed(2, 1) };
-        let task = Task { ports: on(wanted), ..fixture::task(1, 1) };
-        let got = Lab::new(vec![node(1)], vec![holder]).place(&task);
-        assert_eq!(got.is_ok(), free, "{held:?} {wanted:?}");
+        let holder = Task { ports: on(existing), ..placed(2, 1) };
+        let task = Task { ports: on(requested), ..fixture::task(1, 1) };
+        let got = Harness::new(vec![node(1)], vec![holder]).place(&task);
+        assert_eq!(got.is_ok(), free, "{existing:?} {requested:?}");
     }
 }
 
 #[test]
 fn host_ports_on_different_interfaces_do_not_conflict() {
-    let on = |link: &str| vec![Port { interface: link.to_owned(), ..host_port(80, Protocol::Tcp) }];
-    for (held, wanted, free) in
+    let on = |interface: &str| {
+        vec![Port { interface: interface.to_owned(), ..host_port(80, Protocol::Tcp) }]
+    };
+    for (existing, requested, free) in
         [("eth0", "wlan0", true), ("eth0", "eth0", false), ("eth0", "", false), ("", "eth0", false)]
     {
-        let holder = Task { ports: on(held), ..placed(2, 1) };
-        let task = Task { ports: on(wanted), ..fixture::task(1, 1) };
-        let got = Lab::new(vec![node(1)], vec![holder]).place(&task);
-        assert_eq!(got.is_ok(), free, "{held:?} {wanted:?}");
+        let holder = Task { ports: on(existing), ..placed(2, 1) };
+        let task = Task { ports: on(requested), ..fixture::task(1, 1) };
+        let got = Harness::new(vec![node(1)], vec![holder]).place(&task);
+        assert_eq!(got.is_ok(), free, "{existing:?} {requested:?}");
     }
 }
 
 #[test]
 fn only_ready_nodes_get_tasks() {
-    let mut lab = Lab::new(vec![node(1)], Vec::new());
+    let mut harness = Harness::new(vec![node(1)], Vec::new());
     let refused = Err("no suitable node (1 node not available for new tasks)".to_owned());
-    for (state, wanted) in [
+    for (state, expected) in [
         (Some(NodeState::Ready), Ok(1)),
         (Some(NodeState::Unknown), refused.clone()),
         (Some(NodeState::Down), refused.clone()),
         (None, refused),
     ] {
-        lab.states = state.map(|state| (NodeId::new(1), state)).into_iter().collect();
-        assert_eq!(lab.place(&fixture::task(1, 1)), wanted, "{state:?}");
+        harness.states = state.map(|state| (NodeId::new(1), state)).into_iter().collect();
+        assert_eq!(harness.place(&fixture::task(1, 1)), expected, "{state:?}");
     }
-    let none = Lab::new(Vec::new(), Vec::new()).place(&fixture::task(1, 1));
+    let none = Harness::new(Vec::new(), Vec::new()).place(&fixture::task(1, 1));
     assert_eq!(none, Err("no suitable node".to_owned()));
 }
 
@@ -321,12 +327,12 @@ fn reasons_of_several_nodes_are_joined_most_frequent_first() {
     constrain(&mut task, &["node.labels.zone!=none", "node.labels.zone==z1"]);
     let text = "no suitable node (scheduling constraints not satisfied on 3 nodes; insufficient \
                 resources on 2 nodes; 1 node not available for new tasks)";
-    assert_eq!(Lab::new(nodes.clone(), Vec::new()).place(&task), Err(text.to_owned()));
+    assert_eq!(Harness::new(nodes.clone(), Vec::new()).place(&task), Err(text.to_owned()));
     for node in &mut nodes {
         node.spec.availability = Availability::Pause;
     }
     let text = "no suitable node (6 nodes not available for new tasks)";
-    assert_eq!(Lab::new(nodes, Vec::new()).place(&task), Err(text.to_owned()));
+    assert_eq!(Harness::new(nodes, Vec::new()).place(&task), Err(text.to_owned()));
 }
 
 #[test]
@@ -336,15 +342,15 @@ fn reservations_are_held_until_the_task_terminates() {
     holder.spec.resources.reserve_nano_cpus = 3_500_000_000;
     holder.spec.resources.reserve_generic = vec![("gpu".to_owned(), 1)];
     holder.ports = vec![host_port(80, Protocol::Tcp)];
-    let wants: [Change<Task>; 4] = [
+    let requests: [Change<Task>; 4] = [
         |task| task.spec.resources.reserve_memory_bytes = 101,
         |task| task.spec.resources.reserve_nano_cpus = 500_000_001,
         |task| task.spec.resources.reserve_generic = vec![("gpu".to_owned(), 2)],
         |task| task.ports = vec![host_port(80, Protocol::Tcp)],
     ];
-    for (want, on) in wants.iter().zip(["resources", "resources", "resources", "port"]) {
+    for (request, on) in requests.iter().zip(["resources", "resources", "resources", "port"]) {
         let mut task = fixture::task(1, 1);
-        want(&mut task);
+        request(&mut task);
         for (state, desired, free) in [
             (TaskState::Assigned, TaskState::Running, false),
             (TaskState::Running, TaskState::Running, false),
@@ -355,12 +361,12 @@ fn reservations_are_held_until_the_task_terminates() {
             (TaskState::Rejected, TaskState::Running, true),
         ] {
             (holder.status.state, holder.desired) = (state, desired);
-            let result = Lab::new(vec![node(1)], vec![holder.clone()]).place(&task);
+            let result = Harness::new(vec![node(1)], vec![holder.clone()]).place(&task);
             assert_eq!(result.is_ok(), free, "{on} {state:?} {result:?}");
         }
     }
     (holder.status.state, holder.desired) = (TaskState::Running, TaskState::Running);
-    let lab = Lab::new(vec![node(1)], vec![holder]);
+    let harness = Harness::new(vec![node(1)], vec![holder]);
     let mut task = fixture::task(1, 1);
     task.spec.resources.reserve_memory_bytes = 100;
     task.spec.resources.reserve_nano_cpus = 500_000_000;
@@ -369,37 +375,37 @@ fn reservations_are_held_until_the_task_terminates() {
         [host_port(80, Protocol::Udp), host_port(81, Protocol::Tcp), host_port(0, Protocol::Tcp)]
     {
         task.ports = vec![port];
-        assert_eq!(lab.place(&task), Ok(1), "spare capacity is usable");
+        assert_eq!(harness.place(&task), Ok(1), "spare capacity is usable");
     }
     task.ports = vec![host_port(80, Protocol::Tcp)];
     let text = "no suitable node (host-mode port already in use on 1 node)";
-    assert_eq!(lab.place(&task), Err(text.to_owned()));
+    assert_eq!(harness.place(&task), Err(text.to_owned()));
 }
 
 #[test]
 fn max_replicas_and_per_node_task_limit_are_enforced() {
     let mut task = fixture::task(1, 1);
     task.spec.placement.max_replicas = 2;
-    let mut stops = placed(1, 1);
-    stops.desired = TaskState::Shutdown;
-    let lab = Lab::new(vec![node(1)], vec![placed(1, 1), placed(2, 1), stops]);
-    assert_eq!(lab.place(&task), Ok(1), "other services and stopping tasks do not count");
-    let lab = Lab::new(vec![node(1)], vec![placed(1, 1), placed(1, 1)]);
+    let mut stopping = placed(1, 1);
+    stopping.desired = TaskState::Shutdown;
+    let harness = Harness::new(vec![node(1)], vec![placed(1, 1), placed(2, 1), stopping]);
+    assert_eq!(harness.place(&task), Ok(1), "other services and stopping tasks do not count");
+    let harness = Harness::new(vec![node(1)], vec![placed(1, 1), placed(1, 1)]);
     let text = "no suitable node (max replicas per node limit exceed)";
-    assert_eq!(lab.place(&task), Err(text.to_owned()));
+    assert_eq!(harness.place(&task), Err(text.to_owned()));
     let full = usize::try_from(TASKS_PER_NODE_MAX).unwrap();
     task.spec.placement.max_replicas = 0;
-    let lab = Lab::new(vec![node(1)], vec![placed(2, 1); full]);
+    let harness = Harness::new(vec![node(1)], vec![placed(2, 1); full]);
     let text = "no suitable node (limit of 1000 tasks reached on 1 node)";
-    assert_eq!(lab.place(&task), Err(text.to_owned()));
-    let lab = Lab::new(vec![node(1)], vec![placed(2, 1); full - 1]);
-    assert_eq!(lab.place(&task), Ok(1));
+    assert_eq!(harness.place(&task), Err(text.to_owned()));
+    let harness = Harness::new(vec![node(1)], vec![placed(2, 1); full - 1]);
+    assert_eq!(harness.place(&task), Ok(1));
 }
 
 #[test]
 fn nodes_are_ranked_by_service_tasks_then_total_tasks_then_id() {
     let nodes = || (1..=3).map(node).collect::<Vec<_>>();
-    for (tasks, wanted) in [
+    for (tasks, expected) in [
         (vec![], 1),
         (vec![placed(1, 1)], 2),
         (vec![placed(1, 1), placed(2, 2)], 3),
@@ -409,7 +415,11 @@ fn nodes_are_ranked_by_service_tasks_then_total_tasks_then_id() {
         (vec![placed(1, 1), placed(1, 2), placed(1, 3), placed(2, 1), placed(2, 2)], 3),
     ] {
         let counts = tasks.len();
-        assert_eq!(Lab::new(nodes(), tasks).place(&fixture::task(9, 1)), Ok(wanted), "{counts}");
+        assert_eq!(
+            Harness::new(nodes(), tasks).place(&fixture::task(9, 1)),
+            Ok(expected),
+            "{counts}"
+        );
     }
 }
 
@@ -418,13 +428,13 @@ fn global_service_is_eligible_on_nodes_not_drained_or_down() {
     let eligible = |change: Change<Node>, state, constraint: &str| {
         let mut node = node(1);
         change(&mut node);
-        let mut lab = Lab::new(vec![node], Vec::new());
-        lab.states.insert(NodeId::new(1), state);
+        let mut harness = Harness::new(vec![node], Vec::new());
+        harness.states.insert(NodeId::new(1), state);
         let mut task = fixture::task(1, 1);
         constrain(&mut task, &[constraint]);
         // Eligibility ignores free resources: the task stays pending on its node.
         task.spec.resources.reserve_memory_bytes = u64::MAX;
-        Overlay::new(&lab.nodes(), Wall(0)).eligible(NodeId::new(1), &task.spec)
+        Overlay::new(&harness.nodes(), Wall(0)).is_eligible(NodeId::new(1), &task.spec)
     };
     use NodeState::{Down, Ready, Unknown};
     assert!(eligible(|_| {}, Ready, "node.labels.zone==z1"));
@@ -433,14 +443,14 @@ fn global_service_is_eligible_on_nodes_not_drained_or_down() {
     assert!(!eligible(|node| node.spec.availability = Availability::Drain, Ready, "node.id!=x"));
     assert!(!eligible(|_| {}, Down, "node.id!=x"));
     assert!(!eligible(|_| {}, Ready, "node.id==x"));
-    let lab = Lab::new(vec![node(1)], Vec::new());
-    let (nodes, mut task) = (lab.nodes(), fixture::task(1, 1));
+    let harness = Harness::new(vec![node(1)], Vec::new());
+    let (nodes, mut task) = (harness.nodes(), fixture::task(1, 1));
     let mut overlay = Overlay::new(&nodes, Wall(0));
-    assert!(!overlay.eligible(NodeId::new(2), &task.spec), "no such node");
+    assert!(!overlay.is_eligible(NodeId::new(2), &task.spec), "no such node");
     let text = Err("no suitable node".to_owned());
     assert_eq!(overlay.place_among(&[NodeId::new(2)], &mut task, &[]), text);
     task.spec.container.devices = vec![device("/dev/ttyUSB0")];
-    assert!(!overlay.eligible(NodeId::new(1), &task.spec), "a node without the device");
+    assert!(!overlay.is_eligible(NodeId::new(1), &task.spec), "a node without the device");
 }
 
 #[test]
@@ -452,9 +462,9 @@ fn pending_task_takes_no_capacity_from_running_tasks() {
         Arc::new(task)
     };
     // Pending with a node already set, like a task of a global service.
-    let (waits, runs) = (task(1, TaskState::Pending), task(2, TaskState::Running));
+    let (pending, running) = (task(1, TaskState::Pending), task(2, TaskState::Running));
     let before = task(1, TaskState::Running);
     let node = Arc::new(node(1));
-    assert!(still_has(&node, [&waits, &runs], runs.id));
-    assert!(!still_has(&node, [&before, &runs], runs.id));
+    assert!(reservations_still_fit(&node, [&pending, &running], running.id));
+    assert!(!reservations_still_fit(&node, [&before, &running], running.id));
 }

@@ -39,13 +39,16 @@ pub fn admit(manager: &Manager, candidate: Candidate) -> Result<(RequestId, Comm
     let Candidate { node, role, address, description, feature_level } = candidate;
     let cluster = manager.feature_level();
     if role == Role::Manager && feature_level < cluster {
-        return Err(Refusal::Other(TooOld { cluster, known: feature_level }.to_string()));
+        return Err(Refusal::Other(TooOld { cluster, supported: feature_level }.to_string()));
     }
     // The version stays empty until the node's first session, which confirms the join. A manager's
     // address is also recorded only then, once it is running.
     let description = Box::new(NodeDescription { engine_version: String::new(), ..description });
     let address = host_of(&address).to_owned();
-    Ok((RequestId(node.0), Command::AddNode { id: node, description, role, address, manager: None }))
+    Ok((
+        RequestId(node.0),
+        Command::AddNode { id: node, description, role, address, manager: None },
+    ))
 }
 
 /// Decides whether to issue the certificate, given the result of the command from [`admit`].
@@ -84,5 +87,5 @@ pub fn withdraw(store: &Store, id: NodeId) -> Vec<Command> {
 pub fn renewal_role(manager: &Manager, id: NodeId) -> Result<Role, Refusal> {
     let node = manager.store().node(id).ok_or(Refusal::Removed)?;
     // A demoted manager keeps its role until it has left the Raft group.
-    Ok(if manager.raft().takes_part(id) { Role::Manager } else { node.spec.role })
+    Ok(if manager.raft().is_participant(id) { Role::Manager } else { node.spec.role })
 }

@@ -17,7 +17,7 @@ use crate::logic::dispatcher::Dispatcher;
 use crate::logic::manager::io::Command;
 use crate::logic::store::Store;
 use crate::model::cluster_trust::ClusterTrust;
-use crate::model::peer::Certified;
+use crate::model::peer::CertificateId;
 use crate::model::validity::clock_stepped;
 
 const GOSSIP_KEY_LIFETIME: Span = Span::from_secs(12 * 3_600);
@@ -33,7 +33,7 @@ const RETRY_DELAY: Span = Span::from_secs(5);
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
     /// The leader's id and certificate.
-    pub local: (NodeId, Certified),
+    pub local: (NodeId, CertificateId),
     pub store: &'a Store,
     /// `None` until the store has the cluster's CA.
     pub trust: Option<&'a TrustRecord>,
@@ -210,6 +210,6 @@ fn advance_root(trust: &mut ClusterTrust, now: Wall) {
         trust.issue_from_next(now);
     } else {
         log::info!("all nodes have certificates from the new root CA; removing the old root");
-        trust.end_rotation();
+        trust.finish_rotation();
     }
 }

@@ -6,8 +6,8 @@ use crate::logic::manager::io::Command;
 use crate::logic::store::Store;
 use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::join_token::RootDigest;
-use crate::model::peer::Certified;
-use crate::model::validity::{Times, Validity};
+use crate::model::peer::CertificateId;
+use crate::model::validity::{TimeSources, Validity};
 use crate::model::wire::WireError;
 
 /// Delay before repeating the renewal of a stale certificate.
@@ -77,7 +77,7 @@ impl TrustRecord {
         // Timestamps have whole seconds, so add one to make this later than all earlier
         // certificates.
         let start = Wall(self.base_time(now, store).0.saturating_add(SECOND.0));
-        Validity::from_base(start, self.trust().life)
+        Validity::from_base(start, self.trust().cert_lifetime)
     }
 
     /// The current time for dating certificates. A wrong clock cannot move it before the store's
@@ -87,13 +87,13 @@ impl TrustRecord {
         let nodes = store.nodes().map(|node| node.meta.updated).max().unwrap_or_default();
         let newest_in_log = nodes.max(self.stored.updated).max(self.renewal_cutoff());
         let (build, root_not_before) = (self.build_time, self.root_not_before);
-        Times { system: now, build, root_not_before, newest_in_log }.base()
+        TimeSources { system: now, build, root_not_before, newest_in_log }.base()
     }
 
     /// Whether a certificate needs early renewal: another root issued it, or it may predate the
     /// last forced renewal.
     #[must_use]
-    pub fn is_stale(&self, certificate: &Certified) -> bool {
+    pub fn is_stale(&self, certificate: &CertificateId) -> bool {
         certificate.root != self.root || certificate.issued <= self.renewal_cutoff()
     }
 

@@ -29,7 +29,7 @@ pub enum ApplyResult {
 }
 
 impl Applied {
-    const fn nothing(result: ApplyResult) -> Self {
+    const fn unchanged(result: ApplyResult) -> Self {
         Self { result, effects: Vec::new(), before: Vec::new() }
     }
 }
@@ -99,14 +99,16 @@ impl Store {
     /// Applies the entry at `index`, which must be the one after [`Store::index`].
     pub fn apply(&mut self, index: u64, entry: &Entry) -> Applied {
         debug_assert_eq!(index, self.index + 1, "entries are applied in order");
-        let repeated = self.answer(entry.request);
-        let applied = match repeated {
-            Some(result) => Applied::nothing(result),
-            None if !self.holds(&entry.preconditions) => Applied::nothing(ApplyResult::Stale),
-            None => self.change(index, entry),
+        let cached = self.cached_result(entry.request);
+        let applied = match cached {
+            Some(result) => Applied::unchanged(result),
+            None if !self.preconditions_hold(&entry.preconditions) => {
+                Applied::unchanged(ApplyResult::Stale)
+            }
+            None => self.apply_changes(index, entry),
         };
         self.index = index;
-        self.answers.note(entry.request, applied.result);
+        self.results.insert(entry.request, applied.result);
         applied
     }
 
@@ -117,7 +119,7 @@ impl Store {
             self.write(effect);
         }
         self.index = index;
-        self.answers.note(entry.request, applied.result);
+        self.results.insert(entry.request, applied.result);
     }
 
     /// Advances the index past an entry that is not for the store.
@@ -125,14 +127,14 @@ impl Store {
         self.index = index;
     }
 
-    fn holds(&self, preconditions: &[Precondition]) -> bool {
+    fn preconditions_hold(&self, preconditions: &[Precondition]) -> bool {
         preconditions.iter().all(|precondition| match precondition {
             Precondition::Version(id, version) => self.version(*id) == Some(*version),
             Precondition::Absent(id) => self.version(*id).is_none(),
         })
     }
 
-    fn change(&mut self, index: u64, entry: &Entry) -> Applied {
+    fn apply_changes(&mut self, index: u64, entry: &Entry) -> Applied {
         let mut result = ApplyResult::Done;
         if let Some(Change::Put(object)) = entry.changes.first()
             && self.get(object.id()).is_none()
@@ -143,7 +145,7 @@ impl Store {
         let mut before = Vec::with_capacity(entry.changes.len());
         for change in &entry.changes {
             let effect = match change {
-                Change::Put(object) => self.resolve(index, entry.time, object.clone()),
+                Change::Put(object) => self.stamp_meta(index, entry.time, object.clone()),
                 Change::Remove(id) => Effect::Remove(*id),
             };
             before.push(self.write(&effect));
@@ -153,7 +155,7 @@ impl Store {
     }
 
     /// Sets the object's version and timestamps.
-    fn resolve(&self, index: u64, time: Wall, mut object: Object) -> Effect {
+    fn stamp_meta(&self, index: u64, time: Wall, mut object: Object) -> Effect {
         let id = object.id();
         let created = self.get(id).map_or(time, |old| old.meta().created);
         *object.meta_mut() = Meta { version: index, created, updated: time };
@@ -177,7 +179,7 @@ impl Store {
             }
             Effect::Node(node) => self.nodes.insert(node.id, Arc::clone(node)).map(Stored::Node),
             Effect::Network(network) => {
-                let old = self.forget_network(network.id);
+                let old = self.remove_network(network.id);
                 self.indexes.network_names.insert(network.name.clone(), network.id);
                 self.networks.insert(network.id, Arc::clone(network));
                 old
@@ -185,99 +187,99 @@ impl Store {
             Effect::Service(service) => self.write_service(service),
             Effect::Task(task) => self.write_task(task),
             Effect::Secret(secret) => {
-                let old = self.forget_secret(secret.id);
+                let old = self.remove_secret(secret.id);
                 self.indexes.secret_names.insert(secret.name.clone(), secret.id);
                 self.secrets.insert(secret.id, Arc::clone(secret));
                 old
             }
             Effect::Config(config) => {
-                let old = self.forget_config(config.id);
+                let old = self.remove_config(config.id);
                 self.indexes.config_names.insert(config.name.clone(), config.id);
                 self.configs.insert(config.id, Arc::clone(config));
                 old
             }
             Effect::Resource(resource) => {
-                let old = self.forget_resource(resource.id);
+                let old = self.remove_resource(resource.id);
                 let key = (resource.kind.clone(), resource.name.clone());
                 self.indexes.resource_names.insert(key, resource.id);
                 self.resources.insert(resource.id, Arc::clone(resource));
                 old
             }
-            Effect::Remove(id) => self.forget(*id),
+            Effect::Remove(id) => self.remove_object(*id),
         }
     }
 
     fn write_service(&mut self, service: &Arc<Service>) -> Option<Stored> {
-        let old = self.forget_service(service.id);
+        let old = self.remove_service(service.id);
         self.indexes.service_names.insert(service.spec.name.clone(), service.id);
-        for used in uses(service) {
+        for used in referenced_objects(service) {
             self.indexes.users.insert(used, service.id);
         }
-        self.hold(&service.vips, Lease::Service(service.id));
+        self.add_leases(&service.vips, Lease::Service(service.id));
         self.services.insert(service.id, Arc::clone(service));
         old
     }
 
     fn write_task(&mut self, task: &Arc<Task>) -> Option<Stored> {
-        let old = self.forget_task(task.id);
+        let old = self.remove_task(task.id);
         self.indexes.tasks_by_service.insert(task.service, task.id);
         self.indexes.tasks_by_slot.insert(slot(task), task.id);
         if let Some(node) = task.node {
             self.indexes.tasks_by_node.insert(node, task.id);
         }
-        self.hold(&task.addresses, Lease::Task(task.id));
+        self.add_leases(&task.addresses, Lease::Task(task.id));
         self.tasks.insert(task.id, Arc::clone(task));
         old
     }
 
-    fn forget(&mut self, id: ObjectId) -> Option<Stored> {
+    fn remove_object(&mut self, id: ObjectId) -> Option<Stored> {
         match id {
             ObjectId::Cluster(id) => {
                 self.cluster.take_if(|cluster| cluster.id == id).map(Stored::Cluster)
             }
             ObjectId::Node(id) => self.nodes.remove(&id).map(Stored::Node),
-            ObjectId::Network(id) => self.forget_network(id),
-            ObjectId::Service(id) => self.forget_service(id),
-            ObjectId::Task(id) => self.forget_task(id),
-            ObjectId::Secret(id) => self.forget_secret(id),
-            ObjectId::Config(id) => self.forget_config(id),
-            ObjectId::Resource(id) => self.forget_resource(id),
+            ObjectId::Network(id) => self.remove_network(id),
+            ObjectId::Service(id) => self.remove_service(id),
+            ObjectId::Task(id) => self.remove_task(id),
+            ObjectId::Secret(id) => self.remove_secret(id),
+            ObjectId::Config(id) => self.remove_config(id),
+            ObjectId::Resource(id) => self.remove_resource(id),
         }
     }
 
-    fn forget_network(&mut self, id: NetworkId) -> Option<Stored> {
+    fn remove_network(&mut self, id: NetworkId) -> Option<Stored> {
         let old = self.networks.remove(&id)?;
         self.indexes.network_names.remove(&old.name, id);
         Some(Stored::Network(old))
     }
 
-    fn forget_service(&mut self, id: ServiceId) -> Option<Stored> {
+    fn remove_service(&mut self, id: ServiceId) -> Option<Stored> {
         let old = self.services.remove(&id)?;
         self.indexes.service_names.remove(&old.spec.name, id);
-        for used in uses(&old) {
+        for used in referenced_objects(&old) {
             self.indexes.users.remove(&used, id);
         }
-        self.free(&old.vips, Lease::Service(id));
+        self.release_leases(&old.vips, Lease::Service(id));
         Some(Stored::Service(old))
     }
 
-    fn forget_task(&mut self, id: TaskId) -> Option<Stored> {
+    fn remove_task(&mut self, id: TaskId) -> Option<Stored> {
         let old = self.tasks.remove(&id)?;
         self.indexes.tasks_by_service.remove(&old.service, id);
         self.indexes.tasks_by_slot.remove(&slot(&old), id);
         if let Some(node) = old.node {
             self.indexes.tasks_by_node.remove(&node, id);
         }
-        self.free(&old.addresses, Lease::Task(id));
+        self.release_leases(&old.addresses, Lease::Task(id));
         Some(Stored::Task(old))
     }
 
-    fn hold(&mut self, addresses: &[Address], holder: Lease) {
+    fn add_leases(&mut self, addresses: &[Address], holder: Lease) {
         let keys = addresses.iter().map(|address| ((address.network, address.address), holder));
         self.indexes.leases.extend(keys);
     }
 
-    fn free(&mut self, addresses: &[Address], holder: Lease) {
+    fn release_leases(&mut self, addresses: &[Address], holder: Lease) {
         for address in addresses {
             let key = (address.network, address.address);
             if self.indexes.leases.get(&key) == Some(&holder) {
@@ -286,19 +288,19 @@ impl Store {
         }
     }
 
-    fn forget_secret(&mut self, id: SecretId) -> Option<Stored> {
+    fn remove_secret(&mut self, id: SecretId) -> Option<Stored> {
         let old = self.secrets.remove(&id)?;
         self.indexes.secret_names.remove(&old.name, id);
         Some(Stored::Secret(old))
     }
 
-    fn forget_config(&mut self, id: ConfigId) -> Option<Stored> {
+    fn remove_config(&mut self, id: ConfigId) -> Option<Stored> {
         let old = self.configs.remove(&id)?;
         self.indexes.config_names.remove(&old.name, id);
         Some(Stored::Config(old))
     }
 
-    fn forget_resource(&mut self, id: ResourceId) -> Option<Stored> {
+    fn remove_resource(&mut self, id: ResourceId) -> Option<Stored> {
         let old = self.resources.remove(&id)?;
         self.indexes.resource_names.remove(&(old.kind.clone(), old.name.clone()), id);
         Some(Stored::Resource(old))
@@ -306,7 +308,7 @@ impl Store {
 }
 
 /// The networks, secrets and configs that the service's spec references.
-fn uses(service: &Service) -> impl Iterator<Item = ObjectId> {
+fn referenced_objects(service: &Service) -> impl Iterator<Item = ObjectId> {
     let task = &service.spec.task;
     let networks = task.networks.iter().map(|it| ObjectId::Network(it.network));
     let secrets = task.container.secrets.iter().map(|it| ObjectId::Secret(it.id));

@@ -54,7 +54,7 @@ impl Feed {
     }
 
     /// Records the changes of the entry at `index`.
-    pub fn note(&mut self, index: u64, applied: &Applied) {
+    pub fn record(&mut self, index: u64, applied: &Applied) {
         for (effect, before) in applied.effects.iter().zip(&applied.before) {
             let event = Event { index, before: before.clone(), after: effect.stored() };
             // Removing a nonexistent object produces no event.
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
     use crate::base::id::ConfigId;
     use crate::logic::fixture;
-    use crate::logic::store::OWN_REQUEST;
+    use crate::logic::store::INTERNAL_REQUEST;
     use crate::model::entry::{Change, Entry};
     use crate::model::object::{Object, ObjectId};
     use crate::model::payload::Config;
@@ -104,22 +104,22 @@ mod tests {
     /// Index of the entry, and the object's version before and after.
     type Versions = (u64, Option<u64>, Option<u64>);
 
-    struct Lab {
+    struct Harness {
         store: Store,
         feed: Feed,
     }
 
-    impl Lab {
+    impl Harness {
         fn new(store: Store) -> Self {
             Self { feed: Feed::new(&store), store }
         }
 
         fn write(&mut self, changes: Vec<Change>) {
-            let (request, time) = (OWN_REQUEST, crate::base::time::Wall(1));
+            let (request, time) = (INTERNAL_REQUEST, crate::base::time::Wall(1));
             let entry = Entry { request, time, preconditions: Vec::new(), changes };
             let index = self.store.index() + 1;
             let applied = self.store.apply(index, &entry);
-            self.feed.note(index, &applied);
+            self.feed.record(index, &applied);
         }
 
         fn since(&self, index: u64) -> Result<Vec<Versions>, Lagged> {
@@ -141,69 +141,73 @@ mod tests {
 
     #[test]
     fn watcher_resumes_from_its_index() {
-        let mut lab = Lab::new(Store::default());
+        let mut harness = Harness::new(Store::default());
         let id = fixture::node(1).id;
-        lab.write(vec![put_node(1), put_node(1)]);
-        lab.write(Vec::new());
-        lab.write(vec![Change::Remove(ObjectId::Node(id)), Change::Remove(ObjectId::Node(id))]);
-        let (made, again, gone) = ((1, None, Some(1)), (1, Some(1), Some(1)), (3, Some(1), None));
-        assert_eq!(lab.since(0), Ok(vec![made, again, gone]));
-        assert_eq!(lab.since(1), Ok(vec![gone]));
-        assert_eq!(lab.since(2), Ok(vec![gone]));
-        assert_eq!(lab.since(3), Ok(Vec::new()));
-        assert_eq!(lab.since(9), Ok(Vec::new()), "the watcher is ahead");
+        harness.write(vec![put_node(1), put_node(1)]);
+        harness.write(Vec::new());
+        harness.write(vec![Change::Remove(ObjectId::Node(id)), Change::Remove(ObjectId::Node(id))]);
+        let (created, updated, removed) =
+            ((1, None, Some(1)), (1, Some(1), Some(1)), (3, Some(1), None));
+        assert_eq!(harness.since(0), Ok(vec![created, updated, removed]));
+        assert_eq!(harness.since(1), Ok(vec![removed]));
+        assert_eq!(harness.since(2), Ok(vec![removed]));
+        assert_eq!(harness.since(3), Ok(Vec::new()));
+        assert_eq!(harness.since(9), Ok(Vec::new()), "the watcher is ahead");
     }
 
     #[test]
     fn lagging_watcher_gets_an_error_instead_of_a_partial_entry() {
-        let mut lab = Lab::new(Store::default());
-        lab.write(vec![put_node(1), put_node(2)]);
+        let mut harness = Harness::new(Store::default());
+        harness.write(vec![put_node(1), put_node(2)]);
         for _ in 0..FEED_EVENTS_MAX - 1 {
-            lab.write(vec![put_node(3)]);
+            harness.write(vec![put_node(3)]);
         }
-        assert_eq!(lab.feed.events.len(), FEED_EVENTS_MAX);
-        assert_eq!(lab.feed.events.front().map(|it| it.index), Some(1), "one of two is left");
-        assert_eq!(lab.since(0), Err(Lagged { floor: 1 }));
-        assert_eq!(lab.since(1).map(|events| events.len()), Ok(FEED_EVENTS_MAX - 1));
+        assert_eq!(harness.feed.events.len(), FEED_EVENTS_MAX);
+        assert_eq!(harness.feed.events.front().map(|it| it.index), Some(1), "one of two is left");
+        assert_eq!(harness.since(0), Err(Lagged { floor: 1 }));
+        assert_eq!(harness.since(1).map(|events| events.len()), Ok(FEED_EVENTS_MAX - 1));
     }
 
     #[test]
     fn events_before_a_restart_are_unavailable() {
-        let lab = Lab::new(fixture::store(vec![Object::Node(Box::new(fixture::node(1)))]));
-        assert_eq!(lab.since(0), Err(Lagged { floor: 1 }));
-        assert_eq!(lab.since(1), Ok(Vec::new()));
+        let harness = Harness::new(fixture::store(vec![Object::Node(Box::new(fixture::node(1)))]));
+        assert_eq!(harness.since(0), Err(Lagged { floor: 1 }));
+        assert_eq!(harness.since(1), Ok(Vec::new()));
     }
 
     #[test]
     fn large_specs_count_towards_the_byte_limit() {
-        let mut lab = Lab::new(Store::default());
+        let mut harness = Harness::new(Store::default());
         for n in 0..6 {
             let mut service = fixture::service(n, &format!("s{n}"));
             service.spec.task.container.env = vec!["x".repeat(1 << 20)];
-            lab.write(vec![Change::Put(Object::Service(Box::new(service)))]);
+            harness.write(vec![Change::Put(Object::Service(Box::new(service)))]);
             let mut task = fixture::task(100 + n, n);
             task.spec.container.env = vec!["x".repeat(1 << 20)];
-            lab.write(vec![Change::Put(Object::Task(Box::new(task)))]);
+            harness.write(vec![Change::Put(Object::Task(Box::new(task)))]);
         }
-        assert_eq!(lab.feed.events.len(), 3, "four events of over 1 MiB exceed the limit");
-        lab.write(vec![put_config(9, FEED_PAYLOAD_BYTES_MAX)]);
-        assert_eq!(lab.feed.payload_bytes, FEED_PAYLOAD_BYTES_MAX, "evicted bytes are subtracted");
+        assert_eq!(harness.feed.events.len(), 3, "four events of over 1 MiB exceed the limit");
+        harness.write(vec![put_config(9, FEED_PAYLOAD_BYTES_MAX)]);
+        assert_eq!(
+            harness.feed.payload_bytes, FEED_PAYLOAD_BYTES_MAX,
+            "evicted bytes are subtracted"
+        );
     }
 
     #[test]
     fn byte_limit_evicts_the_oldest_events() {
-        let mut lab = Lab::new(Store::default());
+        let mut harness = Harness::new(Store::default());
         let half = FEED_PAYLOAD_BYTES_MAX / 2;
-        lab.write(vec![put_config(1, half)]);
-        lab.write(vec![put_config(2, half)]);
-        assert_eq!(lab.since(0).map(|events| events.len()), Ok(2));
-        lab.write(vec![put_config(3, 1)]);
-        assert_eq!(lab.since(0), Err(Lagged { floor: 1 }));
-        assert_eq!(lab.since(1).map(|events| events.len()), Ok(2));
-        lab.write(vec![put_config(4, FEED_PAYLOAD_BYTES_MAX + 1)]);
-        assert_eq!(lab.since(3), Err(Lagged { floor: 4 }), "larger than the byte limit");
-        assert_eq!((lab.feed.payload_bytes, lab.since(4)), (0, Ok(Vec::new())));
-        lab.write(vec![put_config(5, 7)]);
-        assert_eq!(lab.since(4), Ok(vec![(5, None, Some(5))]));
+        harness.write(vec![put_config(1, half)]);
+        harness.write(vec![put_config(2, half)]);
+        assert_eq!(harness.since(0).map(|events| events.len()), Ok(2));
+        harness.write(vec![put_config(3, 1)]);
+        assert_eq!(harness.since(0), Err(Lagged { floor: 1 }));
+        assert_eq!(harness.since(1).map(|events| events.len()), Ok(2));
+        harness.write(vec![put_config(4, FEED_PAYLOAD_BYTES_MAX + 1)]);
+        assert_eq!(harness.since(3), Err(Lagged { floor: 4 }), "larger than the byte limit");
+        assert_eq!((harness.feed.payload_bytes, harness.since(4)), (0, Ok(Vec::new())));
+        harness.write(vec![put_config(5, 7)]);
+        assert_eq!(harness.since(4), Ok(vec![(5, None, Some(5))]));
     }
 }

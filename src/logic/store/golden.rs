@@ -37,10 +37,10 @@ fn store(objects: Vec<Object>) -> Store {
 
 #[test]
 fn entries() {
-    let now = expect_file!["../../../tests/data/wire/store-entry-3.hex"];
+    let current = expect_file!["../../../tests/data/wire/store-entry-3.hex"];
     let entry = sample::entry(sample::objects());
-    now.assert_eq(&hex(&codec::encode_entry(&entry, 1).unwrap()));
-    assert_eq!(codec::decode_entry(&bytes_of(&now)).unwrap(), entry);
+    current.assert_eq(&hex(&codec::encode_entry(&entry, 1).unwrap()));
+    assert_eq!(codec::decode_entry(&bytes_of(&current)).unwrap(), entry);
 
     for (old, objects) in [
         (expect_file!["../../../tests/data/wire/store-entry-2.hex"], sample::objects_v2()),
@@ -52,10 +52,10 @@ fn entries() {
 
 #[test]
 fn snapshots() {
-    let now = expect_file!["../../../tests/data/wire/store-snapshot-3.hex"];
+    let current = expect_file!["../../../tests/data/wire/store-snapshot-3.hex"];
     let all = store(sample::objects());
-    now.assert_eq(&hex(&all.snapshot().unwrap()));
-    assert_eq!(Store::restore(&bytes_of(&now)).unwrap().hash(), all.hash());
+    current.assert_eq(&hex(&all.snapshot().unwrap()));
+    assert_eq!(Store::restore(&bytes_of(&current)).unwrap().hash(), all.hash());
 
     let old = expect_file!["../../../tests/data/wire/store-snapshot-2.hex"];
     let all = store(sample::objects_v2());
@@ -68,7 +68,8 @@ fn snapshots() {
         assert_eq!(restored.get(object.id()), all.get(object.id()));
     }
     // Version 1 returned the created id only for services.
-    let answers = [21, 22, 23, 24, 25, 26].map(|n| restored.answer(RequestId::new(n)));
-    let (done, made) = (Some(ApplyResult::Done), ApplyResult::Created(sample::objects()[3].id()));
-    assert_eq!(answers, [done, done, done, Some(made), done, None]);
+    let results = [21, 22, 23, 24, 25, 26].map(|n| restored.cached_result(RequestId::new(n)));
+    let (done, created) =
+        (Some(ApplyResult::Done), ApplyResult::Created(sample::objects()[3].id()));
+    assert_eq!(results, [done, done, done, Some(created), done, None]);
 }

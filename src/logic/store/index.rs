@@ -34,7 +34,7 @@ impl<K: Ord, V: Ord + Copy> Index<K, V> {
     }
 
     /// The objects that have this key, in id order.
-    pub(super) fn of<'a, Q: Ord + ?Sized>(
+    pub(super) fn get<'a, Q: Ord + ?Sized>(
         &'a self,
         key: &Q,
     ) -> impl Iterator<Item = V> + use<'a, K, V, Q>

@@ -45,10 +45,10 @@ use crate::model::volume::{self, VolumeRecord};
 
 /// Number of request results cached for deduplication. A retry of an older request is treated as
 /// new.
-pub const REQUESTS_KEPT_MAX: usize = 4_096;
+pub const RESULT_CACHE_MAX: usize = 4_096;
 
 /// The request id of entries that the manager proposes itself. Their results are not cached.
-pub const OWN_REQUEST: RequestId = RequestId::new(0);
+pub const INTERNAL_REQUEST: RequestId = RequestId::new(0);
 
 /// Typed tables and their indexes.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +62,7 @@ pub struct Store {
     secrets: BTreeMap<SecretId, Arc<Secret>>,
     configs: BTreeMap<ConfigId, Arc<Config>>,
     resources: BTreeMap<ResourceId, Arc<Resource>>,
-    answers: Answers,
+    results: ResultCache,
     indexes: Indexes,
 }
 
@@ -96,20 +96,20 @@ pub enum Lease {
 /// A task's position in its service: the slot number, or 0 and the node for a global service.
 type Slot = (ServiceId, u64, Option<NodeId>);
 
-/// Deduplication cache: the first result of each of the last [`REQUESTS_KEPT_MAX`] requests.
+/// Deduplication cache: the first result of each of the last [`RESULT_CACHE_MAX`] requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Answers {
+struct ResultCache {
     order: VecDeque<RequestId>,
     by_request: BTreeMap<RequestId, ApplyResult>,
 }
 
-impl Answers {
-    fn note(&mut self, request: RequestId, result: ApplyResult) {
-        if request == OWN_REQUEST || self.by_request.insert(request, result).is_some() {
+impl ResultCache {
+    fn insert(&mut self, request: RequestId, result: ApplyResult) {
+        if request == INTERNAL_REQUEST || self.by_request.insert(request, result).is_some() {
             return;
         }
         self.order.push_back(request);
-        if self.order.len() > REQUESTS_KEPT_MAX
+        if self.order.len() > RESULT_CACHE_MAX
             && let Some(oldest) = self.order.pop_front()
         {
             self.by_request.remove(&oldest);
@@ -147,7 +147,7 @@ impl Store {
 
     #[must_use]
     pub fn network_named(&self, name: &str) -> Option<&Arc<Network>> {
-        self.indexes.network_names.of(name).find_map(|id| self.networks.get(&id))
+        self.indexes.network_names.get(name).find_map(|id| self.networks.get(&id))
     }
 
     /// All networks in id order.
@@ -162,13 +162,13 @@ impl Store {
 
     #[must_use]
     pub fn service_named(&self, name: &Name) -> Option<&Arc<Service>> {
-        self.indexes.service_names.of(name).find_map(|id| self.services.get(&id))
+        self.indexes.service_names.get(name).find_map(|id| self.services.get(&id))
     }
 
     /// The services whose spec references this network, secret or config, in id order. An object
     /// cannot be removed while it is referenced. Previous specs do not count.
-    pub fn services_with(&self, id: ObjectId) -> impl Iterator<Item = &Arc<Service>> {
-        self.indexes.users.of(&id).filter_map(|service| self.services.get(&service))
+    pub fn services_using(&self, id: ObjectId) -> impl Iterator<Item = &Arc<Service>> {
+        self.indexes.users.get(&id).filter_map(|service| self.services.get(&service))
     }
 
     /// All services in id order.
@@ -194,24 +194,24 @@ impl Store {
 
     /// The tasks of a service in id order.
     pub fn tasks_of_service(&self, id: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
-        self.indexes.tasks_by_service.of(&id).filter_map(|task| self.tasks.get(&task))
+        self.indexes.tasks_by_service.get(&id).filter_map(|task| self.tasks.get(&task))
     }
 
     /// The tasks in a replicated service's slot in id order.
     pub fn tasks_of_slot(&self, id: ServiceId, slot: u64) -> impl Iterator<Item = &Arc<Task>> {
         let slot: Slot = (id, slot, None);
-        self.indexes.tasks_by_slot.of(&slot).filter_map(|task| self.tasks.get(&task))
+        self.indexes.tasks_by_slot.get(&slot).filter_map(|task| self.tasks.get(&task))
     }
 
     /// The tasks of a global service on a node in id order.
-    pub fn tasks_of_global(&self, id: ServiceId, on: NodeId) -> impl Iterator<Item = &Arc<Task>> {
-        let slot: Slot = (id, 0, Some(on));
-        self.indexes.tasks_by_slot.of(&slot).filter_map(|task| self.tasks.get(&task))
+    pub fn tasks_of_global(&self, id: ServiceId, node: NodeId) -> impl Iterator<Item = &Arc<Task>> {
+        let slot: Slot = (id, 0, Some(node));
+        self.indexes.tasks_by_slot.get(&slot).filter_map(|task| self.tasks.get(&task))
     }
 
     /// The tasks on a node in id order.
     pub fn tasks_of_node(&self, id: NodeId) -> impl Iterator<Item = &Arc<Task>> {
-        self.indexes.tasks_by_node.of(&id).filter_map(|task| self.tasks.get(&task))
+        self.indexes.tasks_by_node.get(&id).filter_map(|task| self.tasks.get(&task))
     }
 
     #[must_use]
@@ -221,7 +221,7 @@ impl Store {
 
     #[must_use]
     pub fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
-        self.indexes.secret_names.of(name).find_map(|id| self.secrets.get(&id))
+        self.indexes.secret_names.get(name).find_map(|id| self.secrets.get(&id))
     }
 
     /// All secrets in id order.
@@ -236,7 +236,7 @@ impl Store {
 
     #[must_use]
     pub fn config_named(&self, name: &str) -> Option<&Arc<Config>> {
-        self.indexes.config_names.of(name).find_map(|id| self.configs.get(&id))
+        self.indexes.config_names.get(name).find_map(|id| self.configs.get(&id))
     }
 
     /// All configs in id order.
@@ -252,7 +252,7 @@ impl Store {
     #[must_use]
     pub fn resource_named(&self, kind: &str, name: &str) -> Option<&Arc<Resource>> {
         let key = (kind.to_owned(), name.to_owned());
-        self.indexes.resource_names.of(&key).find_map(|id| self.resources.get(&id))
+        self.indexes.resource_names.get(&key).find_map(|id| self.resources.get(&id))
     }
 
     /// All resources in id order.
@@ -289,9 +289,9 @@ impl Store {
         self.indexes.leases.range(range).map(|((_, address), _)| *address)
     }
 
-    /// The cached result of a request, if it is among the last [`REQUESTS_KEPT_MAX`].
+    /// The cached result of a request, if it is among the last [`RESULT_CACHE_MAX`].
     #[must_use]
-    pub fn answer(&self, request: RequestId) -> Option<ApplyResult> {
-        self.answers.by_request.get(&request).copied()
+    pub fn cached_result(&self, request: RequestId) -> Option<ApplyResult> {
+        self.results.by_request.get(&request).copied()
     }
 }

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::{Lease, OWN_REQUEST, Store};
+use super::{INTERNAL_REQUEST, Lease, Store};
 use crate::base::id::{
     ClusterId, ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
@@ -32,7 +32,7 @@ fn file<Id>(id: Id) -> FileRef<Id> {
     FileRef { id, name: String::new(), file: String::new(), uid: 0, gid: 0, mode: 0 }
 }
 
-fn a_task() -> impl Strategy<Value = Object> {
+fn arb_task() -> impl Strategy<Value = Object> {
     (0..IDS * 2, 0..IDS, 0..IDS, 0..3u64, 0..8u8).prop_map(|(id, service, node, slot, host)| {
         let mut task = fixture::task(id, service);
         task.node = (node > 0).then(|| NodeId::new(node));
@@ -45,7 +45,7 @@ fn a_task() -> impl Strategy<Value = Object> {
     })
 }
 
-fn a_service() -> impl Strategy<Value = Object> {
+fn arb_service() -> impl Strategy<Value = Object> {
     let used = || proptest::option::of(0..IDS);
     (0..IDS, 0..IDS, used(), used(), used(), 0..8u8).prop_map(
         |(id, n, network, secret, config, host)| {
@@ -66,7 +66,7 @@ fn a_service() -> impl Strategy<Value = Object> {
 }
 
 /// An object of one of the other kinds.
-fn another() -> impl Strategy<Value = Object> {
+fn arb_other_object() -> impl Strategy<Value = Object> {
     (0..6u8, 0..IDS, 0..IDS).prop_map(|(kind, id, n)| {
         let (name, data) = (name(n), vec![1, 2, 3]);
         let (meta, labels, templating) = Default::default();
@@ -90,7 +90,7 @@ fn another() -> impl Strategy<Value = Object> {
     })
 }
 
-fn an_id() -> impl Strategy<Value = ObjectId> {
+fn arb_id() -> impl Strategy<Value = ObjectId> {
     (0..8u8, 0..IDS).prop_map(|(kind, id)| match kind {
         0 => ObjectId::Cluster(ClusterId::new(id)),
         1 => ObjectId::Node(NodeId::new(id)),
@@ -103,16 +103,16 @@ fn an_id() -> impl Strategy<Value = ObjectId> {
     })
 }
 
-fn an_entry() -> impl Strategy<Value = Entry> {
+fn arb_entry() -> impl Strategy<Value = Entry> {
     let change = prop_oneof![
-        3 => a_task().prop_map(Change::Put),
-        2 => a_service().prop_map(Change::Put),
-        3 => another().prop_map(Change::Put),
-        3 => an_id().prop_map(Change::Remove),
+        3 => arb_task().prop_map(Change::Put),
+        2 => arb_service().prop_map(Change::Put),
+        3 => arb_other_object().prop_map(Change::Put),
+        3 => arb_id().prop_map(Change::Remove),
     ];
     let precondition = prop_oneof![
-        an_id().prop_map(Precondition::Absent),
-        (an_id(), 0..20u64).prop_map(|(id, version)| Precondition::Version(id, version)),
+        arb_id().prop_map(Precondition::Absent),
+        (arb_id(), 0..20u64).prop_map(|(id, version)| Precondition::Version(id, version)),
     ];
     // The small id range produces repeated requests.
     (0..30u128, vec(precondition, 0..2), vec(change, 0..5)).prop_map(
@@ -139,7 +139,7 @@ impl Model {
                 objects.get(id).is_some_and(|(at, _)| at == version)
             }
         };
-        let new = entry.request == OWN_REQUEST || self.requests.insert(entry.request);
+        let new = entry.request == INTERNAL_REQUEST || self.requests.insert(entry.request);
         if !new || !entry.preconditions.iter().all(holds) {
             return;
         }
@@ -156,17 +156,17 @@ impl Model {
     }
 
     /// The ids of the objects that match the predicate, in order.
-    fn ids(&self, is: impl Fn(&Object) -> bool) -> Vec<ObjectId> {
-        let found = self.objects.iter().filter(|(_, (_, object))| is(object));
+    fn ids(&self, predicate: impl Fn(&Object) -> bool) -> Vec<ObjectId> {
+        let found = self.objects.iter().filter(|(_, (_, object))| predicate(object));
         found.map(|(id, _)| *id).collect()
     }
 
-    fn tasks(&self, is: impl Fn(&Task) -> bool) -> Vec<ObjectId> {
-        self.ids(|object| matches!(object, Object::Task(task) if is(task)))
+    fn tasks(&self, predicate: impl Fn(&Task) -> bool) -> Vec<ObjectId> {
+        self.ids(|object| matches!(object, Object::Task(task) if predicate(task)))
     }
 
-    fn services(&self, is: impl Fn(&Service) -> bool) -> Vec<ObjectId> {
-        self.ids(|object| matches!(object, Object::Service(service) if is(service)))
+    fn services(&self, predicate: impl Fn(&Service) -> bool) -> Vec<ObjectId> {
+        self.ids(|object| matches!(object, Object::Service(service) if predicate(service)))
     }
 }
 
@@ -200,29 +200,35 @@ fn check_tables(store: &Store, model: &Model) {
 fn check_indexes(store: &Store, model: &Model) {
     for n in 0..IDS {
         let (service, node) = (ServiceId::new(n), NodeId::new(n));
-        let of = |task: &Task| task.service == service;
-        assert_eq!(tasks(store.tasks_of_service(service)), model.tasks(of));
+        let in_service = |task: &Task| task.service == service;
+        assert_eq!(tasks(store.tasks_of_service(service)), model.tasks(in_service));
         assert_eq!(tasks(store.tasks_of_node(node)), model.tasks(|it| it.node == Some(node)));
         for slot in 1..3 {
             let found = tasks(store.tasks_of_slot(service, slot));
-            assert_eq!(found, model.tasks(|it| of(it) && it.slot == slot));
+            assert_eq!(found, model.tasks(|it| in_service(it) && it.slot == slot));
         }
         for on in (0..IDS).map(NodeId::new) {
             let found = tasks(store.tasks_of_global(service, on));
-            assert_eq!(found, model.tasks(|it| of(it) && it.slot == 0 && it.node == Some(on)));
+            assert_eq!(
+                found,
+                model.tasks(|it| in_service(it) && it.slot == 0 && it.node == Some(on))
+            );
         }
         let network = NetworkId::new(n);
-        let with = |it: &Service| it.spec.task.networks.iter().any(|at| at.network == network);
-        let found = services(store.services_with(ObjectId::Network(network)));
-        assert_eq!(found, model.services(with));
+        let references =
+            |it: &Service| it.spec.task.networks.iter().any(|at| at.network == network);
+        let found = services(store.services_using(ObjectId::Network(network)));
+        assert_eq!(found, model.services(references));
         let secret = SecretId::new(n);
-        let with = |it: &Service| it.spec.task.container.secrets.iter().any(|at| at.id == secret);
-        let found = services(store.services_with(ObjectId::Secret(secret)));
-        assert_eq!(found, model.services(with));
+        let references =
+            |it: &Service| it.spec.task.container.secrets.iter().any(|at| at.id == secret);
+        let found = services(store.services_using(ObjectId::Secret(secret)));
+        assert_eq!(found, model.services(references));
         let config = ConfigId::new(n);
-        let with = |it: &Service| it.spec.task.container.configs.iter().any(|at| at.id == config);
-        let found = services(store.services_with(ObjectId::Config(config)));
-        assert_eq!(found, model.services(with));
+        let references =
+            |it: &Service| it.spec.task.container.configs.iter().any(|at| at.id == config);
+        let found = services(store.services_using(ObjectId::Config(config)));
+        assert_eq!(found, model.services(references));
         check_names(store, model, &name(n));
     }
     for host in 1..8 {
@@ -242,7 +248,7 @@ fn check_indexes(store: &Store, model: &Model) {
 
 /// With duplicate names, which the manager rejects, a lookup returns the lowest id.
 fn check_names(store: &Store, model: &Model, name: &str) {
-    let first = |is: &dyn Fn(&Object) -> bool| model.ids(is).first().copied();
+    let first = |predicate: &dyn Fn(&Object) -> bool| model.ids(predicate).first().copied();
     let found = store.networks().find(|it| it.name == name).map(|it| it.id);
     assert_eq!(store.network_named(name).map(|it| it.id), found);
     let found = first(&|it| matches!(it, Object::Service(it) if it.spec.name.as_str() == name));
@@ -265,7 +271,7 @@ proptest! {
     /// from a snapshot after every entry, and one is restored once and then applies entries.
     #[test]
     fn store_matches_model_after_apply_install_and_restore(
-        entries in vec(an_entry(), 0..24), restart in 0..24usize,
+        entries in vec(arb_entry(), 0..24), restart in 0..24usize,
     ) {
         let (mut store, mut follower, mut restarted, mut model) =
             (Store::default(), Store::default(), Store::default(), Model::default());

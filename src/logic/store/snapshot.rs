@@ -40,7 +40,7 @@ struct Snapshot {
     secrets: Vec<Arc<Secret>>,
     configs: Vec<Arc<Config>>,
     resources: Vec<Arc<Resource>>,
-    answers: Vec<(RequestId, ApplyResult)>,
+    results: Vec<(RequestId, ApplyResult)>,
 }
 
 /// Version 2 of [`Snapshot`].
@@ -55,7 +55,7 @@ struct SnapshotV2 {
     secrets: Vec<Arc<Secret>>,
     configs: Vec<Arc<Config>>,
     resources: Vec<Arc<Resource>>,
-    answers: Vec<(RequestId, ApplyResult)>,
+    results: Vec<(RequestId, ApplyResult)>,
 }
 
 impl From<SnapshotV2> for Snapshot {
@@ -63,14 +63,14 @@ impl From<SnapshotV2> for Snapshot {
         Self {
             index: old.index,
             cluster: old.cluster,
-            nodes: all(old.nodes),
-            networks: all(old.networks),
-            services: all(old.services),
-            tasks: all(old.tasks),
+            nodes: convert_all(old.nodes),
+            networks: convert_all(old.networks),
+            services: convert_all(old.services),
+            tasks: convert_all(old.tasks),
             secrets: old.secrets,
             configs: old.configs,
             resources: old.resources,
-            answers: old.answers,
+            results: old.results,
         }
     }
 }
@@ -84,7 +84,7 @@ struct SnapshotV1 {
     networks: Vec<v2::Network>,
     services: Vec<v1::Service>,
     tasks: Vec<v1::Task>,
-    answers: Vec<(RequestId, ResultV1)>,
+    results: Vec<(RequestId, ResultV1)>,
 }
 
 /// Version 1 of [`ApplyResult`].
@@ -105,7 +105,7 @@ impl From<ResultV1> for ApplyResult {
     }
 }
 
-fn all<Old, T: From<Old>>(old: Vec<Old>) -> Vec<Arc<T>> {
+fn convert_all<Old, T: From<Old>>(old: Vec<Old>) -> Vec<Arc<T>> {
     old.into_iter().map(|it| Arc::new(it.into())).collect()
 }
 
@@ -114,14 +114,14 @@ impl From<SnapshotV1> for Snapshot {
         Self {
             index: old.index,
             cluster: old.cluster.map(|cluster| Arc::new(cluster.into())),
-            nodes: all(old.nodes),
-            networks: all(old.networks),
-            services: all(old.services),
-            tasks: all(old.tasks),
+            nodes: convert_all(old.nodes),
+            networks: convert_all(old.networks),
+            services: convert_all(old.services),
+            tasks: convert_all(old.tasks),
             secrets: Vec::new(),
             configs: Vec::new(),
             resources: Vec::new(),
-            answers: old.answers.into_iter().map(|(of, it)| (of, it.into())).collect(),
+            results: old.results.into_iter().map(|(request, it)| (request, it.into())).collect(),
         }
     }
 }
@@ -132,7 +132,7 @@ impl Store {
     /// # Errors
     /// Fails if the store cannot be encoded.
     pub fn snapshot(&self) -> Result<Vec<u8>, SnapshotError> {
-        let answers = &self.answers;
+        let results = &self.results;
         let snapshot = Snapshot {
             index: self.index,
             cluster: self.cluster.clone(),
@@ -143,10 +143,10 @@ impl Store {
             secrets: self.secrets.values().cloned().collect(),
             configs: self.configs.values().cloned().collect(),
             resources: self.resources.values().cloned().collect(),
-            answers: answers
+            results: results
                 .order
                 .iter()
-                .filter_map(|request| Some((*request, *answers.by_request.get(request)?)))
+                .filter_map(|request| Some((*request, *results.by_request.get(request)?)))
                 .collect(),
         };
         // All content came through the log, so the frame's level is at most the cluster's.
@@ -176,8 +176,8 @@ impl Store {
         for effect in first.chain(secrets).chain(configs).chain(resources) {
             store.write(&effect);
         }
-        for (request, result) in snapshot.answers {
-            store.answers.note(request, result);
+        for (request, result) in snapshot.results {
+            store.results.insert(request, result);
         }
         Ok(store)
     }

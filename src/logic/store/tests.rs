@@ -1,6 +1,6 @@
 //! Unit tests of `Store::apply`.
 
-use super::{ApplyResult, Lease, OWN_REQUEST, REQUESTS_KEPT_MAX, Store};
+use super::{ApplyResult, INTERNAL_REQUEST, Lease, RESULT_CACHE_MAX, Store};
 use crate::base::id::{ClusterId, NetworkId, RequestId, ServiceId, TaskId};
 use crate::base::time::Wall;
 use crate::logic::fixture;
@@ -26,14 +26,14 @@ fn entry_is_applied_atomically() {
     let mut store = Store::default();
     let id = ObjectId::Service(ServiceId::new(1));
     let absent = vec![Precondition::Absent(id)];
-    let made = store.apply(1, &entry(1, absent.clone(), vec![put_service(1, "web")]));
-    assert_eq!(made.result, ApplyResult::Created(ObjectId::Service(ServiceId::new(1))));
+    let created = store.apply(1, &entry(1, absent.clone(), vec![put_service(1, "web")]));
+    assert_eq!(created.result, ApplyResult::Created(ObjectId::Service(ServiceId::new(1))));
     assert_eq!(store.version(id), Some(1));
 
     let stale = vec![Precondition::Version(id, 1), absent[0]];
-    let nothing = store.apply(2, &entry(2, stale, vec![put_service(2, "db")]));
-    assert_eq!(nothing.result, ApplyResult::Stale);
-    assert!(nothing.effects.is_empty());
+    let rejected = store.apply(2, &entry(2, stale, vec![put_service(2, "db")]));
+    assert_eq!(rejected.result, ApplyResult::Stale);
+    assert!(rejected.effects.is_empty());
     assert_eq!((store.index(), store.services().count()), (2, 1));
 
     let current = vec![Precondition::Version(id, 1)];
@@ -52,24 +52,24 @@ fn retried_request_returns_its_first_result_and_changes_nothing() {
         2,
         &entry(10, Vec::new(), vec![Change::Remove(ObjectId::Service(ServiceId::new(1)))]),
     );
-    let again = store.apply(3, &create);
-    assert_eq!(again.result, ApplyResult::Created(ObjectId::Service(ServiceId::new(1))));
+    let repeated = store.apply(3, &create);
+    assert_eq!(repeated.result, ApplyResult::Created(ObjectId::Service(ServiceId::new(1))));
     assert_eq!(store.services().count(), 0);
 }
 
 #[test]
 fn oldest_results_are_evicted_and_own_requests_are_not_cached() {
     let mut store = Store::default();
-    let kept = u64::try_from(REQUESTS_KEPT_MAX).unwrap();
-    for index in 1..=kept + 1 {
+    let capacity = u64::try_from(RESULT_CACHE_MAX).unwrap();
+    for index in 1..=capacity + 1 {
         store.apply(index, &entry(u128::from(index), Vec::new(), Vec::new()));
     }
-    assert_eq!(store.answer(RequestId::new(1)), None);
-    assert_eq!(store.answer(RequestId::new(2)), Some(ApplyResult::Done));
-    let own = Entry { request: OWN_REQUEST, ..entry(0, Vec::new(), Vec::new()) };
-    store.apply(kept + 2, &own);
-    assert_eq!(store.answer(OWN_REQUEST), None);
-    assert_eq!(store.answer(RequestId::new(2)), Some(ApplyResult::Done));
+    assert_eq!(store.cached_result(RequestId::new(1)), None);
+    assert_eq!(store.cached_result(RequestId::new(2)), Some(ApplyResult::Done));
+    let internal = Entry { request: INTERNAL_REQUEST, ..entry(0, Vec::new(), Vec::new()) };
+    store.apply(capacity + 2, &internal);
+    assert_eq!(store.cached_result(INTERNAL_REQUEST), None);
+    assert_eq!(store.cached_result(RequestId::new(2)), Some(ApplyResult::Done));
 }
 
 #[test]
@@ -78,34 +78,34 @@ fn truncated_snapshot_is_rejected() {
     store.apply(1, &entry(1, Vec::new(), vec![put_service(1, "web")]));
     let bytes = store.snapshot().unwrap();
     assert_eq!(Store::restore(&bytes).unwrap().hash(), store.hash());
-    for cut in 0..bytes.len() {
-        assert!(Store::restore(&bytes[..cut]).is_err(), "{cut}");
+    for length in 0..bytes.len() {
+        assert!(Store::restore(&bytes[..length]).is_err(), "{length}");
     }
 }
 
 #[test]
 fn request_deduplication_survives_a_restart() {
     let mut store = Store::default();
-    let kept = u64::try_from(REQUESTS_KEPT_MAX).unwrap();
-    for index in 1..=kept {
+    let capacity = u64::try_from(RESULT_CACHE_MAX).unwrap();
+    for index in 1..=capacity {
         store.apply(index, &entry(u128::from(index), Vec::new(), Vec::new()));
     }
     let stale = vec![Precondition::Version(ObjectId::Task(TaskId::new(1)), 1)];
-    store.apply(kept + 1, &entry(900_000, stale.clone(), vec![put_service(1, "web")]));
+    store.apply(capacity + 1, &entry(900_000, stale.clone(), vec![put_service(1, "web")]));
     let mut restored = Store::restore(&store.snapshot().unwrap()).unwrap();
     for store in [&mut store, &mut restored] {
         // A retry of a stale request stays stale, whatever the current state.
-        store.apply(kept + 2, &entry(900_001, Vec::new(), vec![put_task(fixture::task(1, 1))]));
-        assert_eq!(store.answer(RequestId::new(900_000)), Some(ApplyResult::Stale));
-        let again = store.apply(kept + 3, &entry(900_000, stale.clone(), Vec::new()));
-        assert_eq!(again.result, ApplyResult::Stale);
+        store.apply(capacity + 2, &entry(900_001, Vec::new(), vec![put_task(fixture::task(1, 1))]));
+        assert_eq!(store.cached_result(RequestId::new(900_000)), Some(ApplyResult::Stale));
+        let repeated = store.apply(capacity + 3, &entry(900_000, stale.clone(), Vec::new()));
+        assert_eq!(repeated.result, ApplyResult::Stale);
         // The oldest results were evicted in arrival order.
-        let answers = [1, 2, 3, 4].map(|n| store.answer(RequestId::new(n)).is_some());
-        assert_eq!(answers, [false, false, true, true]);
+        let cached = [1, 2, 3, 4].map(|n| store.cached_result(RequestId::new(n)).is_some());
+        assert_eq!(cached, [false, false, true, true]);
         // An evicted request is treated as new, and its result is cached again.
-        let new = store.apply(kept + 4, &entry(1, Vec::new(), vec![put_service(1, "web")]));
+        let new = store.apply(capacity + 4, &entry(1, Vec::new(), vec![put_service(1, "web")]));
         assert_eq!(new.result, ApplyResult::Created(ObjectId::Service(ServiceId::new(1))));
-        assert_eq!(store.answer(RequestId::new(3)), None);
+        assert_eq!(store.cached_result(RequestId::new(3)), None);
     }
     assert_eq!(store.hash(), restored.hash());
 }
@@ -130,15 +130,15 @@ fn preconditions_work_for_every_object_kind() {
         }
         // Rewriting the object changes its version but not its creation time.
         let index = store.index() + 1;
-        let again =
+        let repeated =
             Entry { time: Wall(9), ..entry(50, Vec::new(), vec![Change::Put(object.clone())]) };
-        store.apply(index, &again);
+        store.apply(index, &repeated);
         assert_eq!(store.version(id), Some(index));
         store.apply(index + 1, &entry(51, Vec::new(), vec![Change::Remove(id)]));
         assert_eq!(store.version(id), None);
         let absent = entry(52, vec![Precondition::Absent(id)], vec![Change::Put(object.clone())]);
-        let made = store.apply(index + 2, &absent).result;
-        assert_eq!(made, ApplyResult::Created(id));
+        let created = store.apply(index + 2, &absent).result;
+        assert_eq!(created, ApplyResult::Created(id));
         assert_eq!(store.version(id), Some(index + 2));
     }
     let other = ObjectId::Cluster(ClusterId::new(2));
@@ -162,9 +162,9 @@ fn apply_returns_the_previous_value_of_each_write() {
     let mut store = Store::default();
     let id = ObjectId::Service(ServiceId::new(1));
     let changes = vec![Change::Remove(id), put_service(1, "web"), put_service(1, "db")];
-    let made = store.apply(1, &entry(1, Vec::new(), changes));
-    let first = made.effects[1].stored();
-    assert_eq!(made.before, [None, None, first]);
+    let created = store.apply(1, &entry(1, Vec::new(), changes));
+    let first = created.effects[1].stored();
+    assert_eq!(created.before, [None, None, first]);
     let last = store.get(id);
     let removed = store.apply(2, &entry(2, Vec::new(), vec![Change::Remove(id)]));
     assert_eq!((removed.before, store.get(id)), (vec![last], None));

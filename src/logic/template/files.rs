@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::{Context, TemplateError, expand_with, shown, value};
+use super::{Context, TemplateError, evaluate, expand_with, quote_truncated};
 use crate::model::delivery::{Contents, FileUse, TASK_FILES_BYTES_MAX, TaskFile};
 use crate::model::payload::PayloadKind;
 use crate::model::service::ContainerSpec;
@@ -20,17 +20,17 @@ const EXPANDED_FILE_BYTES_MAX: usize = 4 << 20;
 pub fn task_files(
     container: &ContainerSpec,
     context: &Context<'_>,
-    held: &Contents,
+    contents: &Contents,
 ) -> Result<Vec<TaskFile>, String> {
     let (mut files, mut bytes) = (Vec::new(), 0);
     for file in container.files() {
         let FileUse { kind, name, uid, gid, mode, .. } = file;
-        let content = held.get(&file.key).ok_or_else(|| format!("{kind} not found: {name}"))?;
+        let content = contents.get(&file.key).ok_or_else(|| format!("{kind} not found: {name}"))?;
         let data = if content.templating {
-            let scope = Scope { container, context, held };
+            let scope = Scope { container, context, contents };
             let expanded = scope.expand(&content.data, kind == PayloadKind::Secret);
             expanded
-                .map_err(|why| format!("failed to expand templated {kind} {name}: {why}"))?
+                .map_err(|reason| format!("failed to expand templated {kind} {name}: {reason}"))?
                 .into()
         } else {
             Arc::clone(&content.data)
@@ -50,13 +50,13 @@ pub fn task_files(
 struct Scope<'a> {
     container: &'a ContainerSpec,
     context: &'a Context<'a>,
-    held: &'a Contents,
+    contents: &'a Contents,
 }
 
 impl<'a> Scope<'a> {
     fn expand(&self, template: &'a [u8], is_secret: bool) -> Result<Vec<u8>, String> {
         let text = str::from_utf8(template).map_err(|_position| "it is not UTF-8 text")?;
-        let expanded = expand_with(text, EXPANDED_FILE_BYTES_MAX, |action| self.value(action));
+        let expanded = expand_with(text, EXPANDED_FILE_BYTES_MAX, |action| self.evaluate(action));
         expanded.map_err(|(offset, error)| {
             let line = 1 + text[..offset].matches('\n').count();
             let (problem, quotes_action) = describe(&error);
@@ -64,19 +64,19 @@ impl<'a> Scope<'a> {
             if is_secret || !quotes_action {
                 return format!("line {line}: {problem}");
             }
-            format!("line {line}: {}: {problem}", shown(action))
+            format!("line {line}: {}: {problem}", quote_truncated(action))
         })
     }
 
-    fn value(&self, action: &'a str) -> Result<Cow<'a, [u8]>, TemplateError> {
+    fn evaluate(&self, action: &'a str) -> Result<Cow<'a, [u8]>, TemplateError> {
         if action.starts_with("/*") && action.ends_with("*/") {
             return Ok(Cow::default());
         }
-        if let Some(text) = string(action) {
+        if let Some(text) = string_literal(action) {
             return Ok(text.as_bytes().into());
         }
         let (function, argument) = action.split_once(char::is_whitespace).unwrap_or((action, ""));
-        match (function, string(argument.trim())) {
+        match (function, string_literal(argument.trim())) {
             ("env", Some(name)) => {
                 let mut variables = self.container.env.iter().filter_map(|it| it.split_once('='));
                 let found = variables.rfind(|(key, _)| *key == name);
@@ -88,16 +88,16 @@ impl<'a> Scope<'a> {
                     if function == "secret" { PayloadKind::Secret } else { PayloadKind::Config };
                 let mut files = self.container.files();
                 let file = files.find(|file| file.kind == kind && file.target == target);
-                let content = file.and_then(|file| self.held.get(&file.key));
+                let content = file.and_then(|file| self.contents.get(&file.key));
                 content.map(|it| Cow::Borrowed(&*it.data)).ok_or(TemplateError::Target)
             }
-            _ => value(action, Some(self.context)).map(|text| text.into_bytes().into()),
+            _ => evaluate(action, Some(self.context)).map(|text| text.into_bytes().into()),
         }
     }
 }
 
 /// The text of a Go string literal without escapes.
-fn string(literal: &str) -> Option<&str> {
+fn string_literal(literal: &str) -> Option<&str> {
     let between = |quote| literal.strip_prefix(quote)?.strip_suffix(quote);
     let quoted = between('"').filter(|text| !text.contains(['"', '\\']));
     quoted.or_else(|| between('`').filter(|text| !text.contains('`')))
@@ -107,7 +107,7 @@ fn string(literal: &str) -> Option<&str> {
 fn describe(error: &TemplateError) -> (String, bool) {
     let problem = match error {
         TemplateError::Unclosed => return ("unclosed action".to_owned(), false),
-        TemplateError::Long => {
+        TemplateError::TooLong => {
             return (format!("the result exceeds {EXPANDED_FILE_BYTES_MAX} bytes"), false);
         }
         TemplateError::Target => return (error.to_string(), true),

@@ -123,26 +123,26 @@ fn invalid_template_is_rejected_with_or_without_a_task() {
         ("{{index .Node \"x\"}}", "executing \"expansion\" at <.Node>: can't evaluate field .Node"),
     ] {
         let text_of = |error: TemplateError| error.to_string();
-        let wanted = format!("template: expansion:1: {error}");
-        assert_eq!(expanded(text, &task()).map_err(text_of), Err(wanted.clone()), "{text}");
-        assert_eq!(expand(text, None).map_err(text_of), Err(wanted), "{text}");
+        let expected = format!("template: expansion:1: {error}");
+        assert_eq!(expanded(text, &task()).map_err(text_of), Err(expected.clone()), "{text}");
+        assert_eq!(expand(text, None).map_err(text_of), Err(expected), "{text}");
     }
 }
 
 #[test]
 fn a_result_is_not_longer_than_the_limit() {
-    let most = "x".repeat(EXPANDED_BYTES_MAX);
-    assert_eq!(expanded(&most, &task()), Ok(most.clone()));
-    for text in [format!("{most}x"), format!("{most}{{{{.Task.Slot}}}}")] {
+    let longest = "x".repeat(EXPANDED_BYTES_MAX);
+    assert_eq!(expanded(&longest, &task()), Ok(longest.clone()));
+    for text in [format!("{longest}x"), format!("{longest}{{{{.Task.Slot}}}}")] {
         let error = expanded(&text, &task()).unwrap_err();
-        let wanted = "template: expansion:1: the result is longer than 65536 bytes";
-        assert_eq!(error.to_string(), wanted);
+        let expected = "template: expansion:1: the result is longer than 65536 bytes";
+        assert_eq!(error.to_string(), expected);
     }
     let mut task = task();
     task.service_labels.insert("zone".to_owned(), "y".repeat(EXPANDED_BYTES_MAX / 4));
     let grows = "{{.Service.Labels.zone}}".repeat(4);
     assert_eq!(expanded(&grows, &task).map(|text| text.len()), Ok(EXPANDED_BYTES_MAX));
-    assert_eq!(expanded(&grows.repeat(2), &task), Err(TemplateError::Long));
+    assert_eq!(expanded(&grows.repeat(2), &task), Err(TemplateError::TooLong));
 }
 
 fn bind(source: &str, target: &str) -> Mount {
@@ -171,14 +171,14 @@ fn env_hostname_and_mounts_are_expanded_and_nothing_else() {
     let slot = "{{.Task.Slot}}";
     let mounts =
         vec![bind(&format!("/d/{slot}"), &format!("/t/{slot}")), volume(&format!("v{slot}"))];
-    let wanted = container("N=4", "h4", vec![bind("/d/4", "/t/4"), volume("v4")]);
-    let asked = container(&format!("N={slot}"), &format!("h{slot}"), mounts);
-    assert_eq!(expand_container(&asked, Some(&context)), Ok(wanted));
+    let expected = container("N=4", "h4", vec![bind("/d/4", "/t/4"), volume("v4")]);
+    let input = container(&format!("N={slot}"), &format!("h{slot}"), mounts);
+    assert_eq!(expand_container(&input, Some(&context)), Ok(expected));
 }
 
 #[test]
 fn an_error_names_the_value() {
-    let closed = "template: expansion:1: unclosed action";
+    let unclosed = "template: expansion:1: unclosed action";
     for (container, error) in [
         (container("A={{", "", Vec::new()), "expanding env failed: expanding \"A={{\""),
         (container("", "h{{", Vec::new()), "expanding hostname failed"),
@@ -195,7 +195,7 @@ fn an_error_names_the_value() {
             "expanding mounts failed: expanding mount source \"v{{\"",
         ),
     ] {
-        assert_eq!(expand_container(&container, None), Err(format!("{error}: {closed}")));
+        assert_eq!(expand_container(&container, None), Err(format!("{error}: {unclosed}")));
     }
     let long = container(&format!("A={}{{{{", "é".repeat(200)), "", Vec::new());
     let error = expand_container(&long, None).unwrap_err();
@@ -203,8 +203,8 @@ fn an_error_names_the_value() {
 }
 
 /// Random concatenations of template fragments.
-fn pieces() -> impl Strategy<Value = String> {
-    const PIECES: &[&str] = &[
+fn fragments() -> impl Strategy<Value = String> {
+    const FRAGMENTS: &[&str] = &[
         "{{",
         "}}",
         "{",
@@ -226,16 +226,16 @@ fn pieces() -> impl Strategy<Value = String> {
         "{{.Task.Slot}}",
         "{{- .Service.Labels.spaces -}}",
     ];
-    let piece = proptest::sample::select(PIECES);
-    proptest::collection::vec(piece, 0..12).prop_map(|pieces| pieces.concat())
+    let fragment = proptest::sample::select(FRAGMENTS);
+    proptest::collection::vec(fragment, 0..12).prop_map(|fragments| fragments.concat())
 }
 
 proptest! {
     #[test]
-    fn arbitrary_input_is_validated_and_expanded_consistently(text in prop_oneof![pieces(), any::<String>()]) {
-        let with = expanded(&text, &task());
-        prop_assert_eq!(with.is_ok(), expand(&text, None).is_ok(), "validation matches expansion");
-        if let Ok(result) = with {
+    fn arbitrary_input_is_validated_and_expanded_consistently(text in prop_oneof![fragments(), any::<String>()]) {
+        let with_task = expanded(&text, &task());
+        prop_assert_eq!(with_task.is_ok(), expand(&text, None).is_ok(), "validation matches expansion");
+        if let Ok(result) = with_task {
             prop_assert!(result.len() <= EXPANDED_BYTES_MAX);
             // The task's values contain no braces, so nothing is expanded twice.
             prop_assert!(!text.contains("{{") || result != text);
@@ -264,12 +264,12 @@ fn expanded_file(template: &[u8], is_secret: bool) -> Result<Vec<u8>, String> {
     }
     let contents = [(&b"\xff{{raw}}"[..], false), (template, true)];
     let contents = contents.map(|(data, templating)| Content { data: data.into(), templating });
-    let held: Contents = container.files().map(|file| file.key).zip(contents).collect();
+    let stored: Contents = container.files().map(|file| file.key).zip(contents).collect();
     let (task, description) = (task(), description());
     let context = Context { task: &task, node: NODE, description: &description };
-    let files = super::task_files(&container, &context, &held)?;
+    let files = super::task_files(&container, &context, &stored)?;
     assert_eq!(*files[0].data, *b"\xff{{raw}}", "only templates are expanded");
-    assert!(!format!("{files:?} {held:?}").contains("255"), "Debug omits the data");
+    assert!(!format!("{files:?} {stored:?}").contains("255"), "Debug omits the data");
     Ok(files[1].data.to_vec())
 }
 

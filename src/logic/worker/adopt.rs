@@ -2,83 +2,84 @@
 
 use std::sync::Arc;
 
-use super::health::state_found;
-use super::machine::{Host, Machine, Wanted};
+use super::health::recovered_state;
+use super::task_machine::{Desired, HostState, TaskMachine};
 use crate::base::time::Now;
 use crate::model::task::{Task, TaskState, TaskStatus};
 
 /// Error for a task that was running when its node went down and must not start twice.
 const ERR_WENT_DOWN: &str = "its node went down";
 
-impl Machine {
-    /// Applies a new assignment of this task. `whole` is true if it is part of a complete
+impl TaskMachine {
+    /// Applies a new assignment of this task. `complete` is true if it is part of a complete
     /// assignment set.
-    pub(super) fn assign(&mut self, now: Now, task: &Arc<Task>, whole: bool) {
+    pub(super) fn assign(&mut self, now: Now, task: &Arc<Task>, complete: bool) {
         if task.desired != self.task.desired {
             self.retry = None;
         }
-        let first = !std::mem::replace(&mut self.assigned, true);
-        let adopted = self.own.take().is_some();
+        let is_first = !std::mem::replace(&mut self.assigned, true);
+        let adopted = self.chain_index.take().is_some();
         // A complete set is authoritative, also for a task that this worker decided to run on its
         // own and has not started yet.
-        let exact = (first || whole) && self.host != Host::Running;
-        let known = if exact { task.desired } else { self.task.desired };
-        let most = task.desired.max(known);
+        let authoritative = (is_first || complete) && self.host != HostState::Running;
+        let previous = if authoritative { task.desired } else { self.task.desired };
+        let highest = task.desired.max(previous);
         // A task removed by a since-lost quorum shuts down normally, and its slot gets a new task.
-        let desired = if most > task.desired { most.min(TaskState::Shutdown) } else { most };
-        self.gone = false;
+        let desired =
+            if highest > task.desired { highest.min(TaskState::Shutdown) } else { highest };
+        self.unassigned = false;
         self.task = if task.desired == desired {
             Arc::clone(task)
         } else {
             Arc::new(Task { desired, ..task.as_ref().clone() })
         };
-        if first || whole || adopted || task.status == self.status {
-            self.told = Some(task.status.clone());
-            self.told_cleaned = false;
+        if is_first || complete || adopted || task.status == self.status {
+            self.reported_status = Some(task.status.clone());
+            self.reported_cleaned = false;
         }
-        if first && task.status.state.max(self.status.state) < TaskState::Running {
-            self.distrust();
+        if is_first && task.status.state.max(self.status.state) < TaskState::Running {
+            self.stop_assuming_healthy();
         }
-        if first || whole {
-            self.adopt(now, &task.status);
-        } else if task.status.state.is_terminal() && !self.is_over() {
+        if is_first || complete {
+            self.merge_status(now, &task.status);
+        } else if task.status.state.is_terminal() && !self.is_terminal() {
             self.status = task.status.clone();
-            self.told = Some(task.status.clone());
+            self.reported_status = Some(task.status.clone());
         }
     }
 
     /// Resumes the task from its recovered state, because no manager responded in time or none has
     /// adopted it yet.
-    pub(super) fn release(&mut self, now: Now) {
+    pub(super) fn resume(&mut self, now: Now) {
         if !std::mem::replace(&mut self.assigned, true) {
-            let told = self.status.clone();
-            self.adopt(now, &told);
+            let manager_status = self.status.clone();
+            self.merge_status(now, &manager_status);
         }
     }
 
     /// Marks the task as terminated because a successor exists. Uses the recorded exit, if any.
     pub(super) fn supersede(&mut self, now: Now) {
-        self.end_as_recorded();
+        self.apply_exit();
         let err = "exit status was not recorded".to_owned();
-        self.set(TaskState::Failed, now.wall, "started", err);
+        self.set_state(TaskState::Failed, now.wall, "started", err);
     }
 
     /// Merges the manager's status with the local one. Either may be out of date.
-    fn adopt(&mut self, now: Now, told: &TaskStatus) {
-        let ended = told.state.is_terminal() && !self.is_over();
-        if ended || told.state > self.status.state {
-            self.status = told.clone();
-            self.keep_open_ports();
+    fn merge_status(&mut self, now: Now, manager_status: &TaskStatus) {
+        let terminated = manager_status.state.is_terminal() && !self.is_terminal();
+        if terminated || manager_status.state > self.status.state {
+            self.status = manager_status.clone();
+            self.restore_dynamic_ports();
         }
-        if self.is_over() {
+        if self.is_terminal() {
             return;
         }
         match self.host {
-            Host::Running => {
-                let state = state_found(self.is_good());
+            HostState::Running => {
+                let state = recovered_state(self.is_healthy());
                 if self.status.state < state {
-                    let message = if self.is_good() { "started" } else { "starting" };
-                    self.set(state, now.wall, message, String::new());
+                    let message = if self.is_healthy() { "started" } else { "starting" };
+                    self.set_state(state, now.wall, message, String::new());
                 }
                 if self.status.state == TaskState::Running {
                     self.status.ports = self.host_ports();
@@ -89,24 +90,28 @@ impl Machine {
                     self.status.pid = self.pid;
                 }
             }
-            Host::Parts if self.rebooted && self.has_run_once() => {
-                self.host = Host::Ended;
-                self.set(TaskState::Failed, now.wall, "started", ERR_WENT_DOWN.to_owned());
+            HostState::Partial if self.rebooted && self.has_run_once() => {
+                self.host = HostState::Exited;
+                self.set_state(TaskState::Failed, now.wall, "started", ERR_WENT_DOWN.to_owned());
             }
-            Host::Ended if !self.starts_again() => self.end_as_recorded(),
-            Host::Empty | Host::Parts | Host::Made | Host::Ended | Host::Cleaned => {}
+            HostState::Exited if !self.restarts_after_reboot() => self.apply_exit(),
+            HostState::Empty
+            | HostState::Partial
+            | HostState::Created
+            | HostState::Exited
+            | HostState::Cleaned => {}
         }
     }
 
     /// Whether the task was stopped by a reboot and should restart.
-    fn starts_again(&self) -> bool {
-        let wanted = self.wanted() == Wanted::Running && !self.runs_once();
-        self.rebooted && self.host == Host::Ended && wanted
+    fn restarts_after_reboot(&self) -> bool {
+        let should_run = self.desired() == Desired::Running && !self.runs_once();
+        self.rebooted && self.host == HostState::Exited && should_run
     }
 
     /// Whether a run-once task was started and its outcome is unknown.
     fn has_run_once(&self) -> bool {
-        let began = self.status.state >= TaskState::Starting;
-        self.runs_once() && began && self.wanted() == Wanted::Running
+        let was_started = self.status.state >= TaskState::Starting;
+        self.runs_once() && was_started && self.desired() == Desired::Running
     }
 }

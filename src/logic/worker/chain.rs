@@ -18,11 +18,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::Worker;
-use super::machine::{Machine, Wanted};
+use super::task_machine::{Desired, TaskMachine};
 use crate::base::id::{ServiceId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::manager::io::Adopted;
-use crate::logic::orchestrator::{BACKOFF_MAX, is_early_end};
+use crate::logic::orchestrator::{BACKOFF_MAX, is_early_exit};
 use crate::logic::volumes::named_mounts;
 use crate::model::object::Meta;
 use crate::model::service::{RestartCondition, RestartPolicy};
@@ -33,10 +33,10 @@ pub const CHAIN_MAX: usize = 5;
 
 /// Exit times kept per chain for the policy's window. The attempts counted in a window are capped
 /// at this.
-const ENDS_MAX: usize = 64;
+const EXIT_TIMES_MAX: usize = 64;
 
 /// Consecutive failures that use the policy's delay before backoff starts.
-const PLAIN_FAILURES: u32 = 3;
+const FAILURES_BEFORE_BACKOFF: u32 = 3;
 
 /// Minimum base delay for the backoff.
 const BACKOFF_MIN: Span = Span::from_secs(1);
@@ -46,24 +46,24 @@ pub const MESSAGE_SUCCESSOR: &str = "restarted by its node without a manager";
 
 /// The successors of one task that no manager has adopted or rejected yet.
 #[derive(Debug, Default)]
-pub(super) struct Chain {
+pub(super) struct RestartChain {
     /// Oldest first; all but the last have terminated.
     members: Vec<TaskId>,
     /// Number of successors created since the root task from which their ids derive.
-    made: u32,
+    created: u32,
     /// Number of those that were adopted. The managers count their exits.
-    adopted: u32,
+    adopted_count: u32,
     /// Consecutive early exits, excluding the newest member.
     failures: u32,
     /// Exit times, excluding the newest member.
-    ends: VecDeque<Wall>,
+    exit_times: VecDeque<Wall>,
     /// What was last reported to the manager in this session.
-    told: Option<Adopted>,
+    reported: Option<Adopted>,
     /// The manager rejected the chain. It is kept until its tasks are removed.
-    pub(super) refused: bool,
+    pub(super) rejected: bool,
 }
 
-impl Chain {
+impl RestartChain {
     /// The only member that can be non-terminal.
     pub(super) fn newest(&self) -> Option<TaskId> {
         self.members.last().copied()
@@ -80,65 +80,69 @@ struct Slot {
     /// A prepared task that waits for the manager to start it.
     ready: Option<TaskId>,
     /// The newest terminated task whose desired state is still running.
-    ended: Option<(u32, Wall, TaskId)>,
+    terminated: Option<(u32, Wall, TaskId)>,
 }
 
 /// Rebuilds the chains from the tasks recovered at startup. All but the newest member of each count
 /// as terminated, regardless of their records.
-pub(super) fn found(tasks: &mut BTreeMap<TaskId, Machine>, now: Now) -> BTreeMap<TaskId, Chain> {
-    let mut chains: BTreeMap<TaskId, Chain> = BTreeMap::new();
-    let own = |machine: &Machine| Some((machine.task.adopted_from?, machine.own?, machine.task.id));
-    let mut all: Vec<_> = tasks.values().filter_map(own).collect();
+pub(super) fn recover_chains(
+    tasks: &mut BTreeMap<TaskId, TaskMachine>,
+    now: Now,
+) -> BTreeMap<TaskId, RestartChain> {
+    let mut chains: BTreeMap<TaskId, RestartChain> = BTreeMap::new();
+    let chain_link =
+        |state: &TaskMachine| Some((state.task.adopted_from?, state.chain_index?, state.task.id));
+    let mut all: Vec<_> = tasks.values().filter_map(chain_link).collect();
     all.sort_unstable();
     for (base, n, id) in all {
         let chain = chains.entry(base).or_default();
         let before = chain.members.last().copied().unwrap_or(base);
-        if let Some(machine) = tasks.get_mut(&before) {
-            machine.supersede(now);
+        if let Some(state) = tasks.get_mut(&before) {
+            state.supersede(now);
         }
         chain.members.push(id);
-        chain.made = n;
+        chain.created = n;
     }
     chains
 }
 
-impl Machine {
+impl TaskMachine {
     /// Drops the task's addresses, which now belong to its successor.
-    fn hand_on(&mut self) {
+    fn drop_addresses(&mut self) {
         self.task = Arc::new(Task { addresses: Vec::new(), ..self.task.as_ref().clone() });
     }
 }
 
 impl Worker {
     /// While disconnected, creates a successor for each slot whose task has terminated.
-    pub(super) fn succeed(&mut self, now: Now) {
-        self.succeed_at = None;
-        let Some(from) = self.session.autonomous_from() else { return };
+    pub(super) fn create_successors(&mut self, now: Now) {
+        self.next_successor_at = None;
+        let Some(autonomous_from) = self.session.autonomous_from() else { return };
         for slot in self.slots().into_values().filter(|slot| !slot.busy) {
-            let due = match (slot.ready, slot.ended) {
-                (Some(id), _) if self.may_have_a_writer_elsewhere(id, &slot) => None,
-                (Some(id), _) => self.promote(now, id, from),
-                (None, Some((_, _, id))) => self.replace(now, id, from),
+            let due = match (slot.ready, slot.terminated) {
+                (Some(id), _) if self.may_have_remote_writer(id, &slot) => None,
+                (Some(id), _) => self.promote(now, id, autonomous_from),
+                (None, Some((_, _, id))) => self.replace(now, id, autonomous_from),
                 (None, None) => None,
             };
-            self.succeed_at = due.into_iter().chain(self.succeed_at).min();
+            self.next_successor_at = due.into_iter().chain(self.next_successor_at).min();
         }
     }
 
     fn slots(&self) -> BTreeMap<(ServiceId, u64), Slot> {
         let mut slots: BTreeMap<(ServiceId, u64), Slot> = BTreeMap::new();
-        for machine in self.tasks.values().filter(|machine| machine.assigned && !machine.gone) {
-            let task = &machine.task;
+        for state in self.tasks.values().filter(|state| state.assigned && !state.unassigned) {
+            let task = &state.task;
             let slot = slots.entry((task.service, task.slot)).or_default();
-            slot.had_task |= machine.is_over();
-            match (machine.is_over(), machine.wanted()) {
-                (false, Wanted::Ready) => slot.ready = slot.ready.or(Some(task.id)),
-                (false, Wanted::Gone | Wanted::Stopped | Wanted::Running) => slot.busy = true,
-                (true, Wanted::Running) => {
-                    let this = (machine.own.unwrap_or(0), task.meta.created, task.id);
-                    slot.ended = slot.ended.into_iter().chain([this]).max();
+            slot.had_task |= state.is_terminal();
+            match (state.is_terminal(), state.desired()) {
+                (false, Desired::Ready) => slot.ready = slot.ready.or(Some(task.id)),
+                (false, Desired::Removed | Desired::Stopped | Desired::Running) => slot.busy = true,
+                (true, Desired::Running) => {
+                    let this = (state.chain_index.unwrap_or(0), task.meta.created, task.id);
+                    slot.terminated = slot.terminated.into_iter().chain([this]).max();
                 }
-                (true, Wanted::Gone | Wanted::Stopped | Wanted::Ready) => {}
+                (true, Desired::Removed | Desired::Stopped | Desired::Ready) => {}
             }
         }
         slots
@@ -146,71 +150,71 @@ impl Worker {
 
     /// Whether a prepared task may be an update's successor to a task on another node that still
     /// writes to the same remote volume. Only the leader knows when that one has stopped.
-    fn may_have_a_writer_elsewhere(&self, id: TaskId, slot: &Slot) -> bool {
+    fn may_have_remote_writer(&self, id: TaskId, slot: &Slot) -> bool {
         let mut mounts = named_mounts(&self.tasks[&id].task.spec);
         mounts.any(|it| it.needs_single_writer() && !(slot.had_task && it.is_node_local()))
     }
 
     /// Starts a prepared task without the manager, since its predecessors have terminated. Returns
     /// the time to retry if the restart delay has not passed.
-    fn promote(&mut self, now: Now, id: TaskId, from: Time) -> Option<Time> {
-        let machine = self.tasks.get_mut(&id).filter(|machine| !machine.is_leased())?;
-        let due = from + machine.task.spec.restart.delay;
+    fn promote(&mut self, now: Now, id: TaskId, autonomous_from: Time) -> Option<Time> {
+        let state = self.tasks.get_mut(&id).filter(|state| !state.is_leased())?;
+        let due = autonomous_from + state.task.spec.restart.delay;
         if now.mono < due {
             return Some(due);
         }
-        let task = Task { desired: TaskState::Running, ..machine.task.as_ref().clone() };
-        machine.task = Arc::new(task);
+        let task = Task { desired: TaskState::Running, ..state.task.as_ref().clone() };
+        state.task = Arc::new(task);
         None
     }
 
     /// Creates the successor of a terminated task. Returns the time to retry if it is not due yet.
-    fn replace(&mut self, now: Now, id: TaskId, from: Time) -> Option<Time> {
-        let machine = self.tasks.get(&id).filter(|machine| !machine.is_leased())?;
+    fn replace(&mut self, now: Now, id: TaskId, autonomous_from: Time) -> Option<Time> {
+        let state = self.tasks.get(&id).filter(|state| !state.is_leased())?;
         // Ids derive from the root of the chain, even after some members were adopted.
-        let root = machine.own.and(machine.task.adopted_from).unwrap_or(id);
-        let of = self.chains.iter().find(|(_, chain)| chain.members.contains(&id));
-        let (base, chain) = of.map_or((id, None), |(base, chain)| (*base, Some(chain)));
-        let refused = chain.is_some_and(|chain| chain.refused);
-        if refused || !self.allowed(now, machine, chain) {
+        let root = state.chain_index.and(state.task.adopted_from).unwrap_or(id);
+        let owning_chain = self.chains.iter().find(|(_, chain)| chain.members.contains(&id));
+        let (base, chain) = owning_chain.map_or((id, None), |(base, chain)| (*base, Some(chain)));
+        let rejected = chain.is_some_and(|chain| chain.rejected);
+        if rejected || !self.should_restart(now, state, chain) {
             return None;
         }
-        let failures = failures(machine, chain);
-        let ended = machine.ended_at.unwrap_or(now.mono);
-        let due = (ended + delay(&machine.task.spec.restart, failures)).max(from);
+        let failures = failures(state, chain);
+        let exited_at = state.ended_at.unwrap_or(now.mono);
+        let due = (exited_at + delay(&state.task.spec.restart, failures)).max(autonomous_from);
         if now.mono < due {
             return Some(due);
         }
-        if !machine.is_out() {
+        if !state.is_off_host() {
             return None;
         }
-        let end = machine.own.is_some().then_some(machine.status.timestamp);
+        let exit_time = state.chain_index.is_some().then_some(state.status.timestamp);
         let chain = self.chains.entry(base).or_default();
-        chain.made = chain.made.saturating_add(1);
+        chain.created = chain.created.saturating_add(1);
         chain.failures = failures;
-        chain.ends.extend(end);
-        if chain.ends.len() > ENDS_MAX {
-            chain.ends.pop_front();
+        chain.exit_times.extend(exit_time);
+        if chain.exit_times.len() > EXIT_TIMES_MAX {
+            chain.exit_times.pop_front();
         }
-        let task = Arc::new(successor(&machine.task, &machine.status, root, chain.made, now));
+        let task = Arc::new(successor(&state.task, &state.status, root, chain.created, now));
         chain.members.push(task.id);
         if chain.members.len() > CHAIN_MAX + 1 {
             let oldest = chain.members.remove(0);
-            if let Some(machine) = self.tasks.get_mut(&oldest) {
-                machine.gone = true;
+            if let Some(state) = self.tasks.get_mut(&oldest) {
+                state.unassigned = true;
             }
         }
-        let made = chain.made;
-        let machine = self.tasks.entry(task.id).or_insert_with(|| Machine::assigned(&task));
-        machine.own = Some(made);
+        let created = chain.created;
+        let state = self.tasks.entry(task.id).or_insert_with(|| TaskMachine::assigned(&task));
+        state.chain_index = Some(created);
         None
     }
 
     /// Whether the restart policy allows a successor.
-    fn allowed(&self, now: Now, machine: &Machine, chain: Option<&Chain>) -> bool {
-        let task = &machine.task;
+    fn should_restart(&self, now: Now, state: &TaskMachine, chain: Option<&RestartChain>) -> bool {
+        let task = &state.task;
         let policy = &task.spec.restart;
-        let failed = match machine.status.state {
+        let failed = match state.status.state {
             TaskState::Complete => false,
             TaskState::Failed | TaskState::Rejected => true,
             TaskState::New
@@ -234,103 +238,108 @@ impl Worker {
         if !condition || policy.max_attempts == 0 {
             return condition;
         }
-        let recent =
-            |at: Wall| policy.window == Span::ZERO || now.wall.0.abs_diff(at.0) <= policy.window.0;
-        let mut ended = 0u64;
-        for other in self.tasks.values().filter(|other| other.own.is_none() && other.is_over()) {
+        let recent = |time: Wall| {
+            policy.window == Span::ZERO || now.wall.0.abs_diff(time.0) <= policy.window.0
+        };
+        let mut exits = 0u64;
+        for other in
+            self.tasks.values().filter(|other| other.chain_index.is_none() && other.is_terminal())
+        {
             let same = other.task.service == task.service && other.task.slot == task.slot;
             let counts = same && other.task.spec == task.spec && recent(other.status.timestamp);
-            ended = ended.saturating_add(u64::from(counts));
+            exits = exits.saturating_add(u64::from(counts));
         }
-        let own = chain.map_or(0, |chain| {
+        let local_exits = chain.map_or(0, |chain| {
             if policy.window == Span::ZERO {
-                return u64::from(chain.made.saturating_sub(chain.adopted));
+                return u64::from(chain.created.saturating_sub(chain.adopted_count));
             }
-            let last = recent(machine.status.timestamp);
-            let before = chain.ends.iter().filter(|at| recent(**at)).count();
+            let last = recent(state.status.timestamp);
+            let before = chain.exit_times.iter().filter(|time| recent(**time)).count();
             u64::from(last).saturating_add(u64::try_from(before).unwrap_or(u64::MAX))
         });
-        ended.saturating_add(own) <= policy.max_attempts
+        exits.saturating_add(local_exits) <= policy.max_attempts
     }
 
     /// Handles chains that grew between being reported and being adopted. The last adopted member
     /// now holds the addresses and becomes the base of the newer ones.
     fn rebase(&mut self, now: Now) {
         let Self { tasks, chains, .. } = self;
-        let known = |id: &TaskId| tasks.get(id).is_some_and(|it| it.own.is_none());
-        let adopted = |(base, chain): (&TaskId, &Chain)| {
-            let at = chain.members.iter().rposition(known)?;
-            (at + 1 < chain.members.len()).then_some((*base, at))
+        let is_adopted = |id: &TaskId| tasks.get(id).is_some_and(|it| it.chain_index.is_none());
+        let adoption = |(base, chain): (&TaskId, &RestartChain)| {
+            let position = chain.members.iter().rposition(is_adopted)?;
+            (position + 1 < chain.members.len()).then_some((*base, position))
         };
-        let adopted: Vec<(TaskId, usize)> = chains.iter().filter_map(adopted).collect();
-        for (old, at) in adopted {
+        let adoption: Vec<(TaskId, usize)> = chains.iter().filter_map(adoption).collect();
+        for (old, position) in adoption {
             let Some(mut chain) = chains.remove(&old) else { continue };
-            let own = chain.members.split_off(at + 1);
+            let unadopted = chain.members.split_off(position + 1);
             let mut base = old;
-            for id in std::mem::replace(&mut chain.members, own) {
-                if let Some(machine) = tasks.get_mut(&id).filter(|machine| machine.own.is_some()) {
-                    machine.gone = true;
-                    machine.release(now);
+            for id in std::mem::replace(&mut chain.members, unadopted) {
+                if let Some(state) = tasks.get_mut(&id).filter(|state| state.chain_index.is_some())
+                {
+                    state.unassigned = true;
+                    state.resume(now);
                 }
                 base = id;
             }
-            let left = chain.members.len();
-            chain.adopted = chain.made.saturating_sub(u32::try_from(left).unwrap_or(u32::MAX));
+            let remaining = chain.members.len();
+            chain.adopted_count =
+                chain.created.saturating_sub(u32::try_from(remaining).unwrap_or(u32::MAX));
             // Drop the exits that the managers now count.
-            let counted = chain.ends.len().saturating_sub(left - 1);
-            chain.ends.drain(..counted);
-            if let Some(machine) = tasks.get_mut(&old) {
-                machine.hand_on();
+            let counted = chain.exit_times.len().saturating_sub(remaining - 1);
+            chain.exit_times.drain(..counted);
+            if let Some(state) = tasks.get_mut(&old) {
+                state.drop_addresses();
             }
             chains.insert(base, chain);
         }
     }
 
     /// Updates each chain from the assignments: adopted, rejected or still undecided.
-    pub(super) fn decide(&mut self, now: Now, complete: bool) {
+    pub(super) fn update_chains(&mut self, now: Now, complete: bool) {
         self.rebase(now);
         let Self { tasks, chains, .. } = self;
         chains.retain(|base, chain| {
             // The base had no local record, but a task with a successor must have terminated.
-            if let Some(base) = tasks.get_mut(base).filter(|base| !base.is_over()) {
+            if let Some(base) = tasks.get_mut(base).filter(|base| !base.is_terminal()) {
                 base.supersede(now);
             }
             let head = chain.members.last().and_then(|id| tasks.get(id));
-            let adopted = head.is_some_and(|head| head.own.is_none());
-            let wanted = match tasks.get(base) {
-                Some(base) => base.wanted() > Wanted::Stopped,
+            let adoption = head.is_some_and(|head| head.chain_index.is_none());
+            let desired = match tasks.get(base) {
+                Some(base) => base.desired() > Desired::Stopped,
                 None => !complete,
             };
-            chain.refused |= !wanted || head.is_none_or(|head| head.gone);
+            chain.rejected |= !desired || head.is_none_or(|head| head.unassigned);
             for id in &chain.members {
-                if let Some(machine) = tasks.get_mut(id).filter(|machine| machine.own.is_some()) {
-                    machine.gone |= adopted || chain.refused;
-                    machine.release(now);
+                if let Some(state) = tasks.get_mut(id).filter(|state| state.chain_index.is_some()) {
+                    state.unassigned |= adoption || chain.rejected;
+                    state.resume(now);
                 }
             }
-            if adopted && let Some(base) = tasks.get_mut(base) {
-                base.hand_on();
+            if adoption && let Some(base) = tasks.get_mut(base) {
+                base.drop_addresses();
             }
             if complete {
-                chain.told = None;
+                chain.reported = None;
             }
-            !adopted
+            !adoption
         });
     }
 
     /// Reports the chains that changed since the last report.
-    pub(super) fn tell_chains(&mut self) {
+    pub(super) fn report_chains(&mut self) {
         let Self { tasks, chains, report, .. } = self;
         chains.retain(|base, chain| {
-            let left = chain.members.iter().any(|id| tasks.contains_key(id));
-            if !chain.refused && chain.told != adopted(*base, chain, tasks) {
-                chain.told = adopted(*base, chain, tasks);
-                report.adopted.extend(chain.told.clone());
+            let remaining = chain.members.iter().any(|id| tasks.contains_key(id));
+            if !chain.rejected && chain.reported != chain_report(*base, chain, tasks) {
+                chain.reported = chain_report(*base, chain, tasks);
+                report.adopted.extend(chain.reported.clone());
             }
-            if !left && !tasks.contains_key(base) {
+            if !remaining && !tasks.contains_key(base) {
                 report.removed.push(*base);
             }
-            left
+            remaining
         });
     }
 
@@ -341,7 +350,11 @@ impl Worker {
 }
 
 /// Builds the report for a chain.
-fn adopted(base: TaskId, chain: &Chain, tasks: &BTreeMap<TaskId, Machine>) -> Option<Adopted> {
+fn chain_report(
+    base: TaskId,
+    chain: &RestartChain,
+    tasks: &BTreeMap<TaskId, TaskMachine>,
+) -> Option<Adopted> {
     let (head, before) = chain.members.split_last()?;
     let head = tasks.get(head)?;
     let ended = before.iter().filter_map(|id| Some((*id, tasks.get(id)?.status.clone())));
@@ -378,18 +391,18 @@ fn successor(task: &Task, status: &TaskStatus, root: TaskId, n: u32, now: Now) -
 }
 
 /// Number of consecutive early exits, including this task's.
-fn failures(machine: &Machine, chain: Option<&Chain>) -> u32 {
-    let ran = machine.started_at.map(|at| machine.ended_at.unwrap_or(at).since(at));
-    let early = is_early_end(machine.status.state, ran);
+fn failures(state: &TaskMachine, chain: Option<&RestartChain>) -> u32 {
+    let ran = state.started_at.map(|time| state.ended_at.unwrap_or(time).since(time));
+    let early = is_early_exit(state.status.state, ran);
     if early { chain.map_or(0, |chain| chain.failures).saturating_add(1) } else { 0 }
 }
 
 /// The restart delay after this many consecutive failures.
 fn delay(policy: &RestartPolicy, failures: u32) -> Span {
-    let doublings = failures.saturating_sub(PLAIN_FAILURES).min(u64::BITS - 1);
+    let doublings = failures.saturating_sub(FAILURES_BEFORE_BACKOFF).min(u64::BITS - 1);
     if doublings == 0 {
         return policy.delay;
     }
-    let least = policy.delay.max(BACKOFF_MIN);
-    Span(least.0.saturating_mul(1 << doublings)).min(BACKOFF_MAX.max(policy.delay))
+    let base_delay = policy.delay.max(BACKOFF_MIN);
+    Span(base_delay.0.saturating_mul(1 << doublings)).min(BACKOFF_MAX.max(policy.delay))
 }

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::io::Output;
-use super::machine::Machine;
+use super::task_machine::TaskMachine;
 use crate::base::id::TaskId;
 use crate::base::time::Now;
 use crate::logic::manager::io::Assignments;
@@ -22,8 +22,8 @@ const REQUEST_KEYS_MAX: usize = 1_024;
 
 /// In-memory cache of secrets, configs and registry credentials.
 #[derive(Debug, Default)]
-pub(super) struct Files {
-    held: Contents,
+pub(super) struct FileCache {
+    contents: Contents,
     /// What the last [`Output::Seal`] contained.
     sealed: Contents,
     autolock: bool,
@@ -33,14 +33,14 @@ pub(super) struct Files {
     denied: BTreeSet<Key>,
 }
 
-impl Files {
+impl FileCache {
     /// Starts with the copies that an earlier run sealed.
     pub(super) fn new(sealed: Contents) -> Self {
-        Self { held: sealed.clone(), sealed, ..Self::default() }
+        Self { contents: sealed.clone(), sealed, ..Self::default() }
     }
 
-    pub(super) const fn held(&self) -> &Contents {
-        &self.held
+    pub(super) const fn contents(&self) -> &Contents {
+        &self.contents
     }
 
     /// Applies the delivery of accepted assignments.
@@ -55,55 +55,65 @@ impl Files {
             self.denied.clear();
         }
         if assignments.complete || credentials.is_some() {
-            self.held.retain(|key, _| !matches!(key, Key::Registry(_)));
+            self.contents.retain(|key, _| !matches!(key, Key::Registry(_)));
         }
-        self.held.extend(credentials.into_iter().flatten().chain(files));
+        self.contents.extend(credentials.into_iter().flatten().chain(files));
         self.denied.extend(denied);
     }
 
     /// Drops everything, because the node was removed from the cluster.
     pub(super) fn clear(&mut self) {
-        self.held.clear();
+        self.contents.clear();
     }
 
     /// Drops the files that no task needs, and updates the sealed copies.
-    pub(super) fn reconcile(&mut self, tasks: &BTreeMap<TaskId, Machine>, out: &mut Vec<Output>) {
-        if !self.held.is_empty() {
-            let needed = keys(tasks.values());
-            self.held.retain(|key, _| matches!(key, Key::Registry(_)) || needed.contains(key));
+    pub(super) fn reconcile(
+        &mut self,
+        tasks: &BTreeMap<TaskId, TaskMachine>,
+        out: &mut Vec<Output>,
+    ) {
+        if !self.contents.is_empty() {
+            let needed = needed_keys(tasks.values());
+            self.contents.retain(|key, _| matches!(key, Key::Registry(_)) || needed.contains(key));
         }
-        let none = Contents::new();
-        let wanted = if self.autolock { &none } else { &self.held };
-        if !is_same(wanted, &self.sealed) {
-            self.sealed = wanted.clone();
+        let empty = Contents::new();
+        let to_seal = if self.autolock { &empty } else { &self.contents };
+        if !is_same(to_seal, &self.sealed) {
+            self.sealed = to_seal.clone();
             out.push(Output::Seal(self.sealed.clone()));
         }
     }
 
     /// The keys to request from the leader; none while a request is outstanding.
-    pub(super) fn request(&mut self, tasks: &BTreeMap<TaskId, Machine>) -> Vec<Key> {
+    pub(super) fn request(&mut self, tasks: &BTreeMap<TaskId, TaskMachine>) -> Vec<Key> {
         if self.requesting {
             return Vec::new();
         }
-        let needed = keys(tasks.values().filter(|machine| !machine.is_over())).into_iter();
+        let needed = needed_keys(tasks.values().filter(|state| !state.is_terminal())).into_iter();
         let missing =
-            needed.filter(|key| !self.held.contains_key(key) && !self.denied.contains(key));
+            needed.filter(|key| !self.contents.contains_key(key) && !self.denied.contains(key));
         let missing: Vec<Key> = missing.take(REQUEST_KEYS_MAX).collect();
         self.requesting = !missing.is_empty();
         missing
     }
 
     /// Whether the task has to wait for a file. One that the leader denied will not come.
-    pub(super) fn is_awaited_by(&self, task: &Task) -> bool {
+    pub(super) fn is_missing_files_for(&self, task: &Task) -> bool {
         let files = task.spec.container.files();
-        let mut missing = files.filter(|file| !self.held.contains_key(&file.key)).peekable();
+        let mut missing = files.filter(|file| !self.contents.contains_key(&file.key)).peekable();
         missing.peek().is_some() && missing.all(|file| !self.denied.contains(&file.key))
     }
 
     /// Records why a task cannot start without a manager.
-    pub(super) fn explain_wait(&self, machine: &mut Machine, now: Now, out: &mut Vec<Output>) {
-        let container = &machine.task.spec.container;
-        let Some(file) = container.files().find(|file| !self.held.contains_key(&file.key)) else {
+    pub(super) fn explain_wait(
+        &self,
+        task_machine: &mut TaskMachine,
+        now: Now,
+        out: &mut Vec<Output>,
+    ) {
+        let container = &task_machine.task.spec.container;
+        let Some(file) = container.files().find(|file| !self.contents.contains_key(&file.key))
+        else {
             return;
         };
         let reason = format!(
@@ -111,25 +121,25 @@ impl Files {
              autolock); start or unlock a manager",
             file.kind, file.name
         );
-        if machine.status.err != reason {
+        if task_machine.status.err != reason {
             // After a reboot the state may already be `running`, and states never go back.
-            let state = machine.status.state.max(TaskState::Preparing);
-            machine.set(state, now.wall, "preparing", reason.clone());
-            machine.status.pid = 0;
-            out.push(Output::Waiting { task: machine.task.id, reason });
+            let state = task_machine.status.state.max(TaskState::Preparing);
+            task_machine.set_state(state, now.wall, "preparing", reason.clone());
+            task_machine.status.pid = 0;
+            out.push(Output::Waiting { task: task_machine.task.id, reason });
         }
     }
 
     /// The credentials for pulling `image`.
     pub(super) fn credentials(&self, image: &str) -> Option<Content> {
-        self.held.get(&Key::Registry(registry_auth::resource_name(image)?)).cloned()
+        self.contents.get(&Key::Registry(registry_auth::resource_name(image)?)).cloned()
     }
 
     /// The first of the task's files that the leader denied, as an error for the user.
     pub(super) fn denial(&self, task: &Task) -> Option<String> {
         let mut files = task.spec.container.files();
-        let file =
-            files.find(|it| self.denied.contains(&it.key) && !self.held.contains_key(&it.key))?;
+        let file = files
+            .find(|it| self.denied.contains(&it.key) && !self.contents.contains_key(&it.key))?;
         Some(format!(
             "{0} not found: {1}; update the service to use another {0}",
             file.kind, file.name
@@ -138,8 +148,8 @@ impl Files {
 }
 
 /// The secrets and configs that these tasks, or successors made without a manager, may start with.
-fn keys<'a>(machines: impl Iterator<Item = &'a Machine>) -> BTreeSet<Key> {
-    let live = machines.filter(|it| !it.gone && it.task.may_start(it.status.state));
+fn needed_keys<'a>(states: impl Iterator<Item = &'a TaskMachine>) -> BTreeSet<Key> {
+    let live = states.filter(|it| !it.unassigned && it.task.may_start(it.status.state));
     live.flat_map(|it| it.task.spec.container.files()).map(|file| file.key).collect()
 }
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::io::{Action, Found, FoundContainer, Input, Outcome, Output};
+use super::io::{Action, Input, Outcome, Output, RecoveredContainer, RecoveredTask};
 use super::tests::{config, fence};
-use super::{AUTONOMY_AFTER, START_HOLD, Worker};
+use super::{LOCAL_RESTART_DELAY, STARTUP_HOLD, Worker};
 use crate::base::id::{SecretId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
@@ -19,11 +19,18 @@ struct Node {
 
 impl Node {
     fn boot(tasks: &[Task], sealed: Contents) -> Self {
-        let found = tasks.iter().cloned().map(|task| {
-            let (networks, container) = (Vec::new(), FoundContainer::None);
-            Found { task, networks, own: None, container, rebooted: true, check: None }
+        let recovered = tasks.iter().cloned().map(|task| {
+            let (networks, container) = (Vec::new(), RecoveredContainer::None);
+            RecoveredTask {
+                task,
+                networks,
+                chain_index: None,
+                container,
+                rebooted: true,
+                check: None,
+            }
         });
-        let mut config = config(found.collect(), fence(0));
+        let mut config = config(recovered.collect(), fence(0));
         config.sealed = sealed;
         let now = Now { mono: Time(1), wall: Wall(1) };
         Self { worker: Worker::new(config, now), now }
@@ -39,7 +46,7 @@ impl Node {
                 Some(format!("request {}", names(report.requested.iter())))
             }
             Output::Waiting { reason, .. } => Some(reason),
-            Output::Act { action: Action::Prepare(it), .. } => {
+            Output::RunAction { action: Action::Prepare(it), .. } => {
                 let data = it.files.iter().map(|it| &it.data);
                 let data = data.chain(it.credentials.iter().map(|it| &it.data));
                 let texts: Vec<_> = data.map(|it| String::from_utf8_lossy(it)).collect();
@@ -63,7 +70,7 @@ impl Node {
         }))
     }
 
-    fn pass(&mut self, span: Span) -> Vec<String> {
+    fn advance(&mut self, span: Span) -> Vec<String> {
         self.now.mono = self.now.mono + span;
         self.step(Input::Tick)
     }
@@ -112,7 +119,7 @@ fn files_are_requested_once_sealed_before_use_and_dropped_with_their_last_task()
     let mut node = Node::boot(&[], Contents::new());
     assert_eq!(node.assign(true, &[task(9, &[])], files(&[])), ["prepare "]);
     assert_eq!(node.assign(false, &[task(1, &[1, 2])], files(&[])), ["request s1,s2"]);
-    assert_eq!(node.pass(Span::from_secs(1)), NONE, "one request at a time");
+    assert_eq!(node.advance(Span::from_secs(1)), NONE, "one request at a time");
     assert_eq!(node.assign(false, &[], files(&[1])), ["seal s1", "request s2"]);
     node.step(Input::SessionLost);
     assert_eq!(node.assign(true, &[task(1, &[1, 2])], files(&[])), ["request s2"]);
@@ -122,29 +129,29 @@ fn files_are_requested_once_sealed_before_use_and_dropped_with_their_last_task()
     assert_eq!(node.assign(false, &[], files(&[])), ["seal s1,s2"]);
     assert_eq!(node.assign(false, &[stopped(task(1, &[1, 2]))], files(&[])), ["seal s2"]);
     assert_eq!(node.assign(false, &[stopped(task(2, &[2]))], files(&[])), ["seal "]);
-    assert!(node.worker.held().is_empty());
+    assert!(node.worker.cached_files().is_empty());
 }
 
 #[test]
 fn sealed_files_serve_a_reboot_and_successors_without_a_manager() {
     let mut node = Node::boot(&[task(1, &[1])], secrets(&[1, 2]));
-    assert_eq!(node.pass(START_HOLD), ["seal s1", "prepare data1"]);
+    assert_eq!(node.advance(STARTUP_HOLD), ["seal s1", "prepare data1"]);
     let (task, err) = (TaskId::new(1), "no".to_owned());
     let failed = Outcome::Failed { err, temporary: false, starting: true };
-    assert_eq!(node.step(Input::Acted { task, outcome: failed }), NONE);
-    assert_eq!(node.step(Input::Acted { task, outcome: Outcome::Cleaned }), NONE);
-    assert_eq!(node.pass(AUTONOMY_AFTER + Span::from_secs(10)), ["prepare data1"]);
+    assert_eq!(node.step(Input::ActionFinished { task, outcome: failed }), NONE);
+    assert_eq!(node.step(Input::ActionFinished { task, outcome: Outcome::Cleaned }), NONE);
+    assert_eq!(node.advance(LOCAL_RESTART_DELAY + Span::from_secs(10)), ["prepare data1"]);
     assert_eq!(node.step(Input::Removed), ["seal "]);
 }
 
 #[test]
-fn without_a_copy_a_task_waits_for_a_manager_and_says_why() {
+fn task_without_cached_files_waits_and_reports_the_reason() {
     let tasks = [task(1, &[1]), task(2, &[2])];
     let mut node = Node::boot(&tasks, Contents::new());
-    let waiting = node.pass(START_HOLD);
+    let waiting = node.advance(STARTUP_HOLD);
     assert!(waiting[0].starts_with("waiting for a manager to send secret s1"), "{waiting:?}");
     assert_eq!(node.worker.tasks()[0].status.err, waiting[0]);
-    assert_eq!(node.pass(Span::from_secs(3_600)), NONE);
+    assert_eq!(node.advance(Span::from_secs(3_600)), NONE);
     assert_eq!(node.worker.deadline(), None);
     let locked = |delivery| Delivery { autolock: true, ..delivery };
     assert_eq!(node.assign(true, &tasks, locked(files(&[]))), ["request s1,s2"]);

@@ -22,8 +22,8 @@
 //! runs or once it is stopping.
 
 use super::Worker;
-use super::io::{Probe, Probed};
-use super::machine::{Host, Machine};
+use super::io::{Probe, ProbeResult};
+use super::task_machine::{HostState, TaskMachine};
 use crate::base::id::TaskId;
 use crate::base::time::{Now, Span, Time};
 use crate::model::service;
@@ -44,7 +44,7 @@ const LINE_CHARS_MAX: usize = 120;
 
 /// An enabled health check with all defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Check {
+pub struct HealthCheck {
     argv: Vec<String>,
     interval: Span,
     timeout: Span,
@@ -53,7 +53,7 @@ pub struct Check {
     retries: u32,
 }
 
-impl Check {
+impl HealthCheck {
     /// Merges the service's health check over the image's (moby `daemon/commit.go` `merge`).
     /// Returns `None` if there is no check, it is disabled (`NONE`), or Docker would not run its
     /// type either.
@@ -64,28 +64,30 @@ impl Check {
     ) -> Option<Self> {
         let (spec, image) = (spec.cloned().unwrap_or_default(), image.cloned().unwrap_or_default());
         let test = if spec.test.is_empty() { image.test } else { spec.test };
-        let mut words = test.into_iter();
-        let argv: Vec<String> = match words.next()?.as_str() {
-            "CMD" => words.collect(),
+        let mut args = test.into_iter();
+        let argv: Vec<String> = match args.next()?.as_str() {
+            "CMD" => args.collect(),
             "CMD-SHELL" => {
-                ["/bin/sh".to_owned(), "-c".to_owned()].into_iter().chain(words).collect()
+                ["/bin/sh".to_owned(), "-c".to_owned()].into_iter().chain(args).collect()
             }
             _ => return None,
         };
-        let time = |own: Option<Span>, image: Option<Span>, usual| own.or(image).unwrap_or(usual);
+        let merge = |service_value: Option<Span>, image: Option<Span>, default_value| {
+            service_value.or(image).unwrap_or(default_value)
+        };
         (!argv.is_empty()).then(|| Self {
             argv,
-            interval: time(spec.interval, image.interval, INTERVAL),
-            timeout: time(spec.timeout, image.timeout, TIMEOUT),
-            start_period: time(spec.start_period, image.start_period, Span::ZERO),
-            start_interval: time(spec.start_interval, image.start_interval, START_INTERVAL),
+            interval: merge(spec.interval, image.interval, INTERVAL),
+            timeout: merge(spec.timeout, image.timeout, TIMEOUT),
+            start_period: merge(spec.start_period, image.start_period, Span::ZERO),
+            start_interval: merge(spec.start_interval, image.start_interval, START_INTERVAL),
             retries: spec.retries.or(image.retries).unwrap_or(RETRIES),
         })
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum HealthStatus {
     Starting,
     Healthy,
     Unhealthy,
@@ -94,100 +96,103 @@ enum State {
 /// The health state of one container.
 #[derive(Clone, Debug)]
 pub(super) struct Health {
-    check: Check,
-    state: State,
+    check: HealthCheck,
+    state: HealthStatus,
     /// Assumed healthy until found unhealthy.
-    trusted: bool,
+    assumed_healthy: bool,
     /// When the container was started or recovered.
     since: Time,
     /// Consecutive counted failures.
     failures: u32,
     /// When the next probe starts.
-    due: Time,
+    next_probe_at: Time,
     /// When the probe in progress started.
-    begun: Option<Time>,
+    probe_started_at: Option<Time>,
     /// Why the last probe failed.
-    why: String,
+    last_failure: String,
 }
 
 impl Health {
     /// State for a container that just started.
-    fn started(check: Check, now: Time, task: TaskId) -> Self {
-        let first = check.first();
-        let sooner = part(task, Span(first.0 / 4));
-        Self::new(check, now, now + first - sooner)
+    fn started(check: HealthCheck, now: Time, task: TaskId) -> Self {
+        let first = check.initial_delay();
+        let offset = jitter(task, Span(first.0 / 4));
+        Self::new(check, now, now + first - offset)
     }
 
     /// State for a container that was found running at startup.
-    fn found(check: Check, now: Time, task: TaskId) -> Self {
-        let due = now + part(task, check.interval);
-        Self { trusted: true, ..Self::new(check, now, due) }
+    fn recovered(check: HealthCheck, now: Time, task: TaskId) -> Self {
+        let next_probe_at = now + jitter(task, check.interval);
+        Self { assumed_healthy: true, ..Self::new(check, now, next_probe_at) }
     }
 
-    const fn new(check: Check, since: Time, due: Time) -> Self {
+    const fn new(check: HealthCheck, since: Time, next_probe_at: Time) -> Self {
         Self {
             check,
-            state: State::Starting,
-            trusted: false,
+            state: HealthStatus::Starting,
+            assumed_healthy: false,
             since,
             failures: 0,
-            due,
-            begun: None,
-            why: String::new(),
+            next_probe_at,
+            probe_started_at: None,
+            last_failure: String::new(),
         }
     }
 
-    fn is_good(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         match self.state {
-            State::Starting => self.trusted,
-            State::Healthy => true,
-            State::Unhealthy => false,
+            HealthStatus::Starting => self.assumed_healthy,
+            HealthStatus::Healthy => true,
+            HealthStatus::Unhealthy => false,
         }
     }
 
     /// Whether `at` is in the start period, where failures do not count.
-    fn is_early(&self, at: Time) -> bool {
-        self.state == State::Starting && !self.trusted && at < self.since + self.check.start_period
+    fn is_in_start_period(&self, at: Time) -> bool {
+        self.state == HealthStatus::Starting
+            && !self.assumed_healthy
+            && at < self.since + self.check.start_period
     }
 
-    fn took(&mut self, now: Time, probed: &Probed) {
-        let Some(begun) = self.begun.take() else { return };
-        self.count(begun, probed);
-        let early = self.is_early(now);
-        self.due = now + if early { self.check.start_interval } else { self.check.interval };
+    fn record_result(&mut self, now: Time, result: &ProbeResult) {
+        let Some(probe_started_at) = self.probe_started_at.take() else { return };
+        self.update_status(probe_started_at, result);
+        let in_start_period = self.is_in_start_period(now);
+        self.next_probe_at =
+            now + if in_start_period { self.check.start_interval } else { self.check.interval };
     }
 
-    fn count(&mut self, begun: Time, probed: &Probed) {
-        match probed {
-            Probed::NotRun => return,
-            Probed::Exited { code: 0, .. } => {
-                (self.state, self.failures) = (State::Healthy, 0);
+    fn update_status(&mut self, probe_started_at: Time, result: &ProbeResult) {
+        match result {
+            ProbeResult::NotRun => return,
+            ProbeResult::Exited { code: 0, .. } => {
+                (self.state, self.failures) = (HealthStatus::Healthy, 0);
                 return;
             }
-            Probed::Exited { code, output } => {
+            ProbeResult::Exited { code, output } => {
                 let line = output.lines().rev().find(|line| !line.trim().is_empty());
                 let line: String =
                     line.unwrap_or_default().trim().chars().take(LINE_CHARS_MAX).collect();
                 let colon = if line.is_empty() { "" } else { ": " };
-                self.why = format!("its health check exited with {code}{colon}{line}");
+                self.last_failure = format!("its health check exited with {code}{colon}{line}");
             }
-            Probed::Late => {
+            ProbeResult::TimedOut => {
                 let seconds = self.check.timeout.0 as f64 / 1e6;
-                self.why = format!("its health check took more than {seconds} s");
+                self.last_failure = format!("its health check took more than {seconds} s");
             }
         }
-        if !self.is_early(begun) {
+        if !self.is_in_start_period(probe_started_at) {
             self.failures = self.failures.saturating_add(1);
         }
         if self.failures >= self.check.retries {
-            self.state = State::Unhealthy;
+            self.state = HealthStatus::Unhealthy;
         }
     }
 }
 
-impl Check {
+impl HealthCheck {
     /// Delay from container start to the first probe.
-    fn first(&self) -> Span {
+    fn initial_delay(&self) -> Span {
         if self.start_period > Span::ZERO {
             self.start_interval.min(self.interval)
         } else {
@@ -196,41 +201,41 @@ impl Check {
     }
 }
 
-/// A deterministic fraction of `of`, derived from the task id.
-fn part(task: TaskId, of: Span) -> Span {
+/// A deterministic fraction of `range`, derived from the task id.
+fn jitter(task: TaskId, range: Span) -> Span {
     let low = u64::try_from(task.0.0 & u128::from(u64::MAX)).unwrap_or(0);
     let mixed = low.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
     // Scale by a 24-bit fraction.
-    Span(of.0 / (1 << 24) * mixed + of.0 % (1 << 24) * mixed / (1 << 24))
+    Span(range.0 / (1 << 24) * mixed + range.0 % (1 << 24) * mixed / (1 << 24))
 }
 
-impl Machine {
+impl TaskMachine {
     /// Resets the health state for a container that just started.
-    pub(super) fn watch_from_start(&mut self, now: Time) {
+    pub(super) fn start_health_checks(&mut self, now: Time) {
         let check = self.check.clone();
         self.health = check.map(|check| Health::started(check, now, self.task.id));
     }
 
     /// Starts health checking for a container that was found running.
-    pub(super) fn watch_from_now(&mut self, now: Time) {
+    pub(super) fn resume_health_checks(&mut self, now: Time) {
         let check = self.check.clone();
-        self.health = check.map(|check| Health::found(check, now, self.task.id));
+        self.health = check.map(|check| Health::recovered(check, now, self.task.id));
     }
 
     /// Stops assuming that a recovered container is healthy, because it was never known to be.
-    pub(super) fn distrust(&mut self) {
+    pub(super) fn stop_assuming_healthy(&mut self) {
         if let Some(health) = &mut self.health {
-            health.trusted = false;
+            health.assumed_healthy = false;
         }
     }
 
     /// Whether the task is healthy, is assumed healthy or has no health check.
-    pub(super) fn is_good(&self) -> bool {
-        self.health.as_ref().is_none_or(Health::is_good)
+    pub(super) fn is_healthy(&self) -> bool {
+        self.health.as_ref().is_none_or(Health::is_healthy)
     }
 
     pub(super) fn is_unhealthy(&self) -> bool {
-        self.health.as_ref().is_some_and(|health| health.state == State::Unhealthy)
+        self.health.as_ref().is_some_and(|health| health.state == HealthStatus::Unhealthy)
     }
 
     /// The error for a task that was stopped as unhealthy and exited with `code` (swarmkit
@@ -238,55 +243,59 @@ impl Machine {
     pub(super) fn unhealthy_err(&self, code: i32) -> String {
         let exit =
             if code == 0 { String::new() } else { format!("task: non-zero exit ({code}): ") };
-        let why = self.health.as_ref().map_or("", |health| health.why.as_str());
-        format!("{exit}dockerexec: unhealthy container ({why})")
+        let last_failure = self.health.as_ref().map_or("", |health| health.last_failure.as_str());
+        format!("{exit}dockerexec: unhealthy container ({last_failure})")
     }
 
     /// When the next probe starts.
     pub(super) fn probe_at(&self) -> Option<Time> {
-        let runs = self.assigned && self.host == Host::Running && self.stopping.is_none();
-        let health = self.health.as_ref().filter(|health| runs && health.begun.is_none())?;
-        Some(health.due)
+        let is_running =
+            self.assigned && self.host == HostState::Running && self.stopping.is_none();
+        let health = self
+            .health
+            .as_ref()
+            .filter(|health| is_running && health.probe_started_at.is_none())?;
+        Some(health.next_probe_at)
     }
 
     /// Starts the next probe if it is due.
-    pub(super) fn probe(&mut self, now: Time) -> Option<Probe> {
+    pub(super) fn start_due_probe(&mut self, now: Time) -> Option<Probe> {
         if self.probe_at().is_none_or(|at| now < at) {
             return None;
         }
         let health = self.health.as_mut()?;
-        health.begun = Some(now);
+        health.probe_started_at = Some(now);
         Some(Probe { argv: health.check.argv.clone(), timeout: health.check.timeout })
     }
 }
 
 impl Worker {
     /// Handles a probe result.
-    pub(super) fn probed(&mut self, now: Now, id: TaskId, probed: &Probed) {
-        let Some(machine) = self.tasks.get_mut(&id) else { return };
-        let was_good = machine.is_good();
-        let Some(health) = &mut machine.health else { return };
-        health.took(now.mono, probed);
-        let lives = machine.host == Host::Running && machine.stopping.is_none();
-        if lives && !was_good && machine.is_good() {
-            machine.serves(now);
+    pub(super) fn handle_probe_result(&mut self, now: Now, id: TaskId, result: &ProbeResult) {
+        let Some(state) = self.tasks.get_mut(&id) else { return };
+        let was_healthy = state.is_healthy();
+        let Some(health) = &mut state.health else { return };
+        health.record_result(now.mono, result);
+        let is_running = state.host == HostState::Running && state.stopping.is_none();
+        if is_running && !was_healthy && state.is_healthy() {
+            state.mark_running(now);
         }
     }
 
     /// Issues the probes that are due and schedules each task's wake-up for its next one.
-    pub(super) fn probe(&mut self, now: Now, out: &mut Vec<super::io::Output>) {
-        for (id, machine) in &mut self.tasks {
-            if let Some(probe) = machine.probe(now.mono) {
+    pub(super) fn issue_probes(&mut self, now: Now, out: &mut Vec<super::io::Output>) {
+        for (id, state) in &mut self.tasks {
+            if let Some(probe) = state.start_due_probe(now.mono) {
                 out.push(super::io::Output::Probe { task: *id, probe });
             }
-            machine.wake = machine.wake.into_iter().chain(machine.probe_at()).min();
+            state.wake = state.wake.into_iter().chain(state.probe_at()).min();
         }
     }
 }
 
 /// The state to report for a container that was found running.
-pub(super) const fn state_found(good: bool) -> TaskState {
-    if good { TaskState::Running } else { TaskState::Starting }
+pub(super) const fn recovered_state(healthy: bool) -> TaskState {
+    if healthy { TaskState::Running } else { TaskState::Starting }
 }
 
 #[cfg(test)]
@@ -307,48 +316,54 @@ mod tests {
             start_period: Some(Span::from_secs(7)),
             ..spec(&["CMD", "look", "here"])
         };
-        let alone = Check::resolve(None, Some(&image)).expect("a check");
-        assert_eq!(alone.argv, ["look", "here"]);
-        assert_eq!((alone.interval, alone.timeout, alone.retries), (second, TIMEOUT, 9));
+        let image_only = HealthCheck::resolve(None, Some(&image)).expect("a check");
+        assert_eq!(image_only.argv, ["look", "here"]);
         assert_eq!(
-            (alone.start_period, alone.start_interval),
+            (image_only.interval, image_only.timeout, image_only.retries),
+            (second, TIMEOUT, 9)
+        );
+        assert_eq!(
+            (image_only.start_period, image_only.start_interval),
             (Span::from_secs(7), START_INTERVAL)
         );
-        let own = Spec { retries: Some(2), timeout: Some(second), ..Spec::default() };
-        let both = Check::resolve(Some(&own), Some(&image)).expect("a check");
-        assert_eq!(both, Check { retries: 2, timeout: second, ..alone });
-        let shell = Check::resolve(Some(&spec(&["CMD-SHELL", "a || b"])), Some(&image));
+        let service_value = Spec { retries: Some(2), timeout: Some(second), ..Spec::default() };
+        let both = HealthCheck::resolve(Some(&service_value), Some(&image)).expect("a check");
+        assert_eq!(both, HealthCheck { retries: 2, timeout: second, ..image_only });
+        let shell = HealthCheck::resolve(Some(&spec(&["CMD-SHELL", "a || b"])), Some(&image));
         let shell = shell.expect("a check");
         assert_eq!(
             (shell.argv, shell.retries),
             (["/bin/sh", "-c", "a || b"].map(str::to_owned).into(), 9)
         );
-        let plain = Check::resolve(Some(&spec(&["CMD", "x"])), None).expect("a check");
+        let plain = HealthCheck::resolve(Some(&spec(&["CMD", "x"])), None).expect("a check");
         assert_eq!((plain.interval, plain.retries, plain.start_period), (INTERVAL, 3, Span::ZERO));
     }
 
     #[test]
     fn disabled_or_unknown_tests_resolve_to_none() {
         let image = spec(&["CMD", "x"]);
-        assert_eq!(Check::resolve(None, None), None);
-        assert_eq!(Check::resolve(Some(&spec(&["NONE"])), Some(&image)), None);
-        assert_eq!(Check::resolve(None, Some(&spec(&["NONE"]))), None);
-        for strange in [spec(&["CMD"]), spec(&["WAT", "x"])] {
-            assert_eq!(Check::resolve(Some(&strange), Some(&image)), None);
+        assert_eq!(HealthCheck::resolve(None, None), None);
+        assert_eq!(HealthCheck::resolve(Some(&spec(&["NONE"])), Some(&image)), None);
+        assert_eq!(HealthCheck::resolve(None, Some(&spec(&["NONE"]))), None);
+        for invalid in [spec(&["CMD"]), spec(&["WAT", "x"])] {
+            assert_eq!(HealthCheck::resolve(Some(&invalid), Some(&image)), None);
         }
         // Settings alone are not a check if the image has no test either.
-        assert_eq!(Check::resolve(Some(&Spec { retries: Some(1), ..Spec::default() }), None), None);
+        assert_eq!(
+            HealthCheck::resolve(Some(&Spec { retries: Some(1), ..Spec::default() }), None),
+            None
+        );
     }
 
     #[test]
     fn twenty_tasks_that_start_together_do_not_probe_together() {
-        let of = Span::from_secs(10);
-        let mut parts: Vec<u64> = (1..=20).map(|n| part(TaskId::new(n), of).0).collect();
-        parts.sort_unstable();
-        assert!(parts.iter().all(|part| *part < of.0), "{parts:?}");
+        let range = Span::from_secs(10);
+        let mut offsets: Vec<u64> = (1..=20).map(|n| jitter(TaskId::new(n), range).0).collect();
+        offsets.sort_unstable();
+        assert!(offsets.iter().all(|jitter| *jitter < range.0), "{offsets:?}");
         // The offsets are distinct and span most of the interval.
-        assert!(parts.windows(2).all(|two| two[1] - two[0] > 10_000), "{parts:?}");
-        assert!(parts[19] - parts[0] > of.0 / 2, "{parts:?}");
-        assert!(part(TaskId::new(u128::MAX), Span(u64::MAX)) < Span(u64::MAX), "no overflow");
+        assert!(offsets.windows(2).all(|two| two[1] - two[0] > 10_000), "{offsets:?}");
+        assert!(offsets[19] - offsets[0] > range.0 / 2, "{offsets:?}");
+        assert!(jitter(TaskId::new(u128::MAX), Span(u64::MAX)) < Span(u64::MAX), "no overflow");
     }
 }

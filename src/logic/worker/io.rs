@@ -1,7 +1,7 @@
 //! Inputs and outputs of the worker state machine.
 //!
-//! **Order.** Outputs are performed in order, [`Output::Act`] on a bounded pool. Two actions of one
-//! task never overlap, because the worker issues the next only after [`Input::Acted`] for the
+//! **Order.** Outputs are performed in order, [`Output::RunAction`] on a bounded pool. Two actions of one
+//! task never overlap, because the worker issues the next only after [`Input::ActionFinished`] for the
 //! previous one. Every action is idempotent, because the process can crash between performing and
 //! reporting it.
 //!
@@ -12,15 +12,15 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use super::health::Check;
+use super::health::HealthCheck;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Span, Time, Wall};
 use crate::logic::manager::io::{Assignments, Fence, Report};
-use crate::logic::mesh::{self, Facts, Links};
+use crate::logic::mesh::{self, InterfaceAddresses, MeshRecords};
 use crate::model::delivery::{Content, Contents, TaskFile};
 use crate::model::network::Network;
 use crate::model::node::NodeDescription;
-use crate::model::route::{BadRoute, ListenKey, RouteTable};
+use crate::model::route::{ListenKey, RouteError, RouteTable};
 use crate::model::service::ContainerSpec;
 use crate::model::task::Task;
 
@@ -34,7 +34,7 @@ pub enum Input {
     /// Mesh records from the leader. Without a leader, the last ones stay in effect.
     Mesh(mesh::Update),
     /// The addresses of the host's interfaces. Sent first, and again on every change.
-    Links(Links),
+    Interfaces(InterfaceAddresses),
     /// The session with the leader ended or timed out.
     SessionLost,
     /// The node was removed from the cluster. Its tasks run elsewhere, so all local tasks must
@@ -42,20 +42,20 @@ pub enum Input {
     Removed,
     /// The leader responded to a ping, which renews the lease. Causes no output except
     /// [`Output::Lease`].
-    LeaderHeard {
+    LeaderResponded {
         /// When the ping was sent, so that network delay cannot extend the lease beyond the
         /// leader's own count.
         at: Time,
         /// This node is the only manager. Nothing else can replace its tasks, so leases do not
         /// expire until this is `false` again.
-        alone: bool,
+        single_manager: bool,
     },
     /// An action finished.
-    Acted { task: TaskId, outcome: Outcome },
+    ActionFinished { task: TaskId, outcome: Outcome },
     /// The file system that a task waits for after [`Outcome::AwaitsMount`] has been mounted.
     Mounted { task: TaskId },
     /// A probe finished or was skipped.
-    Probed { task: TaskId, probed: Probed },
+    ProbeFinished { task: TaskId, result: ProbeResult },
     /// A container exited, whether or not it was asked to. May be delivered more than once.
     Exited { task: TaskId, exit: Exit },
     /// The proxy applied the route table of this generation, possibly refusing some ports.
@@ -80,7 +80,7 @@ pub enum Outcome {
     /// The image is present and the container is created.
     Prepared {
         /// The health check, merged from the service and the image.
-        check: Option<Check>,
+        check: Option<HealthCheck>,
     },
     /// The container's process is running.
     Started { pid: u32 },
@@ -91,9 +91,9 @@ pub enum Outcome {
     /// Everything was removed.
     Removed,
     /// The attempt to write the task record finished, successfully or not.
-    Remembered,
+    Persisted,
     /// The task's lease expired before the start, so nothing was done.
-    Late,
+    LeaseExpired,
     /// The task cannot be prepared until a file system is mounted. It waits without a time limit
     /// for [`Input::Mounted`].
     AwaitsMount {
@@ -117,7 +117,7 @@ pub enum Outcome {
 
 /// The result of a health probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Probed {
+pub enum ProbeResult {
     /// The probe exited, or could not be started in the container.
     Exited {
         /// Exit code; 0 means healthy.
@@ -126,7 +126,7 @@ pub enum Probed {
         output: String,
     },
     /// The probe timed out and was killed along with its children.
-    Late,
+    TimedOut,
     /// The host could not run the probe, so the result is unknown.
     NotRun,
 }
@@ -141,7 +141,7 @@ pub struct Exit {
     /// The shim died, so the exit code is unknown.
     pub shim_lost: bool,
     /// The shim stopped the container because the lease expired.
-    pub cut_off: bool,
+    pub lease_expired: bool,
     /// The time of the exit.
     pub at: Wall,
 }
@@ -150,17 +150,17 @@ pub struct Exit {
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Perform an action on a task.
-    Act {
+    RunAction {
         task: TaskId,
         action: Action,
         /// A task record to write, whether or not the action succeeds. A failed write is not
         /// reported; after an offline reboot the task then follows the old record.
-        record: Option<Box<Record>>,
+        record: Option<Box<PersistedTask>>,
     },
     /// The task is being prepared but is no longer desired, so the preparation can stop waiting.
     /// The action still gets its response.
-    Unwanted { task: TaskId },
-    /// Run a health probe, concurrently with any action; the response is [`Input::Probed`]. A task
+    CancelPrepare { task: TaskId },
+    /// Run a health probe, concurrently with any action; the response is [`Input::ProbeFinished`]. A task
     /// has at most one probe in progress.
     Probe { task: TaskId, probe: Probe },
     /// Send this route table to the proxy; the response is [`Input::RoutesApplied`].
@@ -170,7 +170,7 @@ pub enum Output {
         /// The complete table.
         table: Arc<RouteTable>,
         /// The first route that did not fit into the table.
-        left_out: Option<BadRoute>,
+        first_error: Option<RouteError>,
     },
     /// Send a report to the manager.
     Report(Report),
@@ -191,7 +191,7 @@ pub enum Output {
     },
     /// Persist this fence, which is from a newer leader than any persisted before. Sent at most
     /// once per leader, and has no response.
-    KeepFence {
+    PersistFence {
         /// The highest accepted fence.
         fence: Fence,
     },
@@ -205,8 +205,8 @@ pub enum Action {
     /// Start the container's process.
     Start {
         /// The expiry of the task's current lease. After that time the outcome is
-        /// [`Outcome::Late`].
-        by: Option<Time>,
+        /// [`Outcome::LeaseExpired`].
+        deadline: Option<Time>,
     },
     /// Send the stop signal from the spec or image.
     Stop,
@@ -217,7 +217,7 @@ pub enum Action {
     /// Remove everything.
     Remove,
     /// Only write the accompanying record.
-    Remember,
+    Persist,
 }
 
 /// One run of a health check.
@@ -231,14 +231,14 @@ pub struct Probe {
 
 /// The persisted record of a task, stored with its directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct PersistedTask {
     /// The task with its desired state and, once terminated, its final status. For a run-once task,
     /// also records that it was started.
     pub task: Task,
     /// The networks that the task is attached to.
     pub networks: Vec<Network>,
-    /// As in [`Prepare::own`].
-    pub own: Option<u32>,
+    /// As in [`Prepare::chain_index`].
+    pub chain_index: Option<u32>,
     /// Fence of the newest assignments.
     pub fence: Fence,
 }
@@ -261,28 +261,28 @@ pub struct Prepare {
     pub fence: Fence,
     /// Set if the worker created the task while disconnected and no manager has adopted it: its
     /// number, from 1, among the successors of `task.adopted_from`.
-    pub own: Option<u32>,
+    pub chain_index: Option<u32>,
 }
 
 /// A task directory recovered at startup.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct RecoveredTask {
     /// The task as last recorded.
     pub task: Task,
     /// The networks that the task is attached to.
     pub networks: Vec<Network>,
-    /// As in [`Prepare::own`].
-    pub own: Option<u32>,
-    pub container: FoundContainer,
+    /// As in [`Prepare::chain_index`].
+    pub chain_index: Option<u32>,
+    pub container: RecoveredContainer,
     /// The host rebooted since the task was prepared, so an exit is attributed to the reboot.
     pub rebooted: bool,
     /// As in [`Outcome::Prepared`].
-    pub check: Option<Check>,
+    pub check: Option<HealthCheck>,
 }
 
 /// The state of a container at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FoundContainer {
+pub enum RecoveredContainer {
     /// No container, or only parts of one.
     None,
     /// Created but not started.
@@ -304,13 +304,13 @@ pub struct Config {
     /// Seed for jitter.
     pub seed: [u8; 32],
     /// The tasks recovered at startup.
-    pub found: Vec<Found>,
+    pub recovered: Vec<RecoveredTask>,
     /// The highest fence accepted so far.
     pub fence: Fence,
-    /// The initial value of `alone` in [`Input::LeaderHeard`].
-    pub alone: bool,
+    /// The initial value of `single_manager` in [`Input::LeaderResponded`].
+    pub single_manager: bool,
     /// The mesh records of a previous run. `None` if no proxy can have survived from one.
-    pub earlier: Option<Facts>,
+    pub previous_mesh: Option<MeshRecords>,
     /// The content of an earlier run's last [`Output::Seal`].
     pub sealed: Contents,
 }

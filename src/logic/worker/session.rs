@@ -5,7 +5,7 @@
 //! which they do [`LEASE`] + [`LEASE_MARGIN`](crate::model::task::LEASE_MARGIN) after their last
 //! contact with the node. The worker counts from when it *sent* the last request that the leader
 //! responded to, which is never later than the leader's starting point. Below, `acked` is that time
-//! and `grace` is the task's grace period, capped at [`LEASE_GRACE_MAX`]:
+//! and `stop_grace` is the task's grace period, capped at [`LEASE_GRACE_MAX`]:
 //!
 //! ```text
 //! acked + LEASE − grace   stop signal, without waiting for the proxy
@@ -33,17 +33,17 @@
 
 use super::Worker;
 use super::io::Output;
-use super::machine::{Doing, Host, Machine, Wanted};
-use super::next::grace;
+use super::next_step::stop_grace;
+use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use crate::base::time::{Now, Span, Time};
 use crate::model::service::OnDisconnect;
 use crate::model::task::{LEASE, LEASE_GRACE_SHIM, Task};
 
 /// How long after startup to wait for a manager before resuming recovered tasks.
-pub const START_HOLD: Span = Span::from_secs(2);
+pub const STARTUP_HOLD: Span = Span::from_secs(2);
 
 /// After this long without a session the worker restarts tasks by itself.
-pub const AUTONOMY_AFTER: Span = Span::from_secs(5);
+pub const LOCAL_RESTART_DELAY: Span = Span::from_secs(5);
 
 /// Maximum time between the stop signal and SIGKILL when a lease expires.
 pub const LEASE_GRACE_MAX: Span = Span::from_secs(2);
@@ -53,16 +53,16 @@ pub const LEASE_GRACE_MAX: Span = Span::from_secs(2);
 pub(super) struct Session {
     open: bool,
     /// No report has been sent in this session yet.
-    fresh: bool,
+    needs_first_report: bool,
     /// When the session was lost, or the daemon's start time.
-    lost: Time,
+    lost_at: Time,
     /// Recovered tasks are left alone until this time.
-    hold: Option<Time>,
+    hold_until: Option<Time>,
     /// Send time of the last request that the leader responded to.
-    heard: Time,
-    /// This run of the daemon has reached a leader, so `heard` is valid for the shims' lease.
-    known: bool,
-    alone: bool,
+    last_contact: Time,
+    /// This run of the daemon has reached a leader, so `last_contact` is valid for the shims' lease.
+    has_reached_leader: bool,
+    single_manager: bool,
     /// The lease last published to the shims by this run of the daemon.
     lease: Option<Lease>,
 }
@@ -72,15 +72,15 @@ type Lease = Option<Time>;
 
 impl Session {
     /// Creates the initial, disconnected state.
-    pub(super) fn new(now: Time, alone: bool) -> Self {
+    pub(super) fn new(now: Time, single_manager: bool) -> Self {
         Self {
             open: false,
-            fresh: false,
-            lost: now,
-            hold: Some(now + START_HOLD),
-            heard: now,
-            known: false,
-            alone,
+            needs_first_report: false,
+            lost_at: now,
+            hold_until: Some(now + STARTUP_HOLD),
+            last_contact: now,
+            has_reached_leader: false,
+            single_manager,
             lease: None,
         }
     }
@@ -90,83 +90,86 @@ impl Session {
     }
 
     /// Whether this node is the only manager, so that no other can reassign its tasks.
-    pub(super) const fn is_alone(&self) -> bool {
-        self.alone
+    pub(super) const fn is_single_manager(&self) -> bool {
+        self.single_manager
     }
 
     /// Opens a session.
-    pub(super) const fn begin(&mut self) {
-        (self.open, self.fresh, self.known) = (true, true, true);
-        self.hold = None;
+    pub(super) const fn start(&mut self) {
+        (self.open, self.needs_first_report, self.has_reached_leader) = (true, true, true);
+        self.hold_until = None;
     }
 
     /// True once for each session.
-    pub(super) const fn take_fresh(&mut self) -> bool {
-        std::mem::replace(&mut self.fresh, false)
+    pub(super) const fn take_first_report(&mut self) -> bool {
+        std::mem::replace(&mut self.needs_first_report, false)
     }
 
     /// Closes the session.
-    pub(super) const fn lose(&mut self, now: Time) {
+    pub(super) const fn close(&mut self, now: Time) {
         if self.open {
             self.open = false;
-            self.lost = now;
+            self.lost_at = now;
         }
     }
 
     /// Records a response from the leader.
-    pub(super) fn hear(&mut self, at: Time, alone: bool) {
-        self.heard = self.heard.max(at);
-        (self.known, self.alone) = (true, alone);
+    pub(super) fn record_response(&mut self, at: Time, single_manager: bool) {
+        self.last_contact = self.last_contact.max(at);
+        (self.has_reached_leader, self.single_manager) = (true, single_manager);
     }
 
     /// The time from which the worker restarts tasks itself; `None` during a session.
     pub(super) fn autonomous_from(&self) -> Option<Time> {
-        (!self.open).then(|| self.lost + AUTONOMY_AFTER)
+        (!self.open).then(|| self.lost_at + LOCAL_RESTART_DELAY)
     }
 
     /// The lease to publish to the shims, if it changed.
-    fn renew(&mut self) -> Option<Lease> {
-        let lease = (!self.alone).then(|| self.heard + LEASE);
-        let news = self.known && self.lease != Some(lease);
-        news.then(|| *self.lease.insert(lease))
+    fn changed_lease(&mut self) -> Option<Lease> {
+        let lease = (!self.single_manager).then(|| self.last_contact + LEASE);
+        let changed = self.has_reached_leader && self.lease != Some(lease);
+        changed.then(|| *self.lease.insert(lease))
     }
 
     /// When the task's current lease expires, or `None` if it does not.
-    pub(super) fn lease_over(&self, machine: &Machine) -> Option<Time> {
-        (!self.alone && machine.is_leased()).then(|| self.heard + LEASE)
+    pub(super) fn lease_expiry(&self, state: &TaskMachine) -> Option<Time> {
+        (!self.single_manager && state.is_leased()).then(|| self.last_contact + LEASE)
     }
 
     /// When to start stopping a task so that it is dead when its lease expires.
-    fn lease_end(&self, machine: &Machine) -> Option<Time> {
-        let starts = machine.doing == Some(Doing::Start);
-        let runs = machine.host == Host::Running || starts;
-        let live = runs || (machine.assigned && !machine.is_over());
-        let over = self.lease_over(machine).filter(|_| machine.cut_off.is_none() && live)?;
-        Some(over - grace(&machine.task).min(LEASE_GRACE_MAX))
+    fn stop_at(&self, state: &TaskMachine) -> Option<Time> {
+        let is_starting = state.current_action == Some(ActionKind::Start);
+        let is_running = state.host == HostState::Running || is_starting;
+        let live = is_running || (state.assigned && !state.is_terminal());
+        let expiry = self.lease_expiry(state).filter(|_| state.kill_deadline.is_none() && live)?;
+        Some(expiry - stop_grace(&state.task).min(LEASE_GRACE_MAX))
     }
 
     /// The next hold or lease deadline.
-    pub(super) fn deadline<'a>(&self, tasks: impl Iterator<Item = &'a Machine>) -> Option<Time> {
-        let (mut held, mut next) = (false, None);
-        for machine in tasks {
-            held |= !machine.assigned;
-            next = self.lease_end(machine).into_iter().chain(next).min();
+    pub(super) fn deadline<'a>(
+        &self,
+        tasks: impl Iterator<Item = &'a TaskMachine>,
+    ) -> Option<Time> {
+        let (mut has_unassigned, mut next) = (false, None);
+        for state in tasks {
+            has_unassigned |= !state.assigned;
+            next = self.stop_at(state).into_iter().chain(next).min();
         }
-        self.hold.filter(|_| held).into_iter().chain(next).min()
+        self.hold_until.filter(|_| has_unassigned).into_iter().chain(next).min()
     }
 }
 
 /// The grace period that the shim of a leased task allows between the stop signal and SIGKILL.
 #[must_use]
 pub fn shim_grace(task: &Task) -> Option<Span> {
-    (task.spec.on_disconnect == OnDisconnect::Stop).then(|| grace(task).min(LEASE_GRACE_SHIM))
+    (task.spec.on_disconnect == OnDisconnect::Stop).then(|| stop_grace(task).min(LEASE_GRACE_SHIM))
 }
 
 impl Worker {
     /// Publishes the lease to the shims if any leased task exists.
-    pub(super) fn renew(&mut self, out: &mut Vec<Output>) {
-        if self.tasks.values().any(|machine| machine.is_leased() && !machine.is_out())
-            && let Some(until) = self.session.renew()
+    pub(super) fn publish_lease(&mut self, out: &mut Vec<Output>) {
+        if self.tasks.values().any(|state| state.is_leased() && !state.is_off_host())
+            && let Some(until) = self.session.changed_lease()
         {
             out.push(Output::Lease { until });
         }
@@ -174,37 +177,37 @@ impl Worker {
 
     /// Applies a manager's decision to leased tasks that kept running while no daemon tracked their
     /// lease.
-    pub(super) fn cover(&mut self, now: Now) {
-        let alone = self.session.is_alone();
-        for machine in self.tasks.values_mut().filter(|machine| machine.uncovered) {
-            if machine.wanted() > Wanted::Stopped {
+    pub(super) fn confirm_leases(&mut self, now: Now) {
+        let single_manager = self.session.is_single_manager();
+        for state in self.tasks.values_mut().filter(|state| state.lease_unconfirmed) {
+            if state.desired() > Desired::Stopped {
                 // A task that the worker started itself still needs a manager's decision.
-                machine.uncovered = !machine.assigned || machine.own.is_some();
+                state.lease_unconfirmed = !state.assigned || state.chain_index.is_some();
                 continue;
             }
-            machine.uncovered = false;
-            if machine.host == Host::Running && !alone {
-                machine.cut_off = machine.cut_off.or(Some(now.mono + LEASE_GRACE_MAX));
+            state.lease_unconfirmed = false;
+            if state.host == HostState::Running && !single_manager {
+                state.kill_deadline = state.kill_deadline.or(Some(now.mono + LEASE_GRACE_MAX));
             }
         }
     }
 
     /// Handles the expiry of the startup hold and of leases.
-    pub(super) fn attend(&mut self, now: Now) {
-        let released = self.session.hold.is_some_and(|hold| now.mono >= hold);
-        for machine in self.tasks.values_mut() {
+    pub(super) fn expire_deadlines(&mut self, now: Now) {
+        let hold_expired = self.session.hold_until.is_some_and(|hold| now.mono >= hold);
+        for state in self.tasks.values_mut() {
             // A leased task that is not running stays held until a manager confirms that it runs
             // nowhere else.
-            if released && (!machine.is_leased() || machine.host == Host::Running) {
-                machine.release(now);
+            if hold_expired && (!state.is_leased() || state.host == HostState::Running) {
+                state.resume(now);
             }
-            if self.session.lease_end(machine).is_some_and(|end| now.mono >= end) {
-                machine.release(now);
-                machine.cut_off = Some(self.session.heard + LEASE);
+            if self.session.stop_at(state).is_some_and(|end| now.mono >= end) {
+                state.resume(now);
+                state.kill_deadline = Some(self.session.last_contact + LEASE);
             }
         }
-        if released {
-            self.session.hold = None;
+        if hold_expired {
+            self.session.hold_until = None;
         }
     }
 }

@@ -33,16 +33,16 @@ use std::sync::Arc;
 use expect_test::expect_file;
 
 use super::io::{
-    Action, Config, Exit, Found, FoundContainer, Input, Outcome, Output, Prepare, Probe, Probed,
-    Record, RefusedPort,
+    Action, Config, Exit, Input, Outcome, Output, PersistedTask, Prepare, Probe, ProbeResult,
+    RecoveredContainer, RecoveredTask, RefusedPort,
 };
-use super::test_words::{link, route, set, shown};
-use super::{Check, Worker};
+use super::script_helpers::{apply_options, format_action, format_listener, parse_interface};
+use super::{HealthCheck, Worker};
 use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
 use crate::logic::manager::io::{Adopted, Assignments, Fence, Report};
-use crate::logic::mesh::{Key, MeshRecord, Published, Update};
+use crate::logic::mesh::{MeshRecord, PublishedPort, RecordKey, Update};
 use crate::model::network::Network;
 use crate::model::node::NodeDescription;
 use crate::model::route::{ListenKey, RouteTable};
@@ -51,37 +51,37 @@ use crate::model::task::{Address, Task, TaskState, TaskStatus};
 
 const NETWORK: NetworkId = NetworkId::new(1);
 
-struct Lab {
+struct Harness {
     worker: Worker,
     now: Time,
     /// The manager's copy of each task.
     tasks: BTreeMap<TaskId, Task>,
     fence: Fence,
-    records: BTreeMap<TaskId, Record>,
+    records: BTreeMap<TaskId, PersistedTask>,
     /// The last reported chains, by base task.
     chains: BTreeMap<TaskId, Adopted>,
     /// Tasks that are no longer assigned to this node.
-    left_out: BTreeSet<TaskId>,
-    under_way: BTreeSet<TaskId>,
+    unassigned: BTreeSet<TaskId>,
+    actions_in_progress: BTreeSet<TaskId>,
     generation: u64,
     /// The last route table sent.
     table: Arc<RouteTable>,
     /// The lease published to the shims, if any. It survives worker restarts.
     lease: Option<Option<Time>>,
-    text: String,
+    output: String,
 }
 
-pub(super) fn config(found: Vec<Found>, fence: Fence) -> Config {
+pub(super) fn config(recovered: Vec<RecoveredTask>, fence: Fence) -> Config {
     let description = NodeDescription { hostname: "pi".to_owned(), ..Default::default() };
-    let (node, alone, earlier) = (NodeId::new(7), false, None);
+    let (node, single_manager, previous_mesh) = (NodeId::new(7), false, None);
     Config {
         node,
         description,
         seed: [0; 32],
-        found,
+        recovered,
         fence,
-        alone,
-        earlier,
+        single_manager,
+        previous_mesh,
         sealed: Default::default(),
     }
 }
@@ -115,30 +115,30 @@ fn id(name: &str) -> TaskId {
 pub(super) fn name(id: TaskId) -> String {
     let letters: Vec<String> = (b'a'..=b'z').map(|it| char::from(it).to_string()).collect();
     let next = |name: &String| (1..20).map(|n| format!("{name}+{n}")).collect::<Vec<_>>();
-    let own: Vec<String> = letters.iter().flat_map(next).collect();
-    let after: Vec<String> = own.iter().flat_map(next).collect();
-    let mut all = letters.into_iter().chain(own).chain(after);
+    let successors: Vec<String> = letters.iter().flat_map(next).collect();
+    let after: Vec<String> = successors.iter().flat_map(next).collect();
+    let mut all = letters.into_iter().chain(successors).chain(after);
     all.find(|name| self::id(name) == id).expect("a name")
 }
 
-impl Lab {
+impl Harness {
     fn new() -> Self {
-        let mut lab = Self {
+        let mut harness = Self {
             worker: Worker::new(config(Vec::new(), Fence::default()), Now::default()),
             now: Time(0),
             tasks: BTreeMap::new(),
             fence: fence(0),
             records: BTreeMap::new(),
             chains: BTreeMap::new(),
-            left_out: BTreeSet::new(),
-            under_way: BTreeSet::new(),
+            unassigned: BTreeSet::new(),
+            actions_in_progress: BTreeSet::new(),
             generation: 0,
             table: Arc::default(),
             lease: None,
-            text: String::new(),
+            output: String::new(),
         };
-        lab.assign(true, &[], Vec::new());
-        lab
+        harness.assign(true, &[], Vec::new());
+        harness
     }
 
     fn now(&self) -> Now {
@@ -151,41 +151,50 @@ impl Lab {
         self.worker.step(now, input, &mut out);
         for output in out {
             match output {
-                Output::Act { task, action, record } => {
-                    assert!(self.under_way.insert(task), "two actions of task {}", name(task));
-                    write!(self.text, "{}: {}", name(task), shown(&action)).unwrap();
+                Output::RunAction { task, action, record } => {
+                    assert!(
+                        self.actions_in_progress.insert(task),
+                        "two actions of task {}",
+                        name(task)
+                    );
+                    write!(self.output, "{}: {}", name(task), format_action(&action)).unwrap();
                     if let Some(record) = record {
                         let task = &record.task;
-                        let (wanted, is) = (task.desired.as_str(), task.status.state.as_str());
-                        write!(self.text, " (record: wanted {wanted}, {is}").unwrap();
-                        self.text.push_str(if record.own.is_some() { ", own)" } else { ")" });
+                        let (desired, state) = (task.desired.as_str(), task.status.state.as_str());
+                        write!(self.output, " (record: wanted {desired}, {state}").unwrap();
+                        self.output.push_str(if record.chain_index.is_some() {
+                            ", own)"
+                        } else {
+                            ")"
+                        });
                         self.records.insert(task.id, *record);
                     }
                     if let Action::Prepare(prepare) = action {
-                        let Prepare { task, networks, own, fence, .. } = *prepare;
-                        self.records.insert(task.id, Record { task, networks, own, fence });
+                        let Prepare { task, networks, chain_index, fence, .. } = *prepare;
+                        self.records
+                            .insert(task.id, PersistedTask { task, networks, chain_index, fence });
                     }
-                    self.text.push('\n');
+                    self.output.push('\n');
                 }
                 Output::Probe { task, probe } => {
                     let Probe { argv, timeout } = probe;
                     let (name, seconds) = (name(task), timeout.0 as f64 / 1e6);
-                    writeln!(self.text, "{name}: probe {argv:?} for {seconds} s").unwrap();
+                    writeln!(self.output, "{name}: probe {argv:?} for {seconds} s").unwrap();
                 }
-                Output::Unwanted { task } => {
-                    writeln!(self.text, "{}: unwanted", name(task)).unwrap();
+                Output::CancelPrepare { task } => {
+                    writeln!(self.output, "{}: unwanted", name(task)).unwrap();
                 }
                 Output::Seal(_) | Output::Waiting { .. } => unreachable!("no task here has files"),
-                Output::KeepFence { fence } => {
-                    writeln!(self.text, "keep fence {}.{}", fence.epoch, fence.term).unwrap();
+                Output::PersistFence { fence } => {
+                    writeln!(self.output, "keep fence {}.{}", fence.epoch, fence.term).unwrap();
                 }
-                Output::Routes { generation, table, left_out } => {
+                Output::Routes { generation, table, first_error } => {
                     assert!(generation > self.generation, "generations must increase");
-                    let again = generation > 1 && table == self.table;
-                    assert!(!again, "an unchanged table was sent");
-                    assert_eq!(left_out, None);
-                    let shown: Vec<String> = table.listeners().map(route).collect();
-                    writeln!(self.text, "routes {generation}: {}", shown.join(", ")).unwrap();
+                    let unchanged = generation > 1 && table == self.table;
+                    assert!(!unchanged, "an unchanged table was sent");
+                    assert_eq!(first_error, None);
+                    let listeners: Vec<String> = table.listeners().map(format_listener).collect();
+                    writeln!(self.output, "routes {generation}: {}", listeners.join(", ")).unwrap();
                     (self.generation, self.table) = (generation, table);
                 }
                 Output::Report(report) => self.report(report),
@@ -197,40 +206,46 @@ impl Lab {
     fn report(&mut self, report: Report) {
         for (id, status) in report.statuses {
             let (state, message) = (status.state.as_str(), &status.message);
-            write!(self.text, "{} is {state}, {message}", name(id)).unwrap();
+            write!(self.output, "{} is {state}, {message}", name(id)).unwrap();
             if !status.err.is_empty() {
-                write!(self.text, ": {}", status.err).unwrap();
+                write!(self.output, ": {}", status.err).unwrap();
             }
             if status.pid != 0 {
-                write!(self.text, " (pid {})", status.pid).unwrap();
+                write!(self.output, " (pid {})", status.pid).unwrap();
             }
             for port in &status.ports {
-                write!(self.text, " (port {} is {})", port.target, port.published).unwrap();
+                write!(self.output, " (port {} is {})", port.target, port.published).unwrap();
             }
-            self.text.push('\n');
+            self.output.push('\n');
             if let Some(task) = self.tasks.get_mut(&id) {
                 assert!(status.state >= task.status.state, "reported state moved backwards");
                 task.status = status;
             }
         }
         for chain in report.adopted {
-            let told = |status: &TaskStatus| format!("{}: {}", status.state.as_str(), status.err);
-            write!(self.text, "chain of {}", name(chain.base)).unwrap();
-            write!(self.text, " ({})", chain.status.as_ref().map(told).unwrap_or_default())
-                .unwrap();
+            let format_status =
+                |status: &TaskStatus| format!("{}: {}", status.state.as_str(), status.err);
+            write!(self.output, "chain of {}", name(chain.base)).unwrap();
+            write!(
+                self.output,
+                " ({})",
+                chain.status.as_ref().map(format_status).unwrap_or_default()
+            )
+            .unwrap();
             for (id, status) in &chain.ended {
-                write!(self.text, ", {} ({})", name(*id), told(status)).unwrap();
+                write!(self.output, ", {} ({})", name(*id), format_status(status)).unwrap();
             }
             let (task, status) = (name(chain.task.id), &chain.task.status);
-            writeln!(self.text, ", {task} is {}, {}", told(status), status.message).unwrap();
+            writeln!(self.output, ", {task} is {}, {}", format_status(status), status.message)
+                .unwrap();
             self.chains.insert(chain.base, chain);
         }
         for id in report.cleaned {
-            writeln!(self.text, "{}: address is free", name(id)).unwrap();
+            writeln!(self.output, "{}: address is free", name(id)).unwrap();
             self.tasks.get_mut(&id).expect("a stored task").addresses.clear();
         }
         for id in report.removed {
-            writeln!(self.text, "{} is gone", name(id)).unwrap();
+            writeln!(self.output, "{} is gone", name(id)).unwrap();
             self.tasks.remove(&id);
         }
     }
@@ -249,10 +264,10 @@ impl Lab {
     fn adopt(&mut self, base: TaskId) {
         let chain = self.chains[&base].clone();
         let mut ids = vec![base, chain.task.id];
-        let known = self.tasks.get_mut(&base).expect("a stored task");
-        known.status = chain.status.expect("the base's final status");
-        known.desired = TaskState::Shutdown;
-        known.addresses.clear();
+        let stored = self.tasks.get_mut(&base).expect("a stored task");
+        stored.status = chain.status.expect("the base's final status");
+        stored.desired = TaskState::Shutdown;
+        stored.addresses.clear();
         for (id, status) in chain.ended {
             let (desired, addresses) = (TaskState::Shutdown, Vec::new());
             let task = Task { id, status, desired, addresses, ..chain.task.clone() };
@@ -263,9 +278,9 @@ impl Lab {
         self.assign(false, &ids, Vec::new());
     }
 
-    fn acted(&mut self, task: TaskId, outcome: Outcome) {
-        self.under_way.remove(&task);
-        self.step(Input::Acted { task, outcome });
+    fn finish_action(&mut self, task: TaskId, outcome: Outcome) {
+        self.actions_in_progress.remove(&task);
+        self.step(Input::ActionFinished { task, outcome });
     }
 
     fn advance(&mut self, end: Time) {
@@ -275,160 +290,171 @@ impl Lab {
                 return;
             };
             self.now = self.now.max(at);
-            let before = self.text.len();
+            let before = self.output.len();
             self.step(Input::Tick);
-            if self.text.len() > before {
+            if self.output.len() > before {
                 let at = format!("[{:.1} s] ", self.now.0 as f64 / 1e6);
-                self.text.insert_str(before, &at);
+                self.output.insert_str(before, &at);
             }
         }
-        panic!("the worker does not converge: {}", self.text);
+        panic!("the worker does not converge: {}", self.output);
     }
 
-    fn restart(&mut self, words: &str) {
-        let rebooted = words.contains("rebooted");
-        let mut found = Vec::new();
-        for (who, how) in words.split_whitespace().filter_map(|word| word.split_once('=')) {
-            let Record { task, networks, own, .. } = self.records[&id(who)].clone();
-            let container = match how.split_once(':').unwrap_or((how, "0")) {
-                ("created", _) => FoundContainer::Created,
-                ("running", _) => FoundContainer::Running { pid: 100 },
+    fn restart(&mut self, args: &str) {
+        let rebooted = args.contains("rebooted");
+        let mut recovered = Vec::new();
+        for (task_name, detail) in
+            args.split_whitespace().filter_map(|keyword| keyword.split_once('='))
+        {
+            let PersistedTask { task, networks, chain_index, .. } =
+                self.records[&id(task_name)].clone();
+            let container = match detail.split_once(':').unwrap_or((detail, "0")) {
+                ("created", _) => RecoveredContainer::Created,
+                ("running", _) => RecoveredContainer::Running { pid: 100 },
                 ("exited", code) => {
-                    let (code, how) = code.split_once(':').unwrap_or((code, ""));
-                    FoundContainer::Exited(self.exit(code, how))
+                    let (code, detail) = code.split_once(':').unwrap_or((code, ""));
+                    RecoveredContainer::Exited(self.exit(code, detail))
                 }
-                _ => FoundContainer::None,
+                _ => RecoveredContainer::None,
             };
-            let check = Check::resolve(task.spec.container.health.as_ref(), None);
-            found.push(Found { task, networks, own, container, rebooted, check });
+            let health_check = HealthCheck::resolve(task.spec.container.health.as_ref(), None);
+            recovered.push(RecoveredTask {
+                task,
+                networks,
+                chain_index,
+                container,
+                rebooted,
+                check: health_check,
+            });
         }
-        self.worker = Worker::new(config(found, self.worker.fence()), self.now());
-        self.under_way.clear();
+        self.worker = Worker::new(config(recovered, self.worker.fence()), self.now());
+        self.actions_in_progress.clear();
         (self.generation, self.table) = (0, Arc::default());
     }
 
-    fn exit(&self, code: &str, how: &str) -> Exit {
-        let (oom, shim_lost) = (how == "oom", how == "lost");
-        let cut_off = how == "cut";
-        Exit { code: code.parse().unwrap(), oom, shim_lost, cut_off, at: self.now().wall }
+    fn exit(&self, code: &str, detail: &str) -> Exit {
+        let (oom, shim_lost) = (detail == "oom", detail == "lost");
+        let lease_expired = detail == "cut";
+        Exit { code: code.parse().unwrap(), oom, shim_lost, lease_expired, at: self.now().wall }
     }
 
-    fn did(&mut self, task: TaskId, text: &str) {
+    fn complete_action(&mut self, task: TaskId, text: &str) {
         let outcome = match text {
             "prepared" => {
-                let known = self.tasks.get(&task);
-                let health = known.and_then(|task| task.spec.container.health.as_ref());
-                Outcome::Prepared { check: Check::resolve(health, None) }
+                let stored = self.tasks.get(&task);
+                let health = stored.and_then(|task| task.spec.container.health.as_ref());
+                Outcome::Prepared { check: HealthCheck::resolve(health, None) }
             }
             "started" => Outcome::Started { pid: 42 },
             "signalled" => Outcome::Signalled,
             "cleaned" => Outcome::Cleaned,
             "removed" => Outcome::Removed,
-            "remembered" => Outcome::Remembered,
-            "late" => Outcome::Late,
+            "remembered" => Outcome::Persisted,
+            "late" => Outcome::LeaseExpired,
             "unmounted" => Outcome::AwaitsMount {
                 point: "/usb".to_owned(),
                 err: "waiting for /usb".to_owned(),
             },
             _ => panic!("unknown outcome {text:?}"),
         };
-        let is_unknown = outcome == Outcome::Removed && self.left_out.remove(&task);
-        self.acted(task, outcome);
+        let is_unknown = outcome == Outcome::Removed && self.unassigned.remove(&task);
+        self.finish_action(task, outcome);
         if is_unknown {
             self.tasks.remove(&task);
         }
     }
 
     /// Sends a mesh record of a serving task. `text` is its port and node.
-    fn told(&mut self, id: TaskId, text: &str) {
+    fn send_mesh_record(&mut self, id: TaskId, text: &str) {
         let (port, node) = text.split_once(' ').expect("port and node");
         let port = fixture::port(port.parse().unwrap(), PublishMode::Ingress);
-        let ports = vec![Published::new(&port, port.published)];
+        let ports = vec![PublishedPort::new(&port, port.published)];
         let task = task(u8::try_from(id.0.0).unwrap());
-        let fact = MeshRecord::Task {
+        let record = MeshRecord::Task {
             network: NETWORK,
             task: task.id,
             service: task.service,
             slot: task.slot,
             node: NodeId::new(node.parse().unwrap()),
             address: task.addresses[0].address,
-            serves: true,
+            serving: true,
             ports,
         };
-        self.step(Input::Mesh(Update { put: vec![fact], ..Update::default() }));
+        self.step(Input::Mesh(Update { put: vec![record], ..Update::default() }));
     }
 
-    fn probed(&mut self, task: TaskId, text: &str) {
+    fn finish_probe(&mut self, task: TaskId, text: &str) {
         let (code, output) = text.split_once(' ').unwrap_or((text, ""));
-        let probed = match code {
-            "late" => Probed::Late,
-            "notrun" => Probed::NotRun,
-            code => Probed::Exited { code: code.parse().unwrap(), output: output.to_owned() },
+        let result = match code {
+            "late" => ProbeResult::TimedOut,
+            "notrun" => ProbeResult::NotRun,
+            code => ProbeResult::Exited { code: code.parse().unwrap(), output: output.to_owned() },
         };
-        self.step(Input::Probed { task, probed });
+        self.step(Input::ProbeFinished { task, result });
     }
 
-    fn take_away(&mut self, task: TaskId) {
+    fn unassign(&mut self, task: TaskId) {
         self.tasks.remove(&task);
         self.assign(false, &[], vec![task]);
     }
 
     /// Prints the remaining time of the shims' lease.
-    fn shims(&mut self) {
-        let held = match self.lease {
+    fn print_shim_lease(&mut self) {
+        let remaining = match self.lease {
             None => "nothing".to_owned(),
             Some(None) => "for ever".to_owned(),
             Some(Some(until)) => format!("{} ms", until.since(self.now).0 / 1_000),
         };
-        writeln!(self.text, "{held}").unwrap();
+        writeln!(self.output, "{remaining}").unwrap();
     }
 
     fn run(&mut self, line: &str) {
-        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
+        let (keyword, rest) = line.split_once(' ').unwrap_or((line, ""));
         let (target, text) = rest.split_once(' ').unwrap_or((rest, ""));
-        match word {
+        match keyword {
             "assign" => {
                 let id = id(target);
                 let new = || task(u8::try_from(id.0.0).unwrap());
-                set(self.tasks.entry(id).or_insert_with(new), text);
+                apply_options(self.tasks.entry(id).or_insert_with(new), text);
                 self.assign(false, &[id], Vec::new());
             }
-            "decided" => set(self.tasks.get_mut(&id(target)).expect("a task"), text),
+            "decided" => apply_options(self.tasks.get_mut(&id(target)).expect("a task"), text),
             "all" => {
                 let named: Vec<TaskId> = rest.split_whitespace().map(id).collect();
                 let all = self.tasks.keys().copied().collect();
                 let tasks = if named.is_empty() { all } else { named };
                 let others = self.tasks.keys().filter(|id| !tasks.contains(id));
-                self.left_out = others.copied().collect();
+                self.unassigned = others.copied().collect();
                 self.assign(true, &tasks, Vec::new());
             }
-            "removed" => self.take_away(id(target)),
+            "removed" => self.unassign(id(target)),
             "fence" => {
                 let mut parts = target.rsplit('.').map(|part| part.parse().unwrap());
-                let [index, term, epoch] = [0, 1, 1].map(|usual| parts.next().unwrap_or(usual));
+                let [index, term, epoch] =
+                    [0, 1, 1].map(|default_value| parts.next().unwrap_or(default_value));
                 self.fence = Fence { epoch, term, index };
             }
             "adopt" => self.adopt(id(target)),
             "lost" => self.step(Input::SessionLost),
             "out" => self.step(Input::Removed),
             "heard" => {
-                let before = self.text.len();
-                self.step(Input::LeaderHeard { at: self.now, alone: rest == "alone" });
-                assert_eq!(self.text.len(), before, "a ping must cause no output");
+                let before = self.output.len();
+                self.step(Input::LeaderResponded { at: self.now, single_manager: rest == "alone" });
+                assert_eq!(self.output.len(), before, "a ping must cause no output");
             }
-            "did" => self.did(id(target), text),
+            "did" => self.complete_action(id(target), text),
             "failed" | "temporary" | "nostart" => {
-                let (err, temporary) = (text.to_owned(), word == "temporary");
-                let starting = word == "nostart";
-                self.acted(id(target), Outcome::Failed { err, temporary, starting });
+                let (err, temporary) = (text.to_owned(), keyword == "temporary");
+                let starting = keyword == "nostart";
+                self.finish_action(id(target), Outcome::Failed { err, temporary, starting });
             }
             "mounted" => self.step(Input::Mounted { task: id(target) }),
             "exited" => {
-                let (code, how) = text.split_once(' ').unwrap_or((text, ""));
-                let exit = self.exit(code, how);
+                let (code, detail) = text.split_once(' ').unwrap_or((text, ""));
+                let exit = self.exit(code, detail);
                 self.step(Input::Exited { task: id(target), exit });
             }
-            "probed" => self.probed(id(target), text),
+            "probed" => self.finish_probe(id(target), text),
             "applied" => {
                 let refused = text.split_once(' ').map(|(port, reason)| RefusedPort {
                     key: ListenKey::any(port.parse().unwrap(), Protocol::Tcp),
@@ -438,33 +464,35 @@ impl Lab {
                 let refused = refused.into_iter().collect();
                 self.step(Input::RoutesApplied { generation, refused });
             }
-            "told" => self.told(id(target), text),
+            "told" => self.send_mesh_record(id(target), text),
             "untold" => {
-                let gone = vec![Key::Task(NETWORK, id(target))];
-                self.step(Input::Mesh(Update { gone, ..Update::default() }));
+                let removed = vec![RecordKey::Task(NETWORK, id(target))];
+                self.step(Input::Mesh(Update { removed, ..Update::default() }));
             }
-            "links" => self.step(Input::Links(rest.split_whitespace().map(link).collect())),
+            "links" => {
+                self.step(Input::Interfaces(rest.split_whitespace().map(parse_interface).collect()))
+            }
             "advance" => self.advance(self.now + Span::from_secs(target.parse().unwrap())),
             "deadline" => {
-                let left = self.worker.deadline().map(|at| at.since(self.now).0 / 1_000);
-                writeln!(self.text, "{left:?} ms").unwrap();
+                let remaining_ms = self.worker.deadline().map(|at| at.since(self.now).0 / 1_000);
+                writeln!(self.output, "{remaining_ms:?} ms").unwrap();
             }
-            "shims" => self.shims(),
+            "shims" => self.print_shim_lease(),
             "restart" => self.restart(rest),
             _ => panic!("unknown command {line:?}"),
         }
     }
 }
 
-fn check(script: &str, file: &expect_test::ExpectFile) {
-    let mut lab = Lab::new();
+fn run_script(script: &str, file: &expect_test::ExpectFile) {
+    let mut harness = Harness::new();
     let mut all = String::new();
     for line in script.lines() {
         if let Some(command) = line.strip_prefix("> ") {
-            lab.text.clear();
-            lab.run(command);
+            harness.output.clear();
+            harness.run(command);
             writeln!(all, "{line}").unwrap();
-            all.push_str(&lab.text);
+            all.push_str(&harness.output);
         } else if line.is_empty() || line.starts_with('#') {
             writeln!(all, "{line}").unwrap();
         }
@@ -477,7 +505,7 @@ macro_rules! scripts {
         #[test]
         fn $name() {
             let path = concat!("../../../tests/data/logic/worker/", stringify!($name), ".txt");
-            check(include_str!(concat!("../../../tests/data/logic/worker/", stringify!($name), ".txt")), &expect_file![path]);
+            run_script(include_str!(concat!("../../../tests/data/logic/worker/", stringify!($name), ".txt")), &expect_file![path]);
         }
     )* };
 }
@@ -489,36 +517,37 @@ scripts! {
 
 #[test]
 fn refused_dynamic_port_is_retried_with_new_numbers_up_to_the_limit() {
-    let mut lab = Lab::new();
-    lab.run("assign a open=1");
+    let mut harness = Harness::new();
+    harness.run("assign a open=1");
     let mut numbers = BTreeSet::new();
-    let first = |lab: &Lab| lab.table.listeners().next().map(|listener| listener.key.port);
-    while let Some(port) = first(&lab) {
-        assert!(super::OPEN_PORTS.contains(&port));
+    let first =
+        |harness: &Harness| harness.table.listeners().next().map(|listener| listener.key.port);
+    while let Some(port) = first(&harness) {
+        assert!(super::EPHEMERAL_PORTS.contains(&port));
         assert!(numbers.insert(port), "{port} was refused before");
-        lab.run(&format!("applied {} {port} is taken", lab.generation));
+        harness.run(&format!("applied {} {port} is taken", harness.generation));
     }
-    let tries = usize::try_from(super::OPEN_PORTS_TRIES_MAX).unwrap();
+    let tries = usize::try_from(super::DYNAMIC_PORT_ATTEMPTS_MAX).unwrap();
     assert_eq!(numbers.len(), tries + 1);
-    assert!(lab.text.contains("a is rejected"), "{}", lab.text);
+    assert!(harness.output.contains("a is rejected"), "{}", harness.output);
 }
 
-impl Lab {
+impl Harness {
     /// Runs commands separated by `; ` and returns their output.
     fn run_all(&mut self, commands: &str) -> String {
-        self.text.clear();
+        self.output.clear();
         for command in commands.split("; ") {
             self.run(command);
         }
-        self.text.clone()
+        self.output.clone()
     }
 
     /// Task `a` failed while the worker was disconnected, and the worker reported its successor.
     fn with_reported_successor() -> Self {
-        let mut lab = Self::new();
-        lab.run_all("assign a delay=1; did a prepared; did a started; lost; exited a 1");
-        lab.run_all("did a cleaned; advance 5; did a+1 prepared; did a+1 started; all");
-        lab
+        let mut harness = Self::new();
+        harness.run_all("assign a delay=1; did a prepared; did a started; lost; exited a 1");
+        harness.run_all("did a cleaned; advance 5; did a+1 prepared; did a+1 started; all");
+        harness
     }
 }
 
@@ -539,22 +568,22 @@ fn an_address_is_released_only_after_the_predecessors_record_is_persisted() {
         ("restart a=exited:1 a+1=running; all; adopt a", "did a cleaned; did a remembered"),
     ];
     for (end, release) in releases {
-        for (begin, finish) in writes {
-            let mut lab = Lab::with_reported_successor();
-            let before = lab.run_all(&format!("{begin}; did a+1 remembered; {end}"));
-            assert!(!before.contains(release), "released too early ({begin}):\n{before}");
-            let after = lab.run_all(finish);
-            assert!(after.contains(release), "not released ({begin}):\n{before}{after}");
+        for (setup, finish) in writes {
+            let mut harness = Harness::with_reported_successor();
+            let before = harness.run_all(&format!("{setup}; did a+1 remembered; {end}"));
+            assert!(!before.contains(release), "released too early ({setup}):\n{before}");
+            let after = harness.run_all(finish);
+            assert!(after.contains(release), "not released ({setup}):\n{before}{after}");
         }
     }
 }
 
 #[test]
 fn an_address_reassigned_to_a_wanted_task_does_not_block_a_removal() {
-    let mut lab = Lab::new();
-    lab.run_all("assign a net=9; did a prepared; did a started; exited a 1; did a cleaned");
+    let mut harness = Harness::new();
+    harness.run_all("assign a net=9; did a prepared; did a started; exited a 1; did a cleaned");
     // The manager sent the removal before it received the release of the address.
-    lab.run_all("did a remembered; assign a net=9 desired=remove");
-    assert!(lab.run_all("assign b net=9").contains("b: prepare"));
-    assert!(lab.run_all("did a removed").contains("a is gone"));
+    harness.run_all("did a remembered; assign a net=9 desired=remove");
+    assert!(harness.run_all("assign b net=9").contains("b: prepare"));
+    assert!(harness.run_all("did a removed").contains("a is gone"));
 }

@@ -6,29 +6,30 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::machine::{Doing, Host, Machine, Wanted};
+use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use crate::base::id::TaskId;
 use crate::logic::volumes::named_mounts;
 use crate::model::task::Task;
 
 /// The tasks on this node that are no longer desired, but may still write to a named volume. The
 /// flag says that the task's slot was removed.
-pub(super) struct LeavingWriters(Vec<(Arc<Task>, bool)>);
+pub(super) struct StoppingWriters(Vec<(Arc<Task>, bool)>);
 
-impl LeavingWriters {
-    pub(super) fn of(tasks: &BTreeMap<TaskId, Machine>) -> Self {
-        let leaving = tasks.values().filter(|machine| {
-            let runs = machine.host == Host::Running || machine.doing == Some(Doing::Start);
-            let stops = machine.wanted() <= Wanted::Stopped || machine.is_over();
+impl StoppingWriters {
+    pub(super) fn of(tasks: &BTreeMap<TaskId, TaskMachine>) -> Self {
+        let stopping = tasks.values().filter(|state| {
+            let is_running =
+                state.host == HostState::Running || state.current_action == Some(ActionKind::Start);
+            let should_stop = state.desired() <= Desired::Stopped || state.is_terminal();
             // After a power cut, a stale record would start its task beside the successor.
-            let may_write = (runs && stops) || machine.has_stale_record();
-            may_write && named_mounts(&machine.task.spec).any(|mount| mount.is_writable())
+            let may_write = (is_running && should_stop) || state.has_stale_record();
+            may_write && named_mounts(&state.task.spec).any(|mount| mount.is_writable())
         });
-        Self(leaving.map(|it| (Arc::clone(&it.task), it.wanted() == Wanted::Gone)).collect())
+        Self(stopping.map(|it| (Arc::clone(&it.task), it.desired() == Desired::Removed)).collect())
     }
 
     /// Whether the task has to wait for one of them.
-    pub(super) fn block(&self, task: &Task) -> bool {
+    pub(super) fn blocks(&self, task: &Task) -> bool {
         self.0.iter().any(|(old, removed)| {
             let precedes = *removed || (old.service, old.slot) == (task.service, task.slot);
             precedes && writes_same_volume(task, old)

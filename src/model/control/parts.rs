@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::model::control::{Change, PACKET_BYTES_MAX, RouteStats, Stats, Totals};
 use crate::model::route::{
-    BACKENDS_MAX, BadRoute, LISTENERS_MAX, OVERLAY_MAX, RouteDelta, RouteTable,
+    BACKENDS_MAX, LISTENERS_MAX, OVERLAY_MAX, RouteDelta, RouteError, RouteTable,
 };
 
 /// Maximum payload per packet, leaving space for the rest of the message.
@@ -31,7 +31,7 @@ pub fn changes(full: bool, base: u64, version: u64, delta: RouteDelta) -> Vec<Ch
     };
     let mut all = vec![empty()];
     let mut used = 0usize;
-    let mut place = |all: &mut Vec<Change>, size: usize| {
+    let mut part_index = |all: &mut Vec<Change>, size: usize| {
         if used + size > CHUNK_BYTES {
             all.push(empty());
             used = 0;
@@ -40,19 +40,19 @@ pub fn changes(full: bool, base: u64, version: u64, delta: RouteDelta) -> Vec<Ch
         all.len() - 1
     };
     for key in delta.remove {
-        let at = place(&mut all, encoded_bytes(&key));
+        let at = part_index(&mut all, encoded_bytes(&key));
         all[at].remove.push(key);
     }
     for listener in delta.set {
-        let at = place(&mut all, encoded_bytes(&listener));
+        let at = part_index(&mut all, encoded_bytes(&listener));
         all[at].set.push(listener);
     }
     for key in delta.overlay_remove {
-        let at = place(&mut all, encoded_bytes(&key));
+        let at = part_index(&mut all, encoded_bytes(&key));
         all[at].overlay_remove.push(key);
     }
     for route in delta.overlay_set {
-        let at = place(&mut all, encoded_bytes(&route));
+        let at = part_index(&mut all, encoded_bytes(&route));
         all[at].overlay_set.push(route);
     }
     let parts = u32::try_from(all.len()).unwrap_or(u32::MAX);
@@ -84,66 +84,66 @@ fn encoded_bytes<T: Serialize>(value: &T) -> usize {
 
 /// Reassembles the parts of a [`Change`]. Bounded by the table's capacity.
 #[derive(Debug, Default)]
-pub struct Gather {
+pub struct Reassembler {
     first: Option<Change>,
     next: u32,
 }
 
 /// Why the parts cannot be reassembled.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadGather {
+pub enum ReassemblyError {
     /// A part is missing or belongs to another change.
     #[error("route update part {0} arrived out of order")]
     Order(u32),
     /// The delta's base is not the current version.
-    #[error("route delta applies to version {base}, but the current version is {have}")]
+    #[error("route delta applies to version {base}, but the current version is {current}")]
     Base {
         /// The delta's base version.
         base: u64,
         /// The current version.
-        have: u64,
+        current: u64,
     },
     /// An invalid route.
     #[error("the route update contains an invalid route")]
-    Route(#[source] BadRoute),
+    Route(#[source] RouteError),
 }
 
-impl Gather {
+impl Reassembler {
     /// Adds a part. After the last one, returns the resulting table and its version.
     ///
     /// # Errors
-    /// Fails if the parts are inconsistent, do not apply to version `have` or exceed the table's
+    /// Fails if the parts are inconsistent, do not apply to version `current` or exceed the table's
     /// limits. The buffered parts are then dropped.
-    pub fn take(
+    pub fn push(
         &mut self,
         part: Change,
-        have: u64,
+        current: u64,
         table: &RouteTable,
-    ) -> Result<Option<(RouteTable, u64)>, BadGather> {
-        let mut whole = self.join(part)?;
-        if self.next < whole.parts {
-            self.first = Some(whole);
+    ) -> Result<Option<(RouteTable, u64)>, ReassemblyError> {
+        let mut merged = self.merge(part)?;
+        if self.next < merged.parts {
+            self.first = Some(merged);
             return Ok(None);
         }
         self.next = 0;
-        if !whole.full && whole.base != have {
-            return Err(BadGather::Base { base: whole.base, have });
+        if !merged.full && merged.base != current {
+            return Err(ReassemblyError::Base { base: merged.base, current });
         }
-        let mut after = if whole.full { RouteTable::new() } else { table.clone() };
+        let mut updated = if merged.full { RouteTable::new() } else { table.clone() };
         let delta = RouteDelta {
-            set: std::mem::take(&mut whole.set),
-            remove: std::mem::take(&mut whole.remove),
-            overlay_set: std::mem::take(&mut whole.overlay_set),
-            overlay_remove: std::mem::take(&mut whole.overlay_remove),
+            set: std::mem::take(&mut merged.set),
+            remove: std::mem::take(&mut merged.remove),
+            overlay_set: std::mem::take(&mut merged.overlay_set),
+            overlay_remove: std::mem::take(&mut merged.overlay_remove),
         };
-        after.apply(delta).map_err(BadGather::Route)?;
-        Ok(Some((after, whole.version)))
+        updated.apply(delta).map_err(ReassemblyError::Route)?;
+        Ok(Some((updated, merged.version)))
     }
 
-    fn join(&mut self, part: Change) -> Result<Change, BadGather> {
+    fn merge(&mut self, part: Change) -> Result<Change, ReassemblyError> {
         let expected = std::mem::replace(&mut self.next, part.part + 1);
         let Some(mut first) = self.first.take() else {
-            return if part.part == 0 { Ok(part) } else { Err(self.lost(part.part)) };
+            return if part.part == 0 { Ok(part) } else { Err(self.reset_out_of_order(part.part)) };
         };
         let same = (first.full, first.base, first.version, first.parts)
             == (part.full, part.base, part.version, part.parts);
@@ -152,7 +152,7 @@ impl Gather {
             && first.overlay_set.len() + part.overlay_set.len() <= OVERLAY_MAX
             && first.overlay_remove.len() + part.overlay_remove.len() <= OVERLAY_MAX;
         if !same || !fits || part.part != expected {
-            return Err(self.lost(part.part));
+            return Err(self.reset_out_of_order(part.part));
         }
         first.set.extend(part.set);
         first.remove.extend(part.remove);
@@ -161,8 +161,8 @@ impl Gather {
         Ok(first)
     }
 
-    fn lost(&mut self, part: u32) -> BadGather {
+    fn reset_out_of_order(&mut self, part: u32) -> ReassemblyError {
         self.next = 0;
-        BadGather::Order(part)
+        ReassemblyError::Order(part)
     }
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use proptest::prelude::*;
 
-use super::parts::{BadGather, Gather, changes, stats};
+use super::parts::{Reassembler, ReassemblyError, changes, stats};
 use super::*;
 use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::model::route::{BACKENDS_MAX, Backend, RouteDelta, RouteTable, Source};
@@ -85,10 +85,10 @@ fn samples() -> Vec<Message> {
             ],
             omitted: 9,
         }),
-        Message::Refused(Refused { reason: Reason::OtherVersion, version: 1 }),
-        Message::Refused(Refused { reason: Reason::Malformed, version: 1 }),
-        Message::Refused(Refused { reason: Reason::Leaving, version: 1 }),
-        Message::Refused(Refused { reason: Reason::Busy, version: 1 }),
+        Message::Refused(Refused { reason: RefusalReason::VersionMismatch, version: 1 }),
+        Message::Refused(Refused { reason: RefusalReason::Malformed, version: 1 }),
+        Message::Refused(Refused { reason: RefusalReason::Draining, version: 1 }),
+        Message::Refused(Refused { reason: RefusalReason::Busy, version: 1 }),
         Message::Query,
         Message::Stats(Stats {
             part: 0,
@@ -97,10 +97,10 @@ fn samples() -> Vec<Message> {
             routes: vec![route_stats()],
         }),
         Message::Shutdown(Shutdown { drain: true }),
-        Message::Bye,
+        Message::Exiting,
         Message::TakeOver(Hello { build: build() }),
-        Message::Handed(Handed { part: 0, parts: 1, keys: vec![key(1)] }),
-        Message::TookOver,
+        Message::SocketHandover(SocketHandover { part: 0, parts: 1, keys: vec![key(1)] }),
+        Message::TakeOverDone,
         Message::Identity(Identity {
             certificate: vec![1, 2],
             key: vec![3],
@@ -113,8 +113,8 @@ fn samples() -> Vec<Message> {
                 node: NodeId::new(9),
                 accepted: 300,
                 streams: 2,
-                links: 3,
-                served: 4,
+                outgoing: 3,
+                incoming: 4,
             }],
         }),
     ]
@@ -125,10 +125,10 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_bytes_are_frozen() {
-    let shown: Vec<String> = samples().iter().map(|m| hex(&m.encode().unwrap())).collect();
+fn encoding_matches_golden_bytes() {
+    let encoded: Vec<String> = samples().iter().map(|m| hex(&m.encode().unwrap())).collect();
     let golden: Vec<&str> = GOLDEN.lines().filter(|line| !line.starts_with('#')).collect();
-    assert_eq!(shown, golden, "released formats must not change; add a new version");
+    assert_eq!(encoded, golden, "released formats must not change; add a new version");
     for message in samples() {
         assert_eq!(Message::decode(&message.encode().unwrap()), Ok(message));
     }
@@ -140,7 +140,7 @@ fn version_1_messages_are_decoded() {
     for (line, message) in old.zip(samples()) {
         let digits = line.as_bytes().chunks(2).map(|two| std::str::from_utf8(two).unwrap());
         let packet: Vec<u8> = digits.map(|two| u8::from_str_radix(two, 16).unwrap()).collect();
-        let read = Message::decode(&packet).unwrap();
+        let decoded = Message::decode(&packet).unwrap();
         let expected = match message {
             Message::Change(change) => Message::Change(Change {
                 overlay_set: Vec::new(),
@@ -149,7 +149,7 @@ fn version_1_messages_are_decoded() {
             }),
             other => other,
         };
-        assert_eq!(read, expected);
+        assert_eq!(decoded, expected);
     }
 }
 
@@ -162,27 +162,27 @@ fn truncated_and_padded_packets_are_rejected() {
         }
         let mut longer = packet.clone();
         longer.push(0);
-        assert_eq!(Message::decode(&longer), Err(BadMessage::Length));
-        let length = u32::try_from(longer.len() - HEAD_BYTES).unwrap();
-        longer[2..HEAD_BYTES].copy_from_slice(&length.to_le_bytes());
-        assert_eq!(Message::decode(&longer), Err(BadMessage::Body(packet[0])));
+        assert_eq!(Message::decode(&longer), Err(MessageError::Length));
+        let length = u32::try_from(longer.len() - HEADER_BYTES).unwrap();
+        longer[2..HEADER_BYTES].copy_from_slice(&length.to_le_bytes());
+        assert_eq!(Message::decode(&longer), Err(MessageError::Body(packet[0])));
         let mut newer = packet;
         newer[1] = VERSION + 1;
-        assert_eq!(Message::decode(&newer), Err(BadMessage::Version(VERSION + 1)));
+        assert_eq!(Message::decode(&newer), Err(MessageError::Version(VERSION + 1)));
     }
-    assert_eq!(Message::decode(&[99, 1, 0, 0, 0, 0]), Err(BadMessage::Kind(99)));
-    assert!(matches!(Message::decode(&vec![0; PACKET_BYTES_MAX + 1]), Err(BadMessage::Long(_))));
+    assert_eq!(Message::decode(&[99, 1, 0, 0, 0, 0]), Err(MessageError::Kind(99)));
+    assert!(matches!(Message::decode(&vec![0; PACKET_BYTES_MAX + 1]), Err(MessageError::Long(_))));
 }
 
 #[test]
 fn decoding_enforces_limits() {
     let hello = Message::Hello(Hello { build: "x".repeat(BUILD_CHARS_MAX + 1) });
-    assert_eq!(Message::decode(&hello.encode().unwrap()), Err(BadMessage::Body(1)));
+    assert_eq!(Message::decode(&hello.encode().unwrap()), Err(MessageError::Body(1)));
     let mut bad = listener();
     bad.key.port = 0;
     let delta = RouteDelta { set: vec![bad], ..RouteDelta::default() };
     let change = Message::Change(changes(true, 0, 1, delta).remove(0));
-    assert_eq!(Message::decode(&change.encode().unwrap()), Err(BadMessage::Body(3)));
+    assert_eq!(Message::decode(&change.encode().unwrap()), Err(MessageError::Body(3)));
 }
 
 #[test]
@@ -228,8 +228,9 @@ fn the_largest_listener_and_the_largest_counters_fit_into_a_packet() {
     let error = PortError { key: route.key, fault: PortFault::Errno(i32::MIN) };
     let applied = Applied { version: max, errors: vec![error; Applied::ERRORS_MAX], omitted: 1 };
     Message::Applied(applied).encode().unwrap();
-    let handed = Handed { part: 0, parts: 1, keys: vec![route.key; HANDED_MAX] };
-    Message::Handed(handed).encode().unwrap();
+    let handover =
+        SocketHandover { part: 0, parts: 1, keys: vec![route.key; HANDOVER_SOCKETS_MAX] };
+    Message::SocketHandover(handover).encode().unwrap();
 }
 
 #[test]
@@ -243,14 +244,15 @@ fn out_of_order_parts_are_rejected_and_dropped() {
     let parts = changes(true, 0, 1, RouteDelta { set: all, ..RouteDelta::default() });
     assert!(parts.len() >= 3);
     let table = RouteTable::new();
-    let mut gather = Gather::default();
-    assert_eq!(gather.take(parts[0].clone(), 0, &table), Ok(None));
-    assert_eq!(gather.take(parts[2].clone(), 0, &table), Err(BadGather::Order(2)));
-    assert_eq!(gather.take(parts[1].clone(), 0, &table), Err(BadGather::Order(1)));
+    let mut reassembler = Reassembler::default();
+    assert_eq!(reassembler.push(parts[0].clone(), 0, &table), Ok(None));
+    assert_eq!(reassembler.push(parts[2].clone(), 0, &table), Err(ReassemblyError::Order(2)));
+    assert_eq!(reassembler.push(parts[1].clone(), 0, &table), Err(ReassemblyError::Order(1)));
     for part in &parts[..parts.len() - 1] {
-        assert_eq!(gather.take(part.clone(), 0, &table), Ok(None));
+        assert_eq!(reassembler.push(part.clone(), 0, &table), Ok(None));
     }
-    let (after, version) = gather.take(parts[parts.len() - 1].clone(), 0, &table).unwrap().unwrap();
+    let (after, version) =
+        reassembler.push(parts[parts.len() - 1].clone(), 0, &table).unwrap().unwrap();
     assert_eq!((after.len(), version), (3_000, 1));
 }
 
@@ -316,20 +318,20 @@ proptest! {
 
     #[test]
     fn tables_round_trip_as_snapshot_and_as_delta(old in any_table(), new in any_table()) {
-        let mut gather = Gather::default();
-        let mut arrive = |parts: Vec<Change>, have: u64, table: &RouteTable| {
+        let mut reassembler = Reassembler::default();
+        let mut deliver = |parts: Vec<Change>, current: u64, table: &RouteTable| {
             let mut last = None;
             for part in parts {
                 let packet = Message::Change(part).encode().unwrap();
                 let Ok(Message::Change(part)) = Message::decode(&packet) else { panic!() };
-                last = gather.take(part, have, table).unwrap();
+                last = reassembler.push(part, current, table).unwrap();
             }
             last.unwrap()
         };
         let empty = RouteTable::new();
-        let (first, version) = arrive(changes(true, 0, 5, old.since(&empty)), 0, &empty);
+        let (first, version) = deliver(changes(true, 0, 5, old.delta_from(&empty)), 0, &empty);
         prop_assert_eq!((&first, version), (&old, 5));
-        let (second, version) = arrive(changes(false, 5, 6, new.since(&old)), 5, &first);
+        let (second, version) = deliver(changes(false, 5, 6, new.delta_from(&old)), 5, &first);
         prop_assert_eq!((&second, version), (&new, 6));
     }
 }

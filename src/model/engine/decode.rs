@@ -19,8 +19,8 @@ pub(super) trait Object: Default {
 }
 
 /// Decodes one struct.
-pub(super) fn object<'de, T: Object, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
-    from.deserialize_struct(T::NAME, T::FIELDS, ObjectVisitor(T::default()))
+pub(super) fn object<'de, T: Object, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+    deserializer.deserialize_struct(T::NAME, T::FIELDS, ObjectVisitor(T::default()))
 }
 
 /// Reads the next value of `map` into `field`, unless it is `null`.

@@ -103,14 +103,14 @@ macro_rules! engine {
 pub(crate) use engine;
 
 /// Serializes a whole number as Go does: `0`, not `0.0`.
-fn short<S: Serializer>(number: &f64, to: S) -> Result<S::Ok, S::Error> {
+fn short<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     // 2^53: above this, an `f64` cannot represent every integer.
-    const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
-    if number.fract() == 0.0 && number.abs() < WHOLE_MAX {
+    const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
+    if number.fract() == 0.0 && number.abs() < EXACT_INTEGER_MAX {
         #[allow(clippy::cast_possible_truncation, reason = "range checked above")]
-        return to.serialize_i64(*number as i64);
+        return serializer.serialize_i64(*number as i64);
     }
-    to.serialize_f64(*number)
+    serializer.serialize_f64(*number)
 }
 
 /// Whether a field of an `omit` group is left out.

@@ -10,11 +10,11 @@ pub const EXEC_BYTES_MAX: usize = 32 << 10;
 
 /// Maximum number of unacknowledged chunks. A user who stops reading thus blocks the process, not
 /// the connection.
-pub const EXEC_PIECES_MAX: usize = 8;
+pub const EXEC_UNACKED_CHUNKS_MAX: usize = 8;
 
 /// A request to run a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AskedExec {
+pub struct ExecRequest {
     /// The task in whose container it runs.
     pub task: TaskId,
     /// The program and its arguments.
@@ -30,7 +30,7 @@ pub struct AskedExec {
     /// Allocate a terminal.
     pub tty: bool,
     /// The initial terminal size; `None` leaves it to the kernel.
-    pub window: Option<Window>,
+    pub window: Option<WindowSize>,
     /// Attach standard input.
     pub stdin: bool,
     /// Run in the background with no client attached.
@@ -39,26 +39,26 @@ pub struct AskedExec {
 
 /// The size of a terminal in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Window {
+pub struct WindowSize {
     pub rows: u16,
     pub cols: u16,
 }
 
 /// A message of a running exec session, from either side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExecWord {
+pub enum ExecMessage {
     /// The process started.
     Started,
     /// A chunk of standard input or standard output; at most [`EXEC_BYTES_MAX`].
-    Bytes(Vec<u8>),
+    Data(Vec<u8>),
     /// A chunk of standard error.
-    Errors(Vec<u8>),
+    Stderr(Vec<u8>),
     /// Acknowledges one chunk.
-    Taken,
+    Ack,
     /// Standard input was closed.
-    End,
+    StdinClosed,
     /// The terminal was resized.
-    Resize(Window),
+    Resize(WindowSize),
     /// The user detaches, and the process keeps running.
     Detach,
     /// The process exited with this status, or 128 + the signal. Final message.
@@ -66,7 +66,7 @@ pub enum ExecWord {
     /// The process could not be run. Final message.
     Failed(ExecFailure),
     /// A keepalive.
-    Alive,
+    Keepalive,
 }
 
 /// Why a process could not be run. `Display` is for the user.
@@ -91,7 +91,7 @@ impl ExecFailure {
     #[must_use]
     pub fn exit_code(&self) -> i32 {
         let Self::Runtime(text) = self else { return 126 };
-        let has = |words: &[&str]| words.iter().any(|word| text.contains(word));
+        let has = |patterns: &[&str]| patterns.iter().any(|pattern| text.contains(pattern));
         if has(&["executable file not found", "no such file or directory"]) { 127 } else { 126 }
     }
 }

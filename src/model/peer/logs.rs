@@ -9,7 +9,7 @@ pub const LOG_TASKS_MAX: usize = 256;
 
 /// A request for logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AskedLogs {
+pub struct LogsRequest {
     /// At most [`LOG_TASKS_MAX`].
     pub tasks: Vec<TaskId>,
     /// Keep streaming new lines until all the containers have exited.

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    AskedExec, AskedLogs, ExecWord, Hello, Join, Joined, Present, Refusal, Renewed, SessionUpdate,
-    TaskLine, Welcome,
+    ExecMessage, ExecRequest, Hello, Join, Joined, LogsRequest, Refusal, Registration, Renewed,
+    SessionUpdate, TaskLine, Welcome,
 };
 use crate::base::id::TaskId;
 use crate::model::wire::{self, Frame, Kind, WireError};
@@ -20,7 +20,7 @@ const JOIN_BYTES_MAX: usize = 128 << 10;
 pub const MEMBER_BYTES_MAX: usize = 2 << 20;
 
 /// The frame version of formats that never change.
-const FIRST: u16 = 1;
+const FRAME_VERSION: u16 = 1;
 
 /// One frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub enum Message {
     /// A Raft message, in Raft's codec.
     Raft(Vec<u8>),
     /// The caller's first message in a session.
-    Present(Present),
+    Register(Registration),
     /// A leading fragment of the next `Assign`, `Mesh` or `Report`, which is too large for one
     /// frame.
     Part(Vec<u8>),
@@ -53,11 +53,11 @@ pub enum Message {
     /// A worker's report, in the dispatcher's codec.
     Report(Vec<u8>),
     /// The caller's daemon is restarting gracefully.
-    Ending,
+    Restarting,
     /// The caller's host is shutting down along with its tasks, or the node is leaving the cluster.
     /// As the first message of a session, it means that the node joined but never ran and should be
     /// removed.
-    GoingDown,
+    ShuttingDown,
     /// Any other session update.
     SessionUpdate(SessionUpdate),
     /// The response, if any, is a `Pong` with the same number.
@@ -69,15 +69,15 @@ pub enum Message {
     /// The leader's response.
     Forwarded(Vec<u8>),
     /// A manager's request for logs.
-    AskLogs(AskedLogs),
+    LogsRequest(LogsRequest),
     /// Log lines in time order. An empty list means that all existing lines were sent.
     Logs(Vec<TaskLine>),
     /// All the logs have ended.
-    LogsOver,
+    LogsEnd,
     /// A manager's request to run a process in a container.
-    AskExec(AskedExec),
+    ExecRequest(ExecRequest),
     /// A message of a running exec session.
-    Exec(ExecWord),
+    Exec(ExecMessage),
     /// In a request, volumes of the caller. In the response, those that services refer to.
     VolumeNames(BTreeSet<String>),
     /// Asks whether the image tag of one of these tasks now refers to another image.
@@ -95,20 +95,20 @@ pub const fn limit(kind: Kind) -> usize {
         | Kind::PEER_REFUSED
         | Kind::PEER_RENEW
         | Kind::PEER_PING
-        | Kind::PEER_ENDING
-        | Kind::PEER_GOING_DOWN
-        | Kind::PEER_LOGS_OVER
+        | Kind::PEER_RESTARTING
+        | Kind::PEER_SHUTTING_DOWN
+        | Kind::PEER_LOGS_END
         | Kind::PEER_IMAGES_STALE
         | Kind::PEER_PONG => SMALL_BYTES_MAX,
         Kind::PEER_JOIN
         | Kind::PEER_JOINED
         | Kind::PEER_RENEWED
-        | Kind::PEER_PRESENT
-        | Kind::PEER_ASK_LOGS
-        | Kind::PEER_ASK_EXEC
+        | Kind::PEER_REGISTER
+        | Kind::PEER_LOGS_REQUEST
+        | Kind::PEER_EXEC_REQUEST
         | Kind::PEER_EXEC
         | Kind::PEER_CHECK_IMAGES
-        | Kind::PEER_TOLD => JOIN_BYTES_MAX,
+        | Kind::PEER_SESSION_UPDATE => JOIN_BYTES_MAX,
         Kind::PEER_RAFT
         | Kind::PEER_PART
         | Kind::PEER_ASSIGN
@@ -135,22 +135,22 @@ impl Message {
             Self::Renew(_) => Kind::PEER_RENEW,
             Self::Renewed(_) => Kind::PEER_RENEWED,
             Self::Raft(_) => Kind::PEER_RAFT,
-            Self::Present(_) => Kind::PEER_PRESENT,
+            Self::Register(_) => Kind::PEER_REGISTER,
             Self::Part(_) => Kind::PEER_PART,
             Self::Assign(_) => Kind::PEER_ASSIGN,
             Self::Mesh(_) => Kind::PEER_MESH,
             Self::Report(_) => Kind::PEER_REPORT,
-            Self::Ending => Kind::PEER_ENDING,
-            Self::GoingDown => Kind::PEER_GOING_DOWN,
-            Self::SessionUpdate(_) => Kind::PEER_TOLD,
+            Self::Restarting => Kind::PEER_RESTARTING,
+            Self::ShuttingDown => Kind::PEER_SHUTTING_DOWN,
+            Self::SessionUpdate(_) => Kind::PEER_SESSION_UPDATE,
             Self::Ping(_) => Kind::PEER_PING,
             Self::Pong(_) => Kind::PEER_PONG,
             Self::Forward(_) => Kind::PEER_FORWARD,
             Self::Forwarded(_) => Kind::PEER_FORWARDED,
-            Self::AskLogs(_) => Kind::PEER_ASK_LOGS,
+            Self::LogsRequest(_) => Kind::PEER_LOGS_REQUEST,
             Self::Logs(_) => Kind::PEER_LOGS,
-            Self::LogsOver => Kind::PEER_LOGS_OVER,
-            Self::AskExec(_) => Kind::PEER_ASK_EXEC,
+            Self::LogsEnd => Kind::PEER_LOGS_END,
+            Self::ExecRequest(_) => Kind::PEER_EXEC_REQUEST,
             Self::Exec(_) => Kind::PEER_EXEC,
             Self::VolumeNames(_) => Kind::PEER_VOLUME_NAMES,
             Self::CheckImages(_) => Kind::PEER_CHECK_IMAGES,
@@ -167,25 +167,27 @@ impl Message {
         let kind = self.kind();
         let max = limit(kind);
         match self {
-            Self::Hello(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Welcome(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Refused(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Join(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Joined(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Renewed(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::SessionUpdate(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Present(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Ending | Self::GoingDown | Self::LogsOver => {
-                wire::encode_for(level, kind, FIRST, &(), max, out)
+            Self::Hello(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Welcome(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Refused(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Join(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Joined(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Renewed(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::SessionUpdate(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Register(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Restarting | Self::ShuttingDown | Self::LogsEnd => {
+                wire::encode_for(level, kind, FRAME_VERSION, &(), max, out)
             }
-            Self::AskLogs(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Logs(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::AskExec(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Exec(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::VolumeNames(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::CheckImages(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::ImagesStale(it) => wire::encode_for(level, kind, FIRST, it, max, out),
-            Self::Ping(it) | Self::Pong(it) => wire::encode_for(level, kind, FIRST, it, max, out),
+            Self::LogsRequest(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Logs(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::ExecRequest(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Exec(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::VolumeNames(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::CheckImages(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::ImagesStale(it) => wire::encode_for(level, kind, FRAME_VERSION, it, max, out),
+            Self::Ping(it) | Self::Pong(it) => {
+                wire::encode_for(level, kind, FRAME_VERSION, it, max, out)
+            }
             Self::Renew(bytes)
             | Self::Raft(bytes)
             | Self::Part(bytes)
@@ -193,7 +195,7 @@ impl Message {
             | Self::Mesh(bytes)
             | Self::Report(bytes)
             | Self::Forward(bytes)
-            | Self::Forwarded(bytes) => wire::encode_raw_into(kind, FIRST, bytes, max, out),
+            | Self::Forwarded(bytes) => wire::encode_raw_into(kind, FRAME_VERSION, bytes, max, out),
         }
     }
 
@@ -203,35 +205,37 @@ impl Message {
     /// Fails if the kind or version is unknown, or the payload is malformed.
     pub fn decode(frame: &Frame<'_>) -> Result<Self, WireError> {
         let kind = frame.kind;
-        let raw = || frame.raw(kind, FIRST).map(<[u8]>::to_vec);
+        let raw = || frame.raw(kind, FRAME_VERSION).map(<[u8]>::to_vec);
         match kind {
-            Kind::PEER_HELLO => frame.decode(kind, FIRST).map(Self::Hello),
-            Kind::PEER_WELCOME => frame.decode(kind, FIRST).map(Self::Welcome),
-            Kind::PEER_REFUSED => frame.decode(kind, FIRST).map(Self::Refused),
-            Kind::PEER_JOIN => frame.decode(kind, FIRST).map(Self::Join),
-            Kind::PEER_JOINED => frame.decode(kind, FIRST).map(Self::Joined),
+            Kind::PEER_HELLO => frame.decode(kind, FRAME_VERSION).map(Self::Hello),
+            Kind::PEER_WELCOME => frame.decode(kind, FRAME_VERSION).map(Self::Welcome),
+            Kind::PEER_REFUSED => frame.decode(kind, FRAME_VERSION).map(Self::Refused),
+            Kind::PEER_JOIN => frame.decode(kind, FRAME_VERSION).map(Self::Join),
+            Kind::PEER_JOINED => frame.decode(kind, FRAME_VERSION).map(Self::Joined),
             Kind::PEER_RENEW => raw().map(Self::Renew),
-            Kind::PEER_RENEWED => frame.decode(kind, FIRST).map(Self::Renewed),
+            Kind::PEER_RENEWED => frame.decode(kind, FRAME_VERSION).map(Self::Renewed),
             Kind::PEER_RAFT => raw().map(Self::Raft),
-            Kind::PEER_PRESENT => frame.decode(kind, FIRST).map(Self::Present),
+            Kind::PEER_REGISTER => frame.decode(kind, FRAME_VERSION).map(Self::Register),
             Kind::PEER_PART => raw().map(Self::Part),
             Kind::PEER_ASSIGN => raw().map(Self::Assign),
             Kind::PEER_MESH => raw().map(Self::Mesh),
             Kind::PEER_REPORT => raw().map(Self::Report),
-            Kind::PEER_ENDING => frame.decode(kind, FIRST).map(|()| Self::Ending),
-            Kind::PEER_GOING_DOWN => frame.decode(kind, FIRST).map(|()| Self::GoingDown),
-            Kind::PEER_TOLD => frame.decode(kind, FIRST).map(Self::SessionUpdate),
-            Kind::PEER_PING => frame.decode(kind, FIRST).map(Self::Ping),
-            Kind::PEER_PONG => frame.decode(kind, FIRST).map(Self::Pong),
+            Kind::PEER_RESTARTING => frame.decode(kind, FRAME_VERSION).map(|()| Self::Restarting),
+            Kind::PEER_SHUTTING_DOWN => {
+                frame.decode(kind, FRAME_VERSION).map(|()| Self::ShuttingDown)
+            }
+            Kind::PEER_SESSION_UPDATE => frame.decode(kind, FRAME_VERSION).map(Self::SessionUpdate),
+            Kind::PEER_PING => frame.decode(kind, FRAME_VERSION).map(Self::Ping),
+            Kind::PEER_PONG => frame.decode(kind, FRAME_VERSION).map(Self::Pong),
             Kind::PEER_FORWARD => raw().map(Self::Forward),
-            Kind::PEER_ASK_LOGS => frame.decode(kind, FIRST).map(Self::AskLogs),
-            Kind::PEER_LOGS => frame.decode(kind, FIRST).map(Self::Logs),
-            Kind::PEER_LOGS_OVER => frame.decode(kind, FIRST).map(|()| Self::LogsOver),
-            Kind::PEER_ASK_EXEC => frame.decode(kind, FIRST).map(Self::AskExec),
-            Kind::PEER_EXEC => frame.decode(kind, FIRST).map(Self::Exec),
-            Kind::PEER_VOLUME_NAMES => frame.decode(kind, FIRST).map(Self::VolumeNames),
-            Kind::PEER_CHECK_IMAGES => frame.decode(kind, FIRST).map(Self::CheckImages),
-            Kind::PEER_IMAGES_STALE => frame.decode(kind, FIRST).map(Self::ImagesStale),
+            Kind::PEER_LOGS_REQUEST => frame.decode(kind, FRAME_VERSION).map(Self::LogsRequest),
+            Kind::PEER_LOGS => frame.decode(kind, FRAME_VERSION).map(Self::Logs),
+            Kind::PEER_LOGS_END => frame.decode(kind, FRAME_VERSION).map(|()| Self::LogsEnd),
+            Kind::PEER_EXEC_REQUEST => frame.decode(kind, FRAME_VERSION).map(Self::ExecRequest),
+            Kind::PEER_EXEC => frame.decode(kind, FRAME_VERSION).map(Self::Exec),
+            Kind::PEER_VOLUME_NAMES => frame.decode(kind, FRAME_VERSION).map(Self::VolumeNames),
+            Kind::PEER_CHECK_IMAGES => frame.decode(kind, FRAME_VERSION).map(Self::CheckImages),
+            Kind::PEER_IMAGES_STALE => frame.decode(kind, FRAME_VERSION).map(Self::ImagesStale),
             Kind::PEER_FORWARDED => raw().map(Self::Forwarded),
             _ => Err(WireError::Unknown { kind, version: frame.version }),
         }

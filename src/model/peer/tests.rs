@@ -8,15 +8,15 @@ const NODE: NodeId = NodeId::new(7);
 
 fn caller(role: Role) -> Caller {
     let identity = PeerIdentity { node: NODE, role, cluster: ClusterId::new(1), expires: Wall(5) };
-    let certified = Certified { root: RootDigest([0; 32]), issued: Wall(1) };
-    let (standing, removed, demoted) = (Standing::Current, false, false);
-    Caller { identity, standing, removed, demoted, certified }
+    let certified = CertificateId { root: RootDigest([0; 32]), issued: Wall(1) };
+    let (standing, removed, demoted) = (ExpiryStatus::Valid, false, false);
+    Caller { identity, validity: standing, removed, demoted, certificate: certified }
 }
 
 /// Sample exec messages.
-fn execs() -> Vec<Message> {
+fn exec_messages() -> Vec<Message> {
     vec![
-        Message::AskExec(AskedExec {
+        Message::ExecRequest(ExecRequest {
             task: TaskId::new(7),
             argv: vec!["sh".into()],
             env: vec!["A=1".into()],
@@ -24,23 +24,23 @@ fn execs() -> Vec<Message> {
             workdir: "/srv".into(),
             privileged: false,
             tty: true,
-            window: Some(Window { rows: 24, cols: 300 }),
+            window: Some(WindowSize { rows: 24, cols: 300 }),
             stdin: true,
             detached: false,
         }),
-        Message::Exec(ExecWord::Started),
-        Message::Exec(ExecWord::Bytes(vec![1, 2])),
-        Message::Exec(ExecWord::Errors(vec![3])),
-        Message::Exec(ExecWord::Taken),
-        Message::Exec(ExecWord::End),
-        Message::Exec(ExecWord::Resize(Window { rows: 1, cols: 2 })),
-        Message::Exec(ExecWord::Detach),
-        Message::Exec(ExecWord::Exited(137)),
-        Message::Exec(ExecWord::Failed(ExecFailure::NotRunning(TaskId::new(7)))),
-        Message::Exec(ExecWord::Failed(ExecFailure::Invalid("a".into()))),
-        Message::Exec(ExecWord::Failed(ExecFailure::Runtime("b".into()))),
-        Message::Exec(ExecWord::Failed(ExecFailure::Node("c".into()))),
-        Message::Exec(ExecWord::Alive),
+        Message::Exec(ExecMessage::Started),
+        Message::Exec(ExecMessage::Data(vec![1, 2])),
+        Message::Exec(ExecMessage::Stderr(vec![3])),
+        Message::Exec(ExecMessage::Ack),
+        Message::Exec(ExecMessage::StdinClosed),
+        Message::Exec(ExecMessage::Resize(WindowSize { rows: 1, cols: 2 })),
+        Message::Exec(ExecMessage::Detach),
+        Message::Exec(ExecMessage::Exited(137)),
+        Message::Exec(ExecMessage::Failed(ExecFailure::NotRunning(TaskId::new(7)))),
+        Message::Exec(ExecMessage::Failed(ExecFailure::Invalid("a".into()))),
+        Message::Exec(ExecMessage::Failed(ExecFailure::Runtime("b".into()))),
+        Message::Exec(ExecMessage::Failed(ExecFailure::Node("c".into()))),
+        Message::Exec(ExecMessage::Keepalive),
     ]
 }
 
@@ -86,16 +86,16 @@ fn messages() -> Vec<Message> {
         Message::Pong(301),
         Message::Forward(vec![9]),
         Message::Forwarded(vec![]),
-        Message::Present(Present {
+        Message::Register(Registration {
             description: vec![3],
             advertise: ":2377".into(),
             restarted: false,
         }),
         Message::Part(vec![10]),
-        Message::Ending,
+        Message::Restarting,
         Message::SessionUpdate(SessionUpdate::States(vec![(NODE, NodeState::Down)])),
-        Message::GoingDown,
-        Message::AskLogs(AskedLogs {
+        Message::ShuttingDown,
+        Message::LogsRequest(LogsRequest {
             tasks: vec![TaskId::new(7)],
             follow: true,
             tail: Some(300),
@@ -108,7 +108,7 @@ fn messages() -> Vec<Message> {
             time_ns: 300,
             text: "a\n".into(),
         }]),
-        Message::LogsOver,
+        Message::LogsEnd,
         Message::Mesh(vec![11]),
     ]
 }
@@ -116,7 +116,7 @@ fn messages() -> Vec<Message> {
 #[test]
 fn frames_are_frozen_and_round_trip() {
     let mut text = String::new();
-    for message in messages().into_iter().chain(execs()) {
+    for message in messages().into_iter().chain(exec_messages()) {
         let mut bytes = Vec::new();
         message.encode_into(1, &mut bytes).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -154,15 +154,19 @@ fn image_checks_have_golden_bytes() {
 
 #[test]
 fn the_restart_flag_reaches_only_peers_at_level_2() {
-    let present = |restarted| {
-        Message::Present(Present { description: vec![3], advertise: ":2377".into(), restarted })
+    let register = |restarted| {
+        Message::Register(Registration {
+            description: vec![3],
+            advertise: ":2377".into(),
+            restarted,
+        })
     };
     let mut text = String::new();
     for level in [1, 2] {
         let mut bytes = Vec::new();
-        present(true).encode_into(level, &mut bytes).unwrap();
-        let (frame, _) = wire::split(&bytes, limit(Kind::PEER_PRESENT)).unwrap();
-        assert_eq!(Message::decode(&frame).unwrap(), present(level == 2));
+        register(true).encode_into(level, &mut bytes).unwrap();
+        let (frame, _) = wire::split(&bytes, limit(Kind::PEER_REGISTER)).unwrap();
+        assert_eq!(Message::decode(&frame).unwrap(), register(level == 2));
         text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
     }
     expect_test::expect![[r#"
@@ -192,44 +196,66 @@ fn oversized_or_unknown_frames_are_rejected() {
 fn every_call_checks_the_callers_authorization() {
     use Refusal::{CertificateNeeded, Expired, ManagerNeeded, Removed};
     let (worker, manager) = (caller(Role::Worker), caller(Role::Manager));
-    let expired = Caller { standing: Standing::Expired, ..worker };
-    let drawer = Caller { standing: Standing::Expired, ..manager };
+    let expired = Caller { validity: ExpiryStatus::Expired, ..worker };
+    let expired_manager = Caller { validity: ExpiryStatus::Expired, ..manager };
     let demoted = Caller { demoted: true, ..manager };
-    let unjudged = Caller { standing: Standing::Unjudged, ..manager };
+    let expiry_unknown = Caller { validity: ExpiryStatus::Unknown, ..manager };
     let removed = Caller { removed: true, ..manager };
     let none = || Err(CertificateNeeded);
-    let (only, over, gone) = (|| Err(ManagerNeeded), || Err(Expired), || Err(Removed));
+    let (denied, stale, revoked) = (|| Err(ManagerNeeded), || Err(Expired), || Err(Removed));
     // Join, Renew, Raft, Session, Forward, Logs, Exec, Volumes, Images
     let table = [
         (None, [Ok(()), none(), none(), none(), none(), none(), none(), none(), none()]),
-        (Some(worker), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only(), Ok(()), only()]),
+        (
+            Some(worker),
+            [Ok(()), Ok(()), denied(), Ok(()), denied(), denied(), denied(), Ok(()), denied()],
+        ),
         (Some(manager), [(); 9].map(Ok)),
-        (Some(unjudged), [(); 9].map(Ok)),
-        (Some(expired), [Ok(()), Ok(()), over(), over(), over(), over(), over(), over(), over()]),
-        (Some(drawer), [(); 9].map(Ok)),
-        (Some(demoted), [Ok(()), Ok(()), only(), Ok(()), only(), only(), only(), Ok(()), only()]),
-        (Some(removed), [Ok(()), gone(), gone(), gone(), gone(), gone(), gone(), gone(), gone()]),
+        (Some(expiry_unknown), [(); 9].map(Ok)),
+        (
+            Some(expired),
+            [Ok(()), Ok(()), stale(), stale(), stale(), stale(), stale(), stale(), stale()],
+        ),
+        (Some(expired_manager), [(); 9].map(Ok)),
+        (
+            Some(demoted),
+            [Ok(()), Ok(()), denied(), Ok(()), denied(), denied(), denied(), Ok(()), denied()],
+        ),
+        (
+            Some(removed),
+            [
+                Ok(()),
+                revoked(),
+                revoked(),
+                revoked(),
+                revoked(),
+                revoked(),
+                revoked(),
+                revoked(),
+                revoked(),
+            ],
+        ),
     ];
     for (caller, results) in table {
         for (call, result) in Call::ALL.into_iter().zip(results) {
-            assert_eq!(call.permit(caller.as_ref()), result, "{call:?} by {caller:?}");
+            assert_eq!(call.authorize(caller.as_ref()), result, "{call:?} by {caller:?}");
         }
     }
 }
 
 #[test]
 fn a_call_carries_only_its_own_kinds() {
-    let carried = |call: Call, from| -> Vec<u16> {
-        let kinds = (0..1_000).map(Kind).filter(|kind| call.carries(*kind, from));
+    let allowed_kinds = |call: Call, from| -> Vec<u16> {
+        let kinds = (0..1_000).map(Kind).filter(|kind| call.allows_frame(*kind, from));
         kinds.map(|kind| kind.0).collect()
     };
-    assert_eq!(carried(Call::Join, End::Caller), [Kind::PEER_JOIN.0]);
-    assert_eq!(carried(Call::Raft, End::Answerer), [Kind::PEER_REFUSED.0]);
+    assert_eq!(allowed_kinds(Call::Join, Side::Caller), [Kind::PEER_JOIN.0]);
+    assert_eq!(allowed_kinds(Call::Raft, Side::Responder), [Kind::PEER_REFUSED.0]);
     for call in Call::ALL {
         assert_eq!(Call::from_number(call.number()), Some(call));
-        assert!(call.carries(Kind::PEER_REFUSED, End::Answerer));
-        for from in [End::Caller, End::Answerer] {
-            assert!(carried(call, from).iter().all(|kind| limit(Kind(*kind)) > 0));
+        assert!(call.allows_frame(Kind::PEER_REFUSED, Side::Responder));
+        for from in [Side::Caller, Side::Responder] {
+            assert!(allowed_kinds(call, from).iter().all(|kind| limit(Kind(*kind)) > 0));
         }
     }
     assert_eq!(Call::from_number(0), None);
@@ -237,7 +263,7 @@ fn a_call_carries_only_its_own_kinds() {
 
 #[test]
 fn newest_common_version_is_negotiated() {
-    let hello = |oldest, newest| Hello { oldest, newest, call: 1 }.agree();
+    let hello = |oldest, newest| Hello { oldest, newest, call: 1 }.negotiate();
     let oldest = Welcome { version: PROTOCOL_OLDEST };
     assert_eq!(hello(1, PROTOCOL_OLDEST), Ok(oldest));
     let levels = [3, 4, u16::MAX].map(|newest| hello(3, newest).unwrap().level());
@@ -251,6 +277,6 @@ fn newest_common_version_is_negotiated() {
 
 #[test]
 fn debug_output_omits_secrets_and_keys() {
-    let shown: String = messages().iter().map(|it| format!("{it:?}\n")).collect();
-    assert!(!shown.contains("secret: 300") && !shown.contains("4, 4") && !shown.contains("7, 7"));
+    let debug: String = messages().iter().map(|it| format!("{it:?}\n")).collect();
+    assert!(!debug.contains("secret: 300") && !debug.contains("4, 4") && !debug.contains("7, 7"));
 }

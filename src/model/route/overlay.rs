@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::{BACKENDS_MAX, Backend, BadRoute};
+use super::{BACKENDS_MAX, Backend, RouteError};
 use crate::base::id::{NetworkId, NodeId, TaskId};
 
 /// Maximum length of a DNS name (RFC 1035, section 3.1).
@@ -16,14 +16,14 @@ pub const NAME_BYTES_MAX: usize = 253;
 
 /// A reserved name that lists a network's tasks without external connectivity. They cannot resolve
 /// external names.
-pub const SHUT: &str = ".";
+pub const ISOLATED_TASKS_NAME: &str = ".";
 
 /// Prefix for a network's own name, which by itself resolves to nothing: `.front`.
-pub const NETWORK: &str = ".";
+pub const NETWORK_NAME_PREFIX: &str = ".";
 
 /// Prefix for a task's address. The entry lists, in order, the DNS servers that the task uses
 /// instead of its node's: `..10.0.1.5`.
-pub const SERVERS: &str = "..";
+pub const DNS_SERVERS_PREFIX: &str = "..";
 
 /// An overlay route's identity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub enum OverlayRoute {
     Name {
         network: NetworkId,
         /// In lower case: a service name, `tasks.<service>`, an alias or a container name. May also
-        /// be [`SHUT`], [`NETWORK`] plus the network's name, or [`SERVERS`] plus a task's address.
+        /// be [`ISOLATED_TASKS_NAME`], [`NETWORK_NAME_PREFIX`] plus the network's name, or [`DNS_SERVERS_PREFIX`] plus a task's address.
         name: String,
         /// A service's virtual address, or the addresses of its tasks.
         addresses: Vec<Ipv4Addr>,
@@ -92,21 +92,22 @@ impl OverlayRoute {
     ///
     /// # Errors
     /// Fails if a limit is exceeded, or a name, backend or port is invalid.
-    pub fn check(&self) -> Result<(), BadRoute> {
+    pub fn check(&self) -> Result<(), RouteError> {
         match self {
             Self::Service { address, backends, .. } => {
-                let own = |backend: &Backend| backend.addr.port() == 0 && backend.addr.is_ipv4();
-                let sound = backends.len() <= BACKENDS_MAX && backends.iter().all(own);
-                if sound { Ok(()) } else { Err(BadRoute::Service(*address)) }
+                let is_plain_ipv4 =
+                    |backend: &Backend| backend.addr.port() == 0 && backend.addr.is_ipv4();
+                let is_valid = backends.len() <= BACKENDS_MAX && backends.iter().all(is_plain_ipv4);
+                if is_valid { Ok(()) } else { Err(RouteError::Service(*address)) }
             }
             Self::Name { name, addresses, .. } => {
-                let sound = !name.is_empty()
+                let is_valid = !name.is_empty()
                     && name.len() <= NAME_BYTES_MAX
                     && !name.bytes().any(|byte| byte.is_ascii_uppercase())
                     && addresses.len() <= BACKENDS_MAX;
-                if sound { Ok(()) } else { Err(BadRoute::Name(name.clone())) }
+                if is_valid { Ok(()) } else { Err(RouteError::Name(name.clone())) }
             }
-            Self::Peer { node, address } if address.port() == 0 => Err(BadRoute::Peer(*node)),
+            Self::Peer { node, address } if address.port() == 0 => Err(RouteError::Peer(*node)),
             Self::Task { .. } | Self::Peer { .. } => Ok(()),
         }
     }

@@ -28,8 +28,8 @@ pub struct ContainerOptions {
 impl ContainerOptions {
     /// Whether a protection applies to the container.
     #[must_use]
-    pub fn is_confined(&self, by: Confinement) -> bool {
-        !self.privileged && !self.unconfined.contains(&by)
+    pub fn is_confined(&self, confinement: Confinement) -> bool {
+        !self.privileged && !self.unconfined.contains(&confinement)
     }
 }
 
@@ -58,7 +58,7 @@ pub enum LocalNetwork {
 impl LocalNetwork {
     /// The network with this name.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         [Self::Bridge, Self::None].into_iter().find(|network| network.name() == name)
     }
 

@@ -36,18 +36,19 @@ impl Port {
     /// Whether the ports conflict on one node: same number and protocol, and neither distinct
     /// addresses nor distinct interfaces.
     #[must_use]
-    pub fn collides(&self, other: &Self) -> bool {
-        let links = [self, other].map(|port| &port.interface);
-        let on_links = links.iter().all(|link| !link.is_empty()) && links[0] != links[1];
-        let on_addresses = self.address().zip(other.address()).is_some_and(|(a, b)| a != b);
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        let interfaces = [self, other].map(|port| &port.interface);
+        let distinct_interfaces =
+            interfaces.iter().all(|name| !name.is_empty()) && interfaces[0] != interfaces[1];
+        let distinct_addresses = self.address().zip(other.address()).is_some_and(|(a, b)| a != b);
         let same = self.published == other.published && self.protocol == other.protocol;
-        same && !on_links && !on_addresses
+        same && !distinct_interfaces && !distinct_addresses
     }
 
     /// Whether one service can have both ports. Nodes identify an ingress port to each other by
     /// number only, so it must have the same target and source wherever it is published.
     #[must_use]
-    pub fn agrees(&self, other: &Self) -> bool {
+    pub fn is_consistent_with(&self, other: &Self) -> bool {
         let key = |port: &Self| (port.published, port.protocol, port.mode);
         self.mode == PublishMode::Host
             || key(self) != key(other)

@@ -8,7 +8,7 @@ use nix::sys::epoll::EpollTimeout;
 use super::upstream::ASKS_OF_ONE_MAX;
 use super::*;
 use crate::base::id::{NetworkId, TaskId};
-use crate::model::route::{OverlayRoute, RouteTable, SERVERS};
+use crate::model::route::{DNS_SERVERS_PREFIX, OverlayRoute, RouteTable};
 use crate::proxy::engine::Limits;
 use crate::proxy::socket;
 
@@ -132,7 +132,7 @@ fn queries_are_not_forwarded_to_tasks_on_other_networks() {
         let task = TaskId::new(at as u128);
         table.insert_overlay(OverlayRoute::Task { address, network, task, node }).unwrap();
     }
-    let name = format!("{SERVERS}{}", TASKS[0]);
+    let name = format!("{DNS_SERVERS_PREFIX}{}", TASKS[0]);
     for (server, is_asked) in [(ALSO_FIRST, false), (Ipv4Addr::new(127, 0, 0, 9), true)] {
         let (network, addresses) = (NetworkId::new(1), vec![server]);
         let name = name.clone();

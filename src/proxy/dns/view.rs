@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use crate::base::id::{NetworkId, TaskId};
-use crate::model::route::{NETWORK, OverlayKey, OverlayRoute, RouteTable, SERVERS, SHUT};
+use crate::model::route::{
+    DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, NETWORK_NAME_PREFIX, OverlayKey, OverlayRoute,
+    RouteTable,
+};
 use crate::proxy::dns::message::{A, ANY, Answer, PTR, reversed};
 
 /// The tasks of this node by their addresses, and the networks that each is on.
@@ -44,14 +47,14 @@ impl Locals {
     /// Whether the task has no external access, so that its queries must not be forwarded.
     pub(super) fn is_shut(&self, table: &RouteTable, asker: Ipv4Addr) -> bool {
         self.networks(asker).iter().any(|network| {
-            let shut = table.overlay(&OverlayKey::Name(*network, SHUT.to_owned()));
+            let shut = table.overlay(&OverlayKey::Name(*network, ISOLATED_TASKS_NAME.to_owned()));
             matches!(shut, Some(OverlayRoute::Name { addresses, .. }) if addresses.contains(&asker))
         })
     }
 
     /// The task's custom DNS servers; empty means the node's.
     pub(super) fn servers(&self, table: &RouteTable, asker: Ipv4Addr) -> Vec<Ipv4Addr> {
-        let name = format!("{SERVERS}{asker}");
+        let name = format!("{DNS_SERVERS_PREFIX}{asker}");
         let own = self.networks(asker).iter();
         let chosen = own.filter_map(|it| table.overlay(&OverlayKey::Name(*it, name.clone())));
         let addresses = chosen.filter_map(|route| match route {
@@ -89,13 +92,14 @@ impl Locals {
             _ => None,
         };
         let own = self.networks(asker);
-        // As in Docker, `web.front` is `web` on the network `front`. Either name may contain dots.
+        // As in Docker, `web.front` is `start_web` on the network `front`. Either name may contain dots.
         let with_network = |(dot, _): (usize, &str)| {
             let (name, network) = name.split_at(dot);
             own.iter().find_map(|it| find(it, network).and_then(|_| find(it, name)))
         };
         let alone = own.iter().find_map(|network| find(network, name));
-        let addresses = alone.or_else(|| name.match_indices(NETWORK).find_map(with_network))?;
+        let addresses =
+            alone.or_else(|| name.match_indices(NETWORK_NAME_PREFIX).find_map(with_network))?;
         let wanted = matches!(kind, A | ANY);
         Some(if wanted { Answer::Addresses(addresses.clone()) } else { Answer::Nothing })
     }
@@ -120,7 +124,7 @@ fn names(table: &RouteTable) -> BTreeMap<Ipv4Addr, String> {
         if let OverlayRoute::Name { name, addresses, .. } = route
             && let [address] = addresses[..]
             && !name.starts_with("tasks.")
-            && !name.starts_with(NETWORK)
+            && !name.starts_with(NETWORK_NAME_PREFIX)
         {
             let known = names.entry(address).or_default();
             if name.len() > known.len() {
@@ -142,7 +146,7 @@ mod tests {
         Ipv4Addr::new(10, 0, u8::try_from(network).unwrap(), host)
     }
 
-    /// `web` is on the front network, `db` on the back one, and the task 10 is on both.
+    /// `start_web` is on the front network, `db` on the back one, and the task 10 is on both.
     fn table() -> RouteTable {
         let mut table = RouteTable::new();
         let task = |network: u128, task: u8, node| OverlayRoute::Task {
@@ -174,7 +178,7 @@ mod tests {
             name(BACK, "db", &[12]),
             name(BACK, "tasks.db", &[12]),
             name(BACK, "db.1.xyz", &[12]),
-            name(FRONT, SHUT, &[11]),
+            name(FRONT, ISOLATED_TASKS_NAME, &[11]),
             name(FRONT, "..10.0.1.11", &[8, 7]),
             name(FRONT, ".front", &[]),
             name(BACK, ".back.end", &[]),

@@ -14,9 +14,9 @@ use super::link::{Link, Stage};
 use super::tls::Tls;
 use super::{REST_US, SILENCE_GONE_US, SILENCE_US, WATCH_US, shares};
 use crate::base::id::NodeId;
-use crate::model::hop::{Open, Reason, Signal, Through};
 use crate::model::route::Source;
 use crate::model::service::Protocol;
+use crate::model::tunnel::{ControlFrame, Open, RefusalReason, StreamTarget};
 use crate::proxy::balance::Picked;
 use crate::proxy::engine::Engine;
 use crate::proxy::flow::{Flow, Phase};
@@ -72,11 +72,11 @@ impl Engine {
         let to = match target {
             Target::Listener(port) => {
                 let Some(port) = self.ports.get(port) else { return false };
-                Through::Port { port: port.key.port, protocol }
+                StreamTarget::Port { port: port.key.port, protocol }
             }
             Target::Address { network, port, .. } => {
                 let IpAddr::V4(address) = picked.addr.ip() else { return false };
-                Through::Network { network, address, port, protocol }
+                StreamTarget::Network { network, address, port, protocol }
             }
         };
         let (client, asked) = match self.source(target) {
@@ -97,7 +97,7 @@ impl Engine {
         let host = if counted { self.client_address(key) } else { None };
         let host = host.map(|host| host.ip().to_canonical());
         let Some(peer) = self.hop.peers.get_mut(&node) else { return false };
-        let open = Open { task: picked.task, to, client, asked };
+        let open = Open { task: picked.task, target: to, client, destination: asked };
         for queue in [&mut peer.waiting, &mut peer.held_back] {
             if queue.len() > self.flows.len() {
                 // Prune stale entries, which would pile up while the node is unresponsive.
@@ -153,7 +153,7 @@ impl Engine {
             peer.busy += 1;
             (link.counted, link.opened) = (waiting.client, self.now);
             waiting.client.into_iter().for_each(|client| peer.shares.begun(client));
-            link.tell(Signal::Open(Some(waiting.open)), &mut self.hop.tools);
+            link.tell(ControlFrame::Open(Some(waiting.open)), &mut self.hop.tools);
             if self.hop.watch.is_none() {
                 self.hop.watch = Some(self.now + WATCH_US);
             }
@@ -269,13 +269,13 @@ impl Engine {
     }
 
     /// Handles the refusal of a stream.
-    pub(super) fn refused(&mut self, key: Key, why: Reason) {
+    pub(super) fn refused(&mut self, key: Key, why: RefusalReason) {
         let Some(link) = self.hop.links.get_mut(key) else { return };
         (link.ended_here, link.ended_there) = (true, true);
         let Some(key_of_flow) = link.flow else { return };
         let Some(flow) = self.flows.get_mut(key_of_flow) else { return };
         // The two nodes' routes differ, so one side is about to be updated.
-        flow.stale |= matches!(why, Reason::NoTask | Reason::NotOnNetwork);
+        flow.stale |= matches!(why, RefusalReason::NoTask | RefusalReason::NotOnNetwork);
         if flow.link == Some(key) {
             self.dial_next(key_of_flow);
         } else {
@@ -364,7 +364,7 @@ impl Engine {
             } else if silence >= WATCH_US
                 && let Some(link) = peer.idle.last().and_then(|key| self.hop.links.get_mut(*key))
             {
-                link.tell(Signal::Ping, &mut self.hop.tools);
+                link.tell(ControlFrame::Ping, &mut self.hop.tools);
             }
         }
         for node in dead {

@@ -14,12 +14,12 @@ use nix::sys::uio::readv;
 
 use super::tls::{RECORD_EXTRA, Tls};
 use crate::base::id::NodeId;
-use crate::model::hop::{DATA_BYTES, Decoder, HEAD_BYTES, Signal, data_head};
+use crate::model::tunnel::{ControlFrame, DATA_BYTES, Decoder, HEADER_BYTES, data_header};
 use crate::proxy::pump::{Half, Step};
 use crate::proxy::slab::{Key, Linked, Links};
 
 /// Maximum plaintext size of a TLS record.
-const RECORD_BYTES: usize = HEAD_BYTES + DATA_BYTES;
+const RECORD_BYTES: usize = HEADER_BYTES + DATA_BYTES;
 
 /// Size of a datagram's length prefix.
 const LENGTH_BYTES: usize = 2;
@@ -88,7 +88,7 @@ pub(in crate::proxy) struct Link {
     pub(in crate::proxy) opened: u64,
     /// The client that its stream is counted for.
     pub(in crate::proxy) counted: Option<IpAddr>,
-    pub(in crate::proxy) signals: VecDeque<Signal>,
+    pub(in crate::proxy) signals: VecDeque<ControlFrame>,
     pub(in crate::proxy) links: Links,
     decoder: Decoder,
     /// An incomplete TLS record.
@@ -197,7 +197,7 @@ impl Link {
         let records = &mut tools.cipher[..kept + bytes];
         let (decoder, data, signals) = (&mut self.decoder, &mut self.data, &mut self.signals);
         let opened =
-            self.tls.open(records, &mut self.outbox, |plain| decoder.take(plain, data, signals));
+            self.tls.open(records, &mut self.outbox, |plain| decoder.decode(plain, data, signals));
         match opened {
             Ok(used) => {
                 self.inbox.clear();
@@ -249,7 +249,7 @@ impl Link {
     }
 
     /// Sends a control frame, buffering it if the socket is full.
-    pub(in crate::proxy) fn tell(&mut self, signal: Signal, tools: &mut Tools) {
+    pub(in crate::proxy) fn tell(&mut self, signal: ControlFrame, tools: &mut Tools) {
         let bytes = self.seal(&signal.encode(), &mut tools.sealed);
         self.write(&tools.sealed[..bytes]);
     }
@@ -333,7 +333,7 @@ impl Link {
             let before = if self.datagrams { LENGTH_BYTES } else { 0 };
             let mut rooms: [IoSliceMut<'_>; RECORDS] = std::array::from_fn(|at| {
                 let room = rooms.next().unwrap_or_default();
-                let from = if at == 0 { HEAD_BYTES + before } else { HEAD_BYTES };
+                let from = if at == 0 { HEADER_BYTES + before } else { HEADER_BYTES };
                 IoSliceMut::new(room.get_mut(from..).unwrap_or_default())
             });
             let bytes = match readv(source, &mut rooms) {
@@ -356,7 +356,7 @@ impl Link {
             left = left.saturating_sub(bytes.max(least));
             if self.datagrams {
                 let length = u16::try_from(bytes).unwrap_or(u16::MAX).to_le_bytes();
-                tools.plain[HEAD_BYTES..HEAD_BYTES + LENGTH_BYTES].copy_from_slice(&length);
+                tools.plain[HEADER_BYTES..HEADER_BYTES + LENGTH_BYTES].copy_from_slice(&length);
             } else if bytes < RECORDS * DATA_BYTES {
                 half.readable = half.ending || half.urgent;
             }
@@ -380,12 +380,12 @@ impl Link {
                 break;
             }
             bytes -= length;
-            record[..HEAD_BYTES].copy_from_slice(&data_head(length));
-            at += self.seal(&record[..HEAD_BYTES + length], &mut tools.sealed[at..]);
+            record[..HEADER_BYTES].copy_from_slice(&data_header(length));
+            at += self.seal(&record[..HEADER_BYTES + length], &mut tools.sealed[at..]);
         }
         if last {
             self.ended_here = true;
-            at += self.seal(&Signal::Fin.encode(), &mut tools.sealed[at..]);
+            at += self.seal(&ControlFrame::Fin.encode(), &mut tools.sealed[at..]);
         }
         self.write(&tools.sealed[..at]);
     }
@@ -440,7 +440,7 @@ impl Link {
             }
             while self.holds_data() && !self.datagrams {
                 let rest = &self.data[self.data_from..];
-                let last = !self.ended_there && self.signals.front() == Some(&Signal::Fin);
+                let last = !self.ended_there && self.signals.front() == Some(&ControlFrame::Fin);
                 match send(sink.as_raw_fd(), rest, half.send_flags(last)) {
                     Ok(bytes) => {
                         self.data_from += bytes;
@@ -465,10 +465,10 @@ impl Link {
                 return Step::SourceFailed;
             }
             match self.signals.pop_front() {
-                Some(Signal::Fin) => (self.ended_there, half.ended) = (true, true),
-                Some(Signal::Reset) => self.ended_there = true,
+                Some(ControlFrame::Fin) => (self.ended_there, half.ended) = (true, true),
+                Some(ControlFrame::Reset) => self.ended_there = true,
                 // Pings are only answered on idle links.
-                Some(Signal::Ping) => {}
+                Some(ControlFrame::Ping) => {}
                 Some(other) => {
                     log::debug!("a connection with another proxy: {other:?} amid a stream");
                     self.failed = true;

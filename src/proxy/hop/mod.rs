@@ -32,8 +32,8 @@ use self::link::{Link, Stage, Tools};
 use self::own::Own;
 use crate::base::id::{NetworkId, NodeId};
 use crate::model::control::{Identity, PEERS_MAX, PeerStats};
-use crate::model::hop::{Reason, Signal};
 use crate::model::route::{OverlayRoute, RouteTable};
+use crate::model::tunnel::{ControlFrame, RefusalReason};
 use crate::proxy::engine::Engine;
 use crate::proxy::flow::{Phase, Side};
 use crate::proxy::slab::{Key, Queue, Slab};
@@ -161,8 +161,8 @@ impl Hop {
             node: *node,
             accepted: peer.accepted,
             streams: peer.busy as u64,
-            links: peer.calls as u64,
-            served: peer.served as u64,
+            outgoing: peer.calls as u64,
+            incoming: peer.served as u64,
         };
         self.peers.iter().take(PEERS_MAX).map(stats).collect()
     }
@@ -263,7 +263,7 @@ impl Engine {
                 }
                 // Data from a task that sends first can arrive with `OpenOk`, which may be queued
                 // behind other frames.
-                let answered = link.signals.contains(&Signal::OpenOk);
+                let answered = link.signals.contains(&ControlFrame::OpenOk);
                 if link.holds_data() && !answered {
                     log::debug!("a connection with another proxy: bytes without a stream");
                     link.failed = true;
@@ -297,30 +297,32 @@ impl Engine {
     }
 
     /// Handles a control frame on a link without an open stream.
-    fn heard(&mut self, key: Key, signal: Signal) {
+    fn heard(&mut self, key: Key, signal: ControlFrame) {
         self.hop.prove(key);
         let Some(link) = self.hop.links.get_mut(key) else { return };
         match (link.stage, signal) {
-            (Stage::Idle, Signal::Open(open)) if !link.is_caller() => self.serve(key, open),
-            (Stage::Opening, Signal::OpenOk) if link.is_caller() => self.accepted(key),
-            (Stage::Opening, Signal::Refused(why)) if link.is_caller() => self.refused(key, why),
+            (Stage::Idle, ControlFrame::Open(open)) if !link.is_caller() => self.serve(key, open),
+            (Stage::Opening, ControlFrame::OpenOk) if link.is_caller() => self.accepted(key),
+            (Stage::Opening, ControlFrame::Refused(why)) if link.is_caller() => {
+                self.refused(key, why)
+            }
             // The caller gave up before the task answered.
-            (Stage::Opening, Signal::Reset) if !link.is_caller() => {
+            (Stage::Opening, ControlFrame::Reset) if !link.is_caller() => {
                 if let Some(flow) = link.flow {
                     self.cut(flow);
                 }
             }
             // The response to an abandoned OPEN. The peer's RESET follows.
-            (Stage::Ending, Signal::OpenOk) if link.is_caller() => {}
-            (Stage::Ending, Signal::Fin | Signal::Reset | Signal::Refused(_)) => {
+            (Stage::Ending, ControlFrame::OpenOk) if link.is_caller() => {}
+            (Stage::Ending, ControlFrame::Fin | ControlFrame::Reset | ControlFrame::Refused(_)) => {
                 link.ended_there = true;
                 self.release(key);
             }
             // A late reset from the previous stream.
-            (Stage::Idle | Stage::Opening, Signal::Reset) => {}
-            (_, Signal::Ping) => {
+            (Stage::Idle | Stage::Opening, ControlFrame::Reset) => {}
+            (_, ControlFrame::Ping) => {
                 if !link.is_caller() && link.is_flushed() {
-                    link.tell(Signal::Ping, &mut self.hop.tools);
+                    link.tell(ControlFrame::Ping, &mut self.hop.tools);
                 }
             }
             (stage, signal) => {
@@ -367,11 +369,11 @@ impl Engine {
             link.counted.take().into_iter().for_each(|client| peer.shares.ended(client));
         }
         if link.stage == Stage::Opening && !link.is_caller() {
-            link.tell(Signal::Refused(Reason::NoAnswer), &mut self.hop.tools);
+            link.tell(ControlFrame::Refused(RefusalReason::TaskUnreachable), &mut self.hop.tools);
             (link.ended_here, link.ended_there) = (true, true);
         }
         if !(link.ended_here && link.ended_there) {
-            link.tell(Signal::Reset, &mut self.hop.tools);
+            link.tell(ControlFrame::Reset, &mut self.hop.tools);
             link.ended_here = true;
         }
         link.stage = Stage::Ending;
@@ -402,7 +404,7 @@ impl Engine {
     pub(super) fn accept_stream(&mut self, key: Key) {
         if let Some(link) = self.hop.links.get_mut(key) {
             link.stage = Stage::Open;
-            link.tell(Signal::OpenOk, &mut self.hop.tools);
+            link.tell(ControlFrame::OpenOk, &mut self.hop.tools);
         }
     }
 
@@ -410,7 +412,7 @@ impl Engine {
     pub(super) fn end_stream(&mut self, key: Key) {
         if let Some(link) = self.hop.links.get_mut(key).filter(|link| !link.ended_here) {
             link.ended_here = true;
-            link.tell(Signal::Fin, &mut self.hop.tools);
+            link.tell(ControlFrame::Fin, &mut self.hop.tools);
         }
     }
 

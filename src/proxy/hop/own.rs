@@ -12,8 +12,8 @@ use crate::host::os::clock;
 use crate::host::peers::{Clocks, Endpoint};
 use crate::host::pki::{Credentials, NodeKey, PkiError, Root, Trust};
 use crate::model::control::Identity;
-use crate::model::hop::PORT;
-use crate::model::validity::{Standing, Times, standing};
+use crate::model::tunnel::PORT;
+use crate::model::validity::{ExpiryStatus, TimeSources, check_expiry};
 use crate::proxy::engine::Engine;
 use crate::proxy::socket;
 use crate::proxy::tag::Tag;
@@ -44,16 +44,20 @@ impl Own {
 
     /// The peer's node id, if its certificate is current and it has not been removed.
     pub(super) fn member(&self, tls: &Tls) -> Option<NodeId> {
-        let shown = self.endpoint.caller(tls.shown()).ok()??;
-        let expired = shown.standing == Standing::Expired && self.judges();
+        let shown = self.endpoint.identify_peer(tls.shown()).ok()??;
+        let expired = shown.validity == ExpiryStatus::Expired && self.judges();
         (!shown.removed && !expired).then_some(shown.identity.node)
     }
 
     /// Whether to enforce certificate expiry. If this node's own certificate looks expired, its
     /// clock is ahead or the managers have long been down, and the mesh must keep working.
     fn judges(&self) -> bool {
-        let times = Times { system: clock::wall(), build: clock::build(), ..Times::default() };
-        standing(self.not_after, &times) != Standing::Expired
+        let times = TimeSources {
+            system: clock::wall(),
+            build: clock::build_time(),
+            ..TimeSources::default()
+        };
+        check_expiry(self.not_after, &times) != ExpiryStatus::Expired
     }
 }
 

@@ -8,9 +8,9 @@
 use std::net::SocketAddr;
 
 use super::link::Stage;
-use crate::model::hop::{Open, Reason, Signal, Through};
 use crate::model::route::{ListenKey, OverlayKey, OverlayRoute};
 use crate::model::service::{Protocol, PublishMode};
+use crate::model::tunnel::{ControlFrame, Open, RefusalReason, StreamTarget};
 use crate::proxy::balance::{BackendSlot, Picked};
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::Key;
@@ -26,16 +26,16 @@ impl Engine {
             // The peer reconnects with its current certificate.
             return self.lose(key);
         }
-        let (client, asked) = open.map_or((None, None), |open| (open.client, open.asked));
+        let (client, asked) = open.map_or((None, None), |open| (open.client, open.destination));
         let found = match open {
             Some(open) => self.find_task(key, &open),
-            None => Err(Reason::Version),
+            None => Err(RefusalReason::Version),
         };
         let Some(link) = self.hop.links.get_mut(key) else { return };
         (link.ended_here, link.ended_there) = (false, false);
         (link.client, link.asked) = (client, asked);
-        link.datagrams = open.is_some_and(|open| match open.to {
-            Through::Port { protocol, .. } | Through::Network { protocol, .. } => {
+        link.datagrams = open.is_some_and(|open| match open.target {
+            StreamTarget::Port { protocol, .. } | StreamTarget::Network { protocol, .. } => {
                 protocol == Protocol::Udp
             }
         });
@@ -44,7 +44,7 @@ impl Engine {
                 link.stage = Stage::Opening;
                 self.begin_for(key, target, picked);
             }
-            Err(why) => link.tell(Signal::Refused(why), &mut self.hop.tools),
+            Err(why) => link.tell(ControlFrame::Refused(why), &mut self.hop.tools),
         }
     }
 
@@ -58,19 +58,20 @@ impl Engine {
         self.hop.identity.as_ref().is_some_and(|own| own.member(&link.tls).is_some())
     }
 
-    fn find_task(&mut self, key: Key, open: &Open) -> Result<(Target, Picked), Reason> {
-        let node = self.hop.links.get(key).and_then(|link| link.node).ok_or(Reason::NoTask)?;
-        let peer = self.hop.peers.get(&node).ok_or(Reason::NotOnNetwork)?;
+    fn find_task(&mut self, key: Key, open: &Open) -> Result<(Target, Picked), RefusalReason> {
+        let node =
+            self.hop.links.get(key).and_then(|link| link.node).ok_or(RefusalReason::NoTask)?;
+        let peer = self.hop.peers.get(&node).ok_or(RefusalReason::NotOnNetwork)?;
         if peer.address.is_none() {
             // The node was removed despite its valid certificate, or has just joined and will
             // retry.
-            return Err(Reason::NotOnNetwork);
+            return Err(RefusalReason::NotOnNetwork);
         }
         if self.flows.len() >= self.limits.flows {
-            return Err(Reason::Full);
+            return Err(RefusalReason::Full);
         }
-        match open.to {
-            Through::Port { port, protocol } => {
+        match open.target {
+            StreamTarget::Port { port, protocol } => {
                 let any = ListenKey::any(port, protocol);
                 let others = self
                     .by_key
@@ -88,25 +89,25 @@ impl Engine {
                         return Ok((Target::Listener(port), picked));
                     }
                 }
-                Err(Reason::NoTask)
+                Err(RefusalReason::NoTask)
             }
-            Through::Network { network, address, port, .. } => {
+            StreamTarget::Network { network, address, port, .. } => {
                 if !self.hop.members.contains(&(network, node)) {
-                    return Err(Reason::NotOnNetwork);
+                    return Err(RefusalReason::NotOnNetwork);
                 }
                 match self.table.overlay(&OverlayKey::Task(address)) {
                     Some(OverlayRoute::Task { network: on, task, node: None, .. })
                         if *on == network
                             && *task == open.task
                             && port > 0
-                            && self.services.permits(open.asked, *task) =>
+                            && self.services.permits(open.destination, *task) =>
                     {
                         let target = Target::Address { network, address, port };
                         let addr = SocketAddr::from((address, port));
                         let place = BackendSlot(0);
                         Ok((target, Picked { place, task: *task, addr, node: None, last: true }))
                     }
-                    _ => Err(Reason::NoTask),
+                    _ => Err(RefusalReason::NoTask),
                 }
             }
         }

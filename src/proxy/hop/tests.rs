@@ -20,12 +20,12 @@ use super::{Peer, READS_MAX, SILENCE_US, WATCH_US};
 use crate::base::id::{ClusterId, NetworkId, NodeId, TaskId};
 use crate::base::time::Wall;
 use crate::host::os::clock;
-use crate::host::pki::{Authority, NodeKey, Request};
+use crate::host::pki::{Authority, NodeKey, SigningRequest};
 use crate::model::control::Identity;
-use crate::model::hop::{Signal, data_head};
 use crate::model::node::Role;
 use crate::model::route::{Backend, OverlayRoute, RouteTable};
-use crate::model::validity::{CERTIFICATE_LIFE, Validity};
+use crate::model::tunnel::{ControlFrame, data_header};
+use crate::model::validity::{CERTIFICATE_LIFETIME, Validity};
 use crate::proxy::balance::{BackendSlot, Picked};
 use crate::proxy::engine::{Engine, Limits};
 use crate::proxy::flow::Flow;
@@ -48,8 +48,8 @@ fn identities_from(issued: [Wall; 2]) -> [Identity; 2] {
     let authority = Authority::generate(ClusterId::new(1), Wall(5_000_000)).unwrap();
     [0, 1].map(|at| {
         let key = NodeKey::generate().unwrap();
-        let request = Request::parse(&key.request().unwrap()).unwrap();
-        let (node, validity) = (NODES[at], Validity::from_base(issued[at], CERTIFICATE_LIFE));
+        let request = SigningRequest::parse(&key.create_csr().unwrap()).unwrap();
+        let (node, validity) = (NODES[at], Validity::from_base(issued[at], CERTIFICATE_LIFETIME));
         Identity {
             certificate: authority.issue(&request, node, Role::Worker, validity).unwrap(),
             key: key.pkcs8().to_vec(),
@@ -112,7 +112,7 @@ fn say(link: &mut Link, frames: &[Vec<u8>]) {
 }
 
 fn data(bytes: &[u8]) -> Vec<u8> {
-    [&data_head(bytes.len())[..], bytes].concat()
+    [&data_header(bytes.len())[..], bytes].concat()
 }
 
 /// Event flags that make the engine read a socket until it is empty.
@@ -167,7 +167,7 @@ fn link_can_send_after_a_partial_handshake_message() {
         write(&socket, &[&part, after].concat());
         hear(&mut far, &mut tools);
         assert_eq!(far.failed, fails);
-        far.tell(Signal::Ping, &mut tools);
+        far.tell(ControlFrame::Ping, &mut tools);
         assert_eq!(far.failed, fails);
     }
 }
@@ -176,8 +176,8 @@ fn link_can_send_after_a_partial_handshake_message() {
 fn a_reset_and_the_next_stream_may_come_together() {
     let (mut near, mut far) = link();
     let (sink, _user) = socket::pair().unwrap();
-    let next = Signal::Open(None);
-    say(&mut near, &[data(b"abc"), Signal::Reset.encode(), next.encode()]);
+    let next = ControlFrame::Open(None);
+    say(&mut near, &[data(b"abc"), ControlFrame::Reset.encode(), next.encode()]);
     far.readable = true;
     let mut half = Half::default();
     let step = far.deliver(&mut half, &mut tools(), sink.as_fd());
@@ -190,7 +190,7 @@ fn task_data_may_arrive_behind_a_ping_response() {
     let (near, mut far) = link();
     let mut engine = engine();
     let (key, user) = stream(&mut engine, near, Stage::Opening);
-    say(&mut far, &[Signal::Ping.encode(), Signal::OpenOk.encode(), data(b"abc")]);
+    say(&mut far, &[ControlFrame::Ping.encode(), ControlFrame::OpenOk.encode(), data(b"abc")]);
     engine.link_event(key, ALL);
     let mut heard = [0; 8];
     assert_eq!(recv(user.as_raw_fd(), &mut heard, MsgFlags::empty()), Ok(3));
@@ -244,10 +244,10 @@ fn first_stream_after_an_idle_period_is_kept() {
     assert_eq!(engine.hop.links.get(free).and_then(|link| link.flow), Some(flow));
     // The remote node needs the dialled address to decide whether the task accepts.
     hear(&mut far, &mut tools());
-    let Some(Signal::Open(Some(open))) = far.signals.pop_front() else {
+    let Some(ControlFrame::Open(Some(open))) = far.signals.pop_front() else {
         panic!("no stream is asked for")
     };
-    assert_eq!(open.asked, Some(addr));
+    assert_eq!(open.destination, Some(addr));
 }
 
 /// After the last stream has closed, a client may still fail over from a local task to a remote
@@ -380,7 +380,7 @@ fn incoming_links_are_limited_per_node() {
 #[test]
 fn expiry_is_enforced_only_by_nodes_with_a_current_certificate() {
     let now = clock::wall();
-    let long_ago = Wall(now.0 - 2 * CERTIFICATE_LIFE.0);
+    let long_ago = Wall(now.0 - 2 * CERTIFICATE_LIFETIME.0);
     for (issued, kept) in [
         ([now, now], true),
         ([long_ago, now], false),
@@ -434,7 +434,7 @@ fn second_handshake_resumes_the_session() {
             hear(&mut near, &mut tools);
         }
         // Session tickets arrive after the handshake.
-        far.tell(Signal::Ping, &mut tools);
+        far.tell(ControlFrame::Ping, &mut tools);
         hear(&mut near, &mut tools);
         let Tls::Caller(tls) = near.tls else { panic!("it calls") };
         tls.handshake_kind()

@@ -13,7 +13,7 @@ use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedS
 use rustls::{ClientConfig, ServerConfig};
 
 use crate::base::id::NodeId;
-use crate::model::hop::BadFrame;
+use crate::model::tunnel::FrameError;
 
 /// Maximum overhead per record: header, content type, tag and a preceding key update.
 pub(in crate::proxy) const RECORD_EXTRA: usize = 128;
@@ -30,7 +30,7 @@ pub(in crate::proxy) enum TlsError {
     #[error(transparent)]
     Tls(#[from] rustls::Error),
     #[error(transparent)]
-    Frame(#[from] BadFrame),
+    Frame(#[from] FrameError),
     #[error("the connection cannot be encrypted any more")]
     Exhausted,
     #[error("the connection was closed")]
@@ -82,7 +82,7 @@ impl Tls {
         &mut self,
         records: &mut [u8],
         out: &mut Vec<u8>,
-        mut plain: impl FnMut(&[u8]) -> Result<(), BadFrame>,
+        mut plain: impl FnMut(&[u8]) -> Result<(), FrameError>,
     ) -> Result<usize, TlsError> {
         let mut used = 0;
         loop {
@@ -132,7 +132,7 @@ impl Tls {
 fn advance<D>(
     state: ConnectionState<'_, '_, D>,
     out: &mut Vec<u8>,
-    plain: &mut impl FnMut(&[u8]) -> Result<(), BadFrame>,
+    plain: &mut impl FnMut(&[u8]) -> Result<(), FrameError>,
 ) -> Result<Next, TlsError> {
     match state {
         ConnectionState::ReadTraffic(mut traffic) => {

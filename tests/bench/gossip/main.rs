@@ -25,16 +25,16 @@ use skep::host::gossip::{Config, Counter, Gossip, Key, Keys};
 use skep::host::os::clock::Clock;
 
 /// Timeout for each step of the benchmark.
-const LIMIT: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size of the UDP and IP headers, in bytes.
-const HEADS: f64 = 28.0;
+const HEADER_BYTES: f64 = 28.0;
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     match args[..] {
-        ["member", folder, host] => member(Path::new(folder), host.parse().unwrap()),
-        ["run", folder, rounds, seconds, ref counts @ ..] => {
+        ["member", dir, host] => run_member(Path::new(dir), host.parse().unwrap()),
+        ["run", dir, rounds, seconds, ref counts @ ..] => {
             println!(
                 "| N | converged s | value spread s | last heartbeat s | dead seen s | rejoined s | \
                  CPU % | datagrams/s | bytes/s | with headers | PSS KiB |\n|{}",
@@ -42,7 +42,7 @@ fn main() {
             );
             for count in counts {
                 let (rounds, seconds) = (rounds.parse().unwrap(), seconds.parse().unwrap());
-                run(Path::new(folder), count.parse().unwrap(), rounds, seconds);
+                run(Path::new(dir), count.parse().unwrap(), rounds, seconds);
             }
         }
         _ => panic!("usage: gossip run DIR ROUNDS SECONDS COUNT…"),
@@ -61,7 +61,7 @@ fn name(host: u8) -> String {
 }
 
 /// Runs one member. It reads commands from stdin and reports to stdout.
-fn member(folder: &Path, host: u8) {
+fn run_member(dir: &Path, host: u8) {
     let clock = Clock::new();
     let config = Config {
         node: name(host),
@@ -69,23 +69,24 @@ fn member(folder: &Path, host: u8) {
         listen: address(host),
         advertise: address(host),
         seeds: vec![address(1)],
-        folder: folder.join(host.to_string()),
+        state_dir: dir.join(host.to_string()),
         clock,
     };
-    let keys = Keys { seal: Key { number: 1, secret: [1; 32] }, also: None };
+    let keys = Keys { primary: Key { number: 1, secret: [1; 32] }, secondary: None };
     let gossip = Arc::new(Gossip::start(config, keys).unwrap());
     gossip.set("addr", "10.0.0.1:2377").unwrap();
     gossip.set("load", "0.25 412 1024").unwrap();
-    let told = Arc::clone(&gossip);
-    thread::spawn(move || tell(&told));
+    let watched = Arc::clone(&gossip);
+    thread::spawn(move || print_members(&watched));
     for line in std::io::stdin().lines() {
         match line.unwrap().split_once(' ') {
             Some(("set", value)) => gossip.set("bench", value).unwrap(),
             Some(("heard", node)) => {
                 let members = gossip.members();
-                let heard = members.iter().find(|member| member.node == node);
-                let heard = heard.and_then(|member| member.heard);
-                let since = heard.map_or(0, |heard| clock.mono().since(heard).0 / 1_000);
+                let last_seen = members.iter().find(|peer| peer.node == node);
+                let last_seen = last_seen.and_then(|peer| peer.last_seen);
+                let since =
+                    last_seen.map_or(0, |last_seen| clock.mono().since(last_seen).0 / 1_000);
                 println!("heard {since}");
             }
             Some(_) | None => {
@@ -97,15 +98,15 @@ fn member(folder: &Path, host: u8) {
 }
 
 /// Prints the live members after each membership change.
-fn tell(gossip: &Gossip) {
+fn print_members(gossip: &Gossip) {
     let changes = gossip.changes();
     while changes.recv_blocking().is_ok() {
         let members = gossip.members();
-        let alive = members.iter().filter(|member| member.alive);
+        let alive = members.iter().filter(|peer| peer.alive);
         let seen: Vec<String> = alive
-            .map(|member| {
-                let value = member.values.get("bench").map_or("-", String::as_str);
-                format!("{}={value}", member.node)
+            .map(|peer| {
+                let value = peer.values.get("bench").map_or("-", String::as_str);
+                format!("{}={value}", peer.node)
             })
             .collect();
         println!("seen {}", seen.join(" "));
@@ -114,23 +115,23 @@ fn tell(gossip: &Gossip) {
 
 /// The members, as the driver sees them.
 struct Cluster {
-    folder: PathBuf,
+    dir: PathBuf,
     members: BTreeMap<u8, (Child, ChildStdin)>,
     lines: Receiver<(u8, String)>,
     sender: Sender<(u8, String)>,
     /// For each member, the peers it considers alive and their values.
-    seen: BTreeMap<u8, BTreeMap<String, String>>,
+    views: BTreeMap<u8, BTreeMap<String, String>>,
 }
 
 impl Cluster {
-    fn new(folder: PathBuf) -> Self {
+    fn new(dir: PathBuf) -> Self {
         let (sender, lines) = channel();
-        Self { folder, members: BTreeMap::new(), lines, sender, seen: BTreeMap::new() }
+        Self { dir, members: BTreeMap::new(), lines, sender, views: BTreeMap::new() }
     }
 
     fn start(&mut self, host: u8) {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["member", self.folder.to_str().unwrap(), &host.to_string()])
+            .args(["member", self.dir.to_str().unwrap(), &host.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -147,31 +148,32 @@ impl Cluster {
         self.members.insert(host, (child, stdin));
     }
 
-    fn tell(&mut self, host: u8, line: &str) {
+    fn send(&mut self, host: u8, line: &str) {
         writeln!(self.members.get_mut(&host).unwrap().1, "{line}").unwrap();
     }
 
     /// Reads member reports until `done` holds. Returns the elapsed seconds.
-    fn wait(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> f64 {
+    fn wait(&mut self, step: &str, done: impl Fn(&Self) -> bool) -> f64 {
         let start = Instant::now();
         while !done(self) {
-            let left = LIMIT.checked_sub(start.elapsed()).unwrap_or_else(|| panic!("{what}"));
-            let Ok((host, line)) = self.lines.recv_timeout(left) else { panic!("{what}") };
+            let remaining =
+                STEP_TIMEOUT.checked_sub(start.elapsed()).unwrap_or_else(|| panic!("{step}"));
+            let Ok((host, line)) = self.lines.recv_timeout(remaining) else { panic!("{step}") };
             if let Some(seen) = line.strip_prefix("seen ") {
                 let seen = seen.split_whitespace().filter_map(|entry| entry.split_once('='));
                 let seen = seen.map(|(node, value)| (node.to_owned(), value.to_owned()));
-                self.seen.insert(host, seen.collect());
+                self.views.insert(host, seen.collect());
             }
         }
         start.elapsed().as_secs_f64()
     }
 
     /// Sends a command to a member and parses the numbers in its response.
-    fn ask(&mut self, host: u8, line: &str, answer: &str) -> Vec<f64> {
-        self.tell(host, line);
+    fn request(&mut self, host: u8, line: &str, prefix: &str) -> Vec<f64> {
+        self.send(host, line);
         loop {
-            let (_, line) = self.lines.recv_timeout(LIMIT).unwrap();
-            if let Some(numbers) = line.strip_prefix(answer) {
+            let (_, line) = self.lines.recv_timeout(STEP_TIMEOUT).unwrap();
+            if let Some(numbers) = line.strip_prefix(prefix) {
                 return numbers.split_whitespace().map(|number| number.parse().unwrap()).collect();
             }
         }
@@ -179,7 +181,7 @@ impl Cluster {
 
     fn all_see(&self, test: impl Fn(u8, &BTreeMap<String, String>) -> bool) -> bool {
         let empty = BTreeMap::new();
-        self.members.keys().all(|host| test(*host, self.seen.get(host).unwrap_or(&empty)))
+        self.members.keys().all(|host| test(*host, self.views.get(host).unwrap_or(&empty)))
     }
 
     fn pid(&self, host: u8) -> u32 {
@@ -216,18 +218,19 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-fn run(folder: &Path, count: u8, rounds: u32, seconds: u64) {
-    let mut cluster = Cluster::new(folder.join(format!("of-{count}")));
+fn run(dir: &Path, count: u8, rounds: u32, seconds: u64) {
+    let mut cluster = Cluster::new(dir.join(format!("of-{count}")));
     let others = usize::from(count) - 1;
     for host in 1..=count {
         cluster.start(host);
     }
-    let converged = cluster.wait("membership did not converge", |it| it.all_see(|_, seen| seen.len() == others));
+    let converged = cluster
+        .wait("membership did not converge", |it| it.all_see(|_, seen| seen.len() == others));
     // Measure idle cost before killing a member, because dead members are gossiped for a while.
     let measured: Vec<u8> = (1..count).collect();
     let snapshot = |cluster: &mut Cluster| -> Vec<(f64, f64, f64, f64)> {
         let one = |host: &u8| {
-            let sent = cluster.ask(*host, "sent", "sent ");
+            let sent = cluster.request(*host, "sent", "sent ");
             let (cpu, pss) = usage(cluster.pid(*host));
             (sent[0], sent[1], cpu, pss)
         };
@@ -244,12 +247,12 @@ fn run(folder: &Path, count: u8, rounds: u32, seconds: u64) {
     };
     let (datagrams, bytes, cpu) = (mean(|it| it.0), mean(|it| it.1), mean(|it| it.2));
     let pss = median(after.iter().map(|it| it.3).collect());
-    let (mut spread, mut stopped, mut dead, mut back) = (vec![], vec![], vec![], vec![]);
+    let (mut spread, mut stopped, mut dead, mut rejoined) = (vec![], vec![], vec![], vec![]);
     let victim = count;
     let (first, name) = (name(1), name(victim));
     for round in 0..rounds {
         let value = format!("v{round}");
-        cluster.tell(1, &format!("set {value}"));
+        cluster.send(1, &format!("set {value}"));
         spread.push(cluster.wait("the value did not spread", |it| {
             it.all_see(|host, seen| host == 1 || seen.get(&first) == Some(&value))
         }));
@@ -257,14 +260,15 @@ fn run(folder: &Path, count: u8, rounds: u32, seconds: u64) {
         child.kill().unwrap();
         let died = Instant::now();
         child.wait().unwrap();
-        cluster.seen.remove(&victim);
+        cluster.views.remove(&victim);
         dead.push(
-            cluster.wait("failure not detected", |it| it.all_see(|_, seen| !seen.contains_key(&name))),
+            cluster
+                .wait("failure not detected", |it| it.all_see(|_, seen| !seen.contains_key(&name))),
         );
-        let since = cluster.ask(1, &format!("heard {name}"), "heard ")[0] / 1_000.0;
+        let since = cluster.request(1, &format!("heard {name}"), "heard ")[0] / 1_000.0;
         stopped.push((died.elapsed().as_secs_f64() - since).max(0.0));
         cluster.start(victim);
-        back.push(cluster.wait("no rejoin", |it| it.all_see(|_, seen| seen.len() == others)));
+        rejoined.push(cluster.wait("no rejoin", |it| it.all_see(|_, seen| seen.len() == others)));
     }
     println!(
         "| {count} | {converged:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {datagrams:.1} | \
@@ -272,8 +276,8 @@ fn run(folder: &Path, count: u8, rounds: u32, seconds: u64) {
         median(spread),
         median(stopped),
         median(dead),
-        median(back),
+        median(rejoined),
         cpu * 100.0,
-        bytes + datagrams * HEADS,
+        bytes + datagrams * HEADER_BYTES,
     );
 }

@@ -15,28 +15,28 @@ use skep::base::time::Wall;
 use skep::host::dataplane::{Dataplane, DataplaneConfig, SOCKET_NAME};
 use skep::host::os::clock;
 use skep::host::os::seqpacket::{Channel, Deadline};
-use skep::host::pki::{Authority, NodeKey, Request};
+use skep::host::pki::{Authority, NodeKey, SigningRequest};
 use skep::model::control::{Identity, Message};
-use skep::model::hop;
 use skep::model::node::Role;
 use skep::model::route::{Backend, ListenKey, Listener, OverlayRoute, RouteTable, Source};
 use skep::model::service::{Protocol, PublishMode};
-use skep::model::validity::{CERTIFICATE_LIFE, Validity};
+use skep::model::tunnel;
+use skep::model::validity::{CERTIFICATE_LIFETIME, Validity};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["--peers", root] => {
             // Send only the query, so that the proxy keeps its routes.
-            let until = Deadline::after(Duration::from_secs(5));
+            let deadline = Deadline::after(Duration::from_secs(5));
             let channel = Channel::connect(&PathBuf::from(root).join(SOCKET_NAME))?;
-            channel.send(&Message::PeersQuery, until)?;
-            let said = channel.recv(until)?.message;
-            Ok(writeln!(std::io::stdout(), "{said:?}")?)
+            channel.send(&Message::PeersQuery, deadline)?;
+            let response = channel.recv(deadline)?.message;
+            Ok(writeln!(std::io::stdout(), "{response:?}")?)
         }
         [root_a, address_a, root_b, address_b, port, task] => {
             let nodes = [(root_a, address_a.parse()?), (root_b, address_b.parse()?)];
-            join(nodes, port.parse()?, task.parse()?)
+            connect_proxies(nodes, port.parse()?, task.parse()?)
         }
         _ => Err("mesh ROOT_A ADDRESS_A ROOT_B ADDRESS_B PORT TASK | mesh --peers ROOT".into()),
     }
@@ -49,18 +49,22 @@ fn proxy(root: &str) -> Result<Dataplane, Box<dyn Error>> {
         binary: PathBuf::new(),
         build: env!("CARGO_PKG_VERSION").to_owned(),
         cgroup_procs: Vec::new(),
-        deadline: Duration::from_secs(5),
+        timeout: Duration::from_secs(5),
     };
     Dataplane::connect(config)?.ok_or_else(|| format!("no proxy serves {root}").into())
 }
 
-fn join(nodes: [(&str, IpAddr); 2], port: u16, task: SocketAddr) -> Result<(), Box<dyn Error>> {
+fn connect_proxies(
+    nodes: [(&str, IpAddr); 2],
+    port: u16,
+    task: SocketAddr,
+) -> Result<(), Box<dyn Error>> {
     let authority = Authority::generate(ClusterId::new(1), Wall(5_000_000))?;
     let ids = [NodeId::new(1), NodeId::new(2)];
-    for (at, (root, _)) in nodes.iter().enumerate() {
+    for (index, (root, _)) in nodes.iter().enumerate() {
         let key = NodeKey::generate()?;
-        let request = Request::parse(&key.request()?)?;
-        let validity = Validity::from_base(clock::wall(), CERTIFICATE_LIFE);
+        let request = SigningRequest::parse(&key.create_csr()?)?;
+        let validity = Validity::from_base(clock::wall(), CERTIFICATE_LIFETIME);
         let mut table = RouteTable::new();
         table.insert(Listener {
             key: ListenKey::any(port, Protocol::Tcp),
@@ -69,14 +73,14 @@ fn join(nodes: [(&str, IpAddr); 2], port: u16, task: SocketAddr) -> Result<(), B
             backends: vec![Backend {
                 task: TaskId::new(1),
                 addr: task,
-                node: (at == 0).then_some(ids[1]),
+                node: (index == 0).then_some(ids[1]),
             }],
         })?;
-        let address = SocketAddr::new(nodes[1 - at].1, hop::PORT);
-        table.insert_overlay(OverlayRoute::Peer { node: ids[1 - at], address })?;
+        let address = SocketAddr::new(nodes[1 - index].1, tunnel::PORT);
+        table.insert_overlay(OverlayRoute::Peer { node: ids[1 - index], address })?;
         let mut proxy = proxy(root)?;
-        proxy.identify(Some(Identity {
-            certificate: authority.issue(&request, ids[at], Role::Worker, validity)?,
+        proxy.set_identity(Some(Identity {
+            certificate: authority.issue(&request, ids[index], Role::Worker, validity)?,
             key: key.pkcs8().to_vec(),
             roots: vec![authority.root().der().to_vec()],
             removed: Vec::new(),

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::wire::{self, Figures};
-use super::{json, load::Way};
+use super::wire::{self, MemberStats};
+use super::{json, load::Protocol};
 
 pub(crate) const MEMBERS: usize = 3;
 
 /// How long a cluster may take until it has a leader and all its members.
-const START_WAIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Three member processes, killed on drop.
 pub(crate) struct Cluster {
@@ -23,7 +23,7 @@ pub(crate) struct Cluster {
 
 /// Cumulative resource usage of the three processes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Cost {
+pub(crate) struct Usage {
     /// CPU time, in hundredths of a second.
     pub(crate) ticks: u64,
     /// Bytes that went to the disk (`write_bytes` of `/proc/PID/io`), whole pages.
@@ -33,7 +33,7 @@ pub(crate) struct Cost {
     pub(crate) syncs: u64,
 }
 
-impl Cost {
+impl Usage {
     pub(crate) fn since(self, before: Self) -> Self {
         Self {
             ticks: self.ticks - before.ticks,
@@ -45,41 +45,44 @@ impl Cost {
 }
 
 /// Ports that are free now.
-fn ports(count: usize) -> Vec<SocketAddr> {
-    let held: Vec<TcpListener> =
+fn free_ports(count: usize) -> Vec<SocketAddr> {
+    let listeners: Vec<TcpListener> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    held.iter().map(|it| it.local_addr().unwrap()).collect()
+    listeners.iter().map(|it| it.local_addr().unwrap()).collect()
 }
 
-fn spawn(command: &mut Command, said: &Path) -> Child {
-    let log = || fs::File::create(said).unwrap();
+fn spawn(command: &mut Command, log_path: &Path) -> Child {
+    let log = || fs::File::create(log_path).unwrap();
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log()).spawn().unwrap()
 }
 
 impl Cluster {
     /// Starts three skep members. The first bootstraps the cluster and the others are added to it.
     pub(crate) fn skep(dir: &Path) -> Result<Self, String> {
-        let (clients, peers) = (ports(MEMBERS), ports(MEMBERS));
+        let (clients, peers) = (free_ports(MEMBERS), free_ports(MEMBERS));
         let all: Vec<String> = peers.iter().map(ToString::to_string).collect();
-        let start = |at: usize| {
+        let start = |index: usize| {
             let mut command = Command::new(std::env::current_exe().unwrap());
-            command.args(["member", &(at + 1).to_string()]);
-            command.arg(dir.join(format!("skep{at}"))).arg(clients[at].to_string()).args(&all);
-            spawn(&mut command, &dir.join(format!("skep{at}.log")))
+            command.args(["member", &(index + 1).to_string()]);
+            command
+                .arg(dir.join(format!("skep{index}")))
+                .arg(clients[index].to_string())
+                .args(&all);
+            spawn(&mut command, &dir.join(format!("skep{index}.log")))
         };
         let processes = (0..MEMBERS).map(start).collect();
         let cluster = Self { is_etcd: false, processes, clients };
         let leader = cluster.leader()?;
-        for (at, address) in all.iter().enumerate().skip(1) {
-            let mut body = u128::try_from(at + 1).unwrap().to_le_bytes().to_vec();
+        for (index, address) in all.iter().enumerate().skip(1) {
+            let mut body = u128::try_from(index + 1).unwrap().to_le_bytes().to_vec();
             body.extend_from_slice(address.as_bytes());
             let mut stream = TcpStream::connect(leader).map_err(|e| e.to_string())?;
-            wire::ask(&mut stream, wire::ADD, &body)?;
+            wire::request(&mut stream, wire::ADD, &body)?;
         }
-        let end = Instant::now() + START_WAIT;
-        let whole = |it: &SocketAddr| figures(*it).is_ok_and(|it| it.voters == 3);
-        while !cluster.clients.iter().all(whole) {
-            if Instant::now() > end {
+        let deadline = Instant::now() + START_TIMEOUT;
+        let is_complete = |it: &SocketAddr| fetch_stats(*it).is_ok_and(|it| it.voters == 3);
+        while !cluster.clients.iter().all(is_complete) {
+            if Instant::now() > deadline {
                 return Err("timed out waiting for three skep voters".to_owned());
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -89,24 +92,24 @@ impl Cluster {
 
     /// Starts three etcd members with default settings.
     pub(crate) fn etcd(program: &str, dir: &Path) -> Result<Self, String> {
-        let (clients, peers) = (ports(MEMBERS), ports(MEMBERS));
+        let (clients, peers) = (free_ports(MEMBERS), free_ports(MEMBERS));
         let all: Vec<String> =
-            (0..MEMBERS).map(|at| format!("e{at}=http://{}", peers[at])).collect();
+            (0..MEMBERS).map(|index| format!("e{index}=http://{}", peers[index])).collect();
         let all = all.join(",");
-        let start = |at: usize| {
-            let (mine, client) =
-                (format!("http://{}", peers[at]), format!("http://{}", clients[at]));
+        let start = |index: usize| {
+            let (peer_url, client) =
+                (format!("http://{}", peers[index]), format!("http://{}", clients[index]));
             let mut command = Command::new(program);
-            command.arg("--name").arg(format!("e{at}"));
-            command.arg("--data-dir").arg(dir.join(format!("etcd{at}")));
+            command.arg("--name").arg(format!("e{index}"));
+            command.arg("--data-dir").arg(dir.join(format!("etcd{index}")));
             for name in ["--listen-peer-urls", "--initial-advertise-peer-urls"] {
-                command.arg(name).arg(&mine);
+                command.arg(name).arg(&peer_url);
             }
             for name in ["--listen-client-urls", "--advertise-client-urls"] {
                 command.arg(name).arg(&client);
             }
             command.arg("--initial-cluster").arg(&all).args(["--log-level", "error"]);
-            spawn(&mut command, &dir.join(format!("etcd{at}.log")))
+            spawn(&mut command, &dir.join(format!("etcd{index}.log")))
         };
         let processes = (0..MEMBERS).map(start).collect();
         let cluster = Self { is_etcd: true, processes, clients };
@@ -116,51 +119,51 @@ impl Cluster {
 
     /// Waits for a leader and returns its client address.
     pub(crate) fn leader(&self) -> Result<SocketAddr, String> {
-        let end = Instant::now() + START_WAIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            let leads = |at: &&SocketAddr| {
+            let is_leader = |address: &&SocketAddr| {
                 if self.is_etcd {
-                    json::leads(**at).unwrap_or(false)
+                    json::is_leader(**address).unwrap_or(false)
                 } else {
-                    figures(**at).is_ok_and(|it| it.leads == 1)
+                    fetch_stats(**address).is_ok_and(|it| it.is_leader == 1)
                 }
             };
-            if let Some(at) = self.clients.iter().find(leads) {
-                return Ok(*at);
+            if let Some(address) = self.clients.iter().find(is_leader) {
+                return Ok(*address);
             }
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 return Err("no leader".to_owned());
             }
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    pub(crate) fn ways(&self) -> &'static [Way] {
-        if self.is_etcd { &[Way::Grpc, Way::Json] } else { &[Way::Frames] }
+    pub(crate) fn protocols(&self) -> &'static [Protocol] {
+        if self.is_etcd { &[Protocol::Grpc, Protocol::Json] } else { &[Protocol::Frames] }
     }
 
-    pub(crate) fn cost(&self) -> Result<Cost, String> {
-        let mut cost = Cost::default();
-        for (process, at) in self.processes.iter().zip(&self.clients) {
+    pub(crate) fn usage(&self) -> Result<Usage, String> {
+        let mut usage = Usage::default();
+        for (process, address) in self.processes.iter().zip(&self.clients) {
             let stat = proc_file(process, "stat")?;
             let after = stat.rsplit(')').next().unwrap_or_default();
             // Fields 14 and 15; the first field after the process name is field 3.
-            cost.ticks += after.split_whitespace().skip(11).take(2).map(number).sum::<u64>();
-            cost.disk_bytes += value(&proc_file(process, "io")?, "write_bytes:");
+            usage.ticks += after.split_whitespace().skip(11).take(2).map(number).sum::<u64>();
+            usage.disk_bytes += field_value(&proc_file(process, "io")?, "write_bytes:");
             if !self.is_etcd {
-                let figures = figures(*at)?;
-                cost.log_bytes += figures.bytes;
-                cost.syncs += figures.syncs;
+                let stats = fetch_stats(*address)?;
+                usage.log_bytes += stats.bytes;
+                usage.syncs += stats.syncs;
             }
         }
-        Ok(cost)
+        Ok(usage)
     }
 
     /// `VmRSS` and `VmHWM` of each process, in KiB.
     pub(crate) fn memory(&self) -> Result<Vec<(u64, u64)>, String> {
         let one = |process| {
             let status = proc_file(process, "status")?;
-            Ok((value(&status, "VmRSS:"), value(&status, "VmHWM:")))
+            Ok((field_value(&status, "VmRSS:"), field_value(&status, "VmHWM:")))
         };
         self.processes.iter().map(one).collect()
     }
@@ -177,9 +180,9 @@ impl Drop for Cluster {
     }
 }
 
-fn figures(at: SocketAddr) -> Result<Figures, String> {
-    let mut stream = TcpStream::connect(at).map_err(|e| e.to_string())?;
-    Ok(Figures::decode(&wire::ask(&mut stream, wire::FIGURES, &[])?))
+fn fetch_stats(address: SocketAddr) -> Result<MemberStats, String> {
+    let mut stream = TcpStream::connect(address).map_err(|e| e.to_string())?;
+    Ok(MemberStats::decode(&wire::request(&mut stream, wire::STATS, &[])?))
 }
 
 fn proc_file(process: &Child, name: &str) -> Result<String, String> {
@@ -192,7 +195,7 @@ fn number(text: &str) -> u64 {
 }
 
 /// Parses the number after `name` on the line that starts with it.
-fn value(text: &str, name: &str) -> u64 {
+fn field_value(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|it| it.split_whitespace().next()).map_or(0, number)
 }

@@ -14,21 +14,21 @@ const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-const HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 
 /// The gRPC message prefix: compression flag (1 byte) and length (4 bytes).
 const PREFIX_BYTES: usize = 5;
 
 /// Per-connection state.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct GrpcState {
     puts: u32,
     /// Whether the response contained a message.
     has_message: bool,
 }
 
 /// The connection preface. Opens the receive window to its maximum.
-pub(crate) fn hello() -> Vec<u8> {
+pub(crate) fn preface() -> Vec<u8> {
     let mut out = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     frame(&mut out, SETTINGS, 0, 0, &[]);
     frame(&mut out, WINDOW_UPDATE, 0, 0, &(i32::MAX - 65_535).to_be_bytes());
@@ -51,7 +51,7 @@ fn field(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 }
 
 /// A field of bytes of a protobuf message.
-fn bytes(out: &mut Vec<u8>, number: u8, value: &[u8]) {
+fn protobuf_bytes(out: &mut Vec<u8>, number: u8, value: &[u8]) {
     out.push(number << 3 | 2);
     let mut length = value.len();
     while length >= 0x80 {
@@ -62,22 +62,22 @@ fn bytes(out: &mut Vec<u8>, number: u8, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-impl State {
+impl GrpcState {
     /// `etcdserverpb.KV/Put`.
     pub(crate) fn put(&mut self, out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
         self.has_message = false;
         let stream = 2 * self.puts + 1;
         self.puts += 1;
         // :method POST, :scheme http.
-        let mut head = vec![0x83, 0x86];
-        field(&mut head, &[0x04], b"/etcdserverpb.KV/Put");
-        field(&mut head, &[0x01], b"127.0.0.1");
-        field(&mut head, &[0x0f, 0x10], b"application/grpc");
-        field(&mut head, b"\x00\x02te", b"trailers");
-        frame(out, HEADERS, END_HEADERS, stream, &head);
+        let mut headers = vec![0x83, 0x86];
+        field(&mut headers, &[0x04], b"/etcdserverpb.KV/Put");
+        field(&mut headers, &[0x01], b"127.0.0.1");
+        field(&mut headers, &[0x0f, 0x10], b"application/grpc");
+        field(&mut headers, b"\x00\x02te", b"trailers");
+        frame(out, HEADERS, END_HEADERS, stream, &headers);
         let mut message = Vec::new();
-        bytes(&mut message, 1, key);
-        bytes(&mut message, 2, value);
+        protobuf_bytes(&mut message, 1, key);
+        protobuf_bytes(&mut message, 2, value);
         let mut data = vec![0];
         data.extend_from_slice(&u32::try_from(message.len()).unwrap().to_be_bytes());
         data.extend_from_slice(&message);
@@ -86,15 +86,17 @@ impl State {
 
     /// Parses complete frames. Returns the bytes consumed and whether the put is done. Appends
     /// acknowledgements to `out`.
-    pub(crate) fn hear(
+    pub(crate) fn parse_frames(
         &mut self,
         input: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(usize, bool), String> {
         let (mut used, mut done) = (0, false);
-        while let Some(&[a, b, c, kind, flags, ..]) = input[used..].first_chunk::<HEAD_BYTES>() {
+        while let Some(&[a, b, c, kind, flags, ..]) =
+            input[used..].first_chunk::<FRAME_HEADER_BYTES>()
+        {
             let length = usize::try_from(u32::from_be_bytes([0, a, b, c])).unwrap();
-            let from = used + HEAD_BYTES;
+            let from = used + FRAME_HEADER_BYTES;
             let Some(payload) = input.get(from..from + length) else { break };
             used = from + length;
             match kind {

@@ -7,12 +7,12 @@ const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 
 fn base64(bytes: &[u8]) -> String {
     let mut text = String::new();
-    for three in bytes.chunks(3) {
-        let get = |at: usize| u32::from(three.get(at).copied().unwrap_or(0));
+    for chunk in bytes.chunks(3) {
+        let get = |at: usize| u32::from(chunk.get(at).copied().unwrap_or(0));
         let bits = get(0) << 16 | get(1) << 8 | get(2);
-        for place in 0..4 {
-            let digit = usize::try_from(bits >> (18 - 6 * place) & 63).unwrap();
-            text.push(if place <= three.len() { char::from(DIGITS[digit]) } else { '=' });
+        for position in 0..4 {
+            let digit = usize::try_from(bits >> (18 - 6 * position) & 63).unwrap();
+            text.push(if position <= chunk.len() { char::from(DIGITS[digit]) } else { '=' });
         }
     }
     text
@@ -34,15 +34,15 @@ pub(crate) fn put(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
 /// The range of the response body, if it is complete.
 fn body(input: &[u8]) -> Result<Option<std::ops::Range<usize>>, String> {
     let mut headers = [httparse::EMPTY_HEADER; 32];
-    let mut answer = httparse::Response::new(&mut headers);
-    let from = match answer.parse(input).map_err(|e| e.to_string())? {
+    let mut response = httparse::Response::new(&mut headers);
+    let from = match response.parse(input).map_err(|e| e.to_string())? {
         httparse::Status::Complete(from) => from,
         httparse::Status::Partial => return Ok(None),
     };
-    if answer.code != Some(200) {
+    if response.code != Some(200) {
         return Err(String::from_utf8_lossy(input).into_owned());
     }
-    let length = answer.headers.iter().find(|it| it.name.eq_ignore_ascii_case("content-length"));
+    let length = response.headers.iter().find(|it| it.name.eq_ignore_ascii_case("content-length"));
     let length = length.ok_or("response without Content-Length")?;
     let length = std::str::from_utf8(length.value).ok().and_then(|it| it.parse::<usize>().ok());
     let until = from + length.ok_or("invalid Content-Length")?;
@@ -50,13 +50,13 @@ fn body(input: &[u8]) -> Result<Option<std::ops::Range<usize>>, String> {
 }
 
 /// Returns the bytes consumed and whether a complete response was received.
-pub(crate) fn hear(input: &[u8]) -> Result<(usize, bool), String> {
+pub(crate) fn parse_response(input: &[u8]) -> Result<(usize, bool), String> {
     Ok(body(input)?.map_or((0, false), |range| (range.end, true)))
 }
 
 /// Whether this member of etcd is the leader.
-pub(crate) fn leads(at: SocketAddr) -> Result<bool, String> {
-    let mut stream = TcpStream::connect(at).map_err(|e| e.to_string())?;
+pub(crate) fn is_leader(address: SocketAddr) -> Result<bool, String> {
+    let mut stream = TcpStream::connect(address).map_err(|e| e.to_string())?;
     let mut out = Vec::new();
     post(&mut out, "/v3/maintenance/status", "{}");
     stream.write_all(&out).map_err(|e| e.to_string())?;

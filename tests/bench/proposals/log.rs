@@ -9,13 +9,13 @@ use std::thread;
 
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use skep::host::disk::Wal;
-use skep::host::disk::wal::{APPEND_BYTES_MAX, WalFigures};
+use skep::host::disk::wal::{APPEND_BYTES_MAX, WalStats};
 use skep::logic::raft::codec;
 use skep::logic::raft::io::{Snapshot, Ticket, Write};
 use skep::model::wire::LogRecord;
 
 /// A request from the event loop to the log thread.
-pub(crate) enum Wanted {
+pub(crate) enum LogRequest {
     /// Make these durable, in order.
     Batch(Vec<(Ticket, Write)>),
     /// Save this snapshot and drop the log below it.
@@ -24,71 +24,71 @@ pub(crate) enum Wanted {
 
 /// What has become durable.
 #[derive(Default)]
-pub(crate) struct Told {
+pub(crate) struct Progress {
     pub(crate) ticket: Option<Ticket>,
     pub(crate) snapshot: Option<u64>,
-    pub(crate) figures: WalFigures,
+    pub(crate) stats: WalStats,
 }
 
 /// The event loop's handle to the log thread.
 pub(crate) struct LogThread {
-    queue: Sender<Wanted>,
-    told: Arc<Mutex<Told>>,
+    queue: Sender<LogRequest>,
+    progress: Arc<Mutex<Progress>>,
     /// Readable when the thread has reported progress.
-    pub(crate) bell: Arc<EventFd>,
+    pub(crate) waker: Arc<EventFd>,
 }
 
 impl LogThread {
     pub(crate) fn start(wal: Wal) -> Self {
-        let (queue, wanted) = channel();
-        let told = Arc::new(Mutex::new(Told::default()));
+        let (queue, requests) = channel();
+        let progress = Arc::new(Mutex::new(Progress::default()));
         let flags = EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC;
-        let bell = Arc::new(EventFd::from_flags(flags).unwrap());
-        let writer = Writer { wal, told: Arc::clone(&told), bell: Arc::clone(&bell) };
-        thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(&wanted)).unwrap();
-        Self { queue, told, bell }
+        let waker = Arc::new(EventFd::from_flags(flags).unwrap());
+        let writer = Writer { wal, progress: Arc::clone(&progress), waker: Arc::clone(&waker) };
+        thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(&requests)).unwrap();
+        Self { queue, progress, waker }
     }
 
-    pub(crate) fn want(&self, wanted: Wanted) {
-        self.queue.send(wanted).unwrap();
+    pub(crate) fn submit(&self, request: LogRequest) {
+        self.queue.send(request).unwrap();
     }
 
     /// Takes the progress since the last call. The counters are not reset.
-    pub(crate) fn told(&self) -> Told {
-        let mut told = lock(&self.told);
-        let figures = told.figures;
-        std::mem::replace(&mut *told, Told { figures, ..Told::default() })
+    pub(crate) fn progress(&self) -> Progress {
+        let mut progress = lock(&self.progress);
+        let stats = progress.stats;
+        std::mem::replace(&mut *progress, Progress { stats, ..Progress::default() })
     }
 }
 
-fn lock(told: &Mutex<Told>) -> MutexGuard<'_, Told> {
-    told.lock().unwrap()
+fn lock(progress: &Mutex<Progress>) -> MutexGuard<'_, Progress> {
+    progress.lock().unwrap()
 }
 
 struct Writer {
     wal: Wal,
-    told: Arc<Mutex<Told>>,
-    bell: Arc<EventFd>,
+    progress: Arc<Mutex<Progress>>,
+    waker: Arc<EventFd>,
 }
 
 impl Writer {
-    fn run(mut self, queue: &Receiver<Wanted>) {
+    fn run(mut self, queue: &Receiver<LogRequest>) {
         let mut next = queue.recv().ok();
-        while let Some(wanted) = next.take() {
-            match wanted {
-                Wanted::Batch(mut batch) => {
+        while let Some(request) = next.take() {
+            match request {
+                LogRequest::Batch(mut batch) => {
                     while next.is_none() {
                         match queue.try_recv() {
-                            Ok(Wanted::Batch(more)) => batch.extend(more),
+                            Ok(LogRequest::Batch(more)) => batch.extend(more),
                             Ok(other) => next = Some(other),
                             Err(_) => break,
                         }
                     }
                     self.persist(batch);
                 }
-                Wanted::Snapshot(snapshot) => {
+                LogRequest::Snapshot(snapshot) => {
                     self.save(&snapshot);
-                    self.tell(|told| told.snapshot = Some(snapshot.index));
+                    self.notify(|progress| progress.snapshot = Some(snapshot.index));
                 }
             }
             if next.is_none() {
@@ -102,12 +102,12 @@ impl Writer {
         let mut last = Ticket(0);
         for (ticket, write) in batch {
             match write {
-                Write::Log { hard_state, entries, healed } => {
+                Write::Log { hard_state, entries, clears_truncation: healed } => {
                     let mut more: Vec<LogRecord> =
                         hard_state.map(LogRecord::HardState).into_iter().collect();
                     let entries = entries.iter().map(|it| codec::to_record(it).unwrap());
                     more.extend(entries.map(LogRecord::Entry));
-                    more.extend(healed.then_some(LogRecord::CutHealed));
+                    more.extend(healed.then_some(LogRecord::TruncationRepaired));
                     let size = more.iter().map(LogRecord::size).sum::<usize>();
                     if bytes + size > APPEND_BYTES_MAX {
                         self.append(&std::mem::take(&mut records), last);
@@ -121,7 +121,7 @@ impl Writer {
                     bytes = 0;
                     self.wal.append(&[LogRecord::HardState(hard_state)]).unwrap();
                     self.save(&snapshot);
-                    self.tell(|told| told.ticket = Some(ticket));
+                    self.notify(|progress| progress.ticket = Some(ticket));
                 }
             }
             last = ticket;
@@ -132,7 +132,7 @@ impl Writer {
     fn append(&mut self, records: &[LogRecord], last: Ticket) {
         if !records.is_empty() {
             self.wal.append(records).unwrap();
-            self.tell(|told| told.ticket = Some(last));
+            self.notify(|progress| progress.ticket = Some(last));
         }
     }
 
@@ -142,11 +142,11 @@ impl Writer {
         self.wal.compact(snapshot.index).unwrap();
     }
 
-    fn tell(&self, what: impl FnOnce(&mut Told)) {
-        let mut told = lock(&self.told);
-        what(&mut told);
-        told.figures = self.wal.figures();
-        drop(told);
-        self.bell.write(1).unwrap();
+    fn notify(&self, update: impl FnOnce(&mut Progress)) {
+        let mut progress = lock(&self.progress);
+        update(&mut progress);
+        progress.stats = self.wal.stats();
+        drop(progress);
+        self.waker.write(1).unwrap();
     }
 }

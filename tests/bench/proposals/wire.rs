@@ -9,7 +9,7 @@ use std::net::TcpStream;
 /// Request type: the first byte of a body.
 pub(crate) const SET: u8 = 1;
 pub(crate) const ADD: u8 = 2;
-pub(crate) const FIGURES: u8 = 3;
+pub(crate) const STATS: u8 = 3;
 
 /// Response status: the first byte of a body.
 pub(crate) const OK: u8 = 0;
@@ -20,9 +20,9 @@ const BODY_BYTES_MAX: usize = 4 << 10;
 
 /// Statistics reported by a member.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct MemberStats {
     /// 1 if the member is the active leader.
-    pub(crate) leads: u64,
+    pub(crate) is_leader: u64,
     pub(crate) voters: u64,
     pub(crate) commit: u64,
     /// Of the log: bytes written, calls of fsync and fdatasync, appends.
@@ -31,10 +31,10 @@ pub(crate) struct Figures {
     pub(crate) appends: u64,
 }
 
-impl Figures {
+impl MemberStats {
     pub(crate) fn encode(self) -> Vec<u8> {
-        let Self { leads, voters, commit, bytes, syncs, appends } = self;
-        [leads, voters, commit, bytes, syncs, appends]
+        let Self { is_leader, voters, commit, bytes, syncs, appends } = self;
+        [is_leader, voters, commit, bytes, syncs, appends]
             .iter()
             .flat_map(|n| n.to_le_bytes())
             .collect()
@@ -43,34 +43,34 @@ impl Figures {
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let mut all = bytes.chunks(8).map(|it| u64::from_le_bytes(it.try_into().unwrap()));
         let mut next = || all.next().unwrap();
-        let (leads, voters, commit) = (next(), next(), next());
-        Self { leads, voters, commit, bytes: next(), syncs: next(), appends: next() }
+        let (is_leader, voters, commit) = (next(), next(), next());
+        Self { is_leader, voters, commit, bytes: next(), syncs: next(), appends: next() }
     }
 }
 
 /// Appends one frame.
-pub(crate) fn put(out: &mut Vec<u8>, first: u8, rest: &[u8]) {
+pub(crate) fn encode_frame(out: &mut Vec<u8>, kind: u8, rest: &[u8]) {
     out.extend_from_slice(&u32::try_from(rest.len() + 1).unwrap().to_le_bytes());
-    out.push(first);
+    out.push(kind);
     out.extend_from_slice(rest);
 }
 
 /// The body of the first frame, if it is complete, and how many bytes the frame takes.
-pub(crate) fn take(bytes: &[u8]) -> Option<(&[u8], usize)> {
-    let (head, rest) = bytes.split_first_chunk::<4>()?;
-    let length = usize::try_from(u32::from_le_bytes(*head)).unwrap();
+pub(crate) fn decode_frame(bytes: &[u8]) -> Option<(&[u8], usize)> {
+    let (header, rest) = bytes.split_first_chunk::<4>()?;
+    let length = usize::try_from(u32::from_le_bytes(*header)).unwrap();
     assert!(length <= BODY_BYTES_MAX, "a frame of {length} bytes");
     Some((rest.get(..length)?, 4 + length))
 }
 
 /// Sends one request and blocks until the response arrives.
-pub(crate) fn ask(stream: &mut TcpStream, first: u8, rest: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) fn request(stream: &mut TcpStream, kind: u8, rest: &[u8]) -> Result<Vec<u8>, String> {
     let mut frame = Vec::new();
-    put(&mut frame, first, rest);
+    encode_frame(&mut frame, kind, rest);
     stream.write_all(&frame).map_err(|e| e.to_string())?;
-    let mut head = [0; 4];
-    stream.read_exact(&mut head).map_err(|e| e.to_string())?;
-    let mut body = vec![0; usize::try_from(u32::from_le_bytes(head)).unwrap()];
+    let mut header = [0; 4];
+    stream.read_exact(&mut header).map_err(|e| e.to_string())?;
+    let mut body = vec![0; usize::try_from(u32::from_le_bytes(header)).unwrap()];
     stream.read_exact(&mut body).map_err(|e| e.to_string())?;
     match body.split_first() {
         Some((&OK, rest)) => Ok(rest.to_vec()),

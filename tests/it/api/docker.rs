@@ -2,16 +2,16 @@
 //! one on `PATH`; at least one must exist.
 
 use super::Server;
-use super::twin::Twin;
-use crate::client::{Docker, all, row};
-use skep::api::front::Limits;
+use super::fake_engine::FakeEngine;
+use crate::client::{Docker, docker_clients, row};
+use skep::api::http_server::Limits;
 
 fn docker(client: std::path::PathBuf, server: &Server) -> Docker {
-    Docker::new(client, &server.socket, &server.folder)
+    Docker::new(client, &server.socket, &server.dir)
 }
 
-pub(super) fn each(test: impl Fn(&Docker, &Server)) {
-    for client in all() {
+pub(super) fn for_each_client(test: impl Fn(&Docker, &Server)) {
+    for client in docker_clients() {
         let server = Server::new();
         test(&docker(client, &server), &server);
     }
@@ -19,16 +19,16 @@ pub(super) fn each(test: impl Fn(&Docker, &Server)) {
 
 #[test]
 fn version_and_info() {
-    each(|docker, _| {
+    for_each_client(|docker, _| {
         let version = docker.ok(&["version"]);
-        for wanted in ["Server: skep", "API version:", "(minimum version 1.24)", "linux/amd64"] {
-            assert!(version.contains(wanted), "{wanted} is missing in\n{version}");
+        for expected in ["Server: skep", "API version:", "(minimum version 1.24)", "linux/amd64"] {
+            assert!(version.contains(expected), "{expected} is missing in\n{version}");
         }
         let json =
             docker.ok(&["version", "--format", "{{.Server.Version}} {{.Server.APIVersion}}"]);
         assert_eq!(json, concat!(env!("CARGO_PKG_VERSION"), " 1.51\n"));
         let info = docker.ok(&["info"]);
-        for wanted in [
+        for expected in [
             "Swarm: active",
             "Is Manager: true",
             "Managers: 1",
@@ -40,14 +40,14 @@ fn version_and_info() {
             "Operating System: Twin Linux",
             "Docker Root Dir: /var/lib/skep",
         ] {
-            assert!(info.contains(wanted), "{wanted} is missing in\n{info}");
+            assert!(info.contains(expected), "{expected} is missing in\n{info}");
         }
     });
 }
 
 #[test]
 fn nodes() {
-    each(|docker, _| {
+    for_each_client(|docker, _| {
         let table = docker.ok(&["node", "ls"]);
         let cells = row(&table, 1, "node1");
         assert_eq!(
@@ -66,7 +66,7 @@ fn nodes() {
 
 #[test]
 fn service_lifecycle() {
-    each(|docker, _| {
+    for_each_client(|docker, _| {
         let image = "registry.invalid/web:1";
         let common = ["service", "create", "--no-resolve-image", "-d"];
         let id = docker.ok(&[
@@ -90,10 +90,10 @@ fn service_lifecycle() {
         let one = docker.ok(&["service", "inspect", "--format", "{{json .Spec.Mode}}", &id[..8]]);
         assert_eq!(one, "{\"Replicated\":{\"Replicas\":2}}\n");
         let pretty = docker.ok(&["service", "inspect", "--pretty", "web"]);
-        for wanted in
+        for expected in
             ["Replicas:\t2", "Parallelism:\t1", "PublishedPort = 80", "Endpoint Mode:\tvip"]
         {
-            assert!(pretty.contains(wanted), "{wanted:?} is missing in\n{pretty}");
+            assert!(pretty.contains(expected), "{expected:?} is missing in\n{pretty}");
         }
 
         let scaled = docker.ok(&["service", "scale", "-d", "web=3"]);
@@ -114,7 +114,7 @@ fn service_lifecycle() {
 
 #[test]
 fn the_attached_client_sees_convergence() {
-    each(|docker, _| {
+    for_each_client(|docker, _| {
         let create =
             ["service", "create", "--no-resolve-image", "--name", "web", "--replicas", "2"];
         let monitor = ["--update-monitor", "100ms", "registry.invalid/web:1"];
@@ -125,15 +125,15 @@ fn the_attached_client_sees_convergence() {
 }
 
 /// Arguments for a detached `service create`.
-pub(super) fn created<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
+pub(super) fn create_args<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
     [&["service", "create", "--no-resolve-image", "-d", "--name"], arguments].concat()
 }
 
 #[test]
 fn validation_errors_match_docker() {
-    each(|docker, _| {
-        docker.ok(&created(&["web", "-p", "8082:80", "x/web:1"]));
-        for (arguments, wanted) in [
+    for_each_client(|docker, _| {
+        docker.ok(&create_args(&["web", "-p", "8082:80", "x/web:1"]));
+        for (arguments, expected) in [
             (
                 &["web", "x/y:1"][..],
                 "name conflicts with an existing object: service web already exists",
@@ -169,29 +169,33 @@ fn validation_errors_match_docker() {
                 "ContainerSpec: duplicate mount point: /x",
             ),
         ] {
-            let error = docker.fails(&created(arguments));
-            assert!(error.contains(wanted), "{arguments:?}: {error}");
+            let error = docker.fails(&create_args(arguments));
+            assert!(error.contains(expected), "{arguments:?}: {error}");
             assert!(error.starts_with("Error response from daemon: rpc error: code = "), "{error}");
         }
         for mount in ["type=nfs", "o=addr=10.0.0.9"] {
             let mount = format!("type=volume,source=a,target=/x,volume-opt={mount}");
-            let error = docker.fails(&created(&["b", "--mount", &mount, "x/y:1"]));
+            let error = docker.fails(&create_args(&["b", "--mount", &mount, "x/y:1"]));
             assert!(error.contains("missing required option: \"device\""), "{error}");
         }
-        let error = docker.fails(&created(&["b", "-p", "31000-60000:1-29001", "x/y:1"]));
+        let error = docker.fails(&create_args(&["b", "-p", "31000-60000:1-29001", "x/y:1"]));
         assert!(error.contains("29001 published ports are more than the 4096"), "{error}");
         assert!(docker.fails(&["service", "ls", "-f", "bogus=1"]).contains("'bogus'"));
         assert!(docker.fails(&["service", "rm", "nope"]).contains("nope"));
-        assert_eq!(docker.ok(&["service", "ls", "-q"]).lines().count(), 1, "rejected requests must change nothing");
+        assert_eq!(
+            docker.ok(&["service", "ls", "-q"]).lines().count(),
+            1,
+            "rejected requests must change nothing"
+        );
     });
 }
 
 #[test]
 fn health_check_options_cause_no_warning() {
-    each(|docker, _| {
-        let output = docker.run(&created(&["web", "--health-cmd", "true", "x/web:1"]));
+    for_each_client(|docker, _| {
+        let output = docker.run(&create_args(&["web", "--health-cmd", "true", "x/web:1"]));
         assert_eq!(output.err, "");
-        let output = docker.run(&created(&["off", "--no-healthcheck", "x/web:1"]));
+        let output = docker.run(&create_args(&["off", "--no-healthcheck", "x/web:1"]));
         assert_eq!(output.err, "");
         let update = ["service", "update", "-d", "--no-resolve-image"];
         let output = docker.run(&[&update[..], &["--label-add", "a=b", "web"]].concat());
@@ -203,12 +207,12 @@ fn health_check_options_cause_no_warning() {
 
 #[test]
 fn commands_outside_a_swarm_return_docker_errors() {
-    for client in all() {
-        let server = Server::with(Limits::default(), Twin::alone);
+    for client in docker_clients() {
+        let server = Server::with_engine(Limits::default(), FakeEngine::inactive);
         let docker = docker(client, &server);
-        let wanted = "This node is not a swarm manager. Use \"skep init\" or \"skep join\" \
+        let expected = "This node is not a swarm manager. Use \"skep init\" or \"skep join\" \
             to connect this node to swarm and try again.";
-        assert!(docker.fails(&["service", "ls"]).contains(wanted));
+        assert!(docker.fails(&["service", "ls"]).contains(expected));
         assert!(docker.fails(&["swarm", "leave"]).contains("This node is not part of a swarm"));
         assert!(docker.ok(&["info"]).contains("Swarm: inactive"));
         docker.ok(&["swarm", "init"]);
@@ -221,11 +225,12 @@ fn commands_outside_a_swarm_return_docker_errors() {
 
 #[test]
 fn logs_of_a_service_and_of_a_task() {
-    for client in all() {
+    for client in docker_clients() {
         let log = [Some((false, "one\n")), Some((true, "two\n")), Some((false, "three\n"))];
-        let server = Server::with(Limits::default(), |folder| Twin::new(folder).writing(&log));
+        let server =
+            Server::with_engine(Limits::default(), |dir| FakeEngine::new(dir).with_log(&log));
         let docker = docker(client, &server);
-        docker.ok(&created(&["web", "x/web:1"]));
+        docker.ok(&create_args(&["web", "x/web:1"]));
         let task = docker.ok(&["service", "ps", "-q", "--no-trunc", "web"]).trim().to_owned();
         let output = docker.run(&["service", "logs", "web"]);
         let prefix = format!("web.1.{}@node1    | ", &task[..12]);
@@ -240,12 +245,12 @@ fn logs_of_a_service_and_of_a_task() {
 
 #[test]
 fn images_and_volumes() {
-    each(|docker, server| {
+    for_each_client(|docker, server| {
         assert_eq!(docker.ok(&["image", "ls", "-q"]), "");
         assert!(docker.fails(&["image", "inspect", "nope"]).contains("No such image: nope"));
         assert!(docker.fails(&["image", "rm", "nope"]).contains("No such image: nope"));
         assert!(docker.fails(&["pull", "127.0.0.1:1/x/y"]).contains("127.0.0.1:1"));
-        let garbage = server.folder.join("garbage.tar");
+        let garbage = server.dir.join("garbage.tar");
         std::fs::write(&garbage, "no archive").unwrap();
         docker.fails(&["load", "-i", garbage.to_str().unwrap()]);
         assert!(docker.ok(&["image", "prune", "-f"]).contains("Total reclaimed space: 0B"));
@@ -253,14 +258,14 @@ fn images_and_volumes() {
         assert_eq!(docker.ok(&["volume", "create", "--label", "a=b", "data"]), "data\n");
         let table = docker.ok(&["volume", "ls"]);
         assert_eq!(row(&table, 1, "data"), ["local", "data"]);
-        let place =
+        let mountpoint =
             docker.ok(&["volume", "inspect", "--format", "{{.Mountpoint}} {{.Labels}}", "data"]);
-        assert_eq!(place, "/var/lib/skep/volumes/data map[a:b]\n");
+        assert_eq!(mountpoint, "/var/lib/skep/volumes/data map[a:b]\n");
         assert_eq!(docker.ok(&["volume", "rm", "data"]), "data\n");
-        let made = docker.ok(&["volume", "create"]).trim().to_owned();
-        assert!(made.len() == 64 && made.bytes().all(|b| b.is_ascii_hexdigit()), "{made}");
-        assert_ne!(docker.ok(&["volume", "create"]).trim(), made);
-        docker.ok(&["volume", "inspect", &made]);
+        let name = docker.ok(&["volume", "create"]).trim().to_owned();
+        assert!(name.len() == 64 && name.bytes().all(|b| b.is_ascii_hexdigit()), "{name}");
+        assert_ne!(docker.ok(&["volume", "create"]).trim(), name);
+        docker.ok(&["volume", "inspect", &name]);
         assert!(docker.fails(&["volume", "inspect", "data"]).contains("data"));
         assert!(docker.ok(&["network", "ls"]).contains("ingress"));
     });

@@ -1,19 +1,19 @@
 //! Tests the network API with the Docker CLI.
 
-use super::docker::{created, each};
+use super::docker::{create_args, for_each_client};
 use crate::client::row;
 
 const VIPS: &str = "{{range .Endpoint.VirtualIPs}}{{.Addr}} {{end}}";
 
 #[test]
 fn network_lifecycle() {
-    each(|docker, _| {
+    for_each_client(|docker, _| {
         let create = ["network", "create", "-d", "overlay"];
         let flags = ["--attachable", "--label", "a=b", "--opt", "encrypted", "front"];
         let front = docker.ok(&[&create[..], &flags].concat()).trim().to_owned();
         assert_eq!(front.len(), 25, "{front}");
-        let again = docker.fails(&[&create[..], &["front"]].concat());
-        assert!(again.contains("network with name front already exists"), "{again}");
+        let duplicate = docker.fails(&[&create[..], &["front"]].concat());
+        assert!(duplicate.contains("network with name front already exists"), "{duplicate}");
         let back = ["--internal", "--subnet", "10.99.0.0/24", "--gateway", "10.99.0.254", "back"];
         let back = docker.ok(&[&create[..], &back].concat()).trim().to_owned();
 
@@ -22,20 +22,21 @@ fn network_lifecycle() {
         assert_eq!(docker.ok(&["network", "ls", "-q", "-f", "label=a=b"]).trim(), &front[..12]);
         assert_eq!(docker.ok(&["network", "ls", "-q", "-f", "name=^front$"]).trim(), &front[..12]);
         assert_eq!(docker.ok(&["network", "ls", "-q", "-f", "name=^ront$"]), "");
-        let facts = "{{.Attachable}} {{.Internal}} {{.Options}} {{(index .IPAM.Config 0).Subnet}} \
+        let template = "{{.Attachable}} {{.Internal}} {{.Options}} {{(index .IPAM.Config 0).Subnet}} \
                      {{(index .IPAM.Config 0).Gateway}}";
-        let shown = |name: &str| docker.ok(&["network", "inspect", "--format", facts, name]);
-        assert_eq!(shown("front"), "true false map[encrypted:] 10.0.1.0/24 10.0.1.1\n");
-        assert_eq!(shown(&back[..6]), "false true map[] 10.99.0.0/24 10.99.0.254\n");
+        let inspect = |name: &str| docker.ok(&["network", "inspect", "--format", template, name]);
+        assert_eq!(inspect("front"), "true false map[encrypted:] 10.0.1.0/24 10.0.1.1\n");
+        assert_eq!(inspect(&back[..6]), "false true map[] 10.99.0.0/24 10.99.0.254\n");
 
-        let on = ["--network", "front", "--network", "name=back,alias=db", "x/web:1"];
-        docker.ok(&created(&[&["web"][..], &on].concat()));
+        let network_flags = ["--network", "front", "--network", "name=back,alias=db", "x/web:1"];
+        docker.ok(&create_args(&[&["web"][..], &network_flags].concat()));
         let vips = docker.ok(&["service", "inspect", "--format", VIPS, "web"]);
         assert_eq!(vips, "10.0.1.2/24 10.99.0.1/24 \n");
         let task = docker.ok(&["service", "ps", "-q", "--no-trunc", "web"]).trim().to_owned();
-        let places = "{{range .NetworksAttachments}}{{.Network.Spec.Name}} {{.Addresses}} {{end}}";
-        let places = docker.ok(&["inspect", "--type", "task", "--format", places, &task]);
-        assert_eq!(places, "front [10.0.1.3/24] back [10.99.0.2/24] \n");
+        let attachments =
+            "{{range .NetworksAttachments}}{{.Network.Spec.Name}} {{.Addresses}} {{end}}";
+        let attachments = docker.ok(&["inspect", "--type", "task", "--format", attachments, &task]);
+        assert_eq!(attachments, "front [10.0.1.3/24] back [10.99.0.2/24] \n");
         let alias = "{{range .Spec.TaskTemplate.Networks}}{{.Target}} {{.Aliases}} {{end}}";
         let alias = docker.ok(&["service", "inspect", "--format", alias, "web"]);
         assert_eq!(alias, format!("{front} [] {back} [db] \n"));
@@ -60,9 +61,9 @@ fn network_lifecycle() {
 
 #[test]
 fn invalid_networks_are_rejected() {
-    each(|docker, _| {
+    for_each_client(|docker, _| {
         docker.ok(&["network", "create", "-d", "overlay", "--subnet", "10.99.0.0/24", "one"]);
-        for (arguments, wanted) in [
+        for (arguments, expected) in [
             (&["x"][..], "networks of driver bridge"),
             (&["-d", "macvlan", "x"], "plugin \"macvlan\" not found"),
             (&["-d", "overlay", "--ipv6", "x"], "networks with IPv6 addresses"),
@@ -75,33 +76,33 @@ fn invalid_networks_are_rejected() {
             (&["-d", "overlay", "--ingress", "x"], "is already present"),
         ] {
             let error = docker.fails(&[&["network", "create"], arguments].concat());
-            assert!(error.contains(wanted), "{arguments:?}: {error}");
+            assert!(error.contains(expected), "{arguments:?}: {error}");
         }
-        let error = docker.fails(&created(&["web", "--network", "docker_gwbridge", "x/web:1"]));
+        let error = docker.fails(&create_args(&["web", "--network", "docker_gwbridge", "x/web:1"]));
         assert!(error.contains("cannot be used with services"), "{error}");
     });
 }
 
 #[test]
 fn port_conflict_error_names_the_owner() {
-    each(|docker, _| {
-        let id = docker.ok(&created(&["web", "-p", "80:80", "x/web:1"])).trim().to_owned();
+    for_each_client(|docker, _| {
+        let id = docker.ok(&create_args(&["web", "-p", "80:80", "x/web:1"])).trim().to_owned();
         for port in ["80:8080", "79-81:79-81", "target=80,published=80,mode=host"] {
-            let error = docker.fails(&created(&["other", "-p", port, "x/web:1"]));
-            let wanted =
+            let error = docker.fails(&create_args(&["other", "-p", port, "x/web:1"]));
+            let expected =
                 format!("port '80' is already in use by service 'web' ({id}) as an ingress port");
-            assert!(error.contains(&wanted), "{port}: {error}");
+            assert!(error.contains(&expected), "{port}: {error}");
         }
         for port in ["7947:80", "7948:80/udp"] {
-            let error = docker.fails(&created(&["other", "-p", port, "x/web:1"]));
+            let error = docker.fails(&create_args(&["other", "-p", port, "x/web:1"]));
             assert!(error.contains("is already in use by the routing mesh"), "{port}: {error}");
         }
-        docker.ok(&created(&["udp", "-p", "80:80/udp", "x/web:1"]));
-        docker.ok(&created(&["range", "-p", "8000-8002:80", "x/web:1"]));
+        docker.ok(&create_args(&["udp", "-p", "80:80/udp", "x/web:1"]));
+        docker.ok(&create_args(&["range", "-p", "8000-8002:80", "x/web:1"]));
         let ports = "{{range .Endpoint.Ports}}{{.PublishedPort}}>{{.TargetPort}} {{end}}";
         let range = docker.ok(&["service", "inspect", "--format", ports, "range"]);
         assert_eq!(range, "8000>80 8001>80 8002>80 \n");
-        docker.ok(&created(&["dynamic", "-p", "80", "x/web:1"]));
+        docker.ok(&create_args(&["dynamic", "-p", "80", "x/web:1"]));
         let dynamic = docker.ok(&["service", "inspect", "--format", ports, "dynamic"]);
         assert_eq!(dynamic, "30000>80 \n");
     });

@@ -1,14 +1,14 @@
 //! `X-Registry-Auth` in a cluster at feature level 1.
 
 use super::Server;
-use super::front::status;
+use super::http_server::status;
 
 #[test]
 fn credentials_are_not_stored_below_feature_level_3() {
     let server = Server::new();
     let send = |request: &str, auth: &str| {
         let headers = format!("Connection: close\r\nContent-Length: 0\r\nX-Registry-Auth: {auth}");
-        server.raw(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes())
+        server.send_raw(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes())
     };
     let store = "POST /skep/registry-auth?image=r.lan/app:1";
     let login = skep::base::base64::encode_url(br#"{"username": "ann", "password": "pw"}"#);

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use expect_test::expect;
 use serde_json::{Value, json};
 
-use super::mock::{Mock, shown, skep};
+use super::mock::{Mock, format_output, skep};
 use super::ok;
 
 const VOLUME_WAIT: &str = "volume \"data\" is on pi2, which is down";
@@ -55,9 +55,9 @@ fn ps_shows_the_running_task_the_cause_and_the_next_try() {
     "#]]
     .assert_eq(&ps("table {{.ID}}\t{{.Name}}\t{{.Error}}"));
     let states = ps("{{.CurrentState}}");
-    let left = states.split_once("Ready 2 minutes ago (next try in ").expect(&states).1;
-    let left: u64 = left.split_once(" s)\n").unwrap().0.parse().unwrap();
-    assert!((240..=300).contains(&left), "{states}");
+    let remaining = states.split_once("Ready 2 minutes ago (next try in ").expect(&states).1;
+    let remaining: u64 = remaining.split_once(" s)\n").unwrap().0.parse().unwrap();
+    assert!((240..=300).contains(&remaining), "{states}");
     assert!(mock.run(&["service", "ps", "--no-trunc", "db"]).contains(&format!("\"{denied}\"")));
 }
 
@@ -82,7 +82,7 @@ fn a_paused_update_prints_the_error_of_the_failed_task() {
 }
 
 #[test]
-fn a_completed_update_names_the_task_that_waits() {
+fn completed_update_reports_the_pending_task() {
     let error = "no suitable node (max replicas per node limit exceed)";
     let mut tasks: Vec<Value> =
         (1..4).map(|slot| task(&format!("t{slot}"), slot, "running", "running", "", 9)).collect();
@@ -117,7 +117,7 @@ fn control_characters_are_escaped_in_tables_layouts_and_errors() {
         ("GET /v1.51/info", ok(json!({"Name": bad}))),
         ("GET /v1.51/tasks", ok(json!([task("t1", 1, "shutdown", "failed", bad, 1)]))),
         ("GET /v1.51/services/", ok(service)),
-        ("DELETE", super::refused(400, "a\x1b[2J\u{9b}\rb")),
+        ("DELETE", super::error_response(400, "a\x1b[2J\u{9b}\rb")),
     ]);
     for command in [
         "node ls",
@@ -163,8 +163,9 @@ fn a_role_change_warns_only_if_two_managers_remain() {
 }
 
 #[test]
-fn a_stopped_daemon_is_not_sent_to_init() {
+fn stopped_daemon_hint_suggests_systemctl_instead_of_init() {
     let host = format!("unix://{}/absent.sock", env!("CARGO_TARGET_TMPDIR"));
-    let text = shown(&skep(&["-H", &host, "node", "ls"]).stdin(Stdio::null()).output().unwrap());
+    let text =
+        format_output(&skep(&["-H", &host, "node", "ls"]).stdin(Stdio::null()).output().unwrap());
     assert!(text.contains("'sudo systemctl start skep'") && !text.contains("skep init"), "{text}");
 }

@@ -1,15 +1,15 @@
 //! Checks that the Docker CLI and skep give the same output and exit code on one real node.
 //!
 //! Each table line is one command. Arguments are separated by spaces, and `~` is a space inside an
-//! argument. [`OURS`] lists the deliberate differences and their reasons.
+//! argument. [`KNOWN_DIFFERENCES`] lists the deliberate differences and their reasons.
 
 use std::time::{Duration, Instant};
 
 use crate::client::Docker;
-use crate::node::{Node, Said};
+use crate::node::{CommandOutput, Node};
 
 /// Read-only commands whose output must be identical.
-const LOOKS: &str = "
+const READ_ONLY_COMMANDS: &str = "
 node ls
 node ls -q
 node ls --format {{.Hostname}}~{{.Self}}~{{.ManagerStatus}}
@@ -113,7 +113,7 @@ info -f {{.Swarm.Nodes}}~{{.Swarm.Managers}}
 ";
 
 /// Commands that change state or are rejected, run by each client in turn.
-const CHANGES: &str = "
+const MUTATING_COMMANDS: &str = "
 service scale -d web=3 talk=2
 service scale -d missing=1 web=2
 service scale every=1
@@ -191,7 +191,7 @@ service inspect -f {{json~.Endpoint}} web
 ";
 
 /// Deliberate differences: the command, skep's exit code, part of its output, and the reason.
-const OURS: &[(&str, i32, &str, &str)] = &[
+const KNOWN_DIFFERENCES: &[(&str, i32, &str, &str)] = &[
     (
         "service ls --format json",
         0,
@@ -253,7 +253,7 @@ const OURS: &[(&str, i32, &str, &str)] = &[
 
 /// How long to retry a comparison. During the first minute ages are shown in seconds, and with
 /// several tasks one may always change between the two runs.
-const LOOKING: Duration = Duration::from_secs(90);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Rounds ages down to ten seconds, because the two clients do not run at the same instant.
 fn round_ages(text: &str) -> String {
@@ -263,23 +263,23 @@ fn round_ages(text: &str) -> String {
 }
 
 /// Both clients and their node.
-struct Both {
+struct Clients {
     node: Node,
     docker: Docker,
     /// Whether errors are compared too. Docker 28 reworded its usage and not-found errors; skep
     /// matches earlier versions.
-    words: bool,
+    compare_stderr: bool,
 }
 
-impl Both {
+impl Clients {
     /// Starts a node with services to inspect.
     fn start() -> Self {
         let node = Node::swarm();
         let docker = Docker::on(&node);
         let version = docker.ok(&["version", "--format", "{{.Client.Version}}"]);
         let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
-        let words = major.unwrap_or_else(|| panic!("no version: {version}")) < 28;
-        let both = Self { node, docker, words };
+        let compare_stderr = major.unwrap_or_else(|| panic!("no version: {version}")) < 28;
+        let clients = Self { node, docker, compare_stderr };
         for create in [
             "--name web --replicas=2 -p80:8080 -p81:8081 -p 53:53/udp skep/hello",
             "--name=every --mode global -eA=1 -e B=2 -lx=y --label z skep/hello",
@@ -298,25 +298,25 @@ impl Both {
             let create = create.split_whitespace();
             let line: Vec<&str> =
                 ["service", "create", "-d", "-q"].into_iter().chain(create).collect();
-            both.node.ok(&line);
+            clients.node.ok(&line);
         }
-        both.node.wait_running("web", 2);
-        both.node.wait_running("every", 1);
-        both.node.wait("the log of every", || {
-            let said = both.node.skep(&["service", "logs", "every"]);
-            said.err.contains("listens on port 80").then_some(())
+        clients.node.wait_running("web", 2);
+        clients.node.wait_running("every", 1);
+        clients.node.wait("the log of every", || {
+            let output = clients.node.skep(&["service", "logs", "every"]);
+            output.err.contains("listens on port 80").then_some(())
         });
-        both
+        clients
     }
 
     /// Runs a line with both clients, replacing Docker's program name with skep's. Docker uses
     /// `own-b` in place of `own-a`.
-    fn run(&self, line: &str) -> (Said, Said) {
+    fn run(&self, line: &str) -> (CommandOutput, CommandOutput) {
         let theirs = line.replace("own-a", "own-b");
-        let words = |line: &str| -> Vec<String> {
-            line.split(' ').map(|word| word.replace('~', " ")).collect()
+        let split_args = |line: &str| -> Vec<String> {
+            line.split(' ').map(|arg| arg.replace('~', " ")).collect()
         };
-        let (ours, theirs) = (words(line), words(&theirs));
+        let (ours, theirs) = (split_args(line), split_args(&theirs));
         let mut ours = self.node.skep(&ours.iter().map(String::as_str).collect::<Vec<_>>());
         let mut theirs = self.docker.run(&theirs.iter().map(String::as_str).collect::<Vec<_>>());
         for text in [&mut ours.out, &mut ours.err, &mut theirs.out, &mut theirs.err] {
@@ -330,73 +330,81 @@ impl Both {
         (ours, theirs)
     }
 
-    fn same(&self, (ours, theirs): &(Said, Said)) -> bool {
-        let words = !self.words || ours.err == theirs.err;
-        words && ours.out == theirs.out && ours.code == theirs.code
+    fn outputs_match(&self, (ours, theirs): &(CommandOutput, CommandOutput)) -> bool {
+        let stderr_matches = !self.compare_stderr || ours.err == theirs.err;
+        stderr_matches && ours.out == theirs.out && ours.code == theirs.code
     }
 
     /// Retries until both clients agree, because an age may change between the two runs.
-    fn look(&self, line: &str, agree: impl Fn(&(Said, Said)) -> bool) -> (Said, Said) {
-        let begun = Instant::now();
+    fn run_until_equal(
+        &self,
+        line: &str,
+        agree: impl Fn(&(CommandOutput, CommandOutput)) -> bool,
+    ) -> (CommandOutput, CommandOutput) {
+        let start = Instant::now();
         loop {
-            let said = self.run(line);
-            if agree(&said) || begun.elapsed() > LOOKING {
-                return said;
+            let output = self.run(line);
+            if agree(&output) || start.elapsed() > COMPARE_TIMEOUT {
+                return output;
             }
         }
     }
 
     /// Compares every line of a table.
-    fn compare(&self, table: &str, looks: bool) {
-        let mut wrong = Vec::new();
+    fn compare(&self, table: &str, retry: bool) {
+        let mut mismatches = Vec::new();
         for line in table.lines().filter(|line| !line.is_empty()) {
-            let said = if looks { self.look(line, |said| self.same(said)) } else { self.run(line) };
-            if !self.same(&said) {
-                let (ours, theirs) = said;
-                wrong.push(format!("{line}\n  ours:   {ours:?}\n  theirs: {theirs:?}"));
+            let output = if retry {
+                self.run_until_equal(line, |output| self.outputs_match(output))
+            } else {
+                self.run(line)
+            };
+            if !self.outputs_match(&output) {
+                let (ours, theirs) = output;
+                mismatches.push(format!("{line}\n  ours:   {ours:?}\n  theirs: {theirs:?}"));
             }
         }
-        assert!(wrong.is_empty(), "{} differ:\n{}", wrong.len(), wrong.join("\n"));
+        assert!(mismatches.is_empty(), "{} differ:\n{}", mismatches.len(), mismatches.join("\n"));
     }
 }
 
 #[test]
 fn read_only_commands_match_docker() {
-    let both = Both::start();
-    both.compare(LOOKS, true);
-    both.compare(USAGE, false);
-    let values = |said: &Said| -> Vec<serde_json::Value> {
+    let clients = Clients::start();
+    clients.compare(READ_ONLY_COMMANDS, true);
+    clients.compare(USAGE, false);
+    let values = |output: &CommandOutput| -> Vec<serde_json::Value> {
         let line =
             |line: &str| serde_json::from_str(line).unwrap_or_else(|err| panic!("{err}: {line}"));
-        said.out.lines().map(line).collect()
+        output.out.lines().map(line).collect()
     };
     for line in JSON.lines().filter(|line| !line.is_empty()) {
-        let said = both.look(line, |said| values(&said.0) == values(&said.1));
-        assert_eq!(values(&said.0), values(&said.1), "{line}");
-        assert!(!said.0.out.is_empty() && said.0.code == 0, "{line}: {said:?}");
+        let output = clients.run_until_equal(line, |output| values(&output.0) == values(&output.1));
+        assert_eq!(values(&output.0), values(&output.1), "{line}");
+        assert!(!output.0.out.is_empty() && output.0.code == 0, "{line}: {output:?}");
     }
 }
 
 #[test]
 fn mutating_commands_match_docker() {
-    let both = Both::start();
-    both.compare(CHANGES, false);
+    let clients = Clients::start();
+    clients.compare(MUTATING_COMMANDS, false);
 }
 
 #[test]
 fn deliberate_differences_are_as_listed() {
-    let both = Both::start();
-    for (line, code, part, why) in OURS {
-        let (ours, theirs) = both.run(line);
+    let clients = Clients::start();
+    for (line, code, part, reason) in KNOWN_DIFFERENCES {
+        let (ours, theirs) = clients.run(line);
         assert_eq!(ours.code, *code, "{line}: {ours:?}");
-        assert!(format!("{}{}", ours.out, ours.err).contains(part), "{line} ({why}): {ours:?}");
-        let known =
+        assert!(format!("{}{}", ours.out, ours.err).contains(part), "{line} ({reason}): {ours:?}");
+        let same_code =
             theirs.code == *code || line.contains("{{.Nope}}") || line.contains("--pretty -f");
-        assert!(known, "{line}: {theirs:?}");
+        assert!(same_code, "{line}: {theirs:?}");
     }
     // A command group without a subcommand prints its help, but not to stdout.
     for group in ["service", "node", "swarm"] {
-        let (ours, theirs) = both.run(group);
+        let (ours, theirs) = clients.run(group);
         assert_eq!((&*ours.out, ours.code), (&*theirs.out, theirs.code), "{group}");
         assert!(ours.err.contains(&format!("Usage:  skep {group} COMMAND\n")), "{ours:?}");
     }
@@ -404,7 +412,7 @@ fn deliberate_differences_are_as_listed() {
 
 #[test]
 fn convergence_output_matches_docker() {
-    let both = Both::start();
+    let clients = Clients::start();
     for (line, first, progress) in [
         ("service scale own-a=2", "own-a scaled to 2", "overall progress: 2 out of 2 tasks"),
         ("service update --env-add A=1 own-a", "own-a", "overall progress: 2 out of 2 tasks"),
@@ -414,14 +422,18 @@ fn convergence_output_matches_docker() {
             "overall progress: rolling back update: 2 out of 2 tasks",
         ),
     ] {
-        let (ours, theirs) = both.run(line);
-        for said in [&ours, &theirs] {
-            assert_eq!((said.out.lines().next(), said.code), (Some(first), 0), "{line}: {said:?}");
-            let last = said.out.lines().next_back().unwrap_or_default();
+        let (ours, theirs) = clients.run(line);
+        for output in [&ours, &theirs] {
+            assert_eq!(
+                (output.out.lines().next(), output.code),
+                (Some(first), 0),
+                "{line}: {output:?}"
+            );
+            let last = output.out.lines().next_back().unwrap_or_default();
             // Docker names the service since 27.
-            let verdicts = ["verify: Service own-a converged", "verify: Service converged"];
-            assert!(verdicts.contains(&last), "{line}: {said:?}");
-            assert!(said.out.contains(progress), "{line}: {said:?}");
+            let final_lines = ["verify: Service own-a converged", "verify: Service converged"];
+            assert!(final_lines.contains(&last), "{line}: {output:?}");
+            assert!(output.out.contains(progress), "{line}: {output:?}");
         }
         assert!(ours.out.ends_with("verify: Service own-a converged\n"), "{line}: {ours:?}");
     }

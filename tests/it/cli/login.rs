@@ -6,9 +6,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use serde_json::{Value, json};
 
 use crate::client::Docker;
-use crate::node::{Node, SKEP, Said};
-use crate::pushed::Registry;
+use crate::node::{CommandOutput, Node, SKEP};
 use crate::terminal::Terminal;
+use crate::test_registry::Registry;
 
 const REGISTRY: &str = "127.0.0.1:5000";
 
@@ -35,13 +35,13 @@ fn logins_are_shared_with_docker() {
 
     assert!(node.fails(&["login", REGISTRY]).err.contains("use --username and --password-stdin"));
     let mut terminal = Terminal::new(&node, SKEP.as_ref(), &["login", "http://127.0.0.1:5000/v2/"]);
-    terminal.shows("Username: ");
-    terminal.type_in("ann\n");
-    terminal.shows("Password: ");
-    terminal.type_in("sword fish\n");
-    let shown = terminal.shows("Login Succeeded");
-    assert!(shown.contains(link.to_str().unwrap()) && !shown.contains("fish"), "{shown}");
-    assert_eq!(terminal.code(), 0);
+    terminal.wait_for("Username: ");
+    terminal.send_keys("ann\n");
+    terminal.wait_for("Password: ");
+    terminal.send_keys("sword fish\n");
+    let screen = terminal.wait_for("Login Succeeded");
+    assert!(screen.contains(link.to_str().unwrap()) && !screen.contains("fish"), "{screen}");
+    assert_eq!(terminal.wait_exit_code(), 0);
     let mut expected = other.clone();
     expected["auths"][REGISTRY] = json!({"auth": "YW5uOnN3b3JkIGZpc2g="});
     assert_eq!(saved(), expected);
@@ -92,8 +92,10 @@ fn use_a_credential_helper(node: &Node) {
     fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).unwrap();
     let path = format!("{}:{}", node.dir.display(), std::env::var("PATH").unwrap());
     let run = |args: &[&str]| {
-        let said = Said::of(node.command(SKEP).env("PATH", &path).args(args).output().unwrap());
-        said.out + &said.err
+        let output = CommandOutput::from_output(
+            node.command(SKEP).env("PATH", &path).args(args).output().unwrap(),
+        );
+        output.out + &output.err
     };
     assert!(run(&login).contains("stored by the credential helper"));
     assert!(run(&["pull", "127.0.0.1:5000/app"]).contains("manifest unknown"));

@@ -19,13 +19,13 @@ pub(super) struct Request {
 /// Responds with the first route whose text occurs in the request line.
 pub(super) struct Mock {
     socket: PathBuf,
-    seen: Arc<Mutex<Vec<Request>>>,
+    requests: Arc<Mutex<Vec<Request>>>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// A canned response.
 #[derive(Clone, Debug)]
-pub(super) enum Answer {
+pub(super) enum Response {
     /// A status and a JSON body.
     Json(u16, String),
     /// A chunked body, three bytes per chunk.
@@ -35,14 +35,14 @@ pub(super) enum Answer {
 }
 
 impl Mock {
-    pub(super) fn start(routes: Vec<(&'static str, Answer)>) -> Self {
+    pub(super) fn start(routes: Vec<(&'static str, Response)>) -> Self {
         static NUMBER: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let name = format!("skep-cli-{}-{number}.sock", std::process::id());
         let socket = std::env::temp_dir().join(name);
         let listener = UnixListener::bind(&socket).unwrap();
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let log = Arc::clone(&seen);
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let log = Arc::clone(&requests);
         let thread = std::thread::spawn(move || {
             let routes = Arc::new(routes);
             for connection in listener.incoming() {
@@ -50,10 +50,10 @@ impl Mock {
                 let Some(request) = read_request(&connection) else { return };
                 let (routes, log) = (Arc::clone(&routes), Arc::clone(&log));
                 // Use a thread, because a client may send more requests while it reads a stream.
-                std::thread::spawn(move || answer(connection, request, &routes, &log));
+                std::thread::spawn(move || respond(connection, request, &routes, &log));
             }
         });
-        Self { socket, seen, thread: Some(thread) }
+        Self { socket, requests, thread: Some(thread) }
     }
 
     pub(super) fn host(&self) -> String {
@@ -69,19 +69,19 @@ impl Mock {
 
     /// Runs a command and returns its formatted output.
     pub(super) fn run(&self, args: &[&str]) -> String {
-        shown(&self.command(args).stdin(Stdio::null()).output().unwrap())
+        format_output(&self.command(args).stdin(Stdio::null()).output().unwrap())
     }
 
     /// The requests received so far.
-    pub(super) fn seen(&self) -> Vec<Request> {
-        self.seen.lock().unwrap().clone()
+    pub(super) fn requests(&self) -> Vec<Request> {
+        self.requests.lock().unwrap().clone()
     }
 
     /// The body of the only request whose line contains `text`, as JSON.
-    pub(super) fn sent(&self, text: &str) -> serde_json::Value {
-        let seen = self.seen();
-        let mut found = seen.iter().filter(|request| request.line.contains(text));
-        let request = found.next().unwrap_or_else(|| panic!("no {text} in {seen:?}"));
+    pub(super) fn request_body(&self, text: &str) -> serde_json::Value {
+        let requests = self.requests();
+        let mut found = requests.iter().filter(|request| request.line.contains(text));
+        let request = found.next().unwrap_or_else(|| panic!("no {text} in {requests:?}"));
         assert!(found.next().is_none(), "{text} was sent twice");
         serde_json::from_slice(&request.body).unwrap()
     }
@@ -108,7 +108,7 @@ pub(super) fn skep(args: &[&str]) -> Command {
 }
 
 /// Both outputs and the exit code, as the transcripts show them.
-pub(super) fn shown(output: &Output) -> String {
+pub(super) fn format_output(output: &Output) -> String {
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     for line in String::from_utf8_lossy(&output.stderr).lines() {
         text.push_str(&format!("[stderr] {line}\n"));
@@ -118,11 +118,11 @@ pub(super) fn shown(output: &Output) -> String {
 
 /// Reads the next request. Returns `None` on the stop request.
 fn read_request(connection: &UnixStream) -> Option<Request> {
-    let mut from = BufReader::new(connection.try_clone().unwrap());
+    let mut reader = BufReader::new(connection.try_clone().unwrap());
     let mut head = String::new();
     loop {
         let mut line = String::new();
-        if from.read_line(&mut line).unwrap_or(0) == 0 || line.trim().is_empty() {
+        if reader.read_line(&mut line).unwrap_or(0) == 0 || line.trim().is_empty() {
             break;
         }
         head.push_str(&line);
@@ -133,36 +133,36 @@ fn read_request(connection: &UnixStream) -> Option<Request> {
     }
     let mut body = Vec::new();
     if head.contains("Transfer-Encoding: chunked") {
-        read_chunks(&mut from, &mut body);
+        read_chunks(&mut reader, &mut body);
     } else if let Some(length) = head.lines().find_map(|l| l.strip_prefix("Content-Length: ")) {
         body.resize(length.trim().parse().unwrap(), 0);
-        from.read_exact(&mut body).unwrap();
+        reader.read_exact(&mut body).unwrap();
     }
     Some(Request { line, body })
 }
 
-fn answer(
+fn respond(
     mut out: UnixStream,
     request: Request,
-    routes: &[(&'static str, Answer)],
+    routes: &[(&'static str, Response)],
     log: &Mutex<Vec<Request>>,
 ) {
     let found = routes.iter().find(|(text, _)| request.line.contains(text));
-    let none = Answer::Json(404, r#"{"message":"page not found"}"#.to_owned());
-    let answer = found.map_or(none, |(_, answer)| answer.clone());
+    let not_found = Response::Json(404, r#"{"message":"page not found"}"#.to_owned());
+    let response = found.map_or(not_found, |(_, response)| response.clone());
     log.lock().unwrap().push(request);
     // Write errors only mean that the client disconnected.
-    drop(write_answer(&mut out, &answer));
+    drop(write_response(&mut out, &response));
 }
 
-fn write_answer(out: &mut UnixStream, answer: &Answer) -> std::io::Result<()> {
-    match answer {
-        Answer::Json(status, body) => write!(
+fn write_response(out: &mut UnixStream, response: &Response) -> std::io::Result<()> {
+    match response {
+        Response::Json(status, body) => write!(
             out,
             "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         ),
-        Answer::Chunks(bytes) => {
+        Response::Chunks(bytes) => {
             write!(out, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")?;
             for chunk in bytes.chunks(3) {
                 write!(out, "{:x}\r\n", chunk.len())?;
@@ -171,20 +171,20 @@ fn write_answer(out: &mut UnixStream, answer: &Answer) -> std::io::Result<()> {
             }
             write!(out, "0\r\n\r\n")
         }
-        Answer::Raw(bytes) => out.write_all(bytes),
+        Response::Raw(bytes) => out.write_all(bytes),
     }
 }
 
-fn read_chunks(from: &mut impl BufRead, body: &mut Vec<u8>) {
+fn read_chunks(reader: &mut impl BufRead, body: &mut Vec<u8>) {
     loop {
         let mut size = String::new();
-        if from.read_line(&mut size).unwrap() == 0 {
+        if reader.read_line(&mut size).unwrap() == 0 {
             // The client aborted the upload.
             return;
         }
         let size = usize::from_str_radix(size.trim(), 16).unwrap();
         let mut chunk = vec![0; size + 2];
-        from.read_exact(&mut chunk).unwrap();
+        reader.read_exact(&mut chunk).unwrap();
         if size == 0 {
             return;
         }

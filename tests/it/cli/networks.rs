@@ -3,32 +3,32 @@
 use expect_test::expect;
 use serde_json::json;
 
-use super::mock::{Answer, Mock};
-use super::{ok, refused};
+use super::mock::{Mock, Response};
+use super::{error_response, ok};
 
 const CREATE: &str = "POST /v1.51/networks/create";
 
 #[test]
 fn networks_are_created_and_listed() {
-    let made = Answer::Json(201, json!({"Id": "qo0h8c8iinz13n2qoinrkuohh"}).to_string());
+    let created = Response::Json(201, json!({"Id": "qo0h8c8iinz13n2qoinrkuohh"}).to_string());
     let networks = json!([
         {"Name": "ov10", "Id": "q27igc3d50o33bqo3oby611bx", "Driver": "overlay", "Scope": "swarm"},
         {"Name": "ov2", "Id": "qo0h8c8iinz13n2qoinrkuohh", "Driver": "overlay", "Scope": "swarm",
          "Internal": true, "Labels": {"a": "b"}},
         {"Name": "host", "Id": "host", "Driver": "host", "Scope": "local"}
     ]);
-    let mock = Mock::start(vec![(CREATE, made), ("GET /v1.51/networks", ok(networks))]);
+    let mock = Mock::start(vec![(CREATE, created), ("GET /v1.51/networks", ok(networks))]);
     let flags = ["--subnet=10.9.0.0/24", "--gateway", "10.9.0.1", "--label", "a=b"];
     let more = ["--opt", "encrypted", "--attachable", "--internal", "ov2"];
     let run = mock.run(&[&["network", "create"], &flags[..], &more].concat());
     assert_eq!(run, "qo0h8c8iinz13n2qoinrkuohh\n[rc=0]\n");
-    let wanted = json!({
+    let expected = json!({
         "Name": "ov2", "Driver": "overlay", "Internal": true, "Attachable": true,
         "IPAM": {"Driver": "default", "Options": {},
                  "Config": [{"Subnet": "10.9.0.0/24", "Gateway": "10.9.0.1"}]},
         "Options": {"encrypted": ""}, "Labels": {"a": "b"}
     });
-    assert_eq!(mock.sent(CREATE), wanted);
+    assert_eq!(mock.request_body(CREATE), expected);
     expect![[r#"
         NETWORK ID     NAME      DRIVER    SCOPE
         host           host      host      local
@@ -47,8 +47,8 @@ fn networks_are_created_and_listed() {
 fn create_sends_every_subnet() {
     let mock = Mock::start(vec![(CREATE, ok(json!({"Id": "qo0h8c8iinz13n2qoinrkuohh"})))]);
     mock.run(&["network", "create", "--subnet", "10.9.0.0/24", "--subnet", "10.8.0.0/24", "two"]);
-    let wanted = json!([{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0/24"}]);
-    assert_eq!(mock.sent(CREATE)["IPAM"]["Config"], wanted);
+    let expected = json!([{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0/24"}]);
+    assert_eq!(mock.request_body(CREATE)["IPAM"]["Config"], expected);
 }
 
 #[test]
@@ -57,10 +57,10 @@ fn missing_or_used_network_is_reported() {
     let mock = Mock::start(vec![
         ("GET /v1.51/networks/ov1?verbose=true", ok(json!({"Name": "ov1", "Services": {}}))),
         ("GET /v1.51/networks/ov", ok(json!({"Name": "ov1"}))),
-        ("GET /v1.51/networks/", refused(404, "network nope not found")),
-        ("DELETE /v1.51/networks/ov1", refused(400, used)),
-        ("DELETE /v1.51/networks/ov2", Answer::Json(204, String::new())),
-        ("DELETE /v1.51/networks/", refused(404, "network nope not found")),
+        ("GET /v1.51/networks/", error_response(404, "network nope not found")),
+        ("DELETE /v1.51/networks/ov1", error_response(400, used)),
+        ("DELETE /v1.51/networks/ov2", Response::Json(204, String::new())),
+        ("DELETE /v1.51/networks/", error_response(404, "network nope not found")),
         ("POST /v1.51/networks/prune", ok(json!({"NetworksDeleted": ["ov2"]}))),
     ]);
     expect![[r#"
@@ -77,8 +77,11 @@ fn missing_or_used_network_is_reported() {
     assert_eq!(verbose, "{}\n[rc=0]\n");
     let pruned = mock.run(&["network", "prune", "-f"]);
     assert_eq!(pruned, "Deleted Networks:\nov2\n\n[rc=0]\n");
-    let asked = mock.run(&["network", "prune"]);
-    assert!(asked.starts_with("WARNING! This will remove all custom networks not used"), "{asked}");
+    let prompt = mock.run(&["network", "prune"]);
+    assert!(
+        prompt.starts_with("WARNING! This will remove all custom networks not used"),
+        "{prompt}"
+    );
     expect![[r#"
         [stderr] skep: 'skep network connect' is a Docker command that skep does not support yet
         [rc=1]
@@ -99,7 +102,7 @@ fn a_service_changes_its_networks_by_name() {
         ("GET /v1.51/networks/front", network("front")),
         ("GET /v1.51/networks/old", network("old")),
         ("GET /v1.51/networks/back", network("back")),
-        ("GET /v1.51/networks/", refused(404, "network nope not found")),
+        ("GET /v1.51/networks/", error_response(404, "network nope not found")),
         ("POST /v1.51/services/s1/update", ok(json!({}))),
     ]);
     let update =
@@ -110,6 +113,6 @@ fn a_service_changes_its_networks_by_name() {
     assert_eq!(add, "[stderr] Error response from daemon: network nope not found\n[rc=1]\n");
     let changed = update(&["--network-rm", "old", "--network-add", "name=back,alias=db"]);
     assert_eq!(changed, "web\n[rc=0]\n");
-    let sent = &mock.sent("/update")["TaskTemplate"]["Networks"];
+    let sent = &mock.request_body("/update")["TaskTemplate"]["Networks"];
     assert_eq!(*sent, json!([{"Target": "id-back", "Aliases": ["db"]}, {"Target": "id-front"}]));
 }

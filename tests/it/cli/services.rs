@@ -7,8 +7,8 @@ use std::process::Stdio;
 use expect_test::{expect, expect_file};
 use serde_json::{Value, json};
 
-use super::mock::{Answer, Mock, shown};
-use super::{ok, refused};
+use super::mock::{Mock, Response, format_output};
+use super::{error_response, ok};
 
 const ID: &str = "i1lh9ugtdvanyohfs0wu3kzkv";
 
@@ -59,7 +59,7 @@ fn node() -> Value {
 #[test]
 fn services_are_listed() {
     let mock = Mock::start(vec![
-        ("bogus", refused(400, "Invalid filter 'bogus'")),
+        ("bogus", error_response(400, "Invalid filter 'bogus'")),
         ("GET /v1.51/services?status=true", ok(json!([service(3, 0)]))),
     ]);
     expect![[r#"
@@ -123,7 +123,7 @@ fn tasks_are_listed_newest_first() {
     ]);
     let mock = Mock::start(vec![
         ("GET /v1.51/tasks", ok(tasks)),
-        ("GET /v1.51/services/nope", refused(404, "service nope not found")),
+        ("GET /v1.51/services/nope", error_response(404, "service nope not found")),
         ("GET /v1.51/services/", ok(service(2, 0))),
         ("GET /v1.51/nodes/", ok(node())),
     ]);
@@ -146,7 +146,7 @@ fn tasks_are_listed_newest_first() {
 #[test]
 fn create_maps_flags_to_the_spec() {
     let created = json!({"ID": ID, "Warnings": ["careful"]}).to_string();
-    let mock = Mock::start(vec![("POST /v1.51/services/create", Answer::Json(201, created))]);
+    let mock = Mock::start(vec![("POST /v1.51/services/create", Response::Json(201, created))]);
     let text = mock.run(&[
         "service",
         "create",
@@ -184,8 +184,9 @@ fn create_maps_flags_to_the_spec() {
         "x",
     ]);
     assert_eq!(text, format!("{ID}\n[stderr] careful\n[rc=0]\n"));
-    expect_file!["../../data/cli/create.json"]
-        .assert_eq(&(serde_json::to_string_pretty(&mock.sent("/services/create")).unwrap() + "\n"));
+    expect_file!["../../data/cli/create.json"].assert_eq(
+        &(serde_json::to_string_pretty(&mock.request_body("/services/create")).unwrap() + "\n"),
+    );
 }
 
 #[test]
@@ -197,44 +198,45 @@ fn create_pins_the_digest_or_warns() {
     });
     let mock = Mock::start(vec![
         ("/distribution/web%3Alatest/json", ok(found)),
-        ("POST /v1.51/services/create", Answer::Json(201, created.clone())),
+        ("POST /v1.51/services/create", Response::Json(201, created.clone())),
     ]);
     assert_eq!(mock.run(&["service", "create", "-d", "web"]), format!("{ID}\n[rc=0]\n"));
-    let template = mock.sent("/services/create")["TaskTemplate"].clone();
+    let template = mock.request_body("/services/create")["TaskTemplate"].clone();
     assert_eq!(template["ContainerSpec"]["Image"], "web:latest@sha256:ab");
     assert_eq!(template["Placement"]["Platforms"][1], json!({"OS": "linux"}));
-    let mock = Mock::start(vec![("/services/create", Answer::Json(201, created))]);
+    let mock = Mock::start(vec![("/services/create", Response::Json(201, created))]);
     let text = mock.run(&["service", "create", "-d", "web:1"]);
     assert!(text.contains("[stderr] image web:1 could not be accessed on a registry to record\n"));
-    let asked = |text: &str| mock.seen().iter().any(|request| request.line.contains(text));
+    let was_requested =
+        |text: &str| mock.requests().iter().any(|request| request.line.contains(text));
     assert_eq!(mock.run(&["service", "create", "-d", "skep/hello"]), format!("{ID}\n[rc=0]\n"));
-    assert!(!asked("distribution/skep"), "the built-in image must not be pinned");
+    assert!(!was_requested("distribution/skep"), "the built-in image must not be pinned");
 }
 
 #[test]
 fn invalid_spec_is_rejected_before_registry_lookup() {
     let bad = "ContainerSpec: \"Not/An:Image:1\" is not a valid repository/tag";
-    let mock = Mock::start(vec![("/services/create", refused(400, bad))]);
+    let mock = Mock::start(vec![("/services/create", error_response(400, bad))]);
     assert_eq!(
         mock.run(&["service", "create", "Not/An:Image:1"]),
         format!("[stderr] Error response from daemon: {bad}\n[rc=1]\n")
     );
-    let sent = mock.sent("/services/create");
+    let sent = mock.request_body("/services/create");
     assert_eq!(sent["TaskTemplate"]["ContainerSpec"]["Image"], "Not/An:Image:1");
     assert_eq!(
         mock.run(&["service", "create", "-p", "31000-60000:1-29001", "web:1"]),
         "[stderr] EndpointSpec: 29001 published ports are more than the 4096 that a node can listen \
          on; publish a smaller range\n[rc=1]\n"
     );
-    assert_eq!(mock.seen().len(), 1);
+    assert_eq!(mock.requests().len(), 1);
 }
 
-fn attached(state: &str, update_status: Value) -> Mock {
+fn attached_mock(state: &str, update_status: Value) -> Mock {
     let mut service = service(1, 300_000_000);
     service["UpdateStatus"] = update_status;
     Mock::start(vec![
-        ("POST /v1.51/services/create", Answer::Json(201, json!({"ID": ID}).to_string())),
-        ("POST /v1.51/services/i1lh", Answer::Json(200, "{}".to_owned())),
+        ("POST /v1.51/services/create", Response::Json(201, json!({"ID": ID}).to_string())),
+        ("POST /v1.51/services/i1lh", Response::Json(200, "{}".to_owned())),
         ("GET /v1.51/services/", ok(service)),
         ("GET /v1.51/tasks", ok(json!([task("hy8sl19vue6fday3trzf6zg4j", 1, state, "", 1)]))),
         ("GET /v1.51/nodes", ok(json!([node()]))),
@@ -243,7 +245,7 @@ fn attached(state: &str, update_status: Value) -> Mock {
 
 #[test]
 fn a_pipe_gets_only_lines_that_changed() {
-    let mock = attached("running", Value::Null);
+    let mock = attached_mock("running", Value::Null);
     expect![[r#"
         i1lh9ugtdvanyohfs0wu3kzkv
         overall progress: 1 out of 1 tasks
@@ -256,43 +258,43 @@ fn a_pipe_gets_only_lines_that_changed() {
         mock.run(&["service", "create", "-q", "--no-resolve-image", "web"]),
         format!("{ID}\n[rc=0]\n")
     );
-    let asked = mock.seen();
-    assert!(asked.iter().any(|request| request.line.contains("_up-to-date")));
+    let requests = mock.requests();
+    assert!(requests.iter().any(|request| request.line.contains("_up-to-date")));
 }
 
 #[test]
-fn an_update_that_stops_is_an_error() {
-    let mock = attached("running", json!({"State": "paused", "Message": "task x failed"}));
+fn paused_update_is_an_error() {
+    let mock = attached_mock("running", json!({"State": "paused", "Message": "task x failed"}));
     let text = mock.run(&["service", "update", "--force", "web"]);
     assert!(text.contains("[stderr] service update paused: task x failed\n[rc=1]\n"), "{text}");
 }
 
 #[test]
 fn ctrl_c_leaves_the_operation_running() {
-    let mock = attached("starting", Value::Null);
+    let mock = attached_mock("starting", Value::Null);
     let mut command = mock.command(&["service", "create", "--no-resolve-image", "web"]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut seen = String::new();
-    let mut from = child.stdout.take().unwrap();
-    while !seen.contains("overall progress") {
+    let mut text = String::new();
+    let mut stdout = child.stdout.take().unwrap();
+    while !text.contains("overall progress") {
         let mut buffer = [0; 256];
-        let read = from.read(&mut buffer).unwrap();
-        assert_ne!(read, 0, "{seen}");
-        seen.push_str(&String::from_utf8_lossy(&buffer[..read]));
+        let read = stdout.read(&mut buffer).unwrap();
+        assert_ne!(read, 0, "{text}");
+        text.push_str(&String::from_utf8_lossy(&buffer[..read]));
     }
     let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id()).unwrap());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT).unwrap();
-    from.read_to_string(&mut seen).unwrap();
+    stdout.read_to_string(&mut text).unwrap();
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(0));
-    assert!(seen.ends_with(&format!(
+    assert!(text.ends_with(&format!(
         "Operation continuing in background.\nUse `skep service ps {ID}` to check progress.\n"
     )));
 }
 
 #[test]
 fn update_edits_the_spec() {
-    let mock = attached("running", Value::Null);
+    let mock = attached_mock("running", Value::Null);
     let text = mock.run(&[
         "service",
         "update",
@@ -318,10 +320,10 @@ fn update_edits_the_spec() {
         "web",
     ]);
     assert_eq!(text, "web\n[rc=0]\n");
-    let seen = mock.seen();
-    let update = seen.iter().find(|request| request.line.starts_with("POST")).unwrap();
+    let requests = mock.requests();
+    let update = requests.iter().find(|request| request.line.starts_with("POST")).unwrap();
     assert!(update.line.contains("/update?version=85&registryAuthFrom=spec"), "{}", update.line);
-    let spec = mock.sent("/update?");
+    let spec = mock.request_body("/update?");
     let container = &spec["TaskTemplate"]["ContainerSpec"];
     assert_eq!(container["Image"], "web:2");
     assert_eq!(container["Env"], json!(["A=9"]));
@@ -338,10 +340,10 @@ fn update_edits_the_spec() {
 #[test]
 fn unknown_services_are_reported() {
     let mock = Mock::start(vec![
-        ("DELETE /v1.51/services/web", Answer::Json(200, String::new())),
-        ("ambiguous", refused(400, "i1 is ambiguous (2 matches found)")),
-        ("/services/", refused(404, "service nope not found")),
-        ("/tasks/", refused(404, "task nope not found")),
+        ("DELETE /v1.51/services/web", Response::Json(200, String::new())),
+        ("ambiguous", error_response(400, "i1 is ambiguous (2 matches found)")),
+        ("/services/", error_response(404, "service nope not found")),
+        ("/tasks/", error_response(404, "task nope not found")),
     ]);
     for (args, expected) in [
         (
@@ -387,8 +389,8 @@ fn logs_are_prefixed_and_demultiplexed() {
     broken.extend([3, 0, 0, 0, 0, 0, 0, 4]);
     broken.extend(b"oops");
     let mock = Mock::start(vec![
-        ("logs?stdout=1&stderr=1&details=1&tail=1", Answer::Chunks(broken)),
-        ("/logs?stdout=1&stderr=1&details=1", Answer::Chunks(stream)),
+        ("logs?stdout=1&stderr=1&details=1&tail=1", Response::Chunks(broken)),
+        ("/logs?stdout=1&stderr=1&details=1", Response::Chunks(stream)),
         ("GET /v1.51/services/", ok(service(2, 0))),
         ("GET /v1.51/tasks/", ok(task("kn4sm9kcwlkvy2lzf6lq94izs", 2, "running", "", 1))),
         ("GET /v1.51/nodes/", ok(node())),
@@ -404,10 +406,15 @@ fn logs_are_prefixed_and_demultiplexed() {
     assert!(short.starts_with("web.2@node1    | line 0\n"), "{short}");
     let mut since = mock.command(&["service", "logs", "--since", "2026-01-02T13:00:00", "web"]);
     assert!(since.env("TZ", "CET-1").output().unwrap().status.success());
-    let asked = mock.seen();
-    assert!(asked.iter().any(|request| request.line.contains("&since=1767355200.")), "{asked:?}");
+    let requests = mock.requests();
+    assert!(
+        requests.iter().any(|request| request.line.contains("&since=1767355200.")),
+        "{requests:?}"
+    );
     let output = mock.command(&["service", "logs", "-n1", "web"]).output().unwrap();
-    assert!(shown(&output).ends_with("[stderr] error from daemon in stream: oops\n[rc=1]\n"));
+    assert!(
+        format_output(&output).ends_with("[stderr] error from daemon in stream: oops\n[rc=1]\n")
+    );
 }
 
 #[test]

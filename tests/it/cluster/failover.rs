@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::{Cluster, address, homes};
-use crate::effort::{rounds, time_budget};
+use super::{Cluster, address, task_nodes};
+use crate::budgets::{rounds, time_budget};
+use crate::crash_recovery::power_cut;
 use crate::node::Node;
-use crate::survival::power_cut;
 
 /// The IDs of all tasks, including those that have ended.
 fn task_ids(manager: &Node) -> BTreeSet<String> {
@@ -25,27 +25,27 @@ fn repeated_link_drops_evict_a_node_once() {
     manager.ok(&create);
     manager.wait_running("web", 2);
 
-    cluster.link(1, "down");
-    let begun = Instant::now();
+    cluster.set_link(1, "down");
+    let start = Instant::now();
     manager.wait("both replicas run on the manager", || {
-        let homes = homes(manager, "web");
-        (homes.len() == 2 && !homes.contains(&worker)).then_some(())
+        let node_ids = task_nodes(manager, "web");
+        (node_ids.len() == 2 && !node_ids.contains(&worker)).then_some(())
     });
-    time_budget(begun.elapsed(), Duration::from_secs(3));
-    cluster.link(1, "up");
+    time_budget(start.elapsed(), Duration::from_secs(3));
+    cluster.set_link(1, "up");
     cluster.wait_state(0, 1, "ready");
 
     manager.ok(&["service", "scale", "-d", "web=3"]);
     manager.wait("the new replica runs on the worker", || {
-        let homes = homes(manager, "web");
-        (homes.len() == 3 && homes.contains(&worker)).then_some(())
+        let node_ids = task_nodes(manager, "web");
+        (node_ids.len() == 3 && node_ids.contains(&worker)).then_some(())
     });
     let before = task_ids(manager);
     for _drop in 0..rounds(2, 9) {
-        cluster.link(1, "down");
+        cluster.set_link(1, "down");
         cluster.wait_state(0, 1, "down");
         assert_eq!(task_ids(manager), before);
-        cluster.link(1, "up");
+        cluster.set_link(1, "up");
         cluster.wait_state(0, 1, "ready");
     }
     assert_eq!(task_ids(manager), before);
@@ -63,21 +63,29 @@ fn repeated_link_drops_evict_a_node_once() {
 fn the_heartbeat_period_delays_replacement() {
     let cluster = Cluster::swarm(&["worker"]);
     let (manager, worker) = (&cluster.nodes[0], cluster.id(1));
-    let shows = |lines: [&str; 3]| {
+    let assert_info = |lines: [&str; 3]| {
         let info = manager.ok(&["info"]);
         assert!(lines.iter().all(|line| info.contains(line)), "{info}");
     };
-    shows(["Heartbeat Period: 400ms", "Stop Routing After: 1.2s", "Replace Tasks After: 1.2s"]);
+    assert_info([
+        "Heartbeat Period: 400ms",
+        "Stop Routing After: 1.2s",
+        "Replace Tasks After: 1.2s",
+    ]);
     manager.ok(&["update", "--dispatcher-heartbeat", "100ms"]);
-    shows(["Heartbeat Period: 400ms", "Stop Routing After: 1.2s", "Replace Tasks After: 1.2s"]);
+    assert_info([
+        "Heartbeat Period: 400ms",
+        "Stop Routing After: 1.2s",
+        "Replace Tasks After: 1.2s",
+    ]);
     manager.ok(&["update", "--dispatcher-heartbeat", "10m"]);
     manager.ok(&["update", "--task-history-limit", "3"]);
-    shows(["Period: 10 minutes", "Stop Routing After: 1.2s", "Replace Tasks After: 30m0s"]);
+    assert_info(["Period: 10 minutes", "Stop Routing After: 1.2s", "Replace Tasks After: 30m0s"]);
 
     manager.ok(&["service", "create", "-d", "--name", "web", "--replicas", "2", "skep/hello"]);
     manager.wait_running("web", 2);
     let before = task_ids(manager);
-    cluster.link(1, "down");
+    cluster.set_link(1, "down");
     cluster.wait_state(0, 1, "down");
     assert_eq!(manager.ok(&["service", "ls", "--format", "{{.Replicas}}"]), "1/2");
     assert_eq!(task_ids(manager), before);
@@ -85,15 +93,15 @@ fn the_heartbeat_period_delays_replacement() {
     // A new period applies to the current outage.
     manager.ok(&["update", "--dispatcher-heartbeat", "500ms"]);
     manager.wait("both replicas run on the manager", || {
-        let homes = homes(manager, "web");
-        (homes.len() == 2 && !homes.contains(&worker)).then_some(())
+        let node_ids = task_nodes(manager, "web");
+        (node_ids.len() == 2 && !node_ids.contains(&worker)).then_some(())
     });
 }
 
 /// The index of the node that leads.
-fn leader(cluster: &Cluster, asked: usize) -> usize {
-    cluster.nodes[asked].wait("a leader", || {
-        let nodes = cluster.nodes[asked].api("/nodes");
+fn leader(cluster: &Cluster, observer: usize) -> usize {
+    cluster.nodes[observer].wait("a leader", || {
+        let nodes = cluster.nodes[observer].api("/nodes");
         let leader = nodes.as_array()?.iter().find(|it| it["ManagerStatus"]["Leader"] == true)?;
         (0..3).find(|n| leader["Status"]["Addr"] == address(*n))
     })
@@ -112,15 +120,15 @@ fn no_node_waits_for_a_lost_leader_in_back_to_back_failures() {
         // The observer now keeps a connection for forwarded writes.
         cluster.nodes[observer].ok(&update);
         let write = ["network", "create", "-d", "overlay", &format!("net{round}")];
-        cluster.link(lost, "down");
-        let begun = Instant::now();
+        cluster.set_link(lost, "down");
+        let start = Instant::now();
         cluster.nodes[observer].ok(&write);
         cluster.wait_state(observer, lost, "down");
         cluster.wait_state(observer, 3, "ready");
-        time_budget(begun.elapsed(), Duration::from_secs(3));
+        time_budget(start.elapsed(), Duration::from_secs(3));
 
         power_cut(&mut cluster.nodes[lost]);
-        cluster.replug(lost);
+        cluster.reattach_interface(lost);
         cluster.nodes[lost].start_daemon();
         cluster.wait_state(observer, lost, "ready");
     }
@@ -137,24 +145,24 @@ fn local_tasks_stay_accessible_without_a_quorum() {
     let rest = ["--stop-signal", "KILL", "--no-resolve-image", "busybox", "sh", "-c", script];
     cluster.nodes[0].ok(&[&create[..], &rest].concat());
     let tasks = cluster.nodes[0].wait_running("web", 2);
-    let (own, name, other) =
+    let (local_id, name, other) =
         (cluster.id(0), hostname(&cluster.nodes[0]), hostname(&cluster.nodes[1]));
     let slot = |local| {
-        let task = tasks.iter().find(|task| (task["NodeID"] == own.as_str()) == local);
+        let task = tasks.iter().find(|task| (task["NodeID"] == local_id.as_str()) == local);
         format!("web.{}", task.expect("a task on each node")["Slot"])
     };
     let (local, remote) = (slot(true), slot(false));
     cluster.nodes[1].kill_daemon();
     let node = &cluster.nodes[0];
 
-    let (logs, refusals) = std::thread::scope(|scope| {
+    let (logs, errors) = std::thread::scope(|scope| {
         // Each of these waits for an election first.
         let list = scope.spawn(|| node.fails(&["service", "ls"]));
         let exec = scope.spawn(|| node.fails(&["exec", &remote, "true"]));
         let logs = node.skep(&["service", "logs", "web"]);
         (logs, [list, exec].map(|thread| thread.join().expect("a refusal")))
     });
-    for refused in refusals {
+    for refused in errors {
         let docker = "Error response from daemon: rpc error: code = Unknown desc = The swarm does \
             not have a leader.";
         let missing = format!("Unreachable managers: {other} ({}).", address(1));

@@ -13,37 +13,37 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::node::{SKEP, Said};
+use crate::node::{CommandOutput, SKEP};
 
 /// Interval between process scans.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a slot may still run twice after a partition heals. The node must reconnect, receive
 /// its assignments and stop the surplus task.
-const GRACE: Duration = Duration::from_secs(12);
+const HEAL_GRACE_PERIOD: Duration = Duration::from_secs(12);
 
 /// Runs `skep` against a socket.
-pub(super) fn ask(socket: &Path, words: &[&str]) -> Said {
+pub(super) fn run_skep(socket: &Path, args: &[&str]) -> CommandOutput {
     let mut command = Command::new(SKEP);
-    command.args(words).env("SKEP_HOST", format!("unix://{}", socket.display()));
-    Said::of(command.stdin(Stdio::null()).output().expect("skep"))
+    command.args(args).env("SKEP_HOST", format!("unix://{}", socket.display()));
+    CommandOutput::from_output(command.stdin(Stdio::null()).output().expect("skep"))
 }
 
 /// The results of one writer.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct WriterResults {
     /// Services whose creation was acknowledged.
     pub(super) created: Vec<String>,
     /// The highest acknowledged value of the label.
-    pub(super) counted: u64,
+    pub(super) acked_value: u64,
     /// The highest number that it tried to write.
-    pub(super) tried: u64,
+    pub(super) attempted_value: u64,
     /// The number of errors and timeouts.
-    pub(super) refused: usize,
+    pub(super) failures: usize,
     /// The longest time without an acknowledgement.
-    pub(super) longest: Duration,
+    pub(super) longest_gap: Duration,
     /// Reads that returned less than a previously acknowledged value.
-    pub(super) stale: Vec<String>,
+    pub(super) stale_reads: Vec<String>,
 }
 
 /// A thread that writes until it is stopped.
@@ -51,28 +51,33 @@ pub(super) struct Told {
 pub(super) struct Writer {
     name: String,
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Told>,
+    thread: JoinHandle<WriterResults>,
 }
 
 impl Writer {
     /// Starts a writer that uses the managers' `sockets`.
     pub(super) fn start(n: usize, sockets: Arc<Mutex<Vec<PathBuf>>>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (own, name) = (Arc::clone(&stop), format!("count{n}"));
+        let (thread_stop, name) = (Arc::clone(&stop), format!("count{n}"));
         let counter = name.clone();
-        let thread = thread::spawn(move || write(n, &counter, &sockets, &own));
+        let thread = thread::spawn(move || write(n, &counter, &sockets, &thread_stop));
         Self { name, stop, thread }
     }
 
     /// Stops the writer. Returns the name of its counter service and its results.
-    pub(super) fn finish(self) -> (String, Told) {
+    pub(super) fn finish(self) -> (String, WriterResults) {
         self.stop.store(true, Ordering::Relaxed);
         (self.name, self.thread.join().expect("writer"))
     }
 }
 
-fn write(n: usize, counter: &str, sockets: &Mutex<Vec<PathBuf>>, stop: &AtomicBool) -> Told {
-    let mut told = Told::default();
+fn write(
+    n: usize,
+    counter: &str,
+    sockets: &Mutex<Vec<PathBuf>>,
+    stop: &AtomicBool,
+) -> WriterResults {
+    let mut results = WriterResults::default();
     let mut last = Instant::now();
     let mut turn = n;
     let mut socket = || {
@@ -86,63 +91,67 @@ fn write(n: usize, counter: &str, sockets: &Mutex<Vec<PathBuf>>, stop: &AtomicBo
         let mut acknowledged = false;
         if round.is_multiple_of(4) {
             let name = format!("w{n}x{round}");
-            let words =
+            let args =
                 ["service", "create", "-q", "-d", "--replicas", "0", "--name", &name, "skep/hello"];
-            if ask(&socket(), &words).code == 0 {
-                told.created.push(name);
+            if run_skep(&socket(), &args).code == 0 {
+                results.created.push(name);
                 acknowledged = true;
             }
         } else {
-            told.tried += 1;
-            let label = format!("v={}", told.tried);
-            let words = ["service", "update", "-q", "-d", "--label-add", &label, counter];
-            if ask(&socket(), &words).code == 0 {
-                told.counted = told.tried;
+            results.attempted_value += 1;
+            let label = format!("v={}", results.attempted_value);
+            let args = ["service", "update", "-q", "-d", "--label-add", &label, counter];
+            if run_skep(&socket(), &args).code == 0 {
+                results.acked_value = results.attempted_value;
                 acknowledged = true;
             }
-            let words = ["service", "inspect", "--format", "{{.Spec.Labels.v}}", counter];
-            let read = ask(&socket(), &words);
-            let seen = read.out.trim().parse::<u64>();
-            if read.code == 0 && seen.as_ref().is_ok_and(|seen| *seen < told.counted) {
-                told.stale.push(format!("{} after {} was written", read.out.trim(), told.counted));
+            let args = ["service", "inspect", "--format", "{{.Spec.Labels.v}}", counter];
+            let read = run_skep(&socket(), &args);
+            let value = read.out.trim().parse::<u64>();
+            if read.code == 0 && value.as_ref().is_ok_and(|value| *value < results.acked_value) {
+                results.stale_reads.push(format!(
+                    "{} after {} was written",
+                    read.out.trim(),
+                    results.acked_value
+                ));
             }
         }
         if acknowledged {
-            told.longest = told.longest.max(last.elapsed());
+            results.longest_gap = results.longest_gap.max(last.elapsed());
             last = Instant::now();
             // Unpaced writers use every core, which starves the tests that run in parallel.
-            if !crate::effort::soak() {
-                thread::sleep(LOOK_EVERY);
+            if !crate::budgets::is_soak() {
+                thread::sleep(POLL_INTERVAL);
             }
         } else {
-            told.refused += 1;
-            thread::sleep(LOOK_EVERY);
+            results.failures += 1;
+            thread::sleep(POLL_INTERVAL);
         }
     }
-    told.longest = told.longest.max(last.elapsed());
-    told
+    results.longest_gap = results.longest_gap.max(last.elapsed());
+    results
 }
 
 /// The host index and ID of each task that has a live container.
-type Seen = BTreeSet<(usize, String)>;
+type LiveTasks = BTreeSet<(usize, String)>;
 
 /// A thread that polls the hosts' processes.
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct ProcessWatcher {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Vec<(Instant, Seen)>>,
+    thread: JoinHandle<Vec<(Instant, LiveTasks)>>,
 }
 
-impl Watch {
+impl ProcessWatcher {
     /// Starts watching the hosts with these `exec_roots`.
     pub(super) fn start(exec_roots: Vec<PathBuf>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let own = Arc::clone(&stop);
+        let thread_stop = Arc::clone(&stop);
         let thread = thread::spawn(move || {
             let mut all = Vec::new();
-            while !own.load(Ordering::Relaxed) {
-                all.push((Instant::now(), look(&exec_roots)));
-                thread::sleep(LOOK_EVERY);
+            while !thread_stop.load(Ordering::Relaxed) {
+                all.push((Instant::now(), scan_live_tasks(&exec_roots)));
+                thread::sleep(POLL_INTERVAL);
             }
             all
         });
@@ -150,14 +159,14 @@ impl Watch {
     }
 
     /// Stops the watcher and returns its samples.
-    pub(super) fn finish(self) -> Vec<(Instant, Seen)> {
+    pub(super) fn finish(self) -> Vec<(Instant, LiveTasks)> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("watch")
     }
 }
 
 /// The tasks whose shim has a live child.
-pub(super) fn look(exec_roots: &[PathBuf]) -> Seen {
+pub(super) fn scan_live_tasks(exec_roots: &[PathBuf]) -> LiveTasks {
     let mut shims = BTreeMap::new();
     let mut parents = BTreeSet::new();
     for entry in fs::read_dir("/proc").expect("/proc").flatten() {
@@ -165,19 +174,18 @@ pub(super) fn look(exec_roots: &[PathBuf]) -> Seen {
             continue;
         };
         let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();
-        let words: Vec<&str> = line
-            .split(|byte| *byte == 0)
-            .filter_map(|word| std::str::from_utf8(word).ok())
-            .collect();
-        if words.get(1) == Some(&"shim") {
+        let args: Vec<&str> =
+            line.split(|byte| *byte == 0).filter_map(|arg| std::str::from_utf8(arg).ok()).collect();
+        if args.get(1) == Some(&"shim") {
             // One of its arguments is a path below EXEC_ROOT/tasks/ID.
-            let of = |root: &PathBuf| {
-                words.iter().find_map(|word| {
-                    let below = Path::new(word).strip_prefix(root.join("tasks")).ok()?;
+            let task_under = |root: &PathBuf| {
+                args.iter().find_map(|arg| {
+                    let below = Path::new(arg).strip_prefix(root.join("tasks")).ok()?;
                     Some(below.iter().next()?.to_str()?.to_owned())
                 })
             };
-            let found = exec_roots.iter().enumerate().find_map(|(n, root)| Some((n, of(root)?)));
+            let found =
+                exec_roots.iter().enumerate().find_map(|(n, root)| Some((n, task_under(root)?)));
             if let Some(found) = found {
                 shims.insert(pid, found);
                 continue;
@@ -187,7 +195,7 @@ pub(super) fn look(exec_roots: &[PathBuf]) -> Seen {
         let mut rest = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
         let (state, parent) = (rest.next(), rest.next().and_then(|text| text.parse::<i32>().ok()));
         // runc is also a child while it creates the container.
-        let is_runc = words.first().is_some_and(|word| word.ends_with("runc"));
+        let is_runc = args.first().is_some_and(|arg| arg.ends_with("runc"));
         if !matches!(state, None | Some("Z" | "X")) && !is_runc {
             parents.extend(parent);
         }
@@ -197,27 +205,29 @@ pub(super) fn look(exec_roots: &[PathBuf]) -> Seen {
 
 /// A period in which a host was unreachable.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cut {
-    pub(super) machine: usize,
+pub(super) struct Partition {
+    pub(super) host: usize,
     pub(super) from: Instant,
     pub(super) to: Option<Instant>,
 }
 
 /// Finds slots that ran on two hosts at once while neither was partitioned, with at most one line
 /// per pair of tasks. `slots` maps tasks to slots; tasks no longer known have none.
-pub(super) fn doubles(
-    seen: &[(Instant, Seen)],
+pub(super) fn find_duplicate_slots(
+    samples: &[(Instant, LiveTasks)],
     slots: &BTreeMap<String, String>,
-    cuts: &[Cut],
+    partitions: &[Partition],
 ) -> Vec<String> {
-    let excused = |machine: usize, at: Instant| {
-        cuts.iter().any(|cut| {
-            cut.machine == machine && cut.from <= at && cut.to.is_none_or(|to| at <= to + GRACE)
+    let is_partitioned = |host: usize, at: Instant| {
+        partitions.iter().any(|partition| {
+            partition.host == host
+                && partition.from <= at
+                && partition.to.is_none_or(|to| at <= to + HEAL_GRACE_PERIOD)
         })
     };
-    let begun = seen.first().map(|(at, _)| *at);
-    let mut told = BTreeMap::new();
-    for (at, tasks) in seen {
+    let start = samples.first().map(|(at, _)| *at);
+    let mut violations = BTreeMap::new();
+    for (at, tasks) in samples {
         let mut by_slot: BTreeMap<&String, Vec<&(usize, String)>> = BTreeMap::new();
         for task in tasks {
             if let Some(slot) = slots.get(&task.1) {
@@ -225,29 +235,39 @@ pub(super) fn doubles(
             }
         }
         for (slot, tasks) in by_slot {
-            if tasks.len() > 1 && !tasks.iter().any(|(machine, _)| excused(*machine, *at)) {
-                let since = begun.map(|begun| at.duration_since(begun)).unwrap_or_default();
-                told.entry(tasks.clone())
+            if tasks.len() > 1 && !tasks.iter().any(|(host, _)| is_partitioned(*host, *at)) {
+                let since = start.map(|start| at.duration_since(start)).unwrap_or_default();
+                violations
+                    .entry(tasks.clone())
                     .or_insert_with(|| format!("{since:?}: two in slot {slot}: {tasks:?}"));
             }
         }
     }
-    told.into_values().collect()
+    violations.into_values().collect()
 }
 
 #[test]
 fn duplicate_slots_are_detected_unless_partitioned() {
     let now = Instant::now();
     let at = |seconds| now + Duration::from_secs(seconds);
-    let task = |machine: usize, id: &str| (machine, id.to_owned());
+    let task = |host: usize, id: &str| (host, id.to_owned());
     let slots = BTreeMap::from([("a", "web.1"), ("b", "web.1"), ("c", "web.2")]);
     let slots = slots.into_iter().map(|(a, b)| (a.to_owned(), b.to_owned())).collect();
     let two = BTreeSet::from([task(0, "a"), task(1, "b"), task(2, "c")]);
-    let seen = vec![(at(0), BTreeSet::from([task(0, "a"), task(2, "c")])), (at(19), two)];
-    let cut = |machine, from, to: Option<u64>| Cut { machine, from: at(from), to: to.map(at) };
-    assert_eq!(doubles(&seen, &slots, &[]).len(), 1);
-    assert_eq!(doubles(&seen, &slots, &[cut(2, 0, None)]).len(), 1, "another host's partition");
-    assert_eq!(doubles(&seen, &slots, &[cut(1, 1, Some(3))]).len(), 1, "too long ago");
-    assert!(doubles(&seen, &slots, &[cut(1, 1, Some(8))]).is_empty());
-    assert!(doubles(&seen, &slots, &[cut(0, 8, None)]).is_empty());
+    let samples = vec![(at(0), BTreeSet::from([task(0, "a"), task(2, "c")])), (at(19), two)];
+    let partition =
+        |host, from, to: Option<u64>| Partition { host, from: at(from), to: to.map(at) };
+    assert_eq!(find_duplicate_slots(&samples, &slots, &[]).len(), 1);
+    assert_eq!(
+        find_duplicate_slots(&samples, &slots, &[partition(2, 0, None)]).len(),
+        1,
+        "another host's partition"
+    );
+    assert_eq!(
+        find_duplicate_slots(&samples, &slots, &[partition(1, 1, Some(3))]).len(),
+        1,
+        "too long ago"
+    );
+    assert!(find_duplicate_slots(&samples, &slots, &[partition(1, 1, Some(8))]).is_empty());
+    assert!(find_duplicate_slots(&samples, &slots, &[partition(0, 8, None)]).is_empty());
 }

@@ -4,13 +4,13 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::{Cluster, address};
-use crate::effort::time_budget;
-use crate::node::{Node, SKEP, must};
+use crate::budgets::time_budget;
+use crate::node::{Node, SKEP, run_checked};
 
 /// A program that runs until this is dropped.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         if let Err(err) = self.0.kill().and_then(|()| self.0.wait().map(drop)) {
             eprintln!("cannot stop a helper process: {err}");
@@ -18,19 +18,19 @@ impl Drop for Running {
     }
 }
 
-fn run(mut command: Command) -> Running {
+fn spawn_guarded(mut command: Command) -> ChildGuard {
     let command = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    Running(command.spawn().expect("a program"))
+    ChildGuard(command.spawn().expect("a program"))
 }
 
 /// Asserts that a join fails promptly with this reason and leaves no state.
-fn refused(node: &Node, args: &[&str], why: &str) {
-    let begun = Instant::now();
-    let said = node.fails(&[&["join"], args].concat());
-    assert!(said.err.contains(why), "{why}: {said:?}");
-    time_budget(begun.elapsed(), Duration::from_secs(20));
+fn assert_join_fails(node: &Node, args: &[&str], reason: &str) {
+    let start = Instant::now();
+    let output = node.fails(&[&["join"], args].concat());
+    assert!(output.err.contains(reason), "{reason}: {output:?}");
+    time_budget(start.elapsed(), Duration::from_secs(20));
     for file in ["identity", "certificate", "managers"] {
-        assert!(!node.data_root().join("node").join(file).exists(), "{why}: {file}");
+        assert!(!node.data_root().join("node").join(file).exists(), "{reason}: {file}");
     }
 }
 
@@ -44,25 +44,33 @@ fn foreign_token_worker_and_non_node_give_distinct_errors() {
     let foreign = other.ok(&["join-token", "-q", "worker"]);
     worker.ok(&["join", "--token", &token, &address(0)]);
 
-    let why = "the join token is not for the swarm at 10.9.0.1:2377";
-    refused(third, &["--token", &foreign, &address(0)], why);
+    let reason = "the join token is not for the swarm at 10.9.0.1:2377";
+    assert_join_fails(third, &["--token", &foreign, &address(0)], reason);
     // The error is permanent, so `--retry` does not wait.
-    refused(third, &["--retry", "--token", &foreign, &address(0)], why);
-    refused(third, &["--retry", "--token", &token, &address(3)], "is a worker (use a manager's address)");
+    assert_join_fails(third, &["--retry", "--token", &foreign, &address(0)], reason);
+    assert_join_fails(
+        third,
+        &["--retry", "--token", &token, &address(3)],
+        "is a worker (use a manager's address)",
+    );
     let mut web = first.command("busybox");
     web.args(["nc", "-ll", "-p", "8080", "-e", "busybox", "echo", "HTTP/1.0 400 Bad Request"]);
-    let _web = run(web);
+    let _web = spawn_guarded(web);
     let mut silent = first.command("busybox");
     silent.args(["nc", "-l", "-p", "8081"]);
-    let _silent = run(silent);
+    let _silent = spawn_guarded(silent);
     first.wait("both listen", || {
         let listening = first.command("ss").args(["-Hltn"]).output().expect("ss").stdout;
         let listening = String::from_utf8_lossy(&listening).into_owned();
         (listening.contains(":8080") && listening.contains(":8081")).then_some(())
     });
-    let why = "the server at 10.9.0.1:8080 is not a manager of a skep swarm";
-    refused(third, &["--token", &token, "10.9.0.1:8080"], why);
-    refused(third, &["--token", &token, "10.9.0.1:8081"], "10.9.0.1:8081 accepted the connection");
+    let reason = "the server at 10.9.0.1:8080 is not a manager of a skep swarm";
+    assert_join_fails(third, &["--token", &token, "10.9.0.1:8080"], reason);
+    assert_join_fails(
+        third,
+        &["--token", &token, "10.9.0.1:8081"],
+        "10.9.0.1:8081 accepted the connection",
+    );
     assert_eq!((cluster.states(0).len(), cluster.states(1).len()), (2, 1), "a node was added");
 }
 
@@ -70,25 +78,29 @@ fn foreign_token_worker_and_non_node_give_distinct_errors() {
 fn host_with_two_addresses_must_choose_one() {
     let cluster = Cluster::new(2);
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
-    let ip = |words: &[&str]| must(first.command("ip").args(words));
+    let ip = |args: &[&str]| run_checked(first.command("ip").args(args));
     ip(&["link", "add", "wlan0", "type", "bridge"]);
     ip(&["addr", "add", "192.168.7.5/24", "dev", "wlan0"]);
     ip(&["link", "set", "wlan0", "up"]);
-    let said = first.fails(&["init"]);
-    let why = "could not choose an IP address to advertise since this system has multiple addresses on \
+    let output = first.fails(&["init"]);
+    let reason = "could not choose an IP address to advertise since this system has multiple addresses on \
                different interfaces (";
-    assert!(said.err.contains(why) && said.err.contains("192.168.7.5 on wlan0"), "{said:?}");
-    assert!(said.err.ends_with(" - specify one with --advertise-addr\n"), "{said:?}");
+    assert!(
+        output.err.contains(reason) && output.err.contains("192.168.7.5 on wlan0"),
+        "{output:?}"
+    );
+    assert!(output.err.ends_with(" - specify one with --advertise-addr\n"), "{output:?}");
     ip(&["link", "set", "wlan0", "down"]);
     ip(&["link", "set", "wlan0", "name", "docker0"]);
     ip(&["link", "set", "docker0", "up"]);
-    let said = first.ok(&["init"]);
-    assert!(said.contains(&format!(" {}:2377\n", address(0))), "{said}");
+    let output = first.ok(&["init"]);
+    assert!(output.contains(&format!(" {}:2377\n", address(0))), "{output}");
     let token = first.ok(&["join-token", "-q", "worker"]);
-    must(second.command("ip").args(["link", "add", "wlan0", "type", "bridge"]));
-    let said = second.fails(&["join", "--advertise-addr", "wlan0", "--token", &token, &address(0)]);
-    assert!(said.err.contains("interface wlan0 has no address yet"), "{said:?}");
-    must(second.command("ip").args(["link", "del", "wlan0"]));
+    run_checked(second.command("ip").args(["link", "add", "wlan0", "type", "bridge"]));
+    let output =
+        second.fails(&["join", "--advertise-addr", "wlan0", "--token", &token, &address(0)]);
+    assert!(output.err.contains("interface wlan0 has no address yet"), "{output:?}");
+    run_checked(second.command("ip").args(["link", "del", "wlan0"]));
     // A join needs no choice, because the manager sees the source address.
     second.ok(&["join", "--token", &token, &address(0)]);
 }
@@ -105,18 +117,18 @@ fn join_from_file_waits_for_the_manager() {
     let mut join = second.command(SKEP);
     join.args(["join", "--retry", &format!("@{}", file.display())]);
     let mut join = join.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("skep");
-    let mut said = std::io::BufReader::new(join.stderr.take().expect("stderr"));
+    let mut output = std::io::BufReader::new(join.stderr.take().expect("stderr"));
     let mut line = String::new();
-    std::io::BufRead::read_line(&mut said, &mut line).expect("a line");
+    std::io::BufRead::read_line(&mut output, &mut line).expect("a line");
     assert!(line.contains("cannot connect to 10.9.0.1:2377"), "{line}");
     cluster.nodes[0].start_daemon();
     assert!(join.wait().expect("skep").success());
     cluster.wait_state(0, 1, "ready");
     // The managers use this as the permanent record that the node has joined.
-    let all = [env!("CARGO_PKG_VERSION"); 2].join("\n");
+    let expected = [env!("CARGO_PKG_VERSION"); 2].join("\n");
     cluster.nodes[0].wait("both nodes report their version", || {
-        let told = cluster.nodes[0].ok(&["node", "ls", "--format", "{{.EngineVersion}}"]);
-        (told == all).then_some(())
+        let versions = cluster.nodes[0].ok(&["node", "ls", "--format", "{{.EngineVersion}}"]);
+        (versions == expected).then_some(())
     });
 
     // The swarm information shown on a worker.
@@ -130,30 +142,30 @@ fn join_from_file_waits_for_the_manager() {
 fn swarm_initialized_offline_can_be_joined_later() {
     let cluster = Cluster::new(2);
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
-    must(first.command("ip").args(["link", "del", "eth0"]));
-    let said = first.ok(&["init"]);
+    run_checked(first.command("ip").args(["link", "del", "eth0"]));
+    let output = first.ok(&["init"]);
     assert!(
-        said.contains("This host has no network address yet") && !said.contains("--token"),
-        "{said}"
+        output.contains("This host has no network address yet") && !output.contains("--token"),
+        "{output}"
     );
     first.ok(&["service", "create", "-d", "--name", "web", "--publish", "80:80", "skep/hello"]);
     first.wait_running("web", 1);
 
-    cluster.plug(0);
+    cluster.attach_interface(0);
     let line = first.wait("the node advertises its address", || {
-        let said = first.ok(&["join-token", "worker"]);
-        let line = said.lines().find(|line| line.contains("skep join"))?.trim().to_owned();
+        let output = first.ok(&["join-token", "worker"]);
+        let line = output.lines().find(|line| line.contains("skep join"))?.trim().to_owned();
         line.ends_with(" 10.9.0.1:2377").then_some(line)
     });
     // New networks must not overlap the host's current LAN.
-    let refused = first.wait("the LAN subnet is reserved", || {
-        let made = first.skep(&["network", "create", "--subnet", "10.9.0.0/16", "lan"]);
-        if made.code == 0 {
+    let error = first.wait("the LAN subnet is reserved", || {
+        let created = first.skep(&["network", "create", "--subnet", "10.9.0.0/16", "lan"]);
+        if created.code == 0 {
             first.ok(&["network", "rm", "lan"]);
         }
-        Some(made.err).filter(|err| !err.is_empty())
+        Some(created.err).filter(|err| !err.is_empty())
     });
-    assert!(refused.contains("10.9.0.0/24, which node "), "{refused}");
+    assert!(error.contains("10.9.0.0/24, which node "), "{error}");
     second.ok(&line.split(' ').skip(1).collect::<Vec<_>>());
     cluster.wait_state(0, 1, "ready");
     second.wait("the remote task responds", || second.get("127.0.0.1:80"));
@@ -163,13 +175,13 @@ fn swarm_initialized_offline_can_be_joined_later() {
 fn ipv6_only_network_works() {
     let cluster = Cluster::new(3);
     for (n, node) in cluster.nodes.iter().enumerate() {
-        let ip = |words: &str| must(node.command("ip").args(words.split(' ')));
+        let ip = |args: &str| run_checked(node.command("ip").args(args.split(' ')));
         ip("addr flush dev eth0");
         ip(&format!("-6 addr add fd00:9::{}/64 dev eth0 nodad", n + 1));
     }
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
-    let said = first.ok(&["init"]);
-    assert!(said.contains(" [fd00:9::1]:2377"), "{said}");
+    let output = first.ok(&["init"]);
+    assert!(output.contains(" [fd00:9::1]:2377"), "{output}");
     for (node, role) in [(second, "worker"), (third, "manager")] {
         let token = first.ok(&["join-token", "-q", role]);
         node.ok(&["join", "--token", &token, "[fd00:9::1]:2377"]);

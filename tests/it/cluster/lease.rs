@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use skep::model::task::{LEASE, LEASE_GRACE_SHIM, LEASE_MARGIN};
 
-use super::{Cluster, homes};
-use crate::effort::time_budget;
+use super::{Cluster, task_nodes};
+use crate::budgets::time_budget;
 use crate::node::{Node, pause};
 use crate::service::task_pid;
 
 /// Waits for the only replica's process and returns its `/proc` directory.
-fn process(node: &Node) -> PathBuf {
+fn task_process(node: &Node) -> PathBuf {
     node.wait("a live process", || {
         let task = node.wait_running("one", 1).remove(0);
         Some(Path::new("/proc").join(task_pid(&task).to_string())).filter(|it| it.exists())
@@ -19,25 +19,25 @@ fn process(node: &Node) -> PathBuf {
 }
 
 /// Restarts the worker's daemon and checks that the task outlives the old lease. Returns its process.
-fn restarted(cluster: &mut Cluster) -> PathBuf {
-    let process = process(&cluster.nodes[0]);
+fn restart_within_lease(cluster: &mut Cluster) -> PathBuf {
+    let proc_dir = task_process(&cluster.nodes[0]);
     cluster.nodes[1].kill_daemon();
     let killed = Instant::now();
     cluster.nodes[1].start_daemon();
     while killed.elapsed() < (LEASE + LEASE_MARGIN).as_std() {
         let after = killed.elapsed();
-        assert!(process.exists(), "the task died {after:?} after the daemon was killed");
+        assert!(proc_dir.exists(), "the task died {after:?} after the daemon was killed");
         pause();
     }
-    process
+    proc_dir
 }
 
 #[test]
 fn task_survives_short_restart_and_stops_on_lease_expiry_before_replacement() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let (manager, worker) = (cluster.id(0), cluster.id(1));
-    let availability = |cluster: &Cluster, word: &str| {
-        cluster.nodes[0].ok(&["node", "update", "--availability", word, &manager]);
+    let availability = |cluster: &Cluster, value: &str| {
+        cluster.nodes[0].ok(&["node", "update", "--availability", value, &manager]);
     };
     availability(&cluster, "drain");
     let create =
@@ -45,35 +45,35 @@ fn task_survives_short_restart_and_stops_on_lease_expiry_before_replacement() {
     cluster.nodes[0].ok(&create);
 
     // The daemon restarts within the lease, so the process survives.
-    let first = restarted(&mut cluster);
+    let first = restart_within_lease(&mut cluster);
 
     // The daemon restarts too late. The shim has killed the process, which is reported.
     cluster.nodes[1].kill_daemon();
     let killed = Instant::now();
     cluster.nodes[0].wait("the process exits", || (!first.exists()).then_some(()));
-    let took = killed.elapsed();
-    let least = LEASE.as_std() - Duration::from_secs(1);
-    let most = (LEASE + LEASE_GRACE_SHIM).as_std() + Duration::from_millis(500);
-    assert!(took > least, "{took:?}");
-    time_budget(took, most);
+    let elapsed = killed.elapsed();
+    let min = LEASE.as_std() - Duration::from_secs(1);
+    let max = (LEASE + LEASE_GRACE_SHIM).as_std() + Duration::from_millis(500);
+    assert!(elapsed > min, "{elapsed:?}");
+    time_budget(elapsed, max);
     cluster.nodes[1].start_daemon();
     cluster.nodes[0].wait("the exit reason is reported", || {
-        let told = cluster.nodes[0].ok(&["service", "ps", "--no-trunc", "one"]);
-        told.contains("stopped: no manager was heard").then_some(())
+        let table = cluster.nodes[0].ok(&["service", "ps", "--no-trunc", "one"]);
+        table.contains("stopped: no manager was heard").then_some(())
     });
 
     // With the node also partitioned, the process must exit before its replacement starts.
-    let second = process(&cluster.nodes[0]);
+    let second = task_process(&cluster.nodes[0]);
     availability(&cluster, "active");
-    assert_eq!(homes(&cluster.nodes[0], "one"), [worker]);
-    cluster.link(1, "down");
+    assert_eq!(task_nodes(&cluster.nodes[0], "one"), [worker]);
+    cluster.set_link(1, "down");
     cluster.nodes[1].kill_daemon();
     cluster.nodes[0].wait("the replacement runs", || {
-        let runs = homes(&cluster.nodes[0], "one").contains(&manager);
-        assert!(!runs || !second.exists(), "both tasks run at once");
-        runs.then_some(())
+        let replaced = task_nodes(&cluster.nodes[0], "one").contains(&manager);
+        assert!(!replaced || !second.exists(), "both tasks run at once");
+        replaced.then_some(())
     });
-    cluster.link(1, "up");
+    cluster.set_link(1, "up");
     cluster.nodes[1].start_daemon();
     cluster.wait_state(0, 1, "ready");
 }

@@ -15,7 +15,7 @@ fn load(node: &Node, version: u32) {
 }
 
 #[test]
-fn a_tag_that_a_worker_loaded_again_is_rolled_out() {
+fn tag_reloaded_on_a_worker_is_rolled_out() {
     let cluster = Cluster::swarm(&["worker"]);
     let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
     load(worker, 1);
@@ -24,8 +24,8 @@ fn a_tag_that_a_worker_loaded_again_is_rolled_out() {
     manager.ok(&create.split_whitespace().collect::<Vec<_>>());
     let wait_for = |version: &str| {
         manager.wait(version, || {
-            let said = manager.skep(&["exec", "app.1", "env"]);
-            said.out.lines().any(|line| line == version).then_some(())
+            let output = manager.skep(&["exec", "app.1", "env"]);
+            output.out.lines().any(|line| line == version).then_some(())
         });
     };
     let forced = || manager.api("/services/app")["Spec"]["TaskTemplate"]["ForceUpdate"].clone();
@@ -61,22 +61,22 @@ fn a_tag_that_a_worker_loaded_again_is_rolled_out() {
 }
 
 #[test]
-fn a_shared_name_means_the_node_that_is_not_down() {
+fn ambiguous_hostname_resolves_to_the_live_node() {
     // Both nodes have this machine's host name.
     let cluster = Cluster::swarm(&["worker"]);
     let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
     let name = manager.api("/info")["Name"].as_str().unwrap().to_owned();
     let inspect = ["node", "inspect", "-f", "{{.ID}}", &name];
-    let gone = cluster.id(1);
-    let said = manager.fails(&inspect).err;
-    assert!(said.contains(&format!("{gone} ({name}, Ready, {})", address(1))), "{said}");
+    let worker_id = cluster.id(1);
+    let output = manager.fails(&inspect).err;
+    assert!(output.contains(&format!("{worker_id} ({name}, Ready, {})", address(1))), "{output}");
     worker.ok(&["leave"]);
     cluster.wait_state(0, 1, "down");
     assert_eq!(manager.ok(&inspect), cluster.id(0));
-    let said = manager.fails(&["node", "rm", "--force", &name]).err;
-    assert!(said.contains(&format!("{gone} ({name}, Down, {})", address(1))), "{said}");
+    let output = manager.fails(&["node", "rm", "--force", &name]).err;
+    assert!(output.contains(&format!("{worker_id} ({name}, Down, {})", address(1))), "{output}");
 
     let token = manager.ok(&["join-token", "-q", "manager"]);
-    let said = worker.skep(&["join", "--token", &token, &address(0)]);
-    assert!(said.code == 0 && said.err.contains("now has two managers"), "{said:?}");
+    let output = worker.skep(&["join", "--token", &token, &address(0)]);
+    assert!(output.code == 0 && output.err.contains("now has two managers"), "{output:?}");
 }

@@ -4,8 +4,8 @@ use std::process::Command;
 
 use super::{Cluster, address};
 use crate::busybox::busybox_archive;
-use crate::node::{Node, Said, must};
-use crate::pushed::{Registry, set_password};
+use crate::node::{CommandOutput, Node, run_checked};
+use crate::test_registry::{Registry, set_password};
 
 /// The registry runs beside the worker, which is the fourth node.
 const REGISTRY: &str = "10.9.0.4:5000";
@@ -14,7 +14,7 @@ const PASSWORDS: [&str; 2] = ["first-swordfish", "second-swordfish"];
 
 fn start() -> (Cluster, Registry) {
     let node = |_| Node::start_with(&["--insecure-registry", REGISTRY]);
-    let cluster = Cluster::of((0..4).map(node).collect());
+    let cluster = Cluster::from_nodes((0..4).map(node).collect());
     let (first, worker) = (&cluster.nodes[0], &cluster.nodes[3]);
     first.ok(&["init", "--advertise-addr", &address(0)]);
     for (node, role) in cluster.nodes[1..].iter().zip(["manager", "manager", "worker"]) {
@@ -26,25 +26,25 @@ fn start() -> (Cluster, Registry) {
     let mut push = worker.command("skopeo");
     push.args(["copy", "-q", "--insecure-policy", "--dest-tls-verify=false"]);
     push.arg(format!("--dest-creds=ann:{}", PASSWORDS[0]));
-    must(
+    run_checked(
         push.arg(format!("docker-archive:{}", archive.display())).arg(format!("docker://{IMAGE}")),
     );
     (cluster, registry)
 }
 
-fn login(node: &Node, flags: &[&str], password: &str) -> Said {
+fn login(node: &Node, flags: &[&str], password: &str) -> CommandOutput {
     let args = [&["login", "-u", "ann", "--password-stdin", REGISTRY], flags].concat();
     node.skep_with_input(&args, format!("{password}\r\n").as_bytes())
 }
 
-fn create(manager: &Node, flags: &str) -> Said {
+fn create(manager: &Node, flags: &str) -> CommandOutput {
     let line = format!(
         "service create -d --constraint node.role==worker --restart-delay 100ms \
          --stop-grace-period 0s {flags} sleep 1000"
     );
-    let said = manager.skep(&line.split(' ').collect::<Vec<_>>());
-    assert_eq!(said.code, 0, "{said:?}");
-    said
+    let output = manager.skep(&line.split(' ').collect::<Vec<_>>());
+    assert_eq!(output.code, 0, "{output:?}");
+    output
 }
 
 fn wait_for_error(manager: &Node, part: &str) {
@@ -68,21 +68,24 @@ fn restart_without_image(manager: &Node, worker: &Node) {
 fn credentials_reach_a_worker_survive_restarts_and_are_refreshed() {
     let (mut cluster, _registry) = start();
     let manager = &cluster.nodes[1];
-    let said = login(manager, &[], "wrong");
-    assert!(said.code == 1 && said.err.contains("incorrect username or password"), "{said:?}");
+    let output = login(manager, &[], "wrong");
+    assert!(
+        output.code == 1 && output.err.contains("incorrect username or password"),
+        "{output:?}"
+    );
     assert!(!manager.dir.join(".docker").exists());
     assert_eq!(login(manager, &[], PASSWORDS[0]).out, "Login Succeeded\n");
 
-    let said = create(manager, &format!("--name app {IMAGE}"));
-    assert!(said.err.contains("nodes cannot pull it; add --with-registry-auth"), "{said:?}");
+    let output = create(manager, &format!("--name app {IMAGE}"));
+    assert!(output.err.contains("nodes cannot pull it; add --with-registry-auth"), "{output:?}");
     wait_for_error(manager, "'skep service update --with-registry-auth'");
     manager.ok(&["service", "update", "-d", "--with-registry-auth", "app"]);
     manager.wait_running("app", 1);
     let flags = "--replicas 0 --no-resolve-image --with-registry-auth";
     create(manager, &format!("--name idle {flags} {REGISTRY}/idle"));
     // A manager without a login resolves the tag with the stored credentials.
-    let said = cluster.nodes[2].skep(&["service", "update", "-d", "--image", IMAGE, "app"]);
-    assert_eq!((said.code, &*said.err), (0, ""));
+    let output = cluster.nodes[2].skep(&["service", "update", "-d", "--image", IMAGE, "app"]);
+    assert_eq!((output.code, &*output.err), (0, ""));
 
     // The first node leads until it stops.
     cluster.nodes[0].stop_daemon();
@@ -98,27 +101,27 @@ fn credentials_reach_a_worker_survive_restarts_and_are_refreshed() {
     set_password(worker, "ann", PASSWORDS[1]);
     restart_without_image(manager, worker);
     wait_for_error(manager, &format!("'skep login --cluster {REGISTRY}'"));
-    let said = login(manager, &["--cluster"], PASSWORDS[1]);
-    assert!(said.out.contains("Replaced 2 stored credentials"), "{said:?}");
+    let output = login(manager, &["--cluster"], PASSWORDS[1]);
+    assert!(output.out.contains("Replaced 2 stored credentials"), "{output:?}");
     manager.wait_running("app", 1);
     // A refused request does not leave its outdated login in the cluster.
     let line = format!("service create --name app {flags} {IMAGE}");
-    let said = cluster.nodes[2].fails(&line.split(' ').collect::<Vec<_>>());
-    assert!(said.err.contains("service app already exists"), "{said:?}");
+    let output = cluster.nodes[2].fails(&line.split(' ').collect::<Vec<_>>());
+    assert!(output.err.contains("service app already exists"), "{output:?}");
     restart_without_image(manager, worker);
     manager.wait_running("app", 1);
 
-    let mut shown = manager.api("/services").to_string() + &manager.api("/tasks").to_string();
+    let mut exposed = manager.api("/services").to_string() + &manager.api("/tasks").to_string();
     for node in &cluster.nodes {
-        shown += &node.daemon_log();
+        exposed += &node.daemon_log();
         let found = Command::new("grep").args(["-rl", "swordfish"]).arg(node.data_root()).output();
         assert_eq!(String::from_utf8_lossy(&found.expect("grep").stdout), "");
     }
-    assert!(!shown.contains("swordfish"), "{shown}");
+    assert!(!exposed.contains("swordfish"), "{exposed}");
     manager.ok(&["service", "rm", "idle"]);
-    let said = manager.ok(&["logout", "--cluster", REGISTRY]);
+    let output = manager.ok(&["logout", "--cluster", REGISTRY]);
     assert!(
-        said.contains(&format!("1 stored credential in the cluster: {REGISTRY}/app\n")),
-        "{said}"
+        output.contains(&format!("1 stored credential in the cluster: {REGISTRY}/app\n")),
+        "{output}"
     );
 }

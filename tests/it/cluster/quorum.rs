@@ -1,8 +1,8 @@
 //! Tests membership: quorum protection, removed and cloned nodes, and node labels.
 
-use super::history::look;
-use super::{Cluster, address, homes};
-use crate::node::must;
+use super::history::scan_live_tasks;
+use super::{Cluster, address, task_nodes};
+use crate::node::run_checked;
 
 #[test]
 fn commands_cannot_break_quorum() {
@@ -14,28 +14,28 @@ fn commands_cannot_break_quorum() {
     let warned = |out: &str| out.contains("Without a Raft quorum your swarm will be inaccessible");
 
     second.wait("leaving would keep the quorum", || {
-        let said = second.fails(&["leave"]);
-        assert!(said.err.contains(leaving), "{said:?}");
-        (!warned(&said.err)).then_some(())
+        let output = second.fails(&["leave"]);
+        assert!(output.err.contains(leaving), "{output:?}");
+        (!warned(&output.err)).then_some(())
     });
-    let said = first.fails(&["node", "rm", "--force", &ids[1]]);
-    assert!(said.err.contains("It must be demoted to worker before removal"), "{said:?}");
+    let output = first.fails(&["node", "rm", "--force", &ids[1]]);
+    assert!(output.err.contains("It must be demoted to worker before removal"), "{output:?}");
 
-    cluster.link(2, "down");
+    cluster.set_link(2, "down");
     cluster.wait_state(0, 2, "down");
     first.wait("the unreachable manager is detected", || {
         second.fails(&["leave"]).err.contains("leaves 1 managers out of 3").then_some(())
     });
-    let said = first.fails(&["node", "demote", &ids[1]]);
-    let why = "can't remove member from the raft: this would result in a loss of quorum";
-    assert!(said.err.contains(why), "{said:?}");
+    let output = first.fails(&["node", "demote", &ids[1]]);
+    let reason = "can't remove member from the raft: this would result in a loss of quorum";
+    assert!(output.err.contains(reason), "{output:?}");
     // The unreachable manager is not needed for quorum.
     first.ok(&["node", "demote", &ids[2]]);
     first.wait("the removal succeeds", || {
         (first.skep(&["node", "rm", "--force", &ids[2]]).code == 0).then_some(())
     });
-    let said = second.fails(&["leave"]);
-    assert!(said.err.contains("leaves 1 managers out of 2"), "{said:?}");
+    let output = second.fails(&["leave"]);
+    assert!(output.err.contains("leaves 1 managers out of 2"), "{output:?}");
 
     first.ok(&["node", "demote", &ids[1]]);
     // This works whether or not its new credentials have arrived.
@@ -43,12 +43,18 @@ fn commands_cannot_break_quorum() {
         (second.skep(&["leave"]).code == 0).then_some(())
     });
     cluster.wait_state(0, 1, "down");
-    let said = first.fails(&["node", "demote", &ids[0]]);
-    assert!(said.err.contains("attempting to demote the last manager of the swarm"), "{said:?}");
-    let said = first.fails(&["leave"]);
-    assert!(said.err.contains("Removing the last manager erases all current state"), "{said:?}");
+    let output = first.fails(&["node", "demote", &ids[0]]);
+    assert!(
+        output.err.contains("attempting to demote the last manager of the swarm"),
+        "{output:?}"
+    );
+    let output = first.fails(&["leave"]);
+    assert!(
+        output.err.contains("Removing the last manager erases all current state"),
+        "{output:?}"
+    );
     assert_eq!(cluster.states(0).len(), 2, "{} is still listed", address(1));
-    cluster.link(2, "up");
+    cluster.set_link(2, "up");
 }
 
 #[test]
@@ -67,27 +73,29 @@ fn manager_without_a_leader_reports_local_info() {
 #[test]
 fn removed_node_stops_and_reports_the_reason() {
     let mut cluster = Cluster::swarm(&["worker"]);
-    let there = cluster.id(1);
+    let target = cluster.id(1);
     let first = &cluster.nodes[0];
     first.ok(&["service", "create", "-d", "--name", "web", "--replicas", "2", "skep/hello"]);
     first.wait_running("web", 2);
     // Its tasks keep running without the daemon.
     cluster.nodes[1].kill_daemon();
     let first = &cluster.nodes[0];
-    first.ok(&["node", "rm", "--force", &there]);
+    first.ok(&["node", "rm", "--force", &target]);
     first.wait("both tasks run on the manager", || {
-        let homes = homes(first, "web");
-        (homes.len() == 2 && !homes.contains(&there)).then_some(())
+        let node_ids = task_nodes(first, "web");
+        (node_ids.len() == 2 && !node_ids.contains(&target)).then_some(())
     });
-    let there = [cluster.nodes[1].exec_root()];
-    assert_eq!(look(&there).len(), 1);
+    let target = [cluster.nodes[1].exec_root()];
+    assert_eq!(scan_live_tasks(&target).len(), 1);
     cluster.nodes[1].start_daemon();
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
-    second.wait("the removed node stops its tasks", || look(&there).is_empty().then_some(()));
-    let left = std::fs::read_dir(second.data_root().join("tasks")).expect("tasks").count();
-    assert!(left > 0, "task data must be retained until the node leaves");
-    let why = "this node was removed from the swarm (leave it here too";
-    second.wait("the reason", || second.skep(&["info"]).err.contains(why).then_some(()));
+    second.wait("the removed node stops its tasks", || {
+        scan_live_tasks(&target).is_empty().then_some(())
+    });
+    let task_dirs = std::fs::read_dir(second.data_root().join("tasks")).expect("tasks").count();
+    assert!(task_dirs > 0, "task data must be retained until the node leaves");
+    let reason = "this node was removed from the swarm (leave it here too";
+    second.wait("the reason", || second.skep(&["info"]).err.contains(reason).then_some(()));
 
     second.ok(&["leave"]);
     let token = first.ok(&["join-token", "-q", "worker"]);
@@ -108,12 +116,14 @@ fn cloned_node_is_detected() {
     cluster.nodes[2].stop_daemon();
     let (from, to) = (cluster.nodes[1].data_root(), cluster.nodes[2].data_root());
     std::fs::remove_dir_all(&to).expect("data root");
-    must(cluster.nodes[2].command("cp").arg("-a").args([from, to]));
+    run_checked(cluster.nodes[2].command("cp").arg("-a").args([from, to]));
     cluster.nodes[1].start_daemon();
     cluster.wait_state(0, 1, "ready");
     cluster.nodes[2].start_daemon();
     let [_, _, copy] = &cluster.nodes[..] else { panic!("three nodes") };
-    copy.wait("the clone is reported", || copy.skep(&["info"]).err.contains("two machines are").then_some(()));
+    copy.wait("the clone is reported", || {
+        copy.skep(&["info"]).err.contains("two machines are").then_some(())
+    });
     cluster.wait_ready_at(0, &address(1));
 
     copy.ok(&["leave", "--force"]);
@@ -126,7 +136,7 @@ fn cloned_node_is_detected() {
 fn labels_of_nodes_decide_where_tasks_run() {
     let cluster = Cluster::swarm(&["worker"]);
     let first = &cluster.nodes[0];
-    let there = cluster.id(1);
+    let worker_id = cluster.id(1);
     let constraint = ["--constraint", "node.labels.disk==ssd"];
     let create = ["service", "create", "-d", "--name", "web", "--replicas", "2"];
     first.ok(&[&create[..], &constraint, &["skep/hello"]].concat());
@@ -135,12 +145,14 @@ fn labels_of_nodes_decide_where_tasks_run() {
         let err = tasks[0]["Status"]["Err"].as_str()?;
         err.contains("no suitable node").then_some(())
     });
-    assert_eq!(first.ok(&["node", "update", "--label-add", "disk=ssd", &there]), there);
-    first.wait("both tasks run on the worker", || (homes(first, "web") == [there.as_str(); 2]).then_some(()));
-    first.ok(&["node", "update", "--label-rm", "disk", &there]);
-    let labels = first.ok(&["node", "inspect", "--format", "{{.Spec.Labels}}", &there]);
+    assert_eq!(first.ok(&["node", "update", "--label-add", "disk=ssd", &worker_id]), worker_id);
+    first.wait("both tasks run on the worker", || {
+        (task_nodes(first, "web") == [worker_id.as_str(); 2]).then_some(())
+    });
+    first.ok(&["node", "update", "--label-rm", "disk", &worker_id]);
+    let labels = first.ok(&["node", "inspect", "--format", "{{.Spec.Labels}}", &worker_id]);
     assert_eq!(labels, "map[]");
-    first.ok(&["node", "update", "--role", "manager", &there]);
-    let role = first.ok(&["node", "inspect", "--format", "{{.Spec.Role}}", &there]);
+    first.ok(&["node", "update", "--role", "manager", &worker_id]);
+    let role = first.ok(&["node", "inspect", "--format", "{{.Spec.Role}}", &worker_id]);
     assert_eq!(role, "manager");
 }

@@ -7,11 +7,11 @@ use std::process::Command;
 
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
-use super::names::Wire;
+use super::discovery::PacketCapture;
 use super::{Cluster, address};
-use crate::node::{Node, SKEP, must};
-use crate::pushed::Registry;
-use crate::survival::power_cut;
+use crate::crash_recovery::power_cut;
+use crate::node::{Node, SKEP, run_checked};
+use crate::test_registry::Registry;
 
 const SECRET: &str = "correct-horse-battery";
 const PASSWORD: &str = "swordfish-staple";
@@ -36,7 +36,7 @@ fn create(node: &Node, line: &str, data: &str) {
 /// A registry on the node's loopback with a private image in which `/var/run` is a symlink.
 fn private_registry(node: &Node) -> Registry {
     let users = node.dir.join("users").display().to_string();
-    must(Command::new("htpasswd").args(["-Bbc", &users, "user", PASSWORD]));
+    run_checked(Command::new("htpasswd").args(["-Bbc", &users, "user", PASSWORD]));
     let auth = format!("auth:\n  htpasswd:\n    realm: own\n    path: {users}");
     let registry = Registry::start_with(node, &auth);
     let (root, tarball) = (node.dir.join("busybox-root"), node.dir.join("private.tar"));
@@ -51,7 +51,7 @@ fn private_registry(node: &Node) -> Registry {
         "--dest-creds",
         &format!("user:{PASSWORD}"),
     ]);
-    must(
+    run_checked(
         copy.arg(format!("docker-archive:{}", tarball.display())).arg(format!("docker://{IMAGE}")),
     );
     registry
@@ -74,7 +74,9 @@ fn deploy(manager: &Node) {
          --secret source=key,target=/var/run/tls/key,mode=0666 --config large \
          --config source=dsn,target=/etc/app/dsn {IMAGE} sleep 600"
     );
-    must(manager.command(SKEP).env("DOCKER_CONFIG", &manager.dir).args(app.split_whitespace()));
+    run_checked(
+        manager.command(SKEP).env("DOCKER_CONFIG", &manager.dir).args(app.split_whitespace()),
+    );
     run(
         manager,
         &format!("{CREATE} --name local --constraint node.role==manager --secret other skep/hello"),
@@ -99,7 +101,7 @@ fn check_files(worker: &Node) {
 }
 
 /// The kinds of the node's sealed copies.
-fn sealed(node: &Node) -> Vec<String> {
+fn sealed_kinds(node: &Node) -> Vec<String> {
     let entries = fs::read_dir(node.data_root().join("sealed")).into_iter().flatten().flatten();
     let kind = |name: String| name.split('-').next().unwrap().to_owned();
     let mut kinds: Vec<_> = entries.map(|it| kind(it.file_name().into_string().unwrap())).collect();
@@ -109,12 +111,12 @@ fn sealed(node: &Node) -> Vec<String> {
 
 fn wait_sealed(node: &Node, kinds: &[&str]) {
     node.wait(&format!("the sealed copies are {kinds:?}"), || {
-        (sealed(node) == kinds).then_some(())
+        (sealed_kinds(node) == kinds).then_some(())
     });
 }
 
 /// The files in the node's roots and its log that contain the secret or the credentials.
-fn plain_copies(node: &Node) -> Vec<PathBuf> {
+fn plaintext_files(node: &Node) -> Vec<PathBuf> {
     let mut grep = Command::new("grep");
     grep.args(["-rlsF", "-D", "skip", "-e", SECRET, "-e", PASSWORD, "-e", LOGIN]);
     grep.args([node.data_root(), node.exec_root(), node.dir.join("daemon.log")]);
@@ -125,9 +127,9 @@ fn assert_plain_only_on_tmpfs(cluster: &Cluster) {
     let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
     let planted = manager.data_root().join("raft/planted");
     fs::write(&planted, format!("\0{SECRET}\0")).unwrap();
-    assert_eq!(plain_copies(manager), [planted.as_path()]);
+    assert_eq!(plaintext_files(manager), [planted.as_path()]);
     fs::remove_file(planted).unwrap();
-    let copies = plain_copies(worker);
+    let copies = plaintext_files(worker);
     assert_eq!(copies.len(), 2, "the secret and the template that includes it: {copies:?}");
     for path in copies {
         assert!(path.parent().is_some_and(is_mount_point), "{path:?}");
@@ -139,27 +141,27 @@ fn is_mount_point(path: &Path) -> bool {
     fs::read_to_string("/proc/mounts").unwrap().contains(&format!(" {} ", path.display()))
 }
 
-fn assert_traffic_is_encrypted(cluster: &Cluster, wire: Wire) {
-    let (bytes, found) = wire.end();
+fn assert_traffic_is_encrypted(cluster: &Cluster, capture: PacketCapture) {
+    let (bytes, found) = capture.finish();
     assert!(bytes > 1_100_000 && found.is_empty(), "{found:?} in {bytes} bytes");
-    let wire = Wire::tap(cluster, &[SECRET]);
+    let capture = PacketCapture::start(cluster, &[SECRET]);
     let send = format!("echo {SECRET} > /dev/udp/{}/9", address(1));
-    must(cluster.nodes[0].command("bash").args(["-c", &send]));
-    assert_eq!(wire.end().1, [SECRET].into(), "the capture finds a planted copy");
+    run_checked(cluster.nodes[0].command("bash").args(["-c", &send]));
+    assert_eq!(capture.finish().1, [SECRET].into(), "the capture finds a planted copy");
 }
 
 #[test]
 fn secrets_reach_only_their_tasks_and_survive_a_reboot_unless_autolock_is_on() {
-    const OF_APP: [&str; 5] = ["config", "config", "registry", "secret", "secret"];
+    const APP_PAYLOAD_KINDS: [&str; 5] = ["config", "config", "registry", "secret", "secret"];
     let mut cluster = Cluster::swarm(&["worker"]);
     let registry = private_registry(&cluster.nodes[1]);
-    let wire = Wire::tap(&cluster, &[SECRET, PASSWORD, LOGIN]);
+    let capture = PacketCapture::start(&cluster, &[SECRET, PASSWORD, LOGIN]);
     deploy(&cluster.nodes[0]);
     drop(registry);
     check_files(&cluster.nodes[1]);
-    assert_eq!(sealed(&cluster.nodes[0]), ["secret"]);
-    assert_eq!(sealed(&cluster.nodes[1]), OF_APP);
-    assert_traffic_is_encrypted(&cluster, wire);
+    assert_eq!(sealed_kinds(&cluster.nodes[0]), ["secret"]);
+    assert_eq!(sealed_kinds(&cluster.nodes[1]), APP_PAYLOAD_KINDS);
+    assert_traffic_is_encrypted(&cluster, capture);
     assert_plain_only_on_tmpfs(&cluster);
 
     // Without a manager: a daemon restart, then a reboot.
@@ -168,7 +170,7 @@ fn secrets_reach_only_their_tasks_and_survive_a_reboot_unless_autolock_is_on() {
     cluster.nodes[1].start_daemon();
     check_files(&cluster.nodes[1]);
     power_cut(&mut cluster.nodes[1]);
-    cluster.replug(1);
+    cluster.reattach_interface(1);
     cluster.nodes[1].start_daemon();
     check_files(&cluster.nodes[1]);
 
@@ -180,7 +182,7 @@ fn secrets_reach_only_their_tasks_and_survive_a_reboot_unless_autolock_is_on() {
     cluster.nodes[0].wait("the manager's vault exists", || vault.exists().then_some(()));
     cluster.nodes.iter_mut().for_each(power_cut);
     for n in 0..2 {
-        cluster.replug(n);
+        cluster.reattach_interface(n);
         cluster.nodes[n].start_daemon();
     }
     let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
@@ -191,16 +193,18 @@ fn secrets_reach_only_their_tasks_and_survive_a_reboot_unless_autolock_is_on() {
         });
         assert!(node.daemon_log().contains(&reason));
     }
-    crate::autolock::unlocks(manager, &key);
+    crate::autolock::unlock_and_wait(manager, &key);
     check_files(worker);
     assert_plain_only_on_tmpfs(&cluster);
-    assert!(!worker.data_root().join("node/sealed.key").exists() && sealed(worker).is_empty());
+    assert!(
+        !worker.data_root().join("node/sealed.key").exists() && sealed_kinds(worker).is_empty()
+    );
     run(manager, "update --autolock=false");
-    wait_sealed(worker, &OF_APP);
+    wait_sealed(worker, &APP_PAYLOAD_KINDS);
 
     run(manager, "service rm app");
     wait_sealed(worker, &[]);
-    worker.wait("the files are gone", || plain_copies(worker).is_empty().then_some(()));
+    worker.wait("the files are gone", || plaintext_files(worker).is_empty().then_some(()));
     wait_sealed(manager, &["secret"]);
     run(manager, "leave --force");
     assert!(!manager.data_root().join("sealed").exists());

@@ -8,20 +8,20 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{Cluster, address, homes};
-use crate::effort::time_budget;
+use super::{Cluster, address, task_nodes};
+use crate::budgets::time_budget;
 use crate::nginx;
-use crate::node::{Node, SKEP, Said};
+use crate::node::{CommandOutput, Node, SKEP};
 
 /// After SIGTERM, waits until `/test/hold` is gone and one more second, then prints "bye" and exits.
-const SLOW: &str = "trap 'while [ -e /test/hold ]; do sleep 0.1; done; sleep 1; echo bye; exit 0' \
+const SLOW_EXIT_SCRIPT: &str = "trap 'while [ -e /test/hold ]; do sleep 0.1; done; sleep 1; echo bye; exit 0' \
                     TERM; while :; do sleep 0.1; done";
 
 /// Time budget for replacing the tasks of a node that shuts down: less than the heartbeat timeout.
-const REPLACEMENT: Duration = Duration::from_secs(9);
+const REPLACEMENT_BUDGET: Duration = Duration::from_secs(9);
 
 /// A script that ignores SIGTERM.
-const DEAF: &str = "trap '' TERM; while :; do sleep 0.1; done";
+const IGNORE_SIGTERM_SCRIPT: &str = "trap '' TERM; while :; do sleep 0.1; done";
 
 /// The logs of all containers that were ever on a node.
 fn logs(node: &Node) -> Vec<String> {
@@ -30,72 +30,72 @@ fn logs(node: &Node) -> Vec<String> {
     logs.filter_map(|log| std::fs::read_to_string(log).ok()).collect()
 }
 
-fn image(cluster: &Cluster) {
+fn load_images(cluster: &Cluster) {
     for node in &cluster.nodes {
         node.load_busybox("busybox:test");
     }
 }
 
 fn create(node: &Node, name: &str, more: &[&str], script: &str) {
-    let words = ["service", "create", "--detach", "--name", name, "--replicas", "3"];
-    node.ok(&[&words[..], more, &["busybox:test", "sh", "-c", script]].concat());
+    let args = ["service", "create", "--detach", "--name", name, "--replicas", "3"];
+    node.ok(&[&args[..], more, &["busybox:test", "sh", "-c", script]].concat());
     node.wait_running(name, 3);
 }
 
-/// Creates the service `slow`. Its containers do not exit until the returned file is removed.
+/// Creates the service `reference_placement`. Its containers do not exit until the returned file is removed.
 fn create_slow(node: &Node) -> PathBuf {
-    let folder = node.dir.join("shared");
-    let hold = folder.join("hold");
-    std::fs::create_dir(&folder).unwrap();
+    let dir = node.dir.join("shared");
+    let hold = dir.join("hold");
+    std::fs::create_dir(&dir).unwrap();
     std::fs::write(&hold, "").unwrap();
-    let mount = format!("type=bind,source={},target=/test", folder.display());
-    create(node, "slow", &["--stop-grace-period", "60s", "--mount", &mount], SLOW);
+    let mount = format!("type=bind,source={},target=/test", dir.display());
+    create(node, "slow", &["--stop-grace-period", "60s", "--mount", &mount], SLOW_EXIT_SCRIPT);
     hold
 }
 
 #[test]
 fn tasks_are_replaced_before_containers_exit_on_shutdown() {
     let mut cluster = Cluster::swarm(&["worker", "worker"]);
-    image(&cluster);
+    load_images(&cluster);
     let hold = create_slow(&cluster.nodes[0]);
-    create(&cluster.nodes[0], "stubborn", &["--stop-grace-period", "1s"], DEAF);
+    create(&cluster.nodes[0], "stubborn", &["--stop-grace-period", "1s"], IGNORE_SIGTERM_SCRIPT);
     let web = ["service", "create", "--detach", "--name", "web", "--mode", "global"];
     cluster.nodes[0].ok(&[&web[..], &["--publish", "8080:80", "skep/hello"]].concat());
     cluster.nodes[0].wait_running("web", 3);
-    let gone = cluster.id(2);
+    let stopping_node = cluster.id(2);
 
     // With `--if-stopping`, the call does nothing unless the host is shutting down.
     let [first, _, third] = &cluster.nodes[..] else { panic!("three nodes") };
     let before = first.wait_running("slow", 3);
     third.ok(&["system", "shutdown", "--if-stopping"]);
-    assert!(!third.daemon_has_ended());
+    assert!(!third.daemon_has_exited());
     assert!(third.get("127.0.0.1:8080").is_some());
     assert_eq!(first.wait_running("slow", 3), before);
 
-    let begun = Instant::now();
-    let mut going = third.command(SKEP);
-    going.args(["system", "shutdown"]).stdin(Stdio::null()).stdout(Stdio::null());
-    let mut going = going.spawn().expect("skep");
+    let start = Instant::now();
+    let mut shutdown = third.command(SKEP);
+    shutdown.args(["system", "shutdown"]).stdin(Stdio::null()).stdout(Stdio::null());
+    let mut shutdown = shutdown.spawn().expect("skep");
     cluster.wait_state(0, 2, "down");
     for service in ["slow", "stubborn"] {
         first.wait("three tasks run on the other nodes", || {
-            let homes = homes(first, service);
-            (homes.len() == 3 && !homes.contains(&gone)).then_some(())
+            let node_ids = task_nodes(first, service);
+            (node_ids.len() == 3 && !node_ids.contains(&stopping_node)).then_some(())
         });
     }
     assert!(third.get("127.0.0.1:8080").is_none(), "the node must stop serving");
-    assert!(going.try_wait().expect("skep").is_none(), "shutdown skipped the grace period");
+    assert!(shutdown.try_wait().expect("skep").is_none(), "shutdown skipped the grace period");
     assert!(!logs(third).concat().contains("bye"));
-    time_budget(begun.elapsed(), REPLACEMENT);
+    time_budget(start.elapsed(), REPLACEMENT_BUDGET);
     std::fs::remove_file(hold).unwrap();
-    let status = going.wait().expect("skep");
+    let status = shutdown.wait().expect("skep");
     assert!(status.success(), "{status}\n{}", third.daemon_log());
-    let took = begun.elapsed();
-    time_budget(took, Duration::from_secs(30));
+    let elapsed = start.elapsed();
+    time_budget(elapsed, Duration::from_secs(30));
     assert!(logs(third).concat().contains("bye"), "the task must exit gracefully");
-    third.wait("the daemon exits", || third.daemon_has_ended().then_some(()));
+    third.wait("the daemon exits", || third.daemon_has_exited().then_some(()));
 
-    cluster.nodes[2].start_after_end();
+    cluster.nodes[2].restart_after_exit();
     cluster.wait_state(0, 2, "ready");
     let [first, ..] = &cluster.nodes[..] else { panic!("three nodes") };
     for service in ["slow", "stubborn"] {
@@ -109,24 +109,24 @@ fn tasks_are_replaced_before_containers_exit_on_shutdown() {
 #[test]
 fn leader_transfers_leadership_before_shutdown() {
     let cluster = Cluster::swarm(&["manager", "manager"]);
-    image(&cluster);
+    load_images(&cluster);
     let hold = create_slow(&cluster.nodes[0]);
-    let gone = cluster.id(0);
+    let stopping_node = cluster.id(0);
     let [first, second, _third] = &cluster.nodes[..] else { panic!("three nodes") };
-    let begun = Instant::now();
-    let mut going = first.command(SKEP);
-    going.args(["system", "shutdown"]).stdin(Stdio::null()).stdout(Stdio::null());
-    let mut going = going.spawn().expect("skep");
+    let start = Instant::now();
+    let mut shutdown = first.command(SKEP);
+    shutdown.args(["system", "shutdown"]).stdin(Stdio::null()).stdout(Stdio::null());
+    let mut shutdown = shutdown.spawn().expect("skep");
     second.wait("three tasks run on the other nodes", || {
-        let homes = homes(second, "slow");
-        (homes.len() == 3 && !homes.contains(&gone)).then_some(())
+        let node_ids = task_nodes(second, "slow");
+        (node_ids.len() == 3 && !node_ids.contains(&stopping_node)).then_some(())
     });
-    assert!(going.try_wait().expect("skep").is_none(), "shutdown skipped the grace period");
+    assert!(shutdown.try_wait().expect("skep").is_none(), "shutdown skipped the grace period");
     assert!(cluster.states(1).contains(&(address(0), "down".to_owned())));
-    time_budget(begun.elapsed(), REPLACEMENT);
+    time_budget(start.elapsed(), REPLACEMENT_BUDGET);
     std::fs::remove_file(hold).unwrap();
-    assert!(going.wait().expect("skep").success());
-    first.wait("the daemon exits", || first.daemon_has_ended().then_some(()));
+    assert!(shutdown.wait().expect("skep").success());
+    first.wait("the daemon exits", || first.daemon_has_exited().then_some(()));
 }
 
 #[test]
@@ -134,16 +134,16 @@ fn shutdown_works_on_a_single_node_and_outside_a_swarm() {
     let node = Node::swarm();
     node.load_busybox("busybox:test");
     let create = ["service", "create", "--detach", "--name", "slow", "--stop-grace-period", "30s"];
-    node.ok(&[&create[..], &["busybox:test", "sh", "-c", SLOW]].concat());
+    node.ok(&[&create[..], &["busybox:test", "sh", "-c", SLOW_EXIT_SCRIPT]].concat());
     node.wait_running("slow", 1);
     node.ok(&["system", "shutdown"]);
     assert!(logs(&node).concat().contains("bye"));
-    node.wait("the daemon exits", || node.daemon_has_ended().then_some(()));
+    node.wait("the daemon exits", || node.daemon_has_exited().then_some(()));
     assert!(!node.socket().exists());
 
     let idle = Node::start();
     idle.ok(&["system", "shutdown"]);
-    assert!(!idle.daemon_has_ended(), "a daemon outside a swarm must keep running");
+    assert!(!idle.daemon_has_exited(), "a daemon outside a swarm must keep running");
 }
 
 /// Continuous load on one node, with a new connection per request.
@@ -161,15 +161,15 @@ impl Load {
     fn finish(self) -> usize {
         let pid = Pid::from_raw(i32::try_from(self.0.id()).expect("pid"));
         kill(pid, Signal::SIGINT).expect("signal ab");
-        let said = Said::of(self.0.wait_with_output().expect("ab"));
-        let told = |what: &str| {
-            let line = said.out.lines().find_map(|line| line.strip_prefix(what));
+        let output = CommandOutput::from_output(self.0.wait_with_output().expect("ab"));
+        let counter = |label: &str| {
+            let line = output.out.lines().find_map(|line| line.strip_prefix(label));
             line.and_then(|rest| rest.trim().parse::<usize>().ok())
         };
-        eprintln!("{}", said.out);
-        assert_eq!(told("Failed requests:"), Some(0), "{said:?}");
-        assert!(!said.out.contains("Non-2xx"), "{said:?}");
-        told("Complete requests:").expect("a number")
+        eprintln!("{}", output.out);
+        assert_eq!(counter("Failed requests:"), Some(0), "{output:?}");
+        assert!(!output.out.contains("Non-2xx"), "{output:?}");
+        counter("Complete requests:").expect("a number")
     }
 }
 
@@ -191,8 +191,10 @@ fn no_request_fails_while_tasks_leave_a_node_and_while_the_leader_goes_down() {
     });
     assert!(second.get("127.0.0.1:80").is_some(), "a drained node must still route");
     first.ok(&["system", "shutdown"]);
-    let left = vec![cluster.id(2); 5];
-    third.wait("all tasks run on the last node", || (homes(third, "website") == left).then_some(()));
+    let expected = vec![cluster.id(2); 5];
+    third.wait("all tasks run on the last node", || {
+        (task_nodes(third, "website") == expected).then_some(())
+    });
     for load in loads {
         assert!(load.finish() > 10);
     }

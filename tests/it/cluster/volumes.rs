@@ -1,14 +1,14 @@
 //! A service with a named volume stays with its data, and the volume commands protect that data.
 
-use super::{Cluster, homes};
-use crate::node::{Node, Said};
+use super::{Cluster, task_nodes};
+use crate::node::{CommandOutput, Node};
 use crate::service::task_pid;
 
 /// Runs a command line that must succeed. Its arguments contain no spaces.
-fn run(node: &Node, line: &str) -> Said {
-    let said = node.skep(&line.split(' ').collect::<Vec<_>>());
-    assert_eq!(said.code, 0, "{line}: {said:?}");
-    said
+fn run(node: &Node, line: &str) -> CommandOutput {
+    let output = node.skep(&line.split(' ').collect::<Vec<_>>());
+    assert_eq!(output.code, 0, "{line}: {output:?}");
+    output
 }
 
 /// A manager and a worker. The unconstrained service `db` has its volume `data` on the worker.
@@ -42,15 +42,16 @@ fn a_task_waits_for_its_disconnected_node_and_is_not_restarted() {
     let pid = task_pid(&manager.wait_running("db", 1)[0]);
     run(worker, "volume create scratch");
 
-    cluster.link(1, "down");
+    cluster.set_link(1, "down");
     wait_for_reason(manager, "which is down");
     assert_eq!(claims(manager).trim(), format!("data/{}/Down/db", cluster.id(1)));
     let refused = worker.fails(&["volume", "prune", "--all", "--force"]);
     assert!(refused.err.contains("no volume was removed: cannot ask a manager"), "{refused:?}");
     assert_eq!(worker.ok(&["volume", "ls", "-q"]), "data\nscratch");
 
-    cluster.link(1, "up");
-    manager.wait("db on the worker", || (homes(manager, "db") == [cluster.id(1)]).then_some(()));
+    cluster.set_link(1, "up");
+    manager
+        .wait("db on the worker", || (task_nodes(manager, "db") == [cluster.id(1)]).then_some(()));
     assert_eq!(task_pid(&manager.wait_running("db", 1)[0]), pid);
     assert_eq!(manager.ok(&["volume", "ls", "-q"]), "");
 }
@@ -75,7 +76,8 @@ fn a_task_waits_for_its_drained_node_until_the_volume_is_released() {
     let unknown = manager.fails(&["volume", "release", "--force", "dat"]);
     assert!(unknown.err.contains("no service has claimed"), "{unknown:?}");
     run(manager, "volume release --force data");
-    manager.wait("db on the manager", || (homes(manager, "db") == [cluster.id(0)]).then_some(()));
+    manager
+        .wait("db on the manager", || (task_nodes(manager, "db") == [cluster.id(0)]).then_some(()));
     assert_eq!(claims(manager).trim(), format!("data/{}/Ready/db", cluster.id(0)));
     assert_eq!(worker.ok(&["volume", "ls", "-q"]), "data");
 }

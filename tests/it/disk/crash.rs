@@ -10,7 +10,7 @@ use skep::base::rng::Rng;
 use skep::host::disk::{LogKey, Recovered, Wal};
 use skep::model::wire::{Entry, HardState, LogRecord};
 
-use super::mem_disk::{Fault, Leaves, MemDisk};
+use super::mem_disk::{Fault, MemDisk, Survival};
 
 const DIR: &str = "/raft";
 
@@ -33,53 +33,60 @@ impl Model {
                 self.last = (entry.index, entry.term);
             }
             LogRecord::HardState(state) => self.hard_state = *state,
-            LogRecord::SnapshotMark { .. } | LogRecord::Cut { .. } | LogRecord::CutHealed => {}
+            LogRecord::SnapshotMark { .. }
+            | LogRecord::Truncated { .. }
+            | LogRecord::TruncationRepaired => {}
         }
     }
 
-    fn save_snapshot(&mut self, place: (u64, u64)) {
-        if self.entries.get(&place.0).is_none_or(|entry| entry.term != place.1) {
+    fn save_snapshot(&mut self, position: (u64, u64)) {
+        if self.entries.get(&position.0).is_none_or(|entry| entry.term != position.1) {
             self.entries.clear();
-            self.last = place;
+            self.last = position;
         }
-        self.snapshots.push(place);
+        self.snapshots.push(position);
     }
 
     fn newest_snapshot(&self) -> (u64, u64) {
         self.snapshots.last().copied().unwrap_or_default()
     }
 
-    /// Describes how `found` differs from this state, if it does.
-    pub(super) fn difference(&self, found: &Recovered) -> Option<String> {
-        let place = found.snapshot.as_ref().map_or((0, 0), |s| (s.index, s.term));
-        if place != self.newest_snapshot() {
-            return Some(format!("snapshot {place:?}, want {:?}", self.newest_snapshot()));
+    /// Describes how `recovered` differs from this state, if it does.
+    pub(super) fn difference(&self, recovered: &Recovered) -> Option<String> {
+        let position = recovered.snapshot.as_ref().map_or((0, 0), |s| (s.index, s.term));
+        if position != self.newest_snapshot() {
+            return Some(format!("snapshot {position:?}, want {:?}", self.newest_snapshot()));
         }
-        if let Some(snapshot) = &found.snapshot
-            && snapshot.data != store(place)
+        if let Some(snapshot) = &recovered.snapshot
+            && snapshot.data != snapshot_data(position)
         {
-            return Some(format!("snapshot {place:?} has the wrong data"));
+            return Some(format!("snapshot {position:?} has the wrong data"));
         }
-        self.difference_behind(place, found)
+        self.difference_after(position, recovered)
     }
 
     /// The same, from a snapshot that need not be the newest.
-    pub(super) fn difference_behind(&self, place: (u64, u64), found: &Recovered) -> Option<String> {
-        if found.hard_state != self.hard_state {
-            return Some(format!("{:?}, want {:?}", found.hard_state, self.hard_state));
+    pub(super) fn difference_after(
+        &self,
+        position: (u64, u64),
+        recovered: &Recovered,
+    ) -> Option<String> {
+        if recovered.hard_state != self.hard_state {
+            return Some(format!("{:?}, want {:?}", recovered.hard_state, self.hard_state));
         }
-        let want: Vec<&Entry> = self.entries.range(place.0 + 1..).map(|(_, entry)| entry).collect();
-        if found.entries.iter().collect::<Vec<_>>() != want {
-            let places: Vec<_> = found.entries.iter().map(|e| (e.index, e.term)).collect();
-            return Some(format!("entries {places:?}, the last should be {:?}", self.last));
+        let want: Vec<&Entry> =
+            self.entries.range(position.0 + 1..).map(|(_, entry)| entry).collect();
+        if recovered.entries.iter().collect::<Vec<_>>() != want {
+            let positions: Vec<_> = recovered.entries.iter().map(|e| (e.index, e.term)).collect();
+            return Some(format!("entries {positions:?}, the last should be {:?}", self.last));
         }
         None
     }
 }
 
 /// Returns the contents of the snapshot at this index and term.
-pub(super) fn store(place: (u64, u64)) -> Vec<u8> {
-    format!("the store at {place:?} ").repeat(20).into_bytes()
+pub(super) fn snapshot_data(position: (u64, u64)) -> Vec<u8> {
+    format!("the store at {position:?} ").repeat(20).into_bytes()
 }
 
 /// One operation on the log.
@@ -103,9 +110,9 @@ pub(super) fn script(seed: u64, steps: usize) -> Vec<Step> {
             2 => {
                 // Either a local snapshot, or one from the leader that is ahead of the log.
                 let index = model.newest_snapshot().0 + 1 + rng.below(6);
-                let own = model.entries.get(&index).map(|entry| entry.term);
-                let term = own.unwrap_or(model.last.1.max(1));
-                if own.is_none() && index <= model.last.0 {
+                let local_term = model.entries.get(&index).map(|entry| entry.term);
+                let term = local_term.unwrap_or(model.last.1.max(1));
+                if local_term.is_none() && index <= model.last.0 {
                     continue;
                 }
                 Step::Snapshot((index, term))
@@ -114,7 +121,7 @@ pub(super) fn script(seed: u64, steps: usize) -> Vec<Step> {
         };
         match &step {
             Step::Append(records) => records.iter().for_each(|record| model.apply(record)),
-            Step::Snapshot(place) => model.save_snapshot(*place),
+            Step::Snapshot(position) => model.save_snapshot(*position),
             Step::Compact | Step::Reopen => {}
         }
         script.push(step);
@@ -158,25 +165,25 @@ pub(super) fn run(disk: &MemDisk, script: &[Step]) -> Vec<Model> {
     let Ok((mut wal, _)) = open(disk) else { return vec![model] };
     for step in script {
         let mut next = model.clone();
-        let done = match step {
+        let result = match step {
             Step::Append(records) => {
                 records.iter().for_each(|record| next.apply(record));
                 wal.append(records)
             }
-            Step::Snapshot(place) => {
-                next.save_snapshot(*place);
-                wal.save_snapshot(place.0, place.1, &store(*place))
+            Step::Snapshot(position) => {
+                next.save_snapshot(*position);
+                wal.save_snapshot(position.0, position.1, &snapshot_data(*position))
             }
             Step::Compact => wal.compact(model.newest_snapshot().0).map(|_removed| ()),
             Step::Reopen => {
                 drop(wal);
-                let Ok((opened, found)) = open(disk) else { return vec![model] };
-                assert_eq!(model.difference(&found), None);
+                let Ok((opened, recovered)) = open(disk) else { return vec![model] };
+                assert_eq!(model.difference(&recovered), None);
                 wal = opened;
                 Ok(())
             }
         };
-        if done.is_err() {
+        if result.is_err() {
             return vec![model, next];
         }
         model = next;
@@ -185,9 +192,9 @@ pub(super) fn run(disk: &MemDisk, script: &[Step]) -> Vec<Model> {
 }
 
 /// Recovers the log after a crash, checks it, appends to it and checks it again.
-fn check_survivor(disk: &MemDisk, allowed: &[Model]) -> Result<(), String> {
-    let (mut wal, found) = open(disk)?;
-    let differences: Vec<_> = allowed.iter().map(|model| model.difference(&found)).collect();
+fn check_recovery(disk: &MemDisk, allowed: &[Model]) -> Result<(), String> {
+    let (mut wal, recovered) = open(disk)?;
+    let differences: Vec<_> = allowed.iter().map(|model| model.difference(&recovered)).collect();
     let Some(at) = differences.iter().position(Option::is_none) else {
         return Err(format!("the recovered state is not allowed: {differences:?}"));
     };
@@ -197,8 +204,8 @@ fn check_survivor(disk: &MemDisk, allowed: &[Model]) -> Result<(), String> {
     let record = LogRecord::Entry(Entry { term, index, data });
     model.apply(&record);
     wal.append(&[record]).map_err(|error| error.to_string())?;
-    let (_, found) = open(disk)?;
-    model.difference(&found).map_or(Ok(()), Err)
+    let (_, recovered) = open(disk)?;
+    model.difference(&recovered).map_or(Ok(()), Err)
 }
 
 fn seeds(count: u64) -> std::ops::Range<u64> {
@@ -216,18 +223,21 @@ fn a_crash_between_any_two_calls_loses_nothing_acknowledged() {
     let mut crashes = 0;
     for seed in seeds(4) {
         let script = script(seed, 40);
-        let whole = MemDisk::new(seed);
-        run(&whole, &script);
-        for call in 0..=whole.calls() {
+        let baseline = MemDisk::new(seed);
+        run(&baseline, &script);
+        for call in 0..=baseline.calls() {
             let disk = MemDisk::new(seed);
             disk.crash_at(call);
             let allowed = run(&disk, &script);
-            for (number, leaves) in
-                [Leaves::Nothing, Leaves::All, Leaves::Some, Leaves::Some].into_iter().enumerate()
+            for (number, unsynced) in
+                [Survival::Nothing, Survival::All, Survival::Some, Survival::Some]
+                    .into_iter()
+                    .enumerate()
             {
-                let survivor = disk.survivor(leaves, seed ^ call ^ u64::try_from(number).unwrap());
-                if let Err(wrong) = check_survivor(&survivor, &allowed) {
-                    panic!("SEED={seed}: stopped at call {call}, {leaves:?} left: {wrong}");
+                let survivor =
+                    disk.survivor(unsynced, seed ^ call ^ u64::try_from(number).unwrap());
+                if let Err(error) = check_recovery(&survivor, &allowed) {
+                    panic!("SEED={seed}: stopped at call {call}, {unsynced:?} left: {error}");
                 }
                 crashes += 1;
             }
@@ -240,28 +250,28 @@ fn a_crash_between_any_two_calls_loses_nothing_acknowledged() {
 fn a_killed_process_and_then_a_power_cut_lose_nothing() {
     for seed in seeds(4) {
         let script = script(seed, 30);
-        let whole = MemDisk::new(seed);
-        run(&whole, &script);
-        for call in 0..whole.calls() {
+        let baseline = MemDisk::new(seed);
+        run(&baseline, &script);
+        for call in 0..baseline.calls() {
             let disk = MemDisk::new(seed);
             disk.crash_at(call);
             let allowed = run(&disk, &script);
-            disk.go_on();
-            let (mut wal, found) = open(&disk).unwrap();
-            let at = allowed.iter().position(|model| model.difference(&found).is_none());
+            disk.resume();
+            let (mut wal, recovered) = open(&disk).unwrap();
+            let at = allowed.iter().position(|model| model.difference(&recovered).is_none());
             let mut model = allowed[at.expect("an allowed state")].clone();
             // Recovered state must survive a power cut, even if nothing was written since.
-            let early = disk.survivor(Leaves::Nothing, seed);
-            if let Err(wrong) = check_survivor(&early, std::slice::from_ref(&model)) {
-                panic!("SEED={seed}: killed at call {call}, served, power cut: {wrong}");
+            let early = disk.survivor(Survival::Nothing, seed);
+            if let Err(error) = check_recovery(&early, std::slice::from_ref(&model)) {
+                panic!("SEED={seed}: killed at call {call}, served, power cut: {error}");
             }
             let (index, term) = (model.last.0 + 1, model.last.1.max(1));
             let record = LogRecord::Entry(Entry { term, index, data: vec![2; 50] });
             wal.append(std::slice::from_ref(&record)).unwrap();
             model.apply(&record);
-            let late = disk.survivor(Leaves::Nothing, seed);
-            if let Err(wrong) = check_survivor(&late, &[model]) {
-                panic!("SEED={seed}: killed at call {call}, written, power cut: {wrong}");
+            let late = disk.survivor(Survival::Nothing, seed);
+            if let Err(error) = check_recovery(&late, &[model]) {
+                panic!("SEED={seed}: killed at call {call}, written, power cut: {error}");
             }
         }
     }
@@ -272,20 +282,20 @@ fn a_second_crash_while_starting_again_loses_nothing_either() {
     for seed in seeds(30) {
         let script = script(seed, 30);
         let mut rng = Rng::new(seed);
-        let whole = MemDisk::new(seed);
-        run(&whole, &script);
+        let baseline = MemDisk::new(seed);
+        run(&baseline, &script);
         let disk = MemDisk::new(seed);
-        let call = rng.below(whole.calls());
+        let call = rng.below(baseline.calls());
         disk.crash_at(call);
         let allowed = run(&disk, &script);
-        let first = disk.survivor(Leaves::Some, seed);
+        let first = disk.survivor(Survival::Some, seed);
         // The restart writes one entry and stops somewhere on the way.
         for call in 0..10 {
-            let restarted = first.survivor(Leaves::All, seed);
+            let restarted = first.survivor(Survival::All, seed);
             restarted.crash_at(call);
             let mut later = allowed.clone();
-            if let Ok((mut wal, found)) = open(&restarted) {
-                let at = allowed.iter().position(|model| model.difference(&found).is_none());
+            if let Ok((mut wal, recovered)) = open(&restarted) {
+                let at = allowed.iter().position(|model| model.difference(&recovered).is_none());
                 let mut model = allowed[at.expect("an allowed state")].clone();
                 later = vec![model.clone()];
                 let (index, term) = (model.last.0 + 1, model.last.1.max(1));
@@ -296,9 +306,9 @@ fn a_second_crash_while_starting_again_loses_nothing_either() {
                 }
                 later.push(model);
             }
-            let survivor = restarted.survivor(Leaves::Some, seed ^ call);
-            if let Err(wrong) = check_survivor(&survivor, &later) {
-                panic!("SEED={seed}: stopped again at call {call}: {wrong}");
+            let survivor = restarted.survivor(Survival::Some, seed ^ call);
+            if let Err(error) = check_recovery(&survivor, &later) {
+                panic!("SEED={seed}: stopped again at call {call}: {error}");
             }
         }
     }
@@ -308,9 +318,9 @@ fn a_second_crash_while_starting_again_loses_nothing_either() {
 fn full_disk_rejects_writes_and_recovers() {
     for seed in seeds(4) {
         let script = script(seed, 30);
-        let whole = MemDisk::new(seed);
-        run(&whole, &script);
-        for call in 0..whole.calls() {
+        let baseline = MemDisk::new(seed);
+        run(&baseline, &script);
+        for call in 0..baseline.calls() {
             let disk = MemDisk::new(seed);
             for full in call..call + 3 {
                 disk.fail_at(full, Fault::Full);
@@ -321,37 +331,37 @@ fn full_disk_rejects_writes_and_recovers() {
                 // Retry the rejected write until there is space.
                 for attempt in 0.. {
                     assert!(attempt < 5, "SEED={seed}: still full, from call {call} on");
-                    let done = match step {
+                    let result = match step {
                         Step::Append(records) => wal.append(records),
-                        Step::Snapshot(at) => wal.save_snapshot(at.0, at.1, &store(*at)),
+                        Step::Snapshot(at) => wal.save_snapshot(at.0, at.1, &snapshot_data(*at)),
                         Step::Compact => wal.compact(model.newest_snapshot().0).map(|_n| ()),
                         Step::Reopen => Ok(()),
                     };
-                    match done {
+                    match result {
                         Ok(()) => break,
                         Err(error) => assert!(error.is_full(), "SEED={seed}: {error}"),
                     }
-                    let (_, found) = open(&disk.survivor(Leaves::Some, call)).unwrap();
+                    let (_, recovered) = open(&disk.survivor(Survival::Some, call)).unwrap();
                     // Recovery may find a rejected snapshot, which only holds committed state.
                     let mut with_snapshot = model.clone();
-                    if let Step::Snapshot(place) = step {
-                        with_snapshot.save_snapshot(*place);
+                    if let Step::Snapshot(position) = step {
+                        with_snapshot.save_snapshot(*position);
                     }
-                    if let Some(wrong) = model.difference(&found)
-                        && with_snapshot.difference(&found).is_some()
+                    if let Some(error) = model.difference(&recovered)
+                        && with_snapshot.difference(&recovered).is_some()
                     {
-                        panic!("SEED={seed}: refused at call {call}: {wrong}");
+                        panic!("SEED={seed}: refused at call {call}: {error}");
                     }
                 }
                 match step {
                     Step::Append(records) => records.iter().for_each(|r| model.apply(r)),
-                    Step::Snapshot(place) => model.save_snapshot(*place),
+                    Step::Snapshot(position) => model.save_snapshot(*position),
                     Step::Compact => {}
                     Step::Reopen => wal = open(&disk).unwrap().0,
                 }
             }
-            let (_, found) = open(&disk).unwrap();
-            assert_eq!(model.difference(&found), None, "SEED={seed}: full at call {call}");
+            let (_, recovered) = open(&disk).unwrap();
+            assert_eq!(model.difference(&recovered), None, "SEED={seed}: full at call {call}");
         }
     }
 }
@@ -360,23 +370,23 @@ fn full_disk_rejects_writes_and_recovers() {
 fn after_a_failed_sync_the_log_is_closed_until_it_is_opened_again() {
     for seed in seeds(4) {
         let script = script(seed, 30);
-        let whole = MemDisk::new(seed);
-        run(&whole, &script);
-        for call in 0..whole.calls() {
+        let baseline = MemDisk::new(seed);
+        run(&baseline, &script);
+        for call in 0..baseline.calls() {
             let disk = MemDisk::new(seed);
             disk.fail_at(call, Fault::Broken);
             let allowed = run(&disk, &script);
             // Simulates either a process restart or a power cut.
-            for leaves in [Leaves::Nothing, Leaves::Some] {
-                let survivor = disk.survivor(leaves, seed ^ call);
-                if let Err(wrong) = check_survivor(&survivor, &allowed) {
-                    panic!("SEED={seed}: sync {call} failed, {leaves:?} left: {wrong}");
+            for unsynced in [Survival::Nothing, Survival::Some] {
+                let survivor = disk.survivor(unsynced, seed ^ call);
+                if let Err(error) = check_recovery(&survivor, &allowed) {
+                    panic!("SEED={seed}: sync {call} failed, {unsynced:?} left: {error}");
                 }
             }
-            if let Err(wrong) = check_survivor(&disk, &allowed) {
-                panic!("SEED={seed}: sync {call} failed, opened again: {wrong}");
+            if let Err(error) = check_recovery(&disk, &allowed) {
+                panic!("SEED={seed}: sync {call} failed, opened again: {error}");
             }
-            let power_cut = disk.survivor(Leaves::Nothing, seed);
+            let power_cut = disk.survivor(Survival::Nothing, seed);
             open(&power_cut).unwrap();
         }
     }
@@ -393,8 +403,8 @@ fn closed_log_returns_an_error() {
     let closed = wal.append(&[entry(2)]).unwrap_err().to_string();
     assert!(closed.contains("/raft is closed") && closed.contains("restart skep"), "{closed}");
     assert!(wal.save_snapshot(1, 1, b"").is_err() && wal.compact(1).is_err());
-    let (_, found) = open(&disk).unwrap();
-    assert_eq!(found.entries.len(), 1, "the unsynced entry must not be recovered");
+    let (_, recovered) = open(&disk).unwrap();
+    assert_eq!(recovered.entries.len(), 1, "the unsynced entry must not be recovered");
 }
 
 #[test]
@@ -417,14 +427,14 @@ fn nonces_are_never_reused() {
 #[test]
 fn new_log_is_possibly_truncated_until_marked_complete() {
     let disk = MemDisk::new(1);
-    let (mut wal, found) = open(&disk).unwrap();
+    let (mut wal, recovered) = open(&disk).unwrap();
     // This node may have been a manager before and acknowledged entries that are now lost.
-    assert_eq!(found.doubt, Some(0));
+    assert_eq!(recovered.doubt, Some(0));
     let entry = |index| LogRecord::Entry(Entry { term: 1, index, data: vec![] });
     wal.append(&[entry(1)]).unwrap();
-    let (mut wal, found) = open(&disk).unwrap();
-    assert_eq!((found.doubt, found.cut), (Some(0), None));
-    wal.append(&[LogRecord::CutHealed, entry(2)]).unwrap();
-    let (_, found) = open(&disk).unwrap();
-    assert_eq!((found.doubt, found.entries.len()), (None, 2));
+    let (mut wal, recovered) = open(&disk).unwrap();
+    assert_eq!((recovered.doubt, recovered.cut), (Some(0), None));
+    wal.append(&[LogRecord::TruncationRepaired, entry(2)]).unwrap();
+    let (_, recovered) = open(&disk).unwrap();
+    assert_eq!((recovered.doubt, recovered.entries.len()), (None, 2));
 }

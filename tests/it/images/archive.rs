@@ -11,7 +11,7 @@ pub(super) struct Tar(Vec<u8>);
 
 /// The fields of one header.
 #[derive(Clone)]
-pub(super) struct Head<'a> {
+pub(super) struct TarHeader<'a> {
     pub(super) name: &'a str,
     pub(super) flag: u8,
     pub(super) mode: u32,
@@ -21,7 +21,7 @@ pub(super) struct Head<'a> {
     pub(super) device: (u32, u32),
 }
 
-impl<'a> Head<'a> {
+impl<'a> TarHeader<'a> {
     pub(super) fn new(name: &'a str, flag: u8) -> Self {
         Self { name, flag, mode: 0o644, owner: (0, 0), size: 0, link: "", device: (0, 0) }
     }
@@ -29,21 +29,21 @@ impl<'a> Head<'a> {
 
 impl Tar {
     /// Appends a header and its padded data. Writes `head.size` regardless of the data's length.
-    pub(super) fn raw(mut self, head: &Head<'_>, data: &[u8]) -> Self {
+    pub(super) fn raw(mut self, header: &TarHeader<'_>, data: &[u8]) -> Self {
         let mut block = [0u8; 512];
         let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
-        put(0, head.name.as_bytes());
-        put(100, format!("{:07o}", head.mode).as_bytes());
-        put(108, format!("{:07o}", head.owner.0).as_bytes());
-        put(116, format!("{:07o}", head.owner.1).as_bytes());
-        put(124, format!("{:011o}", head.size).as_bytes());
+        put(0, header.name.as_bytes());
+        put(100, format!("{:07o}", header.mode).as_bytes());
+        put(108, format!("{:07o}", header.owner.0).as_bytes());
+        put(116, format!("{:07o}", header.owner.1).as_bytes());
+        put(124, format!("{:011o}", header.size).as_bytes());
         put(136, format!("{:011o}", 1_600_000_000).as_bytes());
         put(148, b"        ");
-        put(156, &[head.flag]);
-        put(157, head.link.as_bytes());
+        put(156, &[header.flag]);
+        put(157, header.link.as_bytes());
         put(257, b"ustar\x0000");
-        put(329, format!("{:07o}", head.device.0).as_bytes());
-        put(337, format!("{:07o}", head.device.1).as_bytes());
+        put(329, format!("{:07o}", header.device.0).as_bytes());
+        put(337, format!("{:07o}", header.device.1).as_bytes());
         let sum: u32 = block.iter().map(|b| u32::from(*b)).sum();
         block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
         self.0.extend_from_slice(&block);
@@ -53,19 +53,19 @@ impl Tar {
     }
 
     pub(super) fn file(self, name: &str, data: &[u8]) -> Self {
-        self.raw(&Head { size: data.len() as u64, ..Head::new(name, b'0') }, data)
+        self.raw(&TarHeader { size: data.len() as u64, ..TarHeader::new(name, b'0') }, data)
     }
 
     pub(super) fn dir(self, name: &str, mode: u32) -> Self {
-        self.raw(&Head { mode, ..Head::new(name, b'5') }, b"")
+        self.raw(&TarHeader { mode, ..TarHeader::new(name, b'5') }, b"")
     }
 
     pub(super) fn symlink(self, name: &str, link: &str) -> Self {
-        self.raw(&Head { link, ..Head::new(name, b'2') }, b"")
+        self.raw(&TarHeader { link, ..TarHeader::new(name, b'2') }, b"")
     }
 
     pub(super) fn hard_link(self, name: &str, link: &str) -> Self {
-        self.raw(&Head { link, ..Head::new(name, b'1') }, b"")
+        self.raw(&TarHeader { link, ..TarHeader::new(name, b'1') }, b"")
     }
 
     /// Extended records for the next entry.
@@ -81,22 +81,25 @@ impl Tar {
             data.extend_from_slice(value);
             data.push(b'\n');
         }
-        self.raw(&Head { size: data.len() as u64, ..Head::new("pax", b'x') }, &data)
+        self.raw(&TarHeader { size: data.len() as u64, ..TarHeader::new("pax", b'x') }, &data)
     }
 
     /// A GNU long name for the next entry.
     pub(super) fn gnu_long(self, flag: u8, name: &str) -> Self {
         let data = [name.as_bytes(), b"\0"].concat();
-        self.raw(&Head { size: data.len() as u64, ..Head::new("././@LongLink", flag) }, &data)
+        self.raw(
+            &TarHeader { size: data.len() as u64, ..TarHeader::new("././@LongLink", flag) },
+            &data,
+        )
     }
 
-    pub(super) fn end(mut self) -> Vec<u8> {
+    pub(super) fn finish(mut self) -> Vec<u8> {
         self.0.resize(self.0.len() + 1024, 0);
         self.0
     }
 
     /// Returns the stream without the end-of-archive marker, truncated to `bytes`.
-    pub(super) fn cut(mut self, bytes: usize) -> Vec<u8> {
+    pub(super) fn truncated(mut self, bytes: usize) -> Vec<u8> {
         self.0.truncate(bytes);
         self.0
     }
@@ -143,7 +146,7 @@ pub(super) fn docker_archive(layers: &[Vec<u8>], tags: &[&str]) -> Vec<u8> {
     for (name, layer) in names.iter().zip(layers) {
         tar = tar.file(name, layer);
     }
-    tar.file("manifest.json", manifest.to_string().as_bytes()).end()
+    tar.file("manifest.json", manifest.to_string().as_bytes()).finish()
 }
 
 /// Returns a registry manifest for these layer blobs.

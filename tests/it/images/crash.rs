@@ -11,7 +11,7 @@ use skep::base::rng::Rng;
 use skep::host::images::{ImageRecord, ImageStore, InUse};
 
 use super::archive::{Tar, docker_archive, gzip, sha256};
-use super::{Dir, open};
+use super::{TempDir, open};
 
 const ROUNDS: u64 = 25;
 const FILES: usize = 40;
@@ -25,12 +25,12 @@ fn archive(n: u64) -> Vec<u8> {
         let files = (0..FILES).fold(Tar::default(), |tar, file| {
             tar.file(&format!("dir{file}/file"), format!("{l} {file}").repeat(100).as_bytes())
         });
-        files.end()
+        files.finish()
     };
     gzip(&docker_archive(&[layer(n), layer(n + 1)], &[&format!("crash:{n}")]))
 }
 
-/// The subprocess that [`killed_at_any_moment_the_store_is_whole`] kills.
+/// The subprocess that [`store_is_consistent_after_random_kills`] kills.
 #[test]
 #[ignore = "runs as a subprocess of another test"]
 fn busy_child() {
@@ -49,7 +49,7 @@ fn busy_child() {
     }
 }
 
-fn check_whole(store: &ImageStore, root: &Path) {
+fn assert_consistent(store: &ImageStore, root: &Path) {
     for image in store.list() {
         // An image is untagged if the kill came between writing its record and its tag. Prune
         // removes it.
@@ -82,7 +82,7 @@ fn traced_child() {
 
 #[test]
 fn files_are_synced_before_rename() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let (root, trace) = (dir.path("store"), dir.path("trace"));
     fs::create_dir_all(&root).unwrap();
     let calls = "trace=fsync,fdatasync,syncfs,rename,renameat,renameat2";
@@ -97,42 +97,42 @@ fn files_are_synced_before_rename() {
     assert!(output.status.success(), "{output:?}");
     let text = fs::read_to_string(&trace).unwrap();
     let calls: Vec<&str> = text.lines().filter(|line| line.contains("store")).collect();
-    let mut seen = Vec::new();
+    let mut renamed = Vec::new();
     for (at, call) in calls.iter().enumerate().filter(|(_, call)| call.contains("rename")) {
         let paths: Vec<&str> = call.split('"').skip(1).step_by(2).collect();
         let [from, to] = paths[..] else { panic!("{call}") };
         let kind =
             ["/layers/", "/blobs/", "/records/", "/names"].iter().find(|it| to.contains(**it));
         let Some(kind) = kind else { continue };
-        seen.push(*kind);
+        renamed.push(*kind);
         let before = calls[..at].iter().any(|earlier| {
-            let its_own = earlier.contains(&format!("<{from}>")) && earlier.ends_with("= 0");
-            its_own && (earlier.contains("sync(") || earlier.contains("syncfs("))
+            let is_same_file = earlier.contains(&format!("<{from}>")) && earlier.ends_with("= 0");
+            is_same_file && (earlier.contains("sync(") || earlier.contains("syncfs("))
         });
         assert!(before, "{call} is not preceded by its sync:\n{text}");
-        let folder = Path::new(to).parent().unwrap().display().to_string();
+        let parent = Path::new(to).parent().unwrap().display().to_string();
         let after = calls[at..]
             .iter()
-            .any(|later| later.contains("fsync(") && later.contains(&format!("<{folder}>")));
-        assert!(after, "{call} is not followed by the sync of {folder}:\n{text}");
+            .any(|later| later.contains("fsync(") && later.contains(&format!("<{parent}>")));
+        assert!(after, "{call} is not followed by the sync of {parent}:\n{text}");
     }
-    let last = |kind: &str| seen.iter().rposition(|other| *other == kind);
-    let first = |kind: &str| seen.iter().position(|other| *other == kind);
-    assert_eq!(seen.iter().filter(|kind| **kind == "/layers/").count(), 2, "{seen:?}");
+    let last = |kind: &str| renamed.iter().rposition(|other| *other == kind);
+    let first = |kind: &str| renamed.iter().position(|other| *other == kind);
+    assert_eq!(renamed.iter().filter(|kind| **kind == "/layers/").count(), 2, "{renamed:?}");
     // A record depends on its layers, and a tag on its record.
-    assert!(last("/layers/") < first("/records/"), "{seen:?}");
-    assert!(first("/records/").is_some() && last("/records/") < first("/names"), "{seen:?}");
+    assert!(last("/layers/") < first("/records/"), "{renamed:?}");
+    assert!(first("/records/").is_some() && last("/records/") < first("/names"), "{renamed:?}");
 }
 
 #[test]
-fn killed_at_any_moment_the_store_is_whole() {
-    let dir = Dir::new();
+fn store_is_consistent_after_random_kills() {
+    let dir = TempDir::new();
     let root = dir.path("store");
     let seed = std::env::var("SEED").ok().and_then(|text| text.parse().ok());
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
     println!("SEED={seed}");
     let mut rng = Rng::new(seed);
-    let mut seen = 0;
+    let mut image_count = 0;
     for _ in 0..ROUNDS {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "--ignored", "images::crash::busy_child", "--nocapture"])
@@ -143,9 +143,9 @@ fn killed_at_any_moment_the_store_is_whole() {
             .unwrap();
         // Kill the child after a random number of loads plus a random delay. However slow the disk
         // is, some rounds end with a complete image and some during a load.
-        let mut told = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         for _ in 0..=rng.below(4) {
-            let found = told.by_ref().find(|line| line.as_ref().unwrap().contains(LOADED));
+            let found = lines.by_ref().find(|line| line.as_ref().unwrap().contains(LOADED));
             assert!(found.is_some(), "the child exited early");
         }
         std::thread::sleep(Duration::from_micros(rng.below(120_000)));
@@ -153,8 +153,8 @@ fn killed_at_any_moment_the_store_is_whole() {
         child.kill().unwrap();
         child.wait().unwrap();
         let store = open(&root);
-        check_whole(&store, &root);
-        seen += store.list().len();
+        assert_consistent(&store, &root);
+        image_count += store.list().len();
     }
-    assert!(seen > 0, "no round left an image to check");
+    assert!(image_count > 0, "no round left an image to check");
 }

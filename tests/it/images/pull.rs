@@ -10,10 +10,10 @@ use skep::host::images::{Credentials, ErrorKind, ImageStore, Platform, PullEvent
 use skep::model::image_ref::Reference;
 
 use super::archive::{Tar, configuration, gzip, manifest, sha256};
-use super::fake::{Answer, Fake};
-use super::registry::{Registry, copy, text};
-use super::{Dir, busybox_layout, config, inventory, open, run};
-use crate::effort::time_budget;
+use super::mock_registry::{MockRegistry, MockResponse};
+use super::registry::{Registry, copy, read_text};
+use super::{TempDir, busybox_layout, config, inventory, open, run};
+use crate::budgets::time_budget;
 
 pub(super) fn pull(store: &ImageStore, name: &str) -> (Result<String, String>, Vec<PullEvent>) {
     let mut events = Vec::new();
@@ -23,14 +23,14 @@ pub(super) fn pull(store: &ImageStore, name: &str) -> (Result<String, String>, V
 }
 
 fn statuses(events: &[PullEvent]) -> Vec<String> {
-    let mut seen: Vec<String> = events.iter().map(|e| e.status.clone()).collect();
-    seen.dedup();
-    seen
+    let mut reported: Vec<String> = events.iter().map(|e| e.status.clone()).collect();
+    reported.dedup();
+    reported
 }
 
 #[test]
 fn pull_supports_both_formats_and_reports_docker_statuses() {
-    let (dir, registry) = (Dir::new(), Registry::start(""));
+    let (dir, registry) = (TempDir::new(), Registry::start(""));
     let image = busybox_layout(&dir);
     for format in ["oci", "v2s2"] {
         let name = registry.name(&format!("test/bb-{format}:1"));
@@ -38,8 +38,8 @@ fn pull_supports_both_formats_and_reports_docker_statuses() {
         let store = open(&dir.path(&format!("store-{format}")));
         let (id, events) = pull(&store, &name);
         id.unwrap();
-        let seen = statuses(&events);
-        assert_eq!(seen[0], format!("Pulling from test/bb-{format}"));
+        let reported = statuses(&events);
+        assert_eq!(reported[0], format!("Pulling from test/bb-{format}"));
         assert_eq!(events[0].id.as_deref(), Some("1"));
         for status in [
             "Pulling fs layer",
@@ -49,10 +49,13 @@ fn pull_supports_both_formats_and_reports_docker_statuses() {
             "Extracting",
             "Pull complete",
         ] {
-            assert!(seen.iter().any(|s| s == status), "{status} in {seen:?}");
+            assert!(reported.iter().any(|s| s == status), "{status} in {reported:?}");
         }
-        assert!(seen[seen.len() - 2].starts_with("Digest: sha256:"));
-        assert_eq!(seen[seen.len() - 1], format!("Status: Downloaded newer image for {name}"));
+        assert!(reported[reported.len() - 2].starts_with("Digest: sha256:"));
+        assert_eq!(
+            reported[reported.len() - 1],
+            format!("Status: Downloaded newer image for {name}")
+        );
 
         let record = store.resolve(&name).unwrap();
         assert_eq!(record.repo_tags, std::slice::from_ref(&name));
@@ -66,16 +69,16 @@ fn pull_supports_both_formats_and_reports_docker_statuses() {
         assert_eq!(record.config.labels["x"], "y");
         let layers = store.layers(&record).unwrap();
         assert_eq!(layers.len(), 2);
-        assert_eq!(text(&layers[0].join("etc/own/motd")), "made on the spot\n");
+        assert_eq!(read_text(&layers[0].join("etc/own/motd")), "made on the spot\n");
         let size = std::fs::metadata("/bin/busybox").unwrap().size();
         assert_eq!(std::fs::metadata(layers[1].join("bin/busybox")).unwrap().size(), size);
         assert_eq!(record.size, size + 17);
 
         let (id, events) = pull(&store, &name);
         assert_eq!(id.unwrap(), record.id.to_string());
-        let seen = statuses(&events);
-        assert!(seen.contains(&"Already exists".to_owned()), "{seen:?}");
-        assert_eq!(seen[seen.len() - 1], format!("Status: Image is up to date for {name}"));
+        let reported = statuses(&events);
+        assert!(reported.contains(&"Already exists".to_owned()), "{reported:?}");
+        assert_eq!(reported[reported.len() - 1], format!("Status: Image is up to date for {name}"));
         // By digest, by id, by short id.
         let by_digest = record.repo_digests[0].clone();
         for name in [by_digest, record.id.to_string(), record.id.hex(), record.id.short()] {
@@ -107,7 +110,7 @@ pub(super) fn image_paths(name: &str, layers: &[Vec<u8>]) -> BTreeMap<String, Ve
 pub(super) fn noise_layer(bytes: u64) -> Vec<u8> {
     let mut rng = skep::base::rng::Rng::new(bytes);
     let data: Vec<u8> = (0..bytes / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
-    Tar::default().file("noise", &data).end()
+    Tar::default().file("noise", &data).finish()
 }
 
 pub(super) fn blob_path(paths: &BTreeMap<String, Vec<u8>>) -> String {
@@ -121,26 +124,28 @@ fn interrupted_download_resumes() {
     let blob = blob_path(&paths);
     for ranges in [true, false] {
         let (served, blob) = (paths.clone(), blob.clone());
-        let fake = Fake::start(move |request, before| {
-            let Some(bytes) = served.get(&request.path) else { return Answer::new(404, b"") };
+        let mock = MockRegistry::start(move |request, before| {
+            let Some(bytes) = served.get(&request.path) else { return MockResponse::new(404, b"") };
             if request.path != blob {
-                return Answer::new(200, bytes);
+                return MockResponse::new(200, bytes);
             }
-            let mut answer = Answer::rest(bytes, if ranges { request.start() } else { 0 });
-            answer.send = if before < 3 { 700_000 } else { usize::MAX };
-            answer
+            let mut response =
+                MockResponse::range(bytes, if ranges { request.range_start() } else { 0 });
+            response.send_limit = if before < 3 { 700_000 } else { usize::MAX };
+            response
         });
-        let dir = Dir::new();
+        let dir = TempDir::new();
         let store = open(&dir.path("store"));
-        let name = format!("{}/a:1", fake.address);
+        let name = format!("{}/a:1", mock.address);
         pull(&store, &name).0.unwrap();
-        let blobs: Vec<_> = fake
+        let blobs: Vec<_> = mock
             .requests()
             .into_iter()
             .filter(|request| request.path.contains("/blobs/"))
             .collect();
-        let asked = blobs.iter().filter_map(|request| request.headers.get("range")).count();
-        assert_eq!(asked, 3, "each retry must request a range");
+        let range_requests =
+            blobs.iter().filter_map(|request| request.headers.get("range")).count();
+        assert_eq!(range_requests, 3, "each retry must request a range");
         assert_eq!(store.resolve(&name).unwrap().size, 3 << 20);
     }
 }
@@ -150,41 +155,42 @@ fn download_resumes_after_registry_restart() {
     let paths = image_paths("a", &[noise_layer(3 << 20)]);
     let blob = blob_path(&paths);
     let layer = blob.clone();
-    let fake = Fake::start_falling(Duration::from_millis(100), move |request, before| {
-        let Some(bytes) = paths.get(&request.path) else { return Answer::new(404, b"") };
-        let mut answer = Answer::rest(bytes, request.start());
-        answer.send = if request.path == layer && before == 0 { 700_000 } else { usize::MAX };
-        answer
-    });
+    let mock =
+        MockRegistry::start_restarting(Duration::from_millis(100), move |request, before| {
+            let Some(bytes) = paths.get(&request.path) else { return MockResponse::new(404, b"") };
+            let mut response = MockResponse::range(bytes, request.range_start());
+            response.send_limit =
+                if request.path == layer && before == 0 { 700_000 } else { usize::MAX };
+            response
+        });
     // The first retry, after 50 ms, is refused. Retries then continue for more than a second.
     let registry = RegistryConfig { backoff: Duration::from_millis(50), ..config() };
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap();
-    pull(&store, &format!("{}/a:1", fake.address)).0.unwrap();
-    let asked = fake.requests().into_iter().filter(|request| request.path == blob);
-    let begun_at: Vec<usize> = asked.map(|request| request.start()).collect();
-    assert!(matches!(begun_at[..], [0, rest] if rest > 0), "{begun_at:?}");
+    pull(&store, &format!("{}/a:1", mock.address)).0.unwrap();
+    let range_requests = mock.requests().into_iter().filter(|request| request.path == blob);
+    let offsets: Vec<usize> = range_requests.map(|request| request.range_start()).collect();
+    assert!(matches!(offsets[..], [0, rest] if rest > 0), "{offsets:?}");
 }
 
 #[test]
 fn registry_content_is_verified() {
-    let honest = image_paths("a", &[noise_layer(100_000)]);
-    let blob = blob_path(&honest);
+    let valid = image_paths("a", &[noise_layer(100_000)]);
+    let blob = blob_path(&valid);
     let manifest_path = "/v2/a/manifests/1".to_owned();
-    let config_path =
-        honest.keys().find(|path| path.contains("/blobs/") && **path != blob).unwrap();
+    let config_path = valid.keys().find(|path| path.contains("/blobs/") && **path != blob).unwrap();
     let damage = |path: &str, change: &dyn Fn(&mut Vec<u8>)| {
-        let mut paths = honest.clone();
+        let mut paths = valid.clone();
         change(paths.get_mut(path).unwrap());
         paths
     };
     let replace = |from: &str, to: &str| {
-        let text = String::from_utf8(honest[&manifest_path].clone()).unwrap();
-        let mut paths = honest.clone();
+        let text = String::from_utf8(valid[&manifest_path].clone()).unwrap();
+        let mut paths = valid.clone();
         paths.insert(manifest_path.clone(), text.replacen(from, to, 1).into_bytes());
         paths
     };
-    let size = format!("\"size\":{}", honest[&blob].len());
+    let size = format!("\"size\":{}", valid[&blob].len());
     let cases = [
         ("flipped byte", damage(&blob, &|b| b[5000] ^= 1), "failed verification"),
         ("longer blob", damage(&blob, &|b| b.push(0)), "failed verification"),
@@ -193,69 +199,64 @@ fn registry_content_is_verified() {
         ("no json", damage(&manifest_path, &|b| b[0] = b'x'), "invalid manifest of"),
         ("size too small", replace(&size, "\"size\":5000"), "failed verification"),
         ("size too large", replace(&size, "\"size\":500000"), "closed too early"),
-        (
-            "size over the limit",
-            replace(&size, "\"size\":99999999999999"),
-            "exceeds the limit",
-        ),
+        ("size over the limit", replace(&size, "\"size\":99999999999999"), "exceeds the limit"),
         (
             "no layers",
             replace("\"layers\":[", "\"layers\":[],\"x\":["),
             "names 1 layers, but it has 0",
         ),
     ];
-    for (what, paths, want) in cases {
-        let fake = Fake::start(move |request, _| match paths.get(&request.path) {
-            Some(bytes) => Answer::new(200, bytes),
-            None => Answer::new(404, b""),
+    for (case, paths, expected) in cases {
+        let mock = MockRegistry::start(move |request, _| match paths.get(&request.path) {
+            Some(bytes) => MockResponse::new(200, bytes),
+            None => MockResponse::new(404, b""),
         });
-        let dir = Dir::new();
+        let dir = TempDir::new();
         let store = open(&dir.path("store"));
         let before = inventory(&dir.path("store"));
-        let reference = Reference::parse(&format!("{}/a:1", fake.address)).unwrap();
-        let error = store.pull(&reference, None, &mut |_| {}).expect_err(what);
-        assert!(error.to_string().contains(want), "{what}: {error}");
+        let reference = Reference::parse(&format!("{}/a:1", mock.address)).unwrap();
+        let error = store.pull(&reference, None, &mut |_| {}).expect_err(case);
+        assert!(error.to_string().contains(expected), "{case}: {error}");
         if error.kind() == ErrorKind::Invalid {
-            assert_eq!(inventory(&dir.path("store")), before, "{what} left files behind");
+            assert_eq!(inventory(&dir.path("store")), before, "{case} left files behind");
         }
-        assert!(store.list().is_empty(), "{what}");
+        assert!(store.list().is_empty(), "{case}");
     }
     // Both the reference's digest and the digest header are verified against the content.
     for (suffix, header) in
         [(format!("@sha256:{}", "0".repeat(64)), None), (":1".to_owned(), Some("0"))]
     {
-        let bytes = honest[&manifest_path].clone();
-        let fake = Fake::start(move |_, _| {
-            let answer = Answer::new(200, &bytes);
+        let bytes = valid[&manifest_path].clone();
+        let mock = MockRegistry::start(move |_, _| {
+            let response = MockResponse::new(200, &bytes);
             match header {
-                Some(digit) => {
-                    answer.header("Docker-Content-Digest", &format!("sha256:{}", digit.repeat(64)))
-                }
-                None => answer,
+                Some(digit) => response
+                    .header("Docker-Content-Digest", &format!("sha256:{}", digit.repeat(64))),
+                None => response,
             }
         });
-        let dir = Dir::new();
-        let error = pull(&open(&dir.path("store")), &format!("{}/a{suffix}", fake.address)).0;
+        let dir = TempDir::new();
+        let error = pull(&open(&dir.path("store")), &format!("{}/a{suffix}", mock.address)).0;
         assert!(error.unwrap_err().contains("should have digest sha256:000"));
     }
 }
 
 #[test]
 fn pull_selects_the_best_platform() {
-    let machines = [("arm", "v6"), ("arm", "v7"), ("arm64", "v8"), ("amd64", "")];
+    let platforms = [("arm", "v6"), ("arm", "v7"), ("arm64", "v8"), ("amd64", "")];
     let mut paths = BTreeMap::new();
     let mut entries = Vec::new();
-    for (architecture, variant) in machines {
+    for (architecture, variant) in platforms {
         let layer =
-            Tar::default().file("which", format!("{architecture}{variant}").as_bytes()).end();
-        let mut own = image_paths("multi", &[layer]);
-        let manifest = own.remove("/v2/multi/manifests/1").unwrap();
+            Tar::default().file("which", format!("{architecture}{variant}").as_bytes()).finish();
+        let mut image = image_paths("multi", &[layer]);
+        let manifest = image.remove("/v2/multi/manifests/1").unwrap();
         entries.push(json!({
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
             "digest": format!("sha256:{}", sha256(&manifest)), "size": manifest.len(),
             "platform": { "os": "linux", "architecture": architecture, "variant": variant },
         }));
-        paths.append(&mut own);
+        paths.append(&mut image);
     }
     let index = json!({
         "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json",
@@ -264,30 +265,30 @@ fn pull_selects_the_best_platform() {
     let index = index.to_string().into_bytes();
     let digest = sha256(&index);
     paths.insert("/v2/multi/manifests/1".to_owned(), index);
-    let fake = Fake::start(move |request, _| match paths.get(&request.path) {
-        Some(bytes) => Answer::new(200, bytes)
+    let mock = MockRegistry::start(move |request, _| match paths.get(&request.path) {
+        Some(bytes) => MockResponse::new(200, bytes)
             .header("Content-Type", "application/vnd.oci.image.index.v1+json"),
-        None => Answer::new(404, b""),
+        None => MockResponse::new(404, b""),
     });
-    let name = format!("{}/multi:1", fake.address);
-    for (platform, want) in [
+    let name = format!("{}/multi:1", mock.address);
+    for (platform, expected) in [
         (Platform::linux("arm", "v6"), "armv6"),
         (Platform::linux("arm", "v7"), "armv7"),
         (Platform::linux("arm64", "v8"), "arm64v8"),
         (Platform::linux("amd64", ""), "amd64"),
     ] {
-        let dir = Dir::new();
+        let dir = TempDir::new();
         let store = ImageStore::open(&dir.path("store"), platform, config()).unwrap();
         pull(&store, &name).0.unwrap();
         let record = store.resolve(&name).unwrap();
-        assert_eq!(text(&store.layers(&record).unwrap()[0].join("which")), want);
-        assert_eq!(record.repo_digests, [format!("{}/multi@sha256:{digest}", fake.address)]);
-        let told = store.distribution(&Reference::parse(&name).unwrap(), None).unwrap();
-        assert_eq!((told.digest.hex(), told.platforms.len()), (digest.clone(), 4));
-        assert_eq!(told.media_type, "application/vnd.oci.image.index.v1+json");
+        assert_eq!(read_text(&store.layers(&record).unwrap()[0].join("which")), expected);
+        assert_eq!(record.repo_digests, [format!("{}/multi@sha256:{digest}", mock.address)]);
+        let distribution = store.distribution(&Reference::parse(&name).unwrap(), None).unwrap();
+        assert_eq!((distribution.digest.hex(), distribution.platforms.len()), (digest.clone(), 4));
+        assert_eq!(distribution.media_type, "application/vnd.oci.image.index.v1+json");
     }
     // Another platform can be requested explicitly.
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store =
         ImageStore::open(&dir.path("store"), Platform::linux("amd64", ""), config()).unwrap();
     let reference = Reference::parse(&name).unwrap();
@@ -297,13 +298,13 @@ fn pull_selects_the_best_platform() {
             .pull_for(Some(&platform), &reference, None, &AtomicBool::new(false), &mut |_| {})
             .map_err(|e| e.to_string())?;
         let record = store.resolve(&name).map_err(|e| e.to_string())?;
-        Ok::<_, String>(text(&store.layers(&record).unwrap()[0].join("which")))
+        Ok::<_, String>(read_text(&store.layers(&record).unwrap()[0].join("which")))
     };
     assert_eq!(pull_for("linux/arm/v6").unwrap(), "armv6");
     assert_eq!(pull_for("linux/x86_64").unwrap(), "amd64");
     let error = pull_for("linux/s390x").unwrap_err();
     assert_eq!(error, "no matching manifest for linux/s390x in the manifest list entries");
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store =
         ImageStore::open(&dir.path("store"), Platform::linux("riscv64", ""), config()).unwrap();
     let error = pull(&store, &name).0.unwrap_err();
@@ -312,30 +313,32 @@ fn pull_selects_the_best_platform() {
 
 #[test]
 fn pull_authenticates_with_tokens_and_passwords() {
-    let paths = image_paths("own/a", &[Tar::default().file("f", b"x").end()]);
-    let fake = Fake::start(move |request, _| {
+    let paths = image_paths("own/a", &[Tar::default().file("f", b"x").finish()]);
+    let mock = MockRegistry::start(move |request, _| {
         let authorization = request.headers.get("authorization").map_or("", String::as_str);
         if let Some(query) = request.path.strip_prefix("/token?") {
             assert!(query.contains("service=the%20registry"), "{query}");
             assert!(query.contains("scope=repository%3Aown%2Fa%3Apull"), "{query}");
             // user:secret
             return match authorization {
-                "Basic dXNlcjpzZWNyZXQ=" => Answer::new(200, br#"{"token":"tok"}"#),
-                "" => Answer::new(200, br#"{"access_token":"anonymous"}"#),
-                _ => Answer::new(401, b"{}"),
+                "Basic dXNlcjpzZWNyZXQ=" => MockResponse::new(200, br#"{"token":"tok"}"#),
+                "" => MockResponse::new(200, br#"{"access_token":"anonymous"}"#),
+                _ => MockResponse::new(401, b"{}"),
             };
         }
         let host = &request.headers["host"];
         if authorization != "Bearer tok" {
             let challenge =
                 format!("Bearer realm=\"http://{host}/token\",service=\"the registry\"");
-            return Answer::new(401, b"{}").header("WWW-Authenticate", &challenge);
+            return MockResponse::new(401, b"{}").header("WWW-Authenticate", &challenge);
         }
-        paths.get(&request.path).map_or(Answer::new(404, b""), |bytes| Answer::new(200, bytes))
+        paths
+            .get(&request.path)
+            .map_or(MockResponse::new(404, b""), |bytes| MockResponse::new(200, bytes))
     });
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
-    let reference = Reference::parse(&format!("{}/own/a:1", fake.address)).unwrap();
+    let reference = Reference::parse(&format!("{}/own/a:1", mock.address)).unwrap();
     let basic = |password: &str| Credentials::Basic {
         username: "user".to_owned(),
         password: password.to_owned(),
@@ -350,7 +353,7 @@ fn pull_authenticates_with_tokens_and_passwords() {
     assert!(wrong.to_string().contains("incorrect username or password"), "{wrong}");
     attempt(Some(&basic("secret"))).unwrap();
     attempt(Some(&Credentials::Registry("tok".to_owned()))).unwrap();
-    let tokens = fake.requests().iter().filter(|r| r.path.starts_with("/token")).count();
+    let tokens = mock.requests().iter().filter(|r| r.path.starts_with("/token")).count();
     assert_eq!(tokens, 3, "one token serves all requests of a pull");
 
     // Debian's registry with a password file.
@@ -374,21 +377,23 @@ fn pull_authenticates_with_tokens_and_passwords() {
 
 #[test]
 fn pull_handles_missing_images_and_transient_errors() {
-    let paths = image_paths("a", &[Tar::default().file("f", b"x").end()]);
-    let fake = Fake::start(move |request, before| match paths.get(&request.path) {
-        None => Answer::new(404, br#"{"errors":[{"code":"MANIFEST_UNKNOWN"}]}"#),
-        Some(_) if before == 0 => Answer::new(503, b"").header("Retry-After", "0"),
-        Some(_) if before == 1 => Answer::new(429, b"").header("Retry-After", "0"),
-        Some(bytes) => Answer::new(200, bytes),
+    let paths = image_paths("a", &[Tar::default().file("f", b"x").finish()]);
+    let mock = MockRegistry::start(move |request, before| match paths.get(&request.path) {
+        None => MockResponse::new(404, br#"{"errors":[{"code":"MANIFEST_UNKNOWN"}]}"#),
+        Some(_) if before == 0 => MockResponse::new(503, b"").header("Retry-After", "0"),
+        Some(_) if before == 1 => MockResponse::new(429, b"").header("Retry-After", "0"),
+        Some(bytes) => MockResponse::new(200, bytes),
     });
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
-    pull(&store, &format!("{}/a:1", fake.address)).0.unwrap();
-    let name = format!("{}/a:2", fake.address);
+    pull(&store, &format!("{}/a:1", mock.address)).0.unwrap();
+    let name = format!("{}/a:2", mock.address);
     let error = pull(&store, &name).0.unwrap_err();
     assert_eq!(error, format!("manifest for {name} not found: manifest unknown: manifest unknown"));
 
-    let down = Fake::start(|_, _| Answer::new(500, br#"{"errors":[{"message":"out of\norder"}]}"#));
+    let down = MockRegistry::start(|_, _| {
+        MockResponse::new(500, br#"{"errors":[{"message":"out of\norder"}]}"#)
+    });
     let error = pull(&store, &format!("{}/a:1", down.address)).0.unwrap_err();
     assert!(error.contains("answered 500: out of\\norder"), "{error}");
     let manifests = down.requests().iter().filter(|r| r.path.contains("manifests")).count();
@@ -414,14 +419,14 @@ fn pull_handles_missing_images_and_transient_errors() {
 }
 
 /// Creates a key and a certificate for 10.99.0.1, signed by a private CA.
-fn certificates(dir: &Dir) -> String {
+fn certificates(dir: &TempDir) -> String {
     let path = |name: &str| dir.path(name).display().to_string();
     let openssl = |line: &str| {
-        let words: Vec<String> = line
+        let args: Vec<String> = line
             .split_whitespace()
-            .map(|word| word.strip_prefix('@').map_or_else(|| word.to_owned(), path))
+            .map(|arg| arg.strip_prefix('@').map_or_else(|| arg.to_owned(), path))
             .collect();
-        run("openssl", &words.iter().map(String::as_str).collect::<Vec<_>>());
+        run("openssl", &args.iter().map(String::as_str).collect::<Vec<_>>());
     };
     let new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout";
     openssl(&format!("req -x509 {new_key} @ca.key -out @ca.pem -days 2 -subj /CN=own"));
@@ -440,7 +445,7 @@ fn https_is_verified_against_a_custom_ca() {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
     run("ip", &["link", "set", "lo", "up"]);
     run("ip", &["address", "add", "10.99.0.1/32", "dev", "lo"]);
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let secure = Registry::start_at("10.99.0.1:0", "", &certificates(&dir));
     let plain = Registry::start_at("10.99.0.1:0", "", "");
     let image = busybox_layout(&dir);
@@ -448,7 +453,7 @@ fn https_is_verified_against_a_custom_ca() {
         copy(&format!("oci:{image}"), &format!("docker://{}", registry.name("a:1")), &[]);
     }
     let attempt = |registry: &Registry, config: RegistryConfig| {
-        let dir = Dir::new();
+        let dir = TempDir::new();
         let store = ImageStore::open(&dir.path("store"), Platform::host(), config).unwrap();
         let reference = Reference::parse(&registry.name("a:1")).unwrap();
         store.pull(&reference, None, &mut |_| {}).map_err(|e| {
@@ -456,25 +461,26 @@ fn https_is_verified_against_a_custom_ca() {
             format!("{e}: {}", std::error::Error::source(&e).unwrap())
         })
     };
-    let own = || RegistryConfig { ca_files: vec![dir.path("ca.pem")], ..config() };
+    let custom_ca = || RegistryConfig { ca_files: vec![dir.path("ca.pem")], ..config() };
     let insecure = |host: String| RegistryConfig { insecure: vec![host], ..config() };
-    attempt(&secure, own()).unwrap();
-    attempt(&secure, RegistryConfig { system_ca_files: Vec::new(), ..own() }).unwrap();
+    attempt(&secure, custom_ca()).unwrap();
+    attempt(&secure, RegistryConfig { system_ca_files: Vec::new(), ..custom_ca() }).unwrap();
     let error = attempt(&secure, config()).unwrap_err();
     assert!(error.contains("cannot get manifest https://10.99.0.1"), "{error}");
     assert!(error.contains("ertificate"), "{error}");
     attempt(&secure, insecure("10.99.0.1".to_owned())).unwrap();
-    attempt(&plain, own()).unwrap_err();
+    attempt(&plain, custom_ca()).unwrap_err();
     attempt(&plain, insecure(plain.address.to_string())).unwrap();
 }
 
 #[test]
 fn connection_refused_is_not_retried() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let registry = RegistryConfig { backoff: Duration::from_secs(60), ..config() };
     let store = ImageStore::open(&dir.path("store"), Platform::host(), registry).unwrap();
     let (sender, result) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(pull(&store, "127.0.0.1:1/x:1").0.unwrap_err()));
-    let refused = result.recv_timeout(crate::node::PATIENCE).expect("the pull does not back off");
+    let refused =
+        result.recv_timeout(crate::node::WAIT_TIMEOUT).expect("the pull does not back off");
     assert!(refused.contains("127.0.0.1:1"), "{refused}");
 }

@@ -7,11 +7,11 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use super::Dir;
+use super::TempDir;
 
 /// Returns a loopback address unique to one registry, so that other tests and runs cannot take the
 /// chosen port before the registry binds it.
-fn own_address() -> Ipv4Addr {
+fn unique_address() -> Ipv4Addr {
     static NEXT: AtomicU8 = AtomicU8::new(2);
     let [.., high, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high, low, NEXT.fetch_add(1, Ordering::Relaxed))
@@ -21,18 +21,18 @@ fn own_address() -> Ipv4Addr {
 pub(super) struct Registry {
     child: Child,
     pub(super) address: SocketAddr,
-    _dir: Dir,
+    _dir: TempDir,
 }
 
 impl Registry {
     /// `extra` goes into its configuration.
     pub(super) fn start(extra: &str) -> Self {
-        Self::start_at(&format!("{}:0", own_address()), extra, "")
+        Self::start_at(&format!("{}:0", unique_address()), extra, "")
     }
 
     /// Starts on a free port of `address`. `http` is added to the configuration's `http` section.
     pub(super) fn start_at(address: &str, extra: &str, http: &str) -> Self {
-        let dir = Dir::new();
+        let dir = TempDir::new();
         let address = TcpListener::bind(address).unwrap().local_addr().unwrap();
         let config = dir.path("config.yml");
         let text = format!(
@@ -78,6 +78,6 @@ pub(super) fn copy(from: &str, to: &str, extra: &[&str]) {
 }
 
 /// Reads a file as text.
-pub(super) fn text(path: &Path) -> String {
+pub(super) fn read_text(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }

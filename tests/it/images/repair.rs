@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 use skep::host::images::ImageStore;
 
 use super::archive::{Tar, docker_archive, sha256};
-use super::fake::{Answer, Fake};
+use super::mock_registry::{MockRegistry, MockResponse};
 use super::pull::{image_paths, pull};
-use super::store::flip;
-use super::{Dir, open};
+use super::store::flip_bit;
+use super::{TempDir, open};
 
 fn blobs(root: &Path) -> Vec<PathBuf> {
     let items = fs::read_dir(root.join("blobs/sha256")).unwrap();
     items.map(|item| item.unwrap().path()).collect()
 }
 
-fn damage_blobs(root: &Path) {
+fn corrupt_blobs(root: &Path) {
     for path in blobs(root) {
-        flip(&path);
+        flip_bit(&path);
     }
 }
 
@@ -39,14 +39,16 @@ fn content(store: &ImageStore, name: &str) -> Result<String, String> {
 
 #[test]
 fn pulling_again_repairs_corruption() {
-    let paths = image_paths("a", &[Tar::default().file("f", b"x").end()]);
-    let fake = Fake::start(move |request, _| {
-        paths.get(&request.path).map_or(Answer::new(404, b""), |bytes| Answer::new(200, bytes))
+    let paths = image_paths("a", &[Tar::default().file("f", b"x").finish()]);
+    let mock = MockRegistry::start(move |request, _| {
+        paths
+            .get(&request.path)
+            .map_or(MockResponse::new(404, b""), |bytes| MockResponse::new(200, bytes))
     });
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let root = dir.path("store");
     let store = open(&root);
-    let name = format!("{}/a:1", fake.address);
+    let name = format!("{}/a:1", mock.address);
     pull(&store, &name).0.unwrap();
     let image = store.resolve(&name).unwrap();
     let layer = root.join("layers").join(image.layers[0].diff_id.hex());
@@ -54,7 +56,7 @@ fn pulling_again_repairs_corruption() {
     // Corrupt the manifest, configuration and layer blobs. Remove the unpacked layer so that its
     // blob is needed.
     assert_eq!(blobs(&root).len(), 3);
-    damage_blobs(&root);
+    corrupt_blobs(&root);
     fs::remove_dir_all(layer.join("fs")).unwrap();
     assert!(store.configuration(image.id).is_err());
     assert!(content(&store, &name).unwrap_err().contains("is damaged"));
@@ -65,20 +67,20 @@ fn pulling_again_repairs_corruption() {
 
     // Only the layer's metadata remains, but its blob is intact.
     fs::remove_dir_all(layer.join("fs")).unwrap();
-    let before = fake.requests().len();
+    let before = mock.requests().len();
     assert_eq!(content(&store, &name).unwrap(), "x", "unpacked again");
-    assert_eq!(fake.requests().len(), before, "without the registry");
+    assert_eq!(mock.requests().len(), before, "without the registry");
     check_blobs(&root);
 }
 
 #[test]
 fn loading_again_repairs_corruption() {
-    let archive = docker_archive(&[Tar::default().file("f", b"x").end()], &["a:1"]);
-    let dir = Dir::new();
+    let archive = docker_archive(&[Tar::default().file("f", b"x").finish()], &["a:1"]);
+    let dir = TempDir::new();
     let root = dir.path("store");
     let store = open(&root);
     store.load(&archive[..], &mut |_| {}).unwrap();
-    damage_blobs(&root);
+    corrupt_blobs(&root);
     store.load(&archive[..], &mut |_| {}).unwrap();
     check_blobs(&root);
     assert_eq!(content(&store, "a:1").unwrap(), "x");

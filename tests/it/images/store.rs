@@ -15,22 +15,24 @@ use std::time::{Duration, Instant};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep::host::disk::ledger;
+use skep::host::disk::state_file;
 use skep::host::images::{ErrorKind, ImageStore, InUse, Removed};
 use skep::model::image_ref::Reference;
 use skep::model::wire::Kind;
 
 use super::archive::{Tar, docker_archive};
 use super::registry::{Registry, copy};
-use super::{Dir, inventory, open};
+use super::{TempDir, inventory, open};
 
-fn nobody() -> InUse {
+fn none_in_use() -> InUse {
     InUse::new()
 }
 
 fn load(store: &ImageStore, files: &[(&str, &str)], tags: &[&str]) {
-    let layers: Vec<_> =
-        files.iter().map(|(name, text)| Tar::default().file(name, text.as_bytes()).end()).collect();
+    let layers: Vec<_> = files
+        .iter()
+        .map(|(name, text)| Tar::default().file(name, text.as_bytes()).finish())
+        .collect();
     store.load(&docker_archive(&layers, tags)[..], &mut |_| {}).unwrap();
 }
 
@@ -40,21 +42,21 @@ fn count(dir: &Path) -> usize {
 
 #[test]
 fn removal_uses_docker_messages_and_keeps_needed_layers() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
     load(&store, &[("base", "x"), ("top", "1")], &["a:1", "a:2", "b:1"]);
     load(&store, &[("base", "x"), ("top", "2")], &["c:1"]);
     let (a, c) = (store.resolve("a:1").unwrap(), store.resolve("c:1").unwrap());
 
-    let unknown = store.remove("nope:1", false, &nobody).unwrap_err();
+    let unknown = store.remove("nope:1", false, &none_in_use).unwrap_err();
     assert_eq!(
         (unknown.to_string().as_str(), unknown.kind()),
         ("No such image: nope:1", ErrorKind::NotFound)
     );
     assert_eq!(store.resolve("nope").unwrap_err().to_string(), "No such image: nope:latest");
     let untagged = |name: &str| Removed::Untagged(name.to_owned());
-    assert_eq!(store.remove("a:2", false, &nobody).unwrap(), [untagged("a:2")]);
-    let several = store.remove(&a.id.short(), false, &nobody).unwrap_err();
+    assert_eq!(store.remove("a:2", false, &none_in_use).unwrap(), [untagged("a:2")]);
+    let several = store.remove(&a.id.short(), false, &none_in_use).unwrap_err();
     assert_eq!(
         several.to_string(),
         format!(
@@ -80,9 +82,9 @@ fn removal_uses_docker_messages_and_keeps_needed_layers() {
     );
 
     let lease = store.lease(c.id).unwrap();
-    assert!(store.remove("c:1", false, &nobody).is_err(), "a lease must block removal");
+    assert!(store.remove("c:1", false, &none_in_use).is_err(), "a lease must block removal");
     drop(lease);
-    let removed = store.remove("c:1", false, &nobody).unwrap();
+    let removed = store.remove("c:1", false, &none_in_use).unwrap();
     assert_eq!(removed[..2], [untagged("c:1"), Removed::Deleted(c.id)]);
     assert_eq!(removed.len(), 3, "only the unshared layer is removed: {removed:?}");
     assert_eq!(removed[0].to_string(), "Untagged: c:1");
@@ -90,16 +92,16 @@ fn removal_uses_docker_messages_and_keeps_needed_layers() {
     assert_eq!(store.layers(&a).unwrap().iter().filter(|path| path.is_dir()).count(), 2);
     assert!(store.lease(c.id).is_err());
 
-    store.remove(&a.id.short(), true, &nobody).unwrap();
+    store.remove(&a.id.short(), true, &none_in_use).unwrap();
     assert!(store.list().is_empty());
-    for left in ["layers", "blobs/sha256", "records", "tmp"] {
-        assert_eq!(count(&dir.path("store").join(left)), 0, "{left}");
+    for subdir in ["layers", "blobs/sha256", "records", "tmp"] {
+        assert_eq!(count(&dir.path("store").join(subdir)), 0, "{subdir}");
     }
 }
 
 #[test]
 fn prefixes_must_be_unique_and_prune_spares_what_is_tagged_or_used() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
     for n in 0..40 {
         load(&store, &[("f", &n.to_string())], &[]);
@@ -112,7 +114,7 @@ fn prefixes_must_be_unique_and_prune_spares_what_is_tagged_or_used() {
     let error = store.resolve(&first.to_string()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     assert!(error.to_string().contains("ambiguous") && error.to_string().contains(&ids[0].short()));
-    assert!(store.remove(&first.to_string(), true, &nobody).is_err());
+    assert!(store.remove(&first.to_string(), true, &none_in_use).is_err());
     assert_eq!(store.list().len(), 41, "an ambiguous prefix removes nothing");
 
     let used = ids.iter().find(|id| store.resolve(&id.hex()).unwrap().repo_tags.is_empty());
@@ -122,9 +124,9 @@ fn prefixes_must_be_unique_and_prune_spares_what_is_tagged_or_used() {
     assert_eq!(store.list().len(), 2);
     assert!(report.bytes > 0 && report.removed.len() == 39 * 2, "{report:?}");
     let report =
-        store.prune(true, &|image| image.repo_tags.contains(&"keep:1".to_owned()), &nobody);
+        store.prune(true, &|image| image.repo_tags.contains(&"keep:1".to_owned()), &none_in_use);
     assert_eq!(report.unwrap().removed.len(), 2);
-    store.prune(true, &|_| false, &nobody).unwrap();
+    store.prune(true, &|_| false, &none_in_use).unwrap();
     assert_eq!((store.list().len(), count(&dir.path("store/layers"))), (0, 0));
 }
 
@@ -132,11 +134,11 @@ fn prefixes_must_be_unique_and_prune_spares_what_is_tagged_or_used() {
 fn prune_in_a_loop_during_a_hundred_pulls_and_creates_loses_nothing() {
     const PULLERS: usize = 4;
     const ROUNDS: usize = 25;
-    let (dir, registry) = (Dir::new(), Registry::start(""));
+    let (dir, registry) = (TempDir::new(), Registry::start(""));
     // Five images that share layers with their neighbours.
     for n in 0..5usize {
         let layers: Vec<_> = (n..n + 3)
-            .map(|l| Tar::default().file(&format!("layer{l}"), &vec![0; 9_000 + l]).end())
+            .map(|l| Tar::default().file(&format!("layer{l}"), &vec![0; 9_000 + l]).finish())
             .collect();
         let tar = dir.path(&format!("{n}.tar"));
         fs::write(&tar, docker_archive(&layers, &[&format!("shared:{n}")])).unwrap();
@@ -191,13 +193,13 @@ fn prune_in_a_loop_during_a_hundred_pulls_and_creates_loses_nothing() {
         assert_eq!(failed, 0);
     });
     assert!(prunes.load(Ordering::Relaxed) > 50, "prune ran all the time");
-    store.prune(true, &|_| false, &nobody).unwrap();
-    for left in ["layers", "blobs/sha256", "records", "tmp"] {
-        assert_eq!(count(&dir.path("store").join(left)), 0, "{left}");
+    store.prune(true, &|_| false, &none_in_use).unwrap();
+    for subdir in ["layers", "blobs/sha256", "records", "tmp"] {
+        assert_eq!(count(&dir.path("store").join(subdir)), 0, "{subdir}");
     }
 }
 
-pub(super) fn flip(path: &Path) {
+pub(super) fn flip_bit(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 0x10;
@@ -206,42 +208,42 @@ pub(super) fn flip(path: &Path) {
 
 #[test]
 fn corrupt_files_are_detected_and_rebuilt_from_copies() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let root = dir.path("store");
     load(&open(&root), &[("f", "one"), ("g", "two")], &["a:1"]);
     load(&open(&root), &[("h", "three")], &["b:1"]);
     let record = |store: &ImageStore| store.resolve("a:1").unwrap();
-    let whole = record(&open(&root));
-    let path = root.join("records").join(whole.id.hex());
+    let original = record(&open(&root));
+    let path = root.join("records").join(original.id.hex());
 
-    flip(&path);
-    assert_eq!(record(&open(&root)), whole, "rebuilt from the blobs");
+    flip_bit(&path);
+    assert_eq!(record(&open(&root)), original, "rebuilt from the blobs");
     fs::write(&path, b"").unwrap();
-    assert_eq!(record(&open(&root)), whole, "rebuilt after truncation");
+    assert_eq!(record(&open(&root)), original, "rebuilt after truncation");
     assert!(path.metadata().unwrap().len() > 0, "the record must be rewritten");
-    flip(&root.join("names"));
-    assert_eq!(record(&open(&root)).id, whole.id, "from the copy of the names");
+    flip_bit(&root.join("names"));
+    assert_eq!(record(&open(&root)).id, original.id, "from the copy of the names");
     assert!(open(&root).resolve("b:1").is_err(), "the copy is from before the last change");
     assert_eq!(open(&root).list().len(), 2);
 
-    let note = root.join("layers").join(whole.layers[0].diff_id.hex()).join("layer");
-    flip(&note);
-    flip(&path);
-    assert_eq!(record(&open(&root)), whole, "layer metadata must be rebuilt");
+    let layer_metadata = root.join("layers").join(original.layers[0].diff_id.hex()).join("layer");
+    flip_bit(&layer_metadata);
+    flip_bit(&path);
+    assert_eq!(record(&open(&root)), original, "layer metadata must be rebuilt");
     // A layer that is gone is unpacked again from its blob; a damaged blob is not used.
-    let layer = root.join("layers").join(whole.layers[0].diff_id.hex());
+    let layer = root.join("layers").join(original.layers[0].diff_id.hex());
     let store = open(&root);
     fs::remove_dir_all(&layer).unwrap();
-    let bottom = store.layers(&whole).unwrap().pop().unwrap();
+    let bottom = store.layers(&original).unwrap().pop().unwrap();
     assert_eq!(fs::read_to_string(bottom.join("f")).unwrap(), "one");
     fs::remove_dir_all(&layer).unwrap();
-    flip(&root.join("blobs/sha256").join(whole.layers[0].blob.unwrap().hex()));
-    let error = store.layers(&whole).unwrap_err().to_string();
+    flip_bit(&root.join("blobs/sha256").join(original.layers[0].blob.unwrap().hex()));
+    let error = store.layers(&original).unwrap_err().to_string();
     assert!(error.contains("is damaged: its bytes do not match its digest"), "{error}");
     assert!(!layer.exists());
     // Without an intact copy the image is dropped, and the others remain.
-    flip(&path);
-    flip(&root.join("blobs/sha256").join(whole.id.hex()));
+    flip_bit(&path);
+    flip_bit(&root.join("blobs/sha256").join(original.id.hex()));
     let store = open(&root);
     assert!(store.resolve("a:1").is_err());
     assert_eq!(store.list().len(), 1);
@@ -249,28 +251,28 @@ fn corrupt_files_are_detected_and_rebuilt_from_copies() {
 
 #[test]
 fn unreadable_or_incompatible_file_is_treated_as_corrupt() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let root = dir.path("store");
     load(&open(&root), &[("f", "one")], &["a:1"]);
     load(&open(&root), &[("g", "two")], &["b:1"]);
-    let whole = open(&root).resolve("a:1").unwrap();
-    let record = root.join("records").join(whole.id.hex());
-    let note = root.join("layers").join(whole.layers[0].diff_id.hex()).join("layer");
-    for (path, kind) in [(&record, Kind::IMAGE), (&note, Kind::IMAGE_LAYER)] {
-        ledger::write(path, kind, 99, "of another release").unwrap();
-        assert_eq!(open(&root).resolve("a:1").unwrap(), whole);
+    let original = open(&root).resolve("a:1").unwrap();
+    let record = root.join("records").join(original.id.hex());
+    let layer_metadata = root.join("layers").join(original.layers[0].diff_id.hex()).join("layer");
+    for (path, kind) in [(&record, Kind::IMAGE), (&layer_metadata, Kind::IMAGE_LAYER)] {
+        state_file::write(path, kind, 99, "of another release").unwrap();
+        assert_eq!(open(&root).resolve("a:1").unwrap(), original);
     }
     // Reading a directory simulates a bad block.
     for path in [record, root.join("names")] {
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
-        assert_eq!(open(&root).resolve("a:1").unwrap().id, whole.id, "{path:?}");
+        assert_eq!(open(&root).resolve("a:1").unwrap().id, original.id, "{path:?}");
     }
 }
 
 #[test]
 fn task_images_do_not_resolve_by_id_prefix() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
     load(&store, &[("f", "one")], &["a:1"]);
     let id = store.resolve("a:1").unwrap().id;
@@ -283,7 +285,7 @@ fn task_images_do_not_resolve_by_id_prefix() {
 
 #[test]
 fn leftovers_of_power_loss_are_removed() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let root = dir.path("store");
     load(&open(&root), &[("f", "one")], &["a:1"]);
     let before = inventory(&root);
@@ -317,14 +319,14 @@ impl Drop for SmallDisk {
 
 #[test]
 fn full_disk_is_reported_and_leaves_no_partial_files() {
-    let (dir, registry) = (Dir::new(), Registry::start(""));
+    let (dir, registry) = (TempDir::new(), Registry::start(""));
     let disk = SmallDisk::new(&dir.path("small"), "6m");
     let root = disk.0.join("store");
     let store = open(&root);
     load(&store, &[("f", "small")], &["small:1"]);
     let mut rng = skep::base::rng::Rng::new(7);
     let noise: Vec<u8> = (0..500_000).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
-    let big = docker_archive(&[Tar::default().file("big", &noise).end()], &["big:1"]);
+    let big = docker_archive(&[Tar::default().file("big", &noise).finish()], &["big:1"]);
     let tar = dir.path("big.tar");
     fs::write(&tar, &big).unwrap();
     let name = registry.name("big:1");
@@ -356,21 +358,21 @@ fn full_disk_is_reported_and_leaves_no_partial_files() {
 }
 
 #[test]
-fn the_reserve_of_the_disk_is_kept() {
-    let dir = Dir::new();
+fn disk_reserve_is_enforced() {
+    let dir = TempDir::new();
     let mut config = super::config();
     config.limits.disk_reserve_bytes = u64::MAX / 2;
     let platform = skep::host::images::Platform::host();
     let store = ImageStore::open(&dir.path("store"), platform, config).unwrap();
-    let layer = Tar::default().file("f", b"x").end();
+    let layer = Tar::default().file("f", b"x").finish();
     let error = store.load(&docker_archive(&[layer], &["a:1"])[..], &mut |_| {}).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
 }
 
 /// A child process that is killed and reaped on drop.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         if self.0.try_wait().unwrap().is_none() {
             self.0.kill().unwrap();
@@ -380,17 +382,17 @@ impl Drop for Running {
 }
 
 #[test]
-fn the_program_packs_itself_and_runs_as_process_one() {
-    let dir = Dir::new();
+fn hello_image_contains_the_binary_and_runs_as_pid_1() {
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
     let program = dir.path("program");
     fs::copy(env!("CARGO_BIN_EXE_skep"), &program).unwrap();
-    let record = store.ensure_hello_of(&program).unwrap();
+    let record = store.ensure_hello_from(&program).unwrap();
     assert_eq!(record.repo_tags, ["skep/hello:latest"]);
     assert!(record.repo_digests.is_empty());
     assert_eq!(record.config.entrypoint, ["/skep", "hello"]);
     assert_eq!(record.config.exposed_ports, ["80/tcp"]);
-    assert_eq!(store.ensure_hello_of(&program).unwrap(), record);
+    assert_eq!(store.ensure_hello_from(&program).unwrap(), record);
     let root = store.layers(&record).unwrap().remove(0);
     assert_eq!(fs::read(root.join("skep")).unwrap(), fs::read(&program).unwrap());
 
@@ -411,7 +413,7 @@ fn the_program_packs_itself_and_runs_as_process_one() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let mut child = Running(child);
+    let mut child = ChildGuard(child);
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut stream = loop {
         match TcpStream::connect(("127.0.0.1", port)) {
@@ -421,9 +423,9 @@ fn the_program_packs_itself_and_runs_as_process_one() {
         thread::sleep(Duration::from_millis(10));
     };
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.ends_with("\r\n\r\nHello from pi-9\n"), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.ends_with("\r\n\r\nHello from pi-9\n"), "{response}");
     let pid = child.0.id();
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
     let init: i32 = children.trim().parse().unwrap();
@@ -433,16 +435,16 @@ fn the_program_packs_itself_and_runs_as_process_one() {
     // After an upgrade, a new image takes the tag and the old image can be pruned.
     fs::remove_file(&program).unwrap();
     fs::write(&program, b"another version").unwrap();
-    let newer = store.ensure_hello_of(&program).unwrap();
+    let newer = store.ensure_hello_from(&program).unwrap();
     assert_ne!(newer.id, record.id);
     assert!(store.resolve(&record.id.hex()).unwrap().repo_tags.is_empty());
-    store.prune(false, &|_| false, &nobody).unwrap();
+    store.prune(false, &|_| false, &none_in_use).unwrap();
     assert_eq!(store.list(), [newer]);
 }
 
 #[test]
 fn hello_image_is_built_on_demand() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
     for name in ["skep/hello", "skep/hello:latest", "docker.io/skep/hello"] {
         assert_eq!(store.resolve(name).unwrap().repo_tags, ["skep/hello:latest"], "{name}");

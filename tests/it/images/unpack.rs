@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use skep::host::images::ImageStore;
 
-use super::archive::{Head, Tar, docker_archive};
-use super::{Dir, busybox_layout, open, run};
+use super::archive::{Tar, TarHeader, docker_archive};
+use super::{TempDir, busybox_layout, open, run};
 
 /// Loads an image with these layers and returns its layer directories, top first.
 fn unpack(store: &ImageStore, layers: &[Vec<u8>]) -> Vec<PathBuf> {
@@ -43,7 +43,7 @@ impl Drop for Overlay {
 
 /// Lists every path with its relevant metadata.
 fn listing(root: &Path) -> BTreeMap<String, String> {
-    let mut found = BTreeMap::new();
+    let mut entries = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
     while let Some(directory) = pending.pop() {
         for item in fs::read_dir(&directory).unwrap() {
@@ -59,10 +59,10 @@ fn listing(root: &Path) -> BTreeMap<String, String> {
             if meta.is_dir() {
                 pending.push(path.clone());
             }
-            found.insert(path.strip_prefix(root).unwrap().display().to_string(), line);
+            entries.insert(path.strip_prefix(root).unwrap().display().to_string(), line);
         }
     }
-    found
+    entries
 }
 
 /// `cap_net_bind_service+p` in the kernel's encoding.
@@ -70,22 +70,25 @@ const CAPABILITY: &[u8] = &[1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0
 
 #[test]
 fn all_entry_types_and_attributes_are_preserved() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
     let long = "n".repeat(120);
     let deep = vec!["d".repeat(90); 5].join("/");
     let layer = Tar::default()
         .dir("./", 0o711)
         .dir("bin", 0o755)
-        .raw(&Head { mode: 0o4755, owner: (3, 4), size: 2, ..Head::new("bin/su", b'0') }, b"su")
+        .raw(
+            &TarHeader { mode: 0o4755, owner: (3, 4), size: 2, ..TarHeader::new("bin/su", b'0') },
+            b"su",
+        )
         .hard_link("bin/su2", "bin/su")
         .hard_link("bin/su3", "/bin/su")
         .symlink("bin/link", "/etc/absolute")
         .hard_link("bin/link2", "bin/link")
         .dir("tmp", 0o1777)
-        .raw(&Head { device: (1, 3), mode: 0o666, ..Head::new("null", b'3') }, b"")
-        .raw(&Head { device: (7, 300), mode: 0o660, ..Head::new("loop", b'4') }, b"")
-        .raw(&Head { mode: 0o600, ..Head::new("fifo", b'6') }, b"")
+        .raw(&TarHeader { device: (1, 3), mode: 0o666, ..TarHeader::new("null", b'3') }, b"")
+        .raw(&TarHeader { device: (7, 300), mode: 0o660, ..TarHeader::new("loop", b'4') }, b"")
+        .raw(&TarHeader { mode: 0o600, ..TarHeader::new("fifo", b'6') }, b"")
         .gnu_long(b'L', &format!("{deep}/gnu"))
         .file("short", b"gnu")
         .pax(&[("path", format!("{deep}/pax").as_bytes()), ("mtime", b"1500000000.25")])
@@ -105,7 +108,7 @@ fn all_entry_types_and_attributes_are_preserved() {
         .dir("was-dir", 0o755)
         .file("was-dir/inside", b"x")
         .file("was-dir", b"now a file")
-        .end();
+        .finish();
     let root = unpack(&store, &[layer]).remove(0);
     let meta = |name: &str| fs::symlink_metadata(root.join(name)).unwrap();
     let mode = |name: &str| meta(name).mode() & 0o7777;
@@ -136,14 +139,15 @@ fn all_entry_types_and_attributes_are_preserved() {
     assert_eq!(fs::read(root.join("twice")).unwrap(), b"second");
     assert_eq!(fs::read(root.join("was-dir")).unwrap(), b"now a file");
     let root = root.display().to_string();
-    let shown = run("tar", &["--xattrs", "--xattrs-include=*", "-C", &root, "-cf", "-", "capable"]);
-    assert!(shown.contains("security.capability") && shown.contains("user.own=value"));
-    assert!(!shown.contains("overlay"), "overlayfs attributes must be dropped");
+    let archive =
+        run("tar", &["--xattrs", "--xattrs-include=*", "-C", &root, "-cf", "-", "capable"]);
+    assert!(archive.contains("security.capability") && archive.contains("user.own=value"));
+    assert!(!archive.contains("overlay"), "overlayfs attributes must be dropped");
 }
 
 #[test]
 fn whiteouts_hide_what_is_below_and_only_that() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
     let lower = Tar::default()
         .file("a/x", b"x")
@@ -153,7 +157,7 @@ fn whiteouts_hide_what_is_below_and_only_that() {
         .file("d/old", b"old")
         .file("e/old", b"old")
         .file("f", b"old")
-        .end();
+        .finish();
     let upper = Tar::default()
         .file("a/.wh.x", b"")
         .file("b/new", b"new")
@@ -169,7 +173,7 @@ fn whiteouts_hide_what_is_below_and_only_that() {
         .file("f", b"new")
         .file(".wh.f", b"")
         .file(".wh..wh.plnk", b"")
-        .end();
+        .finish();
     let layers = unpack(&store, &[lower, upper]);
     let overlay = Overlay::new(&dir.path("mnt"), &layers);
     let files: Vec<String> = listing(&overlay.0).into_keys().collect();
@@ -179,23 +183,23 @@ fn whiteouts_hide_what_is_below_and_only_that() {
 
 #[test]
 fn repeated_layer_is_mounted_at_its_last_position() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let store = open(&dir.path("store"));
-    let base = Tar::default().file("gone", b"base").file("opaque/base", b"x").end();
+    let base = Tar::default().file("gone", b"base").file("opaque/base", b"x").finish();
     let twice = Tar::default()
         .file("f", b"twice")
         .file("d/own", b"x")
         .file(".wh.gone", b"")
         .file("opaque/.wh..wh..opq", b"")
         .file("opaque/own", b"x")
-        .end();
+        .finish();
     let between = Tar::default()
         .file("f", b"between")
         .file("gone", b"back")
         .file("d/.wh.own", b"")
         .file("d/between", b"x")
         .file("opaque/between", b"x")
-        .end();
+        .finish();
     let layers = unpack(&store, &[base, twice.clone(), between, twice]);
     assert_eq!(layers.len(), 3);
     assert_eq!(store.resolve("test:1").unwrap().layers.len(), 4, "the record lists four");
@@ -207,7 +211,7 @@ fn repeated_layer_is_mounted_at_its_last_position() {
 
 #[test]
 fn umoci_sees_the_same_files() {
-    let dir = Dir::new();
+    let dir = TempDir::new();
     let image = busybox_layout(&dir);
     let bundle = dir.path("bundle");
     run("umoci", &["unpack", "--image", &image, &bundle.display().to_string()]);

@@ -3,31 +3,33 @@
 use super::*;
 use crate::node::Node;
 
-const SETTING: &str = "/proc/sys/net/ipv4/ip_forward";
+const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
 const LAN_SERVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 
 /// Another host, connected to the node's interface `link`.
-struct Neighbour(Root);
+struct Neighbour(TestRoot);
 
 impl Neighbour {
     fn new(link: &str, address: &str) -> Self {
-        let new = Self(Root::new());
-        let netns = new.netns();
+        let neighbour = Self(TestRoot::new());
+        let netns = neighbour.netns();
         File::create(&netns).unwrap();
-        inside_new(&netns);
+        pin_new_netns(&netns);
         sh(&format!("ip link add {link} up type veth peer name eth0 netns {}", netns.display()));
-        inside(&netns, || sh(&format!("ip addr add {address}/24 dev eth0 && ip link set eth0 up")));
-        new
+        in_netns(&netns, || {
+            sh(&format!("ip addr add {address}/24 dev eth0 && ip link set eth0 up"))
+        });
+        neighbour
     }
 
     /// A host on a second network that uses the node as its router to the LAN.
-    fn behind_node(root: &Root, ip_forward: &str) -> Self {
-        fs::write(SETTING, ip_forward).unwrap();
-        inside(&cable(root), || sh("ip route add default via 192.0.2.1"));
-        let new = Self::new("side0", "198.51.100.9");
+    fn behind_node(root: &TestRoot, ip_forward: &str) -> Self {
+        fs::write(IP_FORWARD_PATH, ip_forward).unwrap();
+        in_netns(&connect_external_host(root), || sh("ip route add default via 192.0.2.1"));
+        let neighbour = Self::new("side0", "198.51.100.9");
         sh("ip addr add 198.51.100.1/24 dev side0");
-        inside(&new.netns(), || sh("ip route add default via 198.51.100.1"));
-        new
+        in_netns(&neighbour.netns(), || sh("ip route add default via 198.51.100.1"));
+        neighbour
     }
 
     fn netns(&self) -> PathBuf {
@@ -35,24 +37,24 @@ impl Neighbour {
     }
 
     fn is_routed(&self) -> bool {
-        inside(&self.netns(), || dial(LAN_SERVER, 80)).is_some()
+        in_netns(&self.netns(), || dial(LAN_SERVER, 80)).is_some()
     }
 }
 
 fn assert_reaches(netns: &Path, server: Ipv4Addr) {
-    inside(netns, || mesh::hear(server, 80)).unwrap();
+    in_netns(netns, || mesh::tcp_request(server, 80)).unwrap();
 }
 
 fn is_forwarding() -> bool {
-    fs::read_to_string(SETTING).unwrap() == "1\n"
+    fs::read_to_string(IP_FORWARD_PATH).unwrap() == "1\n"
 }
 
 #[test]
 fn transit_traffic_is_dropped_until_the_user_opts_out() {
-    machine(|root| {
+    in_new_netns(|root| {
         let neighbour = Neighbour::behind_node(root, "0");
         let net = root.open();
-        assert_reaches(&up(&net, 2, &[1]).netns, LAN_SERVER);
+        assert_reaches(&start_task(&net, 2, &[1]).netns, LAN_SERVER);
         assert_eq!(net.warnings(), [""; 0]);
         assert!(!neighbour.is_routed());
         assert!(net.warnings().concat().contains("--ip-forward-no-drop"));
@@ -72,11 +74,11 @@ fn transit_traffic_is_dropped_until_the_user_opts_out() {
 }
 
 #[test]
-fn a_machine_that_was_a_router_stays_one() {
-    machine(|root| {
+fn existing_router_keeps_forwarding() {
+    in_new_netns(|root| {
         let neighbour = Neighbour::behind_node(root, "1");
         let net = root.open();
-        up(&net, 2, &[1]);
+        start_task(&net, 2, &[1]);
         assert_reaches(&neighbour.netns(), LAN_SERVER);
         net.teardown_all().unwrap();
         assert!(is_forwarding());
@@ -85,7 +87,7 @@ fn a_machine_that_was_a_router_stays_one() {
 
 #[test]
 fn an_upgrade_adds_the_rule_and_an_uninstall_disables_forwarding() {
-    machine(|root| {
+    in_new_netns(|root| {
         // The first release enabled forwarding and wrote this file, but installed no rule.
         let neighbour = Neighbour::behind_node(root, "1");
         fs::create_dir_all(root.0.join("exec/net")).unwrap();
@@ -102,9 +104,9 @@ fn an_upgrade_adds_the_rule_and_an_uninstall_disables_forwarding() {
 
 #[test]
 fn traffic_within_a_bridge_passes_but_does_not_leave_it() {
-    machine(|root| {
+    in_new_netns(|root| {
         let neighbour = Neighbour::behind_node(root, "0");
-        up(&root.open(), 2, &[1]);
+        start_task(&root.open(), 2, &[1]);
         let other = Neighbour::new("side1", "198.51.100.8");
         serve(&other.netns(), 80);
         sh("ip addr flush dev side0 && ip link add br0 up type bridge && \
@@ -120,10 +122,10 @@ fn the_daemon_flag_disables_the_rule() {
     for (flags, drops) in [(&[][..], true), (&["--ip-forward-no-drop"], false)] {
         let node = Node::start_with(flags);
         let netns = Path::new("/run/netns").join(&node.netns);
-        inside(&netns, || fs::write(SETTING, "0")).unwrap();
+        in_netns(&netns, || fs::write(IP_FORWARD_PATH, "0")).unwrap();
         node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
         node.ok(&["service", "create", "-d", "--name", "web", "skep/hello"]);
         node.wait_running("web", 1);
-        assert_eq!(inside(&netns, || sh("nft list chains")).contains("skep_transit"), drops);
+        assert_eq!(in_netns(&netns, || sh("nft list chains")).contains("skep_transit"), drops);
     }
 }

@@ -12,7 +12,7 @@ use skep::base::id::NetworkId;
 use skep::host::dataplane::DataplaneError;
 use skep::host::os::seqpacket::{Channel, ControlError, Deadline};
 use skep::model::control::parts::changes;
-use skep::model::control::{Hello, Message, PortFault, Reason, Shutdown};
+use skep::model::control::{Hello, Message, PortFault, RefusalReason, Shutdown};
 use skep::model::route::OverlayRoute;
 
 use super::*;
@@ -20,13 +20,13 @@ use super::*;
 #[test]
 fn port_in_use_is_reported_and_opened_once_free() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
         let held = TcpListener::bind("0.0.0.0:80").unwrap();
         let elsewhere = ListenKey { ip: Some("198.51.100.1".parse().unwrap()), ..tcp(81) };
         let routes: &[(ListenKey, &[SocketAddr])] =
             &[(tcp(80), &[server]), (elsewhere, &[server]), (tcp(82), &[server])];
-        let applied = world.try_routes(routes);
+        let applied = proxy.try_set_routes(routes);
         let faults: Vec<(ListenKey, PortFault)> =
             applied.errors.iter().map(|e| (e.key, e.fault)).collect();
         assert_eq!(faults, [(tcp(80), PortFault::InUse), (elsewhere, PortFault::NoSuchAddress)]);
@@ -35,10 +35,14 @@ fn port_in_use_is_reported_and_opened_once_free() {
             "port 80/tcp is already in use by another program; stop it or publish another port"
         );
         assert_eq!(name_at("127.0.0.1:82").unwrap(), "one");
-        assert_eq!(world.try_routes(routes).errors.len(), 2, "errors must be reported for each table");
+        assert_eq!(
+            proxy.try_set_routes(routes).errors.len(),
+            2,
+            "errors must be reported for each table"
+        );
         drop(held);
         // A child that another test has just forked holds the socket until it execs.
-        eventually("the port is free", || world.try_routes(routes).errors.len() == 1);
+        eventually("the port is free", || proxy.try_set_routes(routes).errors.len() == 1);
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
     });
 }
@@ -46,36 +50,44 @@ fn port_in_use_is_reported_and_opened_once_free() {
 #[test]
 fn restarted_daemon_reconnects_without_disrupting_the_proxy() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server])]);
-        let pid = world.pid();
+        proxy.set_routes(&[(tcp(80), &[server])]);
+        let pid = proxy.pid();
         let mut open = connect("127.0.0.1:80");
         assert_eq!(read_name(&mut open, 3).unwrap(), "one");
-        world.plane = None;
-        assert_eq!(name_at("127.0.0.1:80").unwrap(), "one", "the proxy must serve without a daemon");
-        world.plane = Some(Dataplane::connect_or_spawn(world.config("build-1")).unwrap());
-        assert_eq!(world.pid(), pid);
-        world.routes(&[(tcp(80), &[server]), (tcp(81), &[server])]);
+        proxy.dataplane = None;
+        assert_eq!(
+            name_at("127.0.0.1:80").unwrap(),
+            "one",
+            "the proxy must serve without a daemon"
+        );
+        proxy.dataplane = Some(Dataplane::connect_or_spawn(proxy.config("build-1")).unwrap());
+        assert_eq!(proxy.pid(), pid);
+        proxy.set_routes(&[(tcp(80), &[server]), (tcp(81), &[server])]);
         assert_eq!(name_at("127.0.0.1:81").unwrap(), "one");
         open.write_all(b"yes").unwrap();
         assert_eq!(read_name(&mut open, 3).unwrap(), "yes");
-        assert_eq!(world.plane().stats().unwrap().routes[0].total, 2, "the listener is the same");
+        assert_eq!(
+            proxy.dataplane().stats().unwrap().routes[0].total,
+            2,
+            "the listener is the same"
+        );
     });
 }
 
 #[test]
 fn a_proxy_that_died_is_replaced_and_gets_the_routes() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server])]);
-        let pid = world.pid();
+        proxy.set_routes(&[(tcp(80), &[server])]);
+        let pid = proxy.pid();
         let target = nix::unistd::Pid::from_raw(pid.try_into().unwrap());
         kill(target, Signal::SIGKILL).unwrap();
         eventually("the proxy dies", || !is_running(pid));
-        let stats = world.plane().stats().unwrap();
-        assert_ne!(world.pid(), pid);
+        let stats = proxy.dataplane().stats().unwrap();
+        assert_ne!(proxy.pid(), pid);
         assert_eq!(stats.routes.len(), 1);
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
     });
@@ -84,14 +96,14 @@ fn a_proxy_that_died_is_replaced_and_gets_the_routes() {
 #[test]
 fn two_daemons_that_start_at_once_find_one_proxy() {
     in_namespace(|| {
-        let world = World { root: temp_root(), plane: None };
-        let begin = || {
-            let config = world.config("build-1");
+        let proxy = ProxyFixture { root: temp_root(), dataplane: None };
+        let spawn_daemon = || {
+            let config = proxy.config("build-1");
             std::thread::spawn(|| {
                 Dataplane::connect_or_spawn(config).unwrap().welcome().unwrap().pid
             })
         };
-        let starters: Vec<_> = (0..4).map(|_| begin()).collect();
+        let starters: Vec<_> = (0..4).map(|_| spawn_daemon()).collect();
         let mut pids: Vec<u32> = starters.into_iter().map(|s| s.join().unwrap()).collect();
         pids.dedup();
         assert_eq!(pids.len(), 1, "{pids:?}");
@@ -101,8 +113,8 @@ fn two_daemons_that_start_at_once_find_one_proxy() {
 #[test]
 fn proxy_start_failure_is_reported() {
     in_namespace(|| {
-        let world = World { root: temp_root(), plane: None };
-        let mut config = world.config("build-1");
+        let proxy = ProxyFixture { root: temp_root(), dataplane: None };
+        let mut config = proxy.config("build-1");
         config.binary = "/nonexistent/skep".into();
         let error = Dataplane::connect_or_spawn(config.clone()).unwrap_err();
         assert!(matches!(error, DataplaneError::Run { .. }), "{error}");
@@ -117,15 +129,15 @@ fn proxy_start_failure_is_reported() {
 }
 
 #[test]
-fn shutdown_ends_it_and_drain_lets_connections_end() {
+fn shutdown_stops_the_proxy_and_drain_waits_for_connections() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server])]);
-        let pid = world.pid();
+        proxy.set_routes(&[(tcp(80), &[server])]);
+        let pid = proxy.pid();
         let mut open = connect("127.0.0.1:80");
         assert_eq!(read_name(&mut open, 3).unwrap(), "one");
-        world.plane.take().unwrap().shutdown(true).unwrap();
+        proxy.dataplane.take().unwrap().shutdown(true).unwrap();
         let refused = || TcpStream::connect("127.0.0.1:80").is_err();
         eventually("the listener closes", refused);
         open.write_all(b"yes").unwrap();
@@ -133,25 +145,25 @@ fn shutdown_ends_it_and_drain_lets_connections_end() {
         assert!(is_running(pid));
         drop(open);
         eventually("the proxy exits", || !is_running(pid));
-        assert!(!world.socket().exists());
+        assert!(!proxy.socket().exists());
 
-        world.plane = Some(Dataplane::connect_or_spawn(world.config("build-1")).unwrap());
-        let pid = world.pid();
-        world.plane.take().unwrap().shutdown(false).unwrap();
+        proxy.dataplane = Some(Dataplane::connect_or_spawn(proxy.config("build-1")).unwrap());
+        let pid = proxy.pid();
+        proxy.dataplane.take().unwrap().shutdown(false).unwrap();
         eventually("the proxy exits", || !is_running(pid));
     });
 }
 
 /// Starts clients that send requests continuously until `stop` is set.
-fn load(stop: &Arc<AtomicBool>, answered: &Arc<AtomicU64>) -> Vec<std::thread::JoinHandle<()>> {
+fn load(stop: &Arc<AtomicBool>, responses: &Arc<AtomicU64>) -> Vec<std::thread::JoinHandle<()>> {
     let client = |_| {
-        let (stop, answered) = (Arc::clone(stop), Arc::clone(answered));
+        let (stop, responses) = (Arc::clone(stop), Arc::clone(responses));
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 let mut stream = connect("127.0.0.1:80");
                 stream.write_all(b"hey").expect("cannot send the request");
                 assert_eq!(read_name(&mut stream, 6).expect("no response"), "onehey");
-                answered.fetch_add(1, Ordering::Relaxed);
+                responses.fetch_add(1, Ordering::Relaxed);
             }
         })
     };
@@ -161,34 +173,34 @@ fn load(stop: &Arc<AtomicBool>, answered: &Arc<AtomicU64>) -> Vec<std::thread::J
 #[test]
 fn a_new_binary_takes_over_under_load_without_one_error() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
         // So many that their sockets do not fit into one packet.
         let keys: Vec<ListenKey> = (1_000..1_300).map(tcp).chain([tcp(80), udp(53)]).collect();
         let backends = [server];
         let routes: Vec<(ListenKey, &[SocketAddr])> =
             keys.iter().map(|key| (*key, &backends[..])).collect();
-        world.routes(&routes);
-        let first = world.pid();
+        proxy.set_routes(&routes);
+        let first = proxy.pid();
         let mut old = connect("127.0.0.1:80");
         assert_eq!(read_name(&mut old, 3).unwrap(), "one");
-        let (stop, answered) = (Arc::default(), Arc::default());
-        let clients = load(&stop, &answered);
+        let (stop, responses) = (Arc::default(), Arc::default());
+        let clients = load(&stop, &responses);
         let mut pids = vec![first];
         for build in ["build-2", "build-3", "build-2", "build-1"] {
-            let before = answered.load(Ordering::Relaxed);
-            world.plane = Some(Dataplane::connect_or_spawn(world.config(build)).unwrap());
-            assert_eq!(world.plane().welcome().unwrap().build, build);
-            pids.push(world.pid());
-            eventually("clients are served", || answered.load(Ordering::Relaxed) > before + 100);
+            let before = responses.load(Ordering::Relaxed);
+            proxy.dataplane = Some(Dataplane::connect_or_spawn(proxy.config(build)).unwrap());
+            assert_eq!(proxy.dataplane().welcome().unwrap().build, build);
+            pids.push(proxy.pid());
+            eventually("clients are served", || responses.load(Ordering::Relaxed) > before + 100);
         }
         stop.store(true, Ordering::Relaxed);
         for client in clients {
             client.join().expect("a client saw an error");
         }
-        let in_the_middle = &pids[1..pids.len() - 1];
+        let intermediate = &pids[1..pids.len() - 1];
         eventually("proxies without connections exit", || {
-            in_the_middle.iter().all(|pid| !is_running(*pid))
+            intermediate.iter().all(|pid| !is_running(*pid))
         });
         assert!(is_running(first), "the first proxy must still be draining");
         old.write_all(b"yes").unwrap();
@@ -196,15 +208,15 @@ fn a_new_binary_takes_over_under_load_without_one_error() {
         assert_eq!(name_at("127.0.0.1:1234").unwrap(), "one");
         drop(old);
         eventually("the first proxy exits", || !is_running(first));
-        world.routes(&routes);
-        assert!(world.socket().exists());
+        proxy.set_routes(&routes);
+        assert!(proxy.socket().exists());
     });
 }
 
 #[test]
 fn table_larger_than_the_socket_buffer_is_handed_over() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
         let mut table = table(&[(tcp(80), &[server])]);
         for number in 0..16_000 {
@@ -212,16 +224,16 @@ fn table_larger_than_the_socket_buffer_is_handed_over() {
             let name = format!("{number:0100}");
             table.insert_overlay(OverlayRoute::Name { network, name, addresses }).unwrap();
         }
-        world.plane().set_routes(&table).unwrap();
-        let pid = world.pid();
-        let until = Deadline::after(DEADLINE);
-        let channel = Channel::connect(&world.socket()).unwrap();
+        proxy.dataplane().set_routes(&table).unwrap();
+        let pid = proxy.pid();
+        let deadline = Deadline::after(TIMEOUT);
+        let channel = Channel::connect(&proxy.socket()).unwrap();
         let hello = Hello { build: "build-2".to_owned() };
-        channel.send(&Message::TakeOver(hello), until).unwrap();
-        let mut message = channel.recv(until).unwrap().message;
+        channel.send(&Message::TakeOver(hello), deadline).unwrap();
+        let mut message = channel.recv(deadline).unwrap().message;
         eventually("the proxy waits for its reader", || state(pid) == Some('S'));
-        while !matches!(message, Message::Handed(_)) {
-            message = channel.recv(until).unwrap().message;
+        while !matches!(message, Message::SocketHandover(_)) {
+            message = channel.recv(deadline).unwrap().message;
         }
     });
 }
@@ -229,21 +241,21 @@ fn table_larger_than_the_socket_buffer_is_handed_over() {
 #[test]
 fn a_shutdown_reaches_a_proxy_that_drains() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server])]);
-        let first = world.pid();
+        proxy.set_routes(&[(tcp(80), &[server])]);
+        let first = proxy.pid();
         let mut open = connect("127.0.0.1:80");
         assert_eq!(read_name(&mut open, 3).unwrap(), "one");
         // The second proxy has nothing to drain and exits. The third can still reach the first.
         for build in ["build-2", "build-3"] {
-            let before = world.pid();
-            world.plane = Some(Dataplane::connect_or_spawn(world.config(build)).unwrap());
-            assert_ne!(world.pid(), before);
+            let before = proxy.pid();
+            proxy.dataplane = Some(Dataplane::connect_or_spawn(proxy.config(build)).unwrap());
+            assert_ne!(proxy.pid(), before);
             eventually("only the first one drains", || before == first || !is_running(before));
         }
         assert!(is_running(first));
-        world.plane.take().unwrap().shutdown(false).unwrap();
+        proxy.dataplane.take().unwrap().shutdown(false).unwrap();
         eventually("the first proxy exits", || !is_running(first));
         assert!(open.read(&mut [0]).is_ok_and(|n| n == 0) || open.read(&mut [0]).is_err());
     });
@@ -252,59 +264,61 @@ fn a_shutdown_reaches_a_proxy_that_drains() {
 #[test]
 fn takeover_completes_after_its_parent_is_killed() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server])]);
-        let old = world.pid();
+        proxy.set_routes(&[(tcp(80), &[server])]);
+        let old = proxy.pid();
         let signal = |signal| {
             kill(nix::unistd::Pid::from_raw(old.try_into().unwrap()), signal).unwrap();
         };
         signal(Signal::SIGSTOP);
         let mut waiting = Command::new(env!("CARGO_BIN_EXE_skep"))
             .args(["proxy", "--detach", "--takeover", "--build", "build-2", "--control"])
-            .arg(world.socket())
+            .arg(proxy.socket())
             .spawn()
             .unwrap();
         let children = format!("/proc/{0}/task/{0}/children", waiting.id());
-        eventually("the takeover starts", || !std::fs::read_to_string(&children).unwrap().is_empty());
+        eventually("the takeover starts", || {
+            !std::fs::read_to_string(&children).unwrap().is_empty()
+        });
         waiting.kill().unwrap();
         waiting.wait().unwrap();
         signal(Signal::SIGCONT);
         eventually("the old proxy exits", || !is_running(old));
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
-        world.plane = Dataplane::connect(world.config("build-2")).unwrap();
-        assert_eq!(world.plane().welcome().unwrap().build, "build-2");
+        proxy.dataplane = Dataplane::connect(proxy.config("build-2")).unwrap();
+        assert_eq!(proxy.dataplane().welcome().unwrap().build, "build-2");
     });
 }
 
 #[test]
-fn a_new_binary_that_dies_half_way_changes_nothing() {
+fn aborted_takeover_changes_nothing() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server])]);
-        let until = Deadline::after(DEADLINE);
-        let channel = Channel::connect(&world.socket()).unwrap();
+        proxy.set_routes(&[(tcp(80), &[server])]);
+        let deadline = Deadline::after(TIMEOUT);
+        let channel = Channel::connect(&proxy.socket()).unwrap();
         let take_over = Message::TakeOver(Hello { build: "build-2".to_owned() });
-        channel.send(&take_over, until).unwrap();
-        let change = channel.recv(until).unwrap();
+        channel.send(&take_over, deadline).unwrap();
+        let change = channel.recv(deadline).unwrap();
         assert!(matches!(change.message, Message::Change(_)));
-        let handed = channel.recv(until).unwrap();
-        assert!(matches!(handed.message, Message::Handed(_)));
+        let handed = channel.recv(deadline).unwrap();
+        assert!(matches!(handed.message, Message::SocketHandover(_)));
         assert_eq!(handed.descriptors.len(), 2);
-        let second = Channel::connect(&world.socket()).unwrap();
-        second.send(&take_over, until).unwrap();
-        let answer = second.recv(until).unwrap().message;
-        assert!(matches!(answer, Message::Refused(r) if r.reason == Reason::Leaving));
+        let second = Channel::connect(&proxy.socket()).unwrap();
+        second.send(&take_over, deadline).unwrap();
+        let response = second.recv(deadline).unwrap().message;
+        assert!(matches!(response, Message::Refused(r) if r.reason == RefusalReason::Draining));
         drop((channel, handed));
-        let pid = world.pid();
-        world.routes(&[(tcp(80), &[server]), (tcp(81), &[server])]);
+        let pid = proxy.pid();
+        proxy.set_routes(&[(tcp(80), &[server]), (tcp(81), &[server])]);
         assert_eq!(name_at("127.0.0.1:81").unwrap(), "one");
-        assert_eq!(world.pid(), pid);
+        assert_eq!(proxy.pid(), pid);
         // A peer that did not receive the sockets cannot claim them.
-        let channel = Channel::connect(&world.socket()).unwrap();
-        channel.send(&Message::TookOver, until).unwrap();
-        assert!(matches!(channel.recv(until).unwrap().message, Message::Refused(_)));
+        let channel = Channel::connect(&proxy.socket()).unwrap();
+        channel.send(&Message::TakeOverDone, deadline).unwrap();
+        assert!(matches!(channel.recv(deadline).unwrap().message, Message::Refused(_)));
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
     });
 }
@@ -312,58 +326,61 @@ fn a_new_binary_that_dies_half_way_changes_nothing() {
 #[test]
 fn hostile_packets_are_refused_and_change_nothing() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server])]);
-        let until = Deadline::after(DEADLINE);
-        let before = descriptors(world.pid());
+        proxy.set_routes(&[(tcp(80), &[server])]);
+        let deadline = Deadline::after(TIMEOUT);
+        let before = descriptors(proxy.pid());
         let good = Message::Shutdown(Shutdown { drain: false }).encode().unwrap();
         let mut packets: Vec<Vec<u8>> = (1..good.len()).map(|end| good[..end].to_vec()).collect();
         packets.extend([vec![0xff; 60_000], vec![0; 65_537]]);
         // The version byte with an unknown layout, and with an unknown feature level.
         packets.extend([0x07, 0xf9].map(|version| vec![8, version, 1, 0, 0, 0, 0]));
-        packets.push(Message::Bye.encode().unwrap());
+        packets.push(Message::Exiting.encode().unwrap());
         for packet in &packets {
-            let channel = Channel::connect(&world.socket()).unwrap();
+            let channel = Channel::connect(&proxy.socket()).unwrap();
             let raw = std::os::fd::AsRawFd::as_raw_fd(&channel.as_fd());
             let flags = nix::sys::socket::MsgFlags::empty();
             nix::sys::socket::send(raw, packet, flags).unwrap();
-            let answer = channel.recv(until).unwrap().message;
-            let malformed = matches!(&answer, Message::Refused(r) if r.reason == Reason::Malformed);
-            assert!(malformed, "{:?} {answer:?}", packet.first());
-            assert!(matches!(channel.recv(until), Err(ControlError::Gone)));
+            let response = channel.recv(deadline).unwrap().message;
+            let malformed =
+                matches!(&response, Message::Refused(r) if r.reason == RefusalReason::Malformed);
+            assert!(malformed, "{:?} {response:?}", packet.first());
+            assert!(matches!(channel.recv(deadline), Err(ControlError::Disconnected)));
         }
         // Unexpected descriptors are closed.
-        let channel = Channel::connect(&world.socket()).unwrap();
+        let channel = Channel::connect(&proxy.socket()).unwrap();
         let null = std::fs::File::open("/dev/null").unwrap();
         let many = [null.as_fd(); 200];
-        channel.send_beside(&Message::Query, &many, until).unwrap();
-        assert!(matches!(channel.recv(until).unwrap().message, Message::Stats(_)));
+        channel.send_with_fds(&Message::Query, &many, deadline).unwrap();
+        assert!(matches!(channel.recv(deadline).unwrap().message, Message::Stats(_)));
         // A delta against a version that is not current.
-        let delta = table(&[]).since(&table(&[(tcp(80), &[server])]));
+        let delta = table(&[]).delta_from(&table(&[(tcp(80), &[server])]));
         let change = changes(false, 77, 78, delta).remove(0);
-        channel.send(&Message::Change(change), until).unwrap();
-        let answer = channel.recv(until).unwrap().message;
-        assert!(matches!(answer, Message::Refused(r) if r.reason == Reason::OtherVersion));
+        channel.send(&Message::Change(change), deadline).unwrap();
+        let response = channel.recv(deadline).unwrap().message;
+        assert!(
+            matches!(response, Message::Refused(r) if r.reason == RefusalReason::VersionMismatch)
+        );
         drop(channel);
         // Exceed the connection limit.
-        let crowd: Vec<Channel> =
-            (0..20).map(|_| Channel::connect(&world.socket()).unwrap()).collect();
-        let busy = crowd[19].recv(until).unwrap().message;
-        assert!(matches!(busy, Message::Refused(r) if r.reason == Reason::Busy));
-        drop(crowd);
-        eventually("all descriptors are closed", || descriptors(world.pid()) == before);
+        let channels: Vec<Channel> =
+            (0..20).map(|_| Channel::connect(&proxy.socket()).unwrap()).collect();
+        let busy = channels[19].recv(deadline).unwrap().message;
+        assert!(matches!(busy, Message::Refused(r) if r.reason == RefusalReason::Busy));
+        drop(channels);
+        eventually("all descriptors are closed", || descriptors(proxy.pid()) == before);
         assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
-        assert!(world.plane().stats().unwrap().totals.refused >= packets.len() as u64);
+        assert!(proxy.dataplane().stats().unwrap().totals.refused >= packets.len() as u64);
     });
 }
 
 #[test]
 fn control_socket_is_owner_only() {
     in_namespace(|| {
-        let world = World::new();
+        let proxy = ProxyFixture::new();
         let mode = std::os::unix::fs::PermissionsExt::mode(
-            &std::fs::metadata(world.socket()).unwrap().permissions(),
+            &std::fs::metadata(proxy.socket()).unwrap().permissions(),
         );
         assert_eq!(mode & 0o777, 0o600);
     });
@@ -372,18 +389,18 @@ fn control_socket_is_owner_only() {
 #[test]
 fn a_thousand_ports_open_and_close() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
-        let before = descriptors(world.pid());
+        let before = descriptors(proxy.pid());
         let keys: Vec<ListenKey> = (10_000..11_000).map(tcp).collect();
         let backends = [server];
         let routes: Vec<(ListenKey, &[SocketAddr])> =
             keys.iter().map(|key| (*key, &backends[..])).collect();
-        world.routes(&routes);
+        proxy.set_routes(&routes);
         assert_eq!(name_at("127.0.0.1:10999").unwrap(), "one");
-        assert_eq!(world.plane().stats().unwrap().routes.len(), 1_000);
-        world.routes(&routes[..1]);
-        eventually("the others are closed", || descriptors(world.pid()) == before + 1);
+        assert_eq!(proxy.dataplane().stats().unwrap().routes.len(), 1_000);
+        proxy.set_routes(&routes[..1]);
+        eventually("the others are closed", || descriptors(proxy.pid()) == before + 1);
         let refused = TcpStream::connect("127.0.0.1:10999").unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
     });

@@ -20,7 +20,7 @@ pub(super) fn pattern(length: usize) -> Vec<u8> {
 }
 
 /// Starts a mock task that echoes all its input after the client half-closes.
-pub(super) fn after_the_end(at: &str) -> SocketAddr {
+pub(super) fn echo_after_eof(at: &str) -> SocketAddr {
     task(at, |mut stream| {
         let mut all = Vec::new();
         if stream.read_to_end(&mut all).is_ok() {
@@ -37,10 +37,10 @@ pub(super) fn reset(stream: TcpStream) {
 #[test]
 fn bodies_pass_unchanged_over_ipv4_and_ipv6_through_a_half_close() {
     in_namespace(|| {
-        let mut world = World::new();
-        let (v4, v6) = (after_the_end("127.0.0.1:0"), after_the_end("[::1]:0"));
+        let mut proxy = ProxyFixture::new();
+        let (v4, v6) = (echo_after_eof("127.0.0.1:0"), echo_after_eof("[::1]:0"));
         let only = |ip: &str| ListenKey { ip: Some(ip.parse().unwrap()), ..tcp(82) };
-        world.routes(&[
+        proxy.set_routes(&[
             (tcp(80), &[v4]),
             (tcp(81), &[v6]),
             (only("127.0.0.1"), &[v6]),
@@ -56,12 +56,12 @@ fn bodies_pass_unchanged_over_ipv4_and_ipv6_through_a_half_close() {
                 writer.write_all(&copy).unwrap();
                 writer.shutdown(Shutdown::Write).unwrap();
             });
-            let mut got = Vec::new();
-            stream.read_to_end(&mut got).unwrap();
+            let mut received = Vec::new();
+            stream.read_to_end(&mut received).unwrap();
             writing.join().unwrap();
-            assert!(got == sent, "{at}: {length} bytes became {}", got.len());
+            assert!(received == sent, "{at}: {length} bytes became {}", received.len());
         }
-        let stats = world.plane().stats().unwrap();
+        let stats = proxy.dataplane().stats().unwrap();
         assert_eq!(stats.routes.len(), 4);
         assert_eq!(stats.routes.iter().map(|r| r.total).sum::<u64>(), 6);
         let all: u64 = [0, 1, 1_000, 32_768, 1 << 20, 9_000_000].iter().sum();
@@ -74,31 +74,31 @@ fn bodies_pass_unchanged_over_ipv4_and_ipv6_through_a_half_close() {
 #[test]
 fn task_can_half_close_and_still_receive() {
     in_namespace(|| {
-        let mut world = World::new();
-        let (heard, hear) = std::sync::mpsc::sync_channel(1);
+        let mut proxy = ProxyFixture::new();
+        let (result_tx, result_rx) = std::sync::mpsc::sync_channel(1);
         let server = task("127.0.0.1:0", move |mut stream| {
             stream.write_all(b"bye").unwrap();
             stream.shutdown(Shutdown::Write).unwrap();
             let mut rest = String::new();
             stream.read_to_string(&mut rest).unwrap();
-            heard.send(rest).unwrap();
+            result_tx.send(rest).unwrap();
         });
-        world.routes(&[(tcp(80), &[server])]);
+        proxy.set_routes(&[(tcp(80), &[server])]);
         let mut stream = connect("127.0.0.1:80");
         let mut all = String::new();
         stream.read_to_string(&mut all).unwrap();
         assert_eq!(all, "bye");
         stream.write_all(b"still here").unwrap();
         drop(stream);
-        assert_eq!(hear.recv_timeout(DEADLINE).unwrap(), "still here");
-        eventually("no flow is left", || world.plane().stats().unwrap().totals.flows == 0);
+        assert_eq!(result_rx.recv_timeout(TIMEOUT).unwrap(), "still here");
+        eventually("no flow is left", || proxy.dataplane().stats().unwrap().totals.flows == 0);
     });
 }
 
 #[test]
 fn reset_after_half_close_closes_both_sides() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         // This task half-closes, then resets once the client has seen the EOF.
         let server = task("127.0.0.1:0", |mut stream| {
             stream.shutdown(Shutdown::Write).unwrap();
@@ -108,9 +108,9 @@ fn reset_after_half_close_closes_both_sides() {
         // This task reads to EOF and sends nothing.
         let silent = task("127.0.0.1:0", |mut stream| {
             drop(stream.read_to_end(&mut Vec::new()));
-            std::thread::sleep(DEADLINE);
+            std::thread::sleep(TIMEOUT);
         });
-        world.routes(&[(tcp(80), &[server]), (tcp(81), &[silent])]);
+        proxy.set_routes(&[(tcp(80), &[server]), (tcp(81), &[silent])]);
         let mut first = connect("127.0.0.1:80");
         assert_eq!(first.read(&mut [0]).unwrap(), 0);
         first.write_all(b"!").unwrap();
@@ -121,24 +121,24 @@ fn reset_after_half_close_closes_both_sides() {
             std::thread::sleep(pause);
             reset(second);
         }
-        eventually("no flow is left", || world.plane().stats().unwrap().totals.flows == 0);
+        eventually("no flow is left", || proxy.dataplane().stats().unwrap().totals.flows == 0);
         drop(first);
     });
 }
 
 #[test]
-fn urgent_data_passes_in_its_place_and_holds_nothing_up() {
+fn urgent_data_is_forwarded_inline() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = task("127.0.0.1:0", |stream| {
             drop(std::io::copy(&mut &stream, &mut &stream));
         });
-        world.routes(&[(tcp(80), &[server])]);
+        proxy.set_routes(&[(tcp(80), &[server])]);
         // The preceding data is copied in the first case and spliced in the second.
         for length in [3, 4 << 20] {
             let stream = connect("127.0.0.1:80");
             let sent = [pattern(length), b"!".to_vec(), pattern(length)].concat();
-            let mut got = vec![0; sent.len()];
+            let mut received = vec![0; sent.len()];
             std::thread::scope(|scope| {
                 scope.spawn(|| {
                     (&stream).write_all(&sent[..length]).unwrap();
@@ -146,50 +146,52 @@ fn urgent_data_passes_in_its_place_and_holds_nothing_up() {
                     nix::sys::socket::send(stream.as_raw_fd(), b"!", urgent).unwrap();
                     (&stream).write_all(&sent[length + 1..]).unwrap();
                 });
-                (&stream).read_exact(&mut got).unwrap();
+                (&stream).read_exact(&mut received).unwrap();
             });
-            assert!(got == sent, "{length}");
+            assert!(received == sent, "{length}");
         }
     });
 }
 
 #[test]
-fn a_reset_is_a_reset_on_the_other_side() {
+fn resets_propagate() {
     in_namespace(|| {
-        let mut world = World::new();
-        let (seen, see) = std::sync::mpsc::sync_channel(1);
+        let mut proxy = ProxyFixture::new();
+        let (result_tx, result_rx) = std::sync::mpsc::sync_channel(1);
         let server = task("127.0.0.1:0", move |mut stream| {
-            let mut word = [0; 4];
-            stream.read_exact(&mut word).unwrap();
-            if word == *b"mine" {
+            let mut message = [0; 4];
+            stream.read_exact(&mut message).unwrap();
+            if message == *b"mine" {
                 stream.write_all(b"last words").unwrap();
                 reset(stream);
                 return;
             }
-            seen.send(stream.read(&mut word).map_err(|e| e.kind())).unwrap();
+            result_tx.send(stream.read(&mut message).map_err(|e| e.kind())).unwrap();
         });
-        world.routes(&[(tcp(80), &[server])]);
+        proxy.set_routes(&[(tcp(80), &[server])]);
 
         let mut stream = connect("127.0.0.1:80");
         stream.write_all(b"mine").unwrap();
-        let mut words = [0; 10];
-        stream.read_exact(&mut words).expect("data sent before the reset");
-        assert_eq!(words, *b"last words");
-        assert_eq!(stream.read(&mut words).unwrap_err().kind(), ErrorKind::ConnectionReset);
+        let mut buffer = [0; 10];
+        stream.read_exact(&mut buffer).expect("data sent before the reset");
+        assert_eq!(buffer, *b"last words");
+        assert_eq!(stream.read(&mut buffer).unwrap_err().kind(), ErrorKind::ConnectionReset);
 
         let mut stream = connect("127.0.0.1:80");
         stream.write_all(b"your").unwrap();
-        eventually("the data is forwarded", || world.plane().stats().unwrap().routes[0].bytes_in == 8);
+        eventually("the data is forwarded", || {
+            proxy.dataplane().stats().unwrap().routes[0].bytes_in == 8
+        });
         reset(stream);
-        assert_eq!(see.recv_timeout(DEADLINE).unwrap(), Err(ErrorKind::ConnectionReset));
-        eventually("no flow is left", || world.plane().stats().unwrap().totals.flows == 0);
+        assert_eq!(result_rx.recv_timeout(TIMEOUT).unwrap(), Err(ErrorKind::ConnectionReset));
+        eventually("no flow is left", || proxy.dataplane().stats().unwrap().totals.flows == 0);
     });
 }
 
 #[test]
-fn a_slow_reader_gets_everything_and_holds_up_nobody() {
+fn slow_reader_gets_all_data_without_blocking_others() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         const LENGTH: usize = 24 << 20;
         let server = task("127.0.0.1:0", |mut stream| {
             let mut kind = [0];
@@ -200,27 +202,28 @@ fn a_slow_reader_gets_everything_and_holds_up_nobody() {
                 stream.write_all(b"quick").unwrap();
             }
         });
-        world.routes(&[(tcp(80), &[server])]);
+        proxy.set_routes(&[(tcp(80), &[server])]);
         let mut slow = connect("127.0.0.1:80");
         slow.write_all(b"1").unwrap();
-        let passed = |world: &mut World| world.plane().stats().unwrap().routes[0].bytes_out;
+        let bytes_out =
+            |proxy: &mut ProxyFixture| proxy.dataplane().stats().unwrap().routes[0].bytes_out;
         let mut before = 0;
         eventually("the slow one is stuck", || {
             std::thread::sleep(Duration::from_millis(20));
-            let now = passed(&mut world);
+            let now = bytes_out(&mut proxy);
             now > 0 && std::mem::replace(&mut before, now) == now
         });
-        assert!(passed(&mut world) < LENGTH as u64, "no backpressure");
+        assert!(bytes_out(&mut proxy) < LENGTH as u64, "no backpressure");
         for _ in 0..20 {
             let mut quick = connect("127.0.0.1:80");
             quick.write_all(b"2").unwrap();
-            let mut word = String::new();
-            quick.read_to_string(&mut word).unwrap();
-            assert_eq!(word, "quick");
+            let mut message = String::new();
+            quick.read_to_string(&mut message).unwrap();
+            assert_eq!(message, "quick");
         }
-        let mut got = Vec::new();
-        slow.read_to_end(&mut got).unwrap();
-        assert!(got == pattern(LENGTH), "{} bytes", got.len());
+        let mut received = Vec::new();
+        slow.read_to_end(&mut received).unwrap();
+        assert!(received == pattern(LENGTH), "{} bytes", received.len());
     });
 }
 
@@ -233,15 +236,15 @@ fn unresponsive_task_is_skipped_with_backoff() {
         ip(&["link", "set", "lost", "up"]);
         ip(&["link", "set", "found", "up"]);
         ip(&["neigh", "add", "10.9.0.2", "lladdr", "02:00:00:00:00:01", "dev", "lost"]);
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let good = echo_task("127.0.0.1:0", "one");
         let refusing = addr("127.0.0.1:9");
-        let (silent, nowhere) = (addr("10.9.0.2:80"), addr("203.0.113.1:80"));
-        world.routes(&[(tcp(80), &[refusing, silent, nowhere, good])]);
+        let (silent, unroutable) = (addr("10.9.0.2:80"), addr("203.0.113.1:80"));
+        proxy.set_routes(&[(tcp(80), &[refusing, silent, unroutable, good])]);
         for _ in 0..60 {
             assert_eq!(name_at("127.0.0.1:80").unwrap(), "one");
         }
-        let route = world.plane().stats().unwrap().routes[0];
+        let route = proxy.dataplane().stats().unwrap().routes[0];
         // Without backoff, the three bad backends would fail more than once per connection.
         assert!((3..30).contains(&route.dial_failures), "{route:?}");
         assert_eq!(route.unserved, 0);
@@ -249,39 +252,41 @@ fn unresponsive_task_is_skipped_with_backoff() {
 }
 
 #[test]
-fn the_client_is_reset_when_nobody_answers() {
+fn client_is_reset_without_a_reachable_backend() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let (one, two) = (addr("127.0.0.1:8"), addr("127.0.0.1:9"));
-        world.routes(&[(tcp(80), &[one, two]), (tcp(81), &[])]);
+        proxy.set_routes(&[(tcp(80), &[one, two]), (tcp(81), &[])]);
         for at in ["127.0.0.1:80", "[::1]:80", "127.0.0.1:81"] {
             let error = name_at(at).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{at}");
         }
-        let stats = world.plane().stats().unwrap();
+        let stats = proxy.dataplane().stats().unwrap();
         assert_eq!(
             stats.routes.iter().map(|r| (r.active, r.unserved)).collect::<Vec<_>>(),
             [(0, 2), (0, 1)]
         );
         // A backend that starts listening is used despite its earlier failures.
         let one = echo_task("127.0.0.1:9", "two");
-        world.routes(&[(tcp(80), &[one])]);
-        eventually("the backend is used", || name_at("127.0.0.1:80").is_ok_and(|name| name == "two"));
+        proxy.set_routes(&[(tcp(80), &[one])]);
+        eventually("the backend is used", || {
+            name_at("127.0.0.1:80").is_ok_and(|name| name == "two")
+        });
     });
 }
 
 #[test]
-fn connections_are_spread_and_a_removed_task_keeps_only_those_it_has() {
+fn connections_are_balanced_and_survive_backend_removal() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let one = echo_task("127.0.0.1:0", "one");
         let two = echo_task("127.0.0.1:0", "two");
-        world.routes(&[(tcp(80), &[one, two])]);
+        proxy.set_routes(&[(tcp(80), &[one, two])]);
         let mut open: Vec<TcpStream> = (0..10).map(|_| connect("127.0.0.1:80")).collect();
         let names: Vec<String> = open.iter_mut().map(|s| read_name(s, 3).unwrap()).collect();
         assert_eq!(names.iter().filter(|name| *name == "one").count(), 5);
 
-        world.routes(&[(tcp(80), &[two])]);
+        proxy.set_routes(&[(tcp(80), &[two])]);
         for _ in 0..10 {
             assert_eq!(name_at("127.0.0.1:80").unwrap(), "two");
         }
@@ -290,16 +295,18 @@ fn connections_are_spread_and_a_removed_task_keeps_only_those_it_has() {
             assert_eq!(read_name(stream, 3).unwrap(), "hey");
         }
         // Without the listener, new connections are refused and open ones continue.
-        world.routes(&[]);
+        proxy.set_routes(&[]);
         let refused = TcpStream::connect("127.0.0.1:80").unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
         for stream in &mut open {
             stream.write_all(b"yes").unwrap();
             assert_eq!(read_name(stream, 3).unwrap(), "yes");
         }
-        eventually("only the original flows are open", || world.plane().stats().unwrap().totals.flows == 10);
+        eventually("only the original flows are open", || {
+            proxy.dataplane().stats().unwrap().totals.flows == 10
+        });
         drop(open);
-        eventually("no flow is left", || world.plane().stats().unwrap().totals.flows == 0);
+        eventually("no flow is left", || proxy.dataplane().stats().unwrap().totals.flows == 0);
     });
 }
 
@@ -311,41 +318,43 @@ fn idle_connections_are_cheap_and_leak_nothing() {
             nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE).unwrap();
         nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, hard, hard)
             .unwrap();
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         // This backend accepts connections and keeps them open.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap();
         std::thread::spawn(move || listener.incoming().flatten().collect::<Vec<_>>());
         let quick = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server]), (tcp(81), &[quick])]);
-        let (before, private) = (descriptors(world.pid()), private_kib(world.pid()));
+        proxy.set_routes(&[(tcp(80), &[server]), (tcp(81), &[quick])]);
+        let (before, private) = (descriptors(proxy.pid()), private_kib(proxy.pid()));
         let idle: Vec<TcpStream> = (0..IDLE).map(|_| connect("127.0.0.1:80")).collect();
-        eventually("all are open", || world.plane().stats().unwrap().totals.flows == IDLE as u64);
+        eventually("all are open", || {
+            proxy.dataplane().stats().unwrap().totals.flows == IDLE as u64
+        });
         assert_eq!(name_at("127.0.0.1:81").unwrap(), "one");
-        let each = private_kib(world.pid()).saturating_sub(private) * 1_024 / IDLE;
-        println!("{each} bytes for each idle connection");
-        assert!(each <= 2_048, "{each} bytes for each idle connection");
+        let per_connection = private_kib(proxy.pid()).saturating_sub(private) * 1_024 / IDLE;
+        println!("{per_connection} bytes for each idle connection");
+        assert!(per_connection <= 2_048, "{per_connection} bytes for each idle connection");
         for stream in idle {
             reset(stream);
         }
-        eventually("no flow is left", || world.plane().stats().unwrap().totals.flows == 0);
-        assert_eq!(descriptors(world.pid()), before);
+        eventually("no flow is left", || proxy.dataplane().stats().unwrap().totals.flows == 0);
+        assert_eq!(descriptors(proxy.pid()), before);
     });
 }
 
 #[test]
 fn at_its_limit_the_proxy_lets_clients_wait_and_serves_them_later() {
     in_namespace(|| {
-        let mut world = World::with_arguments(&["--max-flows", "20"]);
+        let mut proxy = ProxyFixture::with_arguments(&["--max-flows", "20"]);
         let server = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server])]);
+        proxy.set_routes(&[(tcp(80), &[server])]);
         let mut first: Vec<TcpStream> = (0..20).map(|_| connect("127.0.0.1:80")).collect();
         for stream in &mut first {
             assert_eq!(read_name(stream, 3).unwrap(), "one");
         }
         let mut later: Vec<TcpStream> = (0..30).map(|_| connect("127.0.0.1:80")).collect();
-        eventually("accept is paused", || world.plane().stats().unwrap().totals.pauses > 0);
-        assert_eq!(world.plane().stats().unwrap().totals.flows, 20);
+        eventually("accept is paused", || proxy.dataplane().stats().unwrap().totals.pauses > 0);
+        assert_eq!(proxy.dataplane().stats().unwrap().totals.flows, 20);
         later[0].set_nonblocking(true).unwrap();
         assert_eq!(later[0].read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
         later[0].set_nonblocking(false).unwrap();
@@ -359,17 +368,17 @@ fn at_its_limit_the_proxy_lets_clients_wait_and_serves_them_later() {
 #[test]
 fn proxy_recovers_from_descriptor_exhaustion() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "one");
-        world.routes(&[(tcp(80), &[server])]);
-        let room = descriptors(world.pid()) + 9;
-        let done = Command::new("prlimit")
-            .arg(format!("--pid={}", world.pid()))
-            .arg(format!("--nofile={room}:{room}"))
+        proxy.set_routes(&[(tcp(80), &[server])]);
+        let limit = descriptors(proxy.pid()) + 9;
+        let status = Command::new("prlimit")
+            .arg(format!("--pid={}", proxy.pid()))
+            .arg(format!("--nofile={limit}:{limit}"))
             .status();
-        assert!(done.unwrap().success());
+        assert!(status.unwrap().success());
         let open: Vec<TcpStream> = (0..8).map(|_| connect("127.0.0.1:80")).collect();
-        eventually("accept is paused", || world.plane().stats().unwrap().totals.pauses > 0);
+        eventually("accept is paused", || proxy.dataplane().stats().unwrap().totals.pauses > 0);
         let mut served = 0;
         for mut stream in open {
             // Some are reset for lack of a descriptor for the backend, but none hangs.
@@ -381,11 +390,11 @@ fn proxy_recovers_from_descriptor_exhaustion() {
 }
 
 /// Writes `body` in chunks of random size.
-fn write_in_pieces(stream: &mut TcpStream, body: &[u8], rng: &mut Rng) -> std::io::Result<()> {
+fn write_in_chunks(stream: &mut TcpStream, body: &[u8], rng: &mut Rng) -> std::io::Result<()> {
     let mut rest = body;
     while !rest.is_empty() {
-        let most = [10, 1_500, 40_000, 300_000][usize::try_from(rng.below(4)).unwrap()];
-        let length = usize::try_from(rng.below(most) + 1).unwrap().min(rest.len());
+        let max = [10, 1_500, 40_000, 300_000][usize::try_from(rng.below(4)).unwrap()];
+        let length = usize::try_from(rng.below(max) + 1).unwrap().min(rest.len());
         stream.write_all(&rest[..length])?;
         rest = &rest[length..];
     }
@@ -398,7 +407,7 @@ fn many_clients_that_behave_at_random_get_their_own_bytes_back() {
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
     in_namespace(move || {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let echo = task("127.0.0.1:0", |mut stream| {
             let mut buffer = vec![0; 50_000];
             while let Ok(n @ 1..) = stream.read(&mut buffer) {
@@ -407,7 +416,7 @@ fn many_clients_that_behave_at_random_get_their_own_bytes_back() {
                 }
             }
         });
-        world.routes(&[(tcp(80), &[echo])]);
+        proxy.set_routes(&[(tcp(80), &[echo])]);
         let client = |number| {
             std::thread::spawn(move || {
                 let mut rng = Rng::new(seed + number);
@@ -423,40 +432,40 @@ fn many_clients_that_behave_at_random_get_their_own_bytes_back() {
                 let mut writer = stream.try_clone().unwrap();
                 let copy = body.clone();
                 let writing = std::thread::spawn(move || {
-                    write_in_pieces(&mut writer, &copy, &mut rng).unwrap();
+                    write_in_chunks(&mut writer, &copy, &mut rng).unwrap();
                 });
-                let mut got = Vec::new();
-                stream.read_to_end(&mut got).unwrap();
+                let mut received = Vec::new();
+                stream.read_to_end(&mut received).unwrap();
                 writing.join().unwrap();
-                assert!(got == body, "{} bytes became {}", body.len(), got.len());
+                assert!(received == body, "{} bytes became {}", body.len(), received.len());
             })
         };
         let clients: Vec<_> = (0..CLIENTS).map(client).collect();
         for client in clients {
             client.join().expect("a client saw an error");
         }
-        eventually("no flow is left", || world.plane().stats().unwrap().totals.flows == 0);
-        let routes = world.plane().stats().unwrap().routes;
+        eventually("no flow is left", || proxy.dataplane().stats().unwrap().totals.flows == 0);
+        let routes = proxy.dataplane().stats().unwrap().routes;
         assert_eq!((routes[0].total, routes[0].active, routes[0].unserved), (CLIENTS, 0, 0));
     });
 }
 
 /// TCP keepalive detects a vanished peer on either side.
 #[test]
-fn both_legs_of_a_connection_that_lives_on_have_keepalive() {
+fn long_lived_connections_have_keepalive_on_both_sides() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = echo_task("127.0.0.1:0", "a");
-        world.routes(&[(tcp(80), &[server])]);
+        proxy.set_routes(&[(tcp(80), &[server])]);
         let mut stream = connect("127.0.0.1:80");
         assert_eq!(read_name(&mut stream, 1).unwrap(), "a");
         let ends = ["sport = :80".to_owned(), format!("dport = :{}", server.port())];
-        let until = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TIMEOUT;
         while !ends.iter().all(|end| {
-            let said = Command::new("ss").args(["-Htno", end]).output().unwrap().stdout;
-            String::from_utf8_lossy(&said).contains("timer:(keepalive")
+            let output = Command::new("ss").args(["-Htno", end]).output().unwrap().stdout;
+            String::from_utf8_lossy(&output).contains("timer:(keepalive")
         }) {
-            assert!(Instant::now() < until, "no keepalive");
+            assert!(Instant::now() < deadline, "no keepalive");
             std::thread::sleep(Duration::from_millis(100));
         }
     });

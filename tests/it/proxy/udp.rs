@@ -12,8 +12,8 @@ fn udp_task(at: &str, name: &'static str) -> SocketAddr {
     std::thread::spawn(move || {
         let mut buffer = vec![0; 65_536];
         while let Ok((n, from)) = socket.recv_from(&mut buffer) {
-            let answer = [name.as_bytes(), &buffer[..n]].concat();
-            drop(socket.send_to(&answer, from));
+            let response = [name.as_bytes(), &buffer[..n]].concat();
+            drop(socket.send_to(&response, from));
         }
     });
     addr
@@ -21,11 +21,11 @@ fn udp_task(at: &str, name: &'static str) -> SocketAddr {
 
 fn client(at: &str) -> UdpSocket {
     let socket = UdpSocket::bind(at).unwrap();
-    socket.set_read_timeout(Some(DEADLINE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 
-fn ask(socket: &UdpSocket, to: &str, text: &str) -> (String, SocketAddr) {
+fn request(socket: &UdpSocket, to: &str, text: &str) -> (String, SocketAddr) {
     socket.send_to(text.as_bytes(), to).unwrap();
     let mut buffer = vec![0; 65_536];
     let (n, from) = socket.recv_from(&mut buffer).unwrap();
@@ -33,14 +33,14 @@ fn ask(socket: &UdpSocket, to: &str, text: &str) -> (String, SocketAddr) {
 }
 
 #[test]
-fn answers_come_from_the_address_that_was_asked() {
+fn responses_come_from_the_requested_address() {
     in_namespace(|| {
         ip(&["addr", "add", "192.0.2.7/32", "dev", "lo"]);
         ip(&["addr", "add", "2001:db8::7/128", "dev", "lo"]);
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let (v4, v6) = (udp_task("127.0.0.1:0", "4:"), udp_task("[::1]:0", "6:"));
         let only = ListenKey { ip: Some("192.0.2.7".parse().unwrap()), ..udp(55) };
-        world.routes(&[(udp(53), &[v4]), (udp(54), &[v6]), (only, &[v4])]);
+        proxy.set_routes(&[(udp(53), &[v4]), (udp(54), &[v6]), (only, &[v4])]);
         let (from4, from6) = (client("127.0.0.1:0"), client("[::1]:0"));
         for (socket, to, name) in [
             (&from4, "127.0.0.1:53", "4:"),
@@ -50,11 +50,11 @@ fn answers_come_from_the_address_that_was_asked() {
             (&from6, "[2001:db8::7]:54", "6:"),
             (&from4, "192.0.2.7:55", "4:"),
         ] {
-            assert_eq!(ask(socket, to, "who"), (format!("{name}who"), addr(to)));
+            assert_eq!(request(socket, to, "who"), (format!("{name}who"), addr(to)));
         }
         let large = "x".repeat(60_000);
-        assert_eq!(ask(&from4, "127.0.0.1:53", &large).0, format!("4:{large}"));
-        assert_eq!(world.plane().stats().unwrap().totals.sessions, 6);
+        assert_eq!(request(&from4, "127.0.0.1:53", &large).0, format!("4:{large}"));
+        assert_eq!(proxy.dataplane().stats().unwrap().totals.sessions, 6);
     });
 }
 
@@ -66,12 +66,12 @@ fn broadcasts_are_answered() {
         ip(&["link", "set", "lan1", "up"]);
         ip(&["addr", "add", "192.0.2.7/24", "brd", "+", "dev", "lan0"]);
         ip(&["link", "set", "lan0", "up"]);
-        let mut world = World::new();
-        world.routes(&[(udp(53), &[udp_task("127.0.0.1:0", "me:")])]);
+        let mut proxy = ProxyFixture::new();
+        proxy.set_routes(&[(udp(53), &[udp_task("127.0.0.1:0", "me:")])]);
         let client = client("192.0.2.7:0");
         client.set_broadcast(true).unwrap();
         for to in ["192.0.2.255:53", "255.255.255.255:53"] {
-            assert_eq!(ask(&client, to, "who"), ("me:who".to_owned(), addr("192.0.2.7:53")));
+            assert_eq!(request(&client, to, "who"), ("me:who".to_owned(), addr("192.0.2.7:53")));
         }
     });
 }
@@ -79,29 +79,30 @@ fn broadcasts_are_answered() {
 #[test]
 fn a_client_stays_with_its_task_until_that_is_removed() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let (one, two) = (udp_task("127.0.0.1:0", "one"), udp_task("127.0.0.1:0", "two"));
-        world.routes(&[(udp(53), &[one, two])]);
+        proxy.set_routes(&[(udp(53), &[one, two])]);
         let clients: Vec<UdpSocket> = (0..6).map(|_| client("127.0.0.1:0")).collect();
-        let ask_all =
-            || -> Vec<String> { clients.iter().map(|c| ask(c, "127.0.0.1:53", "").0).collect() };
-        let names = ask_all();
+        let request_all = || -> Vec<String> {
+            clients.iter().map(|c| request(c, "127.0.0.1:53", "").0).collect()
+        };
+        let names = request_all();
         assert_eq!(names.iter().filter(|name| *name == "one").count(), 3);
-        assert_eq!(ask_all(), names);
-        world.routes(&[(udp(53), &[two])]);
-        assert!(ask_all().iter().all(|name| name == "two"));
-        assert_eq!(world.plane().stats().unwrap().totals.sessions, 6);
-        world.routes(&[]);
-        assert_eq!(world.plane().stats().unwrap().totals.sessions, 0);
+        assert_eq!(request_all(), names);
+        proxy.set_routes(&[(udp(53), &[two])]);
+        assert!(request_all().iter().all(|name| name == "two"));
+        assert_eq!(proxy.dataplane().stats().unwrap().totals.sessions, 6);
+        proxy.set_routes(&[]);
+        assert_eq!(proxy.dataplane().stats().unwrap().totals.sessions, 0);
     });
 }
 
 #[test]
-fn a_task_that_is_not_there_is_left_for_another() {
+fn unreachable_backend_fails_over() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let good = udp_task("127.0.0.1:0", "one");
-        world.routes(&[(udp(53), &[addr("127.0.0.1:9"), good])]);
+        proxy.set_routes(&[(udp(53), &[addr("127.0.0.1:9"), good])]);
         let socket = client("127.0.0.1:0");
         socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         let mut buffer = [0; 16];
@@ -113,64 +114,64 @@ fn a_task_that_is_not_there_is_left_for_another() {
 }
 
 #[test]
-fn at_the_limit_the_least_recently_used_client_is_forgotten() {
+fn sessions_are_evicted_at_the_limit() {
     in_namespace(|| {
-        let mut world = World::with_arguments(&["--max-sessions", "3"]);
+        let mut proxy = ProxyFixture::with_arguments(&["--max-sessions", "3"]);
         let server = udp_task("127.0.0.1:0", "one");
-        world.routes(&[(udp(53), &[server])]);
-        let before = descriptors(world.pid());
+        proxy.set_routes(&[(udp(53), &[server])]);
+        let before = descriptors(proxy.pid());
         // Bind all clients first, because a closed client's port could be reused by the next.
         let clients: Vec<UdpSocket> = (0..20).map(|_| client("127.0.0.1:0")).collect();
-        for asker in &clients {
-            assert_eq!(ask(asker, "127.0.0.1:53", "").0, "one");
+        for sender in &clients {
+            assert_eq!(request(sender, "127.0.0.1:53", "").0, "one");
         }
-        let stats = world.plane().stats().unwrap();
+        let stats = proxy.dataplane().stats().unwrap();
         assert_eq!((stats.totals.sessions, stats.routes[0].total), (3, 20));
-        assert_eq!(descriptors(world.pid()), before + 3);
+        assert_eq!(descriptors(proxy.pid()), before + 3);
     });
 }
 
 #[test]
 fn host_with_many_clients_evicts_its_own_sessions() {
     in_namespace(|| {
-        let mut world = World::with_arguments(&["--max-sessions", "8"]);
+        let mut proxy = ProxyFixture::with_arguments(&["--max-sessions", "8"]);
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();
-        server.set_read_timeout(Some(DEADLINE)).unwrap();
-        world.routes(&[(udp(53), &[server.local_addr().unwrap()])]);
-        let says = |asker: &UdpSocket| {
-            asker.send_to(b"?", "127.0.0.1:53").unwrap();
+        server.set_read_timeout(Some(TIMEOUT)).unwrap();
+        proxy.set_routes(&[(udp(53), &[server.local_addr().unwrap()])]);
+        let session_address = |sender: &UdpSocket| {
+            sender.send_to(b"?", "127.0.0.1:53").unwrap();
             server.recv_from(&mut [0; 16]).unwrap().1
         };
         let quiet = client("127.0.0.2:0");
-        let session = says(&quiet);
-        let crowd: Vec<UdpSocket> = (0..20).map(|_| client("127.0.0.1:0")).collect();
-        for asker in &crowd {
-            says(asker);
+        let session = session_address(&quiet);
+        let busy_clients: Vec<UdpSocket> = (0..20).map(|_| client("127.0.0.1:0")).collect();
+        for sender in &busy_clients {
+            session_address(sender);
         }
-        assert_eq!(says(&quiet), session, "the other host's session was evicted");
-        assert_eq!(world.plane().stats().unwrap().totals.sessions, 8);
+        assert_eq!(session_address(&quiet), session, "the other host's session was evicted");
+        assert_eq!(proxy.dataplane().stats().unwrap().totals.sessions, 8);
     });
 }
 
 #[test]
-fn an_answer_that_comes_after_a_takeover_still_arrives() {
+fn response_after_a_takeover_is_delivered() {
     in_namespace(|| {
-        let mut world = World::new();
+        let mut proxy = ProxyFixture::new();
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();
-        server.set_read_timeout(Some(DEADLINE)).unwrap();
-        world.routes(&[(udp(53), &[server.local_addr().unwrap()])]);
-        let asker = client("127.0.0.1:0");
-        asker.send_to(b"first", "127.0.0.1:53").unwrap();
+        server.set_read_timeout(Some(TIMEOUT)).unwrap();
+        proxy.set_routes(&[(udp(53), &[server.local_addr().unwrap()])]);
+        let sender = client("127.0.0.1:0");
+        sender.send_to(b"first", "127.0.0.1:53").unwrap();
         let mut buffer = [0; 16];
         let (_, old) = server.recv_from(&mut buffer).unwrap();
-        world.plane = Some(Dataplane::connect_or_spawn(world.config("build-2")).unwrap());
-        asker.send_to(b"second", "127.0.0.1:53").unwrap();
+        proxy.dataplane = Some(Dataplane::connect_or_spawn(proxy.config("build-2")).unwrap());
+        sender.send_to(b"second", "127.0.0.1:53").unwrap();
         let (n, new) = server.recv_from(&mut buffer).unwrap();
         assert_eq!(&buffer[..n], b"second");
         assert_ne!(old, new, "the new proxy has a session of its own");
         for from in [old, new] {
             server.send_to(b"answer", from).unwrap();
-            let (n, via) = asker.recv_from(&mut buffer).unwrap();
+            let (n, via) = sender.recv_from(&mut buffer).unwrap();
             assert_eq!((&buffer[..n], via), (&b"answer"[..], addr("127.0.0.1:53")));
         }
     });

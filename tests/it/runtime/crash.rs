@@ -7,9 +7,9 @@ use std::process::{Command, ExitStatus, Stdio};
 
 use skep::base::rng::Rng;
 use skep::host::failpoint::{self, Point};
-use skep::host::runtime::{Found, FoundState, Runtime, RuntimeConfig};
+use skep::host::runtime::{DiscoveredState, DiscoveredTask, Runtime, RuntimeConfig};
 
-use super::{World, task, until};
+use super::{RuntimeFixture, task, wait_until};
 
 /// The environment variable that holds the helper's job.
 const JOB: &str = "SKEP_IT_HELPER";
@@ -23,9 +23,9 @@ pub(super) struct Helper {
     wrapper: Vec<String>,
 }
 
-/// A helper on the roots of `world` that does `job`: `life`, `life=POINT` or `forever`.
-pub(super) fn helper(world: &World, job: &str) -> Helper {
-    let config = &world.config;
+/// A helper on the roots of `fixture` that does `job`: `life`, `life=POINT` or `forever`.
+pub(super) fn helper(fixture: &RuntimeFixture, job: &str) -> Helper {
+    let config = &fixture.config;
     let job = format!(
         "{}\n{}\n{}\n{job}",
         config.data_root.display(),
@@ -47,10 +47,10 @@ impl Helper {
     }
 
     fn command(&self) -> Command {
-        let own = std::env::current_exe().unwrap();
-        let mut words = self.wrapper.iter().map(Into::into).chain([own.into_os_string()]);
-        let mut command = Command::new(words.next().unwrap());
-        command.args(words);
+        let test_binary = std::env::current_exe().unwrap();
+        let mut argv = self.wrapper.iter().map(Into::into).chain([test_binary.into_os_string()]);
+        let mut command = Command::new(argv.next().unwrap());
+        command.args(argv);
         command.args(["--exact", "--ignored", "runtime::crash::helper_process"]);
         command.env(JOB, &self.job).stdin(Stdio::null()).stdout(Stdio::null());
         command.stderr(Stdio::null());
@@ -81,24 +81,24 @@ fn helper_process() {
     };
     let base = config.data_root.parent().unwrap().to_owned();
     let runtime = Some(Runtime::open(config.clone()).unwrap());
-    let mut world = World { base, config, runtime };
+    let mut fixture = RuntimeFixture { base, config, runtime };
     if let Some(point) = lines[3].strip_prefix("life=") {
         failpoint::arm(point.parse().unwrap());
     }
     let mut n = 1;
     loop {
-        one_life(&world, task(n));
+        run_lifecycle(&fixture, task(n));
         n += 1;
         if lines[3] != "forever" {
             break;
         }
     }
     // The roots belong to the parent process, so skip cleanup.
-    world.runtime = None;
+    fixture.runtime = None;
 }
 
-fn inputs(world: &World) -> skep::host::runtime::ContainerInputs {
-    let mut inputs = world.shell("cat /data/file; exit 3");
+fn inputs(fixture: &RuntimeFixture) -> skep::host::runtime::ContainerInputs {
+    let mut inputs = fixture.shell("cat /data/file; exit 3");
     if std::env::var(JOB).is_ok_and(|job| job.ends_with("\nlife")) {
         return inputs;
     }
@@ -106,11 +106,11 @@ fn inputs(world: &World) -> skep::host::runtime::ContainerInputs {
     inputs
 }
 
-fn one_life(world: &World, task: skep::base::id::TaskId) {
-    assert_eq!(world.run(task, &inputs(world)).code, 3);
-    world.runtime().clean(task).unwrap();
+fn run_lifecycle(fixture: &RuntimeFixture, task: skep::base::id::TaskId) {
+    assert_eq!(fixture.run(task, &inputs(fixture)).code, 3);
+    fixture.runtime().clean(task).unwrap();
     if !std::env::var(JOB).unwrap().ends_with("life") {
-        world.runtime().remove(task).unwrap();
+        fixture.runtime().remove(task).unwrap();
     }
 }
 
@@ -119,31 +119,31 @@ fn container_points() -> impl Iterator<Item = Point> {
 }
 
 /// Kills a daemon at `point` and returns what the next daemon finds.
-fn killed_at(point: Point) -> (World, Vec<Found>) {
-    let mut world = World::new();
-    world.runtime = None;
-    let status = helper(&world, &format!("life={}", point.name())).run();
+fn killed_at(point: Point) -> (RuntimeFixture, Vec<DiscoveredTask>) {
+    let mut fixture = RuntimeFixture::new();
+    fixture.runtime = None;
+    let status = helper(&fixture, &format!("life={}", point.name())).run();
     assert_eq!(
         std::os::unix::process::ExitStatusExt::signal(&status),
         Some(9),
         "fail point {} was not reached",
         point.name()
     );
-    let found = world.found_again();
-    (world, found)
+    let found = fixture.recover_containers();
+    (fixture, found)
 }
 
 #[test]
 fn cleanup_works_after_a_kill_at_every_step() {
     for point in container_points() {
-        let (world, found) = killed_at(point);
+        let (fixture, found) = killed_at(point);
         assert!(found.len() <= 1, "{} {found:?}", point.name());
-        world.runtime().remove(task(1)).unwrap();
-        assert_eq!(world.runtime().found().unwrap(), []);
-        assert_eq!(world.runtime().volumes().list().unwrap(), [], "{}", point.name());
+        fixture.runtime().remove(task(1)).unwrap();
+        assert_eq!(fixture.runtime().discover().unwrap(), []);
+        assert_eq!(fixture.runtime().volumes().list().unwrap(), [], "{}", point.name());
         // Volume leftovers are removed in the background.
-        until("volume cleanup", || {
-            std::fs::read_dir(world.config.data_root.join("volumes")).unwrap().count() == 0
+        wait_until("volume cleanup", || {
+            std::fs::read_dir(fixture.config.data_root.join("volumes")).unwrap().count() == 0
         });
     }
 }
@@ -151,46 +151,46 @@ fn cleanup_works_after_a_kill_at_every_step() {
 #[test]
 fn start_resumes_after_a_kill_at_every_step() {
     for point in container_points() {
-        let (world, found) = killed_at(point);
-        let runtime = world.runtime();
-        let state = found.first().map_or(FoundState::Parts, |found| found.state);
+        let (fixture, found) = killed_at(point);
+        let runtime = fixture.runtime();
+        let state = found.first().map_or(DiscoveredState::Incomplete, |found| found.state);
         match state {
-            FoundState::Parts => {
-                runtime.prepare(task(1), &inputs(&world)).unwrap();
+            DiscoveredState::Incomplete => {
+                runtime.prepare(task(1), &inputs(&fixture)).unwrap();
                 runtime.create(task(1)).unwrap();
                 runtime.start(task(1)).unwrap();
             }
-            FoundState::Created => drop(runtime.start(task(1)).unwrap()),
-            FoundState::Running { .. } | FoundState::Exited(_) => {}
-            FoundState::Silent => panic!("{}: {found:?}", point.name()),
+            DiscoveredState::Created => drop(runtime.start(task(1)).unwrap()),
+            DiscoveredState::Running { .. } | DiscoveredState::Exited(_) => {}
+            DiscoveredState::Unresponsive => panic!("{}: {found:?}", point.name()),
         }
-        until("the exit record", || runtime.exit_record(task(1)).unwrap().is_some());
+        wait_until("the exit record", || runtime.exit_record(task(1)).unwrap().is_some());
         let exit = runtime.exit_record(task(1)).unwrap().unwrap();
         assert_eq!((exit.code, exit.shim_lost), (3, false), "{}", point.name());
         // The output appears once, or twice if the container had already been cleaned up.
-        assert!(world.log(task(1)).starts_with("from the image\n"), "{}", point.name());
+        assert!(fixture.log(task(1)).starts_with("from the image\n"), "{}", point.name());
     }
 }
 
 #[test]
-fn killed_at_random_moments_nothing_is_left() {
+fn random_kills_leak_nothing() {
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
     let mut rng = Rng::new(seed);
     for _ in 0..RANDOM_KILLS {
-        let mut world = World::new();
-        world.runtime = None;
-        let mut daemon = helper(&world, "forever").command().spawn().unwrap();
+        let mut fixture = RuntimeFixture::new();
+        fixture.runtime = None;
+        let mut daemon = helper(&fixture, "forever").command().spawn().unwrap();
         let pause = std::time::Duration::from_millis(rng.below(1_500));
         smol::block_on(smol::Timer::after(pause));
         daemon.kill().unwrap();
         daemon.wait().unwrap();
-        world.reopen();
-        for found in world.runtime().found().unwrap() {
-            world.runtime().remove(found.task).unwrap();
+        fixture.reopen();
+        for found in fixture.runtime().discover().unwrap() {
+            fixture.runtime().remove(found.task).unwrap();
         }
-        assert_eq!(world.runtime().volumes().list().unwrap(), [], "seed {seed}");
-        world.runtime().purge();
-        assert_eq!(world.leaks(), Vec::<String>::new(), "seed {seed}");
+        assert_eq!(fixture.runtime().volumes().list().unwrap(), [], "seed {seed}");
+        fixture.runtime().purge();
+        assert_eq!(fixture.leaks(), Vec::<String>::new(), "seed {seed}");
     }
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use skep::base::id::TaskId;
 use skep::base::time::Span;
 use skep::host::runtime::{
-    ContainerInputs, ExitRecord, Found, FoundState, ImageView, Runtime, RuntimeConfig, RuntimeError,
+    ContainerInputs, DiscoveredState, DiscoveredTask, ExitRecord, ImageView, Runtime,
+    RuntimeConfig, RuntimeError,
 };
 use skep::model::service::ContainerSpec;
 
@@ -15,7 +16,7 @@ mod bundle;
 mod crash;
 mod exec;
 mod lease;
-mod life;
+mod lifecycle;
 mod logs;
 mod options;
 mod probe;
@@ -24,38 +25,38 @@ mod stuck;
 mod volumes;
 
 /// A timeout that only a hang reaches.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
 /// A daemon's roots, an image and a runtime. Dropping it cleans up and checks for leaks.
-struct World {
+struct RuntimeFixture {
     base: PathBuf,
     config: RuntimeConfig,
     runtime: Option<Runtime>,
 }
 
-impl World {
+impl RuntimeFixture {
     fn new() -> Self {
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
         // Fixed width, so that no test's path is a prefix of another's.
         let name = format!("skep-it-rt-{}-{n:04}", std::process::id());
         let base = std::env::temp_dir().join(&name);
-        make_image(&base.join("image"));
+        build_image(&base.join("image"));
         let config = RuntimeConfig {
             data_root: base.join("data"),
             exec_root: base.join("exec"),
             cgroup_parent: format!("/{name}"),
-            runc: make_runc(&base),
+            runc: write_runc_wrapper(&base),
             exe: env!("CARGO_BIN_EXE_skep").into(),
         };
         let runtime = Some(Runtime::open(config.clone()).unwrap());
         Self { base, config, runtime }
     }
 
-    /// Sets whether runc hangs when `word` is among its arguments.
-    fn hang_runc(&self, word: &str, hang: bool) {
-        let path = self.base.join(format!("hang-{word}"));
+    /// Sets whether runc hangs when `arg` is among its arguments.
+    fn hang_runc(&self, arg: &str, hang: bool) {
+        let path = self.base.join(format!("hang-{arg}"));
         if hang {
             std::fs::write(path, "").unwrap();
         } else {
@@ -64,7 +65,7 @@ impl World {
     }
 
     /// Returns the hung runc processes.
-    fn hanging(&self) -> Vec<(i32, String)> {
+    fn hung_runcs(&self) -> Vec<(i32, String)> {
         let base = format!("hangs for {}", self.base.display());
         processes().into_iter().filter(|(_, args)| args.contains(&base)).collect()
     }
@@ -82,11 +83,11 @@ impl World {
 
     /// Returns what a restarted daemon finds. The daemon gives all shims one second to report their
     /// state. A slow disk or CPU can exceed that, so this restarts until every shim has responded.
-    fn found_again(&mut self) -> Vec<Found> {
+    fn recover_containers(&mut self) -> Vec<DiscoveredTask> {
         let mut all = Vec::new();
-        until("a response from every shim", || {
-            all = self.reopen().found().unwrap();
-            all.iter().all(|found| found.state != FoundState::Silent)
+        wait_until("a response from every shim", || {
+            all = self.reopen().discover().unwrap();
+            all.iter().all(|found| found.state != DiscoveredState::Unresponsive)
         });
         all
     }
@@ -127,12 +128,12 @@ impl World {
 
     fn wait(&self, task: TaskId) -> ExitRecord {
         let events = self.runtime().events();
-        let until = std::time::Instant::now() + LIMIT;
+        let deadline = std::time::Instant::now() + TIMEOUT;
         loop {
-            let left = until.saturating_duration_since(std::time::Instant::now());
+            let remaining = deadline.saturating_duration_since(std::time::Instant::now());
             let event =
                 smol::block_on(smol::future::or(async { events.recv().await.ok() }, async {
-                    smol::Timer::after(left).await;
+                    smol::Timer::after(remaining).await;
                     None
                 }));
             let event = event.unwrap_or_else(|| panic!("{task} did not exit"));
@@ -152,10 +153,10 @@ impl World {
 
     /// The text of all that a task printed on either stream.
     fn log(&self, task: TaskId) -> String {
-        let folder = self.runtime().task_folder(task).join("log");
+        let log_dir = self.runtime().task_dir(task).join("log");
         let mut text = String::new();
         for name in ["json.log.2", "json.log.1", "json.log"] {
-            let Ok(lines) = std::fs::read_to_string(folder.join(name)) else { continue };
+            let Ok(lines) = std::fs::read_to_string(log_dir.join(name)) else { continue };
             for line in lines.lines() {
                 let entry: serde_json::Value = serde_json::from_str(line).unwrap();
                 text += entry["log"].as_str().unwrap();
@@ -186,10 +187,10 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for RuntimeFixture {
     fn drop(&mut self) {
         let Some(runtime) = &self.runtime else { return };
-        for found in runtime.found().unwrap_or_default() {
+        for found in runtime.discover().unwrap_or_default() {
             if let Err(err) = runtime.remove(found.task) {
                 panic_unless_panicking(&format!(
                     "cannot remove {}: {}",
@@ -202,10 +203,12 @@ impl Drop for World {
         let leaks = self.leaks();
         if !std::thread::panicking() {
             assert_eq!(leaks, Vec::<String>::new());
-            let left: Vec<_> = std::fs::read_dir(self.base.join("exec/tasks")).unwrap().collect();
-            assert!(left.is_empty(), "{left:?}");
-            let left: Vec<_> = std::fs::read_dir(self.base.join("data/tasks")).unwrap().collect();
-            assert!(left.is_empty(), "{left:?}");
+            let leftovers: Vec<_> =
+                std::fs::read_dir(self.base.join("exec/tasks")).unwrap().collect();
+            assert!(leftovers.is_empty(), "{leftovers:?}");
+            let leftovers: Vec<_> =
+                std::fs::read_dir(self.base.join("data/tasks")).unwrap().collect();
+            assert!(leftovers.is_empty(), "{leftovers:?}");
         }
         self.runtime = None;
         if let Err(err) = std::fs::remove_dir_all(&self.base) {
@@ -216,7 +219,7 @@ impl Drop for World {
 
 /// Writes a runc wrapper that logs its arguments and, on request, delays for two seconds or hangs
 /// in a child process.
-fn make_runc(base: &Path) -> PathBuf {
+fn write_runc_wrapper(base: &Path) -> PathBuf {
     let path = base.join("bin/runc");
     let base = base.display();
     let script = format!(
@@ -230,12 +233,12 @@ fn make_runc(base: &Path) -> PathBuf {
     );
     // Write it from a separate process, so that no other thread can hold it open for writing
     // (ETXTBSY).
-    let made = std::process::Command::new("sh")
+    let status = std::process::Command::new("sh")
         .args(["-c", "mkdir -p ${0%/*} && printf %s \"$1\" > $0 && chmod +x $0"])
         .arg(&path)
         .arg(script)
         .status();
-    assert!(made.unwrap().success());
+    assert!(status.unwrap().success());
     path
 }
 
@@ -244,8 +247,8 @@ fn panic_unless_panicking(text: &str) {
     assert!(std::thread::panicking(), "{text}");
 }
 
-fn strings(words: &[&str]) -> Vec<String> {
-    words.iter().map(|word| (*word).to_owned()).collect()
+fn strings(args: &[&str]) -> Vec<String> {
+    args.iter().map(|arg| (*arg).to_owned()).collect()
 }
 
 const fn task(n: u128) -> TaskId {
@@ -253,7 +256,7 @@ const fn task(n: u128) -> TaskId {
 }
 
 /// A root file system with busybox, a few users and some files.
-fn make_image(root: &Path) {
+fn build_image(root: &Path) {
     for dir in ["bin", "etc", "tmp", "proc", "sys", "dev", "data/sub", "root"] {
         std::fs::create_dir_all(root.join(dir)).unwrap();
     }
@@ -290,17 +293,17 @@ fn processes() -> Vec<(i32, String)> {
 }
 
 /// Returns the PID of the task's shim.
-fn shim_pid(world: &World, task: TaskId) -> i32 {
-    let dir = format!("dir {}/tasks/{task} ", world.config.exec_root.display());
+fn shim_pid(fixture: &RuntimeFixture, task: TaskId) -> i32 {
+    let dir = format!("dir {}/tasks/{task} ", fixture.config.exec_root.display());
     let found = processes().into_iter().find(|(_, args)| args.contains(&dir));
     found.expect("there is a shim").0
 }
 
 /// Polls until `done`, a condition outside this process, returns true.
-fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let end = std::time::Instant::now() + LIMIT;
+fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while !done() {
-        assert!(std::time::Instant::now() < end, "timed out waiting for: {what}");
+        assert!(std::time::Instant::now() < deadline, "timed out waiting for: {description}");
         std::thread::yield_now();
         smol::block_on(smol::Timer::after(Duration::from_millis(5)));
     }

@@ -6,11 +6,11 @@ use std::process::{Child, Command};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::Pid;
-use skep::host::runtime::Look;
-use skep::model::peer::AskedExec;
+use skep::host::runtime::ProbeResult;
+use skep::model::peer::ExecRequest;
 use skep::model::service::{Confinement, ContainerOptions, Device, Mount, MountKind};
 
-use super::{LIMIT, World, processes, shim_pid, strings, task, until};
+use super::{RuntimeFixture, TIMEOUT, processes, shim_pid, strings, task, wait_until};
 
 /// Prints `NAME=VALUE` lines. Major number 60 has no driver, so an allowed open fails with ENXIO.
 const OBSERVE: &str = r#"
@@ -29,12 +29,16 @@ const OBSERVE: &str = r#"
     echo shares=$(cat /sys/fs/cgroup/cpu/cpu.shares /sys/fs/cgroup/cpu.weight 2>/dev/null)
 "#;
 
-fn observe(world: &World, n: u128, options: ContainerOptions) -> BTreeMap<String, String> {
-    let mut inputs = world.shell(OBSERVE);
+fn observe(
+    fixture: &RuntimeFixture,
+    n: u128,
+    options: ContainerOptions,
+) -> BTreeMap<String, String> {
+    let mut inputs = fixture.shell(OBSERVE);
     let namespace = |name| std::fs::read_link(format!("/proc/self/ns/{name}")).unwrap();
     inputs.container.env = vec![format!("HOST={:?}", ["pid", "ipc"].map(namespace))];
     inputs.container.options = options;
-    let text = world.output(task(n), &inputs);
+    let text = fixture.output(task(n), &inputs);
     let pairs = text.lines().map(|line| line.split_once('=').unwrap_or_else(|| panic!("{text}")));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
@@ -47,9 +51,9 @@ fn all_capabilities() -> String {
 
 #[test]
 fn each_option_changes_only_what_it_names() {
-    let world = World::new();
+    let fixture = RuntimeFixture::new();
     let plain = ContainerOptions::default;
-    let baseline = observe(&world, 1, plain());
+    let baseline = observe(&fixture, 1, plain());
     let unconfined = |it| ContainerOptions { unconfined: [it].into(), ..plain() };
     let caps = all_capabilities();
     let privileged =
@@ -72,7 +76,7 @@ fn each_option_changes_only_what_it_names() {
         (ContainerOptions { cpu_shares: 2, ..plain() }, shares),
     ];
     for (n, (options, expected)) in (2..).zip(cases) {
-        let observed = observe(&world, n, options);
+        let observed = observe(&fixture, n, options);
         let changed = observed.iter().filter(|(name, value)| baseline[*name] != **value);
         let changed: Vec<_> = changed.map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(changed.join(" "), expected, "{baseline:?}");
@@ -81,18 +85,18 @@ fn each_option_changes_only_what_it_names() {
 
 #[test]
 fn tmpfs_options_open_stdin_and_device_directories() {
-    let world = World::new();
-    let dir = world.base.join("devices");
+    let fixture = RuntimeFixture::new();
+    let dir = fixture.base.join("devices");
     std::fs::create_dir_all(dir.join("bus/001")).unwrap();
     mknod(&dir.join("bus/001/zero"), SFlag::S_IFCHR, Mode::S_IRUSR, makedev(1, 5)).unwrap();
     std::os::unix::fs::symlink("bus/001/zero", dir.join("by-id")).unwrap();
-    let mut inputs = world.shell(
+    let mut inputs = fixture.shell(
         "cp /bin/busybox /t/true; /t/true 2>/dev/null; echo exec $?; stat -c '%u %a' /t; \
          timeout 0.2 cat; echo stdin $?; find /dev/all /dev/link -type c 2>/dev/null | sort; true",
     );
     let tmpfs = MountKind::Tmpfs { size_bytes: 0, mode: 0 };
     inputs.container.mounts = vec![Mount::new("/t".into(), false, tmpfs)];
-    assert_eq!(world.output(task(1), &inputs), "exec 126\n0 1777\nstdin 0\n");
+    assert_eq!(fixture.output(task(1), &inputs), "exec 126\n0 1777\nstdin 0\n");
 
     let device = |source: &str, target: &str| Device {
         path_on_host: dir.join(source).display().to_string(),
@@ -101,10 +105,10 @@ fn tmpfs_options_open_stdin_and_device_directories() {
     };
     inputs.container.devices = vec![device("", "/dev/all/"), device("by-id", "/dev/link")];
     inputs.container.mounts[0].tmpfs_options = strings(&["exec", "uid=33", "mode=750"]);
-    std::fs::create_dir(world.image().join("t")).unwrap();
+    std::fs::create_dir(fixture.image().join("t")).unwrap();
     inputs.container.open_stdin = true;
     assert_eq!(
-        world.output(task(2), &inputs).replace("Terminated\n", ""),
+        fixture.output(task(2), &inputs).replace("Terminated\n", ""),
         "exec 0\n33 750\nstdin 143\n/dev/all/bus/001/zero\n/dev/all/by-id\n/dev/link\n"
     );
 }
@@ -121,7 +125,7 @@ impl Drop for Bystander {
 
 #[test]
 fn in_the_hosts_pid_namespace_all_processes_of_a_task_end_with_it() {
-    let world = World::new();
+    let fixture = RuntimeFixture::new();
     // The argument identifies the processes of this test.
     let seconds = format!("1000.{}", std::process::id());
     let sleep = format!("sleep {seconds}");
@@ -129,14 +133,17 @@ fn in_the_hosts_pid_namespace_all_processes_of_a_task_end_with_it() {
     let mut bystander = Bystander(Command::new("sleep").arg(&seconds).spawn().unwrap());
     let check = format!("grep -q 'CapEff:.{}' /proc/self/status", all_capabilities());
     for (n, ending) in (1..).zip(["stop", "stop with init", "kill", "shim dies"]) {
-        let mut inputs = world.shell(&format!("(setsid {sleep} &); exec {sleep}"));
+        let mut inputs = fixture.shell(&format!("(setsid {sleep} &); exec {sleep}"));
         inputs.container.options =
             ContainerOptions { host_pid: true, privileged: true, ..ContainerOptions::default() };
         inputs.container.init = Some(ending == "stop with init");
-        world.launch(task(n), &inputs).unwrap();
-        let probe = world.runtime().look(task(n), &strings(&["sh", "-c", &check]), LIMIT).unwrap();
-        assert_eq!(probe, Look::Exited { code: 0, output: String::new() });
-        let exec = AskedExec {
+        fixture.launch(task(n), &inputs).unwrap();
+        let probe = fixture
+            .runtime()
+            .run_health_check(task(n), &strings(&["sh", "-c", &check]), TIMEOUT)
+            .unwrap();
+        assert_eq!(probe, ProbeResult::Exited { code: 0, output: String::new() });
+        let exec = ExecRequest {
             task: task(n),
             argv: strings(&["sh", "-c", &format!("{check} && exec {sleep}")]),
             env: Vec::new(),
@@ -148,14 +155,16 @@ fn in_the_hosts_pid_namespace_all_processes_of_a_task_end_with_it() {
             stdin: false,
             detached: false,
         };
-        let _exec = world.runtime().exec(&exec).unwrap();
-        until("three processes of the task", || count() == 4);
+        let _exec = fixture.runtime().exec(&exec).unwrap();
+        wait_until("three processes of the task", || count() == 4);
         match ending {
-            "kill" => world.runtime().kill(task(n)).map(drop).unwrap(),
-            "shim dies" => kill(Pid::from_raw(shim_pid(&world, task(n))), Signal::SIGKILL).unwrap(),
-            _ => world.runtime().stop(task(n)).map(drop).unwrap(),
+            "kill" => fixture.runtime().kill(task(n)).map(drop).unwrap(),
+            "shim dies" => {
+                kill(Pid::from_raw(shim_pid(&fixture, task(n))), Signal::SIGKILL).unwrap()
+            }
+            _ => fixture.runtime().stop(task(n)).map(drop).unwrap(),
         }
-        world.wait(task(n));
+        fixture.wait(task(n));
         assert_eq!(count(), 1, "{ending}");
     }
     assert_eq!(bystander.0.try_wait().unwrap(), None);

@@ -8,11 +8,11 @@ use nix::sys::socket::{
 };
 use nix::unistd::Pid;
 use skep::base::time::Span;
-use skep::host::runtime::FoundState;
+use skep::host::runtime::DiscoveredState;
 
-use super::stuck::has_ended;
-use super::{World, shim_pid, task, until};
-use crate::effort::time_budget;
+use super::stuck::has_exited;
+use super::{RuntimeFixture, shim_pid, task, wait_until};
+use crate::budgets::time_budget;
 
 /// Returns the value of `key` in `/proc/PID/FILE`.
 fn proc_value(pid: i32, file: &str, key: &str) -> u64 {
@@ -22,30 +22,30 @@ fn proc_value(pid: i32, file: &str, key: &str) -> u64 {
 }
 
 /// The process's own memory: without the program's text, which all skep processes share.
-fn own_kib(pid: i32) -> u64 {
+fn anonymous_kib(pid: i32) -> u64 {
     proc_value(pid, "smaps_rollup", "Anonymous:")
 }
 
 #[test]
 fn one_thread_and_the_same_memory_whatever_is_logged() {
-    let world = World::new();
+    let fixture = RuntimeFixture::new();
     let script = "head -c 1000 /dev/zero | tr '\\0' x; echo; read line < /dev/zero & \
         while [ ! -e /go ]; do sleep 0.05; done; \
         yes 'a line like many others that a program prints all day' | head -c 100000000; \
         touch /done; sleep 1000";
-    world.launch(task(1), &world.shell(script)).unwrap();
-    until("the first line", || world.log(task(1)).ends_with("x\n"));
-    let shim = shim_pid(&world, task(1));
+    fixture.launch(task(1), &fixture.shell(script)).unwrap();
+    wait_until("the first line", || fixture.log(task(1)).ends_with("x\n"));
+    let shim = shim_pid(&fixture, task(1));
     assert_eq!(proc_value(shim, "status", "Threads:"), 1);
-    let before = own_kib(shim);
-    let root = world.config.exec_root.join(format!("tasks/{}/rootfs", task(1)));
+    let before = anonymous_kib(shim);
+    let root = fixture.config.exec_root.join(format!("tasks/{}/rootfs", task(1)));
     std::fs::write(root.join("go"), "").unwrap();
-    until("the output", || root.join("done").exists());
+    wait_until("the output", || root.join("done").exists());
     // `log_counts` returns `None` if the shim is slow to respond.
-    until("the log", || {
-        world.runtime().log_counts(task(1)).is_some_and(|(written, _)| written > 1_700_000)
+    wait_until("the log", || {
+        fixture.runtime().log_counts(task(1)).is_some_and(|(written, _)| written > 1_700_000)
     });
-    let after = own_kib(shim);
+    let after = anonymous_kib(shim);
     assert!(after <= before + 64, "{before} KiB before and {after} KiB after 100 MB");
     // Some hosts refuse a lower OOM score even to root. The shim then runs without it.
     let allowed = std::process::Command::new("sh")
@@ -65,63 +65,64 @@ fn one_thread_and_the_same_memory_whatever_is_logged() {
 
 #[test]
 fn a_container_without_its_shim_is_killed_after_the_grace_period() {
-    let mut world = World::new();
-    let pid = world.launch(task(1), &world.shell("sleep 1000")).unwrap();
+    let mut fixture = RuntimeFixture::new();
+    let pid = fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
     let killed = std::time::Instant::now();
-    kill(Pid::from_raw(shim_pid(&world, task(1))), Signal::SIGKILL).unwrap();
-    let exit = world.wait(task(1));
+    kill(Pid::from_raw(shim_pid(&fixture, task(1))), Signal::SIGKILL).unwrap();
+    let exit = fixture.wait(task(1));
     assert!(killed.elapsed() >= std::time::Duration::from_millis(100));
     assert_eq!((exit.code, exit.shim_lost), (255, true));
-    assert!(has_ended(pid), "a replacement may start now");
-    let found = world.reopen().found().unwrap();
-    assert!(matches!(found[0].state, FoundState::Exited(exit) if exit.shim_lost), "{found:?}");
-    world.runtime().clean(task(1)).unwrap();
-    let found = world.reopen().found().unwrap();
-    assert!(matches!(found[0].state, FoundState::Exited(exit) if exit.shim_lost), "{found:?}");
+    assert!(has_exited(pid), "a replacement may start now");
+    let found = fixture.reopen().discover().unwrap();
+    assert!(matches!(found[0].state, DiscoveredState::Exited(exit) if exit.shim_lost), "{found:?}");
+    fixture.runtime().clean(task(1)).unwrap();
+    let found = fixture.reopen().discover().unwrap();
+    assert!(matches!(found[0].state, DiscoveredState::Exited(exit) if exit.shim_lost), "{found:?}");
 }
 
 /// Starts a container that saves on SIGUSR1, after more output than a pipe holds. Returns the file.
-fn launch_saver(world: &World) -> std::path::PathBuf {
+fn launch_saver(fixture: &RuntimeFixture) -> std::path::PathBuf {
     let script = "trap 'head -c 300000 /dev/zero && echo saved >>/saved; exit' USR1; echo ready; \
                   while echo busy >&2; do sleep 0.02; done";
-    let mut inputs = world.shell(script);
+    let mut inputs = fixture.shell(script);
     inputs.container.stop_signal = "SIGUSR1".to_owned();
     inputs.container.stop_grace = Some(Span::from_secs(30));
-    world.launch(task(1), &inputs).unwrap();
-    until("the trap", || world.log(task(1)).contains("ready"));
-    world.runtime().task_folder(task(1)).join("upper/saved")
+    fixture.launch(task(1), &inputs).unwrap();
+    wait_until("the trap", || fixture.log(task(1)).contains("ready"));
+    fixture.runtime().task_dir(task(1)).join("upper/saved")
 }
 
 #[test]
 fn a_container_without_its_shim_shuts_down_on_its_stop_signal() {
-    let world = World::new();
-    let saved = launch_saver(&world);
-    kill(Pid::from_raw(shim_pid(&world, task(1))), Signal::SIGKILL).unwrap();
-    assert!(world.wait(task(1)).shim_lost);
+    let fixture = RuntimeFixture::new();
+    let saved = launch_saver(&fixture);
+    kill(Pid::from_raw(shim_pid(&fixture, task(1))), Signal::SIGKILL).unwrap();
+    assert!(fixture.wait(task(1)).shim_lost);
     assert_eq!(std::fs::read_to_string(saved).unwrap(), "saved\n");
 }
 
 #[test]
 fn a_container_that_lost_its_shim_without_a_daemon_shuts_down_too() {
-    let mut world = World::new();
-    let saved = launch_saver(&world);
-    world.runtime = None;
-    let shim = shim_pid(&world, task(1));
+    let mut fixture = RuntimeFixture::new();
+    let saved = launch_saver(&fixture);
+    fixture.runtime = None;
+    let shim = shim_pid(&fixture, task(1));
     kill(Pid::from_raw(shim), Signal::SIGKILL).unwrap();
-    until("the shim's exit", || has_ended(shim.cast_unsigned()));
-    let found = world.reopen().found().unwrap();
-    assert!(matches!(found[0].state, FoundState::Running { .. }), "{found:?}");
-    assert!(world.wait(task(1)).shim_lost);
+    wait_until("the shim's exit", || has_exited(shim.cast_unsigned()));
+    let found = fixture.reopen().discover().unwrap();
+    assert!(matches!(found[0].state, DiscoveredState::Running { .. }), "{found:?}");
+    assert!(fixture.wait(task(1)).shim_lost);
     assert_eq!(std::fs::read_to_string(saved).unwrap(), "saved\n");
 }
 
 #[test]
 fn the_output_streams_can_be_opened_after_dropping_root() {
-    let world = World::new();
+    let fixture = RuntimeFixture::new();
     for (n, tty) in [(1, false), (2, true)] {
-        let mut inputs = world.shell("su web -c 'echo out >/dev/stdout && echo err >/dev/stderr'");
+        let mut inputs =
+            fixture.shell("su web -c 'echo out >/dev/stdout && echo err >/dev/stderr'");
         inputs.container.tty = tty;
-        let text = world.output(task(n), &inputs);
+        let text = fixture.output(task(n), &inputs);
         let mut lines: Vec<_> = text.lines().collect();
         lines.sort_unstable();
         assert_eq!(lines, ["err", "out"], "tty: {tty}");
@@ -129,91 +130,91 @@ fn the_output_streams_can_be_opened_after_dropping_root() {
 }
 
 #[test]
-fn termination_signals_do_not_end_it() {
-    let world = World::new();
-    world.launch(task(1), &world.shell("sleep 1000")).unwrap();
-    let shim = Pid::from_raw(shim_pid(&world, task(1)));
+fn shim_ignores_termination_signals() {
+    let fixture = RuntimeFixture::new();
+    fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    let shim = Pid::from_raw(shim_pid(&fixture, task(1)));
     for signal in
         [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGPIPE, Signal::SIGUSR1]
     {
         kill(shim, signal).unwrap();
     }
-    assert!(world.runtime().kill(task(1)).unwrap());
-    assert_eq!(world.wait(task(1)).code, 137);
+    assert!(fixture.runtime().kill(task(1)).unwrap());
+    assert_eq!(fixture.wait(task(1)).code, 137);
 }
 
 #[test]
 fn an_exit_record_that_cannot_be_written_is_kept_and_tried_again() {
-    let mut world = World::new();
+    let mut fixture = RuntimeFixture::new();
     let script = "while [ ! -e /go ]; do sleep 0.05; done; exit 6";
-    world.launch(task(1), &world.shell(script)).unwrap();
-    let folder = world.runtime().task_folder(task(1));
-    std::fs::create_dir(folder.join("exit.new")).unwrap();
-    let root = world.config.exec_root.join(format!("tasks/{}/rootfs", task(1)));
+    fixture.launch(task(1), &fixture.shell(script)).unwrap();
+    let task_dir = fixture.runtime().task_dir(task(1));
+    std::fs::create_dir(task_dir.join("exit.new")).unwrap();
+    let root = fixture.config.exec_root.join(format!("tasks/{}/rootfs", task(1)));
     std::fs::write(root.join("go"), "").unwrap();
-    assert_eq!(world.wait(task(1)).code, 6);
-    assert_eq!(world.runtime().exit_record(task(1)).unwrap(), None);
-    let found = world.found_again();
-    assert!(matches!(found[0].state, FoundState::Exited(exit) if exit.code == 6), "{found:?}");
-    std::fs::remove_dir(folder.join("exit.new")).unwrap();
-    until("the record", || world.runtime().exit_record(task(1)).unwrap().is_some());
-    assert_eq!(world.runtime().exit_record(task(1)).unwrap().unwrap().code, 6);
+    assert_eq!(fixture.wait(task(1)).code, 6);
+    assert_eq!(fixture.runtime().exit_record(task(1)).unwrap(), None);
+    let found = fixture.recover_containers();
+    assert!(matches!(found[0].state, DiscoveredState::Exited(exit) if exit.code == 6), "{found:?}");
+    std::fs::remove_dir(task_dir.join("exit.new")).unwrap();
+    wait_until("the record", || fixture.runtime().exit_record(task(1)).unwrap().is_some());
+    assert_eq!(fixture.runtime().exit_record(task(1)).unwrap().unwrap().code, 6);
 }
 
 #[test]
 fn a_container_whose_record_cannot_be_written_is_removed_at_once() {
-    let world = World::new();
-    world.launch(task(1), &world.shell("sleep 1000")).unwrap();
-    std::fs::create_dir(world.runtime().task_folder(task(1)).join("exit.new")).unwrap();
-    let begun = std::time::Instant::now();
-    world.runtime().remove(task(1)).unwrap();
+    let fixture = RuntimeFixture::new();
+    fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    std::fs::create_dir(fixture.runtime().task_dir(task(1)).join("exit.new")).unwrap();
+    let start = std::time::Instant::now();
+    fixture.runtime().remove(task(1)).unwrap();
     // The timeout for a shim that does not exit is ten seconds.
-    time_budget(begun.elapsed(), std::time::Duration::from_secs(8));
+    time_budget(start.elapsed(), std::time::Duration::from_secs(8));
 }
 
 #[test]
 fn a_damaged_exit_record_is_not_used() {
-    let mut world = World::new();
-    world.run(task(1), &world.shell("exit 6"));
-    let path = world.runtime().task_folder(task(1)).join("exit");
+    let mut fixture = RuntimeFixture::new();
+    fixture.run(task(1), &fixture.shell("exit 6"));
+    let path = fixture.runtime().task_dir(task(1)).join("exit");
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[12] ^= 1;
     std::fs::write(&path, &bytes).unwrap();
-    let found = world.found_again();
-    assert!(matches!(found[0].state, FoundState::Exited(exit) if exit.shim_lost), "{found:?}");
+    let found = fixture.recover_containers();
+    assert!(matches!(found[0].state, DiscoveredState::Exited(exit) if exit.shim_lost), "{found:?}");
 }
 
 #[test]
-fn nonsense_on_the_socket_ends_only_that_connection() {
-    let world = World::new();
-    world.launch(task(1), &world.shell("sleep 1000")).unwrap();
-    let path = world.config.exec_root.join(format!("tasks/{}/shim.sock", task(1)));
+fn malformed_packet_closes_only_its_connection() {
+    let fixture = RuntimeFixture::new();
+    fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    let path = fixture.config.exec_root.join(format!("tasks/{}/shim.sock", task(1)));
     let open = || {
         let flags = SockFlag::SOCK_CLOEXEC;
         let fd = socket(AddressFamily::Unix, SockType::SeqPacket, flags, None).unwrap();
         connect(fd.as_raw_fd(), &UnixAddr::new(&path).unwrap()).unwrap();
         fd
     };
-    for nonsense in
+    for packet in
         [&b"x"[..], b"SK\x01\x02", &[0xff; 600], b"SK\x09\x01\x04\x00\x00\x00\x01\x00\x00\x00"]
     {
         let fd = open();
-        send(fd.as_raw_fd(), nonsense, MsgFlags::empty()).unwrap();
+        send(fd.as_raw_fd(), packet, MsgFlags::empty()).unwrap();
         let mut buf = [0; 16];
         assert!(matches!(recv(fd.as_raw_fd(), &mut buf, MsgFlags::empty()), Ok(0) | Err(_)));
     }
     // Idle clients use up all connection slots, but the daemon's connection stays open.
-    let silent: Vec<_> = (0..20).map(|_| open()).collect();
-    drop(silent);
-    assert!(world.runtime().kill(task(1)).unwrap());
-    assert_eq!(world.wait(task(1)).code, 137);
+    let idle: Vec<_> = (0..20).map(|_| open()).collect();
+    drop(idle);
+    assert!(fixture.runtime().kill(task(1)).unwrap());
+    assert_eq!(fixture.wait(task(1)).code, 137);
 }
 
 #[test]
-fn a_start_costs_no_sync() {
-    let world = World::new();
-    let trace = world.base.join("trace");
-    let status = super::crash::helper(&world, "life")
+fn only_the_exit_record_is_synced() {
+    let fixture = RuntimeFixture::new();
+    let trace = fixture.base.join("trace");
+    let status = super::crash::helper(&fixture, "life")
         .wrap(
             "strace",
             &["-f", "-qq", "-e", "trace=fsync,fdatasync,sync_file_range,syncfs,sync", "-o"],

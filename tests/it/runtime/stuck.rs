@@ -5,100 +5,100 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep::host::runtime::FoundState;
+use skep::host::runtime::DiscoveredState;
 
-use super::{World, shim_pid, task, until};
-use crate::effort::time_budget;
+use super::{RuntimeFixture, shim_pid, task, wait_until};
+use crate::budgets::time_budget;
 
 /// Suspends a task's shim with SIGSTOP.
-fn freeze(world: &World, n: u128) -> Pid {
-    let shim = Pid::from_raw(shim_pid(world, task(n)));
+fn freeze(fixture: &RuntimeFixture, n: u128) -> Pid {
+    let shim = Pid::from_raw(shim_pid(fixture, task(n)));
     kill(shim, Signal::SIGSTOP).unwrap();
     shim
 }
 
 #[test]
-fn shims_that_do_not_answer_keep_nobody_waiting() {
-    let mut world = World::new();
-    world.launch(task(1), &world.shell("sleep 1000")).unwrap();
-    world.launch(task(2), &world.shell("sleep 1000")).unwrap();
-    let inputs = world.shell("echo ran; sleep 1000");
-    world.runtime().prepare(task(3), &inputs).unwrap();
-    world.runtime().create(task(3)).unwrap();
-    let frozen = [freeze(&world, 1), freeze(&world, 3)];
+fn unresponsive_shims_do_not_block_recovery() {
+    let mut fixture = RuntimeFixture::new();
+    fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    fixture.launch(task(2), &fixture.shell("sleep 1000")).unwrap();
+    let inputs = fixture.shell("echo ran; sleep 1000");
+    fixture.runtime().prepare(task(3), &inputs).unwrap();
+    fixture.runtime().create(task(3)).unwrap();
+    let frozen = [freeze(&fixture, 1), freeze(&fixture, 3)];
     // Simulate a daemon that died while runc was creating a container.
-    world.runtime().prepare(task(4), &inputs).unwrap();
-    world.hang_runc("create", true);
+    fixture.runtime().prepare(task(4), &inputs).unwrap();
+    fixture.hang_runc("create", true);
     std::thread::scope(|scope| {
-        let making = scope.spawn(|| world.runtime().create(task(4)));
-        until("runc hangs", || !world.hanging().is_empty());
-        let begun = Instant::now();
-        let found = world.runtime().found().unwrap();
+        let creating = scope.spawn(|| fixture.runtime().create(task(4)));
+        wait_until("runc hangs", || !fixture.hung_runcs().is_empty());
+        let start = Instant::now();
+        let found = fixture.runtime().discover().unwrap();
         // All shims share a one-second timeout. Waiting for them individually would take ten
         // seconds each.
-        time_budget(begun.elapsed(), Duration::from_secs(8));
+        time_budget(start.elapsed(), Duration::from_secs(8));
         assert_eq!(found.len(), 4);
-        assert_eq!(found[0].state, FoundState::Silent);
-        assert!(matches!(found[1].state, FoundState::Running { .. }), "{found:?}");
-        assert_eq!(found[2].state, FoundState::Created);
-        assert_eq!(found[3].state, FoundState::Parts);
-        for (pid, _) in world.hanging() {
+        assert_eq!(found[0].state, DiscoveredState::Unresponsive);
+        assert!(matches!(found[1].state, DiscoveredState::Running { .. }), "{found:?}");
+        assert_eq!(found[2].state, DiscoveredState::Created);
+        assert_eq!(found[3].state, DiscoveredState::Incomplete);
+        for (pid, _) in fixture.hung_runcs() {
             kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
         }
-        making.join().unwrap().unwrap();
+        creating.join().unwrap().unwrap();
     });
-    world.hang_runc("create", false);
-    world.reopen().found().unwrap();
+    fixture.hang_runc("create", false);
+    fixture.reopen().discover().unwrap();
     for shim in frozen {
         kill(shim, Signal::SIGCONT).unwrap();
     }
     // The exit is reported even though the shim was unresponsive when it was found.
-    world.runtime().kill(task(1)).unwrap();
-    assert_eq!(world.wait(task(1)).code, 137);
-    world.runtime().start(task(3)).unwrap();
-    until("the output", || world.log(task(3)) == "ran\n");
+    fixture.runtime().kill(task(1)).unwrap();
+    assert_eq!(fixture.wait(task(1)).code, 137);
+    fixture.runtime().start(task(3)).unwrap();
+    wait_until("the output", || fixture.log(task(3)) == "ran\n");
 }
 
 #[test]
-fn a_shim_whose_socket_is_full_is_watched_all_the_same() {
-    let mut world = World::new();
-    world.launch(task(1), &world.shell("sleep 1000")).unwrap();
-    let shim = freeze(&world, 1);
+fn shim_with_full_backlog_is_still_monitored() {
+    let mut fixture = RuntimeFixture::new();
+    fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    let shim = freeze(&fixture, 1);
     // Connections that the shim never accepts fill its backlog.
     for _ in 0..6 {
-        assert_eq!(world.reopen().found().unwrap()[0].state, FoundState::Silent);
+        assert_eq!(fixture.reopen().discover().unwrap()[0].state, DiscoveredState::Unresponsive);
     }
-    let path = world.config.exec_root.join(format!("tasks/{}/shim.sock", task(1)));
-    let waiting = fill_up(&path);
-    assert_eq!(world.reopen().found().unwrap()[0].state, FoundState::Silent);
+    let path = fixture.config.exec_root.join(format!("tasks/{}/shim.sock", task(1)));
+    let waiting = fill_backlog(&path);
+    assert_eq!(fixture.reopen().discover().unwrap()[0].state, DiscoveredState::Unresponsive);
     drop(waiting);
     kill(shim, Signal::SIGKILL).unwrap();
-    let exit = world.wait(task(1));
+    let exit = fixture.wait(task(1));
     assert_eq!((exit.code, exit.shim_lost), (255, true));
 }
 
 #[test]
 fn shim_with_full_backlog_is_retried_while_others_are_active() {
-    let mut world = World::new();
-    world.launch(task(1), &world.shell("sleep 1000")).unwrap();
-    let shim = freeze(&world, 1);
-    let path = world.config.exec_root.join(format!("tasks/{}/shim.sock", task(1)));
-    let waiting = fill_up(&path);
-    assert_eq!(world.reopen().found().unwrap()[0].state, FoundState::Silent);
-    let (told, spoken) = (AtomicBool::new(false), AtomicU32::new(0));
+    let mut fixture = RuntimeFixture::new();
+    fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    let shim = freeze(&fixture, 1);
+    let path = fixture.config.exec_root.join(format!("tasks/{}/shim.sock", task(1)));
+    let waiting = fill_backlog(&path);
+    assert_eq!(fixture.reopen().discover().unwrap()[0].state, DiscoveredState::Unresponsive);
+    let (stop, launched) = (AtomicBool::new(false), AtomicU32::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            while !told.load(Ordering::SeqCst) {
-                let n = spoken.fetch_add(1, Ordering::SeqCst) + 2;
-                world.launch(task(n.into()), &world.inputs(&["true"])).unwrap();
-                world.runtime().remove(task(n.into())).unwrap();
+            while !stop.load(Ordering::SeqCst) {
+                let n = launched.fetch_add(1, Ordering::SeqCst) + 2;
+                fixture.launch(task(n.into()), &fixture.inputs(&["true"])).unwrap();
+                fixture.runtime().remove(task(n.into())).unwrap();
             }
         });
-        until("other containers run", || spoken.load(Ordering::SeqCst) > 1);
+        wait_until("other containers run", || launched.load(Ordering::SeqCst) > 1);
         kill(shim, Signal::SIGKILL).unwrap();
         // Stop the other thread even on a panic.
-        let exit = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.wait(task(1))));
-        told.store(true, Ordering::SeqCst);
+        let exit = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| fixture.wait(task(1))));
+        stop.store(true, Ordering::SeqCst);
         let exit = exit.unwrap();
         assert_eq!((exit.code, exit.shim_lost), (255, true));
     });
@@ -106,7 +106,7 @@ fn shim_with_full_backlog_is_retried_while_others_are_active() {
 }
 
 /// Connects until the backlog is full.
-fn fill_up(path: &std::path::Path) -> Vec<std::os::fd::OwnedFd> {
+fn fill_backlog(path: &std::path::Path) -> Vec<std::os::fd::OwnedFd> {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let mut all = Vec::new();
@@ -124,144 +124,149 @@ fn fill_up(path: &std::path::Path) -> Vec<std::os::fd::OwnedFd> {
 }
 
 /// Sets the timeout that a prepared task's shim applies to `runc WORD`.
-fn limit_runc(world: &World, n: u128, word: &str, seconds: u32) {
-    let path = world.config.exec_root.join(format!("tasks/{}/shim.args", task(n)));
+fn limit_runc(fixture: &RuntimeFixture, n: u128, subcommand: &str, seconds: u32) {
+    let path = fixture.config.exec_root.join(format!("tasks/{}/shim.args", task(n)));
     let text = std::fs::read_to_string(&path).unwrap();
-    let long = if word == "create" { 120 } else { 60 };
-    let (old, new) = (format!("{word}-seconds\0{long}\0"), format!("{word}-seconds\0{seconds}\0"));
+    let long = if subcommand == "create" { 120 } else { 60 };
+    let (old, new) =
+        (format!("{subcommand}-seconds\0{long}\0"), format!("{subcommand}-seconds\0{seconds}\0"));
     assert!(text.contains(&old), "{text:?}");
     std::fs::write(path, text.replace(&old, &new)).unwrap();
 }
 
 #[test]
 fn a_runc_that_takes_too_long_is_killed() {
-    let world = World::new();
-    let inputs = world.shell("sleep 1000");
+    let fixture = RuntimeFixture::new();
+    let inputs = fixture.shell("sleep 1000");
     // The retried start really runs, under the same timeout.
-    for (word, seconds) in [("create", 1), ("start", 5)] {
-        world.hang_runc(word, true);
-        world.runtime().prepare(task(1), &inputs).unwrap();
-        limit_runc(&world, 1, word, seconds);
-        let begun = Instant::now();
-        let made = world.runtime().create(task(1)).and_then(|()| world.runtime().start(task(1)));
-        let text = made.unwrap_err().full_text();
-        assert_eq!(text, format!("runc {word} did not exit within {seconds} s and was killed"));
-        time_budget(begun.elapsed(), Duration::from_secs(20));
-        until("the exit", || world.hanging().is_empty());
-        world.hang_runc(word, false);
-        if word == "start" {
-            assert!(world.runtime().start(task(1)).unwrap() > 0, "a retry must succeed");
+    for (subcommand, seconds) in [("create", 1), ("start", 5)] {
+        fixture.hang_runc(subcommand, true);
+        fixture.runtime().prepare(task(1), &inputs).unwrap();
+        limit_runc(&fixture, 1, subcommand, seconds);
+        let start = Instant::now();
+        let result =
+            fixture.runtime().create(task(1)).and_then(|()| fixture.runtime().start(task(1)));
+        let text = result.unwrap_err().full_text();
+        assert_eq!(
+            text,
+            format!("runc {subcommand} did not exit within {seconds} s and was killed")
+        );
+        time_budget(start.elapsed(), Duration::from_secs(20));
+        wait_until("the exit", || fixture.hung_runcs().is_empty());
+        fixture.hang_runc(subcommand, false);
+        if subcommand == "start" {
+            assert!(fixture.runtime().start(task(1)).unwrap() > 0, "a retry must succeed");
         }
-        world.runtime().remove(task(1)).unwrap();
+        fixture.runtime().remove(task(1)).unwrap();
     }
 }
 
 #[test]
 fn removal_does_not_wait_for_a_hung_runc() {
-    let world = World::new();
-    let inputs = world.shell("sleep 1000");
-    for word in ["create", "start"] {
-        world.runtime().prepare(task(1), &inputs).unwrap();
-        world.hang_runc(word, true);
+    let fixture = RuntimeFixture::new();
+    let inputs = fixture.shell("sleep 1000");
+    for subcommand in ["create", "start"] {
+        fixture.runtime().prepare(task(1), &inputs).unwrap();
+        fixture.hang_runc(subcommand, true);
         std::thread::scope(|scope| {
             // Simulate a call started by an earlier daemon.
-            let made = scope.spawn(|| {
-                world.runtime().create(task(1)).and_then(|()| world.runtime().start(task(1)))
+            let result = scope.spawn(|| {
+                fixture.runtime().create(task(1)).and_then(|()| fixture.runtime().start(task(1)))
             });
-            until("runc hangs", || !world.hanging().is_empty());
-            let begun = Instant::now();
-            world.runtime().clean(task(1)).unwrap();
-            time_budget(begun.elapsed(), Duration::from_secs(5));
-            until("the exit", || world.hanging().is_empty());
-            let error = made.join().unwrap().unwrap_err().full_text();
+            wait_until("runc hangs", || !fixture.hung_runcs().is_empty());
+            let start = Instant::now();
+            fixture.runtime().clean(task(1)).unwrap();
+            time_budget(start.elapsed(), Duration::from_secs(5));
+            wait_until("the exit", || fixture.hung_runcs().is_empty());
+            let error = result.join().unwrap().unwrap_err().full_text();
             assert!(!error.contains("did not exit within"), "the removal waited: {error}");
         });
-        world.hang_runc(word, false);
-        world.runtime().remove(task(1)).unwrap();
-        let calls = std::fs::read_to_string(world.base.join("runc-calls")).unwrap();
-        assert!(calls.contains(word), "{calls}");
-        assert_eq!(world.runtime().found().unwrap(), []);
+        fixture.hang_runc(subcommand, false);
+        fixture.runtime().remove(task(1)).unwrap();
+        let calls = std::fs::read_to_string(fixture.base.join("runc-calls")).unwrap();
+        assert!(calls.contains(subcommand), "{calls}");
+        assert_eq!(fixture.runtime().discover().unwrap(), []);
     }
 }
 
 /// Whether the process has exited. It may still be a zombie.
-pub(super) fn has_ended(pid: u32) -> bool {
+pub(super) fn has_exited(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.is_empty() || stat.contains(") Z ")
 }
 
 #[test]
 fn container_with_hung_shim_can_be_stopped_and_killed() {
-    let world = World::new();
-    let pid = world.launch(task(1), &world.shell("sleep 1000 & sleep 1000")).unwrap();
-    world
-        .launch(task(2), &world.shell("trap 'exit 3' TERM; echo ready; sleep 1000 & wait"))
+    let fixture = RuntimeFixture::new();
+    let pid = fixture.launch(task(1), &fixture.shell("sleep 1000 & sleep 1000")).unwrap();
+    fixture
+        .launch(task(2), &fixture.shell("trap 'exit 3' TERM; echo ready; sleep 1000 & wait"))
         .unwrap();
-    until("the trap", || world.log(task(2)) == "ready\n");
-    freeze(&world, 1);
-    let second = freeze(&world, 2);
+    wait_until("the trap", || fixture.log(task(2)) == "ready\n");
+    freeze(&fixture, 1);
+    let second = freeze(&fixture, 2);
     // Both calls wait for the same timeout.
     std::thread::scope(|scope| {
-        scope.spawn(|| assert!(world.runtime().stop(task(2)).unwrap(), "signalled directly"));
-        assert!(world.runtime().kill(task(1)).unwrap());
+        scope.spawn(|| assert!(fixture.runtime().stop(task(2)).unwrap(), "signalled directly"));
+        assert!(fixture.runtime().kill(task(1)).unwrap());
     });
-    until("the exit", || has_ended(pid));
-    let exit = world.wait(task(1));
+    wait_until("the exit", || has_exited(pid));
+    let exit = fixture.wait(task(1));
     assert_eq!((exit.code, exit.shim_lost), (255, true));
-    world.runtime().clean(task(1)).unwrap();
-    assert!(world.runtime().exit_record(task(1)).unwrap().unwrap().shim_lost);
+    fixture.runtime().clean(task(1)).unwrap();
+    assert!(fixture.runtime().exit_record(task(1)).unwrap().unwrap().shim_lost);
     kill(second, Signal::SIGCONT).unwrap();
-    assert_eq!(world.wait(task(2)).code, 3);
+    assert_eq!(fixture.wait(task(2)).code, 3);
 }
 
 #[test]
 fn container_with_hung_shim_can_be_removed() {
-    let world = World::new();
-    let pid = world.launch(task(1), &world.shell("sleep 1000")).unwrap();
-    let path = world.config.exec_root.join(format!("tasks/{}/shim.sock", task(1)));
-    freeze(&world, 1);
-    let waiting = fill_up(&path);
-    world.runtime().remove(task(1)).unwrap();
-    assert!(has_ended(pid));
+    let fixture = RuntimeFixture::new();
+    let pid = fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    let path = fixture.config.exec_root.join(format!("tasks/{}/shim.sock", task(1)));
+    freeze(&fixture, 1);
+    let waiting = fill_backlog(&path);
+    fixture.runtime().remove(task(1)).unwrap();
+    assert!(has_exited(pid));
     drop(waiting);
 
     // A container that is still being created can be removed too, and no runc keeps running.
-    world.runtime().prepare(task(2), &world.shell("sleep 1000")).unwrap();
-    world.hang_runc("create", true);
+    fixture.runtime().prepare(task(2), &fixture.shell("sleep 1000")).unwrap();
+    fixture.hang_runc("create", true);
     std::thread::scope(|scope| {
-        let made = scope.spawn(|| world.runtime().create(task(2)));
-        until("runc hangs", || !world.hanging().is_empty());
-        freeze(&world, 2);
-        world.runtime().remove(task(2)).unwrap();
-        until("the exit", || world.hanging().is_empty());
-        assert!(made.join().unwrap().is_err());
+        let result = scope.spawn(|| fixture.runtime().create(task(2)));
+        wait_until("runc hangs", || !fixture.hung_runcs().is_empty());
+        freeze(&fixture, 2);
+        fixture.runtime().remove(task(2)).unwrap();
+        wait_until("the exit", || fixture.hung_runcs().is_empty());
+        assert!(result.join().unwrap().is_err());
     });
-    assert_eq!(world.runtime().found().unwrap(), []);
+    assert_eq!(fixture.runtime().discover().unwrap(), []);
 }
 
 #[test]
 fn container_with_hung_shim_fails_to_start_and_exits() {
-    let world = World::new();
-    world.runtime().prepare(task(1), &world.shell("sleep 1000")).unwrap();
-    world.runtime().create(task(1)).unwrap();
-    freeze(&world, 1);
-    assert!(world.runtime().start(task(1)).unwrap_err().is_temporary());
-    let err = world.runtime().start(task(1)).unwrap_err();
+    let fixture = RuntimeFixture::new();
+    fixture.runtime().prepare(task(1), &fixture.shell("sleep 1000")).unwrap();
+    fixture.runtime().create(task(1)).unwrap();
+    freeze(&fixture, 1);
+    assert!(fixture.runtime().start(task(1)).unwrap_err().is_temporary());
+    let err = fixture.runtime().start(task(1)).unwrap_err();
     assert!(!err.is_temporary(), "must not be retried: {}", err.full_text());
-    assert!(world.wait(task(1)).shim_lost);
+    assert!(fixture.wait(task(1)).shim_lost);
 }
 
 #[test]
 fn the_runc_that_was_checked_is_the_one_that_runs() {
-    let mut world = World::new();
-    world.runtime = None;
-    let calls = world.base.join("runc-calls");
+    let mut fixture = RuntimeFixture::new();
+    fixture.runtime = None;
+    let calls = fixture.base.join("runc-calls");
     std::fs::remove_file(&calls).unwrap();
-    let path = format!("{}:/usr/sbin:/usr/bin:/bin", world.base.join("bin").display());
-    assert!(super::crash::helper(&world, "life").run_with_path(&path).success());
+    let path = format!("{}:/usr/sbin:/usr/bin:/bin", fixture.base.join("bin").display());
+    assert!(super::crash::helper(&fixture, "life").run_with_path(&path).success());
     let calls = std::fs::read_to_string(calls).unwrap();
-    for word in ["--version", " create ", " start "] {
-        assert!(calls.contains(word), "{calls}");
+    for subcommand in ["--version", " create ", " start "] {
+        assert!(calls.contains(subcommand), "{calls}");
     }
-    world.reopen();
+    fixture.reopen();
 }

@@ -7,69 +7,73 @@ use skep::host::os::mount_table;
 use skep::host::runtime::ContainerInputs;
 use skep::model::service::{Labels, Mount, MountKind};
 
-use super::{World, task, until};
+use super::{RuntimeFixture, task, wait_until};
 
 /// Runs `script` with the volume `vol` at `/data`.
-fn with_volume(world: &World, options: &[(&str, &str)], script: &str) -> ContainerInputs {
+fn with_volume(
+    fixture: &RuntimeFixture,
+    options: &[(&str, &str)],
+    script: &str,
+) -> ContainerInputs {
     let (name, labels) = ("vol".to_owned(), Labels::new());
     let kind = MountKind::Volume { name, labels, no_copy: false, subpath: String::new() };
     let driver_options = options.iter().map(|it| (it.0.to_owned(), it.1.to_owned())).collect();
-    let mut inputs = world.shell(script);
+    let mut inputs = fixture.shell(script);
     inputs.container.mounts =
         vec![Mount { driver_options, ..Mount::new("/data".to_owned(), false, kind) }];
     inputs
 }
 
-fn mounts_of_volume(world: &World) -> usize {
-    let point = world.config.exec_root.join("volumes/vol");
+fn mounts_of_volume(fixture: &RuntimeFixture) -> usize {
+    let point = fixture.config.exec_root.join("volumes/vol");
     mount_table::mounted().unwrap().iter().filter(|it| **it == point).count()
 }
 
 #[test]
 fn tasks_share_one_tmpfs_until_the_last_one_ends() {
-    let mut world = World::new();
+    let mut fixture = RuntimeFixture::new();
     let options = [("type", "tmpfs"), ("device", "tmpfs"), ("o", "size=1m,noexec")];
-    let first = with_volume(&world, &options, "echo first >/data/file; echo ready; sleep 1000");
-    world.launch(task(1), &first).unwrap();
-    until("the write", || world.log(task(1)) == "ready\n");
-    world.found_again();
-    let reader = with_volume(&world, &[], "cat /data/file; grep ' /data ' /proc/mounts");
-    let text = world.output(task(2), &reader);
+    let first = with_volume(&fixture, &options, "echo first >/data/file; echo ready; sleep 1000");
+    fixture.launch(task(1), &first).unwrap();
+    wait_until("the write", || fixture.log(task(1)) == "ready\n");
+    fixture.recover_containers();
+    let reader = with_volume(&fixture, &[], "cat /data/file; grep ' /data ' /proc/mounts");
+    let text = fixture.output(task(2), &reader);
     assert!(text.starts_with("first\ntmpfs /data tmpfs "), "{text}");
     assert!(text.contains("noexec") && text.contains("size=1024k"), "{text}");
-    world.runtime().clean(task(2)).unwrap();
-    assert_eq!(mounts_of_volume(&world), 1);
-    let mountpoint = world.runtime().volumes().get("vol").unwrap().mountpoint;
+    fixture.runtime().clean(task(2)).unwrap();
+    assert_eq!(mounts_of_volume(&fixture), 1);
+    let mountpoint = fixture.runtime().volumes().get("vol").unwrap().mountpoint;
     assert_eq!(fs::read_to_string(mountpoint.join("file")).unwrap(), "first\n");
-    world.runtime().clean(task(1)).unwrap();
-    assert_eq!(mounts_of_volume(&world), 0);
+    fixture.runtime().clean(task(1)).unwrap();
+    assert_eq!(mounts_of_volume(&fixture), 0);
     assert!(!mountpoint.exists(), "there is no directory to fall back to");
-    assert!(world.output(task(3), &reader).starts_with("from the image\ntmpfs /data tmpfs "));
+    assert!(fixture.output(task(3), &reader).starts_with("from the image\ntmpfs /data tmpfs "));
 }
 
 #[test]
 fn a_bind_volume_needs_its_device_and_leaves_its_data() {
-    let world = World::new();
-    let device = world.base.join("device");
+    let fixture = RuntimeFixture::new();
+    let device = fixture.base.join("device");
     let options = [("type", "none"), ("device", device.to_str().unwrap()), ("o", "bind")];
-    let inputs = with_volume(&world, &options, "echo kept >/data/new");
-    let refused = world.launch(task(1), &inputs).unwrap_err();
+    let inputs = with_volume(&fixture, &options, "echo kept >/data/new");
+    let refused = fixture.launch(task(1), &inputs).unwrap_err();
     assert!(refused.to_string().ends_with("the device must exist"), "{refused}");
     assert!(!refused.is_temporary());
 
     fs::create_dir(&device).unwrap();
-    world.output(task(1), &inputs);
-    assert!(world.runtime().remove_volume("vol").unwrap_err().to_string().contains("in use"));
-    world.runtime().remove(task(1)).unwrap();
-    assert_eq!(world.runtime().remove_volume("vol").unwrap(), 0);
+    fixture.output(task(1), &inputs);
+    assert!(fixture.runtime().remove_volume("vol").unwrap_err().to_string().contains("in use"));
+    fixture.runtime().remove(task(1)).unwrap();
+    assert_eq!(fixture.runtime().remove_volume("vol").unwrap(), 0);
     assert_eq!(fs::read_to_string(device.join("new")).unwrap(), "kept\n");
     assert_eq!(fs::read_to_string(device.join("file")).unwrap(), "from the image\n");
 }
 
 #[test]
 fn a_read_only_recursive_bind_leaves_the_mounts_of_the_host() {
-    let world = World::new();
-    let (device, inner) = (world.base.join("device"), world.base.join("device/inner"));
+    let fixture = RuntimeFixture::new();
+    let (device, inner) = (fixture.base.join("device"), fixture.base.join("device/inner"));
     let none = None::<&str>;
     for point in [&device, &inner] {
         fs::create_dir(point).unwrap();
@@ -79,8 +83,8 @@ fn a_read_only_recursive_bind_leaves_the_mounts_of_the_host() {
     fs::write(inner.join("file"), "inner\n").unwrap();
     let options = [("type", "none"), ("device", device.to_str().unwrap()), ("o", "rbind,ro")];
     let script = "cat /data/inner/file; touch /data/new 2>/dev/null || echo read-only";
-    let text = world.output(task(1), &with_volume(&world, &options, script));
-    world.runtime().remove(task(1)).unwrap();
+    let text = fixture.output(task(1), &with_volume(&fixture, &options, script));
+    fixture.runtime().remove(task(1)).unwrap();
     let still_mounted = umount(&inner);
     umount(&device).unwrap();
     assert_eq!((text.as_str(), still_mounted), ("inner\nread-only\n", Ok(())));

@@ -8,11 +8,11 @@ use skep::logic::raft::io::{Body, Entry, MESSAGE_BYTES_MAX, Members, Message, Pa
 use crate::disk::Disk;
 
 /// A generous allowance for a message's size excluding its entries.
-const HEAD_BYTES: usize = 16 << 10;
+const HEADER_BYTES: usize = 16 << 10;
 
 /// A member's applied state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct App {
+pub(crate) struct AppliedState {
     pub index: u64,
     pub term: u64,
     /// Hash of all applied entries, in order.
@@ -23,7 +23,7 @@ pub(crate) struct App {
 }
 
 /// FNV-1a, 64 bits.
-fn mix(mut hash: u64, bytes: &[u8]) -> u64 {
+fn fnv1a(mut hash: u64, bytes: &[u8]) -> u64 {
     for byte in bytes {
         hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     }
@@ -31,15 +31,15 @@ fn mix(mut hash: u64, bytes: &[u8]) -> u64 {
 }
 
 fn hash_of(before: u64, entry: &Entry) -> u64 {
-    let hash = mix(mix(before, &entry.index.to_le_bytes()), &entry.term.to_le_bytes());
+    let hash = fnv1a(fnv1a(before, &entry.index.to_le_bytes()), &entry.term.to_le_bytes());
     match &entry.payload {
-        Payload::Nothing => mix(hash, b"nothing"),
-        Payload::Members(members) => mix(hash, format!("{members:?}").as_bytes()),
-        Payload::Command(data) => mix(hash, data),
+        Payload::Noop => fnv1a(hash, b"nothing"),
+        Payload::Members(members) => fnv1a(hash, format!("{members:?}").as_bytes()),
+        Payload::Command(data) => fnv1a(hash, data),
     }
 }
 
-impl App {
+impl AppliedState {
     /// Applies the next committed entry.
     fn apply(&mut self, entry: &Entry) {
         assert_eq!(entry.index, self.index + 1, "invariant_committed_in_order: {entry:?}");
@@ -73,7 +73,7 @@ impl App {
 
 /// Cluster-wide history against which the invariants are checked.
 #[derive(Default)]
-pub(crate) struct Check {
+pub(crate) struct InvariantChecker {
     leaders: BTreeMap<u64, NodeId>,
     /// Term and state hash after each committed index.
     committed: Vec<(u64, u64)>,
@@ -83,35 +83,35 @@ pub(crate) struct Check {
     /// Highest index acknowledged to a client.
     pub acknowledged: u64,
     /// A disk lost acknowledged writes, so replica counts prove nothing.
-    pub lost: bool,
+    pub writes_lost: bool,
 }
 
-impl Check {
+impl InvariantChecker {
     pub(crate) fn committed_index(&self) -> u64 {
         self.committed.len() as u64
     }
 
     /// Records the initial state of every disk.
-    pub(crate) fn begin(&mut self, app: &App) {
-        self.note(app);
+    pub(crate) fn record_initial(&mut self, state: &AppliedState) {
+        self.record(state);
     }
 
-    fn note(&mut self, app: &App) {
-        let at = usize::try_from(app.index).unwrap();
+    fn record(&mut self, state: &AppliedState) {
+        let at = usize::try_from(state.index).unwrap();
         match self.committed.get(at - 1) {
-            Some(known) => {
-                let same = *known == (app.term, app.hash);
-                assert!(same, "invariant_committed_entries_never_change: {app:?} {known:?}");
+            Some(recorded) => {
+                let same = *recorded == (state.term, state.hash);
+                assert!(same, "invariant_committed_entries_never_change: {state:?} {recorded:?}");
             }
             None => {
-                assert_eq!(at, self.committed.len() + 1, "invariant_committed_in_order: {app:?}");
-                self.committed.push((app.term, app.hash));
+                assert_eq!(at, self.committed.len() + 1, "invariant_committed_in_order: {state:?}");
+                self.committed.push((state.term, state.hash));
                 let last = self.members.last_key_value().map(|(_, members)| members);
-                if last != Some(&app.members) {
+                if last != Some(&state.members) {
                     if let Some(last) = last {
-                        invariant_members_change_one_at_a_time(last, &app.members);
+                        invariant_members_change_one_at_a_time(last, &state.members);
                     }
-                    self.members.insert(app.index, app.members.clone());
+                    self.members.insert(state.index, state.members.clone());
                 }
             }
         }
@@ -120,25 +120,29 @@ impl Check {
     /// Checks entries that a member reports as committed.
     pub(crate) fn invariant_committed_entries_never_change(
         &mut self,
-        app: &mut App,
+        state: &mut AppliedState,
         entries: &[Entry],
     ) {
         for entry in entries {
-            app.apply(entry);
-            self.note(app);
+            state.apply(entry);
+            self.record(state);
         }
     }
 
     /// Checks a restored snapshot against the committed history.
-    pub(crate) fn invariant_snapshots_hold_what_was_committed(&mut self, app: &App) {
-        assert!(app.index <= self.committed_index(), "invariant_snapshots: {app:?}");
-        self.note(app);
-        let members = self.members.range(..=app.index).next_back().map(|(_, members)| members);
-        assert_eq!(members, Some(&app.members), "invariant_snapshots_hold_the_members: {app:?}");
+    pub(crate) fn invariant_snapshot_matches_history(&mut self, state: &AppliedState) {
+        assert!(state.index <= self.committed_index(), "invariant_snapshots: {state:?}");
+        self.record(state);
+        let members = self.members.range(..=state.index).next_back().map(|(_, members)| members);
+        assert_eq!(
+            members,
+            Some(&state.members),
+            "invariant_snapshots_hold_the_members: {state:?}"
+        );
     }
 
     /// A leader commits an entry only when a quorum has persisted it.
-    pub(crate) fn invariant_committed_is_on_a_majority<'a>(
+    pub(crate) fn invariant_committed_on_quorum<'a>(
         &self,
         entries: &[Entry],
         voters: &Members,
@@ -147,15 +151,16 @@ impl Check {
         let Some(last) = entries.last().filter(|last| last.index > self.committed_index()) else {
             return;
         };
-        let holds = |id: &&NodeId| disks(**id).is_some_and(|d| d.holds(last.index, last.term));
-        let copies = voters.voters.iter().filter(holds).count();
-        let enough = self.lost || 2 * copies > voters.voters.len();
+        let has_entry =
+            |id: &&NodeId| disks(**id).is_some_and(|d| d.contains(last.index, last.term));
+        let copies = voters.voters.iter().filter(has_entry).count();
+        let enough = self.writes_lost || 2 * copies > voters.voters.len();
         assert!(enough, "invariant_committed_on_quorum: {copies} copies of {last:?}");
     }
 
     /// Newly committed entries end with one from the leader's own term. Older entries are committed
     /// indirectly, never by counting replicas (paper 5.4.2, figure 8).
-    pub(crate) fn invariant_only_the_own_term_is_counted(&self, entries: &[Entry], term: u64) {
+    pub(crate) fn invariant_commit_only_current_term(&self, entries: &[Entry], term: u64) {
         if let Some(last) = entries.last().filter(|last| last.index > self.committed_index()) {
             assert_eq!(last.term, term, "invariant_commit_only_current_term: {last:?}");
         }
@@ -168,28 +173,28 @@ impl Check {
     }
 
     /// A new leader's log holds what was committed in the terms before (paper 5.4).
-    pub(crate) fn invariant_a_leader_holds_what_was_committed(&self, term: u64, last: u64) {
-        let below = self.committed.partition_point(|(of, _)| *of < term);
-        let held = last >= below as u64;
-        assert!(held, "invariant_leader_completeness: {last} of {below}");
+    pub(crate) fn invariant_leader_completeness(&self, term: u64, last: u64) {
+        let below = self.committed.partition_point(|(entry_term, _)| *entry_term < term);
+        let is_ok = last >= below as u64;
+        assert!(is_ok, "invariant_leader_completeness: {last} of {below}");
     }
 
     /// Two logs with an entry of the same index and term hold the same there (paper 5.3).
-    pub(crate) fn invariant_same_index_and_term_same_entry(&mut self, entries: &[Entry]) {
+    pub(crate) fn invariant_log_matching(&mut self, entries: &[Entry]) {
         for pair in entries.windows(2) {
             let next = pair[1].index == pair[0].index + 1 && pair[1].term >= pair[0].term;
             assert!(next, "invariant_entries_are_consecutive: {pair:?}");
         }
         for entry in entries {
             let hash = hash_of(0, entry);
-            let known = *self.entries.entry((entry.term, entry.index)).or_insert(hash);
-            assert_eq!(known, hash, "invariant_log_matching: {entry:?}");
+            let recorded = *self.entries.entry((entry.term, entry.index)).or_insert(hash);
+            assert_eq!(recorded, hash, "invariant_log_matching: {entry:?}");
         }
     }
 
     /// A read sees every write acknowledged before the read was requested.
-    pub(crate) fn invariant_reads_see_what_was_acknowledged(index: u64, floor: u64) {
-        assert!(index >= floor, "invariant_reads_are_linearizable: {index} of {floor}");
+    pub(crate) fn invariant_reads_are_linearizable(index: u64, min_index: u64) {
+        assert!(index >= min_index, "invariant_reads_are_linearizable: {index} of {min_index}");
     }
 
     /// A client's proposal was committed at `index`.
@@ -205,19 +210,15 @@ fn invariant_members_change_one_at_a_time(old: &Members, new: &Members) {
 
 /// No response is sent before the write it depends on is durable (paper 5: "updated on stable
 /// storage before responding").
-pub(crate) fn invariant_nothing_is_said_before_it_is_durable(
-    to: NodeId,
-    message: &Message,
-    disk: &Disk,
-) {
+pub(crate) fn invariant_persist_before_responding(to: NodeId, message: &Message, disk: &Disk) {
     match &message.body {
         Body::VoteReply { pre: false, granted: true, .. } => {
-            let held = disk.vote() == (message.term, Some(to)) || disk.vote().0 > message.term;
-            assert!(held, "invariant_persist_before_responding: {message:?}");
+            let is_ok = disk.vote() == (message.term, Some(to)) || disk.vote().0 > message.term;
+            assert!(is_ok, "invariant_persist_before_responding: {message:?}");
         }
         Body::AppendOk { index } => {
-            let held = disk.last() >= *index || disk.vote().0 > message.term;
-            assert!(held, "invariant_persist_before_responding: {message:?}");
+            let is_ok = disk.last_index() >= *index || disk.vote().0 > message.term;
+            assert!(is_ok, "invariant_persist_before_responding: {message:?}");
         }
         Body::SnapshotReply { .. }
         | Body::Vote { .. }
@@ -230,7 +231,7 @@ pub(crate) fn invariant_nothing_is_said_before_it_is_durable(
         | Body::Read { .. }
         | Body::ReadReply { .. }
         | Body::TimeoutNow
-        | Body::GivenUp => {}
+        | Body::StaleEpoch => {}
     }
 }
 
@@ -241,11 +242,11 @@ pub(crate) fn invariant_messages_are_bounded(message: &Message) {
             .iter()
             .map(|entry| match &entry.payload {
                 Payload::Command(data) => data.len(),
-                Payload::Nothing | Payload::Members(_) => 0,
+                Payload::Noop | Payload::Members(_) => 0,
             })
             .sum(),
-        Body::Snapshot { piece, .. } => piece.len(),
+        Body::Snapshot { chunk, .. } => chunk.len(),
         _ => 0,
     };
-    assert!(bytes <= MESSAGE_BYTES_MAX + HEAD_BYTES, "invariant_messages_are_bounded: {bytes}");
+    assert!(bytes <= MESSAGE_BYTES_MAX + HEADER_BYTES, "invariant_messages_are_bounded: {bytes}");
 }

@@ -5,19 +5,17 @@ use skep::base::time::{Span, Time};
 use skep::logic::raft::Raft;
 use skep::logic::raft::io::{Body, Entry, Input, Members, Message, Write};
 
-use super::check::{
-    invariant_messages_are_bounded, invariant_nothing_is_said_before_it_is_durable,
-};
-use super::{Event, What, World};
+use super::check::{invariant_messages_are_bounded, invariant_persist_before_responding};
+use super::{Event, NodeEvent, World};
 use crate::disk::Job;
-use crate::faults::{Armed, Fault, count};
+use crate::faults::{ArmedCrash, Fault, count};
 use crate::trace::{self, trace};
 
 /// Applied entries after which a member saves a snapshot.
 const SNAPSHOT_ENTRIES: u64 = 50;
 
 /// Formats a write as one trace line.
-pub(super) fn shown(write: &Write) -> String {
+pub(super) fn format_write(write: &Write) -> String {
     match write {
         Write::Log { hard_state, entries, .. } => {
             let entries: Vec<_> = entries.iter().map(|e| (e.index, e.term)).collect();
@@ -30,126 +28,130 @@ pub(super) fn shown(write: &Write) -> String {
 }
 
 impl World {
-    pub(super) fn happen(&mut self, event: Event) {
+    pub(super) fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Node(node, life, what) => {
-                if self.nodes[node].life != life {
+            Event::Node(node, incarnation, node_event) => {
+                if self.nodes[node].incarnation != incarnation {
                     return;
                 }
-                let frozen = self.nodes[node].frozen;
-                if frozen > self.now {
-                    return self.queue.push(frozen, Event::Node(node, life, what));
+                let frozen_until = self.nodes[node].frozen_until;
+                if frozen_until > self.now {
+                    return self
+                        .queue
+                        .push(frozen_until, Event::Node(node, incarnation, node_event));
                 }
-                self.happen_to(node, what);
+                self.handle_node_event(node, node_event);
             }
-            Event::Deliver(node, id, what) => {
+            Event::Deliver(node, id, node_event) => {
                 let member = &self.nodes[node];
                 if member.id != id || member.raft.is_none() {
                     return;
                 }
-                if member.frozen > self.now {
-                    return self.queue.push(member.frozen, Event::Deliver(node, id, what));
+                if member.frozen_until > self.now {
+                    return self
+                        .queue
+                        .push(member.frozen_until, Event::Deliver(node, id, node_event));
                 }
-                self.happen_to(node, what);
+                self.handle_node_event(node, node_event);
             }
-            Event::Up(node) => {
+            Event::Restart(node) => {
                 if self.nodes[node].raft.is_none() {
-                    self.up(node);
+                    self.start_node(node);
                 }
             }
-            Event::Fault(fault) => self.fault(fault),
+            Event::Fault(fault) => self.inject_fault(fault),
             Event::Heal(number) => self.net.heal(number),
-            Event::Flap(number, parted, period, times) => {
+            Event::Flap(number, partition, period, times) => {
                 if times % 2 == 0 {
-                    self.net.part(number, parted);
+                    self.net.add_partition(number, partition);
                 } else {
                     self.net.heal(number);
                 }
-                if times > 0 && self.faults {
-                    self.after(period, Event::Flap(number, parted, period, times - 1));
+                if times > 0 && self.faults_enabled {
+                    self.schedule(period, Event::Flap(number, partition, period, times - 1));
                 } else {
                     self.net.heal(number);
                 }
             }
-            Event::Weather => self.net.quality = self.calm,
-            Event::Room(node) => self.nodes[node].disk.full = false,
-            Event::Fast(node) => self.nodes[node].disk.fsync = self.fsync,
-            Event::Client => self.client(),
-            Event::Operator => self.operator(),
+            Event::RestoreNetwork => self.net.quality = self.normal_quality,
+            Event::FreeDiskSpace(node) => self.nodes[node].disk.full = false,
+            Event::RestoreDiskSpeed(node) => self.nodes[node].disk.fsync = self.fsync,
+            Event::Client => self.client_step(),
+            Event::Operator => self.operator_step(),
         }
     }
 
-    fn happen_to(&mut self, node: usize, what: What) {
-        match what {
-            What::Message(from, message) => {
-                if !trace::is_quiet(&message.body) {
-                    trace!(self.now, "{node} receives from {from:?} {}", brief(&message));
+    fn handle_node_event(&mut self, node: usize, node_event: NodeEvent) {
+        match node_event {
+            NodeEvent::Message(from, message) => {
+                if !trace::is_noise(&message.body) {
+                    trace!(self.now, "{node} receives from {from:?} {}", format_message(&message));
                 }
-                self.tell(node, Input::Message { from, message: *message });
+                self.step(node, Input::Message { from, message: *message });
             }
-            What::DiskDone => self.disk_done(node),
-            What::DiskRefused(ticket) => {
+            NodeEvent::DiskDone => self.on_disk_done(node),
+            NodeEvent::DiskRefused(ticket) => {
                 self.nodes[node].disk.resume();
-                self.tell(node, Input::PersistRefused { ticket });
+                self.step(node, Input::PersistRefused { ticket });
             }
         }
     }
 
-    pub(super) fn up(&mut self, node: usize) {
+    pub(super) fn start_node(&mut self, node: usize) {
         let now = self.now;
-        let first = self.nodes[node].identities == 0 && node == 0;
+        let first = self.nodes[node].wipe_count == 0 && node == 0;
         let member = &mut self.nodes[node];
         member.start(&mut self.rng, now);
-        trace!(now, "{node} starts as {:?} at {}", member.id, member.app.index);
-        let empty = member.disk.last() == 0 && member.disk.vote().0 == 0;
-        if first && empty && self.check.committed_index() == 0 {
+        trace!(now, "{node} starts as {:?} at {}", member.id, member.applied.index);
+        let empty = member.disk.last_index() == 0 && member.disk.vote().0 == 0;
+        if first && empty && self.checker.committed_index() == 0 {
             let local = member.clock.mono(now);
             let mut out = Vec::new();
             if let Some(raft) = &mut member.raft {
                 raft.bootstrap(local, &mut out);
             }
-            self.done(node, out);
+            self.execute_outputs(node, out);
         }
     }
 
     pub(super) fn send(&mut self, node: usize, to: NodeId, message: Message) {
         let from = self.nodes[node].id;
-        invariant_nothing_is_said_before_it_is_durable(to, &message, &self.nodes[node].disk);
+        invariant_persist_before_responding(to, &message, &self.nodes[node].disk);
         invariant_messages_are_bounded(&message);
         if let Body::Append { entries, .. } = &message.body {
-            self.check.invariant_same_index_and_term_same_entry(entries);
+            self.checker.invariant_log_matching(entries);
         }
         let Some(target) = self.nodes.iter().position(|other| other.id == to) else { return };
         assert_ne!(target, node, "a member sent a message to itself: {message:?}");
         for span in self.net.deliver(&mut self.rng, node, target).into_iter().flatten() {
-            let what = What::Message(from, Box::new(message.clone()));
-            self.after(span, Event::Deliver(target, to, what));
+            let node_event = NodeEvent::Message(from, Box::new(message.clone()));
+            self.schedule(span, Event::Deliver(target, to, node_event));
         }
     }
 
-    pub(super) fn committed(&mut self, node: usize, entries: &[Entry]) {
+    pub(super) fn on_committed(&mut self, node: usize, entries: &[Entry]) {
         let member = &self.nodes[node];
-        if member.leads
+        if member.is_leader
             && let Some(raft) = &member.raft
         {
             let disks = |id| self.disk_of(id);
-            self.check.invariant_committed_is_on_a_majority(entries, raft.members(), disks);
+            self.checker.invariant_committed_on_quorum(entries, raft.members(), disks);
             // A sole voter cannot conflict with another member.
             if raft.members().voters.len() > 1 {
-                self.check.invariant_only_the_own_term_is_counted(entries, raft.term());
+                self.checker.invariant_commit_only_current_term(entries, raft.term());
             }
         }
         let member = &mut self.nodes[node];
-        self.check.invariant_committed_entries_never_change(&mut member.app, entries);
+        self.checker.invariant_committed_entries_never_change(&mut member.applied, entries);
         for entry in entries {
-            if member.pending.remove(&entry.index) == Some(entry.term) && member.leads {
-                self.check.acknowledge(entry.index);
+            if member.pending.remove(&entry.index) == Some(entry.term) && member.is_leader {
+                self.checker.acknowledge(entry.index);
                 count(&mut self.counts, "acknowledged", 1);
             }
         }
-        if member.app.since_snapshot >= SNAPSHOT_ENTRIES && !member.saving {
+        if member.applied.since_snapshot >= SNAPSHOT_ENTRIES && !member.saving {
             let padding = if self.rng.one_in(8) { 700_000 } else { 100 };
-            let snapshot = member.app.snapshot(padding);
+            let snapshot = member.applied.snapshot(padding);
             member.saving = true;
             if member.disk.push(Job::Save(snapshot)) {
                 self.start_disk(node);
@@ -157,11 +159,11 @@ impl World {
         }
     }
 
-    pub(super) fn give_snapshot(&mut self, node: usize, peer: NodeId) {
+    pub(super) fn send_snapshot(&mut self, node: usize, peer: NodeId) {
         let padding = if self.rng.one_in(4) { 700_000 } else { 100 };
         let member = &mut self.nodes[node];
         let local = member.clock.mono(self.now);
-        let mut app = member.app.clone();
+        let mut app = member.applied.clone();
         let snapshot = app.snapshot(padding);
         trace!(self.now, "{node} sends {peer:?} a snapshot at {}", snapshot.index);
         let mut out = Vec::new();
@@ -169,53 +171,58 @@ impl World {
             raft.send_snapshot(local, peer, snapshot, &mut out);
         }
         count(&mut self.counts, "snapshots sent", 1);
-        self.done(node, out);
+        self.execute_outputs(node, out);
     }
 
     /// Crashes the member if this fail point is armed and due. Returns true if it is down.
-    pub(super) fn dies(&mut self, node: usize, what: &'static str, after: bool) -> bool {
-        let Some(armed) = &mut self.nodes[node].armed else {
+    pub(super) fn crash_at_fail_point(
+        &mut self,
+        node: usize,
+        point: &'static str,
+        after: bool,
+    ) -> bool {
+        let Some(armed) = &mut self.nodes[node].armed_crash else {
             return self.nodes[node].raft.is_none();
         };
-        if !self.faults || (armed.point.what, armed.point.after) != (what, after) {
+        if !self.faults_enabled || (armed.point.name, armed.point.after) != (point, after) {
             return false;
         }
         armed.times -= 1;
         if armed.times > 0 {
             return false;
         }
-        let (power, down) = (armed.power, armed.down);
-        trace!(self.now, "{node} crashes at a fail point: {what} after={after}");
+        let (power_loss, downtime) = (armed.power_loss, armed.downtime);
+        trace!(self.now, "{node} crashes at a fail point: {point} after={after}");
         count(&mut self.counts, "fail point crashes", 1);
-        self.crash(node, power, down);
+        self.crash(node, power_loss, downtime);
         true
     }
 
-    pub(super) fn crash(&mut self, node: usize, power: bool, down: Span) {
+    pub(super) fn crash(&mut self, node: usize, power_loss: bool, downtime: Span) {
         if self.nodes[node].raft.is_none() {
             return;
         }
         // Allow one torn tail at a time, and only if the others form a quorum: a member with a
         // possibly truncated log does not vote.
-        let may_tear = !self.check.lost
+        let may_tear = !self.checker.writes_lost
             && self.nodes.iter().all(|other| {
                 let voters = other.raft.as_ref().map(|raft| raft.members().voters.len());
-                !other.disk.is_cut() && voters.is_none_or(|voters| voters > 2)
+                !other.disk.is_truncated() && voters.is_none_or(|voters| voters > 2)
             });
         let now = self.now;
         let member = &mut self.nodes[node];
         let torn = member.disk.crash(&mut self.rng, may_tear);
         member.stop();
-        if power {
+        if power_loss {
             member.clock.reboot(&mut self.rng, now);
         }
-        trace!(now, "{node} is down, power {power}, torn {torn}");
+        trace!(now, "{node} is down, power {power_loss}, torn {torn}");
         count(&mut self.counts, "torn tails", u64::from(torn));
-        self.after(down, Event::Up(node));
+        self.schedule(downtime, Event::Restart(node));
     }
 
-    fn fault(&mut self, number: usize) {
-        if !self.options.has(number) || !self.faults {
+    fn inject_fault(&mut self, number: usize) {
+        if !self.options.includes_fault(number) || !self.faults_enabled {
             return;
         }
         let fault = self.plan[number].1.clone();
@@ -223,56 +230,60 @@ impl World {
         count(&mut self.counts, fault.name(), 1);
         let now = self.now;
         match fault {
-            Fault::Crash { node, power, down } => self.crash(node, power, down),
-            Fault::CrashAt { node, point, times, power, down } => {
-                self.nodes[node].armed = Some(Armed { point, times, power, down });
+            Fault::Crash { node, power_loss, downtime } => self.crash(node, power_loss, downtime),
+            Fault::CrashAt { node, point, times, power_loss, downtime } => {
+                self.nodes[node].armed_crash =
+                    Some(ArmedCrash { point, times, power_loss, downtime });
             }
-            Fault::Part { parted, span } => {
-                self.parts += 1;
-                self.net.part(self.parts, parted);
-                self.after(span, Event::Heal(self.parts));
+            Fault::Partition { partition, span } => {
+                self.last_partition_id += 1;
+                self.net.add_partition(self.last_partition_id, partition);
+                self.schedule(span, Event::Heal(self.last_partition_id));
             }
-            Fault::Flap { parted, period, times } => {
-                self.parts += 1;
-                self.after(Span(0), Event::Flap(self.parts, parted, period, 2 * times));
+            Fault::Flap { partition, period, times } => {
+                self.last_partition_id += 1;
+                self.schedule(
+                    Span(0),
+                    Event::Flap(self.last_partition_id, partition, period, 2 * times),
+                );
             }
-            Fault::Weather { quality, span } => {
+            Fault::DegradedNetwork { quality, span } => {
                 self.net.quality = quality;
-                self.after(span, Event::Weather);
+                self.schedule(span, Event::RestoreNetwork);
             }
-            Fault::Full { node, span } => {
+            Fault::DiskFull { node, span } => {
                 self.nodes[node].disk.full = true;
-                self.after(span, Event::Room(node));
+                self.schedule(span, Event::FreeDiskSpace(node));
             }
-            Fault::Slow { node, fsync, span } => {
+            Fault::SlowDisk { node, fsync, span } => {
                 self.nodes[node].disk.fsync = fsync;
-                self.after(span, Event::Fast(node));
+                self.schedule(span, Event::RestoreDiskSpeed(node));
             }
-            Fault::Stall { node, span } => self.nodes[node].disk.stalled = now + span,
-            Fault::LoseTail { node, entries, vote, down } => {
-                self.lose(node, down, Some((entries, vote)));
+            Fault::DiskStall { node, span } => self.nodes[node].disk.stalled_until = now + span,
+            Fault::LoseTail { node, entries, vote, downtime } => {
+                self.lose_writes(node, downtime, Some((entries, vote)));
             }
-            Fault::LoseDisk { node, down } => self.lose(node, down, None),
+            Fault::LoseDisk { node, downtime } => self.lose_writes(node, downtime, None),
             Fault::WallJump { node, wall } => self.nodes[node].clock.set_wall(now, wall),
             Fault::Drift { node, ppm } => {
                 self.nodes[node].clock.drift(now, ppm);
-                self.nodes[node].note_deadline(now);
+                self.nodes[node].update_deadline(now);
             }
             Fault::Freeze { node, span } => {
-                self.nodes[node].frozen = now + span;
-                self.nodes[node].note_deadline(now);
+                self.nodes[node].frozen_until = now + span;
+                self.nodes[node].update_deadline(now);
             }
         }
     }
 
     /// Loses acknowledged writes, on one disk at a time and only if the others keep a quorum.
-    fn lose(&mut self, node: usize, down: Span, tail: Option<(u64, bool)>) {
-        if !self.can_lose() {
+    fn lose_writes(&mut self, node: usize, downtime: Span, tail: Option<(u64, bool)>) {
+        if !self.can_lose_disk() {
             return;
         }
-        self.check.lost = true;
+        self.checker.writes_lost = true;
         count(&mut self.counts, "disks that lost writes", 1);
-        self.crash(node, true, down);
+        self.crash(node, true, downtime);
         match tail {
             Some((entries, vote)) => self.nodes[node].disk.lose_tail(entries, vote),
             None => self.nodes[node].wipe(node, self.fsync),
@@ -281,8 +292,8 @@ impl World {
 
     /// Whether every member is up, undamaged and sees all members as voters. Then a quorum survives
     /// the loss of one disk, regardless of uncommitted changes.
-    fn can_lose(&self) -> bool {
-        let knows_all = |members: &Members| {
+    fn can_lose_disk(&self) -> bool {
+        let sees_all_voters = |members: &Members| {
             members.learners.is_empty()
                 && members.voters.len() == self.nodes.len()
                 && self.nodes.iter().all(|node| members.voters.contains(&node.id))
@@ -290,46 +301,46 @@ impl World {
         self.nodes.len() > 2
             && self.nodes.iter().all(|node| {
                 let members = node.raft.as_ref().map(Raft::members);
-                members.is_some_and(knows_all) && !node.disk.is_cut() && !node.leaving
+                members.is_some_and(sees_all_voters) && !node.disk.is_truncated() && !node.leaving
             })
     }
 
     pub(super) fn stop_faults(&mut self) {
         trace!(self.now, "faults stop");
-        self.faults = false;
+        self.faults_enabled = false;
         self.net.heal_all();
-        self.net.quality = self.calm;
+        self.net.quality = self.normal_quality;
         let now = self.now;
         for n in 0..self.nodes.len() {
             let node = &mut self.nodes[n];
             (node.disk.full, node.disk.fsync) = (false, self.fsync);
-            node.disk.stalled = Time(0);
-            (node.frozen, node.armed) = (Time(0), None);
+            node.disk.stalled_until = Time(0);
+            (node.frozen_until, node.armed_crash) = (Time(0), None);
             node.clock.drift(now, 0);
-            node.note_deadline(now);
+            node.update_deadline(now);
             if node.raft.is_none() {
-                self.after(Span(1), Event::Up(n));
+                self.schedule(Span(1), Event::Restart(n));
             }
         }
-        let (lost, doubled, late) = (self.net.lost, self.net.doubled, self.net.late);
+        let (lost, duplicated, late) = (self.net.lost, self.net.duplicated, self.net.late);
         count(&mut self.counts, "lost messages", lost);
-        count(&mut self.counts, "duplicated messages", doubled);
+        count(&mut self.counts, "duplicated messages", duplicated);
         count(&mut self.counts, "late messages", late);
     }
 
     /// Whether there is one leader, every member has applied its whole log, and all are voters.
-    pub(super) fn is_settled(&self) -> bool {
-        let mut leaders = self.nodes.iter().filter(|node| node.leads);
+    pub(super) fn is_converged(&self) -> bool {
+        let mut leaders = self.nodes.iter().filter(|node| node.is_leader);
         let (Some(leader), None) = (leaders.next(), leaders.next()) else { return false };
         let Some(members) = self.members() else { return false };
-        let index = leader.app.index;
+        let index = leader.applied.index;
         index > 0
-            && index == self.check.committed_index()
+            && index == self.checker.committed_index()
             && leader.raft.as_ref().is_some_and(|raft| raft.last_index() == index)
             && members.learners.is_empty()
             && members.voters.len() == self.nodes.len()
             && self.nodes.iter().all(|node| {
-                node.app.index == index
+                node.applied.index == index
                     && node.disk.is_idle()
                     && node.raft.is_some()
                     && members.voters.contains(&node.id)
@@ -337,34 +348,37 @@ impl World {
     }
 
     /// An idle cluster writes nothing and holds no election, and a sole member sets no timer.
-    pub(super) fn invariant_idle_is_silent(&mut self) {
-        self.until(self.now + Span::from_secs(2));
+    pub(super) fn invariant_no_writes_when_idle(&mut self) {
+        self.run_until(self.now + Span::from_secs(2));
         let writes = |world: &Self| world.nodes.iter().map(|node| node.disk.writes).sum::<u64>();
-        let before = (writes(self), self.check.committed_index());
-        self.until(self.now + Span::from_secs(30));
-        let after = (writes(self), self.check.committed_index());
+        let before = (writes(self), self.checker.committed_index());
+        self.run_until(self.now + Span::from_secs(30));
+        let after = (writes(self), self.checker.committed_index());
         assert_eq!(after, before, "invariant_no_writes_when_idle: writes, committed");
         if let [only] = &self.nodes[..] {
             let deadline = only.raft.as_ref().and_then(Raft::deadline);
-            assert_eq!(deadline, None, "invariant_no_writes_when_idle: a sole member must set no timer");
+            assert_eq!(
+                deadline, None,
+                "invariant_no_writes_when_idle: a sole member must set no timer"
+            );
         }
     }
 
     pub(super) fn describe(&self) -> String {
-        let mut text = format!("committed {}", self.check.committed_index());
+        let mut text = format!("committed {}", self.checker.committed_index());
         for (n, node) in self.nodes.iter().enumerate() {
             let raft = node.raft.as_ref();
             text += &format!(
                 "\n  {n} {:?} up {} leads {} term {:?} leader {:?} last {:?} applied {} disk {:?} cut {} members {:?}",
                 node.id,
                 raft.is_some(),
-                node.leads,
+                node.is_leader,
                 raft.map(Raft::term),
                 raft.and_then(Raft::leader),
                 raft.map(Raft::last_index),
-                node.app.index,
+                node.applied.index,
                 node.disk.vote(),
-                node.disk.is_cut(),
+                node.disk.is_truncated(),
                 raft.map(Raft::members),
             );
         }
@@ -373,7 +387,7 @@ impl World {
 }
 
 /// Formats a message as one trace line.
-fn brief(message: &Message) -> String {
+fn format_message(message: &Message) -> String {
     let term = message.term;
     match &message.body {
         Body::Append { previous_index, previous_term, entries, commit } => {

@@ -8,13 +8,13 @@ use skep::base::time::{Span, Time};
 use skep::logic::raft::Raft;
 use skep::logic::raft::io::{Config, Output, Timing, Write};
 
-use super::check::App;
+use super::check::AppliedState;
 use crate::clock::Clock;
 use crate::disk::Disk;
-use crate::faults::{Armed, body_point};
+use crate::faults::{ArmedCrash, send_fail_point};
 
 /// Fail points. A member may crash before or after each.
-pub(crate) const POINTS: &[&str] = &[
+pub(crate) const FAIL_POINTS: &[&str] = &[
     "persist log",
     "persist vote",
     "persist snapshot",
@@ -41,20 +41,20 @@ pub(crate) const POINTS: &[&str] = &[
 ];
 
 /// Name of the fail point for `output`.
-pub(crate) const fn point_of(output: &Output) -> &'static str {
+pub(crate) const fn fail_point_of(output: &Output) -> &'static str {
     match output {
         Output::Persist { write: Write::Log { entries, .. }, .. } if entries.is_empty() => {
             "persist vote"
         }
         Output::Persist { write: Write::Log { .. }, .. } => "persist log",
         Output::Persist { write: Write::Snapshot { .. }, .. } => "persist snapshot",
-        Output::Send { message, .. } => body_point(&message.body),
+        Output::Send { message, .. } => send_fail_point(&message.body),
         Output::Committed { .. } => "committed",
         Output::Restored { .. } => "restored",
-        Output::Leads { .. } => "leads",
-        Output::Follows { .. } => "follows",
+        Output::BecameLeader { .. } => "leads",
+        Output::BecameFollower { .. } => "follows",
         Output::ReadReady { .. } | Output::ReadFailed { .. } => "read ready",
-        Output::WantSnapshot { .. } => "want snapshot",
+        Output::SnapshotNeeded { .. } => "want snapshot",
         Output::CaughtUp { .. } => "caught up",
         Output::Removed => "removed",
     }
@@ -66,23 +66,23 @@ pub(crate) struct Node {
     pub disk: Disk,
     pub clock: Clock,
     /// Process incarnation. Events for other incarnations are dropped.
-    pub life: u64,
+    pub incarnation: u64,
     /// The process is paused until this time.
-    pub frozen: Time,
+    pub frozen_until: Time,
     /// The state machine's deadline in true time.
-    pub wake: Option<Time>,
-    pub app: App,
-    pub armed: Option<Armed>,
+    pub wake_at: Option<Time>,
+    pub applied: AppliedState,
+    pub armed_crash: Option<ArmedCrash>,
     /// Uncommitted proposals: index → term.
     pub pending: BTreeMap<u64, u64>,
     /// Pending reads and the minimum index each must see.
     pub reads: BTreeMap<RequestId, u64>,
     /// A snapshot is being saved.
     pub saving: bool,
-    pub leads: bool,
+    pub is_leader: bool,
     /// The member was removed and will rejoin with a new id.
     pub leaving: bool,
-    pub identities: u128,
+    pub wipe_count: u128,
 }
 
 impl Node {
@@ -92,17 +92,17 @@ impl Node {
             raft: None,
             disk: Disk::new(fsync),
             clock: Clock::new(rng, Time(0)),
-            life: 0,
-            frozen: Time(0),
-            wake: None,
-            app: App::default(),
-            armed: None,
+            incarnation: 0,
+            frozen_until: Time(0),
+            wake_at: None,
+            applied: AppliedState::default(),
+            armed_crash: None,
             pending: BTreeMap::new(),
             reads: BTreeMap::new(),
             saving: false,
-            leads: false,
+            is_leader: false,
             leaving: false,
-            identities: 0,
+            wipe_count: 0,
         }
     }
 
@@ -118,35 +118,37 @@ impl Node {
             in_flight_bytes_max: 1 << 20,
         };
         let recovered = self.disk.recover();
-        self.app = recovered.snapshot.as_ref().map_or_else(App::default, App::restore);
+        self.applied =
+            recovered.snapshot.as_ref().map_or_else(AppliedState::default, AppliedState::restore);
         let raft = Raft::new(config, recovered, self.clock.mono(now));
         self.raft = Some(raft.expect("the Raft log is readable"));
         self.pending.clear();
         self.reads.clear();
-        (self.saving, self.leads) = (false, false);
-        self.note_deadline(now);
+        (self.saving, self.is_leader) = (false, false);
+        self.update_deadline(now);
     }
 
     /// Kills the process.
     pub(crate) fn stop(&mut self) {
         self.raft = None;
-        self.wake = None;
-        self.life += 1;
-        self.armed = None;
-        self.frozen = Time(0);
+        self.wake_at = None;
+        self.incarnation += 1;
+        self.armed_crash = None;
+        self.frozen_until = Time(0);
     }
 
     /// Erases the disk and assigns a new node id.
     pub(crate) fn wipe(&mut self, index: usize, fsync: Span) {
-        self.identities += 1;
-        self.id = NodeId::new(self.identities * 100 + index as u128 + 1);
+        self.wipe_count += 1;
+        self.id = NodeId::new(self.wipe_count * 100 + index as u128 + 1);
         self.disk.wipe(fsync);
         self.leaving = false;
     }
 
-    /// Recomputes `wake` from the state machine's deadline.
-    pub(crate) fn note_deadline(&mut self, now: Time) {
+    /// Recomputes `wake_at` from the state machine's deadline.
+    pub(crate) fn update_deadline(&mut self, now: Time) {
         let deadline = self.raft.as_ref().and_then(Raft::deadline);
-        self.wake = deadline.map(|local| self.clock.truth(local).max(now).max(self.frozen));
+        self.wake_at =
+            deadline.map(|local| self.clock.true_time_at(local).max(now).max(self.frozen_until));
     }
 }

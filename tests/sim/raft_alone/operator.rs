@@ -19,44 +19,45 @@ impl World {
 
     /// The leader with the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
-        let leads = self.nodes.iter().enumerate().filter(|(_, node)| node.leads);
-        leads
+        let leaders = self.nodes.iter().enumerate().filter(|(_, node)| node.is_leader);
+        leaders
             .max_by_key(|(_, node)| node.raft.as_ref().map_or(0, |raft| raft.term()))
             .map(|(n, _)| n)
     }
 
-    fn any_node(&mut self) -> usize {
+    fn random_node(&mut self) -> usize {
         usize::try_from(self.rng.below(self.nodes.len() as u64)).unwrap()
     }
 
-    pub(super) fn client(&mut self) {
-        if self.quiet {
+    pub(super) fn client_step(&mut self) {
+        if self.client_stopped {
             return;
         }
-        let node = self.any_node();
-        if self.nodes[node].frozen <= self.now {
+        let node = self.random_node();
+        if self.nodes[node].frozen_until <= self.now {
             if self.rng.one_in(3) {
                 self.read(node);
             } else {
                 self.propose(node);
             }
         }
-        let wait = Span::from_millis(1 + self.rng.below(if self.faults { 100 } else { 400 }));
-        self.after(wait, Event::Client);
+        let wait =
+            Span::from_millis(1 + self.rng.below(if self.faults_enabled { 100 } else { 400 }));
+        self.schedule(wait, Event::Client);
     }
 
     fn read(&mut self, node: usize) {
         self.requests += 1;
         let request = RequestId::new(self.requests);
-        let floor = self.check.acknowledged;
+        let min_index = self.checker.acknowledged;
         let member = &mut self.nodes[node];
         let local = member.clock.mono(self.now);
         let mut out = Vec::new();
         if let Some(raft) = &mut member.raft {
-            member.reads.insert(request, floor);
+            member.reads.insert(request, min_index);
             raft.read(local, request, &mut out);
         }
-        self.done(node, out);
+        self.execute_outputs(node, out);
     }
 
     pub(super) fn propose(&mut self, node: usize) {
@@ -65,7 +66,7 @@ impl World {
         let member = &mut self.nodes[node];
         let local = member.clock.mono(self.now);
         let Some(raft) = &mut member.raft else { return };
-        let mut taken = 0;
+        let mut accepted = 0;
         for _ in 0..times {
             let mut data = self.proposals.to_le_bytes().to_vec();
             if large {
@@ -75,54 +76,54 @@ impl World {
             match raft.propose(local, data) {
                 Ok(index) => {
                     member.pending.insert(index, raft.term());
-                    taken += 1;
+                    accepted += 1;
                 }
                 Err(_) => break,
             }
             self.proposals += 1;
         }
-        if taken == 0 {
+        if accepted == 0 {
             return;
         }
-        count(&mut self.counts, "proposed", taken);
-        if self.dies(node, "propose", false) {
+        count(&mut self.counts, "proposed", accepted);
+        if self.crash_at_fail_point(node, "propose", false) {
             return;
         }
         let mut out = Vec::new();
         if let Some(raft) = &mut self.nodes[node].raft {
             raft.flush(local, &mut out);
         }
-        self.done(node, out);
+        self.execute_outputs(node, out);
     }
 
     /// Reconciles the membership with the existing hosts, and occasionally makes a random change.
-    pub(super) fn operator(&mut self) {
+    pub(super) fn operator_step(&mut self) {
         let wait = Span::from_millis(100 + self.rng.below(500));
-        self.after(wait, Event::Operator);
+        self.schedule(wait, Event::Operator);
         let Some(leader) = self.leader() else { return };
         let Some(members) = self.members().cloned() else { return };
-        self.let_go(&members);
-        if self.nodes[leader].frozen > self.now {
+        self.recycle_removed(&members);
+        if self.nodes[leader].frozen_until > self.now {
             return;
         }
         let ids: Vec<_> = self.nodes.iter().map(|node| node.id).collect();
         let all = members.voters.iter().chain(&members.learners);
-        let stranger = all.copied().find(|id| !ids.contains(id));
+        let stale_member = all.copied().find(|id| !ids.contains(id));
         let missing = self.nodes.iter().find(|node| {
             let id = &node.id;
             !node.leaving && !members.voters.contains(id) && !members.learners.contains(id)
         });
-        let change = if let Some(id) = stranger {
+        let change = if let Some(id) = stale_member {
             MemberChange::Remove(id)
         } else if let Some(node) = missing {
             MemberChange::Add(node.id)
         } else if let Some(id) = members.learners.first() {
             MemberChange::Promote(*id)
-        } else if self.faults && self.is_whole(&members) && self.rng.one_in(12) {
-            let node = self.any_node();
+        } else if self.faults_enabled && self.is_fully_healthy(&members) && self.rng.one_in(12) {
+            let node = self.random_node();
             let id = self.nodes[node].id;
             match self.rng.below(4) {
-                0 if !self.check.lost => {
+                0 if !self.checker.writes_lost => {
                     self.nodes[node].leaving = true;
                     MemberChange::Remove(id)
                 }
@@ -136,18 +137,18 @@ impl World {
     }
 
     /// Whether every member is a voter with an undamaged log, so that one can be removed.
-    fn is_whole(&self, members: &Members) -> bool {
+    fn is_fully_healthy(&self, members: &Members) -> bool {
         self.nodes.len() > 2
             && members.voters.len() == self.nodes.len()
-            && self.nodes.iter().all(|node| !node.disk.is_cut())
+            && self.nodes.iter().all(|node| !node.disk.is_truncated())
     }
 
     /// Wipes removed members and restarts them with new ids.
-    fn let_go(&mut self, members: &Members) {
+    fn recycle_removed(&mut self, members: &Members) {
         for n in 0..self.nodes.len() {
             let node = &self.nodes[n];
             let id = node.id;
-            if !node.leaving || node.frozen > self.now {
+            if !node.leaving || node.frozen_until > self.now {
                 continue;
             }
             if members.voters.contains(&id) || members.learners.contains(&id) {
@@ -156,14 +157,14 @@ impl World {
                 continue;
             }
             let committed = self.nodes.iter().any(|other| {
-                let members = &other.app.members;
-                other.leads && !members.voters.contains(&id) && !members.learners.contains(&id)
+                let members = &other.applied.members;
+                other.is_leader && !members.voters.contains(&id) && !members.learners.contains(&id)
             });
             if committed {
                 trace!(self.now, "{n} is wiped after its removal");
                 self.nodes[n].stop();
                 self.nodes[n].wipe(n, self.fsync);
-                self.after(Span::from_millis(100), Event::Up(n));
+                self.schedule(Span::from_millis(100), Event::Restart(n));
             }
         }
     }
@@ -172,9 +173,9 @@ impl World {
         let member = &mut self.nodes[leader];
         let local = member.clock.mono(self.now);
         let Some(raft) = &mut member.raft else { return };
-        let said = raft.change_members(local, change);
-        trace!(self.now, "{leader} proposes {change:?}: {said:?}");
-        if said.is_err() {
+        let result = raft.change_members(local, change);
+        trace!(self.now, "{leader} proposes {change:?}: {result:?}");
+        if result.is_err() {
             if let MemberChange::Remove(id) = change {
                 let node = self.nodes.iter_mut().find(|node| node.id == id);
                 if let Some(node) = node {
@@ -188,14 +189,14 @@ impl World {
         if let Some(raft) = &mut self.nodes[leader].raft {
             raft.flush(local, &mut out);
         }
-        self.done(leader, out);
-        if self.nodes[leader].armed.is_some() {
-            self.dies(leader, "change members", true);
+        self.execute_outputs(leader, out);
+        if self.nodes[leader].armed_crash.is_some() {
+            self.crash_at_fail_point(leader, "change members", true);
         }
     }
 
     fn transfer(&mut self, leader: usize) {
-        let to = self.any_node();
+        let to = self.random_node();
         let to = (to != leader && self.rng.one_in(2)).then(|| self.nodes[to].id);
         let member = &mut self.nodes[leader];
         let local = member.clock.mono(self.now);
@@ -206,6 +207,6 @@ impl World {
             trace!(self.now, "{leader} transfers leadership to {to:?}");
             count(&mut self.counts, "transfers", 1);
         }
-        self.done(leader, out);
+        self.execute_outputs(leader, out);
     }
 }

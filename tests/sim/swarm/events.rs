@@ -7,12 +7,12 @@ use skep::logic::raft::io::Members;
 use skep::model::cluster::BootstrapOptions;
 
 use super::client::JOIN_REQUESTS;
-use super::{Event, HEALED, What, World};
-use crate::faults::{Armed, Fault, count};
+use super::{Event, MachineEvent, STABLE_AFTER, World};
+use crate::faults::{ArmedCrash, Fault, count};
 use crate::trace::{self, trace};
 
 /// Client numbers from this value up denote joining hosts.
-const JOINS: usize = 1_000;
+const JOIN_CLIENT_BASE: usize = 1_000;
 
 /// One request id per node id, so that a retried join is idempotent.
 fn join_request(node: NodeId) -> RequestId {
@@ -20,240 +20,267 @@ fn join_request(node: NodeId) -> RequestId {
 }
 
 impl World {
-    pub(super) fn happen(&mut self, event: Event) {
+    pub(super) fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Machine(machine, life, what) => {
-                if self.machines[machine].life != life {
+            Event::Machine(machine, incarnation, machine_event) => {
+                if self.machines[machine].incarnation != incarnation {
                     return;
                 }
-                let frozen = self.machines[machine].frozen;
-                if frozen > self.now {
-                    return self.queue.push(frozen, Event::Machine(machine, life, what));
+                let frozen_until = self.machines[machine].frozen_until;
+                if frozen_until > self.now {
+                    return self
+                        .queue
+                        .push(frozen_until, Event::Machine(machine, incarnation, machine_event));
                 }
-                self.happen_to(machine, what);
+                self.handle_machine_event(machine, machine_event);
             }
             Event::Peer(machine, id, from, message) => {
                 let it = &self.machines[machine];
                 if it.id != id || it.manager.is_none() {
                     return;
                 }
-                if it.frozen > self.now {
-                    return self.queue.push(it.frozen, Event::Peer(machine, id, from, message));
+                if it.frozen_until > self.now {
+                    return self
+                        .queue
+                        .push(it.frozen_until, Event::Peer(machine, id, from, message));
                 }
-                if !trace::is_quiet(&message.body) {
-                    trace!(self.now, "{machine} receives from {from} t{} {:?}", message.term, message.body);
+                if !trace::is_noise(&message.body) {
+                    trace!(
+                        self.now,
+                        "{machine} receives from {from} t{} {:?}", message.term, message.body
+                    );
                 }
-                self.tell_manager(machine, mio::Input::Peer { from, message: *message });
+                self.step_manager(machine, mio::Input::Peer { from, message: *message });
             }
-            Event::Exit(machine, task, pid, code) => self.exit(machine, task, pid, code),
-            Event::Lease(machine, until) => self.look_at_lease(machine, until),
-            Event::Stream(machine, number, up) => self.stream(machine, number, up),
+            Event::Exit(machine, task, pid, code) => {
+                self.on_container_exit(machine, task, pid, code)
+            }
+            Event::Lease(machine, until) => self.check_lease(machine, until),
+            Event::Stream(machine, number, start_machine) => {
+                self.deliver_next(machine, number, start_machine)
+            }
             Event::Ping(machine, number) => self.ping(machine, number),
-            Event::Connect(machine, life) => self.connect(machine, life),
-            Event::Evidence(manager, life) => self.evidence(manager, life),
-            Event::Join(machine, life) => self.join(machine, life),
-            Event::Answer(client, request, reply) if client >= JOINS => {
-                self.joined(client - JOINS, request, reply.is_ok());
+            Event::Connect(machine, incarnation) => self.connect(machine, incarnation),
+            Event::LivenessCheck(manager, incarnation) => self.check_liveness(manager, incarnation),
+            Event::Join(machine, incarnation) => self.join(machine, incarnation),
+            Event::Response(client, request, reply) if client >= JOIN_CLIENT_BASE => {
+                self.on_join_response(client - JOIN_CLIENT_BASE, request, reply.is_ok());
             }
-            Event::Answer(client, request, reply) => self.answered(client, request, *reply),
-            Event::Client(client, turn) => self.client(client, turn),
-            Event::Ruin(step) => self.ruin(step),
-            Event::Up(machine) => {
-                if !self.machines[machine].is_up() && !self.stays_away(machine) {
-                    self.up(machine);
+            Event::Response(client, request, reply) => {
+                self.deliver_response(client, request, *reply)
+            }
+            Event::Client(client, turn) => self.client_step(client, turn),
+            Event::QuorumLoss(step) => self.quorum_loss_step(step),
+            Event::Restart(machine) => {
+                if !self.machines[machine].is_up() && !self.must_stay_down(machine) {
+                    self.start_machine(machine);
                 }
             }
-            Event::Fault(fault) => self.fault(fault),
+            Event::Fault(fault) => self.inject_fault(fault),
             Event::Heal(number) => {
                 self.net.heal(number);
-                self.managers_meet();
+                self.notify_reachable_peers();
             }
-            Event::Flap(number, parted, period, times) => {
-                if times == 0 || !self.faults {
+            Event::Flap(number, partition, period, times) => {
+                if times == 0 || !self.faults_enabled {
                     return self.net.heal(number);
                 }
                 if times % 2 == 0 {
-                    self.net.part(number, parted);
+                    self.net.add_partition(number, partition);
                 } else {
                     self.net.heal(number);
                 }
-                self.after(period, Event::Flap(number, parted, period, times - 1));
+                self.schedule(period, Event::Flap(number, partition, period, times - 1));
             }
-            Event::Weather => self.net.quality = self.calm,
-            Event::Room(machine) => self.machines[machine].disk.full = false,
-            Event::Fast(machine) => self.machines[machine].disk.fsync = self.fsync,
-            Event::Ended(machine, life, down) if self.machines[machine].life == life => {
-                self.crash(machine, false, down);
+            Event::RestoreNetwork => self.net.quality = self.normal_quality,
+            Event::FreeDiskSpace(machine) => self.machines[machine].disk.full = false,
+            Event::RestoreDiskSpeed(machine) => self.machines[machine].disk.fsync = self.fsync,
+            Event::ShutdownDone(machine, incarnation, downtime)
+                if self.machines[machine].incarnation == incarnation =>
+            {
+                self.crash(machine, false, downtime);
             }
-            Event::Ended(..) => {}
+            Event::ShutdownDone(..) => {}
         }
         self.invariant_one_container_runs_in_a_slot();
     }
 
-    fn happen_to(&mut self, machine: usize, what: What) {
-        match what {
-            What::DiskDone => self.disk_done(machine),
-            What::DiskRefused(ticket) => {
+    fn handle_machine_event(&mut self, machine: usize, machine_event: MachineEvent) {
+        match machine_event {
+            MachineEvent::DiskDone => self.on_disk_done(machine),
+            MachineEvent::DiskRefused(ticket) => {
                 self.machines[machine].disk.resume();
                 let reason = "no space left on device".to_owned();
-                self.tell_manager(machine, mio::Input::PersistRefused { ticket, reason });
+                self.step_manager(machine, mio::Input::PersistRefused { ticket, reason });
                 self.start_disk(machine);
             }
-            What::Act(task, action, record) => {
-                self.act(machine, task, &action, record.as_deref(), true);
+            MachineEvent::Action(task, action, record) => {
+                self.perform_action(machine, task, &action, record.as_deref(), true);
             }
-            What::Probe(task, pid, probed) => self.end_probe(machine, task, pid, probed),
-            What::Worker(input) => self.tell_worker(machine, *input),
-            What::Command(request, command, client) => {
+            MachineEvent::Probe(task, pid, probed) => self.finish_probe(machine, task, pid, probed),
+            MachineEvent::Worker(input) => self.step_worker(machine, *input),
+            MachineEvent::Command(request, command, client) => {
                 if self.machines[machine].manager.is_some() {
                     self.machines[machine].waiting.insert(request, client);
-                    self.tell_manager(machine, mio::Input::Command { request, command: *command });
+                    self.step_manager(machine, mio::Input::Command { request, command: *command });
                 }
             }
         }
     }
 
     /// Sends a join request to the leader for a host that has not joined yet.
-    fn join(&mut self, machine: usize, life: u64) {
+    fn join(&mut self, machine: usize, incarnation: u64) {
         let it = &self.machines[machine];
-        if it.life != life || it.joined {
+        if it.incarnation != incarnation || it.joined {
             return;
         }
-        self.after(Span::from_secs(1), Event::Join(machine, life));
-        let leads = |n: &usize| {
-            let runs = self.machines[*n].frozen <= self.now;
-            runs && self.machines[*n].leads() && self.both_hear(machine, *n)
+        self.schedule(Span::from_secs(1), Event::Join(machine, incarnation));
+        let is_reachable_leader = |n: &usize| {
+            let is_running = self.machines[*n].frozen_until <= self.now;
+            is_running && self.machines[*n].is_leader() && self.are_connected(machine, *n)
         };
-        let leader = (0..self.machines.len()).find(leads);
+        let leader = (0..self.machines.len()).find(is_reachable_leader);
         let Some(leader) = leader else { return };
         let request = join_request(self.machines[machine].id);
         let command = Box::new(self.join_command(machine));
-        let life = self.machines[leader].life;
+        let incarnation = self.machines[leader].incarnation;
         let wait = self.net.delay(&mut self.rng);
-        let what = What::Command(request, command, JOINS + machine);
-        self.after(wait, Event::Machine(leader, life, what));
+        let machine_event = MachineEvent::Command(request, command, JOIN_CLIENT_BASE + machine);
+        self.schedule(wait, Event::Machine(leader, incarnation, machine_event));
     }
 
     /// Asks the leader to record the address of this host's manager.
-    pub(super) fn tell_address(&mut self, machine: usize, leader: usize) {
+    pub(super) fn report_address(&mut self, machine: usize, leader: usize) {
         let at = u128::from(self.now.0) * 100 + machine as u128;
         let command = Box::new(self.join_command(machine));
-        let what = What::Command(RequestId::new((1 << 101) + at), command, JOINS + machine);
-        let life = self.machines[leader].life;
-        self.after(Span(1), Event::Machine(leader, life, what));
+        let machine_event = MachineEvent::Command(
+            RequestId::new((1 << 101) + at),
+            command,
+            JOIN_CLIENT_BASE + machine,
+        );
+        let incarnation = self.machines[leader].incarnation;
+        self.schedule(Span(1), Event::Machine(leader, incarnation, machine_event));
     }
 
-    fn joined(&mut self, machine: usize, request: RequestId, yes: bool) {
+    fn on_join_response(&mut self, machine: usize, request: RequestId, accepted: bool) {
         let it = &mut self.machines[machine];
         let same = request == join_request(it.id);
-        if yes && same && !it.joined {
+        if accepted && same && !it.joined {
             trace!(self.now, "{machine} has joined as {}", it.id);
             it.joined = true;
         }
     }
 
-    pub(super) fn up(&mut self, machine: usize) {
+    pub(super) fn start_machine(&mut self, machine: usize) {
         let now = self.now;
-        let none = self.truth.store.cluster().is_none();
-        let first = machine == 0 && self.machines[machine].identities == 0 && none;
-        let sole = first && self.managers() == 1;
+        let no_cluster = self.reference.store.cluster().is_none();
+        let first = machine == 0 && self.machines[machine].replacement_count == 0 && no_cluster;
+        let sole = first && self.manager_count() == 1;
         let it = &mut self.machines[machine];
         it.start(&mut self.rng, now, sole);
-        let life = it.life;
+        let incarnation = it.incarnation;
         trace!(now, "{machine} starts as {}", it.id);
         if first {
             it.joined = true;
-            let both = it.clock.now(now);
+            let clock_now = it.clock.now(now);
             let description = it.description();
             let mut out = Vec::new();
             if let Some(manager) = &mut it.manager {
-                let rebalance = self.also.moves;
-                manager.set_founding(BootstrapOptions { rebalance, ..BootstrapOptions::default() });
-                manager.step(both, mio::Input::Tick, &mut out);
-                manager.bootstrap(both, description, &mut out);
+                let rebalance = self.scenario.rebalance;
+                manager.set_bootstrap_options(BootstrapOptions {
+                    rebalance,
+                    ..BootstrapOptions::default()
+                });
+                manager.step(clock_now, mio::Input::Tick, &mut out);
+                manager.bootstrap(clock_now, description, &mut out);
             }
-            self.manager_done(machine, out);
+            self.after_manager_step(machine, out);
         } else {
-            self.look_at_committed(machine);
+            self.check_committed(machine);
         }
-        if self.machines[machine].life == life {
-            let wait = self.soon(50);
-            self.after(wait, Event::Connect(machine, life));
-            self.after(wait, Event::Join(machine, life));
+        if self.machines[machine].incarnation == incarnation {
+            let wait = self.random_delay(50);
+            self.schedule(wait, Event::Connect(machine, incarnation));
+            self.schedule(wait, Event::Join(machine, incarnation));
         }
     }
 
     /// Crashes the host if this fail point is armed and due. Returns true if it crashed.
-    pub(super) fn dies(&mut self, machine: usize, what: &'static str, after: bool) -> bool {
-        let faults = self.faults;
-        let Some(armed) = &mut self.machines[machine].armed else { return false };
-        if !faults || (armed.point.what, armed.point.after) != (what, after) {
+    pub(super) fn crash_at_fail_point(
+        &mut self,
+        machine: usize,
+        point: &'static str,
+        after: bool,
+    ) -> bool {
+        let faults = self.faults_enabled;
+        let Some(armed) = &mut self.machines[machine].armed_crash else { return false };
+        if !faults || (armed.point.name, armed.point.after) != (point, after) {
             return false;
         }
         armed.times -= 1;
         if armed.times > 0 {
             return false;
         }
-        let (power, down) = (armed.power, armed.down);
-        trace!(self.now, "{machine} crashes at a fail point: {what} after={after}");
+        let (power_loss, downtime) = (armed.power_loss, armed.downtime);
+        trace!(self.now, "{machine} crashes at a fail point: {point} after={after}");
         count(&mut self.counts, "fail point crashes", 1);
-        self.crash(machine, power, down);
+        self.crash(machine, power_loss, downtime);
         true
     }
 
-    pub(super) fn crash(&mut self, machine: usize, power: bool, down: Span) {
+    pub(super) fn crash(&mut self, machine: usize, power_loss: bool, downtime: Span) {
         if !self.machines[machine].is_up() {
             return;
         }
         // Allow one torn tail at a time, and only if the others form a quorum: a member with a
         // possibly truncated log does not vote.
-        let may_tear = !self.lost
-            && self.managers() > 2
+        let may_tear = !self.writes_lost
+            && self.manager_count() > 2
             && self.machines.iter().all(|it| {
                 let voters = it.manager.as_ref().map(|it| it.raft().members().voters.len());
-                !it.disk.is_cut() && voters.is_none_or(|voters| voters > 2)
+                !it.disk.is_truncated() && voters.is_none_or(|voters| voters > 2)
             });
         let now = self.now;
-        let life = self.machines[machine].life;
+        let incarnation = self.machines[machine].incarnation;
         let torn = self.machines[machine].disk.crash(&mut self.rng, may_tear);
         count(&mut self.counts, "torn tails", u64::from(torn));
-        trace!(now, "{machine} is down, power {power}, torn {torn}");
+        trace!(now, "{machine} is down, power {power_loss}, torn {torn}");
         // Each container action in flight either completes or is lost.
-        let mine = |event: &Event| matches!(event, Event::Machine(it, of, _) if (*it, *of) == (machine, life));
-        let begun = self.queue.take(mine);
+        let is_for_this_process = |event: &Event| matches!(event, Event::Machine(it, event_incarnation, _) if (*it, *event_incarnation) == (machine, incarnation));
+        let in_flight = self.queue.take_matching(is_for_this_process);
         self.machines[machine].stop();
-        for (_, event) in begun {
-            if let Event::Machine(_, _, What::Act(task, action, record)) = event
+        for (_, event) in in_flight {
+            if let Event::Machine(_, _, MachineEvent::Action(task, action, record)) = event
                 && self.rng.one_in(2)
             {
-                self.act(machine, task, &action, record.as_deref(), false);
+                self.perform_action(machine, task, &action, record.as_deref(), false);
             }
         }
         let it = &mut self.machines[machine];
-        if power {
+        if power_loss {
             it.clock.reboot(&mut self.rng, now);
-            if self.faults && self.late.one_in(4) {
+            if self.faults_enabled && self.extra_rng.one_in(4) {
                 // Simulates a board with no real-time clock and no time server.
                 it.clock.set_wall(now, Wall(0));
             }
-            let in_order = self.rng.one_in(3);
-            it.host.reboot(in_order, it.clock.now(now).wall);
-            it.power = false;
-            self.note_running(machine);
+            let graceful = self.rng.one_in(3);
+            it.runtime.reboot(graceful, it.clock.now(now).wall);
+            it.powered_on = false;
+            self.update_running(machine);
         }
-        self.after(down, Event::Up(machine));
+        self.schedule(downtime, Event::Restart(machine));
         for other in 0..self.machines.len() {
             let session = self.machines[other].session.as_ref();
             if let Some(session) = session.filter(|session| session.manager == machine) {
                 // Peers detect a killed process immediately, but a power loss only later.
-                let wait = Span::from_millis(if power { 1_300 } else { 5 });
-                self.after(wait, Event::Ping(other, session.number));
+                let wait = Span::from_millis(if power_loss { 1_300 } else { 5 });
+                self.schedule(wait, Event::Ping(other, session.number));
             }
         }
     }
 
-    fn fault(&mut self, number: usize) {
-        if !self.options.has(number) || !self.faults {
+    fn inject_fault(&mut self, number: usize) {
+        if !self.options.includes_fault(number) || !self.faults_enabled {
             return;
         }
         let fault = self.plan[number].1.clone();
@@ -261,111 +288,119 @@ impl World {
         count(&mut self.counts, fault.name(), 1);
         let now = self.now;
         match fault {
-            Fault::Crash { node, power: false, down } if self.late.one_in(2) => {
-                self.end_in_order(node, down);
+            Fault::Crash { node, power_loss: false, downtime } if self.extra_rng.one_in(2) => {
+                self.stop_gracefully(node, downtime);
             }
-            Fault::Crash { node, power, down } => self.crash(node, power, down),
-            Fault::CrashAt { node, point, times, power, down } => {
-                self.machines[node].armed = Some(Armed { point, times, power, down });
+            Fault::Crash { node, power_loss, downtime } => self.crash(node, power_loss, downtime),
+            Fault::CrashAt { node, point, times, power_loss, downtime } => {
+                self.machines[node].armed_crash =
+                    Some(ArmedCrash { point, times, power_loss, downtime });
             }
-            Fault::Part { parted, span } => {
-                self.parts += 1;
-                self.net.part(self.parts, parted);
-                self.after(span, Event::Heal(self.parts));
+            Fault::Partition { partition, span } => {
+                self.last_partition_id += 1;
+                self.net.add_partition(self.last_partition_id, partition);
+                self.schedule(span, Event::Heal(self.last_partition_id));
             }
-            Fault::Flap { parted, period, times } => {
-                self.parts += 1;
-                self.after(Span(0), Event::Flap(self.parts, parted, period, 2 * times));
+            Fault::Flap { partition, period, times } => {
+                self.last_partition_id += 1;
+                self.schedule(
+                    Span(0),
+                    Event::Flap(self.last_partition_id, partition, period, 2 * times),
+                );
             }
-            Fault::Weather { quality, span } => {
+            Fault::DegradedNetwork { quality, span } => {
                 self.net.quality = quality;
-                self.after(span, Event::Weather);
+                self.schedule(span, Event::RestoreNetwork);
             }
-            Fault::Full { node, span } => {
+            Fault::DiskFull { node, span } => {
                 self.machines[node].disk.full = true;
-                self.after(span, Event::Room(node));
+                self.schedule(span, Event::FreeDiskSpace(node));
             }
-            Fault::Slow { node, fsync, span } => {
+            Fault::SlowDisk { node, fsync, span } => {
                 self.machines[node].disk.fsync = fsync;
-                self.after(span, Event::Fast(node));
+                self.schedule(span, Event::RestoreDiskSpeed(node));
             }
-            Fault::Stall { node, span } => self.machines[node].disk.stalled = now + span,
-            Fault::LoseTail { node, entries, vote, down } => {
-                self.lose(node, down, Some((entries, vote)));
+            Fault::DiskStall { node, span } => self.machines[node].disk.stalled_until = now + span,
+            Fault::LoseTail { node, entries, vote, downtime } => {
+                self.lose_writes(node, downtime, Some((entries, vote)));
             }
-            Fault::LoseDisk { node, down } => self.lose(node, down, None),
+            Fault::LoseDisk { node, downtime } => self.lose_writes(node, downtime, None),
             Fault::WallJump { node, wall } => self.machines[node].clock.set_wall(now, wall),
             Fault::Drift { node, ppm } => {
                 self.machines[node].clock.drift(now, ppm);
-                self.machines[node].note_deadline(now);
+                self.machines[node].update_deadline(now);
             }
             Fault::Freeze { node, span } => {
-                self.machines[node].frozen = now + span;
-                self.machines[node].note_deadline(now);
+                self.machines[node].frozen_until = now + span;
+                self.machines[node].update_deadline(now);
             }
         }
     }
 
     /// Shuts a daemon down gracefully. A leader first tries to transfer leadership.
-    fn end_in_order(&mut self, machine: usize, down: Span) {
+    fn stop_gracefully(&mut self, machine: usize, downtime: Span) {
         let it = &self.machines[machine];
-        if !it.is_up() || it.frozen > self.now {
-            return self.crash(machine, false, down);
+        if !it.is_up() || it.frozen_until > self.now {
+            return self.crash(machine, false, downtime);
         }
-        let (life, led) = (it.life, it.leads());
-        self.tell_manager(machine, mio::Input::Stopping);
-        count(&mut self.counts, "leaders stopped gracefully", u64::from(led));
-        let wait = Span::from_millis(self.late.below(1_000));
-        self.after(wait, Event::Ended(machine, life, down));
+        let (incarnation, was_leader) = (it.incarnation, it.is_leader());
+        self.step_manager(machine, mio::Input::Stopping);
+        count(&mut self.counts, "leaders stopped gracefully", u64::from(was_leader));
+        let wait = Span::from_millis(self.extra_rng.below(1_000));
+        self.schedule(wait, Event::ShutdownDone(machine, incarnation, downtime));
     }
 
     /// Notifies a random subset of managers that their peers are reachable again.
-    fn managers_meet(&mut self) {
+    fn notify_reachable_peers(&mut self) {
         for one in 0..self.machines.len() {
             for other in 0..self.machines.len() {
-                let runs = self.machines[one].manager.is_some();
-                let runs = runs && self.machines[one].frozen <= self.now;
-                if one == other || !runs || !self.both_hear(one, other) || self.late.one_in(4) {
+                let is_running = self.machines[one].manager.is_some();
+                let is_running = is_running && self.machines[one].frozen_until <= self.now;
+                if one == other
+                    || !is_running
+                    || !self.are_connected(one, other)
+                    || self.extra_rng.one_in(4)
+                {
                     continue;
                 }
                 let peer = self.machines[other].id;
-                self.tell_manager(one, mio::Input::Reachable { peer });
+                self.step_manager(one, mio::Input::Reachable { peer });
             }
         }
     }
 
     /// Loses acknowledged writes, on one disk at a time and only if the others keep a quorum.
-    fn lose(&mut self, machine: usize, down: Span, tail: Option<(u64, bool)>) {
-        if !self.can_lose(machine) {
+    fn lose_writes(&mut self, machine: usize, downtime: Span, tail: Option<(u64, bool)>) {
+        if !self.can_lose_disk(machine) {
             return;
         }
-        self.lost = true;
+        self.writes_lost = true;
         count(&mut self.counts, "disks that lost writes", 1);
-        self.crash(machine, true, down);
+        self.crash(machine, true, downtime);
         if let Some((entries, vote)) = tail {
             self.machines[machine].disk.lose_tail(entries, vote);
             return;
         }
-        self.replace(machine);
+        self.replace_machine(machine);
     }
 
     /// Replaces a host with one that has a new id and an empty disk.
-    pub(super) fn replace(&mut self, machine: usize) {
-        self.is_emptied(machine);
+    pub(super) fn replace_machine(&mut self, machine: usize) {
+        self.clear_superseded(machine);
         let it = &mut self.machines[machine];
-        it.identities += 1;
-        it.id = NodeId::new(it.identities * 100 + machine as u128 + 1);
+        it.replacement_count += 1;
+        it.id = NodeId::new(it.replacement_count * 100 + machine as u128 + 1);
         it.disk.wipe(self.fsync);
-        it.host = super::host::Host::default();
+        it.runtime = super::runtime::SimRuntime::default();
         it.joined = false;
-        self.note_running(machine);
+        self.update_running(machine);
     }
 
     /// Whether every manager is up, undamaged and sees all managers as voters. Then a quorum
     /// survives the loss of this one, regardless of uncommitted changes.
-    fn can_lose(&self, machine: usize) -> bool {
+    fn can_lose_disk(&self, machine: usize) -> bool {
         let managers = || self.machines.iter().filter(|it| it.can_manage);
-        let knows_all = |members: &Members| {
+        let sees_all_voters = |members: &Members| {
             members.learners.is_empty()
                 && members.voters.len() == managers().count()
                 && managers().all(|it| members.voters.contains(&it.id))
@@ -374,32 +409,32 @@ impl World {
             && self.machines[machine].is_manager
             && managers().all(|it| {
                 let members = it.manager.as_ref().map(|it| it.raft().members());
-                members.is_some_and(knows_all) && !it.disk.is_cut()
+                members.is_some_and(sees_all_voters) && !it.disk.is_truncated()
             })
     }
 
     pub(super) fn stop_faults(&mut self) {
         trace!(self.now, "faults stop");
-        self.faults = false;
+        self.faults_enabled = false;
         self.net.heal_all();
-        self.net.quality = self.calm;
+        self.net.quality = self.normal_quality;
         let now = self.now;
         for n in 0..self.machines.len() {
             let it = &mut self.machines[n];
             (it.disk.full, it.disk.fsync) = (false, self.fsync);
-            it.disk.stalled = Time(0);
-            (it.frozen, it.armed) = (Time(0), None);
+            it.disk.stalled_until = Time(0);
+            (it.frozen_until, it.armed_crash) = (Time(0), None);
             it.clock.drift(now, 0);
-            it.clock.right_wall();
-            it.note_deadline(now);
+            it.clock.correct_wall();
+            it.update_deadline(now);
             if !it.is_up() {
-                self.after(Span(1), Event::Up(n));
+                self.schedule(Span(1), Event::Restart(n));
             }
         }
-        self.healed = now + HEALED;
-        let (lost, doubled, late) = (self.net.lost, self.net.doubled, self.net.late);
+        self.healed_at = now + STABLE_AFTER;
+        let (lost, duplicated, late) = (self.net.lost, self.net.duplicated, self.net.late);
         count(&mut self.counts, "lost messages", lost);
-        count(&mut self.counts, "duplicated messages", doubled);
+        count(&mut self.counts, "duplicated messages", duplicated);
         count(&mut self.counts, "late messages", late);
     }
 }

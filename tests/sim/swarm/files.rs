@@ -18,7 +18,7 @@ use super::machine::Machine;
 use crate::faults::count;
 
 /// Everything that the task's node may hold for it.
-fn keys(task: &Task) -> impl Iterator<Item = Key> {
+fn file_keys(task: &Task) -> impl Iterator<Item = Key> {
     let container = &task.spec.container;
     let registry = registry_auth::resource_name(&container.image).map(Key::Registry);
     container.files().map(|file| file.key).chain(registry)
@@ -30,12 +30,12 @@ fn reference<Id>(id: Id, name: &str) -> FileRef<Id> {
 
 impl World {
     pub(super) const fn feature_level(&self) -> u32 {
-        if self.also.files { FEATURE_LEVEL } else { 1 }
+        if self.scenario.files { FEATURE_LEVEL } else { 1 }
     }
 
     /// Gives the container a random choice of the existing secrets and configs.
     pub(super) fn choose_files(&mut self, container: &mut ContainerSpec) {
-        let (store, rng) = (&self.truth.store, &mut self.rng);
+        let (store, rng) = (&self.reference.store, &mut self.rng);
         let secrets = store.secrets().filter(|_| rng.one_in(2));
         container.secrets = secrets.map(|it| reference(it.id, &it.name)).collect();
         let configs = store.configs().filter(|_| rng.one_in(2));
@@ -57,7 +57,7 @@ impl World {
             }
             _ => {
                 let name = registry_auth::resource_name("run").unwrap();
-                let old = self.truth.store.resource_named(registry_auth::KIND, &name);
+                let old = self.reference.store.resource_named(registry_auth::KIND, &name);
                 if let Some(old) = old.filter(|_| self.rng.one_in(3)) {
                     return Command::RemoveResource { id: old.id };
                 }
@@ -69,9 +69,9 @@ impl World {
     }
 
     pub(super) fn invariant_a_task_is_prepared_with_its_files(&mut self, prepare: &Prepare) {
-        let wanted = prepare.task.spec.container.files().map(|it| (it.path(), it.name.as_bytes()));
+        let desired = prepare.task.spec.container.files().map(|it| (it.path(), it.name.as_bytes()));
         let given = prepare.files.iter().map(|it| (it.path.clone(), &*it.data));
-        assert!(wanted.eq(given), "invariant_a_task_is_prepared_with_its_files: {prepare:?}");
+        assert!(desired.eq(given), "invariant_a_task_is_prepared_with_its_files: {prepare:?}");
         count(&mut self.counts, "files prepared", prepare.files.len() as u64);
         count(&mut self.counts, "credentials used", u64::from(prepare.credentials.is_some()));
     }
@@ -86,19 +86,19 @@ impl World {
         let delivery = &assignments.delivery;
         for key in delivery.files.keys().chain(delivery.credentials.iter().flat_map(|it| it.keys()))
         {
-            let mut tasks = manager.store().tasks_of_node(node).filter(|task| task.is_wanted());
-            let used = tasks.any(|task| keys(task).any(|it| it == *key));
+            let mut tasks = manager.store().tasks_of_node(node).filter(|task| task.should_run());
+            let used = tasks.any(|task| file_keys(task).any(|it| it == *key));
             assert!(used, "invariant_a_node_receives_only_what_its_tasks_use: {node} {key:?}");
         }
     }
 
     pub(super) fn invariant_a_node_holds_only_files_that_its_tasks_use(&self, machine: usize) {
         let worker = self.machines[machine].worker.as_ref();
-        let Some(worker) = worker.filter(|it| !it.held().is_empty()) else { return };
+        let Some(worker) = worker.filter(|it| !it.cached_files().is_empty()) else { return };
         let tasks = worker.tasks();
-        let used = tasks.iter().filter(|task| task.is_wanted()).flat_map(|task| keys(task));
+        let used = tasks.iter().filter(|task| task.should_run()).flat_map(|task| file_keys(task));
         let used: BTreeSet<Key> = used.collect();
-        for key in worker.held().keys().filter(|key| !matches!(key, Key::Registry(_))) {
+        for key in worker.cached_files().keys().filter(|key| !matches!(key, Key::Registry(_))) {
             assert!(
                 used.contains(key),
                 "invariant_a_node_holds_only_files_that_its_tasks_use: {key:?}"
@@ -109,22 +109,31 @@ impl World {
     /// Each node holds the current data of its active tasks and nothing that no wanted task uses.
     /// Its disk has the same, or nothing with autolock.
     pub(super) fn files_are_delivered(&self) -> bool {
-        let store = &self.truth.store;
+        let store = &self.reference.store;
         let lock = store.resource_named(unlock_key::RESOURCE_KIND, unlock_key::RESOURCE_NAME);
         let autolock = lock.is_some_and(|it| Autolock::decode(&it.payload).unwrap().key.is_some());
-        let is_right = |it: &Machine| {
-            let Some(held) = it.worker.as_ref().map(|worker| worker.held()) else { return false };
-            let wanted =
-                || store.tasks_of_node(it.id).filter(|it| it.is_wanted() && it.is_assigned());
-            let mut needed = wanted().filter(|task| task.is_active()).flat_map(|task| keys(task));
-            let is_current = |key: Key| match (store.content(&key), held.get(&key)) {
-                (Some((data, _)), held) => held.is_some_and(|it| *it.data == *data),
-                (None, held) => held.is_none() || !matches!(key, Key::Registry(_)),
+        let has_expected_files = |it: &Machine| {
+            let Some(cached) = it.worker.as_ref().map(|worker| worker.cached_files()) else {
+                return false;
+            };
+            let desired =
+                || store.tasks_of_node(it.id).filter(|it| it.should_run() && it.is_assigned());
+            let mut needed =
+                desired().filter(|task| task.is_active()).flat_map(|task| file_keys(task));
+            let is_current = |key: Key| match (store.content(&key), cached.get(&key)) {
+                (Some((data, _)), cached) => cached.is_some_and(|it| *it.data == *data),
+                (None, cached) => cached.is_none() || !matches!(key, Key::Registry(_)),
             };
             needed.all(is_current)
-                && held.keys().all(|key| wanted().any(|task| keys(task).any(|it| it == *key)))
-                && if autolock { it.host.sealed.is_empty() } else { it.host.sealed == *held }
+                && cached
+                    .keys()
+                    .all(|key| desired().any(|task| file_keys(task).any(|it| it == *key)))
+                && if autolock {
+                    it.runtime.sealed.is_empty()
+                } else {
+                    it.runtime.sealed == *cached
+                }
         };
-        !self.also.files || self.machines.iter().all(is_right)
+        !self.scenario.files || self.machines.iter().all(has_expected_files)
     }
 }

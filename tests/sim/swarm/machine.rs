@@ -6,21 +6,21 @@ use std::sync::Arc;
 use skep::base::id::{ClusterId, NodeId, RequestId};
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};
+use skep::logic::failure_detector::FailureDetector;
 use skep::logic::manager::Manager;
 use skep::logic::manager::io as mio;
-use skep::logic::membership::Membership;
-use skep::logic::mesh::Facts;
+use skep::logic::mesh::MeshRecords;
 use skep::logic::raft::io::{Entry, Timing, Write};
 use skep::logic::worker::Worker;
 use skep::logic::worker::io as wio;
 use skep::model::node::{NodeDescription, Platform};
 use skep::model::route::RouteTable;
 
-use super::host::Host;
+use super::runtime::SimRuntime;
 use super::session::Session;
 use crate::clock::Clock;
 use crate::disk::Disk;
-use crate::faults::Armed;
+use crate::faults::ArmedCrash;
 
 /// A manager saves a snapshot after this many bytes of entries.
 const SNAPSHOT_BYTES: u64 = 20_000;
@@ -34,25 +34,25 @@ pub(crate) struct Machine {
     pub manager: Option<Manager>,
     pub worker: Option<Worker>,
     pub disk: Disk,
-    pub host: Host,
+    pub runtime: SimRuntime,
     pub clock: Clock,
     /// The host is powered on. Containers may run even without a daemon.
-    pub power: bool,
+    pub powered_on: bool,
     /// Incarnation of the daemon process.
-    pub life: u64,
+    pub incarnation: u64,
     /// Number of times its manager lost leadership.
-    pub reign: u64,
-    pub frozen: Time,
-    pub wake: Option<Time>,
+    pub leadership_generation: u64,
+    pub frozen_until: Time,
+    pub wake_at: Option<Time>,
     /// The daemon's mesh records when it last exited.
-    pub known: Facts,
+    pub cached_mesh: MeshRecords,
     /// The route table last sent to the proxy, which outlives the daemon.
     pub table: Arc<RouteTable>,
-    pub armed: Option<Armed>,
+    pub armed_crash: Option<ArmedCrash>,
     /// The manager's log, including entries not yet persisted.
     pub log: BTreeMap<u64, Entry>,
     /// Highest commit index observed.
-    pub seen: u64,
+    pub seen_commit: u64,
     /// The node has joined the cluster.
     pub joined: bool,
     /// The leader according to this host's manager.
@@ -60,15 +60,15 @@ pub(crate) struct Machine {
     /// Its worker's session.
     pub session: Option<Session>,
     /// Since when the worker has been fully synchronized with its session's leader.
-    pub told_since: Option<Time>,
+    pub synced_since: Option<Time>,
     /// When a leader last considered this node not ready.
-    pub doubted: Option<Time>,
+    pub last_not_ready: Option<Time>,
     /// The manager's view of the workers while it is the leader.
-    pub membership: Membership,
+    pub membership: FailureDetector,
     /// Clients waiting for this manager: request → client.
     pub waiting: BTreeMap<RequestId, usize>,
     pub saving: bool,
-    pub identities: u128,
+    pub replacement_count: u128,
     /// The highest feature level that this host's release supports.
     pub feature_level: u32,
 }
@@ -82,27 +82,27 @@ impl Machine {
             manager: None,
             worker: None,
             disk: Disk::new(fsync),
-            host: Host::default(),
+            runtime: SimRuntime::default(),
             clock: Clock::new(rng, Time(0)),
-            power: false,
-            life: 0,
-            reign: 0,
-            frozen: Time(0),
-            wake: None,
-            known: Facts::default(),
+            powered_on: false,
+            incarnation: 0,
+            leadership_generation: 0,
+            frozen_until: Time(0),
+            wake_at: None,
+            cached_mesh: MeshRecords::default(),
             table: Arc::default(),
-            armed: None,
+            armed_crash: None,
             log: BTreeMap::new(),
-            seen: 0,
+            seen_commit: 0,
             joined: false,
             leader: None,
             session: None,
-            told_since: None,
-            doubted: None,
-            membership: Membership::default(),
+            synced_since: None,
+            last_not_ready: None,
+            membership: FailureDetector::default(),
             waiting: BTreeMap::new(),
             saving: false,
-            identities: 0,
+            replacement_count: 0,
             feature_level: 1,
         }
     }
@@ -125,9 +125,9 @@ impl Machine {
     }
 
     /// Starts the daemon from its persisted state.
-    pub(crate) fn start(&mut self, rng: &mut Rng, now: Time, alone: bool) {
-        self.power = true;
-        let both = self.clock.now(now);
+    pub(crate) fn start(&mut self, rng: &mut Rng, now: Time, single_manager: bool) {
+        self.powered_on = true;
+        let clock_now = self.clock.now(now);
         if self.is_manager {
             self.start_manager(rng, now);
         }
@@ -135,18 +135,18 @@ impl Machine {
             node: self.id,
             description: self.description(),
             seed: seed(rng),
-            found: self.host.found(),
-            fence: self.host.fence(),
-            alone,
-            sealed: self.host.sealed.clone(),
+            recovered: self.runtime.recover_tasks(),
+            fence: self.runtime.fence(),
+            single_manager,
+            sealed: self.runtime.sealed.clone(),
             // Mesh records survive only a graceful shutdown.
-            earlier: Some(std::mem::take(&mut self.known))
+            previous_mesh: Some(std::mem::take(&mut self.cached_mesh))
                 .filter(|_| rng.one_in(2))
-                .or_else(|| Some(Facts::default())),
+                .or_else(|| Some(MeshRecords::default())),
         };
-        self.worker = Some(Worker::new(config, both));
+        self.worker = Some(Worker::new(config, clock_now));
         self.saving = false;
-        self.note_deadline(now);
+        self.update_deadline(now);
     }
 
     /// Starts the manager from its persisted state.
@@ -163,7 +163,7 @@ impl Machine {
         };
         let recovered = self.disk.recover();
         self.log = recovered.entries.iter().map(|e| (e.index, e.clone())).collect();
-        self.seen = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
+        self.seen_commit = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
         let manager = Manager::new(config, recovered, self.clock.now(now));
         self.manager = Some(manager.expect("the Raft log is readable"));
         self.is_manager = true;
@@ -174,36 +174,41 @@ impl Machine {
         (self.manager, self.leader) = (None, None);
         self.is_manager = false;
         self.disk.wipe(fsync);
-        self.membership = Membership::default();
+        self.membership = FailureDetector::default();
         self.waiting.clear();
     }
 
     /// Kills the daemon. Containers keep running.
     pub(crate) fn stop(&mut self) {
-        self.known = self.worker.as_ref().map(|worker| worker.facts().clone()).unwrap_or_default();
+        self.cached_mesh =
+            self.worker.as_ref().map(|worker| worker.mesh_records().clone()).unwrap_or_default();
         (self.manager, self.worker, self.session) = (None, None, None);
-        (self.wake, self.armed, self.leader) = (None, None, None);
-        self.life += 1;
-        self.frozen = Time(0);
-        self.told_since = None;
-        self.membership = Membership::default();
+        (self.wake_at, self.armed_crash, self.leader) = (None, None, None);
+        self.incarnation += 1;
+        self.frozen_until = Time(0);
+        self.synced_since = None;
+        self.membership = FailureDetector::default();
         self.waiting.clear();
-        self.host.probing.clear();
+        self.runtime.probing.clear();
     }
 
     /// How long the node has had a fully synchronized session without a leader considering it not
     /// ready. A session alone is not enough: a leader whose log is stalled sends and repairs
     /// nothing.
-    pub(crate) fn undoubted_for(&self, now: Time) -> Option<Span> {
-        let since = self.told_since?;
-        Some(now.since(self.doubted.map_or(since, |doubted| since.max(doubted))))
+    pub(crate) fn stable_for(&self, now: Time) -> Option<Span> {
+        let since = self.synced_since?;
+        Some(
+            now.since(
+                self.last_not_ready.map_or(since, |last_not_ready| since.max(last_not_ready)),
+            ),
+        )
     }
 
     pub(crate) const fn is_up(&self) -> bool {
         self.worker.is_some()
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.manager.is_some() && self.leader == Some(self.id)
     }
 
@@ -213,15 +218,16 @@ impl Machine {
         members.is_some_and(|it| it.voters.len() == 1 && it.voters.contains(&self.id))
     }
 
-    pub(crate) fn note_deadline(&mut self, now: Time) {
+    pub(crate) fn update_deadline(&mut self, now: Time) {
         let manager = self.manager.as_ref().and_then(Manager::deadline);
         let worker = self.worker.as_ref().and_then(Worker::deadline);
         let first = [manager, worker].into_iter().flatten().min();
-        self.wake = first.map(|local| self.clock.truth(local).max(now).max(self.frozen));
+        self.wake_at =
+            first.map(|local| self.clock.true_time_at(local).max(now).max(self.frozen_until));
     }
 
     /// Mirrors a write requested by the manager into `log`.
-    pub(crate) fn note_write(&mut self, write: &Write) {
+    pub(crate) fn mirror_write(&mut self, write: &Write) {
         match write {
             Write::Log { entries, .. } => {
                 if let Some(first) = entries.first() {
@@ -230,8 +236,9 @@ impl Machine {
                 self.log.extend(entries.iter().map(|entry| (entry.index, entry.clone())));
             }
             Write::Snapshot { snapshot, .. } => {
-                let holds = self.log.get(&snapshot.index).is_some_and(|e| e.term == snapshot.term);
-                self.log.retain(|index, _| holds && *index > snapshot.index);
+                let matches_log =
+                    self.log.get(&snapshot.index).is_some_and(|e| e.term == snapshot.term);
+                self.log.retain(|index, _| matches_log && *index > snapshot.index);
             }
         }
     }

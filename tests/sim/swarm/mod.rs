@@ -1,20 +1,20 @@
 //! Simulates a whole swarm: production managers and workers, clients, and injected faults.
 
-mod act;
+mod actions;
 mod client;
+mod convergence;
 mod events;
+pub(crate) mod fail_points;
 mod files;
-mod host;
 mod machine;
-mod moves;
 mod outputs;
-pub(crate) mod points;
-mod ruin;
+mod quorum_loss;
+mod rebalance;
+mod reference;
 mod running;
+mod runtime;
 pub(crate) mod session;
 mod sessions;
-mod settled;
-mod truth;
 mod volumes;
 mod workload;
 
@@ -27,35 +27,35 @@ use skep::logic::manager::io as mio;
 use skep::logic::raft::io::{Message, Ticket, Write};
 use skep::logic::worker::io as wio;
 
-use self::client::{Answers, Client};
+use self::client::{Client, ResponseHistory};
 use self::machine::Machine;
-use self::ruin::Ruin;
-use self::running::Running;
-use self::truth::Truth;
-use crate::faults::{Counts, Fault, Mix, count, plan};
-use crate::net::{LAN, Net, Parted, Quality};
+use self::quorum_loss::QuorumLoss;
+use self::reference::ReferenceState;
+use self::running::RunningContainers;
+use crate::faults::{Counts, Fault, PlanConfig, count, plan};
+use crate::net::{LAN, LinkQuality, Net, Partition};
 use crate::queue::Queue;
-use crate::runner::{self, Options, Ran};
+use crate::runner::{self, RunOptions, RunStats};
 use crate::trace::trace;
 
 /// Duration of the fault phase.
-const FAULTS_FOR: Span = Span::from_secs(90);
+const FAULT_PHASE: Span = Span::from_secs(90);
 
 /// Multiplier for the fault phase when rebalancing, because moves are a minute apart.
-const MOVING: u64 = 4;
+const REBALANCE_PHASE_FACTOR: u64 = 4;
 
 /// Time limit for convergence after faults stop. Exceeds the longest back-off and the longest
 /// update.
-const HEAL: Span = Span::from_secs(15 * 60);
+const CONVERGENCE_TIMEOUT: Span = Span::from_secs(15 * 60);
 
 /// Time limit for every node to learn which tasks are running.
-const TOLD: Span = Span::from_secs(2);
+const MESH_SYNC_TIMEOUT: Span = Span::from_secs(2);
 
 /// Maximum number of events in one run.
 const EVENTS_MAX: u64 = 3_000_000;
 
 /// Fail points. A host may crash before or after each.
-const POINTS: &[&str] = &[
+const FAIL_POINTS: &[&str] = &[
     "persist",
     "persist urgent",
     "fdatasync",
@@ -87,19 +87,19 @@ const POINTS: &[&str] = &[
     "keep fence",
 ];
 
-pub(super) enum What {
+pub(super) enum MachineEvent {
     DiskDone,
     DiskRefused(Ticket),
-    Act(TaskId, Box<wio::Action>, Option<Box<wio::Record>>),
+    Action(TaskId, Box<wio::Action>, Option<Box<wio::PersistedTask>>),
     Worker(Box<wio::Input>),
     /// A health probe of the container with this pid finishes.
-    Probe(TaskId, u32, wio::Probed),
+    Probe(TaskId, u32, wio::ProbeResult),
     Command(RequestId, Box<mio::Command>, usize),
 }
 
 pub(super) enum Event {
     /// Addressed to one process incarnation on one host.
-    Machine(usize, u64, What),
+    Machine(usize, u64, MachineEvent),
     /// Addressed to whichever manager runs with this node id.
     Peer(usize, NodeId, NodeId, Box<Message>),
     Exit(usize, TaskId, u32, i32),
@@ -109,66 +109,66 @@ pub(super) enum Event {
     Stream(usize, u64, bool),
     Ping(usize, u64),
     Connect(usize, u64),
-    Evidence(usize, u64),
+    LivenessCheck(usize, u64),
     Join(usize, u64),
-    Answer(usize, RequestId, Box<Result<mio::Reply, mio::CommandError>>),
+    Response(usize, RequestId, Box<Result<mio::Reply, mio::CommandError>>),
     Client(usize, u64),
-    Up(usize),
+    Restart(usize),
     Fault(usize),
     Heal(u64),
-    Flap(u64, Parted, Span, u64),
-    Weather,
-    Ruin(ruin::Step),
-    Room(usize),
-    Fast(usize),
+    Flap(u64, Partition, Span, u64),
+    RestoreNetwork,
+    QuorumLoss(quorum_loss::Step),
+    FreeDiskSpace(usize),
+    RestoreDiskSpeed(usize),
     /// A graceful shutdown finishes. The host stays down for the given span.
-    Ended(usize, u64, Span),
+    ShutdownDone(usize, u64, Span),
 }
 
 /// The state of the whole simulation.
 pub(crate) struct World {
-    options: Options,
+    options: RunOptions,
     rng: Rng,
     now: Time,
     queue: Queue<Event>,
     net: Net,
-    calm: Quality,
+    normal_quality: LinkQuality,
     fsync: Span,
     machines: Vec<Machine>,
     clients: Vec<Client>,
-    answers: Answers,
+    responses: ResponseHistory,
     /// The clients are in the phase of removing everything.
     removing: bool,
     /// From this time on, earlier faults no longer excuse invariant violations.
-    healed: Time,
-    truth: Truth,
-    running: Running,
+    healed_at: Time,
+    reference: ReferenceState,
+    running: RunningContainers,
     plan: Vec<(Time, Fault)>,
     counts: Counts,
-    faults: bool,
-    faults_for: Span,
-    parts: u64,
+    faults_enabled: bool,
+    fault_phase: Span,
+    last_partition_id: u64,
     sessions: u64,
     requests: u128,
     /// A disk lost acknowledged writes.
-    lost: bool,
+    writes_lost: bool,
     leaders: std::collections::BTreeMap<u64, NodeId>,
-    also: Also,
+    scenario: Scenario,
     /// A separate generator for features added later, so that existing seeds keep their runs.
-    more: Rng,
+    scenario_rng: Rng,
     /// A third generator, for the same reason.
-    late: Rng,
-    ruin: Ruin,
-    data: volumes::Data,
+    extra_rng: Rng,
+    quorum_loss: QuorumLoss,
+    volume_data: volumes::VolumeData,
 }
 
 /// Optional scenario features.
 #[derive(Clone, Copy, Debug, Default)]
-struct Also {
+struct Scenario {
     /// Tasks are rebalanced.
-    moves: bool,
+    rebalance: bool,
     /// The manager quorum is lost permanently.
-    ruin: bool,
+    quorum_loss: bool,
     /// Services have named volumes.
     volumes: bool,
     /// Services have secrets, configs and registry credentials.
@@ -176,54 +176,62 @@ struct Also {
 }
 
 /// Runs one seed.
-pub(crate) fn run(options: &Options) -> Ran {
-    run_with(options, Also::default())
+pub(crate) fn run(options: &RunOptions) -> RunStats {
+    run_with(options, Scenario::default())
 }
 
 /// Runs one seed with rebalancing enabled.
-pub(crate) fn run_moving(options: &Options) -> Ran {
-    run_with(options, Also { moves: true, ..Also::default() })
+pub(crate) fn run_with_rebalancing(options: &RunOptions) -> RunStats {
+    run_with(options, Scenario { rebalance: true, ..Scenario::default() })
 }
 
 /// Runs one seed in which the quorum is lost permanently.
-pub(crate) fn run_ruined(options: &Options) -> Ran {
-    run_with(options, Also { moves: options.seed.is_multiple_of(4), ruin: true, ..Also::default() })
+pub(crate) fn run_with_quorum_loss(options: &RunOptions) -> RunStats {
+    run_with(
+        options,
+        Scenario {
+            rebalance: options.seed.is_multiple_of(4),
+            quorum_loss: true,
+            ..Scenario::default()
+        },
+    )
 }
 
 /// Runs one seed in which services store data in volumes.
-pub(crate) fn run_with_volumes(options: &Options) -> Ran {
-    run_with(options, Also { volumes: true, ..Also::default() })
+pub(crate) fn run_with_volumes(options: &RunOptions) -> RunStats {
+    run_with(options, Scenario { volumes: true, ..Scenario::default() })
 }
 
 /// Runs one seed in which services use secrets, configs and registry credentials.
-pub(crate) fn run_with_files(options: &Options) -> Ran {
-    run_with(options, Also { files: true, ..Also::default() })
+pub(crate) fn run_with_files(options: &RunOptions) -> RunStats {
+    run_with(options, Scenario { files: true, ..Scenario::default() })
 }
 
-fn run_with(options: &Options, also: Also) -> Ran {
-    let mut world = World::new(options, also);
+fn run_with(options: &RunOptions, scenario: Scenario) -> RunStats {
+    let mut world = World::new(options, scenario);
     world.run();
-    Ran { span: Span(world.now.0), counts: world.counts }
+    RunStats { span: Span(world.now.0), counts: world.counts }
 }
 
 impl World {
-    fn new(options: &Options, also: Also) -> Self {
+    fn new(options: &RunOptions, scenario: Scenario) -> Self {
         let mut rng = Rng::new(options.seed);
         let managers = [1, 1, 3, 3, 3, 3, 5][usize::try_from(rng.below(7)).unwrap()];
-        let managers = if also.ruin { managers.max(3) } else { managers };
+        let managers = if scenario.quorum_loss { managers.max(3) } else { managers };
         let workers = usize::try_from(rng.below(4)).unwrap();
         let machines = managers + workers;
-        let calm =
-            [LAN, Quality { delay_min: Span::from_millis(10), ..LAN }][usize::from(rng.one_in(4))];
+        let normal_quality = [LAN, LinkQuality { delay_min: Span::from_millis(10), ..LAN }]
+            [usize::from(rng.one_in(4))];
         let fsync = [Span(300), Span::from_millis(5), Span::from_millis(20), Span::from_millis(60)]
             [usize::try_from(rng.below(4)).unwrap()];
-        let times = if also.moves { MOVING } else { 1 };
-        let (from, to) = (Span::from_secs(3), Span(FAULTS_FOR.0 * times));
+        let times = if scenario.rebalance { REBALANCE_PHASE_FACTOR } else { 1 };
+        let (from, to) = (Span::from_secs(3), Span(FAULT_PHASE.0 * times));
         let faults = rng.below(40) * times;
-        let mix = Mix { managers, machines, points: POINTS, from, to, faults };
-        let mut plan = plan(options.seed, &mix);
-        points::arm(&mut plan, machines);
-        runner::planned(plan.len());
+        let plan_config =
+            PlanConfig { managers, hosts: machines, points: FAIL_POINTS, from, to, faults };
+        let mut plan = plan(options.seed, &plan_config);
+        fail_points::arm(&mut plan, machines);
+        runner::set_planned_faults(plan.len());
         let all = 0..machines;
         let machines: Vec<_> =
             all.map(|n| Machine::new(n, n < managers, &mut rng, fsync)).collect();
@@ -233,74 +241,74 @@ impl World {
             rng,
             now: Time(0),
             queue: Queue::new(),
-            net: Net::new(machines.len(), calm),
-            calm,
+            net: Net::new(machines.len(), normal_quality),
+            normal_quality,
             fsync,
             machines,
             clients,
-            answers: Answers::default(),
+            responses: ResponseHistory::default(),
             removing: false,
-            healed: Time(0),
-            truth: Truth::default(),
-            running: Running::default(),
+            healed_at: Time(0),
+            reference: ReferenceState::default(),
+            running: RunningContainers::default(),
             plan,
             counts: Counts::new(),
-            faults: true,
-            faults_for: to,
-            parts: 0,
+            faults_enabled: true,
+            fault_phase: to,
+            last_partition_id: 0,
             sessions: 0,
             requests: 0,
-            lost: false,
+            writes_lost: false,
             leaders: std::collections::BTreeMap::new(),
-            also,
-            more: Rng::new(options.seed ^ 0x3012_e000),
-            late: Rng::new(options.seed ^ 0x1a7e_0000),
-            ruin: Ruin::default(),
-            data: volumes::Data::default(),
+            scenario,
+            scenario_rng: Rng::new(options.seed ^ 0x3012_e000),
+            extra_rng: Rng::new(options.seed ^ 0x1a7e_0000),
+            quorum_loss: QuorumLoss::default(),
+            volume_data: volumes::VolumeData::default(),
         };
         for machine in 0..world.machines.len() {
             world.machines[machine].feature_level = world.feature_level();
-            world.up(machine);
+            world.start_machine(machine);
         }
         for fault in 0..world.plan.len() {
             world.queue.push(world.plan[fault].0, Event::Fault(fault));
         }
-        if also.ruin {
-            let at = Span::from_secs(10 + world.more.below(50));
-            world.after(at, Event::Ruin(ruin::Step::Begin));
+        if scenario.quorum_loss {
+            let at = Span::from_secs(10 + world.scenario_rng.below(50));
+            world.schedule(at, Event::QuorumLoss(quorum_loss::Step::Start));
         }
         for client in 0..world.clients.len() {
-            world.after(Span::from_millis(500), Event::Client(client, 0));
+            world.schedule(Span::from_millis(500), Event::Client(client, 0));
         }
         world
     }
 
     fn run(&mut self) {
-        self.until(Time(0) + self.faults_for, |world| !world.faults);
+        self.run_until(Time(0) + self.fault_phase, |world| !world.faults_enabled);
         self.stop_faults();
-        let end = self.now + HEAL;
-        self.until(end, Self::is_settled);
-        assert!(self.is_settled(), "liveness_every_slot_runs: {}", self.describe());
-        self.invariant_all_managers_end_the_same();
+        let end = self.now + CONVERGENCE_TIMEOUT;
+        self.run_until(end, Self::is_converged);
+        assert!(self.is_converged(), "liveness_every_slot_runs: {}", self.describe());
+        self.invariant_managers_converge();
         self.invariant_all_follow_the_new_epoch();
-        self.until(self.now + TOLD, Self::tables_are_right);
-        assert!(self.tables_are_right(), "liveness_route_tables_converge: {}", self.describe());
-        self.invariant_moves_come_to_an_end();
+        self.run_until(self.now + MESH_SYNC_TIMEOUT, Self::route_tables_match);
+        assert!(self.route_tables_match(), "liveness_route_tables_converge: {}", self.describe());
+        self.invariant_rebalancing_terminates();
         self.remove_all();
-        self.until(self.now + HEAL, Self::is_empty);
+        self.run_until(self.now + CONVERGENCE_TIMEOUT, Self::is_empty);
         assert!(self.is_empty(), "liveness_removal_completes: {}", self.describe());
-        self.invariant_idle_is_silent();
+        self.invariant_no_writes_when_idle();
     }
 
-    fn after(&mut self, span: Span, event: Event) {
+    fn schedule(&mut self, span: Span, event: Event) {
         self.queue.push(self.now + span, event);
     }
 
-    fn soon(&mut self, millis: u64) -> Span {
+    fn random_delay(&mut self, millis: u64) -> Span {
         Span(1 + self.rng.below(millis * 1_000))
     }
 
-    fn until(&mut self, end: Time, done: impl Fn(&Self) -> bool) {
+    fn run_until(&mut self, end: Time, done: impl Fn(&Self) -> bool) {
         let mut events = 0u64;
         loop {
             // Evaluating `done` costs more than handling an event.
@@ -308,14 +316,14 @@ impl World {
                 return;
             }
             let wakes = self.machines.iter().enumerate();
-            let wake = wakes.filter_map(|(n, machine)| Some((machine.wake?, n))).min();
+            let wake = wakes.filter_map(|(n, machine)| Some((machine.wake_at?, n))).min();
             let queued = self.queue.next_at();
             let next = [wake.map(|(at, _)| at), queued].into_iter().flatten().min();
             let Some(at) = next.filter(|at| *at <= end) else { break };
             self.now = self.now.max(at);
             if queued.is_some_and(|queued| wake.is_none_or(|(wake, _)| queued <= wake)) {
                 if let Some((_, event)) = self.queue.pop() {
-                    self.happen(event);
+                    self.handle_event(event);
                 }
             } else if let Some((_, machine)) = wake {
                 self.tick(machine);
@@ -330,44 +338,44 @@ impl World {
     fn tick(&mut self, machine: usize) {
         let now = self.machines[machine].clock.mono(self.now);
         let is_due = |at: Option<Time>| at.is_some_and(|at| at <= now);
-        let life = self.machines[machine].life;
+        let incarnation = self.machines[machine].incarnation;
         if is_due(self.machines[machine].manager.as_ref().and_then(|it| it.deadline())) {
-            self.tell_manager(machine, mio::Input::Tick);
+            self.step_manager(machine, mio::Input::Tick);
         }
-        if self.machines[machine].life == life
+        if self.machines[machine].incarnation == incarnation
             && is_due(self.machines[machine].worker.as_ref().and_then(|it| it.deadline()))
         {
-            self.tell_worker(machine, wio::Input::Tick);
+            self.step_worker(machine, wio::Input::Tick);
         }
         let now = self.now;
-        self.machines[machine].note_deadline(now);
+        self.machines[machine].update_deadline(now);
     }
 
-    fn tell_manager(&mut self, machine: usize, input: mio::Input) {
+    fn step_manager(&mut self, machine: usize, input: mio::Input) {
         let mut out = Vec::new();
         let it = &mut self.machines[machine];
         let now = it.clock.now(self.now);
         if let Some(manager) = &mut it.manager {
             manager.step(now, input, &mut out);
         }
-        self.manager_done(machine, out);
+        self.after_manager_step(machine, out);
     }
 
     /// Checks a manager's newly committed entries, then executes its outputs.
-    fn manager_done(&mut self, machine: usize, out: Vec<mio::Output>) {
+    fn after_manager_step(&mut self, machine: usize, out: Vec<mio::Output>) {
         for output in &out {
             if let mio::Output::Persist { write, .. } = output {
-                self.machines[machine].note_write(write);
-                self.note_proposed(machine, write);
+                self.machines[machine].mirror_write(write);
+                self.record_proposed(machine, write);
             }
         }
-        self.look_at_committed(machine);
+        self.check_committed(machine);
         self.manager_outputs(machine, out);
         let now = self.now;
-        self.machines[machine].note_deadline(now);
+        self.machines[machine].update_deadline(now);
     }
 
-    fn tell_worker(&mut self, machine: usize, input: wio::Input) {
+    fn step_worker(&mut self, machine: usize, input: wio::Input) {
         let mut out = Vec::new();
         let it = &mut self.machines[machine];
         let now = it.clock.now(self.now);
@@ -375,54 +383,54 @@ impl World {
             let before = worker.fence();
             worker.step(now, input, &mut out);
             // A sole manager is never stale, even if a full disk made it lose a term.
-            let held = worker.fence() >= before
+            let is_monotonic = worker.fence() >= before
                 || self.machines.iter().filter(|it| it.can_manage).count() == 1;
-            assert!(held, "invariant_fences_only_grow: {machine} {before:?}");
+            assert!(is_monotonic, "invariant_fences_only_grow: {machine} {before:?}");
         }
         self.invariant_a_node_holds_only_files_that_its_tasks_use(machine);
         self.worker_outputs(machine, out);
         let now = self.now;
-        self.machines[machine].note_deadline(now);
+        self.machines[machine].update_deadline(now);
     }
 
     /// Adds this manager's committed entries to the reference history and checks that both agree.
-    fn look_at_committed(&mut self, machine: usize) {
-        let Self { machines, truth, now, ruin, .. } = self;
+    fn check_committed(&mut self, machine: usize) {
+        let Self { machines, reference, now, quorum_loss, .. } = self;
         let Some(manager) = &machines[machine].manager else { return };
-        let (seen, index) = (machines[machine].seen, manager.store().index());
+        let (seen, index) = (machines[machine].seen_commit, manager.store().index());
         if index <= seen {
             return;
         }
-        let truth = ruin.truth_for(machine).unwrap_or(truth);
-        let shaky = |node: NodeId| is_shaky(machines, *now, node);
+        let reference = quorum_loss.reference_for(machine).unwrap_or(reference);
+        let unstable = |node: NodeId| is_unstable(machines, *now, node);
         for at in seen + 1..=index {
             match machines[machine].log.get(&at) {
                 Some(entry) => {
-                    if at > truth.len() {
-                        trace!(*now, "entry {at}: {}", truth::brief(entry));
+                    if at > reference.len() {
+                        trace!(*now, "entry {at}: {}", reference::format_entry(entry));
                     }
-                    truth.invariant_committed_entries_never_change(entry, &shaky);
+                    reference.invariant_committed_entries_never_change(entry, &unstable);
                 }
-                None => assert!(at <= truth.len(), "invariant_committed_is_known: {at}"),
+                None => assert!(at <= reference.len(), "invariant_committed_is_known: {at}"),
             }
         }
-        truth.invariant_same_index_same_state(manager.store());
+        reference.invariant_same_index_same_state(manager.store());
         trace!(*now, "{machine} committed ..={index}");
         let it = &mut machines[machine];
-        it.seen = index;
+        it.seen_commit = index;
         it.log = it.log.split_off(&(index + 1));
     }
 
     /// Records which nodes were unstable when an entry was first written, since the leader decided
     /// based on that.
-    fn note_proposed(&mut self, machine: usize, write: &Write) {
+    fn record_proposed(&mut self, machine: usize, write: &Write) {
         let Write::Log { entries, .. } = write else { return };
-        let shaky = self.machines.iter().map(|it| it.id);
-        let shaky: BTreeSet<NodeId> =
-            shaky.filter(|id| is_shaky(&self.machines, self.now, *id)).collect();
-        let truth = self.truth_for(machine);
+        let unstable = self.machines.iter().map(|it| it.id);
+        let unstable: BTreeSet<NodeId> =
+            unstable.filter(|id| is_unstable(&self.machines, self.now, *id)).collect();
+        let reference = self.reference_for(machine);
         for entry in entries {
-            truth.note_proposed(entry, &shaky);
+            reference.record_proposed(entry, &unstable);
         }
     }
 
@@ -432,10 +440,10 @@ impl World {
 }
 
 /// Whether the node is out of contact or only recently regained it.
-fn is_shaky(machines: &[Machine], now: Time, node: NodeId) -> bool {
-    let of = machines.iter().find(|it| it.id == node);
-    of.is_none_or(|it| it.undoubted_for(now).is_none_or(|span| span < HEALED))
+fn is_unstable(machines: &[Machine], now: Time, node: NodeId) -> bool {
+    let machine = machines.iter().find(|it| it.id == node);
+    machine.is_none_or(|it| it.stable_for(now).is_none_or(|span| span < STABLE_AFTER))
 }
 
 /// A node counts as stable once it has had a session for this long.
-pub(super) const HEALED: Span = Span::from_secs(5);
+pub(super) const STABLE_AFTER: Span = Span::from_secs(5);

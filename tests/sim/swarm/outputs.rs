@@ -6,45 +6,45 @@ use skep::logic::manager::io as mio;
 use skep::logic::raft::io::{Body, Entry, Message, Write};
 use skep::logic::worker::io::{self as wio, Action};
 
-use super::session::Word;
-use super::{Event, What, World};
-use crate::disk::{Done, Job};
-use crate::faults::{body_point, count};
+use super::session::SessionMessage;
+use super::{Event, MachineEvent, World};
+use crate::disk::{Completion, Job};
+use crate::faults::{count, send_fail_point};
 use crate::trace::trace;
 
 /// Maximum size of a message between managers, including its header.
 const MESSAGE_BYTES_MAX: usize = (1 << 20) + (16 << 10);
 
-const fn manager_point(output: &mio::Output) -> &'static str {
+const fn manager_fail_point(output: &mio::Output) -> &'static str {
     match output {
         mio::Output::Persist { urgent: true, .. } => "persist urgent",
         mio::Output::Persist { .. } => "persist",
         mio::Output::SaveSnapshot { .. } => "save snapshot",
-        mio::Output::Send { message, .. } => body_point(&message.body),
+        mio::Output::Send { message, .. } => send_fail_point(&message.body),
         mio::Output::Leader { .. } => "leader",
         mio::Output::Removed => "removed",
-        mio::Output::Broken { .. } => "broken",
+        mio::Output::Fatal { .. } => "broken",
         mio::Output::Reply { .. } => "reply",
         mio::Output::Assign { .. } => "assign",
         mio::Output::Mesh { .. } => "mesh",
     }
 }
 
-const fn worker_point(output: &wio::Output) -> &'static str {
+const fn worker_fail_point(output: &wio::Output) -> &'static str {
     match output {
-        wio::Output::Act { action, .. } => act_point(action),
-        wio::Output::Unwanted { .. } => "unwanted",
+        wio::Output::RunAction { action, .. } => action_fail_point(action),
+        wio::Output::CancelPrepare { .. } => "unwanted",
         wio::Output::Probe { .. } => "probe",
         wio::Output::Routes { .. } => "routes",
         wio::Output::Report(_) => "report",
         wio::Output::Lease { .. } => "lease",
-        wio::Output::KeepFence { .. } => "keep fence",
+        wio::Output::PersistFence { .. } => "keep fence",
         wio::Output::Seal(_) => "seal",
         wio::Output::Waiting { .. } => "waiting",
     }
 }
 
-pub(super) const fn act_point(action: &Action) -> &'static str {
+pub(super) const fn action_fail_point(action: &Action) -> &'static str {
     match action {
         Action::Prepare(_) => "act prepare",
         Action::Start { .. } => "act start",
@@ -52,20 +52,24 @@ pub(super) const fn act_point(action: &Action) -> &'static str {
         Action::Kill => "act kill",
         Action::Clean => "act clean",
         Action::Remove => "act remove",
-        Action::Remember => "act remember",
+        Action::Persist => "act remember",
     }
 }
 
 impl World {
     pub(super) fn manager_outputs(&mut self, machine: usize, out: Vec<mio::Output>) {
-        let life = self.machines[machine].life;
+        let incarnation = self.machines[machine].incarnation;
         for output in out {
-            let point = manager_point(&output);
-            if self.dies(machine, point, false) || self.machines[machine].life != life {
+            let point = manager_fail_point(&output);
+            if self.crash_at_fail_point(machine, point, false)
+                || self.machines[machine].incarnation != incarnation
+            {
                 return;
             }
             self.manager_output(machine, output);
-            if self.dies(machine, point, true) || self.machines[machine].life != life {
+            if self.crash_at_fail_point(machine, point, true)
+                || self.machines[machine].incarnation != incarnation
+            {
                 return;
             }
         }
@@ -74,7 +78,11 @@ impl World {
     fn manager_output(&mut self, machine: usize, output: mio::Output) {
         match output {
             mio::Output::Persist { ticket, write, urgent } => {
-                trace!(self.now, "{machine} persist {ticket:?} urgent {urgent} {}", shown(&write));
+                trace!(
+                    self.now,
+                    "{machine} persist {ticket:?} urgent {urgent} {}",
+                    format_write(&write)
+                );
                 let full = self.machines[machine].disk.full;
                 // Writes that free space may use the log's reserve.
                 let job = if urgent && full {
@@ -93,44 +101,44 @@ impl World {
                 }
             }
             mio::Output::Send { to, message } => self.send(machine, to, message),
-            mio::Output::Leader { term, leader } => self.note_leader(machine, term, leader),
+            mio::Output::Leader { term, leader } => self.on_leader_change(machine, term, leader),
             mio::Output::Removed => {
                 trace!(self.now, "{machine} is no longer a manager");
                 // Only a hint: a re-added member replays its old removal. The session is
                 // authoritative.
                 trace!(self.now, "{machine} is notified of its removal");
             }
-            mio::Output::Broken { reason } => panic!("invariant_the_log_can_be_read: {reason}"),
+            mio::Output::Fatal { reason } => panic!("invariant_the_log_can_be_read: {reason}"),
             mio::Output::Reply { request, reply } => {
                 if let Some(client) = self.machines[machine].waiting.remove(&request) {
-                    self.heard_reply(machine, request, &reply);
+                    self.check_reply(machine, request, &reply);
                     // Drop only successful responses. A rejected request is not in the log, so a
                     // retry could be accepted.
-                    if self.faults && reply.is_ok() && self.late.one_in(20) {
+                    if self.faults_enabled && reply.is_ok() && self.extra_rng.one_in(20) {
                         return count(&mut self.counts, "lost responses", 1);
                     }
-                    self.after(Span(200), Event::Answer(client, request, Box::new(reply)));
+                    self.schedule(Span(200), Event::Response(client, request, Box::new(reply)));
                 }
             }
             mio::Output::Assign { node, assignments } => {
                 self.invariant_a_node_receives_only_what_its_tasks_use(machine, node, &assignments);
                 let to = self.machines.iter().position(|it| it.id == node);
                 if let Some(to) = to {
-                    self.say_down(machine, to, Word::Assign(assignments));
+                    self.send_to_worker(machine, to, SessionMessage::Assign(assignments));
                 }
             }
             mio::Output::Mesh { node, update } => {
                 if let Some(to) = self.machines.iter().position(|it| it.id == node) {
-                    self.say_down(machine, to, Word::Mesh(update));
+                    self.send_to_worker(machine, to, SessionMessage::Mesh(update));
                 }
             }
         }
     }
 
-    fn note_leader(&mut self, machine: usize, term: u64, leader: Option<NodeId>) {
+    fn on_leader_change(&mut self, machine: usize, term: u64, leader: Option<NodeId>) {
         trace!(self.now, "{machine} knows leader {leader:?} of term {term}");
         let it = &mut self.machines[machine];
-        let (id, led) = (it.id, it.leads());
+        let (id, was_leader) = (it.id, it.is_leader());
         it.leader = leader;
         // Until its term is durable, a sole voter's leadership is only local.
         let durable = it.manager.as_ref().is_some_and(|it| it.raft().durable_term() == term);
@@ -139,13 +147,13 @@ impl World {
             if durable {
                 let other = *self.leaders_for(machine).entry(term).or_insert(id);
                 assert_eq!(other, id, "invariant_one_leader_per_term: {term}");
-                self.truth_for(machine).invariant_a_leader_holds_what_was_committed(term, last);
+                self.reference_for(machine).invariant_leader_completeness(term, last);
                 self.count("elections");
             }
-            if !led {
-                self.begin_evidence(machine);
+            if !was_leader {
+                self.start_liveness_checks(machine);
             }
-        } else if led {
+        } else if was_leader {
             self.close_sessions_of(machine);
         }
     }
@@ -153,120 +161,137 @@ impl World {
     fn send(&mut self, machine: usize, to: NodeId, message: Message) {
         let it = &self.machines[machine];
         let (from, disk) = (it.id, &it.disk);
-        crate::raft_alone::invariant_nothing_is_said_before_it_is_durable(to, &message, disk);
+        crate::raft_alone::invariant_persist_before_responding(to, &message, disk);
         let bytes = match &message.body {
             Body::Append { entries, .. } if entries.len() > 1 => {
                 entries.iter().map(entry_bytes).sum()
             }
-            Body::Snapshot { piece, .. } => piece.len(),
+            Body::Snapshot { chunk, .. } => chunk.len(),
             _ => 0,
         };
         assert!(bytes <= MESSAGE_BYTES_MAX, "invariant_messages_are_bounded: {bytes}");
         let Some(target) = self.machines.iter().position(|other| other.id == to) else { return };
         for span in self.net.deliver(&mut self.rng, machine, target).into_iter().flatten() {
-            self.after(span, Event::Peer(target, to, from, Box::new(message.clone())));
+            self.schedule(span, Event::Peer(target, to, from, Box::new(message.clone())));
         }
     }
 
     pub(super) fn start_disk(&mut self, machine: usize) {
         let (rng, now) = (&mut self.rng, self.now);
-        if let Some(took) = self.machines[machine].disk.start(rng, now) {
-            let life = self.machines[machine].life;
-            self.after(took, Event::Machine(machine, life, What::DiskDone));
+        if let Some(duration) = self.machines[machine].disk.start(rng, now) {
+            let incarnation = self.machines[machine].incarnation;
+            self.schedule(duration, Event::Machine(machine, incarnation, MachineEvent::DiskDone));
         }
     }
 
-    pub(super) fn disk_done(&mut self, machine: usize) {
-        if self.dies(machine, "fdatasync", false) {
+    pub(super) fn on_disk_done(&mut self, machine: usize) {
+        if self.crash_at_fail_point(machine, "fdatasync", false) {
             return;
         }
         let done = self.machines[machine].disk.finish();
         trace!(self.now, "{machine} disk {done:?}");
-        if self.dies(machine, "fdatasync", true) {
+        if self.crash_at_fail_point(machine, "fdatasync", true) {
             return;
         }
         self.start_disk(machine);
-        let life = self.machines[machine].life;
+        let incarnation = self.machines[machine].incarnation;
         for done in done {
-            if self.machines[machine].life != life {
+            if self.machines[machine].incarnation != incarnation {
                 return;
             }
             match done {
-                Done::Persisted(ticket) => {
-                    self.tell_manager(machine, mio::Input::Persisted { ticket });
+                Completion::Persisted(ticket) => {
+                    self.step_manager(machine, mio::Input::Persisted { ticket });
                 }
-                Done::Refused(ticket) => {
-                    let wait = self.soon(50);
-                    self.after(wait, Event::Machine(machine, life, What::DiskRefused(ticket)));
+                Completion::Rejected(ticket) => {
+                    let wait = self.random_delay(50);
+                    self.schedule(
+                        wait,
+                        Event::Machine(machine, incarnation, MachineEvent::DiskRefused(ticket)),
+                    );
                     count(&mut self.counts, "refused writes", 1);
                 }
-                Done::Saved(index) => {
-                    if self.dies(machine, "save", true) {
+                Completion::Saved(index) => {
+                    if self.crash_at_fail_point(machine, "save", true) {
                         return;
                     }
-                    self.tell_manager(machine, mio::Input::SnapshotSaved { index });
+                    self.step_manager(machine, mio::Input::SnapshotSaved { index });
                 }
-                Done::SaveRefused(index) => {
-                    self.tell_manager(machine, mio::Input::SnapshotRefused { index });
+                Completion::SaveRejected(index) => {
+                    self.step_manager(machine, mio::Input::SnapshotRefused { index });
                 }
             }
         }
     }
 
     pub(super) fn worker_outputs(&mut self, machine: usize, out: Vec<wio::Output>) {
-        let life = self.machines[machine].life;
+        let incarnation = self.machines[machine].incarnation;
         for output in out {
-            let point = worker_point(&output);
-            if self.dies(machine, point, false) || self.machines[machine].life != life {
+            let point = worker_fail_point(&output);
+            if self.crash_at_fail_point(machine, point, false)
+                || self.machines[machine].incarnation != incarnation
+            {
                 return;
             }
             self.worker_output(machine, output);
-            if self.dies(machine, point, true) || self.machines[machine].life != life {
+            if self.crash_at_fail_point(machine, point, true)
+                || self.machines[machine].incarnation != incarnation
+            {
                 return;
             }
         }
     }
 
     fn worker_output(&mut self, machine: usize, output: wio::Output) {
-        let life = self.machines[machine].life;
+        let incarnation = self.machines[machine].incarnation;
         match output {
-            wio::Output::Act { task, action, record } => {
-                trace!(self.now, "{machine} {} {task}{}", act_point(&action), of(&action));
+            wio::Output::RunAction { task, action, record } => {
+                trace!(
+                    self.now,
+                    "{machine} {} {task}{}",
+                    action_fail_point(&action),
+                    describe_prepare(&action)
+                );
                 if let Action::Prepare(prepare) = &action {
                     self.invariant_a_task_is_prepared_with_its_files(prepare);
                 }
                 // Signals need no disk and have their own queue, so they never hang.
                 let signal = matches!(action, Action::Stop | Action::Kill) && record.is_none();
-                let hangs = self.faults && !signal && self.rng.one_in(80);
-                let wait = self.soon(if hangs { 60_000 } else { 50 });
-                let what = What::Act(task, Box::new(action), record);
-                self.after(wait, Event::Machine(machine, life, what));
+                let hangs = self.faults_enabled && !signal && self.rng.one_in(80);
+                let wait = self.random_delay(if hangs { 60_000 } else { 50 });
+                let event = MachineEvent::Action(task, Box::new(action), record);
+                self.schedule(wait, Event::Machine(machine, incarnation, event));
             }
             // Simulated tasks never wait for an image.
-            wio::Output::Unwanted { .. } => {}
-            wio::Output::Probe { task, probe } => self.begin_probe(machine, task, &probe),
-            wio::Output::Routes { generation, table, left_out } => {
-                assert_eq!(left_out, None);
-                let slow = self.faults && self.rng.one_in(20);
-                let wait = self.soon(if slow { 3_000 } else { 10 });
+            wio::Output::CancelPrepare { .. } => {}
+            wio::Output::Probe { task, probe } => self.start_probe(machine, task, &probe),
+            wio::Output::Routes { generation, table, first_error: omitted } => {
+                assert_eq!(omitted, None);
+                let slow = self.faults_enabled && self.rng.one_in(20);
+                let wait = self.random_delay(if slow { 3_000 } else { 10 });
                 // Simulate a port that another program has bound.
-                let refuses = self.faults && self.rng.one_in(30);
+                let refuses = self.faults_enabled && self.rng.one_in(30);
                 let refused = table.listeners().last().filter(|_| refuses);
                 let reason = "address already in use".to_owned();
                 let refused = refused.map(|it| wio::RefusedPort { key: it.key, reason });
                 self.machines[machine].table = table;
                 let refused = refused.into_iter().collect();
                 let input = Box::new(wio::Input::RoutesApplied { generation, refused });
-                self.after(wait, Event::Machine(machine, life, What::Worker(input)));
+                self.schedule(
+                    wait,
+                    Event::Machine(machine, incarnation, MachineEvent::Worker(input)),
+                );
             }
-            wio::Output::Report(report) => self.say_up(machine, Word::Report(report)),
+            wio::Output::Report(report) => {
+                self.send_to_leader(machine, SessionMessage::Report(report))
+            }
             wio::Output::Lease { until } => self.renew_lease(machine, until),
-            wio::Output::Seal(contents) => self.machines[machine].host.sealed = contents,
+            wio::Output::Seal(contents) => self.machines[machine].runtime.sealed = contents,
             wio::Output::Waiting { .. } => count(&mut self.counts, "waits for files", 1),
-            wio::Output::KeepFence { fence } => {
-                let kept = &mut self.machines[machine].host.fence;
-                assert!(fence >= *kept, "invariant_fences_only_grow: {kept:?} {fence:?}");
-                *kept = fence;
+            wio::Output::PersistFence { fence } => {
+                let stored = &mut self.machines[machine].runtime.fence;
+                assert!(fence >= *stored, "invariant_fences_only_grow: {stored:?} {fence:?}");
+                *stored = fence;
             }
         }
     }
@@ -276,11 +301,11 @@ fn entry_bytes(entry: &Entry) -> usize {
     use skep::logic::raft::io::Payload;
     match &entry.payload {
         Payload::Command(data) => data.len(),
-        Payload::Nothing | Payload::Members(_) => 0,
+        Payload::Noop | Payload::Members(_) => 0,
     }
 }
 
-fn shown(write: &Write) -> String {
+fn format_write(write: &Write) -> String {
     match write {
         Write::Log { hard_state, entries, .. } => {
             let entries: Vec<_> = entries.iter().map(|e| (e.index, e.term)).collect();
@@ -291,12 +316,12 @@ fn shown(write: &Write) -> String {
 }
 
 /// Describes the task of a `Prepare` action for the trace.
-fn of(action: &Action) -> String {
+fn describe_prepare(action: &Action) -> String {
     let Action::Prepare(prepare) = action else { return String::new() };
     let task = &prepare.task;
     let addresses: Vec<_> = task.addresses.iter().map(|it| it.address).collect();
     format!(
         " {}.{} at {addresses:?} own {:?} of {:?}",
-        task.service_name, task.slot, prepare.own, task.adopted_from
+        task.service_name, task.slot, prepare.chain_index, task.adopted_from
     )
 }

@@ -8,11 +8,11 @@ use skep::base::time::{Span, Time};
 use skep::model::service::{OnDisconnect, UpdateOrder};
 use skep::model::task::{Address, Task, TaskState};
 
-use super::truth::place;
-use super::{HEALED, World};
+use super::reference::slot_key;
+use super::{STABLE_AFTER, World};
 
 /// How long after the last fault a host may still lack a session.
-const EXCUSED: Span = Span::from_secs(20);
+const RECONNECT_GRACE: Span = Span::from_secs(20);
 
 /// A container, identified by task and host. After a forced new cluster, a task may also have an
 /// older container on another host.
@@ -20,24 +20,24 @@ type Container = (TaskId, usize);
 
 /// The running containers.
 #[derive(Debug, Default)]
-pub(crate) struct Running {
+pub(crate) struct RunningContainers {
     /// Each container's task, as stored on its host.
     all: BTreeMap<Container, Task>,
     /// When each container was first seen.
     since: BTreeMap<Container, Time>,
-    /// Counts container changes. `looked` holds the container and cluster counts at the last check.
+    /// Counts container changes. `last_checked` holds the container and cluster counts at the last check.
     changes: u64,
-    looked: (u64, u64),
+    last_checked: (u64, u64),
     /// Slots with a tolerated duplicate, rechecked until it is gone or no longer tolerated.
-    doubled: BTreeMap<(ServiceId, u64), Time>,
+    duplicated: BTreeMap<(ServiceId, u64), Time>,
 }
 
 impl World {
     /// Updates the running set after a host's containers changed.
-    pub(super) fn note_running(&mut self, machine: usize) {
+    pub(super) fn update_running(&mut self, machine: usize) {
         let running = &mut self.running;
-        running.all.retain(|(_, of), _| *of != machine);
-        for (id, task) in self.machines[machine].host.running() {
+        running.all.retain(|(_, owner), _| *owner != machine);
+        for (id, task) in self.machines[machine].runtime.running() {
             running.all.insert((id, machine), task.clone());
         }
         let (all, now) = (&running.all, self.now);
@@ -55,7 +55,7 @@ impl World {
         for ((id, machine), task) in &self.running.all {
             // A removed or replaced node may still run stale containers.
             let node = self.machines[*machine].id;
-            if self.truth.store.node(node).is_none() || self.is_given_up(task, node) {
+            if self.reference.store.node(node).is_none() || self.is_discarded(task, node) {
                 continue;
             }
             for Address { network, address } in &task.addresses {
@@ -71,14 +71,14 @@ impl World {
     /// A slot runs two containers only while one of their hosts is, or recently was, partitioned
     /// from the leader, and never with `on-disconnect=stop`.
     pub(super) fn invariant_one_container_runs_in_a_slot(&mut self) {
-        let this = (self.running.changes, self.truth.changed);
-        if self.running.looked == this && self.running.doubled.is_empty() {
+        let counters = (self.running.changes, self.reference.change_count);
+        if self.running.last_checked == counters && self.running.duplicated.is_empty() {
             return;
         }
-        self.running.looked = this;
+        self.running.last_checked = counters;
         let mut slots: BTreeMap<(ServiceId, u64, Option<u128>), Vec<Container>> = BTreeMap::new();
         for (id, task) in &self.running.all {
-            let Some(service) = self.truth.store.service(task.service) else { continue };
+            let Some(service) = self.reference.store.service(task.service) else { continue };
             let starts_first = [service.spec.update, service.spec.rollback]
                 .into_iter()
                 .chain([service.previous_spec.as_ref().and_then(|spec| spec.update)])
@@ -87,84 +87,91 @@ impl World {
             if starts_first {
                 continue;
             }
-            let (service, slot, node) = place(service, task);
+            let (service, slot, node) = slot_key(service, task);
             slots.entry((service, slot, node.map(|node| node.0.0))).or_default().push(*id);
         }
-        let mut doubled = BTreeSet::new();
+        let mut duplicated = BTreeSet::new();
         for ((service, slot, _), ids) in slots {
             if ids.len() < 2 {
                 continue;
             }
             let stops = |id| self.running.all[id].spec.on_disconnect == OnDisconnect::Stop;
             let stops = ids.iter().all(stops);
-            let removed = ids.iter().any(|(id, _)| !self.is_of_a_living_slot(*id));
+            let removed = ids.iter().any(|(id, _)| !self.has_live_slot(*id));
             assert!(
                 !stops || removed,
                 "invariant_never_two_with_on_disconnect_stop: {}",
-                self.doubles(&ids)
+                self.describe_duplicates(&ids)
             );
             // A container that was asked to stop still has its grace period.
-            let wanted = ids.iter().filter(|id| self.is_wanted_to_run(**id));
-            let wanted: Vec<Container> = wanted.copied().collect();
-            let excused = ids.iter().any(|at| self.is_excused(at.1) || self.is_late(*at))
-                || self.do_they_move(service, &wanted);
-            if wanted.len() > 1 {
-                doubled.insert((service, slot));
-                assert!(excused, "invariant_one_container_runs_in_a_slot: {}", self.doubles(&ids));
+            let desired = ids.iter().filter(|id| self.is_desired_running(**id));
+            let desired: Vec<Container> = desired.copied().collect();
+            let tolerated =
+                ids.iter().any(|at| self.is_recently_disconnected(at.1) || self.is_late_start(*at))
+                    || self.is_rebalance_pair(service, &desired);
+            if desired.len() > 1 {
+                duplicated.insert((service, slot));
+                assert!(
+                    tolerated,
+                    "invariant_one_container_runs_in_a_slot: {}",
+                    self.describe_duplicates(&ids)
+                );
             }
         }
         let now = self.now;
-        self.running.doubled.retain(|key, _| doubled.contains(key));
-        for key in doubled {
-            self.running.doubled.entry(key).or_insert(now);
+        self.running.duplicated.retain(|key, _| duplicated.contains(key));
+        for key in duplicated {
+            self.running.duplicated.entry(key).or_insert(now);
         }
     }
 
     /// Whether the task's slot still exists. Scaling down and up creates a new task while the old
     /// one is still stopping.
-    fn is_of_a_living_slot(&self, id: TaskId) -> bool {
-        self.truth.store.task(id).is_some_and(|task| task.desired < TaskState::Remove)
+    fn has_live_slot(&self, id: TaskId) -> bool {
+        self.reference.store.task(id).is_some_and(|task| task.desired < TaskState::Remove)
     }
 
     /// Whether the host has no session with the leader, or only a recent one. This stops being an
     /// excuse some time after the last fault.
-    fn is_excused(&self, machine: usize) -> bool {
-        let is_over = !self.faults && !self.also.ruin && self.now > self.healed + EXCUSED;
-        !is_over && self.session_for(machine).is_none_or(|span| span < HEALED)
+    fn is_recently_disconnected(&self, machine: usize) -> bool {
+        let is_over = !self.faults_enabled
+            && !self.scenario.quorum_loss
+            && self.now > self.healed_at + RECONNECT_GRACE;
+        !is_over && self.session_stable_for(machine).is_none_or(|span| span < STABLE_AFTER)
     }
 
     /// Whether the cluster wants this container running. For a task unknown to the cluster, the
     /// worker decides.
-    fn is_wanted_to_run(&self, (id, machine): Container) -> bool {
+    fn is_desired_running(&self, (id, machine): Container) -> bool {
         let it = &self.machines[machine];
-        match self.truth.store.task(id).filter(|task| task.node == Some(it.id)) {
+        match self.reference.store.task(id).filter(|task| task.node == Some(it.id)) {
             Some(task) => task.desired == TaskState::Running,
-            None => !it.host.signalled.contains(&id),
+            None => !it.runtime.signalled.contains(&id),
         }
     }
 
     /// Whether the task is already removed and its container only just started because the start
     /// was slow. It is stopped once no client is routed to it.
-    fn is_late(&self, at: Container) -> bool {
+    fn is_late_start(&self, at: Container) -> bool {
         let since = self.running.since.get(&at).copied().unwrap_or_default();
-        self.truth.store.task(at.0).is_none() && self.now.since(since) < HEALED
+        self.reference.store.task(at.0).is_none() && self.now.since(since) < STABLE_AFTER
     }
 
     /// Whether one container is replacing the other in a rebalancing move.
-    fn do_they_move(&self, service: ServiceId, ids: &[Container]) -> bool {
+    fn is_rebalance_pair(&self, service: ServiceId, ids: &[Container]) -> bool {
         let [(one, _), (other, _)] = ids else { return false };
-        let store = &self.truth.store;
+        let store = &self.reference.store;
         let Some(service) = store.service(service) else { return false };
         let both = store.task(*one).zip(store.task(*other));
-        both.is_some_and(|(one, other)| self.truth.is_move(service, one, other))
+        both.is_some_and(|(one, other)| self.reference.is_move(service, one, other))
     }
 
-    fn doubles(&self, ids: &[Container]) -> String {
+    fn describe_duplicates(&self, ids: &[Container]) -> String {
         let one = |at: &Container| {
             let ((id, machine), task) = (at, &self.running.all[at]);
-            let stored = self.truth.store.task(*id);
+            let stored = self.reference.store.task(*id);
             let stored = stored.map(|task| (task.desired, task.status.state));
-            let session = self.session_for(*machine);
+            let session = self.session_stable_for(*machine);
             format!(
                 "{id} of {}.{} on {machine} (session for {session:?}), stored {stored:?}",
                 task.service_name, task.slot
@@ -174,19 +181,19 @@ impl World {
     }
 
     /// Whether the task has a running container.
-    pub(super) fn runs(&self, id: TaskId) -> bool {
+    pub(super) fn is_task_running(&self, id: TaskId) -> bool {
         self.running.all.range((id, 0)..=(id, usize::MAX)).next().is_some()
     }
 
-    /// Like `runs`, but a task with a health check must also have had time to pass it. A task
+    /// Like `is_task_running`, but a task with a health check must also have had time to pass it. A task
     /// restarted after power loss gets no traffic until then.
-    pub(super) fn runs_well(&self, task: &Task) -> bool {
-        let looked_at = task.spec.container.health.is_some();
+    pub(super) fn is_task_healthy(&self, task: &Task) -> bool {
+        let has_health_check = task.spec.container.health.is_some();
         let since = self.running.since.range((task.id, 0)..=(task.id, usize::MAX)).next();
-        since.is_some_and(|(_, since)| !looked_at || self.now.since(*since) > HEALED)
+        since.is_some_and(|(_, since)| !has_health_check || self.now.since(*since) > STABLE_AFTER)
     }
 
-    pub(super) fn runs_len(&self) -> usize {
+    pub(super) fn running_count(&self) -> usize {
         self.running.all.len()
     }
 }

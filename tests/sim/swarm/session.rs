@@ -8,11 +8,11 @@ use skep::logic::manager::io::{Assignments, Report};
 use skep::logic::mesh::Update;
 
 /// Retransmission delay for a lost segment.
-pub(crate) const AGAIN: Span = Span::from_millis(200);
+pub(crate) const RETRANSMIT_DELAY: Span = Span::from_millis(200);
 
 /// A session message.
 #[derive(Debug)]
-pub(crate) enum Word {
+pub(crate) enum SessionMessage {
     Assign(Assignments),
     Mesh(Update),
     Report(Report),
@@ -27,15 +27,15 @@ pub(crate) struct Session {
     pub number: u64,
     pub manager: usize,
     /// Incarnation of the manager's process.
-    pub life: u64,
-    /// The manager's `reign` at the start. The session closes when that leadership ends.
-    pub reign: u64,
+    pub incarnation: u64,
+    /// The manager's `leadership_generation` at the start. The session closes when that leadership ends.
+    pub leadership_generation: u64,
     /// Messages in flight to the worker.
-    pub down: VecDeque<Word>,
+    pub to_worker: VecDeque<SessionMessage>,
     /// Messages in flight to the manager.
-    pub up: VecDeque<Word>,
+    pub to_manager: VecDeque<SessionMessage>,
     /// When the worker last received a message.
-    pub worker_heard: Time,
+    pub worker_received_at: Time,
     /// When the manager last received a message.
-    pub manager_heard: Time,
+    pub manager_received_at: Time,
 }

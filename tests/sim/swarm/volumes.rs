@@ -20,7 +20,7 @@ const PER_SLOT: &str = "{{.Service.Name}}-{{.Task.Slot}}";
 
 /// Where data has been written.
 #[derive(Debug, Default)]
-pub(super) struct Data {
+pub(super) struct VolumeData {
     /// By service name and volume name.
     nodes: BTreeMap<(String, String), NodeId>,
     /// Volumes that a client has released.
@@ -65,7 +65,7 @@ impl World {
     /// Checks the containers of a machine after a change.
     pub(super) fn check_volumes(&mut self, machine: usize) {
         let node = self.machines[machine].id;
-        let running = self.machines[machine].host.running();
+        let running = self.machines[machine].runtime.running();
         let writers: Vec<_> = running.filter_map(|(_, it)| Some((it, volume_of(it)?))).collect();
         let mut slots = BTreeSet::new();
         for (task, volume) in writers {
@@ -76,11 +76,11 @@ impl World {
                 "invariant_one_task_of_a_slot_writes_a_volume: {service}.{} on {machine}",
                 task.slot
             );
-            if volume == PER_NODE || self.data.released.contains(&volume) {
+            if volume == PER_NODE || self.volume_data.released.contains(&volume) {
                 continue;
             }
             count(&mut self.counts, "checked volume writers", 1);
-            let first = *self.data.nodes.entry((service, volume.clone())).or_insert(node);
+            let first = *self.volume_data.nodes.entry((service, volume.clone())).or_insert(node);
             assert_eq!(
                 first, node,
                 "invariant_task_runs_on_volume_node: {} with {volume}",
@@ -92,20 +92,20 @@ impl World {
     /// Releases a volume on a node that was removed.
     pub(super) fn release_lost_volume(&mut self) -> Option<Command> {
         let name = self.lost_volume()?;
-        self.data.released.insert(name.clone());
+        self.volume_data.released.insert(name.clone());
         Some(Command::ReleaseVolume(name))
     }
 
     pub(super) fn lost_volume(&self) -> Option<String> {
-        let store = &self.truth.store;
+        let store = &self.reference.store;
         let mut volumes = store.volumes();
         let lost = volumes.find(|(_, it)| it.claims.iter().any(|it| store.node(it.node).is_none()));
         lost.map(|(name, _)| name)
     }
 
     /// Whether the service's own settings keep a task from the node that has its data.
-    pub(super) fn is_kept_from_its_data(&self, service: &Service) -> bool {
-        self.truth.store.tasks_of_service(service.id).any(|task| {
+    pub(super) fn is_blocked_by_volume(&self, service: &Service) -> bool {
+        self.reference.store.tasks_of_service(service.id).any(|task| {
             let reasons = ["does not satisfy the constraints", "host-mode port already in use"];
             let err = &task.status.err;
             task.status.state == TaskState::Pending

@@ -48,21 +48,21 @@ impl World {
 
     /// Picks a client's next command.
     pub(super) fn next_command(&mut self, client: usize) -> Option<Command> {
-        if !self.faults {
-            return self.tidy_up(client);
+        if !self.faults_enabled {
+            return self.cleanup_command(client);
         }
-        let first = if client == 0 { self.old_node() } else { None };
+        let first = if client == 0 { self.retire_replaced_node() } else { None };
         if first.is_some() && self.rng.one_in(2) {
             return first;
         }
-        if self.also.files && self.rng.one_in(4) {
+        if self.scenario.files && self.rng.one_in(4) {
             return Some(self.files_command());
         }
-        let services: Vec<Arc<Service>> = self.truth.store.services().cloned().collect();
+        let services: Vec<Arc<Service>> = self.reference.store.services().cloned().collect();
         match self.rng.below(24) {
-            0..=4 if services.len() < SERVICES_MAX => Some(self.create()),
-            0..=7 => self.pick(&services).map(|it| self.scale(&it)),
-            8..=10 => self.pick(&services).map(|it| self.change(&it)),
+            0..=4 if services.len() < SERVICES_MAX => Some(self.create_service()),
+            0..=7 => self.pick(&services).map(|it| self.scale_service(&it)),
+            8..=10 => self.pick(&services).map(|it| self.change_service(&it)),
             11 => self.pick(&services).map(|it| Command::UpdateService {
                 id: it.id,
                 version: it.meta.version,
@@ -79,7 +79,7 @@ impl World {
                 Some(Command::Transfer { to })
             }
             20 if self.rng.one_in(3) => self.label_payload(),
-            20 => Some(self.make_payload()),
+            20 => Some(self.create_payload()),
             21 => self.remove_payload(),
             22 => self.change_history(),
             _ => self.change_networks(),
@@ -91,7 +91,7 @@ impl World {
         self.pick(images).unwrap_or("run")
     }
 
-    fn create(&mut self) -> Command {
+    fn create_service(&mut self) -> Command {
         let number = self.rng.below(2 * SERVICES_MAX as u64);
         let mode = match self.rng.below(16) {
             0..=3 => Mode::Global,
@@ -106,10 +106,10 @@ impl World {
         let port = if self.rng.one_in(3) { 8_000 + u16::try_from(number).unwrap() } else { 0 };
         let mut spec = spec(&format!("s{number}"), image, mode, port);
         spec.task.networks = self.attached();
-        if self.also.files {
+        if self.scenario.files {
             self.choose_files(&mut spec.task.container);
         }
-        if self.also.volumes {
+        if self.scenario.volumes {
             volumes::add_volume(&mut spec, number);
         }
         if self.rng.one_in(4) {
@@ -120,10 +120,10 @@ impl World {
             spec.endpoint.mode = EndpointMode::Dnsrr;
         }
         // The rebalancing checks expect an even spread per node, not per zone.
-        if self.late.one_in(3) && !self.also.moves {
+        if self.extra_rng.one_in(3) && !self.scenario.rebalance {
             spec.task.placement.spread = vec!["node.labels.zone".to_owned()];
         }
-        if self.late.one_in(3) {
+        if self.extra_rng.one_in(3) {
             // This reservation always fits, unless removed tasks are still counted.
             (spec.task.resources.reserve_memory_bytes, spec.task.resources.reserve_nano_cpus) =
                 (64 << 20, 60_000_000);
@@ -149,10 +149,10 @@ impl World {
             on_failure,
             ..UpdateConfig::default()
         });
-        if self.late.one_in(3) {
-            let on_failure =
-                [FailureAction::Pause, FailureAction::Continue][usize::from(self.late.one_in(2))];
-            let (parallelism, order) = (self.late.below(3), UpdateOrder::StopFirst);
+        if self.extra_rng.one_in(3) {
+            let on_failure = [FailureAction::Pause, FailureAction::Continue]
+                [usize::from(self.extra_rng.one_in(2))];
+            let (parallelism, order) = (self.extra_rng.below(3), UpdateOrder::StopFirst);
             let rollback = UpdateConfig { parallelism, order, on_failure, ..Default::default() };
             spec.rollback = Some(rollback);
         }
@@ -162,15 +162,15 @@ impl World {
     /// Changes the task history limit without a random draw, so that existing seeds keep their
     /// runs.
     fn change_history(&mut self) -> Option<Command> {
-        let cluster = self.truth.store.cluster()?;
+        let cluster = self.reference.store.cluster()?;
         let mut spec = cluster.spec();
         spec.task_history_limit = i64::try_from(self.requests % 7).unwrap() - 1;
         let version = cluster.meta.version;
-        spec.rebalance = self.also.moves && !self.more.one_in(4);
+        spec.rebalance = self.scenario.rebalance && !self.scenario_rng.one_in(4);
         Some(Command::UpdateCluster { version, spec: Box::new(spec) })
     }
 
-    fn scale(&mut self, service: &Service) -> Command {
+    fn scale_service(&mut self, service: &Service) -> Command {
         let replicas = self.rng.below(6).min(volumes::replicas_max(&service.spec));
         update(service, |spec| {
             if let Mode::Replicated { replicas: old } = &mut spec.mode {
@@ -181,20 +181,20 @@ impl World {
         })
     }
 
-    fn change(&mut self, service: &Service) -> Command {
+    fn change_service(&mut self, service: &Service) -> Command {
         let image = self.image(service.spec.mode);
         let force = self.rng.one_in(2);
         let networks = self.attached();
-        let zone = format!("node.labels.zone==z{}", self.more.below(3));
-        let place = self.more.below(6);
+        let zone = format!("node.labels.zone==z{}", self.scenario_rng.below(3));
+        let placement_change = self.scenario_rng.below(6);
         let mode = service.spec.mode;
         let mut container = service.spec.task.container.clone();
-        if self.also.files {
+        if self.scenario.files {
             self.choose_files(&mut container);
         }
         update(service, |spec| {
             spec.task.container = container;
-            match place {
+            match placement_change {
                 0 => spec.task.placement.constraints = vec![zone],
                 1 => spec.task.placement.constraints.clear(),
                 2 if !mode.is_job() => spec.task.on_disconnect = OnDisconnect::Stop,
@@ -213,13 +213,13 @@ impl World {
         })
     }
 
-    fn any_node(&mut self) -> Option<Arc<Node>> {
-        let nodes: Vec<Arc<Node>> = self.truth.store.nodes().cloned().collect();
+    fn random_node(&mut self) -> Option<Arc<Node>> {
+        let nodes: Vec<Arc<Node>> = self.reference.store.nodes().cloned().collect();
         self.pick(&nodes)
     }
 
     fn update_node(&mut self) -> Option<Command> {
-        let node = self.any_node()?;
+        let node = self.random_node()?;
         let availability = [Availability::Active, Availability::Pause, Availability::Drain]
             [usize::try_from(self.rng.below(3)).unwrap()];
         let mut spec = node.spec.clone();
@@ -230,12 +230,12 @@ impl World {
 
     /// Demotes a manager or promotes a former one.
     fn change_role(&mut self) -> Option<Command> {
-        let node = self.any_node()?;
+        let node = self.random_node()?;
         let is_machine = self.machines.iter().any(|it| it.id == node.id && it.can_manage);
-        let cut = self.machines.iter().any(|it| it.disk.is_cut());
+        let truncated = self.machines.iter().any(|it| it.disk.is_truncated());
         if !is_machine
-            || self.lost
-            || cut
+            || self.writes_lost
+            || truncated
             || self.machines.iter().filter(|it| it.can_manage).count() < 3
         {
             return None;
@@ -245,14 +245,14 @@ impl World {
         Some(Command::UpdateNode { id: node.id, version: node.meta.version, spec })
     }
 
-    pub(super) fn managers(&self) -> usize {
+    pub(super) fn manager_count(&self) -> usize {
         self.machines.iter().filter(|it| it.is_manager).count()
     }
 
     /// Demotes and then removes a node whose host was replaced.
-    fn old_node(&self) -> Option<Command> {
-        let known = |id| self.machines.iter().any(|it| it.id == id);
-        let node = self.truth.store.nodes().find(|node| !known(node.id))?;
+    fn retire_replaced_node(&self) -> Option<Command> {
+        let has_machine = |id| self.machines.iter().any(|it| it.id == id);
+        let node = self.reference.store.nodes().find(|node| !has_machine(node.id))?;
         if node.spec.role == Role::Manager {
             let spec = NodeSpec { role: Role::Worker, ..node.spec.clone() };
             return Some(Command::UpdateNode { id: node.id, version: node.meta.version, spec });
@@ -262,7 +262,7 @@ impl World {
 
     /// User-created networks.
     fn networks(&self) -> Vec<NetworkId> {
-        let all = self.truth.store.networks();
+        let all = self.reference.store.networks();
         all.filter(|it| it.name.starts_with('n')).map(|it| it.id).collect()
     }
 
@@ -290,7 +290,7 @@ impl World {
     fn change_resource(&mut self) -> Option<Command> {
         let (kind, name) = ("note".to_owned(), format!("r{}", self.rng.below(2)));
         let payload = vec![u8::try_from(self.requests % 200).unwrap()];
-        match self.truth.store.resource_named(&kind, &name) {
+        match self.reference.store.resource_named(&kind, &name) {
             Some(old) if self.rng.one_in(3) => Some(Command::RemoveResource { id: old.id }),
             Some(old) if self.rng.one_in(2) => {
                 let version = old.meta.version;
@@ -304,20 +304,20 @@ impl World {
     fn label_payload(&mut self) -> Option<Command> {
         let labels = BTreeMap::from([("at".to_owned(), self.requests.to_string())]);
         let secrets: Vec<_> =
-            self.truth.store.secrets().map(|it| (it.id, it.meta.version)).collect();
+            self.reference.store.secrets().map(|it| (it.id, it.meta.version)).collect();
         if let Some((id, version)) = self.pick(&secrets) {
             return Some(Command::LabelSecret { id, version, labels });
         }
         let configs: Vec<_> =
-            self.truth.store.configs().map(|it| (it.id, it.meta.version)).collect();
+            self.reference.store.configs().map(|it| (it.id, it.meta.version)).collect();
         let config = self.pick(&configs);
         config.map(|(id, version)| Command::LabelConfig { id, version, labels })
     }
 
-    fn make_payload(&mut self) -> Command {
+    fn create_payload(&mut self) -> Command {
         let name = format!("p{}", self.rng.below(4));
         let payload = Box::new(Payload {
-            data: if self.also.files { name.clone().into_bytes() } else { vec![1; 10] },
+            data: if self.scenario.files { name.clone().into_bytes() } else { vec![1; 10] },
             name,
             labels: BTreeMap::new(),
             templating: false,
@@ -330,8 +330,8 @@ impl World {
     }
 
     fn remove_payload(&mut self) -> Option<Command> {
-        let secrets: Vec<_> = self.truth.store.secrets().map(|it| it.id).collect();
-        let configs: Vec<_> = self.truth.store.configs().map(|it| it.id).collect();
+        let secrets: Vec<_> = self.reference.store.secrets().map(|it| it.id).collect();
+        let configs: Vec<_> = self.reference.store.configs().map(|it| it.id).collect();
         if self.rng.one_in(2) {
             self.pick(&secrets).map(|id| Command::RemoveSecret { id })
         } else {
@@ -341,42 +341,42 @@ impl World {
 
     /// Cleans up after faults stop: reactivates all nodes, removes replaced nodes and, in the
     /// removal phase, removes every service.
-    fn tidy_up(&mut self, client: usize) -> Option<Command> {
+    fn cleanup_command(&mut self, client: usize) -> Option<Command> {
         if client != 0 {
             return None;
         }
-        if let Some(command) = self.old_node() {
+        if let Some(command) = self.retire_replaced_node() {
             return Some(command);
         }
         if let Some(command) = self.release_lost_volume() {
             return Some(command);
         }
-        let idle = |node: &&Arc<Node>| node.spec.availability != Availability::Active;
-        if let Some(node) = self.truth.store.nodes().find(idle) {
+        let inactive = |node: &&Arc<Node>| node.spec.availability != Availability::Active;
+        if let Some(node) = self.reference.store.nodes().find(inactive) {
             let spec = NodeSpec { availability: Availability::Active, ..node.spec.clone() };
             return Some(Command::UpdateNode { id: node.id, version: node.meta.version, spec });
         }
-        if !self.moves_as_wanted() {
-            return self.want_moves();
+        if !self.is_rebalance_configured() {
+            return self.enable_rebalance_command();
         }
         if !self.removing {
             return None;
         }
-        let service = self.truth.store.services().next();
+        let service = self.reference.store.services().next();
         service.map(|service| Command::RemoveService { id: service.id })
     }
 
     /// Whether nothing is left for the clients to do.
     pub(super) fn clients_are_done(&self) -> bool {
-        let known = |id| self.machines.iter().any(|it| it.id == id);
-        self.moves_as_wanted()
+        let has_machine = |id| self.machines.iter().any(|it| it.id == id);
+        self.is_rebalance_configured()
             && self.lost_volume().is_none()
             && self.clients.iter().all(|client| client.current.is_none())
             && self
-                .truth
+                .reference
                 .store
                 .nodes()
-                .all(|node| known(node.id) && node.spec.availability == Availability::Active)
+                .all(|node| has_machine(node.id) && node.spec.availability == Availability::Active)
     }
 
     /// The command that adds a joining host.

@@ -2,44 +2,47 @@
 
 use std::collections::BTreeMap;
 
-use super::{End, STATES, Seen, TASK_LINES_MAX, Watch, rank, task_line};
-use crate::cli::age::micros;
-use crate::cli::query::short;
+use super::{STATES, ServiceSnapshot, TASK_LINES_MAX, WaitOutcome, Watch, state_rank, task_line};
+use crate::cli::age::parse_micros;
+use crate::cli::query::short_id;
 use crate::model::engine::task::Task;
 
 impl Watch {
     /// Processes one poll result for a job.
-    pub(super) fn step_job(&mut self, seen: &Seen) -> Option<End> {
-        let places = newest(seen);
-        let count = |is: fn(&Task) -> bool| places.values().filter(|task| is(task)).count() as u64;
-        let completed = count(is_complete);
-        let active = count(|task| rank(task).is_some());
-        let job = seen.service.spec.mode.replicated_job.as_ref();
-        let wanted = match job {
-            Some(job) => Some(job.total_completions.unwrap_or(1)),
-            None => Some(places.len() as u64).filter(|count| *count > 0),
+    pub(super) fn step_job(&mut self, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
+        let slots = newest_tasks(snapshot);
+        let count = |predicate: fn(&Task) -> bool| {
+            slots.values().filter(|task| predicate(task)).count() as u64
         };
-        let Some(wanted) = wanted else {
-            "job progress: waiting for tasks".clone_into(&mut self.overall);
+        let completed = count(is_complete);
+        let active = count(|task| state_rank(task).is_some());
+        let job = snapshot.service.spec.mode.replicated_job.as_ref();
+        let desired = match job {
+            Some(job) => Some(job.total_completions.unwrap_or(1)),
+            None => Some(slots.len() as u64).filter(|count| *count > 0),
+        };
+        let Some(desired) = desired else {
+            "job progress: waiting for tasks".clone_into(&mut self.overall_line);
             return None;
         };
-        self.overall = format!("job progress: {completed} out of {wanted} complete");
-        let left = wanted.saturating_sub(completed);
-        let at_once = job.and_then(|job| job.max_concurrent).unwrap_or(wanted).min(left);
-        self.active = Some(format!("active tasks: {active} out of {at_once} tasks"));
-        self.tasks.clear();
-        if wanted <= TASK_LINES_MAX {
-            for (at, ((_, node), task)) in places.iter().enumerate() {
-                let name = if job.is_some() { format!("{}/{wanted}", at + 1) } else { short(node) };
-                self.tasks.push(match is_complete(task) {
+        self.overall_line = format!("job progress: {completed} out of {desired} complete");
+        let remaining = desired.saturating_sub(completed);
+        let concurrency = job.and_then(|job| job.max_concurrent).unwrap_or(desired).min(remaining);
+        self.active_line = Some(format!("active tasks: {active} out of {concurrency} tasks"));
+        self.task_lines.clear();
+        if desired <= TASK_LINES_MAX {
+            for (index, ((_, node), task)) in slots.iter().enumerate() {
+                let name =
+                    if job.is_some() { format!("{}/{desired}", index + 1) } else { short_id(node) };
+                self.task_lines.push(match is_complete(task) {
                     true => (name, task.status.state.clone(), Some(STATES.len() - 1)),
-                    false => task_line(name, Some(task), seen),
+                    false => task_line(name, Some(task), snapshot),
                 });
             }
         }
-        (completed >= wanted).then(|| {
+        (completed >= desired).then(|| {
             self.complete = true;
-            End::Converged
+            WaitOutcome::Converged
         })
     }
 }
@@ -49,15 +52,15 @@ fn is_complete(task: &Task) -> bool {
 }
 
 /// The newest task of each slot, or of each node where the job is global.
-fn newest(seen: &Seen) -> BTreeMap<(u64, &str), &Task> {
-    let is_global = seen.service.spec.mode.global_job.is_some();
-    let mut places: BTreeMap<(u64, &str), &Task> = BTreeMap::new();
-    for task in &seen.tasks {
+fn newest_tasks(snapshot: &ServiceSnapshot) -> BTreeMap<(u64, &str), &Task> {
+    let is_global = snapshot.service.spec.mode.global_job.is_some();
+    let mut slots: BTreeMap<(u64, &str), &Task> = BTreeMap::new();
+    for task in &snapshot.tasks {
         let node = if is_global { task.node_id.as_str() } else { "" };
-        let kept = places.entry((task.slot, node)).or_insert(task);
-        if micros(&task.created_at) > micros(&kept.created_at) {
-            *kept = task;
+        let current = slots.entry((task.slot, node)).or_insert(task);
+        if parse_micros(&task.created_at) > parse_micros(&current.created_at) {
+            *current = task;
         }
     }
-    places
+    slots
 }

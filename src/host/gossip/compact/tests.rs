@@ -2,31 +2,32 @@
 
 use super::*;
 use crate::base::rng::Rng;
-use crate::host::gossip::wire::News;
+use crate::host::gossip::wire::SectionContent;
 
 fn id(node: &str, generation: u64) -> ChitchatId {
     ChitchatId::new(node, generation, ([10, 0, 0, 1], 7946).into())
 }
 
-fn known(id: ChitchatId) -> Known {
-    Known { id, heartbeat: 300, last_gc: 0, max_version: u64::MAX }
+fn digest_entry(id: ChitchatId) -> DigestEntry {
+    DigestEntry { id, heartbeat: 300, last_gc: 0, max_version: u64::MAX }
 }
 
 fn value(key: &str, value: &str, version: u64) -> Value {
     Value { key: key.into(), value: value.into(), version, status: 1 }
 }
 
-fn section(id: ChitchatId, what: News) -> Section {
-    Section { id, last_gc: 1, from: 1 << 40, what }
+fn section(id: ChitchatId, what: SectionContent) -> Section {
+    Section { id, last_gc: 1, from: 1 << 40, content: what }
 }
 
 fn messages() -> Vec<Message> {
     let six = ChitchatId::new("six", 9, "[fe80::1]:7".parse().unwrap());
-    let digest = vec![known(id("a", 1)), known(id("a", 2)), known(six.clone())];
+    let digest =
+        vec![digest_entry(id("a", 1)), digest_entry(id("a", 2)), digest_entry(six.clone())];
     let delta = vec![
-        section(id("a", 1), News::Values(vec![value("k", "v", 1), value("l", "", 200)])),
-        section(six, News::Version(4)),
-        section(id("c", 0), News::Values(vec![])),
+        section(id("a", 1), SectionContent::Values(vec![value("k", "v", 1), value("l", "", 200)])),
+        section(six, SectionContent::Version(4)),
+        section(id("c", 0), SectionContent::Values(vec![])),
     ];
     vec![
         Message::Syn { cluster: "swarm".into(), digest: digest.clone() },
@@ -35,43 +36,43 @@ fn messages() -> Vec<Message> {
     ]
 }
 
-fn said(digest: &[Known]) -> Named {
+fn tagged(digest: &[DigestEntry]) -> TaggedDigest {
     digest
         .iter()
         .map(|it| {
-            let Known { id, heartbeat, last_gc, max_version } = it;
+            let DigestEntry { id, heartbeat, last_gc, max_version } = it;
             let (heartbeat, last_gc, max_version) = (*heartbeat, *last_gc, *max_version);
-            (tag(id), Said { heartbeat, last_gc, max_version })
+            (tag(id), DigestVersions { heartbeat, last_gc, max_version })
         })
         .collect()
 }
 
 fn full_message(message: &Message) -> Vec<u8> {
-    write(message, &Named::new()).unwrap()
+    write(message, &TaggedDigest::new()).unwrap()
 }
 
-fn read_alone(bytes: &[u8]) -> Option<Read> {
+fn read_without_tags(bytes: &[u8]) -> Option<DecodedMessage> {
     read(bytes, "swarm", std::iter::empty())
 }
 
 #[test]
 fn messages_round_trip() {
     for message in messages() {
-        let read = read_alone(&full_message(&message)).unwrap();
+        let read = read_without_tags(&full_message(&message)).unwrap();
         assert_eq!(read.message, message);
-        let named = match &message {
-            Message::Syn { digest, .. } | Message::SynAck { digest, .. } => Some(said(digest)),
+        let tagged_digest = match &message {
+            Message::Syn { digest, .. } | Message::SynAck { digest, .. } => Some(tagged(digest)),
             Message::Ack { .. } => None,
         };
-        assert_eq!(read.named, named);
+        assert_eq!(read.tagged_digest, tagged_digest);
     }
-    assert_eq!(write(&Message::Ack { delta: vec![] }, &Named::new()), None);
+    assert_eq!(write(&Message::Ack { delta: vec![] }, &TaggedDigest::new()), None);
 }
 
 /// The format is frozen, because other releases must read it.
 #[test]
 fn wire_format_is_stable() {
-    let tags = said(&[known(id("a", 2))]);
+    let tags = tagged(&[digest_entry(id("a", 2))]);
     let hex = |message| {
         let bytes = write(&message, &tags).unwrap();
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
@@ -86,73 +87,99 @@ fn wire_format_is_stable() {
 #[test]
 fn known_nodes_are_encoded_as_tags() {
     let ids: Vec<_> = (0..20).map(|node| id(&format!("{node:025}"), 7)).collect();
-    let entry = |id: &ChitchatId| Known { max_version: 9, ..known(id.clone()) };
+    let entry = |id: &ChitchatId| DigestEntry { max_version: 9, ..digest_entry(id.clone()) };
     let digest: Vec<_> = ids.iter().map(entry).collect();
-    let delta = vec![section(ids[3].clone(), News::Version(4))];
-    let tags = said(&digest);
+    let delta = vec![section(ids[3].clone(), SectionContent::Version(4))];
+    let tags = tagged(&digest);
     let message = Message::SynAck { digest, delta };
     assert_eq!(tags.len(), 20);
     let short = write(&message, &tags).unwrap();
     assert!(short.len() < 20 * 9 + 20 && full_message(&message).len() > 20 * 38);
     assert_eq!(read(&short, "swarm", ids.iter()).unwrap().message, message);
-    // Unknown tags are dropped from the message but kept in `named`.
-    let Read { message, named } = read(&short, "swarm", ids[..3].iter()).unwrap();
+    // Unknown tags are dropped from the message but kept in `tagged_digest`.
+    let DecodedMessage { message, tagged_digest } = read(&short, "swarm", ids[..3].iter()).unwrap();
     let Message::SynAck { digest, delta } = message else { panic!() };
-    assert_eq!((digest.len(), delta.len(), named), (3, 0, Some(tags)));
+    assert_eq!((digest.len(), delta.len(), tagged_digest), (3, 0, Some(tags)));
 }
 
 #[test]
 fn syn_ack_is_skipped_only_when_redundant() {
-    let entry = |node: u8| Known { max_version: 9, ..known(id(&node.to_string(), 7)) };
+    let entry = |node: u8| DigestEntry { max_version: 9, ..digest_entry(id(&node.to_string(), 7)) };
     let digest = |count| (0..count).map(entry).collect::<Vec<_>>();
-    let answer = |digest: &[Known]| Message::SynAck { digest: digest.to_vec(), delta: vec![] };
-    let said = said(&digest(4));
+    let syn_ack =
+        |digest: &[DigestEntry]| Message::SynAck { digest: digest.to_vec(), delta: vec![] };
+    let peer_digest = tagged(&digest(4));
     let beats: Vec<_> =
-        digest(4).into_iter().map(|it| Known { heartbeat: it.heartbeat + 1, ..it }).collect();
-    assert!(is_no_news(&answer(&beats), &said));
-    let newer = |change: fn(&mut Known)| {
+        digest(4).into_iter().map(|it| DigestEntry { heartbeat: it.heartbeat + 1, ..it }).collect();
+    assert!(is_redundant_syn_ack(&syn_ack(&beats), &peer_digest));
+    let is_redundant_after = |change: fn(&mut DigestEntry)| {
         let mut digest = digest(4);
         change(&mut digest[2]);
-        is_no_news(&answer(&digest), &said)
+        is_redundant_syn_ack(&syn_ack(&digest), &peer_digest)
     };
-    assert!(!newer(|it| it.max_version = 10) && !newer(|it| it.last_gc = 1));
-    assert!(!newer(|it| it.id = id("x", 7)), "the peer does not know this node");
-    assert!(newer(|it| it.heartbeat += 5) && !newer(|it| it.heartbeat += 6));
-    assert!(!is_no_news(&answer(&digest(3)), &said), "only the peer knows this node");
-    let delta = vec![section(id("0", 7), News::Version(9))];
-    assert!(!is_no_news(&Message::SynAck { digest: digest(4), delta }, &said));
-    let greeting = Message::Syn { cluster: String::new(), digest: digest(4) };
-    assert!(!is_no_news(&greeting, &said));
+    assert!(
+        !is_redundant_after(|it| it.max_version = 10) && !is_redundant_after(|it| it.last_gc = 1)
+    );
+    assert!(!is_redundant_after(|it| it.id = id("x", 7)), "the peer does not know this node");
+    assert!(
+        is_redundant_after(|it| it.heartbeat += 5) && !is_redundant_after(|it| it.heartbeat += 6)
+    );
+    assert!(
+        !is_redundant_syn_ack(&syn_ack(&digest(3)), &peer_digest),
+        "only the peer knows this node"
+    );
+    let delta = vec![section(id("0", 7), SectionContent::Version(9))];
+    assert!(!is_redundant_syn_ack(&Message::SynAck { digest: digest(4), delta }, &peer_digest));
+    let syn = Message::Syn { cluster: String::new(), digest: digest(4) };
+    assert!(!is_redundant_syn_ack(&syn, &peer_digest));
     let many = digest(5);
-    assert!(!is_no_news(&answer(&many), &self::said(&many)), "a round does not send a Syn to every peer");
+    assert!(
+        !is_redundant_syn_ack(&syn_ack(&many), &tagged(&many)),
+        "a round does not send a Syn to every peer"
+    );
 }
 
 #[test]
 fn rejects_deltas_that_would_crash_chitchat() {
-    let first = |id| full_message(&Message::Ack { delta: vec![section(id, News::Values(vec![]))] });
-    let refused = |operations: &[&[u8]]| {
-        read_alone(&[&first(id("a", 1))[..], &operations.concat()].concat()).is_none()
+    let first = |id| {
+        full_message(&Message::Ack { delta: vec![section(id, SectionContent::Values(vec![]))] })
+    };
+    let is_rejected = |operations: &[&[u8]]| {
+        read_without_tags(&[&first(id("a", 1))[..], &operations.concat()].concat()).is_none()
     };
     let (five, six): (&[u8], &[u8]) = (&[1, 1, b'k', 0, 5, 0], &[1, 1, b'l', 1, b'x', 6, 2]);
     let other = &first(id("b", 1))[1..];
-    assert!(!refused(&[five, six]) && !refused(&[&[2, 9]]) && !refused(&[five, other, five]));
-    assert!(refused(&[six, five]) && refused(&[five, five]) && refused(&[five, &[2, 4]]));
-    assert!(refused(&[&[2, 9], five]) && refused(&[&[2, 9], &[2, 9]]) && refused(&[&[2, 0]]));
-    assert!(refused(&[&first(id("a", 1))[1..]]) && refused(&[&[3]]));
-    assert!(refused(&[&[1, 1, b'k', 0, 5, 3]]) && refused(&[&[1, 1, 0xff, 0, 5, 0]]));
+    assert!(
+        !is_rejected(&[five, six])
+            && !is_rejected(&[&[2, 9]])
+            && !is_rejected(&[five, other, five])
+    );
+    assert!(
+        is_rejected(&[six, five]) && is_rejected(&[five, five]) && is_rejected(&[five, &[2, 4]])
+    );
+    assert!(
+        is_rejected(&[&[2, 9], five])
+            && is_rejected(&[&[2, 9], &[2, 9]])
+            && is_rejected(&[&[2, 0]])
+    );
+    assert!(is_rejected(&[&first(id("a", 1))[1..]]) && is_rejected(&[&[3]]));
+    assert!(is_rejected(&[&[1, 1, b'k', 0, 5, 3]]) && is_rejected(&[&[1, 1, 0xff, 0, 5, 0]]));
     // Sections with an unknown tag are parsed under the same rules.
-    let nobody: &[u8] = &[0, 0, 1, 2, 3, 4, 0, 0];
-    assert!(!refused(&[nobody, five, nobody, six, other, five]) && refused(&[nobody, six, five]));
-    let message = [&first(id("a", 1))[..], nobody, five].concat();
-    let Message::Ack { delta } = read_alone(&message).unwrap().message else { panic!() };
-    assert_eq!(delta, [section(id("a", 1), News::Values(vec![]))]);
+    let unknown_tag: &[u8] = &[0, 0, 1, 2, 3, 4, 0, 0];
+    assert!(
+        !is_rejected(&[unknown_tag, five, unknown_tag, six, other, five])
+            && is_rejected(&[unknown_tag, six, five])
+    );
+    let message = [&first(id("a", 1))[..], unknown_tag, five].concat();
+    let Message::Ack { delta } = read_without_tags(&message).unwrap().message else { panic!() };
+    assert_eq!(delta, [section(id("a", 1), SectionContent::Values(vec![]))]);
 }
 
 #[test]
 fn truncated_and_random_input_is_safe() {
     let mut rng = Rng::new(3);
     let below = |rng: &mut Rng, len: usize| usize::try_from(rng.below(len as u64)).unwrap();
-    let tags = said(&[known(id("a", 1))]);
+    let tags = tagged(&[digest_entry(id("a", 1))]);
     for message in messages() {
         let bytes = write(&message, &tags).unwrap();
         let ids = [id("a", 1)];
@@ -168,36 +195,40 @@ fn truncated_and_random_input_is_safe() {
                 bytes[at] = u8::try_from(rng.below(256)).unwrap();
             }
             // Anything decoded must round-trip, also in chitchat's format.
-            if let Some(Read { message, .. }) = read(&bytes, "swarm", ids.iter()) {
-                let Some(again) = write(&message, &Named::new()) else { continue };
-                assert_eq!(read_alone(&again).unwrap().message, message);
+            if let Some(DecodedMessage { message, .. }) = read(&bytes, "swarm", ids.iter()) {
+                let Some(reencoded) = write(&message, &TaggedDigest::new()) else { continue };
+                assert_eq!(read_without_tags(&reencoded).unwrap().message, message);
                 assert_eq!(wire::read(&wire::write(&message)), Some(message));
             }
         }
         for _ in 0..2_000 {
             let len = below(&mut rng, 300);
             let noise: Vec<u8> = (0..len).map(|_| u8::try_from(rng.below(256)).unwrap()).collect();
-            drop(read_alone(&noise));
+            drop(read_without_tags(&noise));
         }
     }
     // Counts that exceed the remaining input.
     for bytes in [&[0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1][..], &[0, 9], &[]] {
-        assert_eq!(read_alone(bytes), None);
+        assert_eq!(read_without_tags(bytes), None);
     }
-    assert_eq!(Reader(&[0xff; 9]).number(), None);
-    assert_eq!(Reader(&[&[0xff; 9][..], &[2]].concat()).number(), None);
-    assert_eq!(Reader(&[&[0xff; 9][..], &[1]].concat()).number(), Some(u64::MAX));
+    assert_eq!(Reader(&[0xff; 9]).varint(), None);
+    assert_eq!(Reader(&[&[0xff; 9][..], &[2]].concat()).varint(), None);
+    assert_eq!(Reader(&[&[0xff; 9][..], &[1]].concat()).varint(), Some(u64::MAX));
 }
 
 #[test]
 fn oversized_delta_is_truncated_between_values() {
     let text = "x".repeat(10_000);
     let values: Vec<Value> = (1..=20).map(|version| value("k", &text, version)).collect();
-    let delta =
-        vec![section(id("a", 1), News::Values(values)), section(id("b", 1), News::Version(1))];
+    let delta = vec![
+        section(id("a", 1), SectionContent::Values(values)),
+        section(id("b", 1), SectionContent::Version(1)),
+    ];
     let bytes = full_message(&Message::Ack { delta });
     assert!(bytes.len() <= MESSAGE_BYTES_MAX);
-    let Message::Ack { delta } = read_alone(&bytes).unwrap().message else { panic!() };
-    let [Section { what: News::Values(values), .. }] = &delta[..] else { panic!("{delta:?}") };
+    let Message::Ack { delta } = read_without_tags(&bytes).unwrap().message else { panic!() };
+    let [Section { content: SectionContent::Values(values), .. }] = &delta[..] else {
+        panic!("{delta:?}")
+    };
     assert_eq!(values.len(), 6);
 }

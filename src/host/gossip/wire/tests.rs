@@ -13,21 +13,21 @@ fn value(key: &str, value: &str, version: u64) -> Value {
     Value { key: key.into(), value: value.into(), version, status: 0 }
 }
 
-fn section(node: &str, what: News) -> Section {
-    Section { id: id(node, 1), last_gc: 3, from: 0, what }
+fn section(node: &str, content: SectionContent) -> Section {
+    Section { id: id(node, 1), last_gc: 3, from: 0, content }
 }
 
-fn known(node: &str) -> Known {
-    Known { id: id(node, 2), heartbeat: 5, last_gc: 0, max_version: 9 }
+fn digest_entry(node: &str) -> DigestEntry {
+    DigestEntry { id: id(node, 2), heartbeat: 5, last_gc: 0, max_version: 9 }
 }
 
 fn messages() -> Vec<Message> {
     let v6 = ChitchatId::new("six", 7, "[fe80::1]:7".parse().unwrap());
-    let digest = vec![known("a"), Known { id: v6, ..known("b") }];
+    let digest = vec![digest_entry("a"), DigestEntry { id: v6, ..digest_entry("b") }];
     let delta = vec![
-        section("a", News::Values(vec![value("k", "v", 1), value("l", "", 2)])),
-        section("b", News::Version(4)),
-        section("c", News::Values(vec![])),
+        section("a", SectionContent::Values(vec![value("k", "v", 1), value("l", "", 2)])),
+        section("b", SectionContent::Version(4)),
+        section("c", SectionContent::Values(vec![])),
     ];
     vec![
         Message::Syn { cluster: "swarm".into(), digest: digest.clone() },
@@ -72,27 +72,27 @@ fn truncated_and_random_input_is_safe() {
 
 #[test]
 fn rejects_deltas_that_would_crash_chitchat() {
-    let refused = |operations: &[&[u8]]| {
+    let is_rejected = |operations: &[&[u8]]| {
         let mut bytes = vec![0x53, 0xb0, 0, 2];
-        blocks(&mut bytes, &operations.concat());
+        write_blocks(&mut bytes, &operations.concat());
         read(&bytes).is_none()
     };
-    let node = operations(&section("a", News::Version(9))).collect::<Vec<_>>();
-    let values = News::Values(vec![value("k", "v", 5), value("l", "w", 6)]);
+    let node = operations(&section("a", SectionContent::Version(9))).collect::<Vec<_>>();
+    let values = SectionContent::Values(vec![value("k", "v", 5), value("l", "w", 6)]);
     let values = operations(&section("a", values)).collect::<Vec<_>>();
     let [first, version] = &node[..] else { panic!() };
     let [_, five, six] = &values[..] else { panic!() };
-    assert!(!refused(&[first, version]) && !refused(&[first, five, six]));
+    assert!(!is_rejected(&[first, version]) && !is_rejected(&[first, five, six]));
     // A version after values, decreasing versions, and duplicates.
-    assert!(refused(&[first, five, version]) && refused(&[first, six, five]));
-    assert!(refused(&[first, five, five]) && refused(&[first, version, version]));
-    assert!(refused(&[first, version, five]) && refused(&[first, first]));
+    assert!(is_rejected(&[first, five, version]) && is_rejected(&[first, six, five]));
+    assert!(is_rejected(&[first, five, five]) && is_rejected(&[first, version, version]));
+    assert!(is_rejected(&[first, version, five]) && is_rejected(&[first, first]));
     // Operations outside a section, unknown operations, and version zero.
-    assert!(refused(&[five]) && refused(&[version]) && refused(&[&[3]]));
-    assert!(refused(&[first, &[2, 0, 0, 0, 0, 0, 0, 0, 0]]));
+    assert!(is_rejected(&[five]) && is_rejected(&[version]) && is_rejected(&[&[3]]));
+    assert!(is_rejected(&[first, &[2, 0, 0, 0, 0, 0, 0, 0, 0]]));
     let mut status = five.clone();
     *status.last_mut().unwrap() = 3;
-    assert!(refused(&[first, &status]));
+    assert!(is_rejected(&[first, &status]));
 }
 
 fn compressed(len: usize) -> Vec<u8> {
@@ -108,25 +108,30 @@ fn decompression_is_bounded() {
     block.extend(u16::try_from(zeros.len()).unwrap().to_le_bytes());
     block.extend(zeros);
     let many = [block.repeat(MESSAGE_BYTES_MAX / block.len() - 1), vec![0]].concat();
-    let stream = unpack(&mut Reader(&many)).unwrap();
-    assert!(stream.cut && stream.bytes.len() == STREAM_BYTES_MAX);
+    let stream = decompress_blocks(&mut Reader(&many)).unwrap();
+    assert!(stream.truncated && stream.bytes.len() == STREAM_BYTES_MAX);
     // The zeros do not parse as operations, which a truncated stream tolerates.
     let message = read(&[&[0x53, 0xb0, 0, 2][..], &many].concat());
     assert_eq!(message, Some(Message::Ack { delta: vec![] }));
     let too_long = compressed(BLOCK_BYTES_MAX + 1);
     let len = u16::try_from(too_long.len()).unwrap().to_le_bytes();
-    assert!(unpack(&mut Reader(&[&[1][..], &len, &too_long, &[0]].concat())).is_none());
+    assert!(decompress_blocks(&mut Reader(&[&[1][..], &len, &too_long, &[0]].concat())).is_none());
 }
 
 #[test]
 fn oversized_delta_is_truncated_between_values() {
     let text = "x".repeat(10_000);
     let values: Vec<Value> = (1..=20).map(|version| value("k", &text, version)).collect();
-    let delta = vec![section("a", News::Values(values)), section("b", News::Version(1))];
-    let bytes = write(&Message::SynAck { digest: vec![known("a")], delta });
+    let delta = vec![
+        section("a", SectionContent::Values(values)),
+        section("b", SectionContent::Version(1)),
+    ];
+    let bytes = write(&Message::SynAck { digest: vec![digest_entry("a")], delta });
     assert!(bytes.len() <= MESSAGE_BYTES_MAX);
     let Some(Message::SynAck { delta, .. }) = read(&bytes) else { panic!() };
-    let [Section { what: News::Values(values), .. }] = &delta[..] else { panic!("{delta:?}") };
+    let [Section { content: SectionContent::Values(values), .. }] = &delta[..] else {
+        panic!("{delta:?}")
+    };
     assert_eq!(values.last().unwrap().version, 6);
 }
 

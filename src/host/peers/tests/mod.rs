@@ -1,9 +1,9 @@
 //! Fixtures for testing node-to-node calls over real TLS on loopback.
 
-mod carry;
+mod authentication;
 mod hostile;
-mod papers;
-mod proof;
+mod join_and_renew;
+mod transport;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::*;
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
-use crate::host::pki::{Authority, Credentials, NodeKey, Request, Trust};
+use crate::host::pki::{Authority, Credentials, NodeKey, SigningRequest, Trust};
 use crate::model::node::Role;
 use crate::model::peer::{Call, Message, Refusal};
-use crate::model::validity::{CERTIFICATE_LIFE, Validity};
+use crate::model::validity::{CERTIFICATE_LIFETIME, Validity};
 
 const DAY: u64 = 86_400_000_000;
 const YEAR: u64 = 365 * DAY;
@@ -47,8 +47,8 @@ impl Cluster {
 
     fn credentials(&self, id: NodeId, role: Role, base: Wall) -> Credentials {
         let key = NodeKey::generate().unwrap();
-        let request = Request::parse(&key.request().unwrap()).unwrap();
-        let validity = Validity::from_base(base, CERTIFICATE_LIFE);
+        let request = SigningRequest::parse(&key.create_csr().unwrap()).unwrap();
+        let validity = Validity::from_base(base, CERTIFICATE_LIFETIME);
         let der = self.authority.issue(&request, id, role, validity).unwrap();
         Credentials::new(key, der, vec![self.authority.root().clone()], NOW).unwrap()
     }
@@ -82,39 +82,42 @@ impl Node {
 }
 
 /// Runs both futures concurrently to completion.
-fn both<A, B>(one: impl Future<Output = A>, other: impl Future<Output = B>) -> (A, B) {
+fn run_both<A, B>(one: impl Future<Output = A>, other: impl Future<Output = B>) -> (A, B) {
     smol::future::block_on(smol::future::zip(one, other))
 }
 
 /// Accepts the next connection and runs its handshake.
-async fn greet(listener: &Listener) -> Result<Accepted, GreetError> {
-    listener.accept().await.greet().await
+async fn accept_handshake(listener: &Listener) -> Result<AuthorizedCall, HandshakeError> {
+    listener.accept().await.handshake().await
 }
 
 /// Like `greet`, and also accepts the call.
-async fn welcome(listener: &Listener) -> Result<Welcomed, GreetError> {
-    Ok(greet(listener).await?.welcome().await?)
+async fn accept_call(listener: &Listener) -> Result<IncomingCall, HandshakeError> {
+    Ok(accept_handshake(listener).await?.welcome().await?)
 }
 
-/// `caller` dials `answerer`, which accepts the call if it is authorised.
+/// `client` dials `server`, which accepts the call if it is authorised.
 fn call(
-    answerer: &Node,
-    caller: &Node,
-    expected: Expected,
+    server: &Node,
+    client: &Node,
+    expected: ExpectedPeer,
     call: Call,
-) -> (Result<Welcomed, GreetError>, Result<Dialled, DialError>) {
-    let (listener, address) = answerer.listen();
-    both(welcome(&listener), caller.endpoint.dial(address, expected, call))
+) -> (Result<IncomingCall, HandshakeError>, Result<OutgoingCall, DialError>) {
+    let (listener, address) = server.listen();
+    run_both(accept_call(&listener), client.endpoint.dial(address, expected, call))
 }
 
 /// Dials and returns the refusal, if any.
-fn refusal(answerer: &Node, caller: &Node, kind: Call) -> Option<Refusal> {
-    match call(answerer, caller, Expected::AnyManager, kind) {
+fn refusal(server: &Node, client: &Node, kind: Call) -> Option<Refusal> {
+    match call(server, client, ExpectedPeer::AnyManager, kind) {
         (
-            Err(GreetError::Refused(here) | GreetError::Former { refusal: here, .. }),
+            Err(
+                HandshakeError::Refused(server_refusal)
+                | HandshakeError::FormerManager { refusal: server_refusal, .. },
+            ),
             Err(DialError::Refused { refusal, .. }),
         ) => {
-            assert_eq!(here, refusal);
+            assert_eq!(server_refusal, refusal);
             Some(refusal)
         }
         (Ok(_), Ok(_)) => None,

@@ -27,10 +27,10 @@ const FLAGS: [(&str, &str, MsFlags); 11] = [
 ];
 
 /// Options that are already the default: containers mount every volume privately.
-const DEFAULTS: [&str; 5] = ["defaults", "private", "rprivate", "slave", "rslave"];
+const IGNORED_OPTIONS: [&str; 5] = ["defaults", "private", "rprivate", "slave", "rslave"];
 
 /// Errors of a server that may be reachable later.
-const TEMPORARY: [Errno; 11] = [
+const TRANSIENT_ERRORS: [Errno; 11] = [
     Errno::EAGAIN,
     Errno::ECONNABORTED,
     Errno::ECONNREFUSED,
@@ -53,11 +53,11 @@ pub(super) fn mount(
     let MountOptions { fs_type, device, .. } = options;
     // The other options may contain a password.
     let prefix = format!("failed to mount local volume {name} ({fs_type} {device})");
-    let (flags, data) = arguments(options, resolve)
-        .map_err(|why| RuntimeError::Unavailable(format!("{prefix}: {why}")))?;
+    let (flags, data) = mount_arguments(options, resolve)
+        .map_err(|reason| RuntimeError::Unavailable(format!("{prefix}: {reason}")))?;
     let failed = |errno: Errno| {
         let text = format!("{prefix}: {}{}", errno.desc(), advice(errno));
-        if TEMPORARY.contains(&errno) {
+        if TRANSIENT_ERRORS.contains(&errno) {
             RuntimeError::Unavailable(text)
         } else {
             RuntimeError::Volume(text)
@@ -94,7 +94,7 @@ const fn advice(errno: Errno) -> &'static str {
 }
 
 /// The flags and the data of mount(2). The kernel needs a server's address, not its name.
-fn arguments(
+fn mount_arguments(
     options: MountOptions<'_>,
     resolve: impl Fn(&str) -> io::Result<IpAddr>,
 ) -> Result<(MsFlags, String), String> {
@@ -109,20 +109,20 @@ fn arguments(
     };
     let (mut flags, mut data, mut needs_address) =
         (MsFlags::empty(), Vec::new(), options.is_remote());
-    for word in options.words() {
-        let host = word.strip_prefix("addr=").or_else(|| word.strip_prefix("ip="));
-        if let Some((set, _, flag)) = FLAGS.iter().find(|it| it.0 == word || it.1 == word) {
-            flags.set(*flag, *set == word);
-        } else if word == "bind" {
+    for option in options.flags() {
+        let host = option.strip_prefix("addr=").or_else(|| option.strip_prefix("ip="));
+        if let Some((set, _, flag)) = FLAGS.iter().find(|it| it.0 == option || it.1 == option) {
+            flags.set(*flag, *set == option);
+        } else if option == "bind" {
             flags |= MsFlags::MS_BIND;
-        } else if word == "rbind" {
+        } else if option == "rbind" {
             flags |= MsFlags::MS_BIND | MsFlags::MS_REC;
         } else if let Some(host) = host.filter(|_| options.is_remote()) {
             data.push(address(host)?);
             needs_address = false;
-        } else if !DEFAULTS.contains(&word) {
+        } else if !IGNORED_OPTIONS.contains(&option) {
             // Keep empty options: two commas escape a comma in a CIFS password.
-            data.push(word.to_owned());
+            data.push(option.to_owned());
         }
     }
     if let Some(host) = options.device_host().filter(|_| needs_address) {
@@ -147,7 +147,7 @@ mod tests {
             "nas" => Ok(IpAddr::from([192, 0, 2, 7])),
             _ => Err(io::Error::other("no such host")),
         };
-        arguments(MountOptions::parse(&from_text(text)).unwrap().unwrap(), resolve)
+        mount_arguments(MountOptions::parse(&from_text(text)).unwrap().unwrap(), resolve)
     }
 
     #[test]

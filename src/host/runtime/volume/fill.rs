@@ -14,9 +14,9 @@ use std::path::Path;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-use super::{DATA, Volumes, has_options, is_empty, remove_tree};
+use super::{DATA_DIR, Volumes, has_options, is_empty, remove_tree};
 use crate::host::runtime::copyup::{self, Source};
-use crate::host::runtime::error::{Doing, RuntimeError};
+use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::rootdir::RootDir;
 
 const FILLED: &str = "filled";
@@ -29,11 +29,11 @@ impl Volumes {
         root: &RootDir,
         target: &str,
     ) -> Result<(), RuntimeError> {
-        let folder = self.root.join(name);
-        let data = folder.join(DATA);
-        let filling = lock(&folder)?;
-        if has_options(&folder) {
-            return fill_mount(&self.mounter.point(name), root, target).map_err(|err| {
+        let volume_dir = self.root.join(name);
+        let data = volume_dir.join(DATA_DIR);
+        let fill_lock = lock(&volume_dir)?;
+        if has_options(&volume_dir) {
+            return fill_mount(&self.mounter.mount_point(name), root, target).map_err(|err| {
                 RuntimeError::Volume(format!(
                     "cannot copy {target} from the image into volume {name}: {}; the mount option \
                      volume-nocopy skips this",
@@ -48,24 +48,24 @@ impl Volumes {
         if source.is_empty()? {
             return source.copy_owner(&data);
         }
-        if device(&data)? != device(&folder)? {
+        if device(&data)? != device(&volume_dir)? {
             // The user mounted a disk there, so rename would not work.
             return copy(&source, &data);
         }
-        let (aside, filled) = (self.aside(), folder.join(FILLED));
-        let copied = fs::create_dir(&aside)
-            .doing("create the directory", &aside)
-            .and_then(|()| copy(&source, &aside))
-            .and_then(|()| fs::rename(&aside, &filled).doing("fill the volume", &folder));
+        let (staging, filled) = (self.trash_path(), volume_dir.join(FILLED));
+        let copied = fs::create_dir(&staging)
+            .context("create the directory", &staging)
+            .and_then(|()| copy(&source, &staging))
+            .and_then(|()| fs::rename(&staging, &filled).context("fill the volume", &volume_dir));
         if let Err(err) = copied {
             // Perhaps the disk is full.
-            if let Err(err) = remove_tree(&aside) {
+            if let Err(err) = remove_tree(&staging) {
                 log::error!("{}", err.full_text());
             }
             return Err(err);
         }
-        move_in(&folder)?;
-        drop(filling);
+        move_into_data(&volume_dir)?;
+        drop(fill_lock);
         Ok(())
     }
 }
@@ -73,7 +73,7 @@ impl Volumes {
 /// Copies directly, because files cannot be renamed into another mount.
 fn fill_mount(point: &Path, root: &RootDir, target: &str) -> Result<(), RuntimeError> {
     let Some(source) = Source::open(root, Path::new(target))? else { return Ok(()) };
-    let flags = statvfs(point).doing("stat", point)?.flags();
+    let flags = statvfs(point).context("stat", point)?.flags();
     if flags.contains(FsFlags::ST_RDONLY) || !is_empty(point)? {
         return Ok(());
     }
@@ -81,25 +81,25 @@ fn fill_mount(point: &Path, root: &RootDir, target: &str) -> Result<(), RuntimeE
 }
 
 /// Resumes a fill that was interrupted after its copy was complete.
-pub(super) fn finish(folder: &Path) -> Result<(), RuntimeError> {
-    if !folder.join(FILLED).exists() {
+pub(super) fn resume(volume_dir: &Path) -> Result<(), RuntimeError> {
+    if !volume_dir.join(FILLED).exists() {
         return Ok(());
     }
-    let filling = lock(folder)?;
-    if folder.join(FILLED).exists() {
-        move_in(folder)?;
+    let fill_lock = lock(volume_dir)?;
+    if volume_dir.join(FILLED).exists() {
+        move_into_data(volume_dir)?;
     }
-    drop(filling);
+    drop(fill_lock);
     Ok(())
 }
 
-fn lock(folder: &Path) -> Result<Flock<File>, RuntimeError> {
-    let file = File::open(folder).doing("open", folder)?;
-    Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, err)| err).doing("lock", folder)
+fn lock(volume_dir: &Path) -> Result<Flock<File>, RuntimeError> {
+    let file = File::open(volume_dir).context("open", volume_dir)?;
+    Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, err)| err).context("lock", volume_dir)
 }
 
 fn device(path: &Path) -> Result<u64, RuntimeError> {
-    Ok(fs::metadata(path).doing("stat", path)?.dev())
+    Ok(fs::metadata(path).context("stat", path)?.dev())
 }
 
 fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {
@@ -110,14 +110,14 @@ fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {
 
 /// Moves a complete copy into the data directory without overwriting entries. Syncs, or a power cut
 /// could preserve the container's writes but lose the initial content.
-fn move_in(folder: &Path) -> Result<(), RuntimeError> {
-    let (filled, data) = (folder.join(FILLED), folder.join(DATA));
+fn move_into_data(volume_dir: &Path) -> Result<(), RuntimeError> {
+    let (filled, data) = (volume_dir.join(FILLED), volume_dir.join(DATA_DIR));
     copyup::copy_owner(&filled, &data)?;
-    let entries: Result<Vec<_>, _> = fs::read_dir(&filled).doing("list", &filled)?.collect();
-    for entry in entries.doing("list", &filled)? {
+    let entries: Result<Vec<_>, _> = fs::read_dir(&filled).context("list", &filled)?.collect();
+    for entry in entries.context("list", &filled)? {
         let to = data.join(entry.file_name());
         if fs::symlink_metadata(&to).is_err() {
-            fs::rename(entry.path(), &to).doing("move into the volume", &to)?;
+            fs::rename(entry.path(), &to).context("move into the volume", &to)?;
         }
     }
     remove_tree(&filled)?;
@@ -132,7 +132,7 @@ mod tests {
     use crate::model::service::Labels;
 
     /// A volume `vol`, and an image that has `/data/file`.
-    fn world(name: &str) -> (PathBuf, Volumes, RootDir) {
+    fn setup(name: &str) -> (PathBuf, Volumes, RootDir) {
         let base = std::env::temp_dir().join(format!("skep-fill-{name}-{}", std::process::id()));
         fs::create_dir_all(base.join("i/data")).unwrap();
         fs::write(base.join("i/data/file"), "from the image").unwrap();
@@ -142,8 +142,8 @@ mod tests {
         (base, volumes, image)
     }
 
-    fn names(folder: &Path) -> Vec<String> {
-        let entries = fs::read_dir(folder).unwrap();
+    fn names(volume_dir: &Path) -> Vec<String> {
+        let entries = fs::read_dir(volume_dir).unwrap();
         let mut names: Vec<_> =
             entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
@@ -152,10 +152,10 @@ mod tests {
 
     #[test]
     fn failed_fill_does_not_affect_later_writes() {
-        let (base, volumes, image) = world("fails");
+        let (base, volumes, image) = setup("fails");
         // The source path is just within PATH_MAX, so the longer destination path fails.
-        let below = 4_000 - base.join("i/data").as_os_str().len();
-        let deep = base.join("i/data").join("d/".repeat(below / 2));
+        let path_budget = 4_000 - base.join("i/data").as_os_str().len();
+        let deep = base.join("i/data").join("d/".repeat(path_budget / 2));
         fs::create_dir_all(&deep).unwrap();
         fs::create_dir(deep.join("x".repeat(4_090 - deep.as_os_str().len()))).unwrap();
         let err = volumes.fill("vol", &image, "/data").unwrap_err().full_text();
@@ -175,29 +175,29 @@ mod tests {
 
     #[test]
     fn interrupted_move_resumes_before_next_use() {
-        let (base, volumes, image) = world("moves");
-        let folder = volumes.root.join("vol");
-        fs::create_dir(folder.join(FILLED)).unwrap();
-        copy(&Source::open(&image, Path::new("/data")).unwrap().unwrap(), &folder.join(FILLED))
+        let (base, volumes, image) = setup("moves");
+        let volume_dir = volumes.root.join("vol");
+        fs::create_dir(volume_dir.join(FILLED)).unwrap();
+        copy(&Source::open(&image, Path::new("/data")).unwrap().unwrap(), &volume_dir.join(FILLED))
             .unwrap();
-        fs::write(folder.join(FILLED).join("moved"), "as it was").unwrap();
-        fs::write(folder.join(DATA).join("moved"), "changed").unwrap();
+        fs::write(volume_dir.join(FILLED).join("moved"), "as it was").unwrap();
+        fs::write(volume_dir.join(DATA_DIR).join("moved"), "changed").unwrap();
         let data = volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
         assert_eq!(names(&data), ["file", "moved"]);
         assert_eq!(fs::read_to_string(data.join("moved")).unwrap(), "changed");
-        assert_eq!(names(&folder), [DATA, "about"]);
+        assert_eq!(names(&volume_dir), [DATA_DIR, "about"]);
         crate::host::os::tree::remove_tree(&base).unwrap();
     }
 
     #[test]
     fn fill_does_not_block_other_volumes() {
-        let (base, volumes, image) = world("other");
-        let filling = lock(&volumes.root.join("vol")).unwrap();
+        let (base, volumes, image) = setup("other");
+        let fill_lock = lock(&volumes.root.join("vol")).unwrap();
         volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
         let data = volumes.ensure("other", &Labels::new(), &Labels::new()).unwrap();
         volumes.fill("other", &image, "/data").unwrap();
         assert_eq!(names(&data), ["file"]);
-        drop(filling);
+        drop(fill_lock);
         crate::host::os::tree::remove_tree(&base).unwrap();
     }
 }

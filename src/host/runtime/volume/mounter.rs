@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use super::{driver, read_list};
 use crate::host::os::mount_table;
-use crate::host::runtime::error::{Doing, RuntimeError, unless_absent};
+use crate::host::runtime::error::{IoContext, RuntimeError, ignore_not_found};
 use crate::host::runtime::fs_timeout;
 use crate::host::runtime::mounts::require_mounted;
-use crate::host::runtime::overlay::{make_dir, unmount};
+use crate::host::runtime::overlay::{create_dir, unmount};
 use crate::model::service::Labels;
 use crate::model::volume_options::MountOptions;
 
@@ -25,7 +25,7 @@ pub(in crate::host::runtime) struct Mounter {
 }
 
 impl Mounter {
-    pub(super) fn point(&self, name: &str) -> PathBuf {
+    pub(super) fn mount_point(&self, name: &str) -> PathBuf {
         self.exec_root.join("volumes").join(name)
     }
 
@@ -44,7 +44,7 @@ impl Mounter {
         // Reads the parent, because looking up the mount point itself may hang.
         let mut points =
             fs::read_dir(self.exec_root.join("volumes")).into_iter().flatten().flatten();
-        if !points.any(|point| point.file_name() == name) {
+        if !points.any(|mount_point| mount_point.file_name() == name) {
             return Ok(());
         }
         self.with_timeout(name, Self::unmount_now)
@@ -57,46 +57,49 @@ impl Mounter {
         call: impl FnOnce(&Self, &str) -> Result<T, RuntimeError> + Send + 'static,
     ) -> Result<T, RuntimeError> {
         let (mounter, owned) = (self.clone(), name.to_owned());
-        let what = format!("the file system of volume {name}");
-        fs_timeout::run(&self.point(name), &what, move || call(&mounter, &owned))
+        let description = format!("the file system of volume {name}");
+        fs_timeout::run(&self.mount_point(name), &description, move || call(&mounter, &owned))
     }
 
     fn mount_now(&self, name: &str, options: &Labels) -> Result<PathBuf, RuntimeError> {
         let parent = self.exec_root.join("volumes");
-        make_dir(&parent, 0o700)?;
-        let point = parent.canonicalize().doing("resolve", &parent)?.join(name);
-        if !mount_table::mounted().doing("look up the mount", &point)?.contains(&point) {
+        create_dir(&parent, 0o700)?;
+        let mount_point = parent.canonicalize().context("resolve", &parent)?.join(name);
+        if !mount_table::mounted()
+            .context("look up the mount", &mount_point)?
+            .contains(&mount_point)
+        {
             let options = MountOptions::parse(options).map_err(RuntimeError::Volume)?;
             let options = options
                 .ok_or_else(|| RuntimeError::Volume(format!("volume {name} has no device")))?;
             if options.is_bind() {
                 require_mounted(Path::new(options.device))?;
             }
-            make_dir(&point, 0o700)?;
-            if let Err(err) = driver::mount(name, options, &point) {
-                fs::remove_dir(&point).doing("remove", &point)?;
+            create_dir(&mount_point, 0o700)?;
+            if let Err(err) = driver::mount(name, options, &mount_point) {
+                fs::remove_dir(&mount_point).context("remove", &mount_point)?;
                 return Err(err);
             }
         }
-        fs_timeout::probe(&point).map_err(|errno| {
+        fs_timeout::probe(&mount_point).map_err(|errno| {
             RuntimeError::Unavailable(format!("cannot access volume {name}: {}", errno.desc()))
         })?;
-        Ok(point)
+        Ok(mount_point)
     }
 
     fn unmount_now(&self, name: &str) -> Result<(), RuntimeError> {
         if self.is_used(name)? {
             return Ok(());
         }
-        let point = self.point(name);
-        unmount(&point)?;
-        unless_absent(fs::remove_dir(&point)).doing("remove", &point)
+        let mount_point = self.mount_point(name);
+        unmount(&mount_point)?;
+        ignore_not_found(fs::remove_dir(&mount_point)).context("remove", &mount_point)
     }
 
     fn is_used(&self, name: &str) -> Result<bool, RuntimeError> {
         let tasks = self.exec_root.join("tasks");
-        for task in fs::read_dir(&tasks).doing("list", &tasks)? {
-            let task = task.doing("list", &tasks)?.file_name();
+        for task in fs::read_dir(&tasks).context("list", &tasks)? {
+            let task = task.context("list", &tasks)?.file_name();
             let list = read_list(&self.data_root.join("tasks").join(task).join("volumes"));
             // An unreadable list may contain the volume.
             if list.ok().is_none_or(|names| names.iter().any(|it| it == name)) {

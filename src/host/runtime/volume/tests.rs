@@ -12,26 +12,28 @@ impl Volumes {
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "the golden bytes are a file")]
-fn its_file_is_frozen_and_damage_loses_no_volume() {
+fn metadata_encoding_is_frozen_and_corruption_keeps_the_volume() {
     let root = std::env::temp_dir().join(format!("skep-volume-file-{}", std::process::id()));
     let volumes = Volumes::for_test(root.clone());
-    let about = About { labels: Labels::from([("k".into(), "v".into())]), created_us: 300 };
-    let bytes = crate::model::wire::encode(Kind::VOLUME, ABOUT_VERSION, &about, 1 << 10).unwrap();
+    let metadata =
+        VolumeMetadata { labels: Labels::from([("k".into(), "v".into())]), created_us: 300 };
+    let bytes =
+        crate::model::wire::encode(Kind::VOLUME, METADATA_VERSION, &metadata, 1 << 10).unwrap();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     expect_test::expect_file!["../../../../tests/data/wire/volume-1.hex"]
         .assert_eq(&format!("{hex}\n"));
-    let made = volumes.create("data", &about.labels, &Labels::new()).unwrap();
-    let path = root.join("data").join(ABOUT);
+    let created = volumes.create("data", &metadata.labels, &Labels::new()).unwrap();
+    let path = root.join("data").join(METADATA_FILE);
     let good = std::fs::read(&path).unwrap();
     for bad in [&good[..good.len() - 1], b"", b"{}"] {
         std::fs::write(&path, bad).unwrap();
-        assert!(ledger::read::<About>(&path, Kind::VOLUME, ABOUT_VERSION).is_err());
+        assert!(state_file::read::<VolumeMetadata>(&path, Kind::VOLUME, METADATA_VERSION).is_err());
         let found = volumes.list().unwrap();
         assert_eq!((found.len(), &found[0].name[..]), (1, "data"));
         assert!(found[0].labels.is_empty());
     }
     std::fs::write(&path, good).unwrap();
-    assert_eq!(volumes.list().unwrap(), [made]);
+    assert_eq!(volumes.list().unwrap(), [created]);
     std::fs::remove_dir_all(root).unwrap();
 }
 
@@ -39,7 +41,7 @@ fn its_file_is_frozen_and_damage_loses_no_volume() {
 fn leftovers_are_cleared() {
     let root = std::env::temp_dir().join(format!("skep-volume-left-{}", std::process::id()));
     for name in [".data", ".-7", "kept"] {
-        std::fs::create_dir_all(root.join(name).join(DATA).join("much")).unwrap();
+        std::fs::create_dir_all(root.join(name).join(DATA_DIR).join("much")).unwrap();
     }
     let volumes = Volumes::for_test(root.clone());
     volumes.create("data", &Labels::new(), &Labels::new()).unwrap();
@@ -49,9 +51,9 @@ fn leftovers_are_cleared() {
         names.sort();
         names
     };
-    let until = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while names() != ["data", "kept"] {
-        assert!(std::time::Instant::now() < until, "{:?}", names());
+        assert!(std::time::Instant::now() < deadline, "{:?}", names());
         std::thread::yield_now();
     }
     std::fs::remove_dir_all(root).unwrap();
@@ -60,18 +62,18 @@ fn leftovers_are_cleared() {
 /// Runs itself once more with so few descriptors that none can be held for each level.
 #[test]
 fn a_deep_volume_is_removed_with_few_descriptors() {
-    const AGAIN: &str = "SKEP_TEST_FEW_DESCRIPTORS";
-    if std::env::var_os(AGAIN).is_none() {
+    const CHILD_VARIABLE: &str = "SKEP_TEST_FEW_DESCRIPTORS";
+    if std::env::var_os(CHILD_VARIABLE).is_none() {
         let name = "host::runtime::volume::tests::a_deep_volume_is_removed_with_few_descriptors";
-        let again = std::process::Command::new("sh")
+        let child = std::process::Command::new("sh")
             .args(["-c", "ulimit -n 64 && exec \"$0\" --exact \"$1\""])
             .arg(std::env::current_exe().unwrap())
             .arg(name)
-            .env(AGAIN, "1")
+            .env(CHILD_VARIABLE, "1")
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&again.stdout);
-        assert!(again.status.success() && said.contains("1 passed"), "{said}");
+        let stdout = String::from_utf8_lossy(&child.stdout);
+        assert!(child.status.success() && stdout.contains("1 passed"), "{stdout}");
         return;
     }
     let root = std::env::temp_dir().join(format!("skep-volume-deep-{}", std::process::id()));
@@ -84,19 +86,19 @@ fn a_deep_volume_is_removed_with_few_descriptors() {
 }
 
 #[test]
-fn making_listing_and_removing() {
+fn create_list_and_remove() {
     let root = std::env::temp_dir().join(format!("skep-volumes-{}", std::process::id()));
     let volumes = Volumes::for_test(root.clone());
     let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
-    let made = volumes.create("data", &labels, &Labels::new()).unwrap();
-    assert_eq!(made.labels, labels);
-    assert_eq!(volumes.create("data", &Labels::new(), &Labels::new()).unwrap(), made);
+    let created = volumes.create("data", &labels, &Labels::new()).unwrap();
+    assert_eq!(created.labels, labels);
+    assert_eq!(volumes.create("data", &Labels::new(), &Labels::new()).unwrap(), created);
     let task = TaskId::new(7);
     volumes.ensure(&Volumes::anonymous_name(task, "/x"), &Labels::new(), &Labels::new()).unwrap();
     assert_eq!(volumes.list().unwrap().len(), 2);
-    volumes.remove_of(TaskId::new(8)).unwrap();
-    volumes.remove_of(task).unwrap();
-    assert_eq!(volumes.list().unwrap(), vec![made]);
+    volumes.remove_anonymous(TaskId::new(8)).unwrap();
+    volumes.remove_anonymous(task).unwrap();
+    assert_eq!(volumes.list().unwrap(), vec![created]);
     let users = || Ok(vec![(task, vec!["data".to_owned()])]);
     let err = volumes.remove("data", users).unwrap_err().to_string();
     assert_eq!(err, format!("remove data: volume is in use - [{task}]"));

@@ -2,19 +2,19 @@
 
 use std::fmt::Write as _;
 
-use super::{Lab, letter, node_id};
-use crate::logic::orchestrator::{Draft, drop_obsolete_claims, release_volume};
-use crate::logic::scheduler::Nodes;
+use super::{Harness, letter, node_id};
+use crate::logic::orchestrator::{Transaction, drop_obsolete_claims, release_volume};
+use crate::logic::scheduler::NodeTable;
 use crate::model::object::Object;
 use crate::model::resource::Resource;
 use crate::model::volume::{Claim, NodeVolume, VolumeRecord};
 
-impl Lab {
+impl Harness {
     /// `VOLUME NODE`: the service `other` claims the volume there.
     pub(super) fn claim(&mut self, text: &str) {
         let (volume, node) = text.split_once(' ').expect("a volume and a node");
-        self.edit(|draft| {
-            let mut record = draft.volume(volume);
+        self.edit(|tx| {
+            let mut record = tx.volume(volume);
             let (service, node_name) = ("other".to_owned(), node.to_owned());
             record.claims.push(Claim {
                 service,
@@ -22,43 +22,43 @@ impl Lab {
                 node_name,
                 provisional: None,
             });
-            draft.set_volume(volume, record);
+            tx.set_volume(volume, record);
         });
     }
 
     pub(super) fn release(&mut self, volume: &str) {
-        if let Err(error) = self.edit(|draft| release_volume(draft, volume, |_| false)) {
-            writeln!(self.text, "{error}").unwrap();
+        if let Err(error) = self.edit(|tx| release_volume(tx, volume, |_| false)) {
+            writeln!(self.output, "{error}").unwrap();
         }
     }
 
     /// `NODE VOLUME [remote]`: the node reports this volume alone, or none with `-`.
     pub(super) fn report_volume(&mut self, text: &str) {
-        let words: Vec<&str> = text.split(' ').collect();
-        let mut node = self.store.node(node_id(words[0])).unwrap().as_ref().clone();
-        let volume = NodeVolume { name: words[1].to_owned(), local: words.len() == 2 };
-        node.description.volumes = Some(Vec::from_iter((words[1] != "-").then_some(volume)));
-        self.edit(|draft| drop_obsolete_claims(draft, &node));
+        let args: Vec<&str> = text.split(' ').collect();
+        let mut node = self.store.node(node_id(args[0])).unwrap().as_ref().clone();
+        let volume = NodeVolume { name: args[1].to_owned(), local: args.len() == 2 };
+        node.description.volumes = Some(Vec::from_iter((args[1] != "-").then_some(volume)));
+        self.edit(|tx| drop_obsolete_claims(tx, &node));
         self.put(Object::Node(Box::new(node)));
     }
 
-    pub(super) fn show_claims(&mut self, resource: &Resource) {
-        let show = |claim: &Claim| {
+    pub(super) fn log_claims(&mut self, resource: &Resource) {
+        let format_claim = |claim: &Claim| {
             let provisional = if claim.provisional.is_some() { " (provisional)" } else { "" };
             format!("{} on {}{provisional}", claim.service, letter(claim.node))
         };
         let record = VolumeRecord::decode(&resource.payload).unwrap();
         let released = record.released.iter().map(|node| format!("released on {}", letter(*node)));
-        let claims: Vec<String> = record.claims.iter().map(show).chain(released).collect();
-        writeln!(self.text, "volume {}: {}", resource.name, claims.join(", ")).unwrap();
+        let claims: Vec<String> = record.claims.iter().map(format_claim).chain(released).collect();
+        writeln!(self.output, "volume {}: {}", resource.name, claims.join(", ")).unwrap();
     }
 
-    fn edit<R>(&mut self, change: impl FnOnce(&mut Draft<'_>) -> R) -> R {
-        let (now, nodes) = (self.now(), Nodes::new(&self.store, &self.states));
-        let mut draft = Draft::new(&self.store, &nodes, &mut self.rng, now);
-        let result = change(&mut draft);
-        let changes = draft.into_changes();
-        self.show(&changes);
+    fn edit<R>(&mut self, change: impl FnOnce(&mut Transaction<'_>) -> R) -> R {
+        let (now, nodes) = (self.now(), NodeTable::new(&self.store, &self.states));
+        let mut tx = Transaction::new(&self.store, &nodes, &mut self.rng, now);
+        let result = change(&mut tx);
+        let changes = tx.into_changes();
+        self.log_changes(&changes);
         self.write(changes);
         result
     }

@@ -32,12 +32,12 @@ fn entry(index: u64, payload: Payload) -> Entry {
 fn bodies() -> Vec<Body> {
     vec![
         Body::Vote { pre: true, transfer: false, last_index: 300, last_term: 6 },
-        Body::VoteReply { pre: false, granted: true, doubtful: false },
+        Body::VoteReply { pre: false, granted: true, maybe_truncated: false },
         Body::Append {
             previous_index: 4,
             previous_term: 6,
             entries: vec![
-                entry(5, Payload::Nothing),
+                entry(5, Payload::Noop),
                 entry(6, Payload::Members(members())),
                 entry(7, command(b"abc")),
             ],
@@ -54,24 +54,20 @@ fn bodies() -> Vec<Body> {
             offset: 1,
             total: 4,
             checksum: u32::MAX,
-            piece: vec![1, 2, 3],
+            chunk: vec![1, 2, 3],
         },
         Body::SnapshotReply { index: 9, offset: 4 },
         Body::Read { id: 5 },
         Body::ReadReply { id: 5, index: 10 },
         Body::TimeoutNow,
-        Body::GivenUp,
+        Body::StaleEpoch,
     ]
 }
 
 /// Log records, including one from a release that predates membership entries.
 fn records() -> Vec<Entry> {
     let store = wire::encode(Kind::STORE_ENTRY, 1, &"x", 100).expect("fits");
-    vec![
-        entry(5, Payload::Nothing),
-        entry(6, Payload::Members(members())),
-        entry(7, command(&store)),
-    ]
+    vec![entry(5, Payload::Noop), entry(6, Payload::Members(members())), entry(7, command(&store))]
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -79,24 +75,24 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_bytes_are_frozen() {
-    let mut shown = Vec::new();
+fn encoding_is_frozen() {
+    let mut encoded = Vec::new();
     for body in bodies() {
         let message = Message { epoch: 1, term: 200, body };
         let bytes = encode_message(&message).expect("encodes");
         assert_eq!(decode_message(&bytes), Ok(message));
-        shown.push(hex(&bytes));
+        encoded.push(hex(&bytes));
     }
     for entry in records() {
         let record = to_record(&entry).expect("encodes");
-        shown.push(hex(&record.data));
+        encoded.push(hex(&record.data));
         assert_eq!(from_record(record), Ok(entry));
     }
     let snapshot = to_snapshot(&members(), b"store").expect("encodes");
-    shown.push(hex(&snapshot));
+    encoded.push(hex(&snapshot));
     assert_eq!(from_snapshot(&snapshot), Ok((members(), Arc::from(*b"store"))));
     let golden: Vec<&str> = GOLDEN.lines().filter(|line| !line.starts_with('#')).collect();
-    assert_eq!(shown, golden, "a released encoding must not change; add a new version");
+    assert_eq!(encoded, golden, "a released encoding must not change; add a new version");
 }
 
 #[test]
@@ -119,13 +115,13 @@ fn unknown_kinds_are_errors() {
         let is_old = kind == Kind::STORE_SNAPSHOT;
         assert_eq!(from_snapshot(&data).is_ok(), is_old);
     }
-    let mut longer = to_record(&entry(1, Payload::Nothing)).expect("encodes");
+    let mut longer = to_record(&entry(1, Payload::Noop)).expect("encodes");
     longer.data.push(0);
-    assert_eq!(from_record(longer), Err(CodecError::Rest(1)));
+    assert_eq!(from_record(longer), Err(CodecError::TrailingBytes(1)));
 }
 
 #[test]
-fn the_largest_of_each_fits() {
+fn largest_values_fit_their_limits() {
     let all: Vec<_> = (0..MEMBERS_MAX).map(|it| id(u64::MAX - it as u64)).collect();
     let members = Members { voters: all.into_iter().collect(), learners: [].into() };
     to_record(&entry(u64::MAX, Payload::Members(members))).expect("fits");
@@ -156,7 +152,7 @@ fn truncated_messages_are_rejected() {
 fn payload() -> impl Strategy<Value = Payload> {
     let ids = || proptest::collection::btree_set(any::<u64>().prop_map(id), 0..4);
     prop_oneof![
-        Just(Payload::Nothing),
+        Just(Payload::Noop),
         (ids(), ids())
             .prop_map(|(voters, learners)| Payload::Members(Members { voters, learners })),
         proptest::collection::vec(any::<u8>(), 0..40).prop_map(|data| {
@@ -197,12 +193,12 @@ proptest! {
         bytes.extend(u32::try_from(tail.len()).expect("fits").to_le_bytes());
         bytes.extend(tail);
         if let Ok(message) = decode_message(&bytes) {
-            let again = encode_message(&message).expect("encodes");
-            prop_assert_eq!(decode_message(&again), Ok(message));
+            let reencoded = encode_message(&message).expect("encodes");
+            prop_assert_eq!(decode_message(&reencoded), Ok(message));
         }
         if let Ok(entry) = from_record(wire::Entry { term: 1, index: 1, data: bytes.clone() }) {
-            let again = to_record(&entry).expect("encodes");
-            prop_assert_eq!(from_record(again), Ok(entry));
+            let reencoded = to_record(&entry).expect("encodes");
+            prop_assert_eq!(from_record(reencoded), Ok(entry));
         }
         drop(from_snapshot(&bytes));
     }

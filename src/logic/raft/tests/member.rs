@@ -15,10 +15,10 @@ use crate::model::wire::HardState;
 /// The durable state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
-    pub(super) hard: HardState,
+    pub(super) hard_state: HardState,
     pub(super) snapshot: Option<Snapshot>,
     pub(super) entries: Vec<Entry>,
-    pub(super) cut: Option<u64>,
+    pub(super) truncated_after: Option<u64>,
 }
 
 impl Disk {
@@ -34,28 +34,28 @@ impl Disk {
     pub(super) fn members(&self) -> Option<Members> {
         let of = |entry: &Entry| match &entry.payload {
             Payload::Members(members) => Some(members.clone()),
-            Payload::Nothing | Payload::Command(_) => None,
+            Payload::Noop | Payload::Command(_) => None,
         };
-        let named = self.entries.iter().rev().find_map(of);
-        named.or_else(|| self.snapshot.as_ref().map(|it| it.members.clone()))
+        let latest = self.entries.iter().rev().find_map(of);
+        latest.or_else(|| self.snapshot.as_ref().map(|it| it.members.clone()))
     }
 
     pub(super) fn write(&mut self, write: Write) {
         match write {
-            Write::Log { hard_state, entries, healed } => {
-                self.hard = hard_state.unwrap_or(self.hard);
+            Write::Log { hard_state, entries, clears_truncation } => {
+                self.hard_state = hard_state.unwrap_or(self.hard_state);
                 if let Some(first) = entries.first() {
                     assert!(first.index <= self.last().0 + 1, "a gap on the disk");
                     assert!(first.index > self.base().0, "below the snapshot on the disk");
                     self.entries.retain(|entry| entry.index < first.index);
                 }
                 self.entries.extend(entries);
-                if healed {
-                    self.cut = None;
+                if clears_truncation {
+                    self.truncated_after = None;
                 }
             }
             Write::Snapshot { snapshot, hard_state } => {
-                self.hard = hard_state;
+                self.hard_state = hard_state;
                 self.save(snapshot);
             }
         }
@@ -77,12 +77,12 @@ pub(super) struct Member {
     pub(super) id: NodeId,
     pub(super) raft: Option<Raft>,
     pub(super) disk: Disk,
-    pub(super) under_way: VecDeque<(Ticket, Write)>,
+    pub(super) pending_writes: VecDeque<(Ticket, Write)>,
     /// Applied through this index; the state is a fold over all that was applied.
     pub(super) applied: u64,
     pub(super) state: u64,
     /// Number of starts.
-    lives: u8,
+    incarnation: u8,
     /// Varies the random seed between runs.
     salt: u64,
 }
@@ -94,7 +94,7 @@ pub(super) fn id(number: u64) -> NodeId {
 /// Folds an entry into the state hash.
 pub(super) fn fold(state: u64, entry: &Entry) -> u64 {
     let bytes = match &entry.payload {
-        Payload::Nothing => 0,
+        Payload::Noop => 0,
         Payload::Members(members) => members.voters.len() as u64,
         Payload::Command(data) => {
             data.iter().fold(1u64, |sum, byte| sum.wrapping_mul(257).wrapping_add(u64::from(*byte)))
@@ -110,10 +110,10 @@ impl Member {
             id: id(number),
             raft: None,
             disk: Disk::default(),
-            under_way: VecDeque::new(),
+            pending_writes: VecDeque::new(),
             applied: 0,
             state: 0,
-            lives: 0,
+            incarnation: 0,
             salt: 0,
         }
     }
@@ -123,7 +123,7 @@ impl Member {
     }
 
     pub(super) fn config(&self, timing: Timing) -> Config {
-        let mut seed = [self.lives; 32];
+        let mut seed = [self.incarnation; 32];
         seed[0] = u8::try_from(self.id.0.0 & 0xff).unwrap_or(0);
         seed[8..16].copy_from_slice(&self.salt.to_le_bytes());
         Config {
@@ -138,15 +138,15 @@ impl Member {
 
     /// Starts from the durable state.
     pub(super) fn start(&mut self, now: Time, timing: Timing) {
-        self.lives = self.lives.wrapping_add(1);
-        self.under_way.clear();
-        let Disk { hard, snapshot, entries, cut } = self.disk.clone();
+        self.incarnation = self.incarnation.wrapping_add(1);
+        self.pending_writes.clear();
+        let Disk { hard_state, snapshot, entries, truncated_after } = self.disk.clone();
         self.applied = 0;
         self.state = 0;
         if let Some(snapshot) = &snapshot {
             self.restore(snapshot);
         }
-        let recovered = Recovered { hard_state: hard, snapshot, entries, doubt: cut };
+        let recovered = Recovered { hard_state, snapshot, entries, truncated_after };
         self.raft = Some(Raft::new(self.config(timing), recovered, now).expect("recovers"));
     }
 
@@ -157,18 +157,18 @@ impl Member {
     pub(super) fn step(&mut self, now: Time, input: Input) -> Vec<Output> {
         let mut out = Vec::new();
         self.raft().step(now, input, &mut out);
-        self.take(&out);
+        self.handle_outputs(&out);
         out
     }
 
     /// Performs the local outputs and checks each message's durability guarantee.
-    pub(super) fn take(&mut self, out: &[Output]) {
+    pub(super) fn handle_outputs(&mut self, out: &[Output]) {
         for output in out {
             match output {
                 Output::Persist { ticket, write } => {
-                    self.under_way.push_back((*ticket, write.clone()));
+                    self.pending_writes.push_back((*ticket, write.clone()));
                 }
-                Output::Send { to, message } => self.check_promise(*to, message),
+                Output::Send { to, message } => self.check_durability(*to, message),
                 Output::Committed { entries } => {
                     for entry in entries {
                         assert_eq!(entry.index, self.applied + 1, "each once and in order");
@@ -180,11 +180,11 @@ impl Member {
                     assert!(snapshot.index > self.applied, "the applied index must not decrease");
                     self.restore(snapshot);
                 }
-                Output::Leads { .. }
-                | Output::Follows { .. }
+                Output::BecameLeader { .. }
+                | Output::BecameFollower { .. }
                 | Output::ReadReady { .. }
                 | Output::ReadFailed { .. }
-                | Output::WantSnapshot { .. }
+                | Output::SnapshotNeeded { .. }
                 | Output::CaughtUp { .. }
                 | Output::Removed => {}
             }
@@ -198,18 +198,25 @@ impl Member {
     }
 
     /// Asserts that a message depends on nothing that a crash could undo.
-    fn check_promise(&self, to: NodeId, message: &Message) {
-        let hard = self.disk.hard;
+    fn check_durability(&self, to: NodeId, message: &Message) {
+        let hard_state = self.disk.hard_state;
         match &message.body {
             Body::AppendOk { index } => {
-                assert!(hard.term >= message.term, "acknowledged in a term that is not durable");
+                assert!(
+                    hard_state.term >= message.term,
+                    "acknowledged in a term that is not durable"
+                );
                 assert!(self.disk.last().0 >= *index, "acknowledged what is not durable");
             }
             Body::VoteReply { pre: false, granted: true, .. } => {
-                assert_eq!((hard.term, hard.vote), (message.term, Some(to)), "vote not durable");
+                assert_eq!(
+                    (hard_state.term, hard_state.vote),
+                    (message.term, Some(to)),
+                    "vote not durable"
+                );
             }
             Body::Append { .. } => {
-                assert!(hard.term >= message.term, "the leader's term is not durable");
+                assert!(hard_state.term >= message.term, "the leader's term is not durable");
             }
             _ => {}
         }
@@ -228,7 +235,7 @@ impl Member {
 
     /// Completes the oldest pending write.
     pub(super) fn persist(&mut self) -> Option<Ticket> {
-        let (ticket, write) = self.under_way.pop_front()?;
+        let (ticket, write) = self.pending_writes.pop_front()?;
         self.disk.write(write);
         Some(ticket)
     }

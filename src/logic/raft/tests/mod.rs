@@ -1,15 +1,15 @@
 //! Tests of the whole Raft state machine: randomized cluster simulations, scripted transcripts and
 //! the paper's claims.
 
-mod beats;
+mod cluster;
 mod codec;
 mod compaction;
-mod hostile;
-mod lab;
+mod display;
+mod fuzz;
+mod heartbeats;
 mod member;
-mod net;
 mod paper;
 mod random;
 mod script;
-mod show;
+mod simulation;
 mod slow_disk;

@@ -2,22 +2,22 @@
 //! writes, truncated logs, failed writes, membership changes, snapshots and leadership transfers.
 
 use super::member::id;
-use super::net::{NODES, Net, Truth};
+use super::simulation::{NODES, Oracle, Simulation};
 use crate::base::time::Span;
 use crate::logic::raft::io::MemberChange;
 
-fn run(seed: u64, loud: bool) -> [u64; 4] {
-    let mut net = Net::new(seed, NODES, loud);
-    net.faults = false;
-    net.run(Span::from_millis(200));
+fn run(seed: u64, verbose: bool) -> [u64; 4] {
+    let mut sim = Simulation::new(seed, NODES, verbose);
+    sim.faults = false;
+    sim.run(Span::from_millis(200));
     for number in 2..=(if seed.is_multiple_of(2) { 3 } else { NODES }) {
-        net.change(id(1), MemberChange::Add(id(number)));
-        net.run(Span::from_millis(800));
+        sim.change(id(1), MemberChange::Add(id(number)));
+        sim.run(Span::from_millis(800));
     }
-    net.faults = true;
-    net.run(Span::from_secs(10));
-    net.heal();
-    let Truth { reads_ready, stuck, committed, leaders, .. } = net.truth;
+    sim.faults = true;
+    sim.run(Span::from_secs(10));
+    sim.heal();
+    let Oracle { reads_ready, stuck, committed, leaders, .. } = sim.oracle;
     [reads_ready, committed.len() as u64, leaders.len() as u64, stuck]
 }
 
@@ -60,20 +60,20 @@ fn election_times() {
 }
 
 fn election_time(seed: u64, disk: u64) -> u64 {
-    let mut net = Net::new(seed, NODES, false);
-    (net.faults, net.disk) = (false, Some(disk));
-    net.run(Span::from_secs(1));
+    let mut sim = Simulation::new(seed, NODES, false);
+    (sim.faults, sim.disk_latency) = (false, Some(disk));
+    sim.run(Span::from_secs(1));
     for number in 2..=3 {
-        net.change(id(1), MemberChange::Add(id(number)));
-        net.run(Span::from_millis(1_500));
-        net.change(id(1), MemberChange::Promote(id(number)));
-        net.run(Span::from_millis(500));
+        sim.change(id(1), MemberChange::Add(id(number)));
+        sim.run(Span::from_millis(1_500));
+        sim.change(id(1), MemberChange::Promote(id(number)));
+        sim.run(Span::from_millis(500));
     }
-    net.run(Span(net.numbers % 97 * 1_000));
-    let (died, before) = (net.now, net.truth.committed.len());
-    net.members.get_mut(&id(1)).expect("a member").raft = None;
-    while net.truth.committed.len() == before {
-        assert!(net.next(died + Span::from_secs(20)), "a leader is found");
+    sim.run(Span(sim.sequence % 97 * 1_000));
+    let (died, before) = (sim.now, sim.oracle.committed.len());
+    sim.members.get_mut(&id(1)).expect("a member").raft = None;
+    while sim.oracle.committed.len() == before {
+        assert!(sim.run_next_event(died + Span::from_secs(20)), "a leader is found");
     }
-    net.now.since(died).0
+    sim.now.since(died).0
 }

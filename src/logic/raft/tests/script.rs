@@ -1,4 +1,4 @@
-//! Scripted tests: each file under `tests/data/logic/raft` holds [`Lab`] commands and the members'
+//! Scripted tests: each file under `tests/data/logic/raft` holds [`TestCluster`] commands and the members'
 //! expected output. Lines starting with `> ` are commands; `UPDATE_EXPECT=1` regenerates the
 //! output.
 
@@ -6,17 +6,17 @@ use std::fmt::Write as _;
 
 use expect_test::expect_file;
 
-use super::lab::Lab;
+use super::cluster::TestCluster;
 
 fn check(script: &str, file: &expect_test::ExpectFile) {
-    let mut lab = Lab::after(&[]);
+    let mut cluster = TestCluster::after(&[]);
     let mut all = String::new();
     for line in script.lines() {
         if let Some(command) = line.strip_prefix("> ") {
-            lab.text.clear();
-            lab.run(command);
+            cluster.text.clear();
+            cluster.run(command);
             writeln!(all, "{line}").expect("a string");
-            all.push_str(&lab.text);
+            all.push_str(&cluster.text);
         } else if line.is_empty() || line.starts_with('#') {
             writeln!(all, "{line}").expect("a string");
         }

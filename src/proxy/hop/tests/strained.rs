@@ -34,7 +34,7 @@ fn peer_that_does_not_read_responses_gets_backpressure() {
     let mut engine = engine();
     far.stage = Stage::Idle;
     let key = engine.hop.links.insert(far);
-    let frames = Signal::Open(None).encode().repeat(32);
+    let frames = ControlFrame::Open(None).encode().repeat(32);
     let mut sealed = vec![0; frames.len() + RECORD_EXTRA];
     let refused = (0..10_000).any(|_| {
         let length = near.tls.seal(&mut [], &frames, &mut sealed).unwrap();
@@ -103,7 +103,7 @@ fn a_link_that_has_outlived_its_certificate_gets_no_stream() {
         far.stage = Stage::Idle;
         let key = engine.hop.links.insert(far);
         engine.now = JUDGED_US;
-        say(&mut near, &[Signal::Open(None).encode()]);
+        say(&mut near, &[ControlFrame::Open(None).encode()]);
         engine.link_event(key, ALL);
         assert_eq!(engine.hop.links.get(key).is_some(), kept);
     }
@@ -119,6 +119,6 @@ fn failed_source_sends_no_fin() {
         (half.readable, half.ending, half.dead) = (true, true, dead);
         near.collect(&mut half, &mut tools(), source.as_fd());
         hear(&mut far, &mut tools());
-        assert_eq!((far.holds_data(), far.signals.contains(&Signal::Fin)), (true, !dead));
+        assert_eq!((far.holds_data(), far.signals.contains(&ControlFrame::Fin)), (true, !dead));
     }
 }

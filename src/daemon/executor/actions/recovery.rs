@@ -1,0 +1,210 @@
+//! Recovers tasks at daemon startup, including those with an unreadable record.
+//!
+//! This node's Raft log, or else the leader, has a copy of each task. A task without a record keeps
+//! running untouched until that copy arrives. It is removed only if the leader does not know it
+//! either.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ActionRunner, to_exit};
+use crate::base::error_chain;
+use crate::base::id::TaskId;
+use crate::daemon::Fatal;
+use crate::daemon::executor::health;
+use crate::daemon::storage::records::{self, TaskRecord};
+use crate::host::runtime::{DiscoveredState, RuntimeError};
+use crate::logic::manager::io::{Assignments, Fence};
+use crate::logic::worker::HealthCheck;
+use crate::logic::worker::io::{RecoveredContainer, RecoveredTask};
+use crate::model::network::Network;
+use crate::model::task::Task;
+
+/// The result of task recovery.
+#[derive(Debug, Default)]
+pub(in crate::daemon) struct RecoveredTasks {
+    pub(in crate::daemon) tasks: Vec<RecoveredTask>,
+    /// Tasks that have a directory but no readable record, and are not in the local log.
+    pub(in crate::daemon) unrecorded: BTreeSet<TaskId>,
+    /// The highest fence found.
+    pub(in crate::daemon) fence: Fence,
+}
+
+impl ActionRunner {
+    /// Recovers every task that has a directory. If a record is damaged or missing, uses the
+    /// store's copy from `stored_task`.
+    pub(in crate::daemon) fn recover_tasks(
+        &self,
+        stored_task: impl Fn(TaskId) -> Option<Task>,
+    ) -> Result<RecoveredTasks, Fatal> {
+        let task_ids = records::task_ids(&self.data)
+            .map_err(|err| Fatal::new("cannot list the task directories", err))?;
+        let mut states = self
+            .container_states()
+            .map_err(|err| Fatal::new("cannot read the state of the containers", err))?;
+        let fence = records::read_fence(&self.data).unwrap_or_else(|err| {
+            log::error!(
+                "{}: using the newest fencing token in the task records",
+                error_chain::format(&err)
+            );
+            Fence::default()
+        });
+        let mut recovered = RecoveredTasks { fence, ..RecoveredTasks::default() };
+        for id in task_ids {
+            let container = states.remove(&id).unwrap_or(RecoveredContainer::None);
+            let reason = match TaskRecord::read(&self.data, id) {
+                Ok(Some(record)) => {
+                    recovered.fence = recovered.fence.max(record.fence);
+                    let rebooted = record.boot_id != self.boot_id;
+                    let TaskRecord { task, networks, local_sequence, image, .. } = record;
+                    self.record_grace(&task, &container);
+                    let check = self.recover_health_check(&task, &image.to_string(), &container);
+                    recovered.tasks.push(RecoveredTask {
+                        task,
+                        networks,
+                        chain_index: local_sequence,
+                        container,
+                        rebooted,
+                        check,
+                    });
+                    continue;
+                }
+                Ok(None) => "it has no record".to_owned(),
+                Err(err) => error_chain::format(&err),
+            };
+            if let Some(task) = stored_task(id) {
+                log::warn!("restoring the record of task {id} from the Raft log: {reason}");
+                recovered.tasks.push(self.recover_from_copy(
+                    task,
+                    Vec::new(),
+                    Fence::default(),
+                    container,
+                ));
+            } else {
+                log::warn!(
+                    "leaving task {id} unchanged until a leader sends its assignment: {reason}"
+                );
+                recovered.unrecorded.insert(id);
+            }
+        }
+        Ok(recovered)
+    }
+
+    /// Recovers the `unrecorded` tasks from the leader's full assignment set. Tasks that are not in it
+    /// are orphans.
+    pub(in crate::daemon) fn recover_from_assignments(
+        &self,
+        unrecorded: &BTreeSet<TaskId>,
+        assignments: &Assignments,
+    ) -> Vec<RecoveredTask> {
+        let mut states = self.container_states().unwrap_or_else(|err| {
+            // Preparing the task again will find its running container.
+            log::error!("cannot read the state of the containers: {}", err.full_text());
+            BTreeMap::new()
+        });
+        let assigned = assignments.tasks.iter().filter(|task| unrecorded.contains(&task.id));
+        let found = assigned.map(|task| {
+            log::warn!("restoring the record of task {} from the leader's assignment", task.id);
+            let is_attached =
+                |network: &&Network| task.addresses.iter().any(|at| at.network == network.id);
+            let networks =
+                assignments.networks.iter().map(AsRef::as_ref).filter(is_attached).cloned();
+            let container = states.remove(&task.id).unwrap_or(RecoveredContainer::None);
+            self.recover_from_copy(
+                task.as_ref().clone(),
+                networks.collect(),
+                assignments.fence,
+                container,
+            )
+        });
+        found.collect()
+    }
+
+    /// Removes an orphaned task, unless it has gained a record in the meantime.
+    pub(in crate::daemon) fn remove_orphan(&self, task: TaskId) {
+        if matches!(TaskRecord::read(&self.data, task), Ok(Some(_))) {
+            return;
+        }
+        log::warn!("removing task {task}: it has no record, and no leader knows it");
+        if let Err(failed) = self.remove(task) {
+            log::error!("cannot remove task {task}: {}", failed.err);
+        }
+    }
+
+    /// The state of each task's container.
+    fn container_states(&self) -> Result<BTreeMap<TaskId, RecoveredContainer>, RuntimeError> {
+        let found = self.runtime.discover()?.into_iter().map(|found| {
+            let container = match found.state {
+                DiscoveredState::Incomplete => RecoveredContainer::None,
+                DiscoveredState::Created => RecoveredContainer::Created,
+                DiscoveredState::Running { pid, .. } => RecoveredContainer::Running { pid },
+                DiscoveredState::Exited(record) => RecoveredContainer::Exited(to_exit(&record)),
+                // Assume it is running; its exit will be reported.
+                DiscoveredState::Unresponsive => RecoveredContainer::Running { pid: 0 },
+            };
+            (found.task, container)
+        });
+        Ok(found.collect())
+    }
+
+    /// Recovers a task from the managers' copy and rewrites its record. If the write fails, the
+    /// task keeps running and the next startup retries.
+    fn recover_from_copy(
+        &self,
+        task: Task,
+        networks: Vec<Network>,
+        fence: Fence,
+        container: RecoveredContainer,
+    ) -> RecoveredTask {
+        let running = matches!(container, RecoveredContainer::Running { .. });
+        let image = &task.spec.container.image;
+        let written =
+            self.images.resolve_for_task(image).map_err(|err| error_chain::format(&err)).and_then(
+                |image| {
+                    let boot = if running { self.boot_id.clone() } else { String::new() };
+                    let (task, networks) = (task.clone(), networks.clone());
+                    let record = TaskRecord {
+                        task,
+                        networks,
+                        local_sequence: None,
+                        fence,
+                        image: image.id,
+                        boot_id: boot,
+                    };
+                    record.write(&self.data).map_err(|err| error_chain::format(&err))
+                },
+            );
+        if let Err(reason) = written {
+            log::warn!("cannot write the record of task {}: {reason}", task.id);
+        }
+        let check = self.recover_health_check(&task, image, &container);
+        RecoveredTask { task, networks, chain_index: None, container, rebooted: !running, check }
+    }
+
+    /// The first release started containers without recording their grace period.
+    fn record_grace(&self, task: &Task, container: &RecoveredContainer) {
+        if matches!(container, RecoveredContainer::Running { .. })
+            && let Err(err) = self.runtime.record_grace(task.id, task.spec.container.stop_grace)
+        {
+            log::warn!("task {}: {}", task.id, err.full_text());
+        }
+    }
+
+    /// Returns a recovered task's health check, after killing any probe left by an earlier daemon.
+    fn recover_health_check(
+        &self,
+        task: &Task,
+        image: &str,
+        container: &RecoveredContainer,
+    ) -> Option<HealthCheck> {
+        if matches!(container, RecoveredContainer::Running { .. })
+            && let Err(err) = self.runtime.kill_health_checks(task.id)
+        {
+            log::warn!(
+                "cannot kill a health check of task {}: {}",
+                task.id,
+                error_chain::format(&err)
+            );
+        }
+        health::resolve_check(task, self.images.resolve_for_task(image).ok().as_ref())
+    }
+}

@@ -1,0 +1,165 @@
+//! Drives a long-lived call in both directions until it closes: sends the outbox, receives messages
+//! and exchanges keep-alive pings.
+//!
+//! | call, side | pings | times out after |
+//! |---|---|---|
+//! | `Raft`, client | after [`RAFT_PING_INTERVAL`] idle | never: relies on TCP errors |
+//! | `Raft`, server | – | no message for [`IO_TIMEOUT`] |
+//! | `Session`, client | every [`SESSION_PING_INTERVAL`] | no pong for [`SESSION_TIMEOUT`] |
+//! | `Session`, server (the leader) | replies to each | no ping for [`SESSION_TIMEOUT`] |
+//!
+//! TCP piggybacks a ping's ACK on the pong, but the pong's ACK costs the pinging side an extra
+//! packet. Nodes therefore ping, so that the leader, which has a session with every node, sends the
+//! fewest packets. A ping carries its send time in milliseconds since the call started. The pong
+//! echoes it, and leases are measured from that time.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use async_io::Timer;
+use smol::future::or;
+use smol::stream::StreamExt;
+
+use super::connection::{Connection, ConnectionError, Sender};
+use super::outbox::OutboxReceiver;
+use super::{IO_TIMEOUT, with_timeout};
+use crate::host::os::clock::Clock;
+use crate::model::peer::{Call, Message, Side};
+
+/// Interval at which a node pings the leader. Three missed pings are evidence that the node is
+/// down.
+pub const SESSION_PING_INTERVAL: Duration = Duration::from_millis(400);
+
+/// A session is closed if nothing is received for this long.
+pub const SESSION_TIMEOUT: Duration = Duration::from_millis(1_200);
+
+/// Keep-alive interval on an idle Raft connection.
+pub const RAFT_PING_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long to keep reading after sending has finished. The peer's last messages may still be in
+/// flight, and closing a socket with unread data discards unsent data.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Frames are coalesced into writes of about this size.
+const WRITE_BYTES: usize = 64 << 10;
+
+/// Maximum queued pongs. Dropping more is harmless, since a later pong carries the same
+/// information.
+const PONGS_MAX: usize = 4;
+
+/// The next item to write.
+enum Outgoing {
+    Frame(Vec<u8>),
+    Ping,
+    Pong(u64),
+    Close,
+}
+
+impl Connection {
+    /// Runs the call until the connection fails or the outbox is dropped. `on_message` receives every
+    /// message, including pings and pongs, since each proves liveness. Pings are sent and answered
+    /// here. After sending finishes or fails, the peer's remaining messages are still read.
+    pub async fn drive(
+        self,
+        drain: &OutboxReceiver,
+        mut on_message: impl FnMut(Message),
+    ) -> Result<(), ConnectionError> {
+        let (ping_interval, read_timeout) = match self.call() {
+            Some((Call::Raft, Side::Responder)) => (Some(RAFT_PING_INTERVAL), Duration::MAX),
+            Some((Call::Session, Side::Responder)) => {
+                (Some(SESSION_PING_INTERVAL), SESSION_TIMEOUT)
+            }
+            Some((Call::Session, Side::Caller)) => (None, SESSION_TIMEOUT),
+            Some((
+                Call::Raft
+                | Call::Join
+                | Call::Renew
+                | Call::Forward
+                | Call::Logs
+                | Call::Exec
+                | Call::Volumes
+                | Call::Images,
+                _,
+            ))
+            | None => (None, IO_TIMEOUT),
+        };
+        let expects_pongs = matches!(self.call(), Some((Call::Session, _)));
+        let Self { mut sender, mut receiver } = self;
+        let (pongs, pending_pongs) = async_channel::bounded(PONGS_MAX);
+        let mut receive_loop = pin!(async {
+            loop {
+                let message = match receiver.receive_within(read_timeout).await {
+                    Ok(message) => message,
+                    Err(error) => return error,
+                };
+                if let Message::Ping(timestamp) = message
+                    && receiver.answers_pings()
+                    && pongs.try_send(timestamp).is_err()
+                {
+                    log::trace!("dropping a pong: the queue is full");
+                }
+                on_message(message);
+            }
+        });
+        let sent = async {
+            Ok(send_loop(&mut sender, drain, ping_interval, expects_pongs, &pending_pongs).await)
+        };
+        let sent = or(sent, async { Err(receive_loop.as_mut().await) }).await?;
+        if sent.is_ok() {
+            sender.close().await;
+        }
+        if with_timeout(LINGER_TIMEOUT, receive_loop).await.is_none() {
+            log::trace!("the peer did not close the connection in time");
+        }
+        sent
+    }
+}
+
+/// The send loop. If `expects_pongs` is set, pings are periodic and expect pongs. Otherwise they are only
+/// sent when idle.
+async fn send_loop(
+    sender: &mut Sender,
+    drain: &OutboxReceiver,
+    ping_interval: Option<Duration>,
+    expects_pongs: bool,
+    pending_pongs: &async_channel::Receiver<u64>,
+) -> Result<(), ConnectionError> {
+    // Use the same clock as leases. It keeps running during suspend.
+    let clock = Clock::new();
+    let started_at = clock.mono();
+    let mut timer = ping_interval.map_or_else(Timer::never, Timer::interval);
+    loop {
+        let pong = async {
+            match pending_pongs.recv().await {
+                Ok(timestamp) => Outgoing::Pong(timestamp),
+                Err(async_channel::RecvError) => Outgoing::Close,
+            }
+        };
+        let due = async {
+            timer.next().await;
+            Outgoing::Ping
+        };
+        let frame = async { drain.take().await.map_or(Outgoing::Close, Outgoing::Frame) };
+        // Pings and pongs have priority, so that a full queue does not look like a dead node.
+        match or(or(pong, due), frame).await {
+            Outgoing::Pong(timestamp) => sender.queue(&Message::Pong(timestamp))?,
+            Outgoing::Ping => {
+                let elapsed = clock.mono().since(started_at).as_std();
+                let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+                sender.queue(&Message::Ping(millis))?;
+            }
+            Outgoing::Frame(frame) => {
+                sender.queue_frame(&frame);
+                while sender.queued() < WRITE_BYTES {
+                    let Some(frame) = drain.try_take() else { break };
+                    sender.queue_frame(&frame);
+                }
+                if let Some(ping_interval) = ping_interval.filter(|_| !expects_pongs) {
+                    timer.set_interval(ping_interval);
+                }
+            }
+            Outgoing::Close => return Ok(()),
+        }
+        sender.flush().await?;
+    }
+}

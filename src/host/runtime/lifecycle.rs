@@ -1,0 +1,177 @@
+//! Starts, signals and stops a created container through its shim.
+
+use std::time::{Duration, Instant};
+
+use super::error::{IoContext, RuntimeError};
+use super::orphan::{self, Orphan};
+use super::shim_client::{ShimClient, ShimResponse, is_final};
+use super::{Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths};
+use crate::base::id::TaskId;
+use crate::base::shim_wire::Request;
+use crate::host::failpoint::{Point, hit};
+
+/// Timeout for querying a shim's log counters.
+const LOG_COUNTS_TIMEOUT: Duration = Duration::from_millis(200);
+
+impl Runtime {
+    /// Starts the container. Returns the host pid of its init process, or 0 if it has already
+    /// exited.
+    ///
+    /// # Errors
+    /// If runc fails or the container does not exist.
+    pub fn start(&self, task: TaskId) -> Result<u32, RuntimeError> {
+        self.start_before(task, None).map(Option::unwrap_or_default)
+    }
+
+    /// Like `start`, but returns `None` and leaves the container unstarted if the deadline `deadline` has
+    /// passed.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub fn start_before(
+        &self,
+        task: TaskId,
+        deadline: Option<Instant>,
+    ) -> Result<Option<u32>, RuntimeError> {
+        let paths = self.paths(task);
+        let Some(client) = self.connect(&paths)? else {
+            return self.exited_or_missing(task).map(Some);
+        };
+        client.hello()?;
+        // A shim that does not report its state will not complete the start either.
+        if self.kill_on_error(task, &paths, client.wait_state(SHIM_TIMEOUT, |_| true))?.is_none() {
+            return self.exited_or_missing(task).map(Some);
+        }
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Ok(None);
+        }
+        let response = client.call(Request::Start, START_TIMEOUT + SHIM_TIMEOUT);
+        match self.kill_on_error(task, &paths, response)? {
+            ShimResponse::Done => {}
+            ShimResponse::Refused { text, .. } => return Err(RuntimeError::Runc(text)),
+            ShimResponse::Disconnected => return self.exited_or_missing(task).map(Some),
+        }
+        hit(Point::ContainerStarted);
+        client.hello()?;
+        let state = client.wait_state(SHIM_TIMEOUT, |_| true)?;
+        Ok(Some(state.filter(|state| !is_final(state)).map_or(0, |state| state.pid)))
+    }
+
+    /// Handles a missing shim, which is expected only if the container ran and exited.
+    fn exited_or_missing(&self, task: TaskId) -> Result<u32, RuntimeError> {
+        match self.exit_record(task)? {
+            Some(_) => Ok(0),
+            // A retry would not help.
+            None => {
+                let text = "the container was not started: its shim is gone";
+                Err(RuntimeError::Runc(text.to_owned()))
+            }
+        }
+    }
+
+    /// Returns `result`. If it is an error, first kills the shim and its unstarted container, so
+    /// that a retry starts clean.
+    pub(super) fn kill_on_error<T>(
+        &self,
+        task: TaskId,
+        paths: &TaskPaths,
+        result: Result<T, RuntimeError>,
+    ) -> Result<T, RuntimeError> {
+        if let Err(err) = &result {
+            log::warn!("task {task}: {}; killing it", err.full_text());
+            self.force_kill(task, paths)?;
+        }
+        result
+    }
+
+    /// Sends a signal to the container's first process. False when there is none any more.
+    ///
+    /// # Errors
+    /// If the shim does not respond or the signal is invalid.
+    pub fn signal(&self, task: TaskId, number: i32) -> Result<bool, RuntimeError> {
+        let paths = self.paths(task);
+        let deadline = Instant::now() + SHIM_TIMEOUT;
+        while let Some(client) = self.connect(&paths)? {
+            match client.call(Request::Signal { number }, SHIM_TIMEOUT)? {
+                ShimResponse::Done => return Ok(true),
+                ShimResponse::Refused { errno: nix::errno::Errno::ESRCH, .. } => return Ok(false),
+                ShimResponse::Refused { text, .. } => {
+                    return Err(RuntimeError::Shim(format!("cannot send signal {number}: {text}")));
+                }
+                ShimResponse::Disconnected if Instant::now() >= deadline => {
+                    return Err(RuntimeError::Shim("closes every connection".to_owned()));
+                }
+                // The shim exited or reached its connection limit.
+                ShimResponse::Disconnected => {
+                    nix::poll::poll(&mut [], 2u16).context("wait for the shim in", &paths.exec)?;
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Asks the container to stop, with the signal it was prepared with.
+    ///
+    /// # Errors
+    /// As [`signal`](Self::signal).
+    pub fn stop(&self, task: TaskId) -> Result<bool, RuntimeError> {
+        let number = orphan::stop_signal(&self.paths(task));
+        let sent = self.signal(task, number).or_else(|err| {
+            // The shim does not respond, and SIGKILL follows after the grace period.
+            Orphan::find(&self.config, task).map(|it| it.signal(number)).ok_or(err)
+        })?;
+        self.thaw(task);
+        Ok(sent)
+    }
+
+    /// Stops the container for a host shutdown. After the next boot it counts as lost, as after a
+    /// power cut, regardless of how it exited.
+    ///
+    /// # Errors
+    /// As [`stop`](Self::stop).
+    pub fn stop_for_shutdown(&self, task: TaskId) -> Result<bool, RuntimeError> {
+        if let Err(err) = std::fs::write(self.paths(task).shutdown_marker(), "") {
+            log::warn!("task {task} may count as exited after the next boot: {err}");
+        }
+        self.stop(task)
+    }
+
+    /// Kills the container's init process, and thereby all others. If the shim fails to do so, it
+    /// is killed too and the exit status is lost.
+    ///
+    /// # Errors
+    /// When something cannot be killed.
+    pub fn kill(&self, task: TaskId) -> Result<bool, RuntimeError> {
+        let sent = self.signal(task, nix::libc::SIGKILL).or_else(|err| {
+            log::warn!("task {task}: {}; killing it", err.full_text());
+            self.force_kill(task, &self.paths(task))?;
+            Ok::<_, RuntimeError>(true)
+        })?;
+        let kill_orphan = |orphan: Orphan| orphan.signal(nix::libc::SIGKILL);
+        let sent = sent || Orphan::find(&self.config, task).is_some_and(kill_orphan);
+        self.thaw(task);
+        Ok(sent)
+    }
+
+    /// Thaws a paused container so that it handles its signal, as `runc kill` does.
+    fn thaw(&self, task: TaskId) {
+        if let Err(err) = self.cgroups.thaw(&task.to_string()) {
+            log::warn!("task {task}: cannot resume it: {}", err.full_text());
+        }
+    }
+
+    /// How many log entries a running container's shim wrote and dropped. `None` unless the shim
+    /// responds promptly.
+    #[must_use]
+    pub fn log_counts(&self, task: TaskId) -> Option<(u64, u64)> {
+        log_counts(&self.paths(task))
+    }
+}
+
+/// As [`Runtime::log_counts`].
+pub(super) fn log_counts(paths: &TaskPaths) -> Option<(u64, u64)> {
+    let client = ShimClient::connect(&paths.exec).ok()??;
+    client.hello().ok()?;
+    let state = client.wait_state(LOG_COUNTS_TIMEOUT, |_| true).ok()??;
+    Some((state.log_written, state.log_dropped))
+}

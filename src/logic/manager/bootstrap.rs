@@ -1,0 +1,181 @@
+//! Bootstraps a cluster, and forces a new one after quorum is permanently lost.
+
+use super::command::CommandOutcome;
+use super::io::{CommandError, Input, Output};
+use super::{Leadership, Manager};
+use crate::base::id::{NetworkId, RequestId};
+use crate::base::time::{Now, Time};
+use crate::logic::allocator::{self, subnets};
+use crate::model::cluster::{BootstrapOptions, Cluster, ClusterSpec};
+use crate::model::entry::{Change, Precondition};
+use crate::model::network::{GWBRIDGE, Network, Subnet};
+use crate::model::node::{Node, NodeDescription, NodeSpec, Role};
+use crate::model::object::{Meta, Object, ObjectId};
+use crate::model::service::Labels;
+
+/// Default number of terminal tasks retained per slot.
+const TASK_HISTORY_LIMIT: i64 = 5;
+
+impl Manager {
+    /// Sets the options for the cluster that [`bootstrap`](Self::bootstrap) creates.
+    pub fn set_bootstrap_options(&mut self, options: BootstrapOptions) {
+        self.bootstrap_options = options;
+    }
+
+    /// Bootstraps a new cluster with this manager. Does nothing if already bootstrapped.
+    pub fn bootstrap(&mut self, now: Now, description: NodeDescription, out: &mut Vec<Output>) {
+        if self.is_bootstrapped() {
+            return;
+        }
+        out.append(&mut self.pending);
+        self.bootstrap_description = Some(description);
+        let mut raft_outputs = Vec::new();
+        self.raft.bootstrap(now.mono, &mut raft_outputs);
+        self.handle_raft_outputs(now, raft_outputs, out);
+        self.step(now, Input::Tick, out);
+    }
+
+    /// Retries the bootstrap after a full disk rejected the first entry.
+    pub(super) fn retry_bootstrap(&mut self, now: Now, out: &mut Vec<Output>) {
+        if self.bootstrap_retry_at().is_none_or(|at| now.mono < at) {
+            return;
+        }
+        let mut raft_outputs = Vec::new();
+        self.raft.bootstrap(now.mono, &mut raft_outputs);
+        self.handle_raft_outputs(now, raft_outputs, out);
+    }
+
+    /// When to retry the bootstrap, if one is pending.
+    pub(super) fn bootstrap_retry_at(&self) -> Option<Time> {
+        let is_pending = self.bootstrap_description.is_some() && self.raft.members().is_empty();
+        is_pending.then(|| self.disk_backoff.map_or(Time(0), |blocked| blocked.until))
+    }
+
+    /// Writes the initial objects: the cluster, this node and the two default networks.
+    pub(super) fn write_initial_objects(&mut self, now: Now) {
+        if self.leader.planned.cluster().is_some() {
+            return;
+        }
+        // Retained until commit, because a full disk may reject the write.
+        let Some(description) = self.bootstrap_description.clone() else { return };
+        let prefix = self.bootstrap_options.subnet_prefix.unwrap_or(subnets::PREFIX);
+        // The user was already notified if the requested pools conflict with the node's routes.
+        let first =
+            subnets::initial_subnets(&self.bootstrap_options.pools, prefix, &description.routes)
+                .or_else(|| subnets::initial_subnets(&self.bootstrap_options.pools, prefix, &[]))
+                .or_else(|| subnets::initial_subnets(&[], subnets::PREFIX, &[]));
+        let Some(subnets::InitialSubnets { pools, ingress, gwbridge }) = first else { return };
+        let cluster = Cluster {
+            id: self.config.cluster,
+            meta: Meta::default(),
+            name: "default".to_owned(),
+            labels: Labels::new(),
+            task_history_limit: self
+                .bootstrap_options
+                .task_history_limit
+                .unwrap_or(TASK_HISTORY_LIMIT),
+            pools,
+            subnet_prefix: prefix,
+            epoch: 1,
+            feature_level: self.config.feature_level,
+            rebalance: self.bootstrap_options.rebalance,
+        };
+        let spec = NodeSpec {
+            labels: Labels::new(),
+            role: Role::Manager,
+            availability: self.bootstrap_options.availability,
+        };
+        let advertise = &self.config.advertise;
+        let address = advertise.rsplit_once(':').map_or(advertise.as_str(), |(host, _)| host);
+        let node = Node {
+            id: self.config.node,
+            meta: Meta::default(),
+            spec,
+            description,
+            address: address.to_owned(),
+            manager: Some(advertise.clone()),
+        };
+        let objects = [
+            Object::Cluster(Box::new(cluster)),
+            Object::Node(Box::new(node)),
+            Object::Network(Box::new(self.new_network(allocator::INGRESS, ingress, true))),
+            Object::Network(Box::new(self.new_network(GWBRIDGE, gwbridge, false))),
+        ];
+        self.write_internal(now, objects.into_iter().map(Change::Put).collect());
+    }
+
+    /// Updates the cluster spec.
+    pub(super) fn update_cluster(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        version: u64,
+        spec: ClusterSpec,
+    ) -> CommandOutcome {
+        let Some(old) = self.leader.planned.cluster() else {
+            return Err(CommandError::NotFound("the cluster is not initialized yet".to_owned()));
+        };
+        if old.meta.version != version {
+            return Err(CommandError::OutOfSequence);
+        }
+        let id = ObjectId::Cluster(old.id);
+        let ClusterSpec { labels, task_history_limit, rebalance } = spec;
+        let cluster = Cluster { labels, task_history_limit, rebalance, ..old.as_ref().clone() };
+        self.put(
+            now,
+            request,
+            Precondition::Version(id, version),
+            Object::Cluster(Box::new(cluster)),
+        )
+    }
+
+    fn new_network(&mut self, name: &str, subnet: Subnet, ingress: bool) -> Network {
+        let id = NetworkId::new(self.rng.next_u128());
+        Network { ingress, ..Network::new(id, name.to_owned(), subnet) }
+    }
+
+    /// Recovers from lost quorum: this manager continues alone with its whole log, in a new epoch.
+    /// Other managers are notified of their removal when they make contact, and may rejoin. Workers
+    /// follow a manager of the new epoch.
+    pub fn force_new_cluster(&mut self, now: Now, out: &mut Vec<Output>) {
+        if !self.is_bootstrapped() || self.halted {
+            return;
+        }
+        out.append(&mut self.pending);
+        if self.leadership != Leadership::Follower {
+            // Entries in flight must not be reported as rejected, because the new epoch will commit
+            // them.
+            self.become_follower(self.raft.term(), None, out);
+        }
+        let mut raft_outputs = Vec::new();
+        let epoch = self.raft.epoch() + 1;
+        self.raft.force_new_cluster(now.mono, epoch, &mut raft_outputs);
+        self.handle_raft_outputs(now, raft_outputs, out);
+        self.step(now, Input::Tick, out);
+    }
+
+    /// Records the new epoch in the store and demotes all other managers.
+    pub(super) fn record_new_epoch(&mut self, now: Now) {
+        let planned = &self.leader.planned;
+        let Some(cluster) = planned.cluster().filter(|it| it.epoch < self.raft.epoch()) else {
+            return;
+        };
+        let mut cluster = cluster.as_ref().clone();
+        cluster.epoch = self.raft.epoch();
+        let mut changes = vec![Change::Put(Object::Cluster(Box::new(cluster)))];
+        let members = self.raft.members();
+        let is_sole = self.raft.is_sole_voter() && members.learners.is_empty();
+        let me = self.config.node;
+        let other_nodes = planned.nodes().filter(|node| is_sole && node.id != me);
+        for node in
+            other_nodes.filter(|node| node.spec.role == Role::Manager || node.manager.is_some())
+        {
+            let mut node = node.as_ref().clone();
+            node.spec.role = Role::Worker;
+            node.manager = None;
+            changes.push(Change::Put(Object::Node(Box::new(node))));
+        }
+        // A rejected write is retried, because the stored epoch then remains lower.
+        self.write_internal(now, changes);
+    }
+}

@@ -1,0 +1,492 @@
+//! The state machine of one task on this node: its desired state, its state on the host and its
+//! reported status.
+//!
+//! It is independent of other tasks. The pure function `next_step` decides its next
+//! action.
+//!
+//! **Invariant:** the reported state never moves backwards.
+
+use std::sync::Arc;
+
+use super::health::{Health, HealthCheck};
+use super::io::{Exit, RecoveredContainer, RecoveredTask};
+use crate::base::time::{Now, Span, Time, Wall};
+use crate::model::service::{OnDisconnect, RestartCondition};
+use crate::model::task::{Address, Task, TaskState, TaskStatus};
+
+/// Initial delay before retrying a failed action; doubles up to [`RETRY_MAX`].
+pub const RETRY_MIN: Span = Span::from_secs(1);
+
+/// Maximum retry delay.
+pub const RETRY_MAX: Span = Span::from_secs(60);
+
+/// While connected, the worker gives up on a task that it could not create or start for this long.
+/// The manager may have another node for it, and an update may be waiting for it. With doubling
+/// delays, this is the sixth attempt.
+pub const RETRY_TIMEOUT: Span = Span::from_secs(30);
+
+/// Status message of a task that was restarted under the same id after a reboot.
+pub const MESSAGE_RESTARTED: &str = "restarted after reboot";
+
+/// Error of a task that was stopped because its lease expired.
+pub const ERR_LEASE_EXPIRED: &str = "stopped: no manager was heard (on-disconnect=stop)";
+
+/// Error of a task whose shim died.
+const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the container (exit code unknown)";
+
+/// What exists of a task on the host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HostState {
+    /// Nothing at all.
+    Empty,
+    /// Possibly a partly created container that never ran.
+    Partial,
+    /// A container, not started.
+    Created,
+    /// A running container.
+    Running,
+    /// An exited container.
+    Exited,
+    /// Only the log and exit record.
+    Cleaned,
+}
+
+/// An action in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ActionKind {
+    Prepare,
+    Start,
+    Stop,
+    Kill,
+    Clean,
+    Remove,
+    Persist,
+}
+
+/// The parts of a task's persisted record that matter after a reboot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PersistedState {
+    /// The task should run and has not terminated.
+    should_run: bool,
+    chain_index: Option<u32>,
+    /// The task is no longer desired, so it gets no successor after a reboot.
+    retired: bool,
+    /// The task was started and must never start again.
+    started_once: bool,
+}
+
+/// The simplified desired state of a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Desired {
+    Removed,
+    Stopped,
+    Ready,
+    Running,
+}
+
+/// Progress of stopping a running container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Stopping {
+    /// When the stop was decided.
+    pub(super) since: Time,
+    /// Generation of the first route table without the task; `None` until it is built.
+    pub(super) generation: Option<u64>,
+    /// When the stop signal was sent.
+    pub(super) signalled: Option<Time>,
+    /// When SIGKILL was last sent, and how many times.
+    pub(super) killed: Option<(Time, u32)>,
+}
+
+/// Backoff state of a failed action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Retry {
+    /// Time of the first failure.
+    since: Time,
+    pub(super) at: Time,
+    pub(super) wait: Span,
+}
+
+/// The state machine of one task on this node.
+#[derive(Clone, Debug)]
+pub(super) struct TaskMachine {
+    pub(super) task: Arc<Task>,
+    /// A manager assigned the task in this run, or the wait for one timed out. No action is taken
+    /// before that.
+    pub(super) assigned: bool,
+    /// The task is no longer assigned to this node.
+    pub(super) unassigned: bool,
+    /// The task's number in its chain, if this worker created it and no manager has adopted it.
+    pub(super) chain_index: Option<u32>,
+    /// Set once the lease expires: the deadline by which the task must be dead. Never cleared.
+    pub(super) kill_deadline: Option<Time>,
+    /// The task was running under a lease when this daemon started, and no manager has confirmed it
+    /// yet. Its lease may have expired while no daemon was running.
+    pub(super) lease_unconfirmed: bool,
+    /// The content of the persisted record, if there is one.
+    pub(super) persisted: Option<PersistedState>,
+    /// The value of `persisted` before the most recent action started.
+    pub(super) previously_persisted: Option<PersistedState>,
+    /// The addresses that the task was prepared or found with. `task` loses them when the managers
+    /// adopt a successor, but the record on disk has them until it is rewritten.
+    pub(super) recorded_addresses: Vec<Address>,
+    /// When this daemon last saw the task start.
+    pub(super) started_at: Option<Time>,
+    /// When this daemon saw the task terminate.
+    pub(super) ended_at: Option<Time>,
+    pub(super) status: TaskStatus,
+    /// The status last reported to the manager.
+    pub(super) reported_status: Option<TaskStatus>,
+    /// The task's addresses were reported as free.
+    pub(super) reported_cleaned: bool,
+    /// Some manager was notified that the addresses are free. From then on, only the managers
+    /// replace the task.
+    pub(super) addresses_released: bool,
+    pub(super) host: HostState,
+    pub(super) current_action: Option<ActionKind>,
+    /// `Output::CancelPrepare` was already sent for the current preparation.
+    pub(super) cancel_sent: bool,
+    pub(super) exit: Option<Exit>,
+    pub(super) stopping: Option<Stopping>,
+    pub(super) retry: Option<Retry>,
+    /// It cannot be prepared until a file system is mounted.
+    pub(super) awaits_mount: bool,
+    /// Generation and creation time of the first route table that contains the task's ports.
+    pub(super) ports_generation: Option<(u64, Time)>,
+    /// Since when the task has been waiting for the interface of one of its ports to get an
+    /// address.
+    pub(super) awaiting_interface_since: Option<Time>,
+    /// Dynamically assigned host-mode port numbers, by index in `task.ports`.
+    pub(super) dynamic_ports: Vec<(usize, u16)>,
+    /// Why a port was refused while the task was starting.
+    pub(super) port_err: String,
+    /// How many dynamically assigned port numbers were refused.
+    pub(super) dynamic_port_attempts: u32,
+    /// The host rebooted, so a stopped container restarts under the same task id.
+    pub(super) rebooted: bool,
+    /// The container was found exited after a reboot.
+    exited_by_reboot: bool,
+    /// The health check, once the container is created.
+    pub(super) check: Option<HealthCheck>,
+    /// The health state, once the container runs.
+    pub(super) health: Option<Health>,
+    /// The container's process id.
+    pub(super) pid: u32,
+    /// When to reconcile the task next.
+    pub(super) wake: Option<Time>,
+}
+
+impl TaskMachine {
+    /// Creates the state for a task that a manager assigned.
+    pub(super) fn assigned(task: &Arc<Task>) -> Self {
+        let mut state = Self {
+            task: Arc::clone(task),
+            assigned: true,
+            unassigned: false,
+            chain_index: None,
+            kill_deadline: None,
+            lease_unconfirmed: false,
+            persisted: None,
+            previously_persisted: None,
+            recorded_addresses: Vec::new(),
+            started_at: None,
+            ended_at: None,
+            status: task.status.clone(),
+            reported_status: Some(task.status.clone()),
+            reported_cleaned: false,
+            addresses_released: false,
+            host: HostState::Empty,
+            current_action: None,
+            cancel_sent: false,
+            exit: None,
+            stopping: None,
+            retry: None,
+            awaits_mount: false,
+            ports_generation: None,
+            awaiting_interface_since: None,
+            dynamic_ports: Vec::new(),
+            dynamic_port_attempts: 0,
+            port_err: String::new(),
+            rebooted: false,
+            exited_by_reboot: false,
+            check: None,
+            health: None,
+            pid: 0,
+            wake: None,
+        };
+        state.restore_dynamic_ports();
+        state
+    }
+
+    /// Creates the state for a task recovered at startup.
+    pub(super) fn recovered(recovered_task: &RecoveredTask, now: Time) -> Self {
+        let mut state = Self::assigned(&Arc::new(recovered_task.task.clone()));
+        state.assigned = false;
+        state.reported_status = None;
+        state.chain_index = recovered_task.chain_index;
+        let done = state.task.desired >= TaskState::Shutdown;
+        state.persisted = Some(PersistedState { retired: done, ..state.state_to_persist() });
+        state.recorded_addresses.clone_from(&recovered_task.task.addresses);
+        state.rebooted = recovered_task.rebooted;
+        state.check.clone_from(&recovered_task.check);
+        state.host = match &recovered_task.container {
+            RecoveredContainer::None => HostState::Partial,
+            RecoveredContainer::Created => HostState::Created,
+            RecoveredContainer::Running { pid } => {
+                state.pid = *pid;
+                state.lease_unconfirmed = state.is_leased();
+                state.resume_health_checks(now);
+                HostState::Running
+            }
+            RecoveredContainer::Exited(exit) => {
+                state.exited_by_reboot = recovered_task.rebooted;
+                state.kill_deadline = exit.lease_expired.then_some(now);
+                state.exit = Some(exit.clone());
+                HostState::Exited
+            }
+        };
+        state
+    }
+
+    pub(super) fn desired(&self) -> Desired {
+        match self.task.desired {
+            TaskState::Remove => Desired::Removed,
+            _ if self.unassigned => Desired::Removed,
+            _ if self.kill_deadline.is_some() => Desired::Stopped,
+            // Once it exits, it gets a successor like any other failed task.
+            _ if self.is_unhealthy() && !self.is_terminal() => Desired::Stopped,
+            TaskState::Running | TaskState::Complete => Desired::Running,
+            TaskState::Shutdown | TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => {
+                Desired::Stopped
+            }
+            TaskState::New
+            | TaskState::Pending
+            | TaskState::Assigned
+            | TaskState::Accepted
+            | TaskState::Preparing
+            | TaskState::Ready
+            | TaskState::Starting => Desired::Ready,
+        }
+    }
+
+    /// The task has terminated and its addresses can be released.
+    pub(super) fn is_cleaned(&self) -> bool {
+        self.is_off_host() && self.is_terminal() && !self.task.addresses.is_empty()
+    }
+
+    /// Nothing on the node holds its addresses.
+    pub(super) fn is_off_host(&self) -> bool {
+        matches!(self.host, HostState::Empty | HostState::Cleaned) && self.current_action.is_none()
+    }
+
+    /// Whether the task must stop when the node loses contact with the managers.
+    pub(super) fn is_leased(&self) -> bool {
+        self.task.spec.on_disconnect == OnDisconnect::Stop
+    }
+
+    /// Whether the task is never restarted.
+    pub(super) fn runs_once(&self) -> bool {
+        self.task.spec.restart.condition == RestartCondition::None
+    }
+
+    /// Notes that the addresses were reported as free. This worker will not create the slot's next
+    /// task, even after a reboot.
+    pub(super) fn mark_released(&mut self) {
+        self.addresses_released = true;
+        self.retire();
+    }
+
+    /// Sets the desired state to shutdown, whether a manager or this worker created the task.
+    pub(super) fn retire(&mut self) {
+        self.assigned = true;
+        if self.task.desired < TaskState::Shutdown {
+            let desired = TaskState::Shutdown;
+            self.task = Arc::new(Task { desired, ..self.task.as_ref().clone() });
+        }
+    }
+
+    /// What the persisted record should contain.
+    pub(super) fn state_to_persist(&self) -> PersistedState {
+        let is_running = self.desired() == Desired::Running && !self.is_terminal();
+        // Once a manager stops the task or reclaims its addresses, it must not resume after a
+        // reboot.
+        let stopped_by_manager =
+            self.addresses_released || self.task.desired >= TaskState::Shutdown;
+        let done = stopped_by_manager || self.persisted.is_some_and(|persisted| persisted.retired);
+        let started_once =
+            is_running && self.runs_once() && self.status.state >= TaskState::Starting;
+        PersistedState {
+            should_run: is_running,
+            chain_index: self.chain_index,
+            retired: done,
+            started_once,
+        }
+    }
+
+    /// Returns the task to persist if the record is stale, and marks the record as current.
+    pub(super) fn take_record(&mut self) -> Option<Task> {
+        let current = self.state_to_persist();
+        if self.persisted.is_none_or(|persisted| persisted == current) {
+            return None;
+        }
+        let is_removed = self.desired() == Desired::Removed;
+        let desired = if is_removed { TaskState::Remove } else { self.task.desired };
+        self.persisted =
+            Some(PersistedState { retired: desired >= TaskState::Shutdown, ..current });
+        let use_local_status = self.is_terminal() || current.started_once;
+        let status = if use_local_status { self.status.clone() } else { self.task.status.clone() };
+        Some(Task { desired, status, ..self.task.as_ref().clone() })
+    }
+
+    /// Whether the record is stale and no other action will rewrite it soon. A leased task waits
+    /// until it exits, because no write in progress may delay SIGKILL.
+    pub(super) fn needs_persist(&self) -> bool {
+        let is_stale = self.persisted.is_some_and(|persisted| persisted != self.state_to_persist());
+        let is_running = self.host == HostState::Running && self.stopping.is_none();
+        let can_write_now = is_running && !self.is_leased();
+        is_stale
+            && (can_write_now
+                || (self.state_to_persist().retired && self.host == HostState::Cleaned))
+    }
+
+    /// The task is shut down or removed, but its record on disk may still say that it is wanted.
+    pub(super) fn has_stale_record(&self) -> bool {
+        let persisted =
+            if self.current_action.is_some() { self.previously_persisted } else { self.persisted };
+        let undesired = self.unassigned || self.task.desired >= TaskState::Shutdown;
+        undesired && persisted.is_some_and(|record| !record.retired)
+    }
+
+    pub(super) fn is_terminal(&self) -> bool {
+        self.status.state.is_terminal()
+    }
+
+    /// Whether the load balancer may send connections to the task.
+    pub(super) fn in_rotation(&self) -> bool {
+        let is_running = self.host == HostState::Running && self.desired() >= Desired::Ready;
+        is_running && !self.is_terminal() && self.is_healthy()
+    }
+
+    /// Moves to `state` unless the task is already past it. Returns whether it did.
+    pub(super) fn set_state(
+        &mut self,
+        state: TaskState,
+        at: Wall,
+        message: &str,
+        err: String,
+    ) -> bool {
+        if state < self.status.state || self.is_terminal() {
+            return false;
+        }
+        self.status.state = state;
+        self.status.timestamp = at;
+        message.clone_into(&mut self.status.message);
+        self.status.err = err;
+        if state.is_terminal() {
+            self.status.pid = 0;
+        }
+        true
+    }
+
+    /// Sets the reason for a retry, unless it is unchanged.
+    pub(super) fn set_err(&mut self, state: TaskState, at: Wall, message: &str, err: String) {
+        if self.status.state < state || self.status.err != err {
+            self.set_state(state, at, message, err);
+        }
+    }
+
+    /// Handles the start of the container.
+    pub(super) fn on_started(&mut self, now: Now, pid: u32) {
+        self.host = HostState::Running;
+        self.pid = pid;
+        self.started_at = Some(now.mono);
+        self.start_health_checks(now.mono);
+        if self.is_healthy() {
+            self.mark_running(now);
+        }
+    }
+
+    /// Marks the task as running, once its container is started and healthy.
+    pub(super) fn mark_running(&mut self, now: Now) {
+        let is_restart = self.status.state == TaskState::Running || self.exited_by_reboot;
+        let message = if is_restart { MESSAGE_RESTARTED } else { "started" };
+        let err = std::mem::take(&mut self.port_err);
+        if self.set_state(TaskState::Running, now.wall, message, err) {
+            self.status.pid = self.pid;
+            self.status.ports = self.host_ports();
+        }
+    }
+
+    /// Handles the exit of the container.
+    pub(super) fn on_exited(&mut self, exit: Exit) {
+        let is_running = self.host == HostState::Running;
+        let is_starting =
+            matches!(self.current_action, Some(ActionKind::Prepare | ActionKind::Start));
+        if self.exit.is_some() || !(is_running || is_starting || self.host == HostState::Created) {
+            return;
+        }
+        self.kill_deadline = self.kill_deadline.or(exit.lease_expired.then(Time::default));
+        self.exit = Some(exit);
+        if is_running {
+            self.host = HostState::Exited;
+            if self.assigned {
+                self.apply_exit();
+            }
+        }
+    }
+
+    /// Terminates a task whose container exited before it was started. Waits for the outcome of any
+    /// action in progress.
+    pub(super) fn finish_unstarted(&mut self) {
+        if self.host == HostState::Created && self.current_action.is_none() && self.exit.is_some() {
+            (self.host, self.retry) = (HostState::Exited, None);
+            self.apply_exit();
+        }
+    }
+
+    /// Sets the terminal state that corresponds to the exit record.
+    pub(super) fn apply_exit(&mut self) {
+        let Some(exit) = self.exit.clone() else { return };
+        let stop_requested = self.stopping.is_some() || self.desired() <= Desired::Stopped;
+        let failed = |text: String| (TaskState::Failed, "started", text);
+        let unhealthy = self.is_unhealthy() && !self.unassigned && self.kill_deadline.is_none();
+        let (state, message, err) = if unhealthy && self.task.desired <= TaskState::Complete {
+            failed(self.unhealthy_err(exit.code))
+        } else if stop_requested {
+            (TaskState::Shutdown, "shutdown", self.stop_err())
+        } else if exit.shim_lost {
+            failed(ERR_SHIM_LOST.to_owned())
+        } else if exit.code == 0 {
+            // Even after an OOM kill: the container survived the loss of that process.
+            (TaskState::Complete, "finished", String::new())
+        } else if exit.oom {
+            failed(format!("task: non-zero exit ({}): OOM killed", exit.code))
+        } else {
+            failed(format!("task: non-zero exit ({})", exit.code))
+        };
+        if self.set_state(state, exit.at, message, err) {
+            self.status.exit_code = (!exit.shim_lost).then_some(exit.code);
+        }
+    }
+
+    /// The error for a stop that no manager requested, otherwise empty.
+    pub(super) fn stop_err(&self) -> String {
+        let lease = self.kill_deadline.is_some() && self.task.desired <= TaskState::Complete;
+        if lease { ERR_LEASE_EXPIRED.to_owned() } else { String::new() }
+    }
+
+    /// Schedules a retry with exponential backoff.
+    pub(super) fn schedule_retry(&mut self, now: Now) {
+        let wait = self.retry.map_or(RETRY_MIN, |last| {
+            Span(last.wait.0.saturating_mul(2)).clamp(RETRY_MIN, RETRY_MAX)
+        });
+        let since = self.retry.map_or(now.mono, |last| last.since);
+        self.retry = Some(Retry { since, at: now.mono + wait, wait });
+    }
+
+    /// Whether the task is still desired and has been retried for so long that the manager should
+    /// decide.
+    pub(super) fn is_retry_timeout_reached(&self, now: Time) -> bool {
+        let timed_out = self.retry.is_some_and(|last| now >= last.since + RETRY_TIMEOUT);
+        timed_out && self.desired() > Desired::Stopped
+    }
+}

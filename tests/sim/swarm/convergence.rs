@@ -1,0 +1,309 @@
+//! Convergence checks for the swarm, and a state dump for failures.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use skep::base::id::{NetworkId, NodeId, TaskId};
+use skep::base::time::Span;
+use skep::model::node::Node;
+use skep::model::route::{Backend, ListenKey, OverlayKey, OverlayRoute};
+use skep::model::service::{Mode, Port, PublishMode, Service, UpdateState};
+use skep::model::task::{Task, TaskState};
+
+use super::World;
+
+/// Whether the service's tasks run until they are stopped.
+pub(super) fn is_long_running(service: &Service) -> bool {
+    let image = service.spec.task.container.image.as_str();
+    matches!(image, "run" | "stubborn" | "well") && !service.spec.mode.is_job()
+}
+
+fn is_updating(service: &Service) -> bool {
+    let state = service.update_status.as_ref().map(|status| status.state);
+    matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted))
+}
+
+/// Whether a node satisfies the service's constraints.
+pub(super) fn satisfies_constraints(service: &Service, node: &Node) -> bool {
+    let zone = node.spec.labels.get("zone").map_or("", String::as_str);
+    let constraints = &service.spec.task.placement.constraints;
+    constraints.iter().all(|constraint| *constraint == format!("node.labels.zone=={zone}"))
+}
+
+impl World {
+    /// Whether there is one leader, all managers agree, every worker has a session, and every
+    /// runnable slot is running.
+    pub(super) fn is_converged(&self) -> bool {
+        self.clients_are_done()
+            && self.managers_agree()
+            && self.machines.iter().all(|it| it.joined && it.session.is_some())
+            && self.reference.store.services().all(|service| self.is_service_converged(service))
+            && self.no_orphan_runs()
+            && self.no_unhealthy_task_serves()
+            && self.files_are_delivered()
+    }
+
+    fn managers_agree(&self) -> bool {
+        let mut leaders = self.machines.iter().filter(|it| it.is_leader());
+        let (Some(leader), None) = (leaders.next(), leaders.next()) else { return false };
+        let Some(manager) = &leader.manager else { return false };
+        let members = manager.raft().members();
+        members.learners.is_empty()
+            && self.machines.iter().all(|it| {
+                let same = |manager: &skep::logic::manager::Manager| {
+                    manager.store().index() == self.reference.store.index()
+                };
+                let node = self.reference.store.node(it.id);
+                let desired =
+                    node.is_some_and(|node| node.spec.role == skep::model::node::Role::Manager);
+                desired == members.voters.contains(&it.id)
+                    && desired == it.manager.is_some()
+                    && it.manager.as_ref().is_none_or(same)
+                    && it.disk.is_idle()
+            })
+    }
+
+    pub(super) fn is_update_paused(&self, service: &Service) -> bool {
+        let state = service.update_status.as_ref().map(|status| status.state);
+        matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused))
+    }
+
+    fn is_service_converged(&self, service: &Service) -> bool {
+        let image = service.spec.task.container.image.as_str();
+        let completes = service.spec.mode.is_job() && image.starts_with("exit-0-");
+        if !(completes || matches!(image, "run" | "stubborn" | "well")) {
+            return true;
+        }
+        // A failed update stays paused with a mix of old and new tasks.
+        if self.is_update_paused(service) || self.is_blocked_by_volume(service) {
+            return true;
+        }
+        let eligible: Vec<_> = self
+            .reference
+            .store
+            .nodes()
+            .filter(|node| satisfies_constraints(service, node))
+            .map(|it| it.id)
+            .collect();
+        let tasks = || self.reference.store.tasks_of_service(service.id);
+        if service.spec.mode.is_job() {
+            let run = service.job.map_or(0, |job| job.iteration);
+            let done = |task: &&Arc<Task>| {
+                task.job_iteration == run && task.status.state == TaskState::Complete
+            };
+            let slots: BTreeSet<u64> = tasks().filter(done).map(|task| task.slot).collect();
+            let on = |node| tasks().filter(done).any(|task| task.node == Some(node));
+            return match service.spec.mode {
+                Mode::ReplicatedJob { total, .. } => {
+                    eligible.is_empty() || slots.len() as u64 == total
+                }
+                _ => eligible.into_iter().all(on),
+            };
+        }
+        // While an update waits for a node, old tasks keep running, even on nodes that the new spec
+        // excludes.
+        let is_left_behind = |task: &Task| {
+            is_updating(service)
+                && task.spec_version != service.spec_version
+                && task.node.is_none_or(|node| !eligible.contains(&node))
+        };
+        let eligible_count = eligible.len() as u64;
+        if eligible_count == 0 && is_updating(service) {
+            return true;
+        }
+        let desired = match service.spec.mode {
+            Mode::Replicated { .. } if eligible_count == 0 => 0,
+            Mode::Replicated { replicas } => replicas,
+            _ => eligible_count,
+        };
+        // With a host-mode port, each node runs at most one task.
+        let host = service.ports.iter().any(|port| port.mode == PublishMode::Host);
+        // With more tasks than nodes, an update may wait on a task that was already unschedulable.
+        let full = host && desired > eligible_count;
+        let good = tasks().filter(|task| {
+            task.desired == TaskState::Running
+                && task.status.state == TaskState::Running
+                && !is_left_behind(task)
+                && (full || !task.is_outdated(service))
+                && self.is_task_healthy(task)
+        });
+        let good = good.count() as u64;
+        good == desired || (host && good < desired && good == desired.min(eligible_count))
+    }
+
+    /// Whether each node's proxy has exactly the running, desired tasks of each published service.
+    pub(super) fn route_tables_match(&self) -> bool {
+        let store = &self.reference.store;
+        let converged =
+            store.services().filter(|it| self.is_service_converged(it) && is_long_running(it));
+        let ingress = |port: &&Port| port.mode == PublishMode::Ingress;
+        converged.into_iter().all(|service| {
+            let serve = |task: &&Arc<Task>| {
+                task.desired == TaskState::Running && task.status.state == TaskState::Running
+            };
+            let tasks = store.tasks_of_service(service.id).filter(serve);
+            let serving: BTreeMap<TaskId, NodeId> =
+                tasks.filter_map(|task| Some((task.id, task.node?))).collect();
+            // A task that the update has not reached may still be restarting after a power loss.
+            let unfinished = is_updating(service) || self.is_update_paused(service);
+            if unfinished && !serving.keys().all(|id| self.is_task_running(*id)) {
+                return true;
+            }
+            service.ports.iter().filter(ingress).all(|port| {
+                let key = ListenKey::any(port.published, port.protocol);
+                self.machines.iter().all(|it| {
+                    let Some(listener) = it.table.listener(&key) else { return false };
+                    let node = |backend: &Backend| backend.node.unwrap_or(it.id);
+                    let backend_nodes = listener.backends.iter().map(|it| (it.task, node(it)));
+                    let addresses: BTreeSet<_> =
+                        listener.backends.iter().map(|it| it.addr).collect();
+                    backend_nodes.collect::<BTreeMap<_, _>>() == serving
+                        && addresses.len() == listener.backends.len()
+                })
+            }) && service
+                .spec
+                .task
+                .attached_networks()
+                .all(|on| self.is_discoverable(service, on, &serving))
+        })
+    }
+
+    /// Whether each node with a task on this network resolves the service to exactly its tasks, by
+    /// VIP and by both DNS names.
+    fn is_discoverable(
+        &self,
+        service: &Service,
+        network: NetworkId,
+        serving: &BTreeMap<TaskId, NodeId>,
+    ) -> bool {
+        let vip = service.vips.iter().find(|it| it.network == network).map(|it| it.address);
+        let at = |task: &Task| {
+            task.addresses.iter().find(|it| it.network == network).map(|it| it.address)
+        };
+        let on = |task: &Task| at(task).is_some();
+        // An update that changes networks may wait for a node, so old tasks can still be on the old
+        // networks.
+        let is_attached = |id: &TaskId| self.reference.store.task(*id).is_some_and(|task| on(task));
+        let serving: BTreeMap<TaskId, NodeId> = serving
+            .iter()
+            .filter(|(id, _)| is_attached(id))
+            .map(|(id, node)| (*id, *node))
+            .collect();
+        let tasks = serving.keys().filter_map(|id| at(self.reference.store.task(*id)?));
+        let tasks: BTreeSet<Ipv4Addr> = tasks.collect();
+        let service_addresses = vip.map_or_else(|| tasks.clone(), |vip| [vip].into());
+        self.machines.iter().filter(|it| it.runtime.running().any(|(_, task)| on(task))).all(|it| {
+            let vip_routes_match = vip.is_none_or(|vip| {
+                let found = it.table.overlay(&OverlayKey::Service(vip));
+                let Some(OverlayRoute::Service { backends, .. }) = found else { return false };
+                let backend_nodes = backends.iter().map(|to| (to.task, to.node.unwrap_or(it.id)));
+                backend_nodes.collect::<BTreeMap<_, _>>() == serving
+            });
+            let names = [(service.spec.name.to_string(), &service_addresses), (format!("tasks.{}", service.spec.name), &tasks)];
+            vip_routes_match && names.into_iter().all(|(name, expected)| {
+                let found = it.table.overlay(&OverlayKey::Name(network, name));
+                matches!(found, Some(OverlayRoute::Name { addresses, .. }) if addresses.iter().eq(expected))
+            })
+        })
+    }
+
+    /// A task that is never healthy must not be reported as running, even across daemon restarts.
+    fn no_unhealthy_task_serves(&self) -> bool {
+        let sick = |task: &Task| task.spec.container.image == "sick";
+        let mut tasks = self.reference.store.tasks().filter(|task| sick(task));
+        tasks.all(|task| task.status.state != TaskState::Running)
+    }
+
+    fn no_orphan_runs(&self) -> bool {
+        let desired = |id| self.reference.store.task(id).is_some();
+        self.machines.iter().all(|it| it.runtime.running().all(|(id, _)| desired(id)))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        let store = &self.reference.store;
+        self.clients_are_done()
+            && store.tasks_len() + store.services().count() == 0
+            && self.running_count() == 0
+            && self.machines.iter().all(|it| it.runtime.task_dirs.is_empty())
+            && self.managers_agree()
+            && self.files_are_delivered()
+    }
+
+    pub(super) fn remove_all(&mut self) {
+        self.removing = true;
+    }
+
+    pub(super) fn invariant_managers_converge(&self) {
+        for manager in self.machines.iter().filter_map(|it| it.manager.as_ref()) {
+            self.reference.invariant_final_state_matches(manager.store());
+        }
+        self.invariant_rejected_has_no_effect();
+    }
+
+    /// An idle cluster writes and commits nothing. It only exchanges heartbeats and pings.
+    pub(super) fn invariant_no_writes_when_idle(&mut self) {
+        self.run_until(self.now + Span::from_secs(60), |_| false);
+        let writes = |world: &Self| world.machines.iter().map(|it| it.disk.writes).sum::<u64>();
+        let before = (writes(self), self.reference.len());
+        self.run_until(self.now + Span::from_secs(60), |_| false);
+        let after = (writes(self), self.reference.len());
+        assert_eq!(after, before, "invariant_no_writes_when_idle: writes and entries");
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let mut text = format!(
+            "at {:?}, {} entries, clients {:?}\n",
+            self.now,
+            self.reference.len(),
+            self.clients.iter().map(|it| it.current.is_some()).collect::<Vec<_>>()
+        );
+        for (n, it) in self.machines.iter().enumerate() {
+            let raft = it.manager.as_ref().map(skep::logic::manager::Manager::raft);
+            text += &format!(
+                "{n} {} up {} leads {} term {:?} members {:?} index {:?} joined {} session {} \
+                 cut {} containers {}\n",
+                it.id,
+                it.is_up(),
+                it.is_leader(),
+                raft.map(skep::logic::raft::Raft::term),
+                raft.map(skep::logic::raft::Raft::members),
+                it.manager.as_ref().map(|manager| manager.store().index()),
+                it.joined,
+                it.session.is_some(),
+                it.disk.is_truncated(),
+                it.runtime.running().count(),
+            );
+        }
+        for node in self.reference.store.nodes() {
+            text += &format!("node {} {:?}\n", node.id, node.spec);
+        }
+        for service in self.reference.store.services() {
+            let status = service.update_status.as_ref().map(|it| (it.state, &it.message));
+            let image = &service.spec.task.container.image;
+            let settled = self.is_service_converged(service);
+            let (name, mode) = (&service.spec.name, service.spec.mode);
+            let constraints = &service.spec.task.placement.constraints;
+            text += &format!(
+                "{name} {mode:?} {image} {constraints:?} {status:?} spec {} settled {settled}\n",
+                service.spec_version
+            );
+        }
+        for task in self.reference.store.tasks() {
+            let at = self.machines.iter().position(|it| Some(it.id) == task.node);
+            text += &format!(
+                "  {}.{} {} on {at:?} spec {} desired {:?} state {:?} {} {:?} runs {}\n",
+                task.service_name,
+                task.slot,
+                task.id,
+                task.spec_version,
+                task.desired,
+                task.status.state,
+                task.status.message,
+                task.status.err,
+                self.is_task_running(task.id),
+            );
+        }
+        text
+    }
+}

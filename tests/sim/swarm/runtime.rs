@@ -1,0 +1,256 @@
+//! A simulated host's task directories and containers. The image name determines a container's
+//! behaviour.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep::base::id::TaskId;
+use skep::base::rng::Rng;
+use skep::base::time::{Span, Time, Wall};
+use skep::logic::manager::io::Fence;
+use skep::logic::worker::io::{
+    Action, Exit, Outcome, PersistedTask, Prepare, RecoveredContainer, RecoveredTask,
+};
+use skep::logic::worker::{HealthCheck, shim_grace};
+use skep::model::delivery::Contents;
+use skep::model::task::Task;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Container {
+    None,
+    Created,
+    Running { pid: u32 },
+    Exited(Exit),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct TaskDir {
+    pub record: PersistedTask,
+    pub container: Container,
+    /// The task's address is configured on the host.
+    pub network: bool,
+    boot: u64,
+}
+
+/// Whether a container exits on its own.
+pub(crate) enum Behavior {
+    KeepsRunning,
+    Exits { after: Span, code: i32 },
+}
+
+#[derive(Default)]
+pub(crate) struct SimRuntime {
+    /// Tasks that the worker has signalled to stop.
+    pub signalled: BTreeSet<TaskId>,
+    pub task_dirs: BTreeMap<TaskId, TaskDir>,
+    /// Until when shims let at-most-once containers run. `None` means no expiry.
+    pub lease: Option<Time>,
+    /// Tasks stopped by their shims.
+    lease_expired: BTreeSet<TaskId>,
+    /// Probes in flight. They stop when the daemon exits.
+    pub probing: BTreeSet<TaskId>,
+    pub boot: u64,
+    /// The fence persisted outside the task directories.
+    pub fence: Fence,
+    /// The encrypted copies on disk.
+    pub sealed: Contents,
+    last_pid: u32,
+}
+
+impl SimRuntime {
+    /// Performs an action. Returns its outcome and, after a start, how the container will behave.
+    pub(crate) fn perform(
+        &mut self,
+        id: TaskId,
+        action: &Action,
+        faults: Option<&mut Rng>,
+    ) -> (Outcome, Option<Behavior>) {
+        let fails = faults.is_some_and(|rng| rng.one_in(30));
+        if fails && !matches!(action, Action::Stop | Action::Kill) {
+            let temporary = !matches!(action, Action::Start { .. });
+            let starting = matches!(action, Action::Start { .. });
+            return (Outcome::Failed { err: "injected".to_owned(), temporary, starting }, None);
+        }
+        match action {
+            Action::Prepare(prepare) => (self.prepare(id, prepare), None),
+            Action::Start { .. } => {
+                self.signalled.remove(&id);
+                self.start(id)
+            }
+            Action::Stop | Action::Kill => {
+                self.signalled.insert(id);
+                (Outcome::Signalled, None)
+            }
+            Action::Persist => (Outcome::Persisted, None),
+            Action::Clean => {
+                if let Some(dir) = self.task_dirs.get_mut(&id) {
+                    let is_running = matches!(dir.container, Container::Running { .. });
+                    assert!(!is_running, "invariant_running_container_not_cleaned: {id}");
+                    dir.network = false;
+                    if !matches!(dir.container, Container::Exited(_)) {
+                        dir.container = Container::None;
+                    }
+                }
+                (Outcome::Cleaned, None)
+            }
+            Action::Remove => {
+                if let Some(dir) = self.task_dirs.remove(&id) {
+                    let is_running = matches!(dir.container, Container::Running { .. });
+                    assert!(!is_running, "invariant_a_running_container_is_not_removed: {id}");
+                }
+                (Outcome::Removed, None)
+            }
+        }
+    }
+
+    /// Overwrites a task's record. Does nothing if the task has no directory.
+    pub(crate) fn update_record(&mut self, id: TaskId, record: &PersistedTask) {
+        if let Some(dir) = self.task_dirs.get_mut(&id) {
+            dir.record = record.clone();
+        }
+    }
+
+    fn prepare(&mut self, id: TaskId, prepare: &Prepare) -> Outcome {
+        let record = PersistedTask {
+            task: prepare.task.clone(),
+            networks: prepare.networks.clone(),
+            chain_index: prepare.chain_index,
+            fence: prepare.fence,
+        };
+        let addresses: Vec<_> = record.task.addresses.clone();
+        let check = HealthCheck::resolve(record.task.spec.container.health.as_ref(), None);
+        let no_image = record.task.spec.container.image == "noimage";
+        let duplicate = self.task_dirs.iter().find(|(other, dir)| {
+            let theirs = &dir.record.task.addresses;
+            **other != id && dir.network && theirs.iter().any(|one| addresses.contains(one))
+        });
+        assert!(duplicate.is_none(), "invariant_address_unique_per_host: {duplicate:?}");
+        let boot = self.boot;
+        let dir = self.task_dirs.entry(id).or_insert_with(|| TaskDir {
+            record: record.clone(),
+            container: Container::None,
+            network: false,
+            boot,
+        });
+        dir.record = record;
+        if no_image {
+            let err = "No such image: noimage".to_owned();
+            return Outcome::Failed { err, temporary: false, starting: false };
+        }
+        let is_running = matches!(dir.container, Container::Running { .. });
+        assert!(!is_running, "invariant_running_container_not_recreated: {id}");
+        dir.container = Container::Created;
+        dir.network = true;
+        dir.boot = boot;
+        Outcome::Prepared { check }
+    }
+
+    fn start(&mut self, id: TaskId) -> (Outcome, Option<Behavior>) {
+        let dir = self.task_dirs.get_mut(&id).expect("a task is prepared before it is started");
+        assert_eq!(dir.container, Container::Created, "invariant_container_starts_once: {id}");
+        let image = dir.record.task.spec.container.image.as_str();
+        if image == "nostart" {
+            let err = "starting container failed: exec: \"/nope\"".to_owned();
+            return (Outcome::Failed { err, temporary: false, starting: true }, None);
+        }
+        self.last_pid += 1;
+        self.lease_expired.remove(&id);
+        dir.container = Container::Running { pid: self.last_pid };
+        let behavior = match image.strip_prefix("exit-").and_then(|rest| rest.split_once('-')) {
+            Some((code, millis)) => Behavior::Exits {
+                after: Span::from_millis(millis.parse().unwrap()),
+                code: code.parse().unwrap(),
+            },
+            None => Behavior::KeepsRunning,
+        };
+        (Outcome::Started { pid: self.last_pid }, Some(behavior))
+    }
+
+    /// Marks a container as exited, as its shim would by writing the exit record.
+    pub(crate) fn exit(&mut self, id: TaskId, pid: u32, code: i32, at: Wall) -> Option<Exit> {
+        let dir = self.task_dirs.get_mut(&id)?;
+        if dir.container != (Container::Running { pid }) {
+            return None;
+        }
+        let cut_off = self.lease_expired.contains(&id);
+        let exit = Exit { code, oom: false, shim_lost: false, lease_expired: cut_off, at };
+        dir.container = Container::Exited(exit.clone());
+        Some(exit)
+    }
+
+    /// Handles lease expiry. Returns the containers that their shims now stop, with their grace
+    /// periods.
+    pub(crate) fn lease_expired(&mut self) -> Vec<(TaskId, u32, Span)> {
+        let leased = self.task_dirs.iter().filter_map(|(id, dir)| {
+            let Container::Running { pid } = dir.container else { return None };
+            Some((*id, pid, shim_grace(&dir.record.task)?))
+        });
+        let leased: Vec<_> = leased.collect();
+        self.lease_expired.extend(leased.iter().map(|(id, ..)| *id));
+        leased
+    }
+
+    /// Whether the shim would start this task: it needs no lease, or the lease is valid.
+    pub(crate) fn may_start(&self, id: TaskId, now: Time) -> bool {
+        let leased = self.task_dirs.get(&id).and_then(|it| shim_grace(&it.record.task)).is_some();
+        !leased || self.lease.is_none_or(|until| now < until)
+    }
+
+    pub(crate) fn pid(&self, id: TaskId) -> Option<u32> {
+        match self.task_dirs.get(&id)?.container {
+            Container::Running { pid } => Some(pid),
+            Container::None | Container::Created | Container::Exited(_) => None,
+        }
+    }
+
+    /// Simulates a reboot. Exit records are written only after a graceful shutdown (`graceful`).
+    pub(crate) fn reboot(&mut self, graceful: bool, at: Wall) {
+        self.boot += 1;
+        self.lease = Some(Time(0));
+        for dir in self.task_dirs.values_mut() {
+            dir.network = false;
+            dir.container = match &dir.container {
+                Container::Exited(exit) => Container::Exited(exit.clone()),
+                Container::Running { .. } if graceful => {
+                    let exit =
+                        Exit { code: 143, oom: false, shim_lost: false, lease_expired: false, at };
+                    Container::Exited(exit)
+                }
+                Container::Running { .. } | Container::Created | Container::None => Container::None,
+            };
+        }
+    }
+
+    pub(crate) fn recover_tasks(&self) -> Vec<RecoveredTask> {
+        let found = |dir: &TaskDir| RecoveredTask {
+            task: dir.record.task.clone(),
+            networks: dir.record.networks.clone(),
+            chain_index: dir.record.chain_index,
+            container: match &dir.container {
+                Container::None => RecoveredContainer::None,
+                Container::Created => RecoveredContainer::Created,
+                Container::Running { pid } => RecoveredContainer::Running { pid: *pid },
+                Container::Exited(exit) => RecoveredContainer::Exited(exit.clone()),
+            },
+            rebooted: dir.boot != self.boot,
+            check: HealthCheck::resolve(dir.record.task.spec.container.health.as_ref(), None),
+        };
+        self.task_dirs.values().map(found).collect()
+    }
+
+    /// The highest persisted fence, in or outside the task directories.
+    pub(crate) fn fence(&self) -> Fence {
+        let stored = self.task_dirs.values().map(|dir| dir.record.fence);
+        stored.max().unwrap_or_default().max(self.fence)
+    }
+
+    /// The task's image name.
+    pub(crate) fn image(&self, id: TaskId) -> &str {
+        self.task_dirs.get(&id).map_or("", |it| it.record.task.spec.container.image.as_str())
+    }
+
+    /// Tasks with a running container.
+    pub(crate) fn running(&self) -> impl Iterator<Item = (TaskId, &Task)> {
+        let is_running = |dir: &&TaskDir| matches!(dir.container, Container::Running { .. });
+        self.task_dirs.values().filter(is_running).map(|dir| (dir.record.task.id, &dir.record.task))
+    }
+}
