@@ -10,14 +10,16 @@ use skep::cli::{self, CheckResult, Hooks, StartOptions};
 use skep::daemon::handle::Handle;
 use skep::daemon::options::{EXEC_ROOT_DEFAULT, Options};
 use skep::daemon::{Fatal, StopApi};
+use skep::host;
 use skep::host::install::installed::{RunningDaemon, has_leftover_processes, is_packaged};
+use skep::host::install::prerequisites;
+use skep::host::install::prerequisites::Verdict;
 use skep::host::install::start::{self, DaemonOptions};
 use skep::host::install::systemd;
 use skep::host::install::uninstall::BinaryOutcome;
 use skep::host::install::upgrade::Upgraded;
+use skep::host::net::address;
 use skep::host::os::heap::Heap;
-use skep::host::prerequisites::{self, Verdict};
-use skep::host::{self, address};
 use skep::model::cluster::FEATURE_LEVEL;
 
 // `cross/static_link.rs` handles glibc. Some distributions also link musl dynamically by default.

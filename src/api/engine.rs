@@ -16,9 +16,9 @@ use crate::daemon::handle::{
 use crate::daemon::sessions::addresses::Whereabouts;
 use crate::model::engine::Labels;
 use crate::model::node::Role;
-use crate::model::peer::{ExecRequest, LogsRequest};
+use crate::model::protocol::peer::{ExecRequest, LogsRequest};
+use crate::model::security::unlock_key::UnlockKey;
 use crate::model::task::Task;
-use crate::model::unlock_key::UnlockKey;
 
 /// The daemon operations that the API uses. Each call may block until its own timeout.
 pub trait Engine: Send + Sync {

@@ -12,7 +12,7 @@ use super::errors::ApiError;
 use crate::base::id::NodeId;
 use crate::daemon::executor::execs::ExecClient;
 use crate::model::engine::exec as json;
-use crate::model::peer::{ExecFailure, ExecMessage, ExecRequest, WindowSize};
+use crate::model::protocol::peer::{ExecFailure, ExecMessage, ExecRequest, WindowSize};
 
 /// Maximum number of exec instances. At the limit, the oldest one that is not running is evicted;
 /// if all are running, creation fails.

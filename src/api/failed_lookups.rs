@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::model::image_ref::Reference;
+use crate::model::image::reference::Reference;
 
 /// Failures that are kept. A further one replaces the oldest.
 const FAILURES_MAX: usize = 64;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use super::DEFAULT_HOST;
-use super::host::DATA_ROOT_DEFAULT;
+use super::commands::host::DATA_ROOT_DEFAULT;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ pub enum CliError {
     BadJson(#[source] serde_json::Error),
     /// A `--format` template failed to parse or execute.
     #[error(transparent)]
-    Template(#[from] super::template::TemplateError),
+    Template(#[from] super::output::template::TemplateError),
     /// Opening a local file failed.
     #[error("open {path}: {}", go_style_message(.source))]
     File { path: String, source: io::Error },

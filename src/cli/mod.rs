@@ -3,46 +3,18 @@
 //! It only uses the Engine API and keeps no state of its own. It runs on one thread, plus one for
 //! `exec`. Operations beyond that, such as starting or running a daemon, are injected as [`Hooks`].
 
-pub mod age;
 pub mod args;
-pub mod argv;
-pub mod body;
-mod cause;
 pub mod client;
+pub mod commands;
 pub mod completion;
 pub mod context;
-mod credential_helper;
-mod docker_config;
+pub mod credentials;
 pub mod error;
-pub mod exec;
-pub mod format;
-pub mod help;
-pub mod host;
-pub mod image;
-mod join_file;
-mod login;
-mod managers;
-pub mod manual;
-pub mod network;
-pub mod node;
+pub(crate) mod input;
+pub mod output;
 pub mod parse;
-pub mod payload;
-mod prompt;
-pub mod pull_progress;
-pub mod query;
-pub mod registry_auth;
 pub mod service;
 pub mod stack;
-pub mod swarm;
-pub mod system;
-pub mod table;
-pub mod tasks;
-pub mod template;
-mod text_input;
-pub mod unlock;
-pub mod unsupported;
-mod upload_progress;
-pub mod volume;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -50,8 +22,22 @@ use std::process::ExitCode;
 
 use argh::{ArgsInfo, FromArgs};
 
+use self::args::argv::EarlyExit;
+use crate::cli::args::argv;
+use crate::cli::args::help;
+use crate::cli::commands::exec;
+use crate::cli::commands::host;
+use crate::cli::commands::image;
+use crate::cli::commands::login;
+use crate::cli::commands::network;
+use crate::cli::commands::node;
+use crate::cli::commands::payload;
+use crate::cli::commands::swarm;
+use crate::cli::commands::system;
+use crate::cli::commands::unlock;
+use crate::cli::commands::volume;
+use crate::cli::input::join_file;
 use args::{Command, Skep};
-use argv::EarlyExit;
 use context::{Context, columns, error_line};
 pub use error::CliError;
 

@@ -4,7 +4,8 @@ use argh::{ArgsInfo, CommandInfoWithArgs, FlagInfoKind, FromArgs};
 use expect_test::{expect, expect_file};
 
 use super::args::Skep;
-use super::argv::{self, normalise};
+use super::args::argv;
+use super::args::argv::normalise;
 use super::explain;
 
 fn split(line: &[&str]) -> Vec<String> {

@@ -32,9 +32,9 @@ use crate::host::net::Net;
 pub use crate::host::runtime::Runtime;
 use crate::logic::worker::io::{Exit, Outcome, ProbeResult, RefusedPort};
 use crate::model::node::{NodeDescription, Role};
-use crate::model::peer::{ExecRequest, LogsRequest};
+use crate::model::protocol::peer::{ExecRequest, LogsRequest};
+use crate::model::security::unlock_key::UnlockKey;
 use crate::model::task::Task;
-use crate::model::unlock_key::UnlockKey;
 
 /// Timeout for a command.
 pub(super) const COMMAND_TIMEOUT_SECS: u64 = 30;

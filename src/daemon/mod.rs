@@ -35,7 +35,7 @@ use self::security::locked::After;
 use self::storage::identity::Identity;
 use crate::base::error_chain;
 use crate::host;
-use crate::host::vault::{Locked, Vault, VaultStatus};
+use crate::host::secrets::vault::{Locked, Vault, VaultStatus};
 
 /// Capacity of the event queue. When it is full, internal threads block and API requests fail as
 /// busy.
@@ -79,7 +79,7 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
         Err((text, code)) => {
             let mut text = text;
             text.push('\n');
-            host::log::print_plain(&text, code != 0);
+            host::os::log::print_plain(&text, code != 0);
             return ExitCode::from(code);
         }
     };
@@ -89,7 +89,7 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
     // Use Docker's umask. With one inherited from a hardened shell, only root could read a
     // container's files.
     umask(Mode::from_bits_truncate(0o022));
-    host::log::init();
+    host::os::log::init();
     match serve(&options, start_api) {
         Ok(()) => ExitCode::SUCCESS,
         Err(fatal) => {

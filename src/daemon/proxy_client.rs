@@ -21,8 +21,8 @@ use crate::daemon::event_loop::Events;
 use crate::daemon::handle::Event;
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
 use crate::logic::worker::io::RefusedPort;
-use crate::model::control::Identity;
-use crate::model::route::{ListenKey, RouteError, RouteTable};
+use crate::model::protocol::control::Identity;
+use crate::model::protocol::route::{ListenKey, RouteError, RouteTable};
 
 /// Initial delay of the exponential backoff.
 const RETRY_MIN: Duration = Duration::from_millis(200);

@@ -12,14 +12,15 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::host::failpoint::{self, Point};
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
 use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
-use crate::model::control::parts::changes;
-use crate::model::control::{
+use crate::model::protocol::control::parts::changes;
+use crate::model::protocol::control::{
     Applied, Hello, Identity, Message, PeerStats, PortError, RefusalReason, RouteStats, Shutdown,
     Totals, Welcome,
 };
-use crate::model::route::RouteTable;
+use crate::model::protocol::route::RouteTable;
 
 /// Name of the control socket in the exec root.
 pub const SOCKET_NAME: &str = "proxy.sock";
@@ -410,7 +411,7 @@ impl ProxyConnection {
         full: bool,
         base: u64,
         version: u64,
-        delta: crate::model::route::RouteDelta,
+        delta: crate::model::protocol::route::RouteDelta,
         deadline: Deadline,
     ) -> Result<Message, DataplaneError> {
         for change in changes(full, base, version, delta) {

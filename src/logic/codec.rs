@@ -6,10 +6,11 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::{Frame, Kind, WireError};
+use crate::model::encoding::{v1, v2};
 use crate::model::entry::{Change, Entry};
 use crate::model::object::Object;
-use crate::model::wire::{self, Frame, Kind, WireError};
-use crate::model::{v1, v2};
 
 /// An [`Entry`] of the store.
 pub const STORE_ENTRY: Kind = Kind(192);

@@ -10,7 +10,7 @@ use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::model::dispatcher::HEARTBEAT_MIN;
 use crate::model::node::NodeState;
-use crate::model::peer::CloseReason;
+use crate::model::protocol::peer::CloseReason;
 
 /// Interval between session pings.
 pub const PING_INTERVAL: Span = HEARTBEAT_MIN;

@@ -13,7 +13,7 @@ use crate::model::network::{Network, Subnet};
 use crate::model::node::{Node, NodeDescription, NodeSpec};
 use crate::model::object::{Meta, Object};
 use crate::model::payload::FileRef;
-use crate::model::route::Source;
+use crate::model::protocol::route::Source;
 use crate::model::service::{
     ContainerSpec, EndpointSpec, Labels, Mode, Mount, MountKind, OnDisconnect, Placement, Port,
     Protocol, PublishMode, Resources, RestartPolicy, Service, ServiceSpec, TaskSpec,

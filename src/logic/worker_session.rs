@@ -13,7 +13,7 @@ use crate::logic::manager::io::Assignments;
 use crate::logic::mesh::{self, RecordKey};
 use crate::logic::worker::{self, Worker};
 use crate::model::node::NodeState;
-use crate::model::peer::{CloseReason, MANAGERS_MAX, ManagerAddress, SessionUpdate};
+use crate::model::protocol::peer::{CloseReason, MANAGERS_MAX, ManagerAddress, SessionUpdate};
 
 /// Maximum number of buffered messages. A real leader sends fewer before its assignments.
 const BUFFERED_MAX: usize = 64;

@@ -8,7 +8,7 @@ use super::object::Meta;
 use super::service::Labels;
 use crate::base::id::ClusterId;
 
-/// The highest feature level that this release supports ([`super::schema`]).
+/// The highest feature level that this release supports ([`super::encoding::schema`]).
 pub const FEATURE_LEVEL: u32 = 3;
 
 /// The cluster as the store holds it; there is exactly one.

@@ -4,7 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::wire::{self, Kind, WireError};
+use super::encoding::wire;
+use super::encoding::wire::{Kind, WireError};
 use crate::base::time::Span;
 
 /// The resource's kind in the store.

@@ -5,36 +5,23 @@
 
 pub mod address;
 pub mod cluster;
-pub mod cluster_trust;
-pub mod control;
-pub mod delivery;
-pub mod digest;
 pub mod dispatcher;
+pub mod encoding;
 pub mod engine;
 pub mod entry;
-pub mod image_ref;
-pub mod join_token;
+#[cfg(test)]
+pub(crate) mod fixture;
+pub mod image;
 pub mod name;
 pub mod network;
 pub mod node;
 pub mod object;
 pub mod payload;
-pub mod peer;
-pub mod pem;
-pub mod registry_auth;
+pub mod protocol;
 pub mod resource;
-pub mod route;
-#[cfg(test)]
-pub(crate) mod sample;
-pub mod schema;
+pub mod security;
 pub mod service;
 pub mod spec_check;
 pub mod task;
-pub mod tunnel;
-pub mod unlock_key;
-pub mod v1;
-pub mod v2;
-pub mod validity;
 pub mod volume;
 pub mod volume_options;
-pub mod wire;

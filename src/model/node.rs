@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::encoding::schema::{Advisory, BASE_LEVEL};
 use super::network::Subnet;
 use super::object::Meta;
 use super::resource::Generic;
-use super::schema::{Advisory, BASE_LEVEL};
 use super::service::Labels;
 use super::volume::NodeVolume;
 use crate::base::id::NodeId;

@@ -143,8 +143,8 @@ pub struct FileRef<Id> {
 
 #[cfg(test)]
 mod tests {
+    use crate::model::fixture as sample;
     use crate::model::object::Object;
-    use crate::model::sample;
 
     #[test]
     fn debug_output_omits_secret_data() {

@@ -8,14 +8,14 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::delivery::{FileUse, clean_path};
-use super::image_ref::Reference;
-use super::route::{LISTENERS_MAX, Source};
+use super::image::reference::Reference;
+use super::protocol::delivery::{FileUse, clean_path};
+use super::protocol::route::{LISTENERS_MAX, Source};
+use super::protocol::tunnel;
 use super::service::{
     ContainerSpec, DeviceRule, EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode,
     RestartPolicy, ServiceSpec, TaskSpec, check_tmpfs_option,
 };
-use super::tunnel;
 use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 use super::volume_options::MountOptions;
 
@@ -405,7 +405,7 @@ mod tests {
     use super::*;
 
     fn spec_with_label(label: &str, value: &str) -> ServiceSpec {
-        let mut spec = crate::model::sample::service().spec;
+        let mut spec = crate::model::fixture::service().spec;
         spec.endpoint.ports.clear();
         spec.task.resources = Default::default();
         spec.mode = Mode::Replicated { replicas: 1 };

@@ -85,7 +85,7 @@ impl Task {
     /// The lowest feature level at which a node can run the task.
     #[must_use]
     pub fn required_level(&self) -> u32 {
-        super::schema::required_level(self).max(self.spec.container.implicit_level())
+        super::encoding::schema::required_level(self).max(self.spec.container.implicit_level())
     }
 
     /// The task is past scheduling, so its node receives it.
@@ -210,8 +210,8 @@ pub struct TaskStatus {
 
 #[cfg(test)]
 mod tests {
+    use crate::model::fixture as sample;
     use crate::model::object::Object;
-    use crate::model::sample;
     use crate::model::service::OnDisconnect;
 
     #[test]

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::encoding::wire;
+use super::encoding::wire::{Kind, WireError};
 use super::service::Labels;
-use super::wire::{self, Kind, WireError};
 use crate::base::id::{NodeId, TaskId};
 
 /// With the value `false`, this volume label of a mount lets the task move without its data.

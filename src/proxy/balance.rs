@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 
 use crate::base::id::{NodeId, TaskId};
-use crate::model::route::Backend;
+use crate::model::protocol::route::Backend;
 
 /// Backoff after a failed dial; doubles up to the maximum.
 const REST_US_MIN: u64 = 250_000;

@@ -10,8 +10,10 @@ use std::path::PathBuf;
 use nix::sys::epoll::{EpollEvent, EpollFlags};
 
 use crate::host::os::seqpacket::{Channel, ControlError, accept_at};
-use crate::model::control::parts::{Reassembler, ReassemblyError, stats};
-use crate::model::control::{Applied, Message, Peers, RefusalReason, Refused, Shutdown, Welcome};
+use crate::model::protocol::control::parts::{Reassembler, ReassemblyError, stats};
+use crate::model::protocol::control::{
+    Applied, Message, Peers, RefusalReason, Refused, Shutdown, Welcome,
+};
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::{Key, Slab};
 use crate::proxy::tag::Tag;

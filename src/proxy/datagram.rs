@@ -452,7 +452,7 @@ fn is_multicast(ip: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::route::ListenKey;
+    use crate::model::protocol::route::ListenKey;
     use crate::model::service::Protocol;
     use crate::proxy::engine::Limits;
 

@@ -12,8 +12,8 @@ use std::time::Instant;
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 
-use crate::model::control::{Applied, PortError, PortFault, RouteStats, Totals};
-use crate::model::route::{ListenKey, RouteTable, Source};
+use crate::model::protocol::control::{Applied, PortError, PortFault, RouteStats, Totals};
+use crate::model::protocol::route::{ListenKey, RouteTable, Source};
 use crate::model::service::Protocol;
 use crate::proxy::balance::Balance;
 use crate::proxy::calls::Calls;

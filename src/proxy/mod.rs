@@ -1,7 +1,7 @@
 //! The proxy: the data plane process, which serves listeners, TCP connections and UDP sessions.
 //!
 //! There is one single-threaded proxy per exec root. It receives routes from the daemon over a
-//! control socket (`crate::model::control`) and keeps the last table while the daemon is down. On
+//! control socket (`crate::model::protocol::control`) and keeps the last table while the daemon is down. On
 //! an upgrade, the new binary takes over the sockets and the old one drains. Remote tasks are
 //! reached through a tunnel to their node's proxy ([`hop`]).
 

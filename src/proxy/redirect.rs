@@ -21,9 +21,9 @@ use nix::sys::socket::{
 
 use crate::host::net::Names;
 use crate::host::netlink::nflog;
-use crate::model::route::ListenKey;
+use crate::model::protocol::route::ListenKey;
+use crate::model::protocol::tunnel::MESH_PORT;
 use crate::model::service::Protocol;
-use crate::model::tunnel::MESH_PORT;
 use crate::proxy::dns;
 use crate::proxy::engine::Engine;
 use crate::proxy::packet;

@@ -97,7 +97,7 @@ mod tests {
 
     use super::*;
     use crate::base::id::{NetworkId, TaskId};
-    use crate::model::route::{Backend, OverlayRoute, RouteTable};
+    use crate::model::protocol::route::{Backend, OverlayRoute, RouteTable};
     use crate::proxy::engine::Limits;
     use crate::proxy::flow::{Phase, Side};
     use crate::proxy::target::Target;

@@ -15,8 +15,8 @@ use nix::sys::socket::{
 };
 
 use crate::logic::allocator::DYNAMIC_PORTS;
-use crate::model::control::PortFault;
-use crate::model::route::ListenKey;
+use crate::model::protocol::control::PortFault;
+use crate::model::protocol::route::ListenKey;
 use crate::model::service::Protocol;
 
 /// The kernel's maximum backlog (`net.core.somaxconn`). An explicit number would not work: `nix`

@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use nix::sys::socket::{MsgFlags, send};
 
-use crate::model::route::Source;
+use crate::model::protocol::route::Source;
 use crate::proxy::engine::Engine;
 use crate::proxy::header;
 use crate::proxy::slab::Key;

@@ -24,8 +24,10 @@ use nix::unistd::{ForkResult, dup2_stderr, dup2_stdin, dup2_stdout, fork, pipe2,
 use crate::base::id::TaskId;
 use crate::host::net::Names;
 use crate::host::os::seqpacket::{Channel, ControlError, Deadline, listen_at};
-use crate::model::control::{BUILD_CHARS_MAX, Message, PortError};
-use crate::model::route::{Backend, LISTENERS_MAX, ListenKey, Listener, RouteError, Source};
+use crate::model::protocol::control::{BUILD_CHARS_MAX, Message, PortError};
+use crate::model::protocol::route::{
+    Backend, LISTENERS_MAX, ListenKey, Listener, RouteError, Source,
+};
 use crate::model::service::{Protocol, PublishMode};
 use crate::proxy::dns::Dns;
 use crate::proxy::engine::{Engine, Limits, RESOLV_CONF};

@@ -10,11 +10,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
-use crate::model::control::parts::{Reassembler, changes};
-use crate::model::control::{
+use crate::model::protocol::control::parts::{Reassembler, changes};
+use crate::model::protocol::control::{
     HANDOVER_SOCKETS_MAX, Hello, Identity, Message, RefusalReason, SocketHandover,
 };
-use crate::model::route::{ListenKey, RouteTable};
+use crate::model::protocol::route::{ListenKey, RouteTable};
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::Key;
 

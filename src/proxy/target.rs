@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use crate::base::id::{NetworkId, TaskId};
-use crate::model::route::{OverlayKey, OverlayRoute, RouteTable};
+use crate::model::protocol::route::{OverlayKey, OverlayRoute, RouteTable};
 use crate::proxy::balance::{BackendSlot, Balance, Picked};
 use crate::proxy::engine::{Engine, Port};
 use crate::proxy::slab::Key;

@@ -12,6 +12,7 @@ use skep::logic::orchestrator::{ServiceState, Transaction, reconcile};
 use skep::logic::raft::io::{Members, Recovered, Snapshot, Timing};
 use skep::logic::scheduler::NodeTable;
 use skep::logic::store::{INTERNAL_REQUEST, Store};
+use skep::model::encoding::wire::HardState;
 use skep::model::entry::{Change, Entry};
 use skep::model::name::Name;
 use skep::model::network::{GWBRIDGE, Network, Subnet};
@@ -21,7 +22,6 @@ use skep::model::service::{
     ContainerSpec, EndpointSpec, Labels, Mode, Placement, Resources, RestartPolicy, Service,
     ServiceSpec, TaskSpec,
 };
-use skep::model::wire::HardState;
 
 const NODES: u128 = 1_000;
 const TASKS: u64 = 10_000;

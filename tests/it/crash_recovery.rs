@@ -228,7 +228,7 @@ fn survive_fail_points(first: usize) {
     let before = node_resources(&node);
     let mut unreached = Vec::new();
     let only = std::env::var("POINT").ok();
-    for point in skep::host::failpoint::Point::ALL.iter().skip(first).step_by(2) {
+    for point in skep::host::os::failpoint::Point::ALL.iter().skip(first).step_by(2) {
         if only.as_ref().is_some_and(|only| only != point.name()) {
             continue;
         }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use skep::host::peers::{self, DialError, Endpoint, ExpectedPeer};
 use skep::host::pki::{Credentials, Trust};
-use skep::model::peer::{Call, Refusal};
+use skep::model::protocol::peer::{Call, Refusal};
 
 use super::cluster::{Cluster, address};
 use super::node::Node;

@@ -30,10 +30,10 @@ use skep::host::disk::{LogKey, Wal};
 use skep::host::images::{ImageStore, Limits, Platform, RegistryConfig};
 use skep::host::peers::{Clocks, Endpoint, ExpectedPeer, Listener};
 use skep::host::pki::{Authority, Credentials, NodeKey, SigningRequest, Trust};
+use skep::model::encoding::wire::{Entry, LogRecord};
 use skep::model::node::Role;
-use skep::model::peer::Call;
-use skep::model::validity::{CERTIFICATE_LIFETIME, Validity};
-use skep::model::wire::{Entry, LogRecord};
+use skep::model::protocol::peer::Call;
+use skep::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
 
 /// After 2038.
 const NOW: Wall = Wall(70 * 365 * 86_400_000_000);

@@ -10,7 +10,7 @@ use skep::base::id::NodeId;
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};
 use skep::logic::raft::io::{Entry, Payload, Recovered, Snapshot, Ticket, Write};
-use skep::model::wire::HardState;
+use skep::model::encoding::wire::HardState;
 
 /// A queued disk operation.
 #[derive(Clone, Debug)]

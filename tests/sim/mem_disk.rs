@@ -262,7 +262,7 @@ impl Disk for MemDisk {
         Ok(())
     }
 
-    fn forget(&self, file: &usize) -> io::Result<()> {
+    fn drop_cache(&self, file: &usize) -> io::Result<()> {
         let inode = &mut self.0.borrow_mut().inodes[*file];
         if inode.marked_clean {
             inode.now.clone_from(&inode.durable);

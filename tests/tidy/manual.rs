@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use argh::{ArgsInfo, FromArgs};
+use skep::cli::args::argv;
+use skep::cli::args::argv::EarlyExit;
 use skep::cli::args::{self, Skep};
-use skep::cli::argv::{self, EarlyExit};
 use skep::cli::parse::words;
 use skep::daemon::options::Options;
 

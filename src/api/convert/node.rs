@@ -14,9 +14,9 @@ use crate::model::engine::task::{
     DiscreteGenericResource, GenericResource, NamedGenericResource, Platform, Resources,
 };
 use crate::model::node::{Availability, Node, NodeState, Role};
-use crate::model::pem;
+use crate::model::protocol::tunnel;
 use crate::model::resource::Generic;
-use crate::model::tunnel;
+use crate::model::security::pem;
 
 use super::int;
 
@@ -226,7 +226,7 @@ pub fn swarm(cluster: &Cluster, dispatcher: Dispatcher) -> Swarm {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::sample;
+    use crate::model::fixture as sample;
 
     #[test]
     fn generic_resources_match_docker_json() {

@@ -4,7 +4,7 @@ use crate::daemon::handle::View;
 use crate::model::engine::service as json;
 use crate::model::engine::{Empty, Version};
 use crate::model::node::NodeState;
-use crate::model::route::Source;
+use crate::model::protocol::route::Source;
 use crate::model::service::{
     EndpointMode, FailureAction, Mode, Port, Protocol, PublishMode, Service, ServiceSpec,
     UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
@@ -212,8 +212,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::model::fixture as sample;
     use crate::model::object::Object;
-    use crate::model::sample;
 
     #[test]
     fn tasks_on_a_down_node_do_not_count_as_running() {

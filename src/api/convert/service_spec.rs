@@ -17,7 +17,7 @@ use crate::model::engine::task as task_json;
 use crate::model::name::Name;
 use crate::model::network::{GWBRIDGE, HOST, Network};
 use crate::model::node::Platform;
-use crate::model::route::Source;
+use crate::model::protocol::route::Source;
 use crate::model::service::{
     EndpointMode, EndpointSpec, FailureAction, LogDriver, Mode, NetworkAttachment, OnDisconnect,
     Placement, Port, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy,

@@ -24,7 +24,7 @@ use crate::api::version::split;
 use crate::daemon::executor::execs::ExecClient;
 use crate::model::engine::exec::ExecStart;
 use crate::model::engine::stream::{MULTIPLEXED_STREAM, RAW_STREAM, StdStream};
-use crate::model::peer::{EXEC_BYTES_MAX, ExecFailure, ExecMessage};
+use crate::model::protocol::peer::{EXEC_BYTES_MAX, ExecFailure, ExecMessage};
 
 /// Maximum size of the request body.
 const BODY_BYTES_MAX: usize = 64 << 10;

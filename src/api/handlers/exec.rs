@@ -14,7 +14,7 @@ use crate::api::respond::Reply;
 use crate::base::id::NodeId;
 use crate::daemon::handle::RequestError;
 use crate::model::engine::exec as json;
-use crate::model::peer::{ExecFailure, ExecRequest};
+use crate::model::protocol::peer::{ExecFailure, ExecRequest};
 use crate::model::task::{Task, TaskState};
 
 /// `POST /containers/{name}/exec`.

@@ -14,7 +14,7 @@ use crate::api::respond::{Reply, StreamWriter};
 use crate::daemon::exports::{ImageRecord, InUse, Platform, PullEvent};
 use crate::model::engine::image::ImagesPruneReport;
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
-use crate::model::image_ref::Reference;
+use crate::model::image::reference::Reference;
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 const PRUNE_FILTERS: [&str; 4] = ["dangling", "label", "label!", "until"];

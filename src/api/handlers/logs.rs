@@ -26,7 +26,7 @@ use crate::model::engine::stream::{
     DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, MULTIPLEXED_STREAM, RAW_STREAM, StdStream,
 };
 use crate::model::node::NodeState;
-use crate::model::peer::{LOG_TASKS_MAX, LogsRequest, TaskLine};
+use crate::model::protocol::peer::{LOG_TASKS_MAX, LogsRequest, TaskLine};
 use crate::model::task::{Task, TaskState};
 
 /// Maximum number of tasks read at once. If a service has more, the newest are read.

@@ -6,7 +6,7 @@ use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
 use crate::daemon::exports::DataplaneStats;
-use crate::model::control::{PeerStats, RouteStats};
+use crate::model::protocol::control::{PeerStats, RouteStats};
 
 /// Prometheus metric types.
 const COUNTER: &str = "counter";

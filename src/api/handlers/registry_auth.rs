@@ -7,12 +7,13 @@ use crate::api::respond::Reply;
 use crate::base::base64;
 use crate::daemon::exports::ErrorKind;
 use crate::daemon::handle::{self, Command, CommandError, RequestError, View};
-use crate::model::delivery::LEVEL as DELIVERY_LEVEL;
 use crate::model::engine::image::{AuthConfig, RegistryAuthResponse};
 use crate::model::engine::system::AuthResponse;
-use crate::model::image_ref::{Reference, registry_of};
-use crate::model::registry_auth::{self, KIND, RegistryAuth};
+use crate::model::image::reference::{Reference, registry_of};
+use crate::model::protocol::delivery::LEVEL as DELIVERY_LEVEL;
 use crate::model::resource::Resource;
+use crate::model::security::registry_auth;
+use crate::model::security::registry_auth::{KIND, RegistryAuth};
 
 /// The credentials in `X-Registry-Auth`. Docker's clients send an empty object if they have none.
 pub(super) fn from_header(request: &ApiRequest<'_>) -> Result<Option<RegistryAuth>, ApiError> {

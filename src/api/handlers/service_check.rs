@@ -9,9 +9,9 @@ use crate::api::respond::Reply;
 use crate::daemon::exports::volume_usage::{ambiguous_copy_warning, start_first_warning};
 use crate::daemon::exports::{check_task_spec, preview};
 use crate::daemon::handle::RequestError;
-use crate::model::delivery::clean_path;
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
-use crate::model::image_ref::Reference;
+use crate::model::image::reference::Reference;
+use crate::model::protocol::delivery::clean_path;
 use crate::model::service::ContainerSpec;
 
 /// Treats the spec as an update if a service has its name, and otherwise as a new service.

@@ -15,7 +15,7 @@ use crate::base::id::{NodeId, TaskId};
 use crate::daemon::exports::{Distribution, ImageRecord};
 use crate::daemon::handle::View;
 use crate::model::engine::task::{Platform, TaskSpec};
-use crate::model::image_ref::Reference;
+use crate::model::image::reference::Reference;
 use crate::model::node::NodeState;
 use crate::model::service::Service;
 
@@ -203,7 +203,7 @@ fn force_update_if_image_changed(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::digest::Digest;
+    use crate::model::image::digest::Digest;
 
     fn image(id: u8, year: u32) -> ImageRecord {
         ImageRecord {

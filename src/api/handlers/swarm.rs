@@ -15,7 +15,7 @@ use crate::model::dispatcher::{Dispatcher, HEARTBEAT_MIN, RESOURCE_KIND, RESOURC
 use crate::model::engine::swarm as json;
 use crate::model::network::{Subnet, SubnetError};
 use crate::model::node::{Availability, Role};
-use crate::model::unlock_key::BadUnlockKey;
+use crate::model::security::unlock_key::BadUnlockKey;
 
 /// Maximum attempts at a CA or token change that conflicts with the steps of a root rotation.
 const TRUST_ATTEMPTS_MAX: u32 = 5;

@@ -16,7 +16,7 @@ use crate::model::engine::system::{
     Commit, Component, IndexConfig, Info, Peer, PlatformName, Plugins, RegistryConfig, Runtime,
     SwarmInfo, SystemVersion,
 };
-use crate::model::peer::ManagerAddress;
+use crate::model::protocol::peer::ManagerAddress;
 use crate::model::task::{Task, TaskState};
 
 /// The default registry for image names without a host.
@@ -272,7 +272,7 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::sample;
+    use crate::model::fixture as sample;
 
     #[test]
     fn worker_counts_containers_from_local_records() {

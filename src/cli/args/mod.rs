@@ -4,8 +4,10 @@
 //! are needed follows from it. The `arg_name` of a flag is the kind of its value, which decides how
 //! it is checked (`parse::check`).
 
+pub mod argv;
 pub mod create;
 pub mod exec;
+pub mod help;
 pub mod host;
 pub mod image;
 pub mod login;
@@ -16,6 +18,7 @@ pub mod service;
 pub mod stack;
 pub mod swarm;
 pub mod system;
+pub mod unsupported;
 pub mod update;
 pub mod volume;
 

@@ -6,10 +6,11 @@
 
 use argh::CommandInfoWithArgs;
 
-use super::argv::{self, ALIASES};
+use super::args::argv;
+use super::args::argv::ALIASES;
+use super::client::query::capitalize;
+use super::commands::manual;
 use super::error::{CliError, plain};
-use super::manual;
-use super::query::capitalize;
 
 /// The hidden command that the scripts run.
 pub const COMPLETE_COMMAND: &str = "__complete";

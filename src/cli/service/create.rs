@@ -6,9 +6,9 @@ use super::{environment, health, image, lists, options, payloads, progress, upda
 use crate::cli::CliError;
 use crate::cli::args::create::Create;
 use crate::cli::context::Context;
+use crate::cli::credentials::registry_auth::requested_header;
 use crate::cli::error::plain;
 use crate::cli::parse::value;
-use crate::cli::registry_auth::requested_header;
 use crate::model::engine::container_spec::{ContainerSpec, DnsConfig, Mount};
 use crate::model::engine::service::{
     EndpointSpec, ReplicatedJob, ReplicatedService, ServiceMode, ServiceSpec, UpdateConfig,

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::cli::CliError;
-use crate::cli::text_input::{self, ContentError, is_blank};
+use crate::cli::input::text_file as text_input;
+use crate::cli::input::text_file::{ContentError, is_blank};
 
 /// Maximum size of an env file.
 const ENV_FILE_BYTES_MAX: u64 = 16 << 20;

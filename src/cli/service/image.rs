@@ -1,12 +1,13 @@
 //! Pins a service's image to the digest that its tag has now, as Docker's client does.
 
+use crate::cli::CliError;
 use crate::cli::client::encode;
+use crate::cli::client::query::has_tag;
 use crate::cli::context::Context;
-use crate::cli::query::has_tag;
-use crate::cli::{CliError, registry_auth};
+use crate::cli::credentials::registry_auth;
 use crate::model::engine::image::DistributionInspect;
 use crate::model::engine::task::{Placement, Platform, TaskSpec};
-use crate::model::image_ref::Reference;
+use crate::model::image::reference::Reference;
 
 /// The image that each node builds from its own skep binary. It differs between nodes, so it is
 /// never pinned.

@@ -5,7 +5,7 @@ use crate::cli::CliError;
 use crate::cli::args::service::Inspect;
 use crate::cli::context::Context;
 use crate::cli::error::plain;
-use crate::cli::format;
+use crate::cli::output::format;
 use crate::model::engine::service::Service;
 
 /// Prints services as JSON, through a template, or in the `--pretty` layout.
@@ -27,7 +27,7 @@ pub fn run(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
         for text in &found {
             let mut service: Service = format::decode_for_display(text)?;
             networks::resolve_names(&ctx.client, &mut service.spec);
-            ctx.print(&pretty::render(&service, crate::cli::age::now_micros()))?;
+            ctx.print(&pretty::render(&service, crate::cli::output::age::now_micros()))?;
         }
     } else {
         ctx.print(&format::inspect("Service", &found, args.format.as_deref())?)?;

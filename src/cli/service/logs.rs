@@ -10,13 +10,13 @@ use super::path;
 use crate::base::duration::parse_duration;
 use crate::base::escape;
 use crate::cli::CliError;
-use crate::cli::age;
 use crate::cli::args::service::Logs;
+use crate::cli::client::query::short_id;
 use crate::cli::client::{Client, Payload, encode};
+use crate::cli::commands::tasks::{LOCAL_PATH, NameResolver};
 use crate::cli::context::Context;
 use crate::cli::error::plain;
-use crate::cli::query::short_id;
-use crate::cli::tasks::{LOCAL_PATH, NameResolver};
+use crate::cli::output::age;
 use crate::model::engine::service::Service;
 use crate::model::engine::stream::{
     DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, FRAME_HEADER, StdStream,

@@ -2,10 +2,10 @@
 
 use crate::cli::CliError;
 use crate::cli::args::service::Ls;
+use crate::cli::client::query::{Filters, short_id, strip_digest};
 use crate::cli::context::Context;
-use crate::cli::format::{Listing, Row, row};
-use crate::cli::query::{Filters, short_id, strip_digest};
-use crate::cli::table::natural_cmp;
+use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::output::table::natural_cmp;
 use crate::model::engine::service::{PortConfig, Service};
 
 const LISTING: Listing<'_> = Listing {

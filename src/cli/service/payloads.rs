@@ -1,10 +1,10 @@
 //! Applies `--secret`, `--config` and their `-add` and `-rm` forms to a service's spec.
 
 use crate::cli::CliError;
+use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
 use crate::cli::error::plain;
 use crate::cli::parse::file_ref::FileFlag;
-use crate::cli::query::Filters;
 use crate::model::engine::container_spec::{
     ConfigReference, ContainerSpec, FileTarget, SecretReference,
 };

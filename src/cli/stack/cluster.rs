@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cli::CliError;
 use crate::cli::client::Client;
-use crate::cli::query::{Filters, resolve_node};
+use crate::cli::client::query::{Filters, resolve_node};
 use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::Labels;
 use crate::model::engine::network::NetworkResource;

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use super::cluster::{self, stack_of};
 use crate::cli::args::service::Ps as ServicePs;
 use crate::cli::args::stack::{Ls, Ps, Services};
+use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
 use crate::cli::error::plain;
-use crate::cli::format::{Listing, Row, row};
-use crate::cli::query::Filters;
-use crate::cli::table::natural_cmp;
+use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::output::table::natural_cmp;
 use crate::cli::{CliError, service};
 use crate::model::engine::service::Service;
 

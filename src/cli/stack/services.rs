@@ -6,11 +6,12 @@ use serde_json::Value;
 
 use super::cluster::{Cluster, stack_of};
 use super::payloads::PayloadPlan;
+use crate::cli::CliError;
 use crate::cli::client::Client;
+use crate::cli::client::query::strip_digest;
 use crate::cli::context::Context;
-use crate::cli::query::strip_digest;
+use crate::cli::credentials::registry_auth;
 use crate::cli::service::image::{self, Lookup};
-use crate::cli::{CliError, registry_auth};
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{ResolveImage, Service as Wanted};
 use crate::model::engine::container_spec::{ContainerSpec, Mount};

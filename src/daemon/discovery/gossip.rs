@@ -25,8 +25,8 @@ use crate::daemon::event_loop::proposals::Waiter;
 use crate::daemon::rpc::Hints;
 use crate::daemon::security::credentials;
 use crate::daemon::sessions::addresses::host_of;
-use crate::host::address;
 use crate::host::gossip::{AdmittedNodes, Config, Gossip, Key, Keys, Member};
+use crate::host::net::address;
 use crate::logic::manager::io::Command;
 
 /// The gossip port, the same on every node.

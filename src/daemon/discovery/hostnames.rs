@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use crate::base::time::{Span, Time};
 use crate::daemon::event_loop::EventLoop;
-use crate::host::address;
+use crate::host::net::address;
 
 /// Delay before the first lookup. Nodes that kept their address are found by then.
 const INITIAL_DELAY: Span = Span::from_secs(10);

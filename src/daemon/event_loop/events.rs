@@ -8,7 +8,7 @@ use crate::daemon::event_loop::EventLoop;
 use crate::daemon::handle::{RequestError, Tokens};
 use crate::daemon::rpc::RpcEvent;
 use crate::daemon::security::rotation::NOT_READY;
-use crate::host::address;
+use crate::host::net::address;
 use crate::host::pki::subject_and_key;
 use crate::logic::manager;
 use crate::logic::raft::codec;

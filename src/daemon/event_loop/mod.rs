@@ -35,16 +35,16 @@ use crate::daemon::sessions::leader::Leading;
 use crate::daemon::sessions::worker::Own;
 use crate::daemon::storage::identity::Identity;
 use crate::daemon::storage::log_thread::{LogRequest, LogThread, Persist};
-use crate::host::address;
+use crate::host::net::address;
 use crate::host::os::alarm::Alarm;
 use crate::host::os::clock::Clock;
 use crate::host::pki::Authority;
 use crate::host::runtime::ExitEvent;
-use crate::host::vault::Vault;
+use crate::host::secrets::vault::Vault;
 use crate::logic::manager::{self, Manager};
 use crate::logic::worker::{self, Worker};
-use crate::model::peer::ManagerAddress;
-use crate::model::validity::CERTIFICATE_LIFETIME;
+use crate::model::protocol::peer::ManagerAddress;
+use crate::model::security::validity::CERTIFICATE_LIFETIME;
 
 /// Maximum number of events handled before the state machines are stepped.
 const BATCH_EVENTS_MAX: usize = 256;
@@ -409,7 +409,10 @@ impl EventLoop {
             self.watch_nodes(now.mono);
             if let Some(managers) = self.new_managers() {
                 self.note_managers(managers.clone());
-                self.tell_all(crate::model::peer::SessionUpdate::Managers(managers), false);
+                self.tell_all(
+                    crate::model::protocol::peer::SessionUpdate::Managers(managers),
+                    false,
+                );
             }
             self.update_gossip_peers();
             self.tell_trust_of_nodes();

@@ -21,9 +21,9 @@ use crate::daemon::security::admission::Joining;
 use crate::logic::codec::CodecError;
 use crate::logic::manager::io::{Command, CommandError, Input, Reply};
 use crate::logic::manager::wire::{self, CommandResponse, ForwardedCommand};
-use crate::model::peer::LogsRequest;
-use crate::model::schema::BASE_LEVEL;
-use crate::model::wire::WireError;
+use crate::model::encoding::schema::BASE_LEVEL;
+use crate::model::encoding::wire::WireError;
+use crate::model::protocol::peer::LogsRequest;
 
 /// Maximum number of pending commands.
 const WAITING_MAX: usize = 1_024;

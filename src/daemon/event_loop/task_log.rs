@@ -170,9 +170,9 @@ mod tests {
     use crate::base::time::Wall;
     use crate::logic::store::INTERNAL_REQUEST;
     use crate::model::entry::{Change, Entry};
+    use crate::model::fixture as sample;
     use crate::model::name::Name;
     use crate::model::object::Object;
-    use crate::model::sample;
 
     /// Node 1 is down, node 2 is drained, nodes 3 and 4 are ready.
     struct Cluster {

@@ -17,7 +17,7 @@ use crate::host::runtime::Runtime;
 use crate::host::runtime::exec::{
     ExecError, ExitHandle, Input, Output, OutputChunk, Process, Terminal,
 };
-use crate::model::peer::{ExecFailure, ExecMessage, ExecRequest};
+use crate::model::protocol::peer::{ExecFailure, ExecMessage, ExecRequest};
 
 /// Channel capacity in each direction.
 const MESSAGES_MAX: usize = 2;

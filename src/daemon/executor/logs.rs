@@ -14,7 +14,7 @@ use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::host::runtime::logs::{LogLine, LogNext, LogQuery, LogReader};
 use crate::host::runtime::{Runtime, RuntimeError};
-use crate::model::peer::{LogsRequest, TaskLine};
+use crate::model::protocol::peer::{LogsRequest, TaskLine};
 
 /// Number of remote batches buffered for the client.
 pub(in crate::daemon) const BATCHES_MAX: usize = 4;

@@ -22,8 +22,8 @@ use crate::daemon::node_info;
 use crate::host::images::Lease;
 use crate::logic::manager::io::{Assignments, Fence};
 use crate::logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe, RecoveredTask};
-use crate::model::delivery::Contents;
 use crate::model::node::NodeDescription;
+use crate::model::protocol::delivery::Contents;
 
 /// How long a leaving node waits for running actions. Shorter than the CLI's timeout.
 const CANCEL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);

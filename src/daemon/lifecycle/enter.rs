@@ -16,12 +16,12 @@ use crate::daemon::lifecycle::node::Host;
 use crate::daemon::node_info;
 use crate::daemon::security::autolock::new_key;
 use crate::daemon::storage::identity::Identity;
-use crate::host::vault::{Vault, VaultError, VaultStatus};
+use crate::host::secrets::vault::{Vault, VaultError, VaultStatus};
 use crate::logic::allocator::subnets;
 use crate::model::cluster::BootstrapOptions;
 use crate::model::network::Subnet;
 use crate::model::node::Role;
-use crate::model::unlock_key::UnlockKey;
+use crate::model::security::unlock_key::UnlockKey;
 
 /// A version lower than any in the store.
 const INITIAL_VERSION: u64 = 1;

@@ -8,7 +8,7 @@ use crate::base::time::Span;
 use crate::daemon::event_loop::{EventLoop, reply};
 use crate::daemon::handle::{InitRequest, RequestError};
 use crate::daemon::storage::identity::is_external_address;
-use crate::host::address;
+use crate::host::net::address;
 use crate::model::cluster::BootstrapOptions;
 
 /// A pending `init` request.

@@ -15,17 +15,17 @@ use crate::daemon::lifecycle::node::Host;
 use crate::daemon::node_info;
 use crate::daemon::security::credentials;
 use crate::daemon::storage::identity::{self, Identity};
-use crate::host::address;
+use crate::host::net::address;
 use crate::host::os::clock;
 use crate::host::peers::{
     self, Clocks, DialError, Endpoint, ExpectedPeer, JoinCredentials, PORT, resolve,
 };
 use crate::host::pki::{Credentials, NodeKey, Trust};
 use crate::logic::manager::wire;
-use crate::model::join_token::JoinToken;
+use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::node::Role;
-use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
-use crate::model::schema::BASE_LEVEL;
+use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
+use crate::model::security::join_token::JoinToken;
 
 /// Join timeout, the same as Docker's.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -324,9 +324,9 @@ mod tests {
     use crate::base::id::{ClusterId, NodeId};
     use crate::host::peers::Listener;
     use crate::host::pki::SigningRequest;
-    use crate::model::join_token::JoinSecret;
     use crate::model::node::Availability;
-    use crate::model::peer::Joined;
+    use crate::model::protocol::peer::Joined;
+    use crate::model::security::join_token::JoinSecret;
 
     /// The first attempt succeeded but its response was lost, and the node was then removed.
     #[test]

@@ -22,15 +22,15 @@ use crate::daemon::storage::writer::StateWriter;
 use crate::host::dataplane::{Dataplane, DataplaneConfig};
 use crate::host::disk::layout::{DataRoot, ExecRoot};
 use crate::host::disk::lock::RootLock;
-use crate::host::failpoint;
-use crate::host::failpoint::NoSuchPoint;
 use crate::host::images::{ImageStore, RegistryConfig};
 use crate::host::net::{Net, NetConfig};
 use crate::host::os::cgroup_home;
 use crate::host::os::clock::Clock;
 use crate::host::os::entropy;
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::NoSuchPoint;
 use crate::host::runtime::{Runtime, RuntimeConfig};
-use crate::host::sealed_copies::SealedCopies;
+use crate::host::secrets::sealed_copies::SealedCopies;
 
 /// Timeout for the proxy to start or to apply a routing table.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(10);

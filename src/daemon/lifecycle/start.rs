@@ -29,14 +29,14 @@ use crate::host::os::clock;
 use crate::host::os::entropy;
 use crate::host::peers::{Clocks, Endpoint};
 use crate::host::pki::{Authority, Credentials, Trust};
-use crate::host::vault::Vault;
+use crate::host::secrets::vault::Vault;
 use crate::logic::manager::{self, Manager, wire};
 use crate::logic::raft::codec;
 use crate::logic::raft::io::{Recovered, Snapshot, Timing};
 use crate::logic::worker::{self, Worker};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::Role;
-use crate::model::peer::ManagerAddress;
+use crate::model::protocol::peer::ManagerAddress;
 use crate::model::task::Task;
 
 /// Worker status reports are batched for this long before they are appended to the Raft log.

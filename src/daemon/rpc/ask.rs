@@ -15,9 +15,9 @@ use crate::base::time::Span;
 use crate::host::os::clock;
 use crate::host::peers::{self, DialError, is_host_up, resolve};
 use crate::host::pki::{Credentials, CredentialsError, NodeKey, PkiError, Root};
-use crate::model::peer::{ManagerAddress, Refusal};
-use crate::model::tunnel;
-use crate::model::validity::{CurrentCertificate, TimeSources, is_renewal_due};
+use crate::model::protocol::peer::{ManagerAddress, Refusal};
+use crate::model::protocol::tunnel;
+use crate::model::security::validity::{CurrentCertificate, TimeSources, is_renewal_due};
 
 /// Timeout for a forwarded command. The event loop retries it.
 const FORWARD_MAX: Duration = Duration::from_secs(10);

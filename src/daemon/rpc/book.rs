@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::base::id::NodeId;
 use crate::base::time::Time;
 use crate::model::node::NodeDescription;
-use crate::model::peer::ManagerAddress;
+use crate::model::protocol::peer::ManagerAddress;
 
 /// This node's current view of the managers.
 #[derive(Clone, Debug, Default)]

@@ -22,7 +22,7 @@ use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::executor::execs::{self, ExecServer};
 use crate::host::peers::{self, AuthorizedCall, Connection, ConnectionError, with_timeout};
-use crate::model::peer::{
+use crate::model::protocol::peer::{
     Call, EXEC_UNACKED_CHUNKS_MAX, ExecFailure, ExecMessage, Message, Refusal,
 };
 

@@ -7,7 +7,7 @@ use super::Shared;
 use crate::base::error_chain;
 use crate::base::id::{NodeId, TaskId};
 use crate::host::peers::{AuthorizedCall, ConnectionError};
-use crate::model::peer::{Call, Message, Refusal};
+use crate::model::protocol::peer::{Call, Message, Refusal};
 
 /// Responds to one request.
 pub(super) async fn serve(

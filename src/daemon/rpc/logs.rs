@@ -11,7 +11,7 @@ use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::executor::logs::{Batch, BatchStatus, LocalLogs, LogMessage, error_text};
 use crate::host::peers::{AuthorizedCall, Connection, ConnectionError, ExpectedPeer, resolve};
-use crate::model::peer::{Call, LOG_TASKS_MAX, LogsRequest, Message, Refusal};
+use crate::model::protocol::peer::{Call, LOG_TASKS_MAX, LogsRequest, Message, Refusal};
 
 /// Maximum concurrent log streams served. Each occupies a thread while it reads.
 const SERVED_MAX: usize = 8;

@@ -46,14 +46,14 @@ use crate::daemon::handle::{Event, Runtime};
 use crate::host::os::clock::Clock;
 use crate::host::peers::{ConnectionLimits, Endpoint, Forwarder, Listener, Outbox, OutboxReceiver};
 use crate::host::pki::{Credentials, PkiError, Root};
-use crate::host::vault::Vault;
+use crate::host::secrets::vault::Vault;
 use crate::logic::manager::wire;
+use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::node::{NodeDescription, Role};
-use crate::model::peer::{
+use crate::model::protocol::peer::{
     CertificateId, CloseReason, Join, Joined, LogsRequest, ManagerAddress, Message, Refusal,
     Registration, Renewed, SessionUpdate,
 };
-use crate::model::schema::BASE_LEVEL;
 
 /// Capacity of the thread's command queue, which exceeds the event loop's limit on pending
 /// commands. Overflow is dropped; forwards and probes are retried.

@@ -19,7 +19,7 @@ use crate::base::time::{Span, Time};
 use crate::daemon::node_info;
 use crate::host::peers::{Connection, ConnectionError, DialError, Outbox, OutgoingCall};
 use crate::logic::manager::wire::{self, ASSIGNMENTS_BYTES_MAX};
-use crate::model::peer::{Call, ManagerAddress, Message, Refusal, Registration};
+use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal, Registration};
 
 /// Delay between attempts to find the leader.
 const RETRY: Duration = Duration::from_millis(300);

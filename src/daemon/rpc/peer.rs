@@ -15,7 +15,7 @@ use crate::host::peers::{
     DialError, ExpectedPeer, OutboxReceiver, OutgoingCall, PORT, ResolveError, resolve,
 };
 use crate::logic::raft::{codec, io as raft};
-use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
+use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
 
 /// Initial delay of the exponential redial backoff.
 const RETRY_MIN: Duration = Duration::from_millis(100);

@@ -14,7 +14,7 @@ use crate::host::peers::{
     Listener, Outbox,
 };
 use crate::logic::manager::wire::REPORT_BYTES_MAX;
-use crate::model::peer::{Call, Caller, CloseReason, Message, Refusal, Registration};
+use crate::model::protocol::peer::{Call, Caller, CloseReason, Message, Refusal, Registration};
 
 /// Limit on the total size of reports queued for the event loop; one report may overshoot it. A
 /// node that sends another loses its session and resends its full state in the next one.

@@ -12,7 +12,7 @@ use crate::daemon::event_loop::reply;
 use crate::daemon::handle::{COMMAND_TIMEOUT_SECS, Command, Event, Reply, RequestError};
 use crate::host::peers::{AuthorizedCall, ConnectionError, DialError, RESPONSE_TIMEOUT};
 use crate::logic::volume_usage;
-use crate::model::peer::{Call, ManagerAddress, Message, Refusal};
+use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
 
 /// The most queries that a manager serves at once. It refuses further ones as busy.
 pub(super) const SERVED_MAX: usize = 8;

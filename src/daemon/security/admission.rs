@@ -18,10 +18,10 @@ use crate::daemon::sessions::addresses::{host_of, reached};
 use crate::host::pki::{Root, SigningRequest};
 use crate::logic::manager::io::{Command, CommandError, Reply};
 use crate::logic::manager::{TooOld, wire};
-use crate::model::cluster_trust::{RESOURCE_KIND, RESOURCE_NAME};
-use crate::model::control::{Identity, REMOVED_MAX};
 use crate::model::node::{Availability, NodeDescription, NodeSpec, Role};
-use crate::model::peer::{CertificateId, Join, Joined, Refusal, Renewed, SessionUpdate};
+use crate::model::protocol::control::{Identity, REMOVED_MAX};
+use crate::model::protocol::peer::{CertificateId, Join, Joined, Refusal, Renewed, SessionUpdate};
+use crate::model::security::cluster_trust::{RESOURCE_KIND, RESOURCE_NAME};
 
 /// A pending join request.
 #[derive(Debug)]

@@ -15,9 +15,9 @@ use crate::daemon::event_loop::proposals::Waiter;
 use crate::daemon::event_loop::{EventLoop, reply};
 use crate::daemon::handle::{LockChange, Reply, RequestError};
 use crate::host::os::entropy;
-use crate::host::vault::{AutolockChange, Vault, VaultError};
+use crate::host::secrets::vault::{AutolockChange, Vault, VaultError};
 use crate::logic::manager::io::Command;
-use crate::model::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
+use crate::model::security::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
 
 /// Retry delay after a failed write.
 const AGAIN: Span = Span::from_secs(10);

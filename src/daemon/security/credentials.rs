@@ -14,14 +14,14 @@ use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::os::clock;
 use crate::host::os::entropy;
 use crate::host::pki::{Authority, Credentials, NodeKey, PkiError, Root, SigningRequest};
-use crate::host::vault;
+use crate::host::secrets::vault;
 use crate::logic::store::Store;
-use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
-use crate::model::join_token::{JoinSecret, JoinToken, RootDigest};
+use crate::model::encoding::wire::Kind;
 use crate::model::node::Role;
-use crate::model::peer::{CertificateId, MANAGERS_MAX, ManagerAddress};
-use crate::model::validity::{CERTIFICATE_LIFETIME, TimeSources, Validity};
-use crate::model::wire::Kind;
+use crate::model::protocol::peer::{CertificateId, MANAGERS_MAX, ManagerAddress};
+use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use crate::model::security::join_token::{JoinSecret, JoinToken, RootDigest};
+use crate::model::security::validity::{CERTIFICATE_LIFETIME, TimeSources, Validity};
 
 /// Format version of the manager addresses file.
 const MANAGERS_VERSION: u16 = 1;

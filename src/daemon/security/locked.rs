@@ -18,11 +18,11 @@ use crate::daemon::handle::{Event, RequestError, Shared, SwarmState};
 use crate::daemon::lifecycle::node::Host;
 use crate::daemon::lifecycle::start::TaskRunner;
 use crate::daemon::storage::identity::Identity;
-use crate::host::address;
+use crate::host::net::address;
 use crate::host::os::alarm::Alarm;
-use crate::host::vault::Locked;
+use crate::host::secrets::vault::Locked;
 use crate::logic::worker::io::{Input, Output};
-use crate::model::unlock_key::UnlockKey;
+use crate::model::security::unlock_key::UnlockKey;
 
 /// How the locked state ended.
 pub(in crate::daemon) enum After {

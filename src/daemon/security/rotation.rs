@@ -18,10 +18,10 @@ use crate::daemon::security::credentials;
 use crate::daemon::sessions::leader::STALE_AGAIN;
 use crate::host::os::entropy;
 use crate::logic::manager::io::{Command, Reply};
-use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use crate::model::encoding::wire::WireError;
 use crate::model::node::Role;
-use crate::model::validity::{CERTIFICATE_LIFETIME_MIN, clock_stepped};
-use crate::model::wire::WireError;
+use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use crate::model::security::validity::{CERTIFICATE_LIFETIME_MIN, clock_stepped};
 
 /// Gossip key rotation interval.
 const KEY_EVERY: Span = Span::from_secs(12 * 3_600);

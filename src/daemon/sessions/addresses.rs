@@ -7,10 +7,10 @@ use crate::base::error_chain;
 use crate::daemon::handle::{Handle, RequestError};
 use crate::daemon::security::credentials;
 use crate::daemon::storage::identity::Identity;
-use crate::host::address;
+use crate::host::net::address;
 use crate::host::peers::PORT;
 use crate::model::node::Node;
-use crate::model::peer::ManagerAddress;
+use crate::model::protocol::peer::ManagerAddress;
 
 /// A worker's own address and its managers' addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -26,7 +26,7 @@ use crate::logic::mesh;
 use crate::logic::worker;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{Node, NodeDescription, NodeState, Role};
-use crate::model::peer::{
+use crate::model::protocol::peer::{
     CertificateId, CloseReason, ManagerAddress, Message, Refusal, Registration, SessionUpdate,
 };
 

@@ -20,7 +20,7 @@ use crate::logic::manager::wire;
 use crate::logic::mesh::{RecordKey, Update};
 use crate::logic::worker::io::Input;
 use crate::model::node::{NodeDescription, NodeState, Role};
-use crate::model::peer::{MANAGERS_MAX, ManagerAddress, Message, Refusal, SessionUpdate};
+use crate::model::protocol::peer::{MANAGERS_MAX, ManagerAddress, Message, Refusal, SessionUpdate};
 
 /// How long the daemon waits at host shutdown to transfer leadership and notify the leader. Without
 /// the notification, replacement tasks start ten seconds later.

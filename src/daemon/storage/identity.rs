@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{ClusterId, NodeId};
 use crate::daemon::handle::InitRequest;
-use crate::host::address;
 use crate::host::disk::state_file;
-use crate::model::wire::{self, Kind};
+use crate::host::net::address;
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::Kind;
 
 /// Format version of [`Identity`]. Version 1 lacked `external_address`.
 const IDENTITY_VERSION: u16 = 2;

@@ -20,7 +20,7 @@ use crate::host::disk::wal::{APPEND_BYTES_MAX, Wal, WalError};
 use crate::host::install::stored_level;
 use crate::logic::raft::codec;
 use crate::logic::raft::io::{self as raft, Snapshot, Ticket};
-use crate::model::wire::LogRecord;
+use crate::model::encoding::wire::LogRecord;
 
 /// A request to the log thread.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use crate::daemon::lifecycle::node::Host;
 use crate::host::dataplane::SOCKET_NAME;
 use crate::host::disk::state_file;
 use crate::logic::mesh::{MeshRecords, Update};
-use crate::model::wire::Kind;
+use crate::model::encoding::wire::Kind;
 
 const FILE: &str = "services";
 

@@ -12,11 +12,11 @@ use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::images::InUse;
 use crate::logic::manager::io::Fence;
-use crate::model::digest::Digest;
+use crate::model::encoding::wire::{Frame, Kind};
+use crate::model::encoding::{v1, v2};
+use crate::model::image::digest::Digest;
 use crate::model::network::Network;
 use crate::model::task::Task;
-use crate::model::wire::{Frame, Kind};
-use crate::model::{v1, v2};
 
 /// Version of [`TaskRecord`].
 const RECORD_VERSION: u16 = 3;
@@ -203,7 +203,7 @@ mod tests {
     use expect_test::{ExpectFile, expect_file};
 
     use super::*;
-    use crate::model::sample;
+    use crate::model::fixture as sample;
 
     fn record(task: Task, networks: Vec<Network>, local_sequence: Option<u32>) -> TaskRecord {
         let fence = Fence { epoch: 1, term: 2, index: 300 };

@@ -10,7 +10,7 @@ use crate::base::error_chain;
 use crate::daemon::discovery::gossip::StoredGossip;
 use crate::daemon::security::credentials;
 use crate::host::disk::layout::DataRoot;
-use crate::model::peer::ManagerAddress;
+use crate::model::protocol::peer::ManagerAddress;
 
 /// Pending writes. Newer content replaces what is pending.
 #[derive(Debug, Default)]

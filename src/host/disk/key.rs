@@ -8,7 +8,7 @@ use super::crypto::{self, LogKey};
 use super::sealed::{Sealed, Secret};
 use super::state_file::{self, StateFileError};
 use super::{FileError, segment, snapshot};
-use crate::model::wire::{Frame, Kind};
+use crate::model::encoding::wire::{Frame, Kind};
 
 const FILE_NAME: &str = "log.key";
 

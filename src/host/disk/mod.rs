@@ -5,8 +5,6 @@
 //! stop at any call, to simulate a crash between any two system calls.
 
 mod crypto;
-#[cfg(test)]
-mod golden;
 pub mod key;
 pub mod layout;
 pub mod lock;
@@ -16,6 +14,8 @@ pub mod sealed;
 mod segment;
 pub mod snapshot;
 pub mod state_file;
+#[cfg(test)]
+mod tests;
 pub mod wal;
 
 use std::fmt;

@@ -14,7 +14,7 @@ use super::segment::{self, Corruption, Frames, Header, PreviousSegment};
 use super::snapshot::{self, Snapshot};
 use super::wal::{ClosedSegment, SEGMENT_BYTES_MAX, Wal, WalError, WalStats};
 use super::{Disk, FileError, HostDisk};
-use crate::model::wire::{Entry, HardState, LogRecord};
+use crate::model::encoding::wire::{Entry, HardState, LogRecord};
 
 /// The result of log recovery.
 #[derive(Debug, Default)]

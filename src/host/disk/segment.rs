@@ -14,7 +14,8 @@ use std::ops::Range;
 
 use super::crypto::{FileKey, LogKey, SALT_BYTES, TAG_BYTES, Tag};
 use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::wire::{self, LogRecord, RECORD_BYTES_MAX};
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::{LogRecord, RECORD_BYTES_MAX};
 
 /// Bytes of a segment's header.
 pub(super) const HEADER_BYTES: usize = 128;

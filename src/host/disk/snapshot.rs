@@ -11,10 +11,11 @@ use std::path::Path;
 use super::crypto::{self, LogKey, SALT_BYTES, TAG_BYTES};
 use super::segment::{Corruption, FORMAT, array_at, u32_at, u64_at};
 use super::{Disk, FileError};
-use crate::host::failpoint::{self, Point};
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
 use crate::model::cluster::FEATURE_LEVEL;
 
-pub use crate::model::wire::SNAPSHOT_BYTES_MAX;
+pub use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
 
 /// Snapshots that are kept: the newest and the one before it.
 pub(super) const SNAPSHOTS_RETAINED: usize = 2;

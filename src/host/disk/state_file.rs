@@ -16,8 +16,10 @@ use serde::de::DeserializeOwned;
 
 use super::FileError;
 use crate::base::error_chain;
-use crate::host::failpoint::{self, Point};
-use crate::model::wire::{self, Kind, WireError};
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::{Kind, WireError};
 
 /// The largest payload of a state file.
 pub const STATE_FILE_BYTES_MAX: usize = 4 << 20;

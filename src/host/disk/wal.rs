@@ -15,8 +15,9 @@ use super::replay::{LogPosition, LogState};
 use super::segment::{self, Corruption, FRAME_BYTES_MAX, Header, PreviousSegment};
 use super::snapshot::{self, SNAPSHOT_BYTES_MAX, SNAPSHOTS_RETAINED};
 use super::{Disk, FileError, HostDisk};
-use crate::host::failpoint::{self, Point};
-use crate::model::wire::{LogRecord, WireError};
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
+use crate::model::encoding::wire::{LogRecord, WireError};
 
 /// Size at which a new segment is started.
 pub const SEGMENT_BYTES_MAX: u64 = 4 << 20;

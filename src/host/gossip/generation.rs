@@ -8,7 +8,7 @@ use std::path::Path;
 
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::os::entropy;
-use crate::model::wire::Kind;
+use crate::model::encoding::wire::Kind;
 
 const FILE: &str = "generation";
 const VERSION: u16 = 1;

@@ -27,7 +27,7 @@ use async_io::Async;
 use nix::sys::socket::SockType;
 
 use crate::base::time::Time;
-use crate::host::address;
+use crate::host::net::address;
 use crate::host::os::clock::Clock;
 
 mod compact;

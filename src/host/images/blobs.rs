@@ -13,7 +13,7 @@ use super::error::{ImageError, Result};
 use super::limits::SpaceGuard;
 use super::store::{Inner, TempPath};
 use super::tar_stream::read_failed;
-use crate::model::digest::Digest;
+use crate::model::image::digest::Digest;
 
 /// Bytes copied at a time.
 pub(super) const COPY_BYTES: usize = 64 * 1024;

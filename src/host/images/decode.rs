@@ -7,7 +7,7 @@ use flate2::read::MultiGzDecoder;
 use ring::digest::{Context, SHA256};
 use zstd_safe::{DCtx, DParameter, InBuffer, OutBuffer};
 
-use crate::model::digest::Digest;
+use crate::model::image::digest::Digest;
 
 /// The largest window a zstd stream may ask for: 32 MiB.
 const ZSTD_WINDOW_LOG_MAX: u32 = 25;

@@ -11,8 +11,8 @@ use super::platform::Platform;
 use super::record::ImageRecord;
 use super::registry::{RegistryConfig, Session};
 use super::store::ImageStore;
-use crate::model::digest::Digest;
-use crate::model::image_ref::Reference;
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
 
 /// A resolved reference, for `GET /distribution/{name}/json`.
 #[derive(Clone, Debug, PartialEq, Eq)]

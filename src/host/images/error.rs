@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use crate::base::error_chain;
 use crate::host::disk::state_file::StateFileError;
-use crate::model::digest::Digest;
-use crate::model::image_ref::ReferenceError;
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::ReferenceError;
 
 pub type Result<T> = std::result::Result<T, ImageError>;
 

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use super::error::{ImageError, Result};
 use super::record::{self, StoredImage};
 use super::store::{ImageStore, Inner, State, TempPath};
-use crate::host::failpoint::{self, Point};
-use crate::model::digest::Digest;
-use crate::model::image_ref::Reference;
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
 
 /// Images that containers need, each with the id of one such container.
 pub type InUse = BTreeMap<Digest, String>;

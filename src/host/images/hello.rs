@@ -18,8 +18,8 @@ use super::manifest::read_configuration;
 use super::record::{ImageRecord, LayerRecord, StoredImage};
 use super::store::{Claim, ImageStore};
 use crate::base::time::Wall;
-use crate::model::digest::Digest;
-use crate::model::image_ref::HELLO_NAME;
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::HELLO_NAME;
 
 /// The image that this process last built, and its source binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

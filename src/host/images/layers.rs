@@ -13,8 +13,9 @@ use super::error::{ImageError, Result};
 use super::record::{self, LayerRecord, StoredLayer};
 use super::store::{Claim, Inner, ignore_missing, not_found};
 use super::unpack::unpack;
-use crate::host::failpoint::{self, Point};
-use crate::model::digest::Digest;
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
+use crate::model::image::digest::Digest;
 
 impl Inner {
     /// An unpacked layer's metadata; `None` if the layer is absent.

@@ -18,8 +18,8 @@ use super::pull::{PullEvent, check_configuration};
 use super::store::{Claim, ImageStore, Inner, Pins};
 use super::tar_stream::{Kind, TarStream, read_failed};
 use super::unpack::PATH_BYTES_MAX;
-use crate::model::digest::Digest;
-use crate::model::image_ref::Reference;
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
 
 /// One line of the load response.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::platform::Platform;
 use super::record::{Healthcheck, ImageConfig};
-use crate::model::digest::Digest;
+use crate::model::image::digest::Digest;
 
 /// The `Accept` header for manifest requests.
 pub(super) const ACCEPT: &str = "application/vnd.docker.distribution.manifest.v2+json, \

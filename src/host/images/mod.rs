@@ -25,8 +25,6 @@ mod download;
 mod error;
 mod gc;
 mod hello;
-#[cfg(test)]
-mod hostile_tests;
 mod layers;
 mod limits;
 mod load;
@@ -38,6 +36,8 @@ mod recover;
 mod registry;
 mod store;
 mod tar_stream;
+#[cfg(test)]
+mod tests;
 mod throughput;
 mod unpack;
 mod xattr;

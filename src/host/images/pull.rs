@@ -23,8 +23,8 @@ use super::platform::Platform;
 use super::record::{ImageRecord, LayerRecord, StoredImage};
 use super::registry::{FetchedManifest, Session};
 use super::store::{Claim, ImageStore, Inner};
-use crate::model::digest::Digest;
-use crate::model::image_ref::Reference;
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
 
 /// One line of Docker's progress stream.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::error::{ImageError, Result};
 use super::platform::Platform;
 use crate::host::disk::state_file;
-use crate::model::digest::Digest;
-use crate::model::wire::Kind;
+use crate::model::encoding::wire::Kind;
+use crate::model::image::digest::Digest;
 
 /// A locally stored image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,7 +166,7 @@ mod tests {
     use expect_test::expect_file;
 
     use super::*;
-    use crate::model::wire;
+    use crate::model::encoding::wire;
 
     fn hex<T: Stored>(value: &T) -> String {
         let bytes = wire::encode(T::KIND, T::VERSION, value, 1 << 20).unwrap();

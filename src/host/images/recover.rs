@@ -13,7 +13,7 @@ use super::error::{ImageError, Result};
 use super::manifest::{self, Document};
 use super::record::{self, LayerRecord, StoredImage, StoredNames};
 use super::store::{Inner, ignore_missing, not_found};
-use crate::model::digest::Digest;
+use crate::model::image::digest::Digest;
 
 impl Inner {
     pub(super) fn read_records(&self) -> Result<BTreeMap<Digest, Arc<StoredImage>>> {
@@ -165,7 +165,7 @@ fn remove_leftover(path: &Path) {
 mod tests {
     use super::*;
     use crate::host::images::{ImageConfig, ImageStore, Platform, RegistryConfig};
-    use crate::model::image_ref::Reference;
+    use crate::model::image::reference::Reference;
 
     #[test]
     fn drops_names_of_images_this_binary_cannot_run() {

@@ -23,8 +23,8 @@ use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::manifest;
 use super::throughput::ThroughputLimits;
-use crate::model::digest::Digest;
-use crate::model::image_ref::{DEFAULT_DOMAIN, Reference};
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::{DEFAULT_DOMAIN, Reference};
 
 /// Registry client settings.
 #[derive(Clone, Debug)]

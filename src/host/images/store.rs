@@ -19,10 +19,11 @@ use super::limits::Limits;
 use super::platform::Platform;
 use super::record::{self, ImageRecord, LayerRecord, StoredImage, StoredNames};
 use super::registry::RegistryConfig;
-use crate::host::failpoint::{self, Point};
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
 use crate::host::os::tree::remove_tree;
-use crate::model::digest::Digest;
-use crate::model::image_ref::Reference;
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
 
 /// The images of one data root. Clones share it.
 #[derive(Clone)]
@@ -198,7 +199,9 @@ impl ImageStore {
     /// There is no such image, or the reference has a digest.
     pub fn tag(&self, name: &str, reference: &Reference) -> Result<()> {
         if reference.digest().is_some() {
-            return Err(ImageError::Reference(crate::model::image_ref::ReferenceError::Format));
+            return Err(ImageError::Reference(
+                crate::model::image::reference::ReferenceError::Format,
+            ));
         }
         let name_to_add = reference.clone().with_default_tag().canonical();
         let mut state = self.inner.lock();

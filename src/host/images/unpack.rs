@@ -26,7 +26,7 @@ use super::limits::{LimitedReader, Limits, SpaceGuard};
 use super::tar_stream::{Entry, Kind, TarStream, read_failed};
 use super::xattr;
 use crate::host::os::tree::remove_tree;
-use crate::model::digest::Digest;
+use crate::model::image::digest::Digest;
 
 /// Maximum length of an entry's path.
 pub(super) const PATH_BYTES_MAX: usize = 4095;

@@ -2,6 +2,7 @@
 
 pub mod installed;
 pub mod notify;
+pub mod prerequisites;
 pub mod start;
 pub mod stored_level;
 pub mod systemd;

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::runtime::volume::has_options;
-use crate::model::schema::BASE_LEVEL;
-use crate::model::wire::{Frame, Kind};
+use crate::model::encoding::schema::BASE_LEVEL;
+use crate::model::encoding::wire::{Frame, Kind};
 
 const FILE: &str = "feature-level";
 

@@ -19,7 +19,7 @@ use crate::base::error_chain;
 use crate::host::install::installed::{InstalledError, RunningDaemon};
 use crate::host::install::systemd;
 use crate::host::os::child::{self, ChildError};
-use crate::model::schema::BASE_LEVEL;
+use crate::model::encoding::schema::BASE_LEVEL;
 
 /// Tells the unit, which hardcodes this path, that an upgrade is in progress. Does not survive a
 /// reboot. The upgrading process holds a lock on it.

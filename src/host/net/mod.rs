@@ -20,6 +20,7 @@
 //! at a time. Each setup runs on a helper thread that exits with the call. A lock serialises table
 //! changes.
 
+pub mod address;
 mod error;
 pub mod files;
 mod foreign_chains;
@@ -55,8 +56,9 @@ pub use sysctl::SysctlError;
 
 use self::nft::Nft;
 use crate::base::id::{NetworkId, TaskId};
-use crate::host::failpoint::{self, Point};
 use crate::host::netlink::{Link, Socket};
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
 use crate::model::network::{Connectivity, Subnet};
 
 /// Maximum number of networks per task.

@@ -13,7 +13,8 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{FsType, fstatfs};
 
-use crate::host::failpoint::{self, Point};
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
 
 /// File system type of a namespace's file (`linux/magic.h` `NSFS_MAGIC`).
 const NSFS_MAGIC: FsType = FsType(0x6e73_6673);

@@ -22,7 +22,7 @@ use std::net::Ipv4Addr;
 
 use super::names::Names;
 use crate::model::network::{Connectivity, Subnet};
-use crate::model::tunnel::MESH_PORT;
+use crate::model::protocol::tunnel::MESH_PORT;
 
 /// The input for rendering the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -8,8 +8,9 @@ use std::os::fd::{AsFd as _, BorrowedFd};
 
 use super::names::{GATEWAY_MAC, task_mac};
 use super::{NetError, ROUTE_PROTOCOL, Result, Step, TaskEndpoint, TaskNet, netns, sysctl};
-use crate::host::failpoint::{self, Point};
 use crate::host::netlink::{Link, NetlinkError, Route, RouteKind, Socket, VethPair};
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
 
 /// Name of the task's end of the veth.
 const TASK_LINK: &str = "eth0";

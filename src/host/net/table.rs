@@ -10,8 +10,9 @@ use super::nft::NftError;
 use super::ruleset::{Elements, NetState, render, render_add, render_remove};
 use super::{Net, NetError, ROUTE_PROTOCOL, Result, TableState, TaskNet};
 use crate::base::id::TaskId;
-use crate::host::failpoint::{self, Point};
 use crate::host::netlink::{Link, NftEvents, Route, RouteKind, Socket};
+use crate::host::os::failpoint;
+use crate::host::os::failpoint::Point;
 use crate::model::network::{Connectivity, Subnet};
 
 impl Net {

@@ -17,7 +17,7 @@ use nix::sys::socket::{
     sockopt,
 };
 
-use crate::model::control::{Message, MessageError, PACKET_BYTES_MAX};
+use crate::model::protocol::control::{Message, MessageError, PACKET_BYTES_MAX};
 
 /// The kernel's limit on descriptors per packet (`SCM_MAX_FD`). A buffer of this size never
 /// truncates any.

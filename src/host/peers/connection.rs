@@ -18,9 +18,10 @@ use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::host::os::alarm::Alarm;
 use crate::host::pki::Trust;
-use crate::model::peer::{Call, Message, Refusal, Side, limit};
-use crate::model::schema::BASE_LEVEL;
-use crate::model::wire::{self, HEADER_BYTES, Kind, WireError};
+use crate::model::encoding::schema::BASE_LEVEL;
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::{HEADER_BYTES, Kind, WireError};
+use crate::model::protocol::peer::{Call, Message, Refusal, Side, limit};
 
 /// TLS over an async TCP socket.
 pub(super) type Stream = TlsStream<Async<TcpStream>>;

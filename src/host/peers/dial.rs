@@ -19,7 +19,7 @@ use super::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT, IO_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
 use crate::host::pki::PkiError;
 use crate::model::node::Role;
-use crate::model::peer::{Call, Caller, Hello, Message, Refusal, Side};
+use crate::model::protocol::peer::{Call, Caller, Hello, Message, Refusal, Side};
 
 /// The peer identity that a dial requires. Every call except logs needs a manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

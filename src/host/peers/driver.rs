@@ -24,7 +24,7 @@ use super::connection::{Connection, ConnectionError, Sender};
 use super::outbox::OutboxReceiver;
 use super::{IO_TIMEOUT, with_timeout};
 use crate::host::os::clock::Clock;
-use crate::model::peer::{Call, Message, Side};
+use crate::model::protocol::peer::{Call, Message, Side};
 
 /// Interval at which a node pings the leader. Three missed pings are evidence that the node is
 /// down.

@@ -11,8 +11,8 @@ use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::host::os::clock;
 use crate::host::pki::{Credentials, PkiError, Trust};
-use crate::model::peer::{Caller, CertificateId};
-use crate::model::validity::{TimeSources, check_expiry};
+use crate::model::protocol::peer::{Caller, CertificateId};
+use crate::model::security::validity::{TimeSources, check_expiry};
 
 /// Time sources of an endpoint.
 #[derive(Clone)]

@@ -13,7 +13,7 @@ use super::dial::{DialError, ExpectedPeer, to_dial_error};
 use super::endpoint::Endpoint;
 use super::{FORWARD_IDLE_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
-use crate::model::peer::{Call, Message};
+use crate::model::protocol::peer::{Call, Message};
 
 /// Maximum number of pooled idle connections to the leader.
 const IDLE_MAX: usize = 4;

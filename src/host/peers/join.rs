@@ -12,9 +12,9 @@ use super::endpoint::Endpoint;
 use super::tls::{self, ANY_NAME, AcceptPolicy};
 use crate::base::time::Wall;
 use crate::host::pki::{Credentials, NodeKey, PkiError, Root};
-use crate::model::join_token::JoinToken;
 use crate::model::node::{Availability, Role};
-use crate::model::peer::{Call, Join, ManagerAddress, Message, Side};
+use crate::model::protocol::peer::{Call, Join, ManagerAddress, Message, Side};
+use crate::model::security::join_token::JoinToken;
 
 /// A join request. A retry sends the same request with the same key.
 #[derive(Clone, Debug)]

@@ -14,10 +14,10 @@ use super::limits::{CallOrigin, ConnectionLimits, ConnectionPermit};
 use super::{HANDSHAKE_TIMEOUT, with_timeout};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
-use crate::host::address;
+use crate::host::net::address;
 use crate::host::pki::PkiError;
 use crate::model::node::Role;
-use crate::model::peer::{Call, Caller, Hello, Message, Refusal, Side, Welcome};
+use crate::model::protocol::peer::{Call, Caller, Hello, Message, Refusal, Side, Welcome};
 
 /// Backoff after `accept` fails, for example for lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);

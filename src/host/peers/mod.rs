@@ -8,7 +8,7 @@
 //!
 //! **Invariant:** the certificate, role, removal and validity are checked after every handshake,
 //! because a resumed TLS session carries a certificate that may no longer be valid. **Invariant:**
-//! only [`Message::Hello`](crate::model::peer::Message) is sent to an unidentified peer, and a join
+//! only [`Message::Hello`](crate::model::protocol::peer::Message) is sent to an unidentified peer, and a join
 //! secret is only sent after the token's root CA is verified.
 
 mod connection;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::model::peer::{MEMBER_BYTES_MAX, Message};
+use crate::model::protocol::peer::{MEMBER_BYTES_MAX, Message};
 
 /// Maximum queued messages.
 pub const OUTBOX_FRAMES_MAX: usize = 1_024;

@@ -23,7 +23,7 @@ use rustls::{
 };
 
 use crate::host::pki::{Credentials, PkiError, Root, Trust, digest_of};
-use crate::model::join_token::RootDigest;
+use crate::model::security::join_token::RootDigest;
 
 /// The server name used when no specific node is expected.
 pub(super) const ANY_NAME: &str = "swarm-manager";
@@ -242,7 +242,7 @@ mod tests {
     use crate::base::time::Wall;
     use crate::host::pki::{Authority, NodeKey, SigningRequest};
     use crate::model::node::Role;
-    use crate::model::validity::{CERTIFICATE_LIFETIME, Validity};
+    use crate::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
 
     fn credentials() -> Credentials {
         let authority = Authority::generate(ClusterId::new(1), Wall(0)).unwrap();

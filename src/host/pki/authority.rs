@@ -14,7 +14,7 @@ use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
 use crate::host::os::entropy;
 use crate::model::node::Role;
-use crate::model::validity::{NO_EXPIRY, Validity};
+use crate::model::security::validity::{NO_EXPIRY, Validity};
 
 /// The common name of every root (swarmkit `ca/certificates.go`).
 const ROOT_NAME: &str = "swarm-ca";
@@ -155,8 +155,8 @@ fn set_validity(params: &mut CertificateParams, validity: Validity) {
 mod tests {
     use super::*;
     use crate::host::pki::Trust;
-    use crate::model::peer::PeerIdentity;
-    use crate::model::validity::CERTIFICATE_LIFETIME;
+    use crate::model::protocol::peer::PeerIdentity;
+    use crate::model::security::validity::CERTIFICATE_LIFETIME;
 
     const CLUSTER: ClusterId = ClusterId::new(7);
     const NODE: NodeId = NodeId::new(9);

@@ -8,9 +8,9 @@ use super::{NodeKey, PkiError, Root, Trust, VerifiedCertificate};
 use crate::base::time::{Span, Wall};
 use crate::host::disk::sealed::{Sealed, Secret};
 use crate::host::disk::state_file::{self, StateFileError};
+use crate::model::encoding::wire::{Frame, Kind};
 use crate::model::node::Role;
-use crate::model::validity::CurrentCertificate;
-use crate::model::wire::{Frame, Kind};
+use crate::model::security::validity::CurrentCertificate;
 
 /// File version with a plaintext private key.
 const VERSION_PLAINTEXT: u16 = 1;
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
     use crate::base::id::{ClusterId, NodeId};
     use crate::host::pki::{Authority, SigningRequest};
-    use crate::model::validity::{CERTIFICATE_LIFETIME, Validity};
+    use crate::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
 
     #[test]
     fn file_encoding_is_frozen() {

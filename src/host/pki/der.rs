@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 
 use crate::base::time::Wall;
-use crate::model::validity::Validity;
+use crate::model::security::validity::Validity;
 
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;

@@ -12,11 +12,11 @@ use super::authority::role_unit;
 use super::{PkiError, der};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
-use crate::model::cluster_trust::ROOTS_MAX;
-use crate::model::join_token::RootDigest;
 use crate::model::node::Role;
-use crate::model::peer::PeerIdentity;
-use crate::model::validity::Validity;
+use crate::model::protocol::peer::PeerIdentity;
+use crate::model::security::cluster_trust::ROOTS_MAX;
+use crate::model::security::join_token::RootDigest;
+use crate::model::security::validity::Validity;
 
 /// Maximum certificate size in bytes. A node's certificate is about 500.
 const CERTIFICATE_BYTES_MAX: usize = 4 << 10;

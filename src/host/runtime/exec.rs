@@ -28,7 +28,7 @@ use super::rootdir::RootDir;
 use super::{Runtime, bundle, caps, prepare};
 use crate::base::exec_protocol::{DETACH, FAILED, PROCESS_FILE, STARTED};
 use crate::host::os::entropy;
-use crate::model::peer::{EXEC_BYTES_MAX, ExecRequest, WindowSize};
+use crate::model::protocol::peer::{EXEC_BYTES_MAX, ExecRequest, WindowSize};
 
 /// Timeout for `runc exec`.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(30);

@@ -14,7 +14,7 @@ use nix::mount::{MsFlags, mount};
 use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
 use super::overlay::{create_dir, unmount};
-use crate::model::delivery::TaskFile;
+use crate::model::protocol::delivery::TaskFile;
 
 /// Writes `files` to a new tmpfs at `dir`, and returns their mounts.
 pub(super) fn write(dir: &Path, files: &[TaskFile]) -> Result<Vec<BindMount>, RuntimeError> {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::base::id::TaskId;
 use crate::base::time::Span;
-use crate::model::delivery::TaskFile;
+use crate::model::protocol::delivery::TaskFile;
 use crate::model::service::{ContainerSpec, LogDriver, Resources};
 
 /// The image layers and configuration that a container needs.

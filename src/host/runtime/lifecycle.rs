@@ -8,7 +8,7 @@ use super::shim_client::{ShimClient, ShimResponse, is_final};
 use super::{Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
-use crate::host::failpoint::{Point, hit};
+use crate::host::os::failpoint::{Point, hit};
 
 /// Timeout for querying a shim's log counters.
 const LOG_COUNTS_TIMEOUT: Duration = Duration::from_millis(200);

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Phase, Request};
-use crate::host::failpoint::{Point, hit};
+use crate::host::os::failpoint::{Point, hit};
 use crate::model::service::{LogDriver, MountKind};
 
 /// The longest `passwd` or `group` of an image that is read.

@@ -15,7 +15,7 @@ use super::{Runtime, SHIM_TIMEOUT, TaskPaths, has_shim};
 use crate::base::id::TaskId;
 use crate::base::shim_wire::Request;
 use crate::host::disk::{Disk as _, HostDisk, is_full};
-use crate::host::failpoint::{Point, hit};
+use crate::host::os::failpoint::{Point, hit};
 use crate::host::os::tree::remove_tree;
 
 impl Runtime {

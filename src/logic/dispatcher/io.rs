@@ -10,7 +10,9 @@ use crate::logic::manager::{self, Manager};
 use crate::logic::security::trust::TrustRecord;
 use crate::logic::worker;
 use crate::model::node::{NodeDescription, Role};
-use crate::model::peer::{CertificateId, CloseReason, ManagerAddress, Refusal, SessionUpdate};
+use crate::model::protocol::peer::{
+    CertificateId, CloseReason, ManagerAddress, Refusal, SessionUpdate,
+};
 
 /// Identifies one session. A node's next session has a different number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

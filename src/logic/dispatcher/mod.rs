@@ -30,7 +30,7 @@ use crate::logic::security::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
 use crate::logic::worker;
 use crate::model::address::stored_address;
 use crate::model::node::{NodeState, Role};
-use crate::model::peer::{CertificateId, CloseReason, Refusal, SessionUpdate};
+use crate::model::protocol::peer::{CertificateId, CloseReason, Refusal, SessionUpdate};
 
 /// Interval for contacting nodes without a session. Such a node may be back but not know the
 /// managers' current addresses.

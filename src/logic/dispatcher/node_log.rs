@@ -8,7 +8,7 @@ use crate::base::id::NodeId;
 use crate::base::time::Time;
 use crate::logic::manager::Manager;
 use crate::model::node::NodeState;
-use crate::model::peer::CloseReason;
+use crate::model::protocol::peer::CloseReason;
 
 /// The state changes that are still to be logged.
 #[derive(Debug, Default)]

@@ -7,7 +7,7 @@ use crate::base::time::{Span, Time};
 use crate::logic::manager::io::Command;
 use crate::model::address::{advertised_or_source, host_of};
 use crate::model::node::{Node, NodeDescription, Role};
-use crate::model::peer::{CertificateId, SessionUpdate};
+use crate::model::protocol::peer::{CertificateId, SessionUpdate};
 
 /// Delay before repeating a renewal request to a node whose role changed.
 const ROLE_RENEWAL_INTERVAL: Span = Span::from_secs(5);

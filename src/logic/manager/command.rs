@@ -15,8 +15,8 @@ use crate::logic::orchestrator::{history_limit, jobs};
 use crate::logic::scheduler::TASKS_PER_NODE_MAX;
 use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::registry_auth;
-use crate::model::route::LISTENERS_MAX;
+use crate::model::protocol::route::LISTENERS_MAX;
+use crate::model::security::registry_auth;
 use crate::model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus};
 use crate::model::spec_check::ValidSpec;
 

@@ -6,7 +6,7 @@ use crate::base::time::Wall;
 use crate::logic::store::Store;
 use crate::model::entry::{Change, ENTRY_CHANGES_MAX};
 use crate::model::object::ObjectId;
-use crate::model::registry_auth::{KIND, used_by};
+use crate::model::security::registry_auth::{KIND, used_by};
 use crate::model::service::Service;
 
 /// Credentials are written before their service, so new ones are not collected for this long.

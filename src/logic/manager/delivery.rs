@@ -9,12 +9,13 @@ use std::collections::BTreeSet;
 
 use crate::base::id::NodeId;
 use crate::logic::store::{Effect, Store};
-use crate::model::delivery::{Content, Contents, Delivery, Key};
 use crate::model::object::ObjectId;
 use crate::model::payload::CONFIG_BYTES_MAX;
-use crate::model::registry_auth;
+use crate::model::protocol::delivery::{Content, Contents, Delivery, Key};
+use crate::model::security::registry_auth;
+use crate::model::security::unlock_key;
+use crate::model::security::unlock_key::Autolock;
 use crate::model::service::ContainerSpec;
-use crate::model::unlock_key::{self, Autolock};
 
 /// Bytes of secrets and configs in one response. The node requests the rest afterwards, so any
 /// number of files fits through the session's bounded queue.

@@ -16,7 +16,7 @@ use super::report::Reports;
 use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::logic::store::{Effect, Store};
 use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::delivery::{Delivery, Key, LEVEL};
+use crate::model::protocol::delivery::{Delivery, Key, LEVEL};
 use crate::model::task::TaskState;
 
 /// What has been sent to one worker.

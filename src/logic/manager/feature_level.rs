@@ -14,9 +14,9 @@ use super::io::{CommandError, Output, Reply};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::{Now, Span, Time};
 use crate::model::cluster::Cluster;
+use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::entry::{Change, Precondition};
 use crate::model::object::{Object, ObjectId};
-use crate::model::schema::BASE_LEVEL;
 
 /// The rollback window: how long all nodes must support a level, without interruption, before the
 /// leader raises the cluster to it.

@@ -17,13 +17,13 @@ use crate::logic::mesh;
 use crate::logic::raft::io as raft;
 use crate::logic::raft::io::{Snapshot, Ticket, Write};
 use crate::model::cluster::{Cluster, ClusterSpec};
-use crate::model::delivery::{Delivery, Key};
 use crate::model::dispatcher::Dispatcher;
+use crate::model::encoding::schema::{Advisory, Since};
 use crate::model::network::{Network, NetworkSpec};
 use crate::model::node::{Node, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::payload;
+use crate::model::protocol::delivery::{Delivery, Key};
 use crate::model::resource::Resource;
-use crate::model::schema::{Advisory, Since};
 use crate::model::service::{Labels, Service};
 use crate::model::spec_check::ValidSpec;
 use crate::model::task::{Task, TaskStatus};
@@ -349,7 +349,7 @@ pub struct View {
     /// Callers must omit the data when displaying a secret.
     pub secrets: Vec<Arc<payload::Secret>>,
     pub configs: Vec<Arc<payload::Config>>,
-    /// Registry credentials ([`crate::model::registry_auth`]).
+    /// Registry credentials ([`crate::model::security::registry_auth`]).
     pub registry_auths: Vec<Arc<Resource>>,
     /// Tasks, including statuses that are not yet logged.
     pub tasks: Vec<Arc<Task>>,

@@ -15,32 +15,18 @@
 //! commit. An idle manager without peers has no deadline.
 
 mod bootstrap;
-#[cfg(test)]
-mod bootstrap_tests;
 mod command;
 mod credentials;
 mod delivery;
-#[cfg(test)]
-mod delivery_tests;
 mod disk_full;
-#[cfg(test)]
-mod disk_full_cluster_tests;
-#[cfg(test)]
-mod disk_full_tests;
 mod dispatch;
 mod feature_level;
-#[cfg(test)]
-mod feature_level_tests;
 mod inflight;
 pub mod io;
 mod maintenance;
 mod members;
 mod mesh;
-#[cfg(test)]
-mod mesh_tests;
 mod networks;
-#[cfg(test)]
-mod networks_tests;
 mod nodes;
 mod payloads;
 mod raft_outputs;
@@ -51,8 +37,6 @@ mod spec_rules;
 mod tests;
 mod volumes;
 pub mod wire;
-#[cfg(test)]
-mod wire_tests;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -9,13 +9,13 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::failure_detector::SESSION_TIMEOUT;
 use crate::logic::orchestrator::{self, ORPHAN_AFTER, Transaction};
-use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
 use crate::model::dispatcher::{self, Dispatcher};
+use crate::model::encoding::schema;
 use crate::model::entry::{Change, Precondition};
 use crate::model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::resource::Resource;
-use crate::model::schema;
+use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
 
 impl Manager {
     /// Adds a node that joined, or updates the address of an existing one.

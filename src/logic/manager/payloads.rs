@@ -213,8 +213,8 @@ fn check_unused(kind: &str, name: &str, users: Vec<String>) -> Result<(), Comman
 mod tests {
     use super::*;
     use crate::base::time::{Time, Wall};
-    use crate::logic::manager::bootstrap_tests;
     use crate::logic::manager::io::{Command, Input, Output, Reply};
+    use crate::logic::manager::tests::bootstrap;
     use crate::logic::raft::io::Recovered;
     use crate::model::node::NodeDescription;
 
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn replace_resource_rejects_a_stale_version() {
         let mut manager =
-            Manager::new(bootstrap_tests::config(), Recovered::default(), NOW).unwrap();
+            Manager::new(bootstrap::config(), Recovered::default(), NOW).unwrap();
         let mut out = Vec::new();
         manager.bootstrap(NOW, NodeDescription::default(), &mut out);
         handle_outputs(&mut manager, out);

@@ -5,7 +5,7 @@ use super::io::{CommandError, View};
 use crate::base::id::NodeId;
 use crate::logic::scheduler::constraint::Constraint;
 use crate::logic::template;
-use crate::model::schema;
+use crate::model::encoding::schema;
 use crate::model::service::ServiceSpec;
 
 /// Validates `spec` as the first or next spec of its service, and returns the nodes that satisfy its

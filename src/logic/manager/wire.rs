@@ -1,4 +1,4 @@
-//! Encodes and decodes manager and worker messages in the [`wire`](crate::model::wire) envelope.
+//! Encodes and decodes manager and worker messages in the [`wire`](crate::model::encoding::wire) envelope.
 //!
 //! The daemon authorizes senders by certificate; this module checks only structure and size. A
 //! command's spec is validated again on decode, like user input.
@@ -15,8 +15,8 @@ use crate::logic::mesh;
 use crate::logic::raft::io::PROPOSAL_BYTES_MAX;
 use crate::logic::store::INTERNAL_REQUEST;
 use crate::model::cluster::FEATURE_LEVEL;
+use crate::model::encoding::wire::{Kind, WireError, check_level};
 use crate::model::node::NodeDescription;
-use crate::model::wire::{Kind, WireError, check_level};
 
 /// The message version of this release.
 const VERSION: u16 = 2;
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
     use crate::base::id::NodeId;
     use crate::logic::fixture;
-    use crate::model::sample;
+    use crate::model::fixture as sample;
     use crate::model::service::ServiceSpec;
 
     #[test]

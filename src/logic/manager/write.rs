@@ -14,11 +14,11 @@ use crate::logic::orchestrator;
 use crate::logic::raft::io::ProposeError;
 use crate::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Store};
 use crate::model::cluster::FEATURE_LEVEL;
+use crate::model::encoding::schema;
+use crate::model::encoding::wire::{SNAPSHOT_BYTES_MAX, WireError};
 use crate::model::entry::{Change, ENTRY_CHANGES_MAX, Entry, Precondition};
 use crate::model::object::ObjectId;
-use crate::model::schema;
 use crate::model::service::ServiceSpec;
-use crate::model::wire::{SNAPSHOT_BYTES_MAX, WireError};
 
 /// Size limit of an entry of the manager's own changes. A single change may exceed it.
 pub(super) const ENTRY_BYTES_MAX: usize = 512 << 10;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::model::route::{
+use crate::model::protocol::route::{
     BACKENDS_MAX, Backend, DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, ListenKey, Listener,
     NETWORK_NAME_PREFIX, OverlayRoute, RouteError, RouteTable, Source,
 };
+use crate::model::protocol::tunnel;
 use crate::model::service::{Protocol, PublishMode};
 use crate::model::task::{Address, Task};
-use crate::model::tunnel;
 
 /// A task on this node.
 #[derive(Clone, Debug)]

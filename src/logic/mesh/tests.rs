@@ -9,7 +9,9 @@ use super::{InterfaceAddresses, LocalTask, MeshRecord, MeshRecords, PublishedPor
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::logic::fixture;
 use crate::logic::manager::wire;
-use crate::model::route::{BACKENDS_MAX, Backend, OVERLAY_MAX, OverlayRoute, RouteTable, Source};
+use crate::model::protocol::route::{
+    BACKENDS_MAX, Backend, OVERLAY_MAX, OverlayRoute, RouteTable, Source,
+};
 use crate::model::service::{NetworkAttachment, Port, PublishMode};
 use crate::model::task::Address;
 

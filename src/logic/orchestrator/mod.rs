@@ -14,10 +14,6 @@ mod handover;
 pub mod jobs;
 mod nodes;
 mod placement;
-#[cfg(test)]
-mod placement_tests;
-#[cfg(test)]
-mod property_tests;
 mod reaper;
 mod replicated;
 mod restart;

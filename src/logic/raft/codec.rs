@@ -10,7 +10,8 @@ use serde::de::DeserializeOwned;
 
 use super::io::{Entry, Members, Message, PROPOSAL_BYTES_MAX, Payload};
 use crate::logic::codec::{CodecError, STORE_SNAPSHOT_BYTES_MAX, parse_frame};
-use crate::model::wire::{self, Frame, Kind, RECORD_BYTES_MAX, WireError};
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::{Frame, Kind, RECORD_BYTES_MAX, WireError};
 
 /// Largest payload of a message's frame: one entry of the largest size, alone.
 pub const MESSAGE_FRAME_BYTES_MAX: usize = PROPOSAL_BYTES_MAX + (1 << 10);

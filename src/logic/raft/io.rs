@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Span;
-use crate::model::wire::HardState;
+use crate::model::encoding::wire::HardState;
 
 /// Size limit of a message, including its entries or snapshot chunk.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;

@@ -58,7 +58,7 @@ use self::writes::Writes;
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
 use crate::base::time::{Span, Time};
-use crate::model::wire::HardState;
+use crate::model::encoding::wire::HardState;
 
 /// Messages with a higher term are ignored. Elections cannot realistically reach it.
 pub const TERM_MAX: u64 = 1 << 62;

@@ -7,7 +7,8 @@ use super::progress::{Progress, ReplicationMode};
 use super::{INDEX_MAX, Raft, Role};
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
-use crate::model::wire::{self, HardState};
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::HardState;
 
 /// Maximum chunk size.
 pub const CHUNK_BYTES_MAX: usize = 256 << 10;

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use super::io::Ticket;
 use crate::base::time::{Span, Time};
-use crate::model::wire::HardState;
+use crate::model::encoding::wire::HardState;
 
 /// An in-flight write.
 #[derive(Debug)]

@@ -15,14 +15,8 @@ mod info;
 mod nodes;
 mod overlay;
 mod platform;
-#[cfg(test)]
-mod property_tests;
 mod rank;
-#[cfg(test)]
-mod ranking_tests;
 pub mod rebalance;
-#[cfg(test)]
-mod rebalance_tests;
 #[cfg(test)]
 mod tests;
 

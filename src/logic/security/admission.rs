@@ -13,7 +13,7 @@ use crate::logic::security::trust::TrustRecord;
 use crate::logic::store::Store;
 use crate::model::address::host_of;
 use crate::model::node::{Availability, NodeDescription, NodeSpec, Role};
-use crate::model::peer::Refusal;
+use crate::model::protocol::peer::Refusal;
 
 /// A node that has presented a valid join secret.
 #[derive(Debug)]

@@ -7,8 +7,8 @@
 use crate::base::time::{Span, Time};
 use crate::logic::manager::io::Command;
 use crate::logic::store::Store;
-use crate::model::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
-use crate::model::wire::WireError;
+use crate::model::encoding::wire::WireError;
+use crate::model::security::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
 
 /// Retry delay after the files could not be re-encrypted.
 const RESEAL_RETRY_DELAY: Span = Span::from_secs(10);

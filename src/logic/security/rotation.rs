@@ -16,9 +16,9 @@ use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::dispatcher::Dispatcher;
 use crate::logic::manager::io::Command;
 use crate::logic::store::Store;
-use crate::model::cluster_trust::ClusterTrust;
-use crate::model::peer::CertificateId;
-use crate::model::validity::clock_stepped;
+use crate::model::protocol::peer::CertificateId;
+use crate::model::security::cluster_trust::ClusterTrust;
+use crate::model::security::validity::clock_stepped;
 
 const GOSSIP_KEY_LIFETIME: Span = Span::from_secs(12 * 3_600);
 

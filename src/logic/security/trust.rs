@@ -4,11 +4,11 @@
 use crate::base::time::{Span, Wall};
 use crate::logic::manager::io::Command;
 use crate::logic::store::Store;
-use crate::model::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
-use crate::model::join_token::RootDigest;
-use crate::model::peer::CertificateId;
-use crate::model::validity::{TimeSources, Validity};
-use crate::model::wire::WireError;
+use crate::model::encoding::wire::WireError;
+use crate::model::protocol::peer::CertificateId;
+use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use crate::model::security::join_token::RootDigest;
+use crate::model::security::validity::{TimeSources, Validity};
 
 /// Delay before repeating the renewal of a stale certificate.
 pub const STALE_RENEWAL_INTERVAL: Span = Span::from_millis(1_500);

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::Store;
-use crate::model::delivery::{Key, TASK_FILES_BYTES_MAX};
 use crate::model::payload::PayloadKind;
-use crate::model::registry_auth;
+use crate::model::protocol::delivery::{Key, TASK_FILES_BYTES_MAX};
+use crate::model::security::registry_auth;
 use crate::model::service::ContainerSpec;
 
 impl Store {

@@ -9,11 +9,7 @@
 mod apply;
 mod feed;
 mod files;
-#[cfg(test)]
-mod golden;
 mod index;
-#[cfg(test)]
-mod random_tests;
 mod snapshot;
 mod stored;
 #[cfg(test)]

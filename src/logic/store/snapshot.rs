@@ -8,6 +8,7 @@ use super::{ApplyResult, Effect, Store};
 use crate::base::id::{RequestId, ServiceId};
 use crate::logic::codec::{self, CodecError, STORE_SNAPSHOT, STORE_SNAPSHOT_BYTES_MAX};
 use crate::model::cluster::{Cluster, FEATURE_LEVEL};
+use crate::model::encoding::{v1, v2};
 use crate::model::network::Network;
 use crate::model::node::Node;
 use crate::model::object::ObjectId;
@@ -15,7 +16,6 @@ use crate::model::payload::{Config, Secret};
 use crate::model::resource::Resource;
 use crate::model::service::Service;
 use crate::model::task::Task;
-use crate::model::{v1, v2};
 
 /// A snapshot cannot be written or read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

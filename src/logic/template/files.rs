@@ -6,8 +6,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::{Context, TemplateError, evaluate, expand_with, quote_truncated};
-use crate::model::delivery::{Contents, FileUse, TASK_FILES_BYTES_MAX, TaskFile};
 use crate::model::payload::PayloadKind;
+use crate::model::protocol::delivery::{Contents, FileUse, TASK_FILES_BYTES_MAX, TaskFile};
 use crate::model::service::ContainerSpec;
 
 /// The largest result of one template.

@@ -253,7 +253,7 @@ proptest! {
 
 /// Expands `template` as the secret `s2`, or as the config `c1`, beside a binary secret `s1`.
 fn expanded_file(template: &[u8], is_secret: bool) -> Result<Vec<u8>, String> {
-    use crate::model::delivery::{Content, Contents};
+    use crate::model::protocol::delivery::{Content, Contents};
     let mut container =
         ContainerSpec { env: vec!["A=1".into(), "A=2=3".into()], ..Default::default() };
     container.secrets.push(fixture::secret_ref(1));

@@ -13,8 +13,8 @@ use super::task_machine::TaskMachine;
 use crate::base::id::TaskId;
 use crate::base::time::Now;
 use crate::logic::manager::io::Assignments;
-use crate::model::delivery::{Content, Contents, Delivery, Key};
-use crate::model::registry_auth;
+use crate::model::protocol::delivery::{Content, Contents, Delivery, Key};
+use crate::model::security::registry_auth;
 use crate::model::task::{Task, TaskState};
 
 /// Keys in one request; the others follow in later ones.

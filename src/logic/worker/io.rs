@@ -17,10 +17,10 @@ use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Span, Time, Wall};
 use crate::logic::manager::io::{Assignments, Fence, Report};
 use crate::logic::mesh::{self, InterfaceAddresses, MeshRecords};
-use crate::model::delivery::{Content, Contents, TaskFile};
 use crate::model::network::Network;
 use crate::model::node::NodeDescription;
-use crate::model::route::{ListenKey, RouteError, RouteTable};
+use crate::model::protocol::delivery::{Content, Contents, TaskFile};
+use crate::model::protocol::route::{ListenKey, RouteError, RouteTable};
 use crate::model::service::ContainerSpec;
 use crate::model::task::Task;
 

@@ -34,19 +34,11 @@
 mod actions;
 mod adopt;
 mod chain;
-#[cfg(test)]
-mod fake_host;
 mod files;
-#[cfg(test)]
-mod files_tests;
 mod health;
 pub mod io;
 mod next_step;
-#[cfg(test)]
-mod property_tests;
 mod routes;
-#[cfg(test)]
-mod script_helpers;
 mod session;
 mod task_machine;
 #[cfg(test)]
@@ -67,8 +59,8 @@ use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::{Now, Span, Time};
 use crate::logic::manager::io::{Assignments, Fence, Report};
 use crate::logic::mesh::{MeshRecords, Update};
-use crate::model::delivery::Contents;
 use crate::model::network::Network;
+use crate::model::protocol::delivery::Contents;
 use crate::model::task::TaskState;
 
 pub use self::chain::{CHAIN_MAX, MESSAGE_SUCCESSOR};

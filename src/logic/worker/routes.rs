@@ -15,7 +15,7 @@ use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::base::time::Now;
 use crate::logic::mesh::{self, InterfaceAddresses, LocalTask, MeshRecords, PublishedPort, Update};
 use crate::model::network::{Connectivity, Network};
-use crate::model::route::{ListenKey, Listener, RouteTable};
+use crate::model::protocol::route::{ListenKey, Listener, RouteTable};
 use crate::model::service::{Port, PublishMode};
 use crate::model::task::{Address, TaskState};
 

@@ -8,7 +8,7 @@ use nix::sys::epoll::EpollTimeout;
 use super::upstream::ASKS_OF_ONE_MAX;
 use super::*;
 use crate::base::id::{NetworkId, TaskId};
-use crate::model::route::{DNS_SERVERS_PREFIX, OverlayRoute, RouteTable};
+use crate::model::protocol::route::{DNS_SERVERS_PREFIX, OverlayRoute, RouteTable};
 use crate::proxy::engine::Limits;
 use crate::proxy::socket;
 

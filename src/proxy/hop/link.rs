@@ -14,7 +14,9 @@ use nix::sys::uio::readv;
 
 use super::tls::{RECORD_EXTRA, Tls};
 use crate::base::id::NodeId;
-use crate::model::tunnel::{ControlFrame, DATA_BYTES, Decoder, HEADER_BYTES, data_header};
+use crate::model::protocol::tunnel::{
+    ControlFrame, DATA_BYTES, Decoder, HEADER_BYTES, data_header,
+};
 use crate::proxy::pump::{Half, Step};
 use crate::proxy::slab::{Key, Linked, Links};
 

@@ -8,9 +8,9 @@
 use std::net::SocketAddr;
 
 use super::link::Stage;
-use crate::model::route::{ListenKey, OverlayKey, OverlayRoute};
+use crate::model::protocol::route::{ListenKey, OverlayKey, OverlayRoute};
+use crate::model::protocol::tunnel::{ControlFrame, Open, RefusalReason, StreamTarget};
 use crate::model::service::{Protocol, PublishMode};
-use crate::model::tunnel::{ControlFrame, Open, RefusalReason, StreamTarget};
 use crate::proxy::balance::{BackendSlot, Picked};
 use crate::proxy::engine::Engine;
 use crate::proxy::slab::Key;
@@ -78,8 +78,9 @@ impl Engine {
                     .keys()
                     .filter(|it| it.ip.is_some() && it.port == port && it.protocol == protocol);
                 for key in std::iter::once(any).chain(others.copied()) {
-                    let is_open =
-                        |it: &crate::model::route::Listener| it.mode == PublishMode::Ingress;
+                    let is_open = |it: &crate::model::protocol::route::Listener| {
+                        it.mode == PublishMode::Ingress
+                    };
                     let Some(port) = self.by_key.get(&key).copied() else { continue };
                     if !self.table.listener(&key).is_some_and(is_open) {
                         continue;

@@ -13,7 +13,7 @@ use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedS
 use rustls::{ClientConfig, ServerConfig};
 
 use crate::base::id::NodeId;
-use crate::model::tunnel::FrameError;
+use crate::model::protocol::tunnel::FrameError;
 
 /// Maximum overhead per record: header, content type, tag and a preceding key update.
 pub(in crate::proxy) const RECORD_EXTRA: usize = 128;

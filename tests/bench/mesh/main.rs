@@ -16,12 +16,14 @@ use skep::host::dataplane::{Dataplane, DataplaneConfig, SOCKET_NAME};
 use skep::host::os::clock;
 use skep::host::os::seqpacket::{Channel, Deadline};
 use skep::host::pki::{Authority, NodeKey, SigningRequest};
-use skep::model::control::{Identity, Message};
 use skep::model::node::Role;
-use skep::model::route::{Backend, ListenKey, Listener, OverlayRoute, RouteTable, Source};
+use skep::model::protocol::control::{Identity, Message};
+use skep::model::protocol::route::{
+    Backend, ListenKey, Listener, OverlayRoute, RouteTable, Source,
+};
+use skep::model::protocol::tunnel;
+use skep::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
 use skep::model::service::{Protocol, PublishMode};
-use skep::model::tunnel;
-use skep::model::validity::{CERTIFICATE_LIFETIME, Validity};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();

@@ -12,7 +12,7 @@ use skep::host::disk::Wal;
 use skep::host::disk::wal::{APPEND_BYTES_MAX, WalStats};
 use skep::logic::raft::codec;
 use skep::logic::raft::io::{Snapshot, Ticket, Write};
-use skep::model::wire::LogRecord;
+use skep::model::encoding::wire::LogRecord;
 
 /// A request from the event loop to the log thread.
 pub(crate) enum LogRequest {

@@ -4,7 +4,7 @@
 use super::Server;
 use super::fake_engine::FakeEngine;
 use crate::client::{Docker, docker_clients, row};
-use skep::api::http_server::Limits;
+use skep::api::front::Limits;
 
 fn docker(client: std::path::PathBuf, server: &Server) -> Docker {
     Docker::new(client, &server.socket, &server.dir)

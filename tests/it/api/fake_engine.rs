@@ -22,9 +22,9 @@ use skep::logic::manager::Manager;
 use skep::logic::manager::io::{Assignments, Config, Input, Output, Report};
 use skep::logic::raft::io::{Recovered, Timing};
 use skep::model::node::{NodeDescription, Platform, Role};
-use skep::model::peer::{ExecMessage, ExecRequest, LogsRequest, TaskLine};
+use skep::model::protocol::peer::{ExecMessage, ExecRequest, LogsRequest, TaskLine};
+use skep::model::security::unlock_key::UnlockKey;
 use skep::model::task::{Task, TaskState, TaskStatus};
-use skep::model::unlock_key::UnlockKey;
 
 const NODE: NodeId = NodeId::new(0x1234_5678_9abc_def0_1234_5678_9abc_def0);
 const CLUSTER: ClusterId = ClusterId::new(7);

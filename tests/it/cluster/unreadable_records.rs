@@ -2,7 +2,7 @@
 //! containers.
 
 use skep::host::disk::state_file;
-use skep::model::wire::Kind;
+use skep::model::encoding::wire::Kind;
 
 use super::Cluster;
 use crate::service::task_pid;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use skep::host::disk::{Recovered, Wal};
-use skep::model::wire::{Entry, HardState, LogRecord};
+use skep::model::encoding::wire::{Entry, HardState, LogRecord};
 
 use super::crash::{Model, Step, open, run, snapshot_data};
 use super::mem_disk::MemDisk;

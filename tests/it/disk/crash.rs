@@ -8,7 +8,7 @@ use std::path::Path;
 
 use skep::base::rng::Rng;
 use skep::host::disk::{LogKey, Recovered, Wal};
-use skep::model::wire::{Entry, HardState, LogRecord};
+use skep::model::encoding::wire::{Entry, HardState, LogRecord};
 
 use super::mem_disk::{Fault, MemDisk, Survival};
 
@@ -429,12 +429,12 @@ fn new_log_is_possibly_truncated_until_marked_complete() {
     let disk = MemDisk::new(1);
     let (mut wal, recovered) = open(&disk).unwrap();
     // This node may have been a manager before and acknowledged entries that are now lost.
-    assert_eq!(recovered.doubt, Some(0));
+    assert_eq!(recovered.truncated_after, Some(0));
     let entry = |index| LogRecord::Entry(Entry { term: 1, index, data: vec![] });
     wal.append(&[entry(1)]).unwrap();
     let (mut wal, recovered) = open(&disk).unwrap();
-    assert_eq!((recovered.doubt, recovered.cut), (Some(0), None));
+    assert_eq!((recovered.truncated_after, recovered.torn_tail), (Some(0), None));
     wal.append(&[LogRecord::TruncationRepaired, entry(2)]).unwrap();
     let (_, recovered) = open(&disk).unwrap();
-    assert_eq!((recovered.doubt, recovered.entries.len()), (None, 2));
+    assert_eq!((recovered.truncated_after, recovered.entries.len()), (None, 2));
 }

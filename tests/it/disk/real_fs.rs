@@ -10,8 +10,9 @@ use skep::host::disk::layout::{DataRoot, ExecRoot};
 use skep::host::disk::lock::RootLock;
 use skep::host::disk::wal::RESERVE_BYTES;
 use skep::host::disk::{LogKey, Wal, load_or_create_key, state_file};
-use skep::host::failpoint::{self, Point};
-use skep::model::wire::{Entry, HardState, Kind, LogRecord};
+use skep::host::os::failpoint;
+use skep::host::os::failpoint::Point;
+use skep::model::encoding::wire::{Entry, HardState, Kind, LogRecord};
 
 use super::TempDir;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use skep::host::images::{Credentials, ErrorKind, ImageStore, Platform, PullEvent, RegistryConfig};
-use skep::model::image_ref::Reference;
+use skep::model::image::reference::Reference;
 
 use super::archive::{Tar, configuration, gzip, manifest, sha256};
 use super::mock_registry::{MockRegistry, MockResponse};

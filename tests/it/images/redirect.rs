@@ -1,7 +1,7 @@
 //! Tests how credentials are handled across registry redirects.
 
 use skep::host::images::{Credentials, ErrorKind};
-use skep::model::image_ref::Reference;
+use skep::model::image::reference::Reference;
 
 use super::archive::Tar;
 use super::mock_registry::{MockRegistry, MockResponse, Request};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use skep::host::images::{ImageStore, Platform, RegistryConfig, ThroughputLimits};
-use skep::model::image_ref::Reference;
+use skep::model::image::reference::Reference;
 
 use super::archive::Tar;
 use super::mock_registry::{MockRegistry, MockResponse, Throttle};

@@ -17,8 +17,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep::host::disk::state_file;
 use skep::host::images::{ErrorKind, ImageStore, InUse, Removed};
-use skep::model::image_ref::Reference;
-use skep::model::wire::Kind;
+use skep::model::encoding::wire::Kind;
+use skep::model::image::reference::Reference;
 
 use super::archive::{Tar, docker_archive};
 use super::registry::{Registry, copy};

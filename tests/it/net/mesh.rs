@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use skep::base::id::NodeId;
 use skep::host::dataplane::{Dataplane, DataplaneConfig};
-use skep::model::route::{
+use skep::model::protocol::route::{
     Backend, ISOLATED_TASKS_NAME, ListenKey, Listener, OverlayRoute, RouteTable, Source,
 };
+use skep::model::protocol::tunnel::MESH_PORT;
 use skep::model::service::{Protocol, PublishMode};
-use skep::model::tunnel::MESH_PORT;
 
 use super::*;
 use crate::budgets::time_budget;

@@ -11,9 +11,9 @@ use nix::sys::signal::{Signal, kill};
 use skep::base::id::NetworkId;
 use skep::host::dataplane::DataplaneError;
 use skep::host::os::seqpacket::{Channel, ControlError, Deadline};
-use skep::model::control::parts::changes;
-use skep::model::control::{Hello, Message, PortFault, RefusalReason, Shutdown};
-use skep::model::route::OverlayRoute;
+use skep::model::protocol::control::parts::changes;
+use skep::model::protocol::control::{Hello, Message, PortFault, RefusalReason, Shutdown};
+use skep::model::protocol::route::OverlayRoute;
 
 use super::*;
 

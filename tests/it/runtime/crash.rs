@@ -6,7 +6,8 @@
 use std::process::{Command, ExitStatus, Stdio};
 
 use skep::base::rng::Rng;
-use skep::host::failpoint::{self, Point};
+use skep::host::os::failpoint;
+use skep::host::os::failpoint::Point;
 use skep::host::runtime::{DiscoveredState, DiscoveredTask, Runtime, RuntimeConfig};
 
 use super::{RuntimeFixture, task, wait_until};

@@ -1,6 +1,6 @@
 //! Processes that a user runs in a real container.
 
-use skep::model::peer::ExecRequest;
+use skep::model::protocol::peer::ExecRequest;
 
 use super::{RuntimeFixture, TIMEOUT, strings, task};
 

@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::Pid;
 use skep::host::runtime::ProbeResult;
-use skep::model::peer::ExecRequest;
+use skep::model::protocol::peer::ExecRequest;
 use skep::model::service::{Confinement, ContainerOptions, Device, Mount, MountKind};
 
 use super::{RuntimeFixture, TIMEOUT, processes, shim_pid, strings, task, wait_until};

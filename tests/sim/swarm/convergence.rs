@@ -7,7 +7,7 @@ use std::sync::Arc;
 use skep::base::id::{NetworkId, NodeId, TaskId};
 use skep::base::time::Span;
 use skep::model::node::Node;
-use skep::model::route::{Backend, ListenKey, OverlayKey, OverlayRoute};
+use skep::model::protocol::route::{Backend, ListenKey, OverlayKey, OverlayRoute};
 use skep::model::service::{Mode, Port, PublishMode, Service, UpdateState};
 use skep::model::task::{Task, TaskState};
 

@@ -6,12 +6,13 @@ use skep::base::id::NodeId;
 use skep::logic::manager::io::{Assignments, Command, Payload};
 use skep::logic::worker::io::Prepare;
 use skep::model::cluster::FEATURE_LEVEL;
-use skep::model::delivery::Key;
 use skep::model::payload::FileRef;
-use skep::model::registry_auth;
+use skep::model::protocol::delivery::Key;
+use skep::model::security::registry_auth;
+use skep::model::security::unlock_key;
+use skep::model::security::unlock_key::{Autolock, UnlockKey};
 use skep::model::service::ContainerSpec;
 use skep::model::task::Task;
-use skep::model::unlock_key::{self, Autolock, UnlockKey};
 
 use super::World;
 use super::machine::Machine;

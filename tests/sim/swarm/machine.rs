@@ -14,7 +14,7 @@ use skep::logic::raft::io::{Entry, Timing, Write};
 use skep::logic::worker::Worker;
 use skep::logic::worker::io as wio;
 use skep::model::node::{NodeDescription, Platform};
-use skep::model::route::RouteTable;
+use skep::model::protocol::route::RouteTable;
 
 use super::runtime::SimRuntime;
 use super::session::Session;

@@ -11,7 +11,7 @@ use skep::logic::worker::io::{
     Action, Exit, Outcome, PersistedTask, Prepare, RecoveredContainer, RecoveredTask,
 };
 use skep::logic::worker::{HealthCheck, shim_grace};
-use skep::model::delivery::Contents;
+use skep::model::protocol::delivery::Contents;
 use skep::model::task::Task;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

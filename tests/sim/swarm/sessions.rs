@@ -7,7 +7,7 @@ use skep::logic::failure_detector::{FailureDetector, PING_INTERVAL, SESSION_TIME
 use skep::logic::manager::io as mio;
 use skep::logic::worker::io as wio;
 use skep::model::node::Role;
-use skep::model::peer::CloseReason;
+use skep::model::protocol::peer::CloseReason;
 
 use super::session::{RETRANSMIT_DELAY, Session, SessionMessage};
 use super::{Event, World};

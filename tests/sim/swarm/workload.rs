@@ -9,7 +9,7 @@ use skep::logic::manager::io::{Command, Payload};
 use skep::model::name::Name;
 use skep::model::network::NetworkSpec;
 use skep::model::node::{Availability, Node, NodeSpec, Role};
-use skep::model::route::Source;
+use skep::model::protocol::route::Source;
 use skep::model::service::{
     ContainerSpec, EndpointMode, EndpointSpec, FailureAction, Health, Mode, NetworkAttachment,
     OnDisconnect, Placement, Port, Protocol, PublishMode, Resources, RestartCondition,

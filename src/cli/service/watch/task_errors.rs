@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ServiceSnapshot, state_rank};
-use crate::cli::cause;
+use crate::cli::output::cause;
 use crate::model::engine::task::Task;
 
 /// Distinct errors that one wait tracks. Further ones are not reported.

@@ -1,8 +1,8 @@
 //! Tests of certificate authentication and authorisation, including wrong clocks.
 
 use super::*;
-use crate::model::peer::PROTOCOL_NEWEST;
-use crate::model::validity::ExpiryStatus;
+use crate::model::protocol::peer::PROTOCOL_NEWEST;
+use crate::model::security::validity::ExpiryStatus;
 
 #[test]
 fn certificates_identify_both_sides() {

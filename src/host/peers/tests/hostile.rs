@@ -10,8 +10,9 @@ use super::*;
 use crate::host::peers::dial::ClientStream;
 use crate::host::peers::limits::{NODE_CONNECTIONS_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
 use crate::host::peers::tls::{self, ANY_NAME, AcceptPolicy};
-use crate::model::peer::{Hello, MEMBER_BYTES_MAX, PROTOCOL_NEWEST, PROTOCOL_OLDEST};
-use crate::model::wire::{self, Kind, WireError};
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::{Kind, WireError};
+use crate::model::protocol::peer::{Hello, MEMBER_BYTES_MAX, PROTOCOL_NEWEST, PROTOCOL_OLDEST};
 
 /// Opens TLS to a manager of `cluster`, optionally with a client certificate, without sending
 /// `Hello`.

@@ -5,9 +5,9 @@ use std::net::TcpListener;
 use std::thread;
 
 use super::*;
-use crate::model::join_token::{JoinSecret, JoinToken};
 use crate::model::node::Availability;
-use crate::model::peer::{Join, Joined, ManagerAddress, Renewed};
+use crate::model::protocol::peer::{Join, Joined, ManagerAddress, Renewed};
+use crate::model::security::join_token::{JoinSecret, JoinToken};
 
 const SECRET: JoinSecret = JoinSecret(0x1234_5678);
 

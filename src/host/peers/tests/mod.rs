@@ -14,8 +14,8 @@ use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
 use crate::host::pki::{Authority, Credentials, NodeKey, SigningRequest, Trust};
 use crate::model::node::Role;
-use crate::model::peer::{Call, Message, Refusal};
-use crate::model::validity::{CERTIFICATE_LIFETIME, Validity};
+use crate::model::protocol::peer::{Call, Message, Refusal};
+use crate::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
 
 const DAY: u64 = 86_400_000_000;
 const YEAR: u64 = 365 * DAY;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::*;
-use crate::model::peer::MEMBER_BYTES_MAX;
+use crate::model::protocol::peer::MEMBER_BYTES_MAX;
 
 /// An established call between two managers.
 fn connect_managers(kind: Call) -> (IncomingCall, OutgoingCall) {
@@ -268,7 +268,7 @@ fn forwarded_command_times_out_at_its_deadline() {
     assert!(matches!(failed, Err(ForwardError::Timeout)), "{failed:?}");
     // A node that is not the leader refuses.
     let leader_address =
-        || crate::model::peer::ManagerAddress { node: WORKER, address: "a:1".into() };
+        || crate::model::protocol::peer::ManagerAddress { node: WORKER, address: "a:1".into() };
     let (_, failed) = run_both(
         async {
             let accepted = accept_handshake(&listener).await.unwrap();

@@ -12,8 +12,8 @@ use super::{DATA_DIR, failed};
 use crate::base::error_chain;
 use crate::host::disk::state_file;
 use crate::host::runtime::error::{IoContext, RuntimeError, ignore_not_found};
+use crate::model::encoding::wire::Kind;
 use crate::model::service::Labels;
-use crate::model::wire::Kind;
 
 const FILE: &str = "options";
 const VERSION: u16 = 1;

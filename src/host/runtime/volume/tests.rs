@@ -18,7 +18,8 @@ fn metadata_encoding_is_frozen_and_corruption_keeps_the_volume() {
     let metadata =
         VolumeMetadata { labels: Labels::from([("k".into(), "v".into())]), created_us: 300 };
     let bytes =
-        crate::model::wire::encode(Kind::VOLUME, METADATA_VERSION, &metadata, 1 << 10).unwrap();
+        crate::model::encoding::wire::encode(Kind::VOLUME, METADATA_VERSION, &metadata, 1 << 10)
+            .unwrap();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     expect_test::expect_file!["../../../../tests/data/wire/volume-1.hex"]
         .assert_eq(&format!("{hex}\n"));

@@ -31,7 +31,7 @@ use crate::logic::raft::Raft;
 use crate::logic::raft::io::{
     Body, Entry, Input, MemberChange, Members, Message, Output, Payload, ProposeError, Timing,
 };
-use crate::model::wire::HardState;
+use crate::model::encoding::wire::HardState;
 
 #[derive(Debug, Default)]
 pub(super) struct TestCluster {

@@ -12,7 +12,8 @@ use crate::logic::raft::codec::{
 use crate::logic::raft::io::{
     Body, Entry, MEMBERS_MAX, Members, Message, PROPOSAL_BYTES_MAX, Payload,
 };
-use crate::model::wire::{self, Kind, WireError};
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::{Kind, WireError};
 
 const GOLDEN: &str = include_str!("../../../../tests/data/wire/raft-v1.txt");
 

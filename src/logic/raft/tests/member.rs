@@ -10,7 +10,7 @@ use crate::logic::raft::io::{
     Body, Config, Entry, Input, Members, Message, Output, Payload, Recovered, Snapshot, Ticket,
     Timing, Write,
 };
-use crate::model::wire::HardState;
+use crate::model::encoding::wire::HardState;
 
 /// The durable state.
 #[derive(Clone, Debug, Default)]

@@ -12,7 +12,7 @@ use rustls::{ClientConfig, ClientConnection, SignatureScheme, StreamOwned};
 use skep::base::id::NetworkId;
 use skep::host::peers::{Clocks, Endpoint};
 use skep::host::pki::{Credentials, Root, Trust};
-use skep::model::tunnel::{ControlFrame, Decoder, Open, RefusalReason, StreamTarget};
+use skep::model::protocol::tunnel::{ControlFrame, Decoder, Open, RefusalReason, StreamTarget};
 
 use super::*;
 
@@ -254,7 +254,7 @@ fn protocol_violation_closes_only_its_connection() {
             destination: None,
         }))
         .encode();
-        let data = [&tunnel::data_head(3)[..], b"abc"].concat();
+        let data = [&tunnel::data_header(3)[..], b"abc"].concat();
         let violations: [Vec<u8>; 8] = [
             vec![0; 100],
             vec![255; 100],

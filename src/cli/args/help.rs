@@ -1,0 +1,169 @@
+//! Help in Docker's layout: usage line, description, aliases, commands, options in two columns.
+
+use std::fmt::Write;
+
+use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind};
+
+use super::argv::{self, CommandContext};
+use crate::cli::client::query::capitalize;
+use crate::cli::commands::manual::PAGES;
+
+/// The help of one command, wrapped for a terminal of `columns`.
+pub fn render(context: &CommandContext, columns: usize) -> String {
+    let info = &context.info;
+    let mut out = format!("{}\n\n{}\n", usage(context), info.description);
+    let aliases = aliases(context);
+    if !aliases.is_empty() {
+        push(&mut out, format_args!("\nAliases:\n  {aliases}\n"));
+    }
+    if !info.commands.is_empty() {
+        push(&mut out, format_args!("\nCommands:\n"));
+        let name_width = info.commands.iter().map(|sub| sub.name.len()).max().unwrap_or(0).max(11);
+        let mut commands: Vec<_> = info.commands.iter().collect();
+        commands.sort_by_key(|sub| sub.name);
+        for sub in commands {
+            push(
+                &mut out,
+                format_args!("  {:name_width$} {}\n", sub.name, sub.command.description),
+            );
+        }
+    }
+    if context.path.is_empty() {
+        out.push_str("\nManual topics:\n");
+        let name_width = PAGES.iter().map(|page| page.topic.len()).max().unwrap_or(0);
+        for page in PAGES {
+            push(&mut out, format_args!("  {:name_width$}  {}\n", page.topic, page.title()));
+        }
+    }
+    let options = options(info, columns);
+    if !options.is_empty() {
+        push(&mut out, format_args!("\nOptions:\n{options}"));
+    }
+    if !info.commands.is_empty() {
+        let name = full_command(context);
+        push(
+            &mut out,
+            format_args!("\nRun '{name} COMMAND --help' for more information on a command.\n"),
+        );
+    }
+    if context.path.is_empty() {
+        out.push_str("Run 'skep help TOPIC' to read a page of the manual.\n");
+    }
+    out
+}
+
+fn push(out: &mut String, content: std::fmt::Arguments<'_>) {
+    // Writing to a `String` cannot fail.
+    if out.write_fmt(content).is_err() {
+        out.push_str("<format error>");
+    }
+}
+
+/// `skep service create`.
+pub fn full_command(context: &CommandContext) -> String {
+    format!("skep {}", context.path).trim_end().to_owned()
+}
+
+/// `Usage:  skep service create [OPTIONS] IMAGE [COMMAND] [ARG...]`.
+pub fn usage(context: &CommandContext) -> String {
+    let mut line = format!("Usage:  {}", full_command(context));
+    if argv::flags(&context.info).next().is_some() {
+        line.push_str(" [OPTIONS]");
+    }
+    if !context.info.commands.is_empty() {
+        line.push_str(" COMMAND");
+    }
+    let synopsis = argv::synopsis(&context.info);
+    if !synopsis.is_empty() {
+        line.push(' ');
+        line.push_str(synopsis);
+    }
+    line
+}
+
+/// Every spelling of a command that has more than one.
+fn aliases(context: &CommandContext) -> String {
+    let mut names = vec![full_command(context)];
+    for (group, alias, target) in argv::ALIASES {
+        let full = format!("{group} {}", target.join(" "));
+        if full.trim_start() == context.path {
+            names.push(format!("skep {group} {alias}").replace("  ", " "));
+        }
+    }
+    for (short, long) in [
+        ("init", "swarm init"),
+        ("leave", "swarm leave"),
+        ("info", "system info"),
+        ("pull", "image pull"),
+        ("load", "image load"),
+    ] {
+        if context.path == short || context.path == long {
+            names = vec![format!("skep {long}"), format!("skep {short}")];
+        }
+    }
+    if names.len() > 1 { names.join(", ") } else { String::new() }
+}
+
+fn options(info: &CommandInfoWithArgs, columns: usize) -> String {
+    let mut flags: Vec<&FlagInfo<'_>> = argv::flags(info).filter(|flag| !flag.hidden).collect();
+    flags.sort_by_key(|flag| flag.long);
+    let names: Vec<String> = flags.iter().map(|flag| flag_column(flag)).collect();
+    let name_width = names.iter().map(String::len).max().unwrap_or(0);
+    let mut out = String::new();
+    for (flag, names) in flags.iter().zip(&names) {
+        let description =
+            wrap(name_width + 3, columns.saturating_sub(1), &capitalize(flag.description));
+        push(&mut out, format_args!("{names:name_width$}   {description}\n"));
+    }
+    out
+}
+
+fn flag_column(flag: &FlagInfo<'_>) -> String {
+    let short = flag.short.map_or_else(|| "    ".to_owned(), |short| format!("-{short}, "));
+    match flag.kind {
+        FlagInfoKind::Option { arg_name } if arg_name != "bool" => {
+            format!("  {short}{} {arg_name}", flag.long)
+        }
+        _ => format!("  {short}{}", flag.long),
+    }
+}
+
+/// Minimum width at which wrapping is useful.
+const WRAP_MIN: usize = 24;
+
+/// Characters by which a line may overflow to avoid a short last line.
+const SLOP: usize = 5;
+
+/// Wraps to `width` columns as pflag does, indenting every line after the first.
+fn wrap(indent: usize, width: usize, content: &str) -> String {
+    let (indent, mut out) = if width < indent + WRAP_MIN {
+        (16, format!("\n{}", " ".repeat(16)))
+    } else {
+        (indent, String::new())
+    };
+    if width < indent + WRAP_MIN {
+        return content.to_owned();
+    }
+    let available = width - indent - SLOP;
+    let mut rest = content;
+    loop {
+        let (line, after) = split_line(available, rest);
+        out.push_str(line);
+        if after.is_empty() {
+            return out;
+        }
+        push(&mut out, format_args!("\n{}", " ".repeat(indent)));
+        rest = after;
+    }
+}
+
+fn split_line(available: usize, content: &str) -> (&str, &str) {
+    if available + SLOP > content.len() {
+        return (content, "");
+    }
+    let end = (0..=available).rev().find(|index| content.is_char_boundary(*index)).unwrap_or(0);
+    match content[..end].rfind(' ') {
+        Some(index) if index > 0 => (&content[..index], &content[index + 1..]),
+        _ => (content, ""),
+    }
+}

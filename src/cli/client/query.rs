@@ -1,0 +1,118 @@
+//! Engine API filters, and lookups and text helpers shared by many commands.
+
+use std::collections::BTreeMap;
+
+use super::{Client, encode};
+use crate::cli::CliError;
+use crate::cli::parse::value::Filter;
+use crate::model::engine::system::Info;
+
+/// `filters=…` of a query: `{"key":{"value":true}}`.
+#[derive(Clone, Debug, Default)]
+pub struct Filters(BTreeMap<String, BTreeMap<String, bool>>);
+
+impl Filters {
+    /// Builds filters from repeated `-f key=value` flags.
+    #[must_use]
+    pub fn new(flags: &[Filter]) -> Self {
+        flags.iter().fold(Self::default(), |filters, (key, value)| filters.with(key, value))
+    }
+
+    /// Adds a filter.
+    #[must_use]
+    pub fn with(mut self, key: &str, value: &str) -> Self {
+        self.0.entry(key.to_owned()).or_default().insert(value.to_owned(), true);
+        self
+    }
+
+    /// Removes a key and returns its values.
+    pub fn take(&mut self, key: &str) -> Vec<String> {
+        self.0.remove(key).unwrap_or_default().into_keys().collect()
+    }
+
+    /// Appends the `filters` query parameter to `path`.
+    pub fn append_to(&self, path: &str) -> Result<String, CliError> {
+        if self.0.is_empty() {
+            return Ok(path.to_owned());
+        }
+        let json = serde_json::to_string(&self.0).map_err(CliError::BadJson)?;
+        let separator = if path.contains('?') { '&' } else { '?' };
+        Ok(format!("{path}{separator}filters={}", encode(&json)))
+    }
+}
+
+/// Resolves `self` to the local node's ID. Other names are returned unchanged.
+pub fn resolve_node(client: &Client, name: &str) -> Result<String, CliError> {
+    if name != "self" {
+        return Ok(name.to_owned());
+    }
+    let info: Info = client.get("/info")?;
+    if info.swarm.node_id.is_empty() {
+        // A node request makes the daemon report why there is no node ID.
+        client.get_text("/nodes/self")?;
+    }
+    Ok(info.swarm.node_id)
+}
+
+/// Strips the digest from a tagged image, for tables.
+#[must_use]
+pub fn strip_digest(image: &str) -> &str {
+    match image.split_once('@') {
+        Some((name, _)) if has_tag(name) => name,
+        _ => image,
+    }
+}
+
+/// Whether the last part of an image's name carries a tag.
+#[must_use]
+pub fn has_tag(name: &str) -> bool {
+    name.rsplit('/').next().is_some_and(|last| last.contains(':'))
+}
+
+/// Truncates to `length` characters, ending in `…` if truncated.
+#[must_use]
+pub fn ellipsis(text: &str, length: usize) -> String {
+    if text.chars().count() <= length {
+        return text.to_owned();
+    }
+    text.chars().take(length - 1).chain(['…']).collect()
+}
+
+/// The first letter in upper case.
+#[must_use]
+pub fn capitalize(text: &str) -> String {
+    let mut chars = text.chars();
+    chars.next().map_or_else(String::new, |first| first.to_uppercase().chain(chars).collect())
+}
+
+/// The first 12 characters of an id.
+#[must_use]
+pub fn short_id(id: &str) -> String {
+    id.chars().take(12).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_are_dockers_json() {
+        let filters = Filters::new(&[("name".into(), "a".into()), ("name".into(), "b".into())]);
+        assert_eq!(
+            filters.append_to("/tasks").unwrap(),
+            "/tasks?filters=%7B%22name%22%3A%7B%22a%22%3Atrue%2C%22b%22%3Atrue%7D%7D"
+        );
+        assert!(filters.append_to("/services?status=true").unwrap().contains("true&filters="));
+        assert_eq!(Filters::default().append_to("/tasks").unwrap(), "/tasks");
+    }
+
+    #[test]
+    fn digest_is_hidden_only_if_there_is_a_tag() {
+        assert_eq!(strip_digest("h:5000/web:1@sha256:ab"), "h:5000/web:1");
+        assert_eq!(strip_digest("h:5000/web@sha256:ab"), "h:5000/web@sha256:ab");
+        assert_eq!(
+            ellipsis("No such image: 10.77.0.1:5000/bb", 30),
+            "No such image: 10.77.0.1:5000…"
+        );
+    }
+}

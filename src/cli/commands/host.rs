@@ -1,0 +1,154 @@
+//! `check`, `upgrade` and `uninstall`: commands that act on the host rather than the swarm.
+
+use std::path::{Path, PathBuf};
+
+use crate::cli::args::host::{Check, Uninstall, Upgrade};
+use crate::cli::context::{Context, confirm};
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::table::align;
+use crate::cli::{CheckResult, Hooks};
+use crate::model::engine::swarm::Swarm;
+use crate::model::engine::system::Info;
+
+/// The daemon's default state directory.
+pub(crate) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
+
+/// Checks this host against skep's requirements and prints the results.
+pub fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+    let info = ctx.client.get::<Info>("/info");
+    // A running daemon holds its ports itself.
+    let with_ports = matches!(info, Err(CliError::NotRunning { .. }));
+    let daemon_root = info.ok().map(|info| info.docker_root_dir).filter(|root| !root.is_empty());
+    let root = data_root(args.data_root.as_deref().or(daemon_root.as_deref()));
+    let results = (hooks.check_host)(&root, with_ports);
+    let results = results.map_err(plain)?;
+    ctx.print(&format_results(results.iter()))?;
+    if results.iter().any(|it| it.verdict == CheckResult::MISSING) {
+        Err(CliError::Reported)
+    } else {
+        Ok(())
+    }
+}
+
+/// Reports unmet requirements before a daemon is started.
+pub fn check_before_start(
+    ctx: &mut Context,
+    hooks: &Hooks,
+    flag: Option<&String>,
+) -> Result<(), CliError> {
+    let root = data_root(flag.map(String::as_str));
+    // Errors are ignored: a user who may not run the checks gets a permission error when the daemon
+    // starts. Ports are skipped on an existing node, whose proxy keeps its port while the daemon is
+    // down.
+    let with_ports = !root.join("node/identity").exists();
+    let mut results = (hooks.check_host)(&root, with_ports).unwrap_or_default();
+    // The swarm's listen port is configurable and checked separately. The other ports only cause
+    // warnings, because a single-node swarm does not need them.
+    results.retain(|it| it.name != "port 2377/tcp");
+    let ports = results.iter_mut().filter(|it| it.name.starts_with("port "));
+    ports
+        .filter(|it| it.verdict == CheckResult::MISSING)
+        .for_each(|it| it.verdict = CheckResult::WARNING);
+    let problems: Vec<&CheckResult> =
+        results.iter().filter(|it| it.verdict != CheckResult::OK).collect();
+    if problems.is_empty() {
+        return Ok(());
+    }
+    ctx.print_error(format_results(problems.iter().copied()).trim_end())?;
+    if problems.iter().any(|it| it.verdict == CheckResult::MISSING) {
+        return Err(plain("this host does not meet skep's requirements; nothing was changed"));
+    }
+    Ok(())
+}
+
+fn format_results<'a>(results: impl Iterator<Item = &'a CheckResult>) -> String {
+    let row = |it: &CheckResult| format!("{}\t{}\t{}", it.name, it.verdict, it.detail);
+    let lines: Vec<String> =
+        std::iter::once("CHECK\tRESULT\tDETAIL".to_owned()).chain(results.map(row)).collect();
+    align(&lines)
+}
+
+fn data_root(flag: Option<&str>) -> PathBuf {
+    PathBuf::from(flag.unwrap_or(DATA_ROOT_DEFAULT))
+}
+
+/// Replaces the daemon's binary on this host, or finalizes an upgrade.
+pub fn upgrade(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+    let file = match (&args.file, args.finalize) {
+        (Some(file), false) => file,
+        (None, true) => return finalize_upgrade(ctx),
+        (Some(_), true) | (None, false) => {
+            return Err(plain(
+                "\"skep upgrade\" requires either FILE or --finalize: run 'skep upgrade FILE' on \
+                 each node, then 'skep upgrade --finalize' on one manager",
+            ));
+        }
+    };
+    let root = data_root(args.data_root.as_deref());
+    let summary = (hooks.upgrade)(Path::new(file), &root).map_err(plain)?;
+    ctx.print_line(&summary)
+}
+
+/// Ends the rollback window of the cluster.
+fn finalize_upgrade(ctx: &mut Context) -> Result<(), CliError> {
+    // A daemon at level 1 reports no level and does not have the route.
+    if ctx.client.get::<Swarm>("/swarm")?.feature_level == 0 {
+        return Err(plain("this node's daemon is an older release: run 'skep upgrade FILE' first"));
+    }
+    ctx.client.post_empty("/swarm/finalize-upgrade")?;
+    let level = ctx.client.get::<Swarm>("/swarm")?.feature_level;
+    ctx.print_line(&format!(
+        "The swarm is at feature level {level}. Its managers can no longer roll back."
+    ))
+}
+
+/// Leaves the swarm and removes skep from this machine.
+pub fn uninstall(args: &Uninstall, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+    let root = data_root(args.data_root.as_deref());
+    // Leaving the swarm is irreversible, so check all preconditions first.
+    let is_running = (hooks.check_uninstall)(&root).map_err(plain)?;
+    if let Ok(info) = ctx.client.get::<Info>("/info")
+        && Path::new(&info.docker_root_dir) != root
+    {
+        return Err(plain(format!(
+            "the running daemon uses the data root {}: pass matching -H and --data-root",
+            info.docker_root_dir
+        )));
+    }
+    let warning = format!(
+        "WARNING! This will remove:\n  - this node from its swarm, and all its containers\n  - all \
+         images and volumes, and all other skep data in {}\n  - the skep binary and its systemd units",
+        root.display()
+    );
+    if !args.force && !confirm(ctx, &warning)? {
+        return Ok(());
+    }
+    // A daemon that cannot start, for example without runc, cannot leave either.
+    if args.force && !is_running && root.join("node/identity").exists() {
+        ctx.print_error(
+            "The daemon is not running, so this node cannot leave the swarm: remove it on a \
+             manager (skep node rm)",
+        )?;
+    } else if !leave(args.force, &root, ctx)? {
+        return Ok(());
+    }
+    let summary = (hooks.uninstall)(&root).map_err(plain)?;
+    ctx.print_line(&summary)
+}
+
+/// Leaves the swarm, if the node is in one. Returns false if the user declines after a warning.
+fn leave(force: bool, root: &Path, ctx: &mut Context) -> Result<bool, CliError> {
+    match ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(force))) {
+        Ok(_) => Ok(true),
+        Err(CliError::Daemon { message, .. }) if message.contains("not part of a swarm") => {
+            Ok(true)
+        }
+        Err(CliError::Daemon { message, .. }) if !force && message.contains("`--force`") => {
+            Ok(confirm(ctx, &format!("WARNING! {}", message.trim_end()))?
+                && leave(true, root, ctx)?)
+        }
+        // Only a daemon can stop running tasks, so a stopped one is fine only outside a swarm.
+        Err(CliError::NotRunning { .. }) if !root.join("node/identity").exists() => Ok(true),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,234 @@
+//! `image …`, `pull` and `load`.
+
+use std::fs::{File, Metadata};
+use std::io::{self, IsTerminal, Read};
+
+use crate::base::duration::human_duration;
+use crate::base::units::{human_size, human_size_3};
+use crate::cli::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Pull, Rm};
+use crate::cli::client::query::{Filters, has_tag, short_id};
+use crate::cli::client::{Payload, encode};
+use crate::cli::context::{Context, confirm};
+use crate::cli::credentials::registry_auth;
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::age;
+use crate::cli::output::format;
+use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::output::pull_progress;
+use crate::cli::output::upload_progress::UploadProgress;
+use crate::model::engine::image::{ImageDelete, ImageSummary, ImagesPruneReport};
+
+const HEADINGS: [(&str, &str); 7] = [
+    ("ID", "IMAGE ID"),
+    ("Repository", "REPOSITORY"),
+    ("Tag", "TAG"),
+    ("Digest", "DIGEST"),
+    ("CreatedSince", "CREATED"),
+    ("CreatedAt", "CREATED AT"),
+    ("Size", "SIZE"),
+];
+
+const NONE: &str = "<none>";
+
+/// Runs one command.
+pub fn run(command: ImageCommand, ctx: &mut Context) -> Result<(), CliError> {
+    match command {
+        ImageCommand::Inspect(args) => inspect(&args, ctx),
+        ImageCommand::Load(args) => load(&args, ctx),
+        ImageCommand::Ls(args) => list(&args, ctx),
+        ImageCommand::Prune(args) => prune(&args, ctx),
+        ImageCommand::Pull(args) => pull(&args, ctx),
+        ImageCommand::Rm(args) => remove(&args, ctx),
+    }
+}
+
+/// Downloads an image from a registry.
+pub fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
+    let image = &args.image;
+    let (name, tag) = match image.split_once('@') {
+        Some((name, digest)) => (name.to_owned(), digest.to_owned()),
+        None if has_tag(image) => {
+            let (name, tag) = image.rsplit_once(':').unwrap_or((image, "latest"));
+            (name.to_owned(), tag.to_owned())
+        }
+        None => {
+            if !args.quiet {
+                ctx.print_line("Using default tag: latest")?;
+                ctx.flush()?;
+            }
+            (image.clone(), "latest".to_owned())
+        }
+    };
+    let mut path = format!("/images/create?fromImage={}&tag={}", encode(&name), encode(&tag));
+    if let Some(platform) = &args.platform {
+        path.push_str(&format!("&platform={}", encode(platform)));
+    }
+    let login = registry_auth::header_or_warn(ctx, image)?;
+    let client = ctx.client.with_registry_auth(login.as_deref());
+    let response = client.stream("POST", &path, Payload::None)?;
+    pull_progress::render(response.body, ctx, args.quiet).map_err(|error| match login {
+        Some(_) => error,
+        None => registry_auth::with_advice(error, image),
+    })?;
+    let separator = if tag.contains(':') { '@' } else { ':' };
+    ctx.print_line(&pull_progress::canonical(&format!("{name}{separator}{tag}")))
+}
+
+/// Loads images from a tar archive.
+pub fn load(args: &Load, ctx: &mut Context) -> Result<(), CliError> {
+    let (mut source_name, mut total) = ("standard input", None);
+    let mut reader: Box<dyn Read> = match args.input.as_deref() {
+        Some(path) if !path.is_empty() => {
+            source_name = path;
+            let file_error = |source| CliError::File { path: path.to_owned(), source };
+            let file = File::open(path).map_err(file_error)?;
+            total = Some(file.metadata().map_err(file_error)?).filter(Metadata::is_file);
+            Box::new(file)
+        }
+        _ if io::stdin().is_terminal() => {
+            return Err(plain("requested load from stdin, but stdin is empty"));
+        }
+        _ => Box::new(io::stdin().lock()),
+    };
+    let quiet = args.quiet || !ctx.is_terminal;
+    if !quiet {
+        reader = Box::new(UploadProgress::new(reader, io::stdout(), total.map(|file| file.len())));
+    }
+    let path = format!("/images/load?quiet={}", u8::from(quiet));
+    let response =
+        ctx.client.stream("POST", &path, Payload::Tar { reader: &mut reader, source_name })?;
+    pull_progress::render(response.body, ctx, false)
+}
+
+fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
+    let mut filters = Filters::new(&args.filter);
+    if let Some(reference) = &args.reference {
+        filters = filters.with("reference", reference);
+    }
+    let path = if args.all { "/images/json?all=1" } else { "/images/json" };
+    let mut images: Vec<ImageSummary> = ctx.client.get(&filters.append_to(path)?)?;
+    images.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
+    let now = age::now();
+    let rows: Vec<Row> = images
+        .iter()
+        .flat_map(|image| image_rows(image, args.no_trunc, args.digests, now))
+        .collect();
+    let table = if args.digests {
+        "{{.Repository}}\t{{.Tag}}\t{{.Digest}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}"
+    } else {
+        "{{.Repository}}\t{{.Tag}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}"
+    };
+    let listing = Listing { table, quiet: "{{.ID}}", headings: &HEADINGS };
+    ctx.print(&listing.text(&rows, args.format.as_deref(), args.quiet)?)
+}
+
+/// One line per tag; an image without one has `<none>`.
+fn image_rows(image: &ImageSummary, no_trunc: bool, digests: bool, now: u64) -> Vec<Row> {
+    let id = image.id.as_str();
+    let id = if no_trunc { id.to_owned() } else { short_id(id.trim_start_matches("sha256:")) };
+    let created = u64::try_from(image.created).unwrap_or(0);
+    let digest_of = |repository: &str| {
+        let digests = image.repo_digests.iter().filter_map(|digest| digest.split_once('@'));
+        let mut matching = digests.filter(|(name, _)| *name == repository);
+        matching.next().map_or(NONE, |(_, digest)| digest).to_owned()
+    };
+    let build_row = |repository: &str, tag: &str, digest: String| {
+        row([
+            ("ID", id.clone()),
+            ("Repository", repository.to_owned()),
+            ("Tag", tag.to_owned()),
+            ("Digest", digest),
+            ("CreatedSince", human_duration(now.saturating_sub(created)) + " ago"),
+            ("CreatedAt", pull_progress::format_date(image.created)),
+            ("Size", human_size_3(image.size.unsigned_abs())),
+        ])
+    };
+    let tags = image.repo_tags.iter().filter(|tag| *tag != "<none>:<none>");
+    let mut out: Vec<Row> = tags
+        .map(|tag| {
+            let (repository, tag) = tag.rsplit_once(':').unwrap_or((tag, NONE));
+            build_row(repository, tag, digest_of(repository))
+        })
+        .collect();
+    if out.is_empty() {
+        let digests = if digests { image.repo_digests.as_slice() } else { &[] };
+        out.extend(
+            digests
+                .iter()
+                .filter_map(|digest| digest.split_once('@'))
+                .map(|(repository, digest)| build_row(repository, NONE, digest.to_owned())),
+        );
+    }
+    if out.is_empty() {
+        let digest = image.repo_digests.first().and_then(|digest| digest.split_once('@'));
+        out.push(build_row(digest.map_or(NONE, |(name, _)| name), NONE, NONE.to_owned()));
+    }
+    out
+}
+
+fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
+    let get = |name: &str| ctx.client.get_text(&format!("/images/{}/json", encode(name)));
+    let (text, errors) =
+        format::inspect_all("ImageInspect", &args.images, args.format.as_deref(), get)?;
+    ctx.print(&text)?;
+    format::report_errors(ctx, &errors)
+}
+
+fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
+    let mut errors = Vec::new();
+    for name in &args.images {
+        let mut path = format!("/images/{}?force={}", encode(name), u8::from(args.force));
+        if args.no_prune {
+            path.push_str("&noprune=1");
+        }
+        match ctx.client.delete(&path) {
+            Ok(text) => {
+                let deletions: Vec<ImageDelete> =
+                    serde_json::from_str(&text).map_err(CliError::BadJson)?;
+                print_deletions(ctx, &deletions)?;
+            }
+            Err(error) => errors.push(error.to_string()),
+        }
+    }
+    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+}
+
+fn print_deletions(ctx: &mut Context, deletions: &[ImageDelete]) -> Result<(), CliError> {
+    for deletion in deletions {
+        if !deletion.deleted.is_empty() {
+            ctx.print_line(&format!("Deleted: {}", deletion.deleted))?;
+        }
+        if !deletion.untagged.is_empty() {
+            ctx.print_line(&format!("Untagged: {}", deletion.untagged))?;
+        }
+    }
+    Ok(())
+}
+
+fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
+    let description = if args.all {
+        "all images without at least one container associated to them."
+    } else {
+        "all dangling images."
+    };
+    if !args.force && !confirm(ctx, &format!("WARNING! This will remove {description}"))? {
+        return Ok(());
+    }
+    let dangling = if args.all { "false" } else { "true" };
+    let path = Filters::new(&args.filter).with("dangling", dangling).append_to("/images/prune")?;
+    let report: ImagesPruneReport =
+        serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
+    if !report.images_deleted.is_empty() {
+        ctx.print_line("Deleted Images:")?;
+        for deletion in &report.images_deleted {
+            let (description, name) = if deletion.untagged.is_empty() {
+                ("deleted", &deletion.deleted)
+            } else {
+                ("untagged", &deletion.untagged)
+            };
+            ctx.print_line(&format!("{description}: {name}"))?;
+        }
+        ctx.print_line("")?;
+    }
+    ctx.print_line(&format!("Total reclaimed space: {}", human_size(report.space_reclaimed)))
+}

@@ -1,0 +1,41 @@
+//! The manual in `src/docs/`, embedded so that `skep help TOPIC` works offline.
+
+/// One page of the manual.
+#[derive(Debug)]
+pub struct Page {
+    /// The file name without `.md`.
+    pub topic: &'static str,
+    /// The Markdown source, which is printed unchanged.
+    pub text: &'static str,
+}
+
+impl Page {
+    /// The heading on the first line.
+    #[must_use]
+    pub fn title(&self) -> &'static str {
+        self.text.lines().next().unwrap_or("").trim_start_matches("# ")
+    }
+}
+
+macro_rules! page {
+    ($topic:literal) => {
+        Page { topic: $topic, text: include_str!(concat!("../../docs/", $topic, ".md")) }
+    };
+}
+
+/// All pages, in reading order. A command takes precedence over a topic of the same name.
+pub static PAGES: &[Page] = &[
+    page!("install"),
+    page!("clusters"),
+    page!("services"),
+    page!("compose"),
+    page!("stacks"),
+    page!("secrets"),
+    page!("storage"),
+    page!("networking"),
+    page!("security"),
+    page!("troubleshooting"),
+    page!("docker"),
+    page!("benchmarks"),
+    page!("contributing"),
+];

@@ -1,0 +1,16 @@
+//! The commands, one module for each Docker command group. `service` and `stack` are one level up.
+
+pub mod exec;
+pub mod host;
+pub mod image;
+pub(crate) mod login;
+pub(crate) mod managers;
+pub mod manual;
+pub mod network;
+pub mod node;
+pub mod payload;
+pub mod swarm;
+pub mod system;
+pub mod tasks;
+pub mod unlock;
+pub mod volume;

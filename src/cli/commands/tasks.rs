@@ -1,0 +1,196 @@
+//! The table of tasks: `service ps` and `node ps`.
+
+use std::collections::BTreeMap;
+
+use crate::cli::client::query::{capitalize, ellipsis, short_id, strip_digest};
+use crate::cli::client::{Client, encode};
+use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::output::table::natural_cmp;
+use crate::cli::output::{age, cause};
+use crate::model::engine::node::Node;
+use crate::model::engine::service::{PortConfig, Service};
+use crate::model::engine::task::{LocalTasks, Task};
+
+/// The route that lists the tasks of the daemon's own node.
+pub const LOCAL_PATH: &str = "/skep/tasks";
+
+/// Maximum length of an error in the table, in characters.
+const ERROR_CHARS_MAX: usize = 30;
+
+/// The limit for a task that has not ended: its error says what the task is waiting for.
+const WAITING_ERROR_CHARS_MAX: usize = 160;
+
+pub const LISTING: Listing<'_> = Listing {
+    table: "{{.ID}}\t{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}\t{{.Ports}}",
+    quiet: "{{.ID}}",
+    headings: &[
+        ("ID", "ID"),
+        ("Name", "NAME"),
+        ("Image", "IMAGE"),
+        ("Node", "NODE"),
+        ("DesiredState", "DESIRED STATE"),
+        ("CurrentState", "CURRENT STATE"),
+        ("Error", "ERROR"),
+        ("Ports", "PORTS"),
+    ],
+};
+
+/// Resolves service and node ids to names, with one request per id.
+#[derive(Debug)]
+pub struct NameResolver<'a> {
+    client: &'a Client,
+    resolve: bool,
+    services: BTreeMap<String, String>,
+    nodes: BTreeMap<String, String>,
+}
+
+impl<'a> NameResolver<'a> {
+    /// If `resolve` is false, ids are returned unchanged.
+    #[must_use]
+    pub fn new(client: &'a Client, resolve: bool) -> Self {
+        Self { client, resolve, services: BTreeMap::new(), nodes: BTreeMap::new() }
+    }
+
+    /// Caches the names from a list of local tasks, so that no manager needs to be queried.
+    pub fn add_local(&mut self, local: &LocalTasks) {
+        self.services.extend(local.services.clone());
+        let nodes = local.tasks.iter().map(|task| (task.node_id.clone(), local.hostname.clone()));
+        self.nodes.extend(nodes);
+    }
+
+    /// Returns a service's name, or its id if the lookup fails.
+    pub fn service(&mut self, id: &str) -> String {
+        if !self.resolve || id.is_empty() {
+            return id.to_owned();
+        }
+        let client = self.client;
+        let fetch = || client.get::<Service>(&format!("/services/{}", encode(id)));
+        let name = || fetch().map_or_else(|_| id.to_owned(), |service| service.spec.name);
+        self.services.entry(id.to_owned()).or_insert_with(name).clone()
+    }
+
+    /// Returns a node's name or hostname, or its id if the lookup fails.
+    pub fn node(&mut self, id: &str) -> String {
+        if !self.resolve || id.is_empty() {
+            return id.to_owned();
+        }
+        let client = self.client;
+        let name = || match client.get::<Node>(&format!("/nodes/{}", encode(id))) {
+            Ok(node) if !node.spec.name.is_empty() => node.spec.name,
+            Ok(node) if !node.description.hostname.is_empty() => node.description.hostname,
+            _ => id.to_owned(),
+        };
+        self.nodes.entry(id.to_owned()).or_insert_with(name).clone()
+    }
+
+    pub fn find_task(&self, id: &str) -> Option<Task> {
+        match self.client.get::<Task>(&format!("/tasks/{}", encode(id))) {
+            Ok(task) if !id.is_empty() => Some(task),
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    /// Returns a task's name: `web.1`, or `web.NODEID` for a global service.
+    pub fn task(&mut self, task: &Task) -> String {
+        let service = self.service(&task.service_id);
+        if task.slot != 0 {
+            format!("{service}.{}", task.slot)
+        } else {
+            format!("{service}.{}", task.node_id)
+        }
+    }
+}
+
+/// The lines of a table, sorted by name. Within a name the running task comes first, then one that
+/// waits to run, then the history, newest first. `indent` marks all but the first of a name.
+pub fn rows(
+    tasks: Vec<Task>,
+    names: &mut NameResolver<'_>,
+    trunc: bool,
+    short_ids: bool,
+    indent: bool,
+) -> Vec<Row> {
+    let now = age::now_micros();
+    let mut named: Vec<(String, Task)> =
+        tasks.into_iter().map(|task| (names.task(&task), task)).collect();
+    named.sort_by(|(a, x), (b, y)| {
+        let newest = age::parse_micros(&y.created_at).cmp(&age::parse_micros(&x.created_at));
+        natural_cmp(a, b)
+            .then(precedence(x).cmp(&precedence(y)))
+            .then(newest)
+            .then_with(|| x.id.cmp(&y.id))
+    });
+    let mut last = String::new();
+    let mut out = Vec::new();
+    for (name, task) in named {
+        let display_name =
+            if indent && name == last { format!(" \\_ {name}") } else { name.clone() };
+        last = name;
+        out.push(task_row(&task, display_name, names, trunc, short_ids, now));
+    }
+    out
+}
+
+fn precedence(task: &Task) -> u8 {
+    let should_run = matches!(task.desired_state.as_str(), "running" | "ready" | "complete");
+    match task.status.state.as_str() {
+        "running" if should_run => 0,
+        _ if should_run && !has_ended(task) => 1,
+        _ => 2,
+    }
+}
+
+fn has_ended(task: &Task) -> bool {
+    let state = task.status.state.as_str();
+    matches!(state, "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned")
+}
+
+/// ` (next try in 6 s)` while the task waits for its restart delay.
+fn retry_suffix(task: &Task, now: i64) -> String {
+    match age::parse_micros(&task.not_before).map(|due| due.saturating_sub(now)) {
+        Some(remaining @ 1..) => {
+            format!(" (next try in {} s)", remaining.unsigned_abs().div_ceil(1_000_000))
+        }
+        Some(_) | None => String::new(),
+    }
+}
+
+fn task_row(
+    task: &Task,
+    name: String,
+    names: &mut NameResolver<'_>,
+    trunc: bool,
+    short_ids: bool,
+    now: i64,
+) -> Row {
+    let image = task.spec.container_spec.as_ref().map_or("", |spec| spec.image.as_str());
+    let is_history = has_ended(task) || task.desired_state == "shutdown";
+    let limit = if is_history { ERROR_CHARS_MAX } else { WAITING_ERROR_CHARS_MAX };
+    let error = match task.status.err.as_str() {
+        "" => String::new(),
+        text if trunc => format!("\"{}\"", ellipsis(&cause::lead_with_cause(text), limit)),
+        text => format!("\"{text}\""),
+    };
+    let age = age::ago(&task.status.timestamp, now).to_lowercase();
+    row([
+        ("ID", if short_ids { short_id(&task.id) } else { task.id.clone() }),
+        ("Name", name),
+        ("Image", if trunc { strip_digest(image).to_owned() } else { image.to_owned() }),
+        ("Node", names.node(&task.node_id)),
+        ("DesiredState", capitalize(&task.desired_state)),
+        (
+            "CurrentState",
+            format!("{} {age}{}", capitalize(&task.status.state), retry_suffix(task, now)),
+        ),
+        ("Error", error),
+        ("Ports", ports(&task.status.port_status.ports)),
+    ])
+}
+
+fn ports(ports: &[PortConfig]) -> String {
+    let host = |port: &PortConfig| {
+        let ip = if port.host_ip.is_empty() { "*" } else { &port.host_ip };
+        format!("{ip}:{}->{}/{}", port.published_port, port.target_port, port.protocol)
+    };
+    ports.iter().map(host).collect::<Vec<_>>().join(",")
+}

@@ -1,0 +1,97 @@
+//! The `unlock`, `unlock-key` and `update` commands: manager autolock and cluster settings.
+
+use argh::ArgsInfo;
+
+use crate::cli::args::argv::CommandContext;
+use crate::cli::args::help;
+use crate::cli::args::swarm::{UnlockKey as UnlockKeyArgs, Update};
+use crate::cli::context::{Context, columns};
+use crate::cli::error::{CliError, plain};
+use crate::cli::input::prompt;
+use crate::model::engine::swarm::{Swarm, UnlockKey};
+use crate::model::engine::system::Info;
+
+/// Unlocks this manager with a key from the terminal or from standard input.
+pub fn unlock(ctx: &mut Context) -> Result<(), CliError> {
+    let info: Info = ctx.client.get("/info")?;
+    match info.swarm.local_node_state.as_str() {
+        "locked" => {}
+        "" | "inactive" => return Err(plain("Error: This node is not part of a swarm")),
+        _ => return Err(plain("Error: swarm is not locked")),
+    }
+    let unlock_key = prompt::read_hidden_line(ctx, "Enter unlock key: ")?;
+    ctx.client.post("/swarm/unlock", &UnlockKey { unlock_key }).map(drop)
+}
+
+/// Shows or rotates the unlock key.
+pub fn unlock_key(args: &UnlockKeyArgs, ctx: &mut Context) -> Result<(), CliError> {
+    if args.rotate {
+        let swarm: Swarm = ctx.client.get("/swarm")?;
+        if !swarm.spec.encryption_config.auto_lock_managers {
+            return Err(plain("cannot rotate because autolock is not turned on"));
+        }
+        let path =
+            format!("/swarm/update?version={}&rotateManagerUnlockKey=true", swarm.version.index);
+        ctx.client.post(&path, &swarm.spec)?;
+        if !args.quiet {
+            ctx.print_line("Successfully rotated manager unlock key.\n")?;
+        }
+    }
+    if args.quiet {
+        let unlock_key = fetch_key(ctx)?;
+        return ctx.print_line(&unlock_key);
+    }
+    print_key(ctx)
+}
+
+fn fetch_key(ctx: &Context) -> Result<String, CliError> {
+    let response: UnlockKey = ctx.client.get("/swarm/unlockkey")?;
+    if response.unlock_key.is_empty() {
+        return Err(plain("no unlock key is set"));
+    }
+    Ok(response.unlock_key)
+}
+
+/// Prints the unlock key with instructions.
+pub fn print_key(ctx: &mut Context) -> Result<(), CliError> {
+    let unlock_key = fetch_key(ctx)?;
+    ctx.print(&format!(
+        "To unlock a swarm manager after it restarts, run the `skep unlock`\ncommand and provide the \
+         following key:\n\n    {unlock_key}\n\nRemember to store this key in a password manager, since \
+         without it you\nwill not be able to restart the manager.\n"
+    ))
+}
+
+/// Changes the cluster's settings; without any it prints the help, as Docker does.
+pub fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
+    let Update { autolock, cert_expiry, dispatcher_heartbeat, rebalance, task_history_limit } =
+        args;
+    let numbers = [cert_expiry, dispatcher_heartbeat, task_history_limit];
+    let switches = [autolock, rebalance];
+    if numbers.iter().all(|it| it.is_none()) && switches.iter().all(|it| it.is_none()) {
+        let context = CommandContext { path: "update".to_owned(), info: Update::get_args_info() };
+        return ctx.print(&help::render(&context, columns()));
+    }
+    let mut swarm: Swarm = ctx.client.get("/swarm")?;
+    let spec = &mut swarm.spec;
+    let locked_before = spec.encryption_config.auto_lock_managers;
+    if let Some(expiry) = cert_expiry {
+        spec.ca_config.node_cert_expiry = *expiry;
+    }
+    if let Some(heartbeat) = dispatcher_heartbeat {
+        spec.dispatcher.heartbeat_period = *heartbeat;
+    }
+    if task_history_limit.is_some() {
+        spec.orchestration.task_history_retention_limit = *task_history_limit;
+    }
+    spec.orchestration.rebalance = rebalance.or(spec.orchestration.rebalance);
+    spec.encryption_config.auto_lock_managers = autolock.unwrap_or(locked_before);
+    let locked = spec.encryption_config.auto_lock_managers;
+    ctx.client.post(&format!("/swarm/update?version={}", swarm.version.index), &swarm.spec)?;
+    ctx.print_line("Swarm updated.")?;
+    if locked && !locked_before {
+        ctx.print_line("")?;
+        print_key(ctx)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,5 @@
+//! Registry logins, as Docker stores and sends them.
+
+pub(crate) mod docker_config;
+pub(crate) mod helper;
+pub mod registry_auth;

@@ -1,0 +1,9 @@
+//! Formats what commands print: tables, templates and progress lines.
+
+pub mod age;
+pub(crate) mod cause;
+pub mod format;
+pub mod pull_progress;
+pub mod table;
+pub mod template;
+pub(crate) mod upload_progress;

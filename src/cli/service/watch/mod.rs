@@ -1,0 +1,345 @@
+//! Decides when a service has converged and renders its progress lines. Performs no I/O; the caller
+//! supplies the time.
+
+mod job;
+mod task_errors;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::task_errors::{TaskErrors, describe};
+use crate::base::escape;
+use crate::cli::client::query::{ellipsis, short_id};
+use crate::cli::output::age::parse_micros;
+use crate::cli::output::cause;
+use crate::model::engine::node::Node;
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+
+/// Per-task lines are shown only for services with at most this many tasks.
+const TASK_LINES_MAX: u64 = 20;
+
+/// Maximum length of the error on a task's line, in characters.
+const ERROR_CHARS_MAX: usize = 75;
+
+/// How long tasks must keep running if the spec sets no monitor period.
+const STABLE_MILLIS: u64 = 5_000;
+
+/// Terminal width needed for a progress bar.
+const BAR_COLUMNS: usize = 76;
+
+const BAR_WIDTH: usize = 50;
+
+/// Task states up to `running`, in order.
+const STATES: [&str; 9] = [
+    "new",
+    "allocated",
+    "pending",
+    "assigned",
+    "accepted",
+    "preparing",
+    "ready",
+    "starting",
+    "running",
+];
+
+/// The result of one poll of the cluster.
+#[derive(Clone, Debug, Default)]
+pub struct ServiceSnapshot {
+    pub service: Service,
+    /// The tasks that have the service's current spec.
+    pub tasks: Vec<Task>,
+    pub nodes: Vec<Node>,
+    /// The task whose failure paused the update or rolled it back.
+    pub failed: Option<Task>,
+}
+
+/// How the wait ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WaitOutcome {
+    Converged,
+    /// The update or rollback was paused.
+    Failed(String),
+}
+
+/// Tracks a service's progress across polls.
+#[derive(Clone, Debug, Default)]
+pub struct Watch {
+    /// The time since which all tasks have been running, in milliseconds.
+    running_since: Option<u64>,
+    /// Whether an update was seen in progress. Until then, `on_completed` refers to an earlier update.
+    saw_update: bool,
+    rollback: Option<String>,
+    overall_line: String,
+    /// For jobs: the line with the number of active tasks.
+    active_line: Option<String>,
+    /// Whether the job has completed.
+    complete: bool,
+    verify_line: Option<String>,
+    task_lines: Vec<(String, String, Option<usize>)>,
+    is_rolling_back: bool,
+    name: String,
+    task_errors: TaskErrors,
+    /// Task errors since the last call of [`Self::take_messages`].
+    errors: Vec<String>,
+    /// Why the update was rolled back, or ended with tasks that do not run.
+    outcome_messages: Vec<String>,
+}
+
+impl Watch {
+    /// `name` is the service as the user named it.
+    #[must_use]
+    pub fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::default() }
+    }
+
+    /// Processes one poll result. `now` is in milliseconds.
+    pub fn step(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
+        self.errors = self.task_errors.take_due(now, snapshot);
+        let mode = &snapshot.service.spec.mode;
+        if mode.replicated_job.is_some() || mode.global_job.is_some() {
+            return self.step_job(snapshot);
+        }
+        if let Some(status) = &snapshot.service.update_status {
+            match status.state.as_str() {
+                "updating" => self.saw_update = true,
+                "rollback_started" => {
+                    self.saw_update = true;
+                    self.is_rolling_back = true;
+                    if self.rollback.is_none() && !status.message.is_empty() {
+                        self.rollback = Some(format!("rollback: {}", status.message));
+                        self.outcome_messages
+                            .extend(snapshot.failed.iter().map(|task| describe(task, snapshot)));
+                    }
+                }
+                "paused" => return Some(self.on_paused("update", &status.message, snapshot)),
+                "rollback_paused" => {
+                    return Some(self.on_paused("rollback", &status.message, snapshot));
+                }
+                "completed" | "rollback_completed" if self.saw_update || is_settled(snapshot) => {
+                    return Some(self.on_completed(snapshot));
+                }
+                _ => {}
+            }
+        }
+        let (running, desired) = self.count_tasks(snapshot);
+        let all_running = desired.is_some_and(|desired| running >= desired);
+        let monitor =
+            snapshot.service.spec.update_config.as_ref().map_or(0, |config| config.monitor);
+        let stable = match u64::try_from(monitor / 1_000_000) {
+            Ok(0) | Err(_) => STABLE_MILLIS,
+            Ok(millis) => millis,
+        };
+        match (all_running, self.running_since) {
+            (true, Some(since)) if now.saturating_sub(since) >= stable => {
+                return Some(self.on_converged());
+            }
+            (true, since) => {
+                let since = *self.running_since.insert(since.unwrap_or(now));
+                let remaining = (stable - now.saturating_sub(since).min(stable)) / 1_000 + 1;
+                let remaining = remaining.min(stable.div_ceil(1_000));
+                self.verify_line =
+                    Some(format!("Waiting {remaining} seconds to verify that tasks are stable..."));
+            }
+            (false, Some(_)) => {
+                self.running_since = None;
+                self.verify_line = Some("Detected task failure".to_owned());
+            }
+            (false, None) => {}
+        }
+        None
+    }
+
+    fn on_paused(
+        &mut self,
+        operation: &str,
+        message: &str,
+        snapshot: &ServiceSnapshot,
+    ) -> WaitOutcome {
+        let with_error = snapshot.tasks.iter().filter(|task| !task.status.err.is_empty());
+        let failed =
+            snapshot.failed.as_ref().or(with_error.max_by_key(|it| parse_micros(&it.created_at)));
+        let failure = failed.map(|task| describe(task, snapshot));
+        self.errors.retain(|error| Some(error) != failure.as_ref());
+        let summary = format!("service {operation} paused: {message}");
+        WaitOutcome::Failed(
+            failure.into_iter().fold(summary, |summary, it| format!("{summary}\n{it}")),
+        )
+    }
+
+    /// The manager completes an update without the slots that cannot be placed.
+    fn on_completed(&mut self, snapshot: &ServiceSnapshot) -> WaitOutcome {
+        let (running, _) = self.count_tasks(snapshot);
+        let waiting: Vec<&Task> =
+            current_tasks(snapshot).into_values().filter(|it| is_unplaced(it)).collect();
+        if waiting.is_empty() {
+            return self.on_converged();
+        }
+        let (name, count) = (&self.name, waiting.len());
+        self.verify_line =
+            Some(format!("Service {name} updated: {running} running, {count} waiting"));
+        let listed = waiting.iter().zip(0..TASK_LINES_MAX);
+        self.outcome_messages.extend(listed.map(|(task, _)| describe(task, snapshot)));
+        WaitOutcome::Converged
+    }
+
+    /// Returns the new lines for standard error. They include task errors if the progress lines do
+    /// not show them, which is the case with `quiet` and for a large service.
+    pub fn take_messages(&mut self, quiet: bool) -> Vec<String> {
+        let mut messages = std::mem::take(&mut self.errors);
+        let shows_errors =
+            self.task_lines.iter().any(|(_, text, state)| state.is_none() && text != " ");
+        messages.retain(|error| (quiet || !shows_errors) && !self.outcome_messages.contains(error));
+        messages.append(&mut self.outcome_messages);
+        messages
+    }
+
+    fn on_converged(&mut self) -> WaitOutcome {
+        self.verify_line = Some(format!("Service {} converged", self.name));
+        WaitOutcome::Converged
+    }
+
+    /// Counts running and desired tasks. The desired count is unknown until a global service has
+    /// tasks.
+    fn count_tasks(&mut self, snapshot: &ServiceSnapshot) -> (u64, Option<u64>) {
+        let rollback_prefix = if self.is_rolling_back { "rolling back update: " } else { "" };
+        let slots = current_tasks(snapshot);
+        let running = slots.values().filter(|task| task.status.state == "running").count() as u64;
+        let desired =
+            match (&snapshot.service.spec.mode.replicated, &snapshot.service.spec.mode.global) {
+                (Some(mode), _) => Some(mode.replicas.unwrap_or(1)),
+                (None, Some(_)) if slots.is_empty() => None,
+                _ => Some(slots.len() as u64),
+            };
+        self.overall_line = match desired {
+            Some(desired) => {
+                format!("overall progress: {rollback_prefix}{running} out of {desired} tasks")
+            }
+            None => "overall progress: waiting for new tasks".to_owned(),
+        };
+        self.task_lines.clear();
+        let show_tasks = desired.is_some_and(|desired| desired <= TASK_LINES_MAX);
+        if snapshot.service.spec.mode.replicated.is_some() && show_tasks {
+            let by_slot: BTreeMap<u64, &Task> =
+                slots.values().map(|task| (task.slot, *task)).collect();
+            let mut tasks = by_slot.into_values();
+            for index in 1..=desired.unwrap_or(0) {
+                let line = format!("{index}/{}", desired.unwrap_or(0));
+                self.task_lines.push(task_line(line, tasks.next(), snapshot));
+            }
+        } else if show_tasks {
+            for (node, task) in &slots {
+                self.task_lines.push(task_line(short_id(node), Some(task), snapshot));
+            }
+        }
+        (running, desired)
+    }
+
+    /// Renders the progress lines. Bars appear only on a terminal that is wide enough.
+    #[must_use]
+    pub fn lines(&self, terminal: bool, columns: usize) -> Vec<String> {
+        let mut lines = Vec::new();
+        lines.extend(self.rollback.clone());
+        lines.push(self.overall_line.clone());
+        lines.extend(self.active_line.clone());
+        for (name, text, state) in &self.task_lines {
+            match state {
+                None if terminal || !text.is_empty() => lines.push(format!("{name}: {text}")),
+                Some(state) if terminal && columns >= BAR_COLUMNS => {
+                    let done =
+                        if self.is_rolling_back { STATES.len() - 1 - state } else { state + 1 };
+                    let filled = done * 100 / STATES.len() / 2;
+                    let (filled, empty) = ("=".repeat(filled), " ".repeat(BAR_WIDTH - filled));
+                    lines.push(format!("{name}: {text:9} [{filled}>{empty}]"));
+                }
+                Some(_) if terminal => lines.push(format!("{name}: {text}")),
+                _ => {}
+            }
+        }
+        lines.extend(self.verify_line.as_ref().map(|verify_line| format!("verify: {verify_line}")));
+        lines.extend(self.complete.then(|| "job complete".to_owned()));
+        lines.iter_mut().for_each(|line| *line = escape::single_line(line).into_owned());
+        if terminal {
+            // A wrapped line could not be redrawn in place.
+            lines.iter_mut().for_each(|line| *line = ellipsis(line, columns.max(2) - 1));
+        }
+        lines
+    }
+}
+
+/// The current task of each slot, or of each node for a global service: of the tasks that should
+/// run, the most advanced, then the newest. Ignores tasks on nodes that are down.
+fn current_tasks(snapshot: &ServiceSnapshot) -> BTreeMap<String, &Task> {
+    let down: BTreeSet<&str> = snapshot
+        .nodes
+        .iter()
+        .filter(|node| node.status.state == "down")
+        .map(|node| node.id.as_str())
+        .collect();
+    let mut slots: BTreeMap<String, &Task> = BTreeMap::new();
+    for task in &snapshot.tasks {
+        let should_run = matches!(task.desired_state.as_str(), "running" | "ready" | "accepted");
+        if !should_run || down.contains(task.node_id.as_str()) {
+            continue;
+        }
+        let slot = if task.slot == 0 { task.node_id.clone() } else { task.slot.to_string() };
+        let current = slots.entry(slot).or_insert(task);
+        if (state_rank(task), parse_micros(&task.created_at))
+            > (state_rank(current), parse_micros(&current.created_at))
+        {
+            *current = task;
+        }
+    }
+    slots
+}
+
+fn is_unplaced(task: &Task) -> bool {
+    task.status.state == "pending" && !task.status.err.is_empty()
+}
+
+/// Whether some tasks cannot be placed and all others run. An update of such a service can
+/// complete before the first poll.
+fn is_settled(snapshot: &ServiceSnapshot) -> bool {
+    let slots = current_tasks(snapshot);
+    slots.values().any(|task| is_unplaced(task))
+        && slots.values().all(|task| is_unplaced(task) || task.status.state == "running")
+}
+
+fn state_rank(task: &Task) -> Option<usize> {
+    STATES.iter().position(|state| *state == task.status.state)
+}
+
+/// Renders a task's line. A task that is not running yet shows its predecessor's error.
+fn task_line(
+    name: String,
+    task: Option<&Task>,
+    snapshot: &ServiceSnapshot,
+) -> (String, String, Option<usize>) {
+    let Some(task) = task else { return (name, " ".to_owned(), None) };
+    let running = task.status.state == "running";
+    let error = if running { task.status.err.as_str() } else { latest_error(task, snapshot) };
+    if !error.is_empty() {
+        let mut text = cause::lead_with_cause(error).replace('\n', " ");
+        if text.chars().count() > ERROR_CHARS_MAX {
+            text = text.chars().take(ERROR_CHARS_MAX - 3).collect::<String>() + "...";
+        }
+        return (name, text, None);
+    }
+    (name, task.status.state.clone(), state_rank(task))
+}
+
+fn latest_error<'a>(task: &'a Task, snapshot: &'a ServiceSnapshot) -> &'a str {
+    if !task.status.err.is_empty() {
+        return &task.status.err;
+    }
+    let is_failed_sibling = |other: &&Task| {
+        let is_same_node = if task.slot == 0 { other.node_id == task.node_id } else { true };
+        other.slot == task.slot && is_same_node && !other.status.err.is_empty()
+    };
+    let predecessors = snapshot.tasks.iter().filter(is_failed_sibling);
+    predecessors
+        .max_by_key(|task| parse_micros(&task.created_at))
+        .map_or("", |task| &task.status.err)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,490 @@
+//! Executes the worker's actions on this host.
+//!
+//! Runs on the thread pool. The process may die between any two steps, so each step resumes from
+//! what an earlier attempt left. The task directory is created first and removed last, so every
+//! other resource has an owner.
+
+mod recovery;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{Scope, ScopedJoinHandle};
+
+pub(in crate::daemon) use self::recovery::RecoveredTasks;
+use crate::base::error_chain;
+use crate::base::id::TaskId;
+use crate::base::time::Time;
+use crate::daemon::executor::health;
+use crate::daemon::executor::lanes::MissingImage;
+use crate::daemon::executor::task_net::{hosts, resolv_conf, task_net};
+use crate::daemon::lifecycle::node::Host;
+use crate::daemon::storage::records::{self, TaskRecord};
+use crate::host::disk::layout::DataRoot;
+use crate::host::images::{ErrorKind, ImageError, ImageRecord, ImageStore, Lease};
+use crate::host::net::{Net, NetError, TaskNet};
+use crate::host::os::clock::Clock;
+use crate::host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtime, RuntimeError};
+use crate::host::secrets::sealed_copies::SealedCopies;
+use crate::logic::manager::io::Fence;
+use crate::logic::worker::io::{Action, Exit, Outcome, PersistedTask, Prepare};
+use crate::logic::worker::shim_grace;
+use crate::model::image::reference::Reference;
+use crate::model::node::NodeDescription;
+use crate::model::protocol::delivery::Content;
+use crate::model::security::registry_auth::RegistryAuth;
+use crate::model::service::RestartCondition;
+
+/// The host parts that actions need.
+#[derive(Debug)]
+pub(in crate::daemon) struct ActionRunner {
+    data: DataRoot,
+    images: Arc<ImageStore>,
+    pub(in crate::daemon) runtime: Arc<Runtime>,
+    net: Arc<Net>,
+    pub(in crate::daemon) sealed: Arc<SealedCopies>,
+    description: NodeDescription,
+    clock: Clock,
+    boot_id: String,
+    /// Set when the node leaves; nothing is created afterwards.
+    closed: AtomicBool,
+    /// The persisted fence. The lock keeps writes from different threads in order.
+    persisted_fence: Mutex<Fence>,
+}
+
+/// An action on a task, with its inputs.
+#[derive(Debug)]
+pub(in crate::daemon) struct Work {
+    pub(in crate::daemon) action: Action,
+    /// Written concurrently with the action, regardless of its outcome.
+    pub(in crate::daemon) record: Option<Box<PersistedTask>>,
+    /// Protects the image pulled for this task from removal.
+    pub(in crate::daemon) lease: Option<Arc<Lease>>,
+}
+
+impl Work {
+    /// The credentials for pulling the task's image.
+    pub(in crate::daemon) fn credentials(&self) -> Option<Content> {
+        if let Action::Prepare(prepare) = &self.action { prepare.credentials.clone() } else { None }
+    }
+}
+
+/// The result of an action.
+#[derive(Debug)]
+pub(in crate::daemon) enum ActionResult {
+    Finished(Outcome),
+    /// Nothing was done, because the image must be pulled first.
+    NeedsImage(MissingImage, Work),
+}
+
+/// A failed step. Only the message and the flags leave this module.
+struct StepError {
+    err: String,
+    temporary: bool,
+    /// The container itself failed to start.
+    starting: bool,
+}
+
+impl ActionRunner {
+    pub(in crate::daemon) fn new(host: &Host, boot_id: String) -> Self {
+        Self {
+            data: host.data.clone(),
+            images: Arc::clone(&host.images),
+            runtime: Arc::clone(&host.runtime),
+            net: Arc::clone(&host.net),
+            sealed: Arc::clone(&host.sealed),
+            description: host.info.description.clone(),
+            clock: host.clock,
+            boot_id,
+            closed: AtomicBool::new(false),
+            persisted_fence: Mutex::default(),
+        }
+    }
+
+    /// Stops all later steps from creating anything.
+    pub(in crate::daemon) fn close(&self) {
+        self.closed.store(true, Ordering::SeqCst);
+    }
+
+    fn ensure_open(&self) -> Result<(), StepError> {
+        if self.closed.load(Ordering::SeqCst) {
+            return Err(StepError::host(
+                "the node is leaving the swarm or shutting down".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    pub(in crate::daemon) const fn description(&self) -> &NodeDescription {
+        &self.description
+    }
+
+    /// Executes one action and writes the task record concurrently. `Clean` and `Persist` fail if
+    /// the write fails, because the task's address is reported free afterwards.
+    pub(in crate::daemon) fn perform(&self, task: TaskId, work: Work) -> ActionResult {
+        if let Action::Prepare(prepare) = &work.action {
+            match self.missing_image(&prepare.container.image) {
+                Ok(None) => {}
+                Ok(Some(image)) => return ActionResult::NeedsImage(image, work),
+                Err(error) => return ActionResult::Finished(error.into()),
+            }
+        }
+        let Work { action, mut record, lease } = work;
+        // For a task that must never run twice, persist the start before starting it.
+        if matches!(action, Action::Start { .. })
+            && let Some(record) =
+                record.take_if(|it| it.task.spec.restart.condition == RestartCondition::None)
+            && let Err(error) = self.update_record(task, *record)
+        {
+            return ActionResult::Finished(error.into());
+        }
+        let result = std::thread::scope(|scope| {
+            let needs_record = matches!(action, Action::Clean | Action::Persist);
+            let record_thread =
+                record.map(|record| spawn_scoped(scope, || self.update_record(task, *record)));
+            let result = self.run_action(task, action);
+            let written =
+                record_thread.map_or(Ok(()), |thread| thread.and_then(join_thread).flatten());
+            match written {
+                Ok(()) => result,
+                Err(error) => {
+                    log::warn!("cannot write the record of task {task}: {}", error.err);
+                    if needs_record { result.and(Err(error)) } else { result }
+                }
+            }
+        });
+        drop(lease);
+        ActionResult::Finished(result.unwrap_or_else(Outcome::from))
+    }
+
+    fn run_action(&self, task: TaskId, action: Action) -> Result<Outcome, StepError> {
+        match action {
+            Action::Prepare(prepare) => self.prepare(task, &prepare),
+            Action::Start { deadline } => self.start(task, deadline),
+            Action::Stop => {
+                self.runtime.stop(task).map(|_| Outcome::Signalled).map_err(StepError::from)
+            }
+            Action::Kill => {
+                self.runtime.kill(task).map(|_| Outcome::Signalled).map_err(StepError::from)
+            }
+            Action::Clean => self.clean(task),
+            Action::Remove => self.remove(task),
+            Action::Persist => Ok(Outcome::Persisted),
+        }
+    }
+
+    /// Rewrites a task record, keeping its image and boot id.
+    fn update_record(&self, task: TaskId, record: PersistedTask) -> Result<(), StepError> {
+        let written = TaskRecord::read(&self.data, task).and_then(|old| {
+            let Some(TaskRecord { image, boot_id, .. }) = old else { return Ok(()) };
+            let PersistedTask { task, networks, chain_index: local_sequence, fence } = record;
+            TaskRecord { task, networks, local_sequence, fence, image, boot_id }.write(&self.data)
+        });
+        written.map_err(|err| StepError::host(error_chain::format(&err)))
+    }
+
+    /// Persists a newer leader's fence. If this fails, the node may accept an older leader after a
+    /// daemon restart.
+    pub(in crate::daemon) fn persist_fence(&self, fence: Fence) {
+        let mut persisted_fence = match self.persisted_fence.lock() {
+            Ok(persisted_fence) => persisted_fence,
+            Err(poisoned) => poisoned.into_inner(),
+        };
+        if fence <= *persisted_fence || self.closed.load(Ordering::SeqCst) {
+            return;
+        }
+        match records::write_fence(&self.data, fence) {
+            Ok(()) => *persisted_fence = fence,
+            Err(err) => {
+                log::warn!("cannot persist the fencing token: {}", error_chain::format(&err))
+            }
+        }
+    }
+
+    /// Extends the lease that shims enforce on containers that must not run twice.
+    pub(in crate::daemon) fn renew_lease(&self, until: Option<Time>) {
+        let until = until.map(|until| self.clock.since_boot(until));
+        if let Err(err) = self.runtime.renew_lease(until) {
+            log::error!("tasks with on-disconnect=stop will stop: {}", error_chain::format(&err));
+        }
+    }
+
+    fn prepare(&self, task: TaskId, prepare: &Prepare) -> Result<Outcome, StepError> {
+        let image = self.images.resolve_for_task(&prepare.container.image)?;
+        self.ensure_open()?;
+        // Held until the task record references the image and so protects it.
+        let lease = self.images.lease(image.id)?;
+        std::fs::create_dir_all(self.data.task(task)).map_err(|err| {
+            StepError::host(format!("cannot create the directory of task {task}: {err}"))
+        })?;
+        let record = TaskRecord {
+            task: prepare.task.clone(),
+            networks: prepare.networks.clone(),
+            local_sequence: prepare.chain_index,
+            fence: prepare.fence,
+            image: image.id,
+            boot_id: self.boot_id.clone(),
+        };
+        // The directory is enough to find a task's resources, so only the outcome has to wait for
+        // the record write on a slow SD card. The same applies to nft, since nothing runs yet.
+        let missing_mount = std::thread::scope(|scope| {
+            let recorded = spawn_scoped(scope, || record.write(&self.data))?;
+            let net = Arc::new(task_net(task, prepare));
+            let spawn_net_step = |step: fn(&Net, &TaskNet) -> Result<(), NetError>| {
+                let (host, net) = (Arc::clone(&self.net), Arc::clone(&net));
+                spawn_scoped(scope, move || {
+                    net.as_ref().as_ref().map_or(Ok(()), |net| step(&host, net))
+                })
+            };
+            let network_error = |err: NetError| {
+                StepError::host(format!(
+                    "cannot set up the network of task {task}: {}",
+                    error_chain::format(&err)
+                ))
+            };
+            let linked = spawn_net_step(|net, task| net.setup_task(task).map(drop))?;
+            let inputs = self.inputs(task, prepare, &image)?;
+            let prepared_bundle = self.runtime.prepare(task, &inputs);
+            join_thread(linked)?.map_err(network_error)?;
+            if let Err(err @ RuntimeError::NotMounted { point, .. }) = &prepared_bundle {
+                let point = point.to_string_lossy().into_owned();
+                return Ok(Some(Outcome::AwaitsMount { point, err: err.to_string() }));
+            }
+            prepared_bundle?;
+            self.ensure_open()?;
+            let opened = spawn_net_step(Net::allow_task)?;
+            let redirected = spawn_scoped(scope, move || {
+                if let Some(net) = net.as_ref() {
+                    self.redirect_ports(net, prepare);
+                }
+            })?;
+            let created = self.runtime.create(task);
+            join_thread(redirected)?;
+            join_thread(opened)?.map_err(network_error)?;
+            join_thread(recorded)?.map_err(|err| StepError::host(error_chain::format(&err)))?;
+            created.map(|()| None).map_err(StepError::starting)
+        })?;
+        drop(lease);
+        if !prepare.files.is_empty() {
+            // A task that has run must find its files after a power failure.
+            self.sealed.flush();
+        }
+        let prepared =
+            || Outcome::Prepared { check: health::resolve_check(&prepare.task, Some(&image)) };
+        Ok(missing_mount.unwrap_or_else(prepared))
+    }
+
+    /// A failure does not reject the task: most servers work without the redirection, and kernels
+    /// forbid its rules in unprivileged containers.
+    fn redirect_ports(&self, net: &TaskNet, prepare: &Prepare) {
+        if let Err(err) = self.net.redirect_ports(net, &prepare.task.ports) {
+            log::warn!(
+                "the published ports of task {} work only on its first address (listen on 0.0.0.0, \
+                 and publish UDP ports with source=client): {}",
+                net.task,
+                error_chain::format(&err)
+            );
+        }
+    }
+
+    /// Collects the inputs for creating the container.
+    fn inputs(
+        &self,
+        task: TaskId,
+        prepare: &Prepare,
+        image: &ImageRecord,
+    ) -> Result<ContainerInputs, StepError> {
+        let mut container = prepare.container.clone();
+        let on_host = prepare.task.spec.uses_host_network();
+        if container.hostname.is_empty() {
+            container.hostname =
+                if on_host { self.description.hostname.clone() } else { task.short() };
+        }
+        let etc_hosts = hosts(prepare, &container.hostname, self.net.names().gateway);
+        Ok(ContainerInputs {
+            container,
+            files: prepare.files.clone(),
+            resources: prepare.task.spec.resources.clone(),
+            log: prepare.task.spec.log.clone(),
+            image: self.image_view(image)?,
+            netns: if on_host {
+                Netns::Host
+            } else if prepare.task.spec.has_no_network() {
+                Netns::Private
+            } else {
+                Netns::Pinned(self.net.netns_path(task))
+            },
+            etc_hosts,
+            etc_resolv_conf: resolv_conf(prepare, self.net.names().gateway),
+            lease: shim_grace(&prepare.task),
+            ..ContainerInputs::default()
+        })
+    }
+
+    fn start(&self, task: TaskId, deadline: Option<Time>) -> Result<Outcome, StepError> {
+        self.ensure_open()?;
+        let deadline = deadline.map(|deadline| self.clock.instant(deadline));
+        let started = self.runtime.start_before(task, deadline).map_err(StepError::starting)?;
+        Ok(started.map_or(Outcome::LeaseExpired, |pid| Outcome::Started { pid }))
+    }
+
+    fn clean(&self, task: TaskId) -> Result<Outcome, StepError> {
+        self.runtime.clean(task)?;
+        self.remove_net(task)?;
+        Ok(Outcome::Cleaned)
+    }
+
+    fn remove(&self, task: TaskId) -> Result<Outcome, StepError> {
+        self.runtime.clean(task)?;
+        self.remove_net(task)?;
+        // Remove the directory last: recovery uses it to find the other resources.
+        self.runtime.remove(task)?;
+        Ok(Outcome::Removed)
+    }
+
+    fn remove_net(&self, task: TaskId) -> Result<(), StepError> {
+        self.net.remove_task(task).map_err(|err| {
+            StepError::host(format!(
+                "cannot remove the network of task {task}: {}",
+                error_chain::format(&err)
+            ))
+        })
+    }
+
+    /// Returns the task's image if it must be pulled. Unlike Docker, a local or built-in image
+    /// takes precedence: a node can start tasks without a registry, and a service that should
+    /// follow a tag was pinned to the tag's digest at creation.
+    fn missing_image(&self, name: &str) -> Result<Option<MissingImage>, StepError> {
+        match self.images.resolve_for_task(name) {
+            Ok(_) => return Ok(None),
+            Err(err) if err.kind() != ErrorKind::NotFound => return Err(err.into()),
+            Err(_) => {}
+        }
+        let image_ref = parse_reference(name)?;
+        Ok(Some(MissingImage { registry: image_ref.domain().to_owned(), name: name.to_owned() }))
+    }
+
+    /// Pulls an image; cancelled when `cancelled` is set.
+    pub(in crate::daemon) fn pull(
+        &self,
+        name: &str,
+        credentials: Option<&Content>,
+        cancelled: &AtomicBool,
+    ) -> Result<Arc<Lease>, Outcome> {
+        let pulled =
+            self.ensure_open().and_then(|()| parse_reference(name)).and_then(|image_ref| {
+                let auth = credentials.map(|it| RegistryAuth::decode(&it.data)).transpose();
+                let auth =
+                    auth.map_err(|err| StepError::host(format!("unreadable credentials: {err}")))?;
+                let has_credentials = auth.is_some();
+                let image = self.images.pull_for_task(&image_ref, auth, cancelled);
+                let image = image
+                    .map_err(|error| StepError::pulling(error, &image_ref, has_credentials))?;
+                Ok(Arc::new(self.images.lease(image.id)?))
+            });
+        pulled.map_err(|error| {
+            // Docker's message first, because users search for it, then the cause.
+            let err = format!("No such image: {name}: {}", error.err);
+            Outcome::from(StepError { err, ..error })
+        })
+    }
+
+    fn image_view(&self, image: &ImageRecord) -> Result<ImageView, StepError> {
+        let config = &image.config;
+        Ok(ImageView {
+            lowerdirs: self.images.layers(image)?,
+            entrypoint: config.entrypoint.clone(),
+            cmd: config.cmd.clone(),
+            env: config.env.clone(),
+            user: config.user.clone(),
+            workdir: config.working_dir.clone(),
+            volumes: config.volumes.clone(),
+            stop_signal: config.stop_signal.clone(),
+        })
+    }
+}
+
+fn parse_reference(name: &str) -> Result<Reference, StepError> {
+    Reference::parse(name).map_err(|err| StepError {
+        err: format!("invalid reference format: {err}"),
+        temporary: false,
+        starting: false,
+    })
+}
+
+/// Runs `work` on a scoped thread.
+fn spawn_scoped<'scope, T: Send + 'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    work: impl FnOnce() -> T + Send + 'scope,
+) -> Result<ScopedJoinHandle<'scope, T>, StepError> {
+    let thread = std::thread::Builder::new().name("task".to_owned()).spawn_scoped(scope, work);
+    thread.map_err(|err| StepError::host(format!("cannot start a thread: {err}")))
+}
+
+fn join_thread<T>(thread: ScopedJoinHandle<'_, T>) -> Result<T, StepError> {
+    thread
+        .join()
+        .map_err(|_panic| StepError::host("a thread of the daemon has panicked".to_owned()))
+}
+
+impl StepError {
+    /// Adds the remedy to a pull error that the registry's access control caused.
+    fn pulling(error: ImageError, image: &Reference, has_credentials: bool) -> Self {
+        let is_denied = error.kind() == ErrorKind::Denied;
+        let (mut step_error, registry) = (Self::from(error), image.domain());
+        if is_denied && has_credentials {
+            step_error.err += &format!(
+                "; replace the stored credentials with 'skep login --cluster {registry}' on a manager"
+            );
+        } else if is_denied {
+            step_error.err += &format!(
+                "; if the image is private, run 'skep login {registry}' and 'skep service update \
+                 --with-registry-auth' on a manager"
+            );
+        }
+        step_error
+    }
+
+    /// A host error, which is worth retrying.
+    fn host(err: String) -> Self {
+        Self { err, temporary: true, starting: false }
+    }
+
+    /// A container start failure, with Docker's message.
+    fn starting(err: RuntimeError) -> Self {
+        let error = Self::from(err);
+        Self { err: format!("starting container failed: {}", error.err), starting: true, ..error }
+    }
+}
+
+impl From<StepError> for Outcome {
+    fn from(error: StepError) -> Self {
+        let StepError { err, temporary, starting } = error;
+        Self::Failed { err, temporary, starting }
+    }
+}
+
+impl From<RuntimeError> for StepError {
+    fn from(err: RuntimeError) -> Self {
+        Self { temporary: err.is_temporary(), err: err.full_text(), starting: false }
+    }
+}
+
+impl From<ImageError> for StepError {
+    fn from(err: ImageError) -> Self {
+        // As in Docker, an unavailable image fails the task, and its replacement retries with
+        // backoff.
+        let temporary = matches!(err.kind(), ErrorKind::NoSpace);
+        Self { err: error_chain::format(&err), temporary, starting: false }
+    }
+}
+
+/// Converts a container's exit record for the worker.
+pub(in crate::daemon) const fn to_exit(record: &ExitRecord) -> Exit {
+    Exit {
+        code: record.code,
+        oom: record.oom,
+        shim_lost: record.shim_lost,
+        lease_expired: record.lease_expired,
+        at: record.finished,
+    }
+}

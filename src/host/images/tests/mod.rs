@@ -1,0 +1,3 @@
+//! Unit tests of the parent module.
+
+mod limits;

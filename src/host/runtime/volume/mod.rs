@@ -1,0 +1,466 @@
+//! Volumes of the local driver: `volumes/NAME/_data` below the data root. A volume with driver
+//! options is a mount instead; see `options` and `mounter`.
+//!
+//! A volume is created by an atomic rename. One lock serializes creation and removal. `fill`
+//! populates a volume from an image.
+//!
+//! Removal renames the volume to `.-NUMBER` before deleting its content. At startup the daemon
+//! deletes such leftovers, and partially created `.NAME` directories.
+
+mod driver;
+mod fill;
+mod index;
+mod mounter;
+mod options;
+mod size;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::index::Index;
+pub(super) use self::mounter::Mounter;
+pub use self::options::has_options;
+use super::error::{IoContext, RuntimeError, ignore_not_found};
+use super::mounts::normalize_target;
+use super::overlay::create_dir;
+use crate::base::error_chain;
+use crate::base::id::TaskId;
+use crate::base::time::Wall;
+use crate::host::disk::state_file::{self, StateFileError};
+use crate::host::disk::{Disk as _, HostDisk};
+use crate::host::os::failpoint::{Point, hit};
+use crate::host::os::tree;
+use crate::model::encoding::wire::Kind;
+use crate::model::service::Labels;
+use crate::model::volume::is_node_local;
+use crate::model::volume_options::MountOptions;
+
+/// The file system's limit on the length of a directory name.
+const NAME_BYTES_MAX: usize = 255;
+
+const DATA_DIR: &str = "_data";
+const METADATA_FILE: &str = "about";
+
+/// The version of [`VolumeMetadata`].
+const METADATA_VERSION: u16 = 1;
+
+/// Version of a task's list of volumes.
+const LIST_VERSION: u16 = 1;
+
+/// Name prefix of volumes being removed and of temporary copies. Cannot collide with a complete or
+/// partially created volume.
+const TRASH_PREFIX: &str = ".-";
+
+/// The volumes of one data root.
+#[derive(Debug)]
+pub struct Volumes {
+    root: PathBuf,
+    lock: Mutex<()>,
+    /// Counter for the names of temporary directories.
+    trash_counter: AtomicU64,
+    index: Index,
+    mounter: Mounter,
+}
+
+/// One volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Volume {
+    pub name: String,
+    pub labels: Labels,
+    /// Its driver options, which may contain a password.
+    pub options: Labels,
+    pub created: Wall,
+    /// Where its content is.
+    pub mountpoint: PathBuf,
+}
+
+/// A volume's metadata.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct VolumeMetadata {
+    labels: Labels,
+    created_us: u64,
+}
+
+impl VolumeMetadata {
+    /// Falls back to defaults if the file is missing or corrupt, because lost labels must not make
+    /// the data inaccessible.
+    fn read(volume_dir: &Path) -> Self {
+        let path = volume_dir.join(METADATA_FILE);
+        match state_file::read(&path, Kind::VOLUME, METADATA_VERSION) {
+            Ok(metadata) => metadata.unwrap_or_default(),
+            Err(err) => {
+                log::error!("the volume's labels are lost: {}", error_chain::format(&err));
+                Self::default()
+            }
+        }
+    }
+
+    /// Syncs only if there are labels. A timestamp alone is not worth two syncs.
+    fn write(&self, volume_dir: &Path) -> Result<(), RuntimeError> {
+        let path = volume_dir.join(METADATA_FILE);
+        let write: fn(&Path, Kind, u16, &Self) -> Result<(), StateFileError> =
+            if self.labels.is_empty() { state_file::write_unsynced } else { state_file::write };
+        write(&path, Kind::VOLUME, METADATA_VERSION, self).map_err(|err| failed(&path, err))
+    }
+}
+
+fn failed(path: &Path, err: StateFileError) -> RuntimeError {
+    match err {
+        StateFileError::Io(failed) => {
+            RuntimeError::File { operation: "write", path: path.to_owned(), source: failed.source }
+        }
+        err => RuntimeError::Volume(error_chain::format(&err)),
+    }
+}
+
+/// Persists a task's volume list before it uses them. Synced, because an exited task still holds
+/// its volumes after a power cut.
+pub(super) fn write_list(path: &Path, names: &[String]) -> Result<(), RuntimeError> {
+    if names.is_empty() {
+        return ignore_not_found(std::fs::remove_file(path)).context("remove", path);
+    }
+    state_file::write(path, Kind::TASK_VOLUMES, LIST_VERSION, names)
+        .map_err(|err| failed(path, err))
+}
+
+/// Names of the volumes that a task uses.
+pub(super) fn read_list(path: &Path) -> Result<Vec<String>, RuntimeError> {
+    let names = state_file::read(path, Kind::TASK_VOLUMES, LIST_VERSION).map_err(|err| {
+        let reason = error_chain::format(&err);
+        RuntimeError::Volume(format!(
+            "cannot determine which volumes are in use: {reason}; remove that task to fix this"
+        ))
+    })?;
+    Ok(names.unwrap_or_default())
+}
+
+impl Volumes {
+    pub(super) fn open(root: PathBuf, mounter: Mounter) -> Result<Self, RuntimeError> {
+        create_dir(&root, 0o711)?;
+        let volumes = Self {
+            root,
+            lock: Mutex::new(()),
+            trash_counter: AtomicU64::new(0),
+            index: Index::new(),
+            mounter,
+        };
+        volumes.clear_leftovers()?;
+        volumes.index.load(
+            volumes.list()?.into_iter().map(|volume| (volume.name, is_node_local(&volume.options))),
+        );
+        Ok(volumes)
+    }
+
+    /// The named volumes, for the node's description.
+    #[must_use]
+    pub const fn index(&self) -> &Index {
+        &self.index
+    }
+
+    /// Deletes directories left by an interrupted creation or removal. Uses a background thread,
+    /// because they may be large.
+    fn clear_leftovers(&self) -> Result<(), RuntimeError> {
+        let mut leftovers = Vec::new();
+        for entry in std::fs::read_dir(&self.root).context("list the volumes in", &self.root)? {
+            let path = entry.context("list the volumes in", &self.root)?.path();
+            let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
+            let Some(name) = name.filter(|name| name.starts_with('.')) else { continue };
+            let number = name.strip_prefix(TRASH_PREFIX).and_then(|text| text.parse::<u64>().ok());
+            if let Some(number) = number {
+                self.trash_counter.fetch_max(number.saturating_add(1), Ordering::Relaxed);
+            }
+            leftovers.push((path, number.is_some()));
+        }
+        if leftovers.is_empty() {
+            return Ok(());
+        }
+        let mut trash = Vec::new();
+        for (path, is_trash) in leftovers {
+            // Rename first, because a new volume may need the name.
+            trash.push(if is_trash { path } else { self.move_to_trash(&path)? });
+        }
+        let clear = move || {
+            for path in trash {
+                match remove_tree(&path) {
+                    Ok(()) => log::info!("removed the leftovers of a volume in {path:?}"),
+                    Err(err) => {
+                        log::error!("cannot remove the leftovers of a volume: {}", err.full_text())
+                    }
+                }
+            }
+        };
+        let thread = std::thread::Builder::new().name("volumes".to_owned()).spawn(clear);
+        thread.map(drop).context("start a thread to clear", &self.root)
+    }
+
+    /// Renames a directory to a unique temporary name before its removal.
+    fn move_to_trash(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
+        let trash = self.trash_path();
+        std::fs::rename(path, &trash).context("remove the volume", path)?;
+        Ok(trash)
+    }
+
+    /// An unused temporary path, which is deleted at the next startup if it still exists.
+    fn trash_path(&self) -> PathBuf {
+        let number = self.trash_counter.fetch_add(1, Ordering::Relaxed);
+        self.root.join(format!("{TRASH_PREFIX}{number}"))
+    }
+
+    /// The name of the anonymous volume of `task` at `target`: 64 hex digits, of which the first
+    /// half is the task id. This ties the volume to the task and lets a retry find it. The target
+    /// is normalized first.
+    #[must_use]
+    pub fn anonymous_name(task: TaskId, target: &str) -> String {
+        let target = normalize_target(target);
+        let digest = ring::digest::digest(&ring::digest::SHA256, target.as_bytes());
+        let suffix: String = digest.as_ref()[..16].iter().map(|b| format!("{b:02x}")).collect();
+        format!("{:032x}{suffix}", task.0.0)
+    }
+
+    /// All volumes in the order of their names.
+    ///
+    /// # Errors
+    /// If the directory cannot be read.
+    pub fn list(&self) -> Result<Vec<Volume>, RuntimeError> {
+        let mut all = Vec::new();
+        for entry in std::fs::read_dir(&self.root).context("list the volumes in", &self.root)? {
+            let entry = entry.context("list the volumes in", &self.root)?;
+            if let Some(name) = entry.file_name().to_str()
+                && check_name(name).is_ok()
+            {
+                all.extend(self.get(name));
+            }
+        }
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
+    }
+
+    /// One volume.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<Volume> {
+        check_name(name).ok()?;
+        let volume_dir = self.root.join(name);
+        let mountpoint = volume_dir.join(DATA_DIR);
+        let directory = if has_options(&volume_dir) { &volume_dir } else { &mountpoint };
+        let meta = std::fs::symlink_metadata(directory).ok().filter(|meta| meta.is_dir())?;
+        let options = options::read(&volume_dir).unwrap_or_else(|err| {
+            log::error!("{err}");
+            Labels::new()
+        });
+        let metadata = VolumeMetadata::read(&volume_dir);
+        let created = match metadata.created_us {
+            0 => meta.modified().map_or(Wall(0), to_wall),
+            us => Wall(us),
+        };
+        Some(Volume {
+            name: name.to_owned(),
+            labels: metadata.labels,
+            options,
+            created,
+            mountpoint,
+        })
+    }
+
+    /// Creates a volume, or returns the existing one of that name. Mounts nothing.
+    ///
+    /// # Errors
+    /// When the name or the options are invalid, the volume exists with other options, or the disk
+    /// refuses.
+    pub fn create(
+        &self,
+        name: &str,
+        labels: &Labels,
+        options: &Labels,
+    ) -> Result<Volume, RuntimeError> {
+        self.find_or_add(name, labels, options)?;
+        let found = self.get(name);
+        found.ok_or_else(|| RuntimeError::Volume(format!("get {name}: no such volume")))
+    }
+
+    /// The directory with the content of a volume, for a task that has the volume in its list.
+    /// Creates and mounts the volume if necessary.
+    pub(super) fn ensure(
+        &self,
+        name: &str,
+        labels: &Labels,
+        options: &Labels,
+    ) -> Result<PathBuf, RuntimeError> {
+        let options = self.find_or_add(name, labels, options)?;
+        if !options.is_empty() {
+            return self.mounter.mount(name, options);
+        }
+        let volume_dir = self.root.join(name);
+        fill::resume(&volume_dir)?;
+        Ok(volume_dir.join(DATA_DIR))
+    }
+
+    /// Unmounts those of these volumes that no task uses any more. A failure is only logged,
+    /// because a hung server must not keep a task from ending.
+    pub(super) fn release(&self, names: &[String]) {
+        for name in names {
+            if let Err(err) = self.mounter.unmount_if_unused(name) {
+                log::warn!("cannot unmount volume {name}: {}", err.full_text());
+            }
+        }
+    }
+
+    /// Returns the options that the volume has. Empty `requested` options accept any.
+    fn find_or_add(
+        &self,
+        name: &str,
+        labels: &Labels,
+        requested: &Labels,
+    ) -> Result<Labels, RuntimeError> {
+        check_name(name)?;
+        MountOptions::parse(requested)
+            .map_err(|reason| RuntimeError::Volume(format!("create {name}: {reason}")))?;
+        let _guard = self.guard();
+        let volume_dir = self.root.join(name);
+        let options = if has_options(&volume_dir) {
+            options::link(&volume_dir, &self.mounter.mount_point(name))?;
+            options::read(&volume_dir)?
+        } else if volume_dir.join(DATA_DIR).is_dir() {
+            Labels::new()
+        } else {
+            self.add(name, labels, requested)?;
+            requested.clone()
+        };
+        // An existing directory may have been restored from a backup while the daemon was running.
+        self.index.insert(name, is_node_local(&options));
+        if !requested.is_empty() && *requested != options {
+            return Err(RuntimeError::Volume(format!(
+                "volume {name} exists on this node with other driver options: use another name, or \
+                 remove it with 'skep volume rm {name}'"
+            )));
+        }
+        Ok(options)
+    }
+
+    fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), RuntimeError> {
+        let staging = self.root.join(format!(".{name}"));
+        if staging.exists() {
+            // Left by a failed attempt. After the rename, a failure to delete it is harmless.
+            let trash = self.move_to_trash(&staging)?;
+            if let Err(err) = remove_tree(&trash) {
+                log::error!("{}", err.full_text());
+            }
+        }
+        if options.is_empty() {
+            create_dir(&staging.join(DATA_DIR), 0o755)?;
+        } else {
+            create_dir(&staging, 0o700)?;
+            options::write(&staging, options, &self.mounter.mount_point(name))?;
+        }
+        std::fs::set_permissions(&staging, std::os::unix::fs::PermissionsExt::from_mode(0o701))
+            .context("set the mode of", &staging)?;
+        let metadata =
+            VolumeMetadata { labels: labels.clone(), created_us: to_wall(SystemTime::now()).0 };
+        metadata.write(&staging)?;
+        let volume_dir = self.root.join(name);
+        std::fs::rename(&staging, &volume_dir).context("create the volume", &volume_dir)?;
+        if !options.is_empty() {
+            // After a power cut, a task would create a plain volume in place of a lost one.
+            HostDisk.sync_dir(&self.root).context("sync", &self.root)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a volume unless one of `users` uses it. A task's anonymous volumes count as used
+    /// even if unlisted. Returns the bytes freed.
+    pub(super) fn remove(
+        &self,
+        name: &str,
+        users: impl FnOnce() -> Result<Vec<VolumeUser>, RuntimeError>,
+    ) -> Result<u64, RuntimeError> {
+        check_name(name)?;
+        // A new volume of this name must not find the old one's mount.
+        self.mounter.unmount_if_unused(name)?;
+        let guard = self.guard();
+        if self.get(name).is_none() {
+            return Err(RuntimeError::Volume(format!("get {name}: no such volume")));
+        }
+        let users = users()?.into_iter().filter(|user| is_user(user, name));
+        let users: Vec<String> = users.map(|(task, _)| task.to_string()).collect();
+        if !users.is_empty() {
+            let text = format!("remove {name}: volume is in use - [{}]", users.join(", "));
+            return Err(RuntimeError::Volume(text));
+        }
+        let trash = self.detach(name, guard)?;
+        let bytes = size::total_bytes(&trash.join(DATA_DIR));
+        remove_tree(&trash).map(|()| bytes)
+    }
+
+    /// Removes the anonymous volumes of a task.
+    pub(super) fn remove_anonymous(&self, task: TaskId) -> Result<(), RuntimeError> {
+        for volume in self.list()?.iter().filter(|volume| is_anonymous_of(task, &volume.name)) {
+            let guard = self.guard();
+            // It may have been removed concurrently.
+            if self.get(&volume.name).is_some() {
+                remove_tree(&self.detach(&volume.name, guard)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Renames a volume's directory and releases the lock, so that deleting it blocks no other volume.
+    fn detach(&self, name: &str, guard: MutexGuard<'_, ()>) -> Result<PathBuf, RuntimeError> {
+        let trash = self.move_to_trash(&self.root.join(name))?;
+        self.index.remove(name);
+        drop(guard);
+        hit(Point::ContainerVolumeAside);
+        Ok(trash)
+    }
+
+    fn guard(&self) -> MutexGuard<'_, ()> {
+        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A task and the volumes that it has mounted.
+pub(super) type VolumeUser = (TaskId, Vec<String>);
+
+/// Whether a task uses the volume of this name.
+pub(super) fn is_user((task, names): &VolumeUser, name: &str) -> bool {
+    is_anonymous_of(*task, name) || names.iter().any(|used| used == name)
+}
+
+/// Whether [`Volumes::anonymous_name`] gives this name to a volume of `task`.
+fn is_anonymous_of(task: TaskId, name: &str) -> bool {
+    name.len() == 64 && name.starts_with(&format!("{:032x}", task.0.0))
+}
+
+fn remove_tree(path: &Path) -> Result<(), RuntimeError> {
+    tree::remove_tree(path).context("remove", path)
+}
+
+fn to_wall(time: SystemTime) -> Wall {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    Wall(u64::try_from(since.as_micros()).unwrap_or(0))
+}
+
+fn is_empty(volume_dir: &Path) -> Result<bool, RuntimeError> {
+    Ok(std::fs::read_dir(volume_dir).context("list", volume_dir)?.next().is_none())
+}
+
+fn check_name(name: &str) -> Result<(), RuntimeError> {
+    if name.len() < 2 {
+        return Err(RuntimeError::Volume(format!(
+            "create {name}: volume name is too short, names should be at least two alphanumeric characters"
+        )));
+    }
+    let first = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+    let rest = name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'-'));
+    if !first || !rest || name.len() > NAME_BYTES_MAX - 1 {
+        return Err(RuntimeError::Volume(format!(
+            "create {name}: \"{name}\" includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,244 @@
+//! Encrypted copies of the secrets, configs and credentials that this node's tasks use, so that
+//! the tasks can restart after a reboot without a manager.
+//!
+//! Each copy is one file in `DATA_ROOT/sealed`. Their key is `DATA_ROOT/node/sealed.key`. Both exist
+//! only while there is a copy.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use ring::digest::{SHA256, digest};
+
+use crate::base::error_chain;
+use crate::host::disk::FileError;
+use crate::host::disk::sealed::{Sealed, Secret};
+use crate::host::disk::state_file;
+use crate::host::disk::state_file::StateFileError;
+use crate::model::encoding::wire::Kind;
+use crate::model::protocol::delivery::{Content, Contents, Key};
+
+const VERSION: u16 = 1;
+const PURPOSE: &[u8] = b"skep sealed copy 1";
+
+/// The copies of one node.
+#[derive(Debug)]
+pub struct SealedCopies {
+    directory: PathBuf,
+    key_file: PathBuf,
+    /// What the disk should hold, until it does.
+    pending: Mutex<Option<Contents>>,
+    /// What the disk holds. Locked during I/O.
+    written: Mutex<Contents>,
+}
+
+impl SealedCopies {
+    /// Performs no I/O.
+    #[must_use]
+    pub fn new(data_root: &Path) -> Self {
+        Self {
+            directory: data_root.join("sealed"),
+            key_file: data_root.join("node/sealed.key"),
+            pending: Mutex::default(),
+            written: Mutex::default(),
+        }
+    }
+
+    /// Reads the copies. Deletes those that cannot be read, which a manager will send again.
+    #[must_use]
+    pub fn load(&self) -> Contents {
+        let mut written = lock(&self.written);
+        written.clear();
+        let secret = self.read_secret().ok().flatten();
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            let path = entry.path();
+            match secret.as_ref().and_then(|secret| read_copy(&path, secret)) {
+                Some((key, content)) if path == self.path(&key) => {
+                    drop(written.insert(key, content))
+                }
+                Some(_) | None => {
+                    log::warn!("removing the unreadable sealed copy {}", path.display());
+                    if let Err(err) = state_file::remove(&path) {
+                        log::warn!("{}", error_chain::format(&err));
+                    }
+                }
+            }
+        }
+        written.clone()
+    }
+
+    /// Sets what the next [`flush`](Self::flush) puts on the disk. Never waits for I/O.
+    pub fn set(&self, contents: Contents) {
+        *lock(&self.pending) = Some(contents);
+    }
+
+    /// Makes the disk match the last [`set`](Self::set). After a failure, the next call tries again.
+    pub fn flush(&self) {
+        let mut written = lock(&self.written);
+        let Some(desired) = lock(&self.pending).take() else { return };
+        if let Err(err) = self.reconcile(&mut written, &desired) {
+            let err = error_chain::format(&err);
+            log::warn!(
+                "cannot update the sealed copies that tasks need for an offline reboot: {err}"
+            );
+            lock(&self.pending).get_or_insert(desired);
+        }
+    }
+
+    /// Deletes all copies and their key, and cancels a pending write.
+    ///
+    /// # Errors
+    /// When a file cannot be removed.
+    pub fn clear(&self) -> Result<(), StateFileError> {
+        let mut written = lock(&self.written);
+        *lock(&self.pending) = None;
+        self.remove_all(&mut written)
+    }
+
+    fn reconcile(&self, written: &mut Contents, desired: &Contents) -> Result<(), StateFileError> {
+        if desired.is_empty() {
+            return self.remove_all(written);
+        }
+        let obsolete: Vec<Key> =
+            written.keys().filter(|it| !desired.contains_key(it)).cloned().collect();
+        for key in obsolete {
+            state_file::remove(&self.path(&key))?;
+            written.remove(&key);
+        }
+        let secret = self.secret(written)?;
+        for (key, content) in desired {
+            if written.get(key) != Some(content) {
+                let path = self.path(key);
+                let sealed = secret.seal(PURPOSE, b"", &encode_plaintext(key, content, &path)?);
+                state_file::write(&path, Kind::SEALED_COPY, VERSION, &sealed)?;
+                written.insert(key.clone(), content.clone());
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_all(&self, written: &mut Contents) -> Result<(), StateFileError> {
+        // The key goes first: without it, the copies are useless even if their removal is lost.
+        if self.key_file.exists() {
+            state_file::remove(&self.key_file)?;
+        }
+        written.clear();
+        match fs::remove_dir_all(&self.directory) {
+            Err(err) if err.kind() != io::ErrorKind::NotFound => {
+                Err(FileError::new("remove", &self.directory, err).into())
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// The key of the existing copies. Creates a key and the directory for the first copy.
+    fn secret(&self, written: &mut Contents) -> Result<Secret, StateFileError> {
+        if !written.is_empty()
+            && let Ok(Some(secret)) = self.read_secret()
+        {
+            return Ok(secret);
+        }
+        self.remove_all(written)?;
+        let parent = self.directory.parent().unwrap_or(&self.directory);
+        let created = DirBuilder::new().mode(0o700).create(&self.directory);
+        created
+            .and_then(|()| File::open(parent)?.sync_all())
+            .map_err(|err| FileError::new("create", &self.directory, err))?;
+        let secret = Secret::generate();
+        state_file::write(&self.key_file, Kind::SEALED_KEY, VERSION, secret.bytes())?;
+        Ok(secret)
+    }
+
+    fn read_secret(&self) -> Result<Option<Secret>, StateFileError> {
+        Ok(state_file::read(&self.key_file, Kind::SEALED_KEY, VERSION)?.map(Secret::new))
+    }
+
+    fn path(&self, key: &Key) -> PathBuf {
+        self.directory.join(match key {
+            Key::Secret(id) => format!("secret-{id}"),
+            Key::Config(id) => format!("config-{id}"),
+            // A repository's name can be longer than a file's.
+            Key::Registry(name) => {
+                let hash = digest(&SHA256, name.as_bytes());
+                let hex: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+                format!("registry-{hex}")
+            }
+        })
+    }
+}
+
+fn encode_plaintext(key: &Key, content: &Content, path: &Path) -> Result<Vec<u8>, FileError> {
+    postcard::to_stdvec(&(key, content))
+        .map_err(|err| FileError::new("encode", path, io::Error::other(err)))
+}
+
+fn read_copy(path: &Path, secret: &Secret) -> Option<(Key, Content)> {
+    let sealed: Sealed = state_file::read(path, Kind::SEALED_COPY, VERSION).ok()??;
+    postcard::from_bytes(&secret.open(PURPOSE, b"", &sealed)?).ok()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::{ConfigId, SecretId};
+
+    fn contents() -> Contents {
+        let long_name = format!("example.org/{}", "a".repeat(243));
+        let keys = [
+            Key::Secret(SecretId::new(1)),
+            Key::Config(ConfigId::new(1)),
+            Key::Registry(long_name),
+        ];
+        keys.map(|key| (key, Content { data: b"hunter2"[..].into(), templating: true })).into()
+    }
+
+    #[test]
+    fn the_format_is_frozen() {
+        let (key, content) = contents().pop_first().unwrap();
+        let text = encode_plaintext(&key, &content, Path::new("")).unwrap();
+        let sealed = Secret::new([7; 32]).seal_with([0x22; 32], PURPOSE, b"", &text);
+        let frames = [
+            crate::model::encoding::wire::encode(Kind::SEALED_KEY, VERSION, &[7u8; 32], 1_024),
+            crate::model::encoding::wire::encode(Kind::SEALED_COPY, VERSION, &sealed, 1_024),
+        ];
+        let hex =
+            |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        expect_test::expect_file!["../../../tests/data/wire/sealed-copy-1.hex"]
+            .assert_eq(&frames.map(|frame| hex(frame.unwrap()) + "\n").concat());
+    }
+
+    #[test]
+    fn copies_survive_a_restart_a_failed_write_and_a_damaged_neighbour() {
+        let root = std::env::temp_dir().join(format!("skep-sealed-copies-{}", std::process::id()));
+        fs::create_dir_all(&root).unwrap();
+        let (copies, mut desired) = (SealedCopies::new(&root), contents());
+        copies.set(desired.clone());
+        copies.flush();
+        assert!(!copies.key_file.exists(), "its directory is missing");
+        fs::create_dir(root.join("node")).unwrap();
+        copies.flush();
+        assert_eq!(SealedCopies::new(&root).load(), desired);
+
+        let damaged = copies.path(&desired.pop_first().unwrap().0);
+        fs::write(&damaged, "damaged").unwrap();
+        assert_eq!(copies.load(), desired);
+        assert!(!damaged.exists());
+        desired.pop_first();
+        desired.first_entry().unwrap().get_mut().data = b"changed"[..].into();
+        copies.set(desired.clone());
+        copies.flush();
+        assert_eq!(SealedCopies::new(&root).load(), desired);
+
+        copies.set(contents());
+        copies.clear().unwrap();
+        copies.flush();
+        assert!(!copies.key_file.exists() && !copies.directory.exists());
+        fs::remove_dir_all(&root).unwrap();
+    }
+}

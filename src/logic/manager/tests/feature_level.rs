@@ -1,0 +1,375 @@
+//! Tests of mixed-release clusters: when the feature level rises, and how older nodes are handled.
+
+use super::bootstrap::{Harness, LOCAL_ID, config};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::time::{Now, Span, Time, Wall};
+use crate::logic::codec;
+use crate::logic::fixture;
+use crate::logic::manager::io::{Command, Config, Input, Output, Report};
+use crate::logic::manager::{Manager, RAISE_AFTER, RecoverError, TooOld};
+use crate::logic::raft::io::{Body, Message, Payload, Recovered};
+use crate::model::encoding::wire::HardState;
+use crate::model::entry::Change;
+use crate::model::node::{NodeDescription, NodeSpec, Role};
+use crate::model::object::Object;
+use crate::model::service::{Mode, Mount, MountKind, Propagation, RestartCondition};
+use crate::model::task::{Task, TaskState, TaskStatus};
+
+const WORKER: NodeId = NodeId::new(10);
+
+const SECOND: Span = Span::from_secs(1);
+
+const ALMOST_WINDOW: Span = Span(RAISE_AFTER.0 - SECOND.0);
+
+impl Harness {
+    /// Three managers at level 1, whose leader has been upgraded.
+    fn upgraded() -> Self {
+        let mut harness = Self::new();
+        harness.manager.config.feature_level = 2;
+        harness
+    }
+
+    /// Reconnects a node with a release that supports this level.
+    fn reconnect_at_level(&mut self, id: u128, feature_level: u32) {
+        let node = NodeId::new(id);
+        let description = NodeDescription {
+            hostname: format!("pi{id}"),
+            feature_level: Some(feature_level).filter(|level| *level > 1),
+            ..NodeDescription::default()
+        };
+        self.step(Input::WorkerLeft { node });
+        self.step(Input::WorkerJoined { node, description, feature_level });
+    }
+
+    /// Advances time while the followers keep responding.
+    fn advance(&mut self, span: Span) {
+        let until = self.now + span;
+        while self.now < until {
+            self.now = until.min(self.now + Span::from_millis(150));
+            self.step(Input::Tick);
+            self.ack_log(8);
+            self.ack_log(9);
+        }
+    }
+
+    /// The levels that the log's entries have set.
+    fn levels(&self) -> Vec<u32> {
+        let commands = self.log.iter().filter_map(|entry| match &entry.payload {
+            Payload::Command(data) => Some(codec::decode_entry(data).unwrap()),
+            Payload::Noop | Payload::Members(_) => None,
+        });
+        let levels = commands.flat_map(|entry| entry.changes).filter_map(|change| match change {
+            Change::Put(Object::Cluster(cluster)) => Some(cluster.feature_level),
+            Change::Put(_) | Change::Remove(_) => None,
+        });
+        levels.collect()
+    }
+
+    /// Runs a command to completion.
+    fn execute(&mut self, command: Command) -> Result<(), String> {
+        self.advance(SECOND);
+        let request = RequestId::new(u128::from(self.now.0));
+        self.step(Input::Command { request, command });
+        self.advance(SECOND);
+        let (_, reply) = self.replies.iter().find(|(id, _)| *id == request).unwrap();
+        reply.clone().map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Adds the worker pi10 with a release that supports this level.
+    fn add_worker(&mut self, feature_level: u32) {
+        let (description, address, role) = (Box::default(), "10.0.0.10".to_owned(), Role::Worker);
+        self.execute(Command::AddNode { id: WORKER, description, role, address, manager: None })
+            .unwrap();
+        self.reconnect_at_level(10, feature_level);
+    }
+
+    fn only_task(&self) -> Task {
+        let tasks: Vec<_> = self.manager.store().tasks().collect();
+        assert_eq!(tasks.len(), 1);
+        tasks[0].as_ref().clone()
+    }
+
+    fn raised() -> Self {
+        let mut harness = Self::upgraded();
+        harness.reconnect_at_level(8, 2);
+        harness.reconnect_at_level(9, 2);
+        harness.advance(RAISE_AFTER + SECOND);
+        assert_eq!(harness.levels(), [1, 2]);
+        harness
+    }
+}
+
+fn config_at_level(node: u128, feature_level: u32) -> Config {
+    Config { node: NodeId::new(node), feature_level, ..config() }
+}
+
+const NOW: Now = Now { mono: Time(0), wall: Wall(1) };
+
+#[test]
+fn level_rises_once_after_all_managers_support_it_for_the_window() {
+    let mut harness = Harness::upgraded();
+    harness.reconnect_at_level(8, 2);
+    harness.advance(RAISE_AFTER + SECOND);
+    assert_eq!(harness.levels(), [1], "manager 9 has not reported a level");
+    harness.reconnect_at_level(9, 1);
+    harness.advance(RAISE_AFTER + SECOND);
+    assert_eq!(harness.levels(), [1], "manager 9 runs the old release");
+    harness.reconnect_at_level(9, 2);
+    harness.advance(ALMOST_WINDOW);
+    harness.reconnect_at_level(8, 1);
+    harness.reconnect_at_level(8, 2);
+    harness.advance(ALMOST_WINDOW);
+    assert_eq!(harness.levels(), [1], "a rollback restarts the window");
+    harness.advance(SECOND + SECOND);
+    assert_eq!(harness.levels(), [1, 2]);
+    assert_eq!(harness.manager.feature_level(), 2);
+    harness.reconnect_at_level(8, 1);
+    harness.advance(RAISE_AFTER + SECOND);
+    assert_eq!(harness.levels(), [1, 2], "never lowered");
+}
+
+#[test]
+fn too_old_manager_stops_with_a_remedy() {
+    let harness = Harness::raised();
+    let (term, commit) = (harness.manager.raft.term(), harness.log.last().unwrap().index);
+    for supported in [1, 2] {
+        let mut outputs = Vec::new();
+        let mut manager =
+            Manager::new(config_at_level(8, supported), Recovered::default(), NOW).unwrap();
+        let entries = harness.log.clone();
+        let body = Body::Append { previous_index: 0, previous_term: 0, entries, commit };
+        let message = Message { epoch: 1, term, body };
+        manager.step(NOW, Input::Peer { from: NodeId::new(LOCAL_ID), message }, &mut outputs);
+        let tickets = outputs.iter().filter_map(|output| match output {
+            Output::Persist { ticket, .. } => Some(*ticket),
+            _ => None,
+        });
+        let ticket = tickets.max().unwrap();
+        manager.step(NOW, Input::Persisted { ticket }, &mut outputs);
+        let reasons: Vec<&str> = outputs
+            .iter()
+            .filter_map(|output| match output {
+                Output::Fatal { reason } => Some(reason.as_str()),
+                _ => None,
+            })
+            .collect();
+        let text = "the swarm is at feature level 2, but this skep supports only level 1: install \
+                    the release that the managers run";
+        assert_eq!(reasons, [text][..2 - supported as usize]);
+
+        // The same applies to a downgraded manager that starts with its existing log.
+        let hard_state = HardState { term, commit, ..harness.hard_state };
+        let recovered =
+            Recovered { hard_state, entries: harness.log.clone(), ..Recovered::default() };
+        let error = Manager::new(config_at_level(LOCAL_ID, supported), recovered, NOW).err();
+        match error {
+            None => assert_eq!(supported, 2),
+            Some(RecoverError::TooOld(error)) => {
+                assert_eq!(error, TooOld { cluster: 2, supported: 1 });
+            }
+            Some(other) => panic!("{other}"),
+        }
+    }
+}
+
+#[test]
+fn too_old_node_cannot_become_a_manager() {
+    let mut harness = Harness::raised();
+    let node = NodeId::new(10);
+    let (description, address) = (Box::default(), "10.0.0.10".to_owned());
+    let add = |role, manager| Command::AddNode {
+        id: node,
+        description: Clone::clone(&description),
+        role,
+        address: address.clone(),
+        manager,
+    };
+    let command = add(Role::Worker, None);
+    harness.step(Input::Command { request: RequestId::new(50), command });
+    harness.reconnect_at_level(10, 1);
+    harness.advance(SECOND);
+    let promote = |harness: &mut Harness, request| {
+        let version = harness.manager.store().node(node).unwrap().meta.version;
+        let spec = NodeSpec { role: Role::Manager, ..NodeSpec::default() };
+        let command = Command::UpdateNode { id: node, version, spec };
+        harness.step(Input::Command { request: RequestId::new(request), command });
+        harness.advance(SECOND);
+        harness.manager.store().node(node).unwrap().spec.role
+    };
+    assert_eq!(promote(&mut harness, 51), Role::Worker);
+    // Promotion succeeds while the node is disconnected and its level is unknown.
+    harness.step(Input::WorkerLeft { node });
+    assert_eq!(promote(&mut harness, 52), Role::Manager);
+    harness.reconnect_at_level(10, 1);
+    let command = add(Role::Manager, Some("10.0.0.10:2377".to_owned()));
+    harness.step(Input::Command { request: RequestId::new(53), command });
+    harness.advance(SECOND);
+    assert!(!harness.manager.raft.members().contains(node));
+    harness.reconnect_at_level(10, 2);
+    harness.advance(SECOND);
+    assert!(harness.manager.raft.members().contains(node));
+}
+
+/// Creates a service for the worker with a setting of level 2.
+fn create_level_2_service(mode: Mode) -> Command {
+    let mut spec = fixture::spec("web", "nginx", 1);
+    let (source, propagation) = ("/srv".to_owned(), Propagation::Rprivate);
+    let bind = MountKind::Bind { source, propagation, non_recursive: false };
+    let mount = Mount { create_source: true, ..Mount::new("/data".to_owned(), false, bind) };
+    spec.task.container.mounts.push(mount);
+    spec.task.placement.constraints.push("node.role==worker".to_owned());
+    spec.task.restart.condition = RestartCondition::None;
+    spec.mode = mode;
+    Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
+}
+
+#[test]
+fn a_connected_old_worker_keeps_the_rollback_window_open() {
+    let mut harness = Harness::upgraded();
+    harness.reconnect_at_level(8, 2);
+    harness.reconnect_at_level(9, 2);
+    harness.add_worker(1);
+    harness.advance(RAISE_AFTER + SECOND);
+    assert_eq!(harness.levels(), [1]);
+    harness.step(Input::WorkerLeft { node: WORKER });
+    harness.advance(RAISE_AFTER + SECOND);
+    assert_eq!(harness.levels(), [1, 2]);
+}
+
+#[test]
+fn a_new_setting_is_refused_with_a_remedy_until_the_upgrade_is_finalized() {
+    let mut harness = Harness::upgraded();
+    let create = || create_level_2_service(Mode::Global);
+    let cause = "this change uses a setting of feature level 2, but the swarm is at level 1";
+    harness.reconnect_at_level(8, 1);
+    harness.reconnect_at_level(9, 2);
+    harness.add_worker(1);
+    harness.step(Input::WorkerLeft { node: NodeId::new(9) });
+    let remedy = "upgrade skep on manager pi8, reconnect or demote manager pi9";
+    let finalize = "run 'skep upgrade --finalize'";
+    assert_eq!(harness.execute(create()), Err(format!("{cause}: {remedy}, then {finalize}")));
+    assert_eq!(
+        harness.execute(Command::FinalizeUpgrade(2)),
+        Err(format!("cannot raise the swarm to feature level 2: {remedy}"))
+    );
+    harness.reconnect_at_level(8, 2);
+    harness.reconnect_at_level(9, 2);
+    assert_eq!(harness.execute(create()), Err(format!("{cause}: {finalize}")));
+    assert!(harness.execute(Command::FinalizeUpgrade(3)).is_err());
+    for _ in 0..2 {
+        assert_eq!(harness.execute(Command::FinalizeUpgrade(2)), Ok(()));
+    }
+    assert_eq!(harness.levels(), [1, 2]);
+    assert_eq!(harness.execute(create()), Ok(()));
+}
+
+#[test]
+fn advisory_fields_enter_the_store_only_after_the_level_rises() {
+    let mut harness = Harness::upgraded();
+    let stored = |harness: &Harness, id| {
+        harness.manager.store().node(NodeId::new(id)).unwrap().feature_level()
+    };
+    harness.reconnect_at_level(8, 2);
+    harness.reconnect_at_level(9, 2);
+    let description = Box::new(NodeDescription { feature_level: Some(2), ..Default::default() });
+    let (role, address) = (Role::Worker, "10.0.0.10".to_owned());
+    harness
+        .execute(Command::AddNode { id: WORKER, description, role, address, manager: None })
+        .unwrap();
+    assert_eq!([stored(&harness, 8), stored(&harness, 10)], [1, 1], "same as on the followers");
+    let entries = harness.log.len();
+    harness.advance(SECOND);
+    assert_eq!(harness.log.len(), entries, "the leader does not rewrite the descriptions");
+    harness.execute(Command::FinalizeUpgrade(2)).unwrap();
+    assert_eq!(stored(&harness, 8), 2);
+}
+
+#[test]
+fn a_task_with_a_new_setting_waits_until_its_worker_is_upgraded() {
+    for mode in [Mode::Replicated { replicas: 1 }, Mode::Global] {
+        let mut harness = Harness::raised();
+        harness.add_worker(1);
+        harness.execute(create_level_2_service(mode)).unwrap();
+        let Task { id, status, .. } = harness.only_task();
+        assert!(status.err.contains("upgrade skep on pi10 to run this service"), "{status:?}");
+        assert_eq!(harness.dispatched, []);
+        assert_eq!(harness.manager.session_refusal(WORKER, 1), None);
+        harness.reconnect_at_level(10, 2);
+        harness.advance(SECOND);
+        assert_eq!(harness.dispatched, [id]);
+    }
+}
+
+#[test]
+fn a_rolled_back_worker_is_refused_only_while_it_has_an_unfinished_newer_task() {
+    let mut harness = Harness::raised();
+    harness.add_worker(2);
+    harness.execute(create_level_2_service(Mode::Replicated { replicas: 1 })).unwrap();
+    assert_eq!(harness.manager.session_refusal(WORKER, 2), None);
+    assert_eq!(
+        harness.manager.session_refusal(WORKER, 1).unwrap(),
+        "node pi10 supports only feature level 1, but has a task of service web that needs level \
+         2: upgrade skep on that node again"
+    );
+    let Task { id, status, .. } = harness.only_task();
+    let statuses = vec![(id, TaskStatus { state: TaskState::Complete, ..status })];
+    harness.step(Input::Report { node: WORKER, report: Report { statuses, ..Report::default() } });
+    harness.advance(SECOND);
+    assert_eq!(harness.manager.session_refusal(WORKER, 1), None);
+    for (level, expected) in [(1, vec![]), (2, vec![id])] {
+        harness.dispatched.clear();
+        harness.reconnect_at_level(10, level);
+        harness.advance(SECOND);
+        assert_eq!(harness.dispatched, expected);
+    }
+}
+
+#[test]
+fn secrets_need_level_3_in_the_cluster_and_on_the_worker() {
+    let mut harness = Harness::raised();
+    harness.add_worker(2);
+    let (name, labels, data) = ("s1".to_owned(), Default::default(), b"data".to_vec());
+    let payload = crate::logic::manager::io::Payload { name, labels, data, templating: false };
+    harness.execute(Command::CreateSecret(Box::new(payload))).unwrap();
+    let secret = harness.manager.store().secret_named("s1").unwrap().id;
+    let mut spec = fixture::spec("web", "nginx", 1);
+    spec.task.placement.constraints = vec!["node.role==worker".to_owned()];
+    let plain = Some(Box::new(spec.clone().validate().unwrap()));
+    spec.task.container.secrets = vec![fixture::secret_ref(1)];
+    spec.task.container.secrets[0].id = secret;
+    let command = Command::CreateService { spec: Box::new(spec.validate().unwrap()) };
+    let refused = harness.execute(command.clone()).unwrap_err();
+    assert!(
+        refused.contains("setting of feature level 3, but the swarm is at level 2"),
+        "{refused}"
+    );
+    let forwarded = crate::logic::manager::wire::ForwardedCommand {
+        request: RequestId::new(1),
+        command: command.clone(),
+    };
+    assert!(
+        crate::logic::manager::wire::encode_command(&forwarded, 2).is_err(),
+        "an older leader would accept it"
+    );
+
+    harness.manager.config.feature_level = 3;
+    harness.reconnect_at_level(8, 3);
+    harness.reconnect_at_level(9, 3);
+    harness.execute(Command::FinalizeUpgrade(3)).unwrap();
+    harness.execute(command).unwrap();
+    let Task { id, service, status, .. } = harness.only_task();
+    assert!(status.err.contains("upgrade skep on pi10"), "{status:?}");
+    harness.reconnect_at_level(10, 3);
+    harness.advance(SECOND);
+    assert_eq!(harness.dispatched, [id]);
+    assert!(harness.manager.session_refusal(WORKER, 2).unwrap().contains("needs level 3"));
+
+    let update = |harness: &mut Harness, spec| {
+        let version = harness.manager.store().service(service).unwrap().meta.version;
+        harness.execute(Command::UpdateService { id: service, version, spec })
+    };
+    update(&mut harness, plain).unwrap();
+    harness.execute(Command::RemoveSecret { id: secret }).unwrap();
+    let refused = update(&mut harness, None).unwrap_err();
+    assert!(refused.starts_with("cannot roll back") && refused.contains("secret not found: s1"));
+}

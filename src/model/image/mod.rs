@@ -1,0 +1,4 @@
+//! Image references and digests.
+
+pub mod digest;
+pub mod reference;

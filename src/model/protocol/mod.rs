@@ -1,0 +1,7 @@
+//! Messages between nodes, between proxies, and between the daemon and its proxy.
+
+pub mod control;
+pub mod delivery;
+pub mod peer;
+pub mod route;
+pub mod tunnel;
