@@ -3,19 +3,20 @@
 //! Not a general client: no redirects, keep-alive or TLS. Buffered responses are bounded by
 //! [`BODY_BYTES_MAX`] and [`RESPONSE_TIMEOUT_SECS`]; streams have no timeout.
 
-pub mod body;
+mod http;
 pub mod query;
 
 use std::fmt;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use ureq_proto::http::Request;
 
-use self::body::Body;
+pub use self::http::Body;
 use super::error::CliError;
 use crate::model::engine::ErrorBody;
 
@@ -24,11 +25,6 @@ pub const API_VERSION: &str = "1.51";
 
 /// Maximum size of a buffered response body.
 const BODY_BYTES_MAX: u64 = 64 << 20;
-
-/// Maximum size of a response head.
-const HEAD_BYTES_MAX: usize = 64 << 10;
-
-const HEADERS_MAX: usize = 64;
 
 /// Read timeout for buffered responses, in seconds.
 const RESPONSE_TIMEOUT_SECS: u64 = 300;
@@ -162,19 +158,13 @@ impl Client {
     ) -> Result<(UnixStream, Body<UnixStream>), CliError> {
         let json = serde_json::to_vec(body).map_err(CliError::BadJson)?;
         let target = versioned(path);
-        let request = format!("POST {target}");
-        let mut socket = self.connect()?;
-        let connection_error = |source| CliError::Connection { request: request.clone(), source };
-        let mut text = format!(
-            "{request} HTTP/1.1\r\nHost: skep\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\
-             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n",
-            json.len()
-        )
-        .into_bytes();
-        text.extend(json);
-        socket.write_all(&text).map_err(connection_error)?;
-        let writer = socket.try_clone().map_err(connection_error)?;
-        Ok((writer, read_response(socket, &request)?.error_for_status()?.body))
+        let socket = self.connect()?;
+        let writer = socket
+            .try_clone()
+            .map_err(|source| CliError::Connection { request: format!("POST {target}"), source })?;
+        let head = Request::builder().header("connection", "Upgrade").header("upgrade", "tcp");
+        let response = http::exchange(socket, "POST", &target, head, Payload::Json(json))?;
+        Ok((writer, response.error_for_status()?.body))
     }
 
     fn send(
@@ -184,24 +174,15 @@ impl Client {
         payload: Payload<'_>,
         timeout_secs: Option<u64>,
     ) -> Result<Response, CliError> {
-        let request = format!("{method} {target}");
-        let mut socket = self.connect()?;
-        let connection_error = |source| CliError::Connection { request: request.clone(), source };
-        socket.set_read_timeout(timeout_secs.map(Duration::from_secs)).map_err(connection_error)?;
-        let auth = self.registry_auth.as_deref();
-        let sent = match write_request(&mut socket, method, target, auth, payload) {
-            // The daemon is still waiting for the rest of the body, so no response would arrive.
-            Err(SendError::Source(error)) => return Err(error),
-            Err(SendError::Socket(source)) => Err(source),
-            Ok(()) => Ok(()),
-        };
-        // The daemon may reject a request before it has read the whole body.
-        let response = read_response(socket, &request);
-        match (sent, response) {
-            (_, Ok(response)) => Ok(response),
-            (Err(source), Err(_)) => Err(connection_error(source)),
-            (Ok(()), Err(error)) => Err(error),
+        let socket = self.connect()?;
+        socket.set_read_timeout(timeout_secs.map(Duration::from_secs)).map_err(|source| {
+            CliError::Connection { request: format!("{method} {target}"), source }
+        })?;
+        let mut head = Request::builder().header("connection", "close");
+        if let Some(value) = &self.registry_auth {
+            head = head.header("x-registry-auth", value);
         }
+        http::exchange(socket, method, target, head, payload)
     }
 
     fn connect(&self) -> Result<UnixStream, CliError> {
@@ -217,129 +198,6 @@ impl Client {
 
 fn versioned(path: &str) -> String {
     format!("/v{API_VERSION}{path}")
-}
-
-/// Why a request was not sent completely.
-enum SendError {
-    /// Reading the body's source failed.
-    Source(CliError),
-    /// Writing to the daemon failed.
-    Socket(io::Error),
-}
-
-impl From<io::Error> for SendError {
-    fn from(source: io::Error) -> Self {
-        Self::Socket(source)
-    }
-}
-
-fn write_request(
-    socket: &mut UnixStream,
-    method: &str,
-    target: &str,
-    registry_auth: Option<&str>,
-    payload: Payload<'_>,
-) -> Result<(), SendError> {
-    let agent = env!("CARGO_PKG_VERSION");
-    let mut head = format!(
-        "{method} {target} HTTP/1.1\r\nHost: skep\r\nUser-Agent: skep/{agent}\r\n\
-         Connection: close\r\n"
-    );
-    if let Some(value) = registry_auth {
-        head.push_str(&format!("X-Registry-Auth: {value}\r\n"));
-    }
-    match payload {
-        Payload::None if method == "GET" => {
-            head.push_str("\r\n");
-            Ok(socket.write_all(head.as_bytes())?)
-        }
-        Payload::None => {
-            head.push_str("Content-Length: 0\r\n\r\n");
-            Ok(socket.write_all(head.as_bytes())?)
-        }
-        Payload::Json(json) => {
-            let length = json.len();
-            head.push_str(&format!(
-                "Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n"
-            ));
-            let mut all = head.into_bytes();
-            all.extend(json);
-            Ok(socket.write_all(&all)?)
-        }
-        Payload::Tar { reader, source_name } => {
-            head.push_str("Content-Type: application/x-tar\r\nTransfer-Encoding: chunked\r\n\r\n");
-            socket.write_all(head.as_bytes())?;
-            write_chunks(socket, reader, source_name)
-        }
-    }
-}
-
-fn write_chunks(
-    socket: &mut UnixStream,
-    reader: &mut dyn Read,
-    source_name: &str,
-) -> Result<(), SendError> {
-    let mut buffer = vec![0; 64 << 10];
-    loop {
-        let read = match reader.read(&mut buffer) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            read => read.map_err(|source| {
-                SendError::Source(CliError::Source { source_name: source_name.to_owned(), source })
-            })?,
-        };
-        if read == 0 {
-            return Ok(socket.write_all(b"0\r\n\r\n")?);
-        }
-        socket.write_all(format!("{read:x}\r\n").as_bytes())?;
-        socket.write_all(&buffer[..read])?;
-        socket.write_all(b"\r\n")?;
-    }
-}
-
-/// Reads the response head and determines the body's framing.
-fn read_response(mut socket: UnixStream, request: &str) -> Result<Response, CliError> {
-    let bad_response = |reason: &str| CliError::BadResponse {
-        request: request.to_owned(),
-        reason: reason.to_owned(),
-    };
-    let mut head = Vec::new();
-    loop {
-        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-        let mut parsed = httparse::Response::new(&mut headers);
-        match parsed.parse(&head) {
-            Ok(httparse::Status::Complete(length)) => {
-                let status = parsed.code.unwrap_or(0);
-                let header = |name: &str| {
-                    let found = parsed.headers.iter().find(|h| h.name.eq_ignore_ascii_case(name));
-                    found.map(|h| String::from_utf8_lossy(h.value).to_lowercase())
-                };
-                if status == 100 {
-                    head.drain(..length);
-                    continue;
-                }
-                let chunked = header("transfer-encoding").is_some_and(|v| v.contains("chunked"));
-                let content_length = header("content-length").and_then(|v| v.trim().parse().ok());
-                let empty = status == 204 || status == 304;
-                let rest = head.split_off(length);
-                let content_length = if empty { Some(0) } else { content_length };
-                let body = Body::new(socket, rest, chunked, content_length);
-                return Ok(Response { status, body, request: request.to_owned() });
-            }
-            Ok(httparse::Status::Partial) if head.len() > HEAD_BYTES_MAX => {
-                return Err(bad_response("the headers are too large"));
-            }
-            Ok(httparse::Status::Partial) => {}
-            Err(error) => return Err(bad_response(&error.to_string())),
-        }
-        let mut buffer = [0; 4096];
-        let read = socket
-            .read(&mut buffer)
-            .map_err(|source| CliError::Connection { request: request.to_owned(), source })?;
-        if read == 0 {
-            return Err(bad_response("the connection was closed; see the daemon's log"));
-        }
-        head.extend_from_slice(&buffer[..read]);
-    }
 }
 
 impl Response {
@@ -385,6 +243,7 @@ pub fn encode(text: &str) -> String {
     }
     out
 }
+
 /// Maximum attempts at an update that keeps hitting version conflicts.
 const ATTEMPTS_MAX: u32 = 5;
 

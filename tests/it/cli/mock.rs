@@ -132,9 +132,10 @@ fn read_request(connection: &UnixStream) -> Option<Request> {
         return None;
     }
     let mut body = Vec::new();
-    if head.contains("Transfer-Encoding: chunked") {
+    let headers = head.to_ascii_lowercase();
+    if headers.contains("transfer-encoding: chunked") {
         read_chunks(&mut reader, &mut body);
-    } else if let Some(length) = head.lines().find_map(|l| l.strip_prefix("Content-Length: ")) {
+    } else if let Some(length) = headers.lines().find_map(|l| l.strip_prefix("content-length: ")) {
         body.resize(length.trim().parse().unwrap(), 0);
         reader.read_exact(&mut body).unwrap();
     }

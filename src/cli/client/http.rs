@@ -1,0 +1,247 @@
+//! One blocking HTTP/1.1 request and its response. `ureq_proto` does the framing, and this module
+//! does the I/O.
+
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+
+use ureq_proto::BodyMode;
+use ureq_proto::client::state::{RecvBody, RecvResponse};
+use ureq_proto::client::{Call, RecvResponseResult, SendRequestResult};
+use ureq_proto::http::request::Builder;
+
+use super::{Payload, Response};
+use crate::cli::CliError;
+
+/// Maximum size of a response head, and of a line between chunks.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// Size of the write buffer. The request line and each header must fit into it.
+const WRITE_BYTES: usize = 128 << 10;
+
+/// Sends a request with the headers in `head`, and receives the head of the response.
+pub(super) fn exchange(
+    mut socket: UnixStream,
+    method: &str,
+    target: &str,
+    head: Builder,
+    payload: Payload<'_>,
+) -> Result<Response, CliError> {
+    let request = format!("{method} {target}");
+    let agent = concat!("skep/", env!("CARGO_PKG_VERSION"));
+    let head = head.method(method).uri(target).header("host", "skep").header("user-agent", agent);
+    let (call, written) = match payload {
+        Payload::None => {
+            let head = if method == "POST" { head.header("content-length", 0) } else { head };
+            send(&mut socket, &request, head, &mut io::empty(), "")
+        }
+        Payload::Json(json) => {
+            let head = head.header("content-type", "application/json");
+            send(&mut socket, &request, head.header("content-length", json.len()), &mut &*json, "")
+        }
+        Payload::Tar { reader, source_name } => {
+            let head = head.header("content-type", "application/x-tar");
+            send(&mut socket, &request, head, reader, source_name)
+        }
+    }?;
+    // The daemon may reject a request before it has read the whole body.
+    match (receive(socket, &request, call), written) {
+        (Ok((status, body)), _) => Ok(Response { status, body, request }),
+        (Err(_), Err(source)) => Err(CliError::Connection { request, source }),
+        (Err(error), Ok(())) => Err(error),
+    }
+}
+
+/// Writes the request. A body without a `Content-Length` is chunked. A failed write is returned as
+/// the inner error, because a response may still follow it.
+fn send(
+    socket: &mut impl Write,
+    request: &str,
+    head: Builder,
+    body: &mut dyn Read,
+    source_name: &str,
+) -> Result<(Call<RecvResponse>, io::Result<()>), CliError> {
+    let invalid = |reason: String| CliError::Plain(format!("cannot send {request}: {reason}"));
+    let protocol_error = |error: ureq_proto::Error| invalid(error.to_string());
+    let head = head.body(()).map_err(|error| invalid(error.to_string()))?;
+    let mut call = Call::new(head).map_err(protocol_error)?.proceed();
+    let (mut output, mut written) = (vec![0; WRITE_BYTES], Ok(()));
+    while !call.can_proceed() {
+        let length = call.write(&mut output).map_err(protocol_error)?;
+        written = written.and_then(|()| socket.write_all(&output[..length]));
+    }
+    let call = match call.proceed().map_err(protocol_error)? {
+        Some(SendRequestResult::RecvResponse(call)) => Some(call),
+        Some(SendRequestResult::SendBody(mut call)) => {
+            let mut input = vec![0; WRITE_BYTES / 2];
+            while !call.can_proceed() {
+                // Empty input ends a chunked body, so a failed upload is not read to its end.
+                let aborted = written.is_err() && call.is_chunked();
+                let read = match if aborted { Ok(0) } else { body.read(&mut input) } {
+                    Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                    read => read.map_err(|source| CliError::Source {
+                        source_name: source_name.to_owned(),
+                        source,
+                    })?,
+                };
+                let (_, length) =
+                    call.write(&input[..read], &mut output).map_err(protocol_error)?;
+                written = written.and_then(|()| socket.write_all(&output[..length]));
+            }
+            call.proceed()
+        }
+        Some(SendRequestResult::Await100(_)) | None => None,
+    };
+    Ok((call.ok_or_else(|| invalid("the request is incomplete".to_owned()))?, written))
+}
+
+/// Reads the response head. Returns the status and the unread body.
+fn receive<R: Read>(
+    reader: R,
+    request: &str,
+    mut call: Call<RecvResponse>,
+) -> Result<(u16, Body<R>), CliError> {
+    let bad_response = |reason: &str| CliError::BadResponse {
+        request: request.to_owned(),
+        reason: reason.to_owned(),
+    };
+    let connection_error = |source| CliError::Connection { request: request.to_owned(), source };
+    let mut body = Body { reader, input: Vec::new(), framing: Framing::UntilClose };
+    let status = loop {
+        let (consumed, head) = call.try_response(&body.input, false).map_err(|error| {
+            bad_response(error.to_string().trim_start_matches("http parse fail: "))
+        })?;
+        body.input.drain(..consumed);
+        match head {
+            Some(head) => break head.status().as_u16(),
+            // Skip an interim response, such as `100 Continue`.
+            None if consumed > 0 => {}
+            None if body.input.len() > HEAD_BYTES_MAX => {
+                return Err(bad_response("the headers are too large"));
+            }
+            None if body.fill().map_err(connection_error)? == 0 => {
+                return Err(bad_response("the connection was closed; see the daemon's log"));
+            }
+            None => {}
+        }
+    };
+    body.framing = match call.proceed() {
+        Some(RecvResponseResult::RecvBody(call)) => match call.body_mode() {
+            BodyMode::CloseDelimited => Framing::UntilClose,
+            _ => Framing::Delimited(Box::new(call)),
+        },
+        // After `101 Switching Protocols` the connection carries raw bytes.
+        _ if status == 101 => Framing::UntilClose,
+        _ => Framing::Empty,
+    };
+    Ok((status, body))
+}
+
+/// A response body. Each read returns as soon as any data has arrived.
+#[derive(Debug)]
+pub struct Body<R> {
+    reader: R,
+    /// Bytes that were received but not yet decoded.
+    input: Vec<u8>,
+    framing: Framing,
+}
+
+#[derive(Debug)]
+enum Framing {
+    Empty,
+    /// By length or by chunks.
+    Delimited(Box<Call<RecvBody>>),
+    UntilClose,
+}
+
+impl<R: Read> Body<R> {
+    /// Appends one read to `input` and returns its length.
+    fn fill(&mut self) -> io::Result<usize> {
+        let mut buffer = [0; 8 << 10];
+        let read = self.reader.read(&mut buffer)?;
+        self.input.extend_from_slice(&buffer[..read]);
+        Ok(read)
+    }
+}
+
+impl<R: Read> Read for Body<R> {
+    fn read(&mut self, output: &mut [u8]) -> io::Result<usize> {
+        let invalid_chunk =
+            || io::Error::new(io::ErrorKind::InvalidData, "invalid chunk in the response");
+        loop {
+            let (consumed, produced, ended) = match &mut self.framing {
+                Framing::Empty => return Ok(0),
+                Framing::UntilClose if self.input.is_empty() => return self.reader.read(output),
+                Framing::UntilClose => self.input.as_slice().read(output).map(|n| (n, n, false))?,
+                Framing::Delimited(call) => {
+                    let (consumed, produced) =
+                        call.read(&self.input, output).map_err(|_error| invalid_chunk())?;
+                    (consumed, produced, call.can_proceed() || call.is_ended_chunked())
+                }
+            };
+            self.input.drain(..consumed);
+            if produced > 0 || ended || output.is_empty() {
+                return Ok(produced);
+            } else if self.input.len() > HEAD_BYTES_MAX {
+                return Err(invalid_chunk());
+            } else if consumed == 0 && self.fill()? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The body of a response of which `first` arrives in one read and `rest` in later ones.
+    fn body(first: &str, rest: &str) -> Body<impl Read + use<>> {
+        let (call, _) =
+            send(&mut io::sink(), "", Builder::new().header("host", "skep"), &mut io::empty(), "")
+                .unwrap();
+        let reader = io::Cursor::new(first.to_owned()).chain(io::Cursor::new(rest.to_owned()));
+        receive(reader, "", call).unwrap().1
+    }
+
+    fn read(
+        prefetched: &str,
+        unread: &str,
+        chunked: bool,
+        length: Option<u64>,
+    ) -> io::Result<String> {
+        let header = match length {
+            _ if chunked => "Transfer-Encoding: chunked\r\n".to_owned(),
+            Some(length) => format!("Content-Length: {length}\r\n"),
+            None => String::new(),
+        };
+        io::read_to_string(body(&format!("HTTP/1.1 200 OK\r\n{header}\r\n{prefetched}"), unread))
+    }
+
+    #[test]
+    fn chunk_is_delivered_before_the_next_arrives() {
+        let mut body =
+            body("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhe", "\r\nx\r\n");
+        assert_eq!(body.read(&mut [0; 16]).unwrap(), 2);
+    }
+
+    #[test]
+    fn upgraded_connection_carries_raw_bytes() {
+        let body = body("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 101 UPGRADED\r\n\r\nhe", "llo");
+        assert_eq!(io::read_to_string(body).unwrap(), "hello");
+    }
+
+    #[test]
+    fn each_framing_delimits_the_body() {
+        assert_eq!(read("he", "llo, more", false, Some(5)).unwrap(), "hello");
+        assert_eq!(read("he", "llo", false, None).unwrap(), "hello");
+        assert_eq!(read("3\r\nh", "el\r\n2;x=y\r\nlo\r\n0\r\n\r\n", true, None).unwrap(), "hello");
+    }
+
+    #[test]
+    fn truncated_body_is_an_error() {
+        assert!(read("he", "", false, Some(5)).is_err());
+        assert!(read("5\r\nhel", "", true, None).is_err());
+        assert!(read("x\r\n", "", true, None).is_err());
+        assert!(read("3\r\nhello\r\n", "", true, None).is_err());
+    }
+}
