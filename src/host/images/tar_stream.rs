@@ -2,6 +2,8 @@
 //!
 //! This is not a general-purpose reader. It rejects sparse files and multi-volume archives and
 //! ignores global PAX headers, since no image builder produces them. The caller interprets paths.
+//!
+//! The `tar` crate buffers extended headers without a limit and rejects PAX values with a newline.
 
 use std::io::{self, Read};
 

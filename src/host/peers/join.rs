@@ -1,4 +1,8 @@
 //! The client side of joining a cluster and renewing a node certificate.
+//!
+//! A joining node sends its secret only to a manager whose certificate chains to the root that the
+//! join token names. If the node is admitted but gives up before it receives the response, it never
+//! reports a version, and the leader deletes its record after ten minutes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

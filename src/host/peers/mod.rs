@@ -1,10 +1,12 @@
 //! Node-to-node calls over mutual TLS 1.3 on TCP, with one call per connection.
 //!
-//! `model::peer` defines the messages, and this module transports them. A peer is identified by its
-//! certificate, never by its address. Incoming messages are limited by kind and call, every wait
-//! has a timeout, and unauthenticated connections share a small number of permits. This module
-//! spawns no tasks or threads. [`Listener::accept`] and [`Incoming::handshake`] are separate so that
-//! the caller can run one task per peer, and a slow peer blocks no others.
+//! `model::protocol::peer` defines the calls and messages, and this module transports them. A peer
+//! is identified by its certificate, never by its address.
+//!
+//! Incoming messages are limited by kind and call, every wait has a timeout, and unauthenticated
+//! connections share a small number of permits. This module spawns no tasks or threads.
+//! [`Listener::accept`] and [`Incoming::handshake`] are separate so that the caller can run one task
+//! per peer, and a slow peer blocks no others.
 //!
 //! **Invariant:** the certificate, role, removal and validity are checked after every handshake,
 //! because a resumed TLS session carries a certificate that may no longer be valid. **Invariant:**

@@ -2,6 +2,8 @@
 //!
 //! It does not verify signatures, which is done by `webpki`. Every length is bounds-checked, an
 //! unexpected tag is an error, and fields are only skipped explicitly.
+//!
+//! `webpki` exposes no dates or requests, and `x509-cert` would replace only `Reader`, not the checks.
 
 use std::ops::RangeInclusive;
 

@@ -1,13 +1,18 @@
 //! The cluster's PKI: root CA, node keys and certificates, and their verification.
 //!
 //! `rcgen` creates certificates and `webpki` verifies their chains. [`der`] parses node, role,
-//! cluster and dates. Expiry is decided in `model::validity`, so this module never reads a clock.
-//! The root key can impersonate any node, so it is stored sealed in the Raft log, on managers only.
+//! cluster and dates. Expiry is decided in `model::security::validity`, so this module never reads
+//! a clock. The root key can impersonate any node, so it is stored sealed in the Raft log, on
+//! managers only.
 //!
 //! **Invariant:** a certificate names one node, cluster and role (CN, O, OU), chains to a trusted
 //! root, and has an ECDSA P-256 key. **Invariant:** several roots may be trusted at once, and any
 //! one suffices. A root is rotated by trusting the new one everywhere, reissuing certificates, and
 //! dropping the old one.
+//!
+//! A node certificate is valid for 90 days. Certificates are never revoked. Instead, the store lists
+//! removed nodes, and a demoted manager's certificate loses its authority once the store is newer
+//! than the certificate ([`Trust`]).
 
 mod authority;
 mod credentials;

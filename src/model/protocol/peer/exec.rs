@@ -1,5 +1,9 @@
 //! Messages for `skep exec`, which runs a process in a task's container. They are used both between
 //! threads of one node and between nodes.
+//!
+//! Flow control counts chunks ([`EXEC_UNACKED_CHUNKS_MAX`]), so a client that stops reading blocks
+//! the process but not the connection. The process gets a hangup if the client disappears, unless
+//! the client used the detach keys or started it detached.
 
 use serde::{Deserialize, Serialize};
 

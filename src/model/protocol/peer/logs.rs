@@ -1,4 +1,8 @@
 //! Messages with which a manager reads the logs of a node's tasks.
+//!
+//! Logs stay on the node that wrote them. The manager calls each node that has tasks of the service.
+//! Each node merges its logs by time and sends batches at the client's pace, and the manager merges
+//! those streams. It reports unreachable nodes, and retries them while the client follows the log.
 
 use serde::{Deserialize, Serialize};
 
