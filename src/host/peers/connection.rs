@@ -21,7 +21,7 @@ use crate::host::pki::Trust;
 use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::encoding::wire;
 use crate::model::encoding::wire::{HEADER_BYTES, Kind, WireError};
-use crate::model::protocol::peer::{Call, Message, Refusal, Side, limit};
+use crate::model::protocol::peer::{Call, Exchange, Message, Refusal, Side, limit};
 
 /// TLS over an async TCP socket.
 pub(super) type Stream = TlsStream<Async<TcpStream>>;
@@ -111,13 +111,8 @@ impl PeerAuthorization {
         if self.trust.is_removed(self.node) {
             return Some(Refusal::Removed);
         }
-        let managers_only = matches!(
-            phase,
-            Phase::Call(
-                Call::Raft | Call::Forward | Call::Logs | Call::Exec | Call::Images,
-                Side::Caller
-            )
-        );
+        let managers_only =
+            matches!(phase, Phase::Call(call, Side::Caller) if call.requires_manager());
         let demoted = managers_only && self.trust.is_demoted(self.node, self.issued);
         demoted.then_some(Refusal::ManagerNeeded)
     }
@@ -142,26 +137,20 @@ impl Phase {
             Self::Call(call, from) => call.allows_frame(kind, from),
         }
     }
-}
 
-impl Phase {
     /// Whether one small message is expected, possibly from an unauthenticated peer. The timeout
     /// then covers the whole message, so that a peer cannot hold a permit by sending single bytes.
     const fn is_single_message(self) -> bool {
         match self {
-            Self::Handshake(_)
-            | Self::Call(Call::Join | Call::Renew | Call::Volumes | Call::Images, _) => true,
-            Self::Call(Call::Raft | Call::Session | Call::Forward | Call::Logs | Call::Exec, _) => {
-                false
-            }
+            Self::Handshake(_) => true,
+            Self::Call(call, _) => matches!(call.exchange(), Exchange::Single),
         }
     }
 }
 
 impl Connection {
-    /// Wraps an established TLS stream. `other` is the peer's side. `authorization` identifies the peer, if
-    /// known: after its removal all of its messages are rejected, and after its demotion those of
-    /// manager-only calls.
+    /// Wraps an established TLS stream. `authorization` identifies the peer, if known: after its
+    /// removal all of its messages are rejected, and after its demotion those of manager-only calls.
     pub(super) fn new(
         stream: Stream,
         peer_side: Side,
@@ -292,11 +281,6 @@ impl Sender {
 }
 
 impl Receiver {
-    /// Whether incoming pings need a pong, which is only the case in sessions.
-    pub(super) fn answers_pings(&self) -> bool {
-        self.phase == Phase::Call(Call::Session, Side::Caller)
-    }
-
     /// The next message, within [`IO_TIMEOUT`].
     ///
     /// # Errors

@@ -1,12 +1,12 @@
 //! Drives a long-lived call in both directions until it closes: sends the outbox, receives messages
 //! and exchanges keep-alive pings.
 //!
-//! | call, side | pings | times out after |
+//! | [`Exchange`], side | pings | times out after |
 //! |---|---|---|
-//! | `Raft`, client | after [`RAFT_PING_INTERVAL`] idle | never: relies on TCP errors |
-//! | `Raft`, server | – | no message for [`IO_TIMEOUT`] |
-//! | `Session`, client | every [`SESSION_PING_INTERVAL`] | no pong for [`SESSION_TIMEOUT`] |
-//! | `Session`, server (the leader) | replies to each | no ping for [`SESSION_TIMEOUT`] |
+//! | keep-alive (Raft), caller | after [`RAFT_PING_INTERVAL`] idle | never: relies on TCP errors |
+//! | keep-alive, responder | – | no message for [`IO_TIMEOUT`] |
+//! | heartbeat (session), caller | every [`SESSION_PING_INTERVAL`] | no pong for [`SESSION_TIMEOUT`] |
+//! | heartbeat, responder (the leader) | replies to each | no ping for [`SESSION_TIMEOUT`] |
 //!
 //! TCP piggybacks a ping's ACK on the pong, but the pong's ACK costs the pinging side an extra
 //! packet. Nodes therefore ping, so that the leader, which has a session with every node, sends the
@@ -24,7 +24,7 @@ use super::connection::{Connection, ConnectionError, Sender};
 use super::outbox::OutboxReceiver;
 use super::{IO_TIMEOUT, with_timeout};
 use crate::host::os::clock::Clock;
-use crate::model::protocol::peer::{Call, Message, Side};
+use crate::model::protocol::peer::{Exchange, Message, Side};
 
 /// Interval at which a node pings the leader. Three missed pings are evidence that the node is
 /// down.
@@ -64,26 +64,20 @@ impl Connection {
         drain: &OutboxReceiver,
         mut on_message: impl FnMut(Message),
     ) -> Result<(), ConnectionError> {
-        let (ping_interval, read_timeout) = match self.call() {
-            Some((Call::Raft, Side::Responder)) => (Some(RAFT_PING_INTERVAL), Duration::MAX),
-            Some((Call::Session, Side::Responder)) => {
+        let exchange = self.call().map(|(call, peer_side)| (call.exchange(), peer_side));
+        let (ping_interval, read_timeout) = match exchange {
+            Some((Exchange::StreamWithKeepAlive, Side::Responder)) => {
+                (Some(RAFT_PING_INTERVAL), Duration::MAX)
+            }
+            Some((Exchange::StreamWithHeartbeat, Side::Responder)) => {
                 (Some(SESSION_PING_INTERVAL), SESSION_TIMEOUT)
             }
-            Some((Call::Session, Side::Caller)) => (None, SESSION_TIMEOUT),
-            Some((
-                Call::Raft
-                | Call::Join
-                | Call::Renew
-                | Call::Forward
-                | Call::Logs
-                | Call::Exec
-                | Call::Volumes
-                | Call::Images,
-                _,
-            ))
+            Some((Exchange::StreamWithHeartbeat, Side::Caller)) => (None, SESSION_TIMEOUT),
+            Some((Exchange::StreamWithKeepAlive | Exchange::Single | Exchange::Stream, _))
             | None => (None, IO_TIMEOUT),
         };
-        let expects_pongs = matches!(self.call(), Some((Call::Session, _)));
+        let expects_pongs = exchange == Some((Exchange::StreamWithHeartbeat, Side::Responder));
+        let sends_pongs = exchange == Some((Exchange::StreamWithHeartbeat, Side::Caller));
         let Self { mut sender, mut receiver } = self;
         let (pongs, pending_pongs) = async_channel::bounded(PONGS_MAX);
         let mut receive_loop = pin!(async {
@@ -93,7 +87,7 @@ impl Connection {
                     Err(error) => return error,
                 };
                 if let Message::Ping(timestamp) = message
-                    && receiver.answers_pings()
+                    && sends_pongs
                     && pongs.try_send(timestamp).is_err()
                 {
                     log::trace!("dropping a pong: the queue is full");

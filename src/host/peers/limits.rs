@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_channel::{Receiver, Sender};
 
 use crate::base::id::NodeId;
+use crate::model::protocol::peer::CallOrigin;
 
 /// Maximum concurrent unauthenticated connections.
 pub(super) const UNAUTHENTICATED_MAX: usize = 64;
@@ -67,13 +68,6 @@ enum Holder {
     /// The sequence number and the eviction signal.
     Unauthenticated(u64, Receiver<()>),
     Node(NodeId, CallOrigin),
-}
-
-/// On whose behalf a node calls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum CallOrigin {
-    Daemon,
-    User,
 }
 
 impl ConnectionLimits {

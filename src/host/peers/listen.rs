@@ -10,7 +10,7 @@ use nix::sys::socket::SockType;
 
 use super::connection::{Connection, ConnectionError, PeerAuthorization};
 use super::endpoint::Endpoint;
-use super::limits::{CallOrigin, ConnectionLimits, ConnectionPermit};
+use super::limits::{ConnectionLimits, ConnectionPermit};
 use super::{HANDSHAKE_TIMEOUT, with_timeout};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
@@ -184,14 +184,7 @@ impl Incoming {
             }
         };
         let permit = match caller {
-            Some(caller) => {
-                let is_user_call =
-                    matches!(call, Call::Logs | Call::Exec | Call::Volumes | Call::Images);
-                permit.authenticate(
-                    caller.identity.node,
-                    if is_user_call { CallOrigin::User } else { CallOrigin::Daemon },
-                )
-            }
+            Some(caller) => permit.authenticate(caller.identity.node, call.origin()),
             None => Some(permit),
         };
         let Some(permit) = permit else {

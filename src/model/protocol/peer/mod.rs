@@ -3,18 +3,21 @@
 //! Each connection carries one call. The caller sends [`Hello`] and receives [`Welcome`] or a
 //! [`Refusal`]. These three formats never change, so that any two releases can report why they are
 //! incompatible. Everything else uses the negotiated version. Raft, dispatcher and command payloads
-//! are opaque bytes here, because they have their own codecs.
+//! are opaque bytes here, because they have their own codecs. `call.rs` has the table of calls and
+//! `message.rs` the table of messages.
 //!
 //! **Invariant:** every frame kind has a size limit, and each call carries only its own kinds
 //! ([`Call::allows_frame`]). An unauthenticated peer therefore cannot make a node buffer more than a
 //! join needs.
 
+mod call;
 mod exec;
 mod logs;
 mod message;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::call::{Call, CallOrigin, Exchange, Side};
 pub use self::exec::{
     EXEC_BYTES_MAX, EXEC_UNACKED_CHUNKS_MAX, ExecFailure, ExecMessage, ExecRequest, WindowSize,
 };
@@ -24,7 +27,6 @@ use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::encoding::schema::{Advisory, BASE_LEVEL};
-use crate::model::encoding::wire::Kind;
 use crate::model::node::{Availability, NodeState, Role};
 use crate::model::security::join_token::RootDigest;
 use crate::model::security::validity::ExpiryStatus;
@@ -72,163 +74,6 @@ pub struct CertificateId {
     pub root: RootDigest,
     /// The start of its validity, in whole seconds.
     pub issued: Wall,
-}
-
-/// The purpose of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Call {
-    /// A node without a certificate requests one, using a join token's secret.
-    Join,
-    /// A node renews its certificate.
-    Renew,
-    /// A manager sends Raft messages to another, one-way and in order.
-    Raft,
-    /// A node receives assignments and sends reports.
-    Session,
-    /// A manager forwards commands to the leader, one at a time.
-    Forward,
-    /// A manager reads logs of a node's tasks.
-    Logs,
-    /// A manager's user runs a process in a container of a node.
-    Exec,
-    /// A worker asks a manager which of its volumes services refer to. Since feature level 2.
-    Volumes,
-    /// A manager asks whether tasks run a stale image. Nodes below feature level 2 refuse the call.
-    Images,
-}
-
-/// One side of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
-    /// The side that dialed.
-    Caller,
-    /// The side that accepted.
-    Responder,
-}
-
-impl Call {
-    const ALL: [Self; 9] = [
-        Self::Join,
-        Self::Renew,
-        Self::Raft,
-        Self::Session,
-        Self::Forward,
-        Self::Logs,
-        Self::Exec,
-        Self::Volumes,
-        Self::Images,
-    ];
-
-    /// The call's number in [`Hello`]. Numbers are never reused.
-    #[must_use]
-    pub const fn number(self) -> u16 {
-        match self {
-            Self::Join => 1,
-            Self::Renew => 2,
-            Self::Raft => 3,
-            Self::Session => 4,
-            Self::Forward => 5,
-            Self::Logs => 16,
-            Self::Exec => 17,
-            Self::Volumes => 18,
-            Self::Images => 19,
-        }
-    }
-
-    /// The call with this number.
-    #[must_use]
-    pub fn from_number(number: u16) -> Option<Self> {
-        Self::ALL.into_iter().find(|call| call.number() == number)
-    }
-
-    /// Authorizes the call. Checked for every connection.
-    ///
-    /// # Errors
-    /// Returns the refusal to send to the caller.
-    pub fn authorize(self, caller: Option<&Caller>) -> Result<(), Refusal> {
-        // The secret alone authorizes a join, regardless of any previous identity.
-        if matches!(self, Self::Join) {
-            return Ok(());
-        }
-        let caller = caller.ok_or(Refusal::CertificateNeeded)?;
-        if caller.removed {
-            return Err(Refusal::Removed);
-        }
-        match self {
-            Self::Join | Self::Renew => return Ok(()),
-            Self::Raft
-            | Self::Session
-            | Self::Forward
-            | Self::Logs
-            | Self::Exec
-            | Self::Volumes
-            | Self::Images => {}
-        }
-        match (caller.validity, caller.identity.role) {
-            (ExpiryStatus::Expired, Role::Worker) => return Err(Refusal::Expired),
-            // A manager holds the root key, so its certificate's expiry protects nothing. Also,
-            // managers that were all offline for long must call each other to elect the leader that
-            // renews certificates.
-            (ExpiryStatus::Expired, Role::Manager)
-            | (ExpiryStatus::Valid | ExpiryStatus::Unknown, Role::Worker | Role::Manager) => {}
-        }
-        match (self, caller.identity.role) {
-            (
-                Self::Join | Self::Renew | Self::Session | Self::Volumes,
-                Role::Worker | Role::Manager,
-            ) => Ok(()),
-            (
-                Self::Raft | Self::Forward | Self::Logs | Self::Exec | Self::Images,
-                Role::Manager,
-            ) if !caller.demoted => Ok(()),
-            (
-                Self::Raft | Self::Forward | Self::Logs | Self::Exec | Self::Images,
-                Role::Worker | Role::Manager,
-            ) => Err(Refusal::ManagerNeeded),
-        }
-    }
-
-    /// Whether this side may send this kind of frame in this call. A refusal ends any call.
-    #[must_use]
-    pub fn allows_frame(self, kind: Kind, from: Side) -> bool {
-        let kinds: &[Kind] = match (self, from) {
-            (Self::Join, Side::Caller) => &[Kind::PEER_JOIN],
-            (Self::Join, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_JOINED],
-            (Self::Renew, Side::Caller) => &[Kind::PEER_RENEW],
-            (Self::Renew, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_RENEWED],
-            (Self::Raft, Side::Caller) => &[Kind::PEER_RAFT, Kind::PEER_PING],
-            (Self::Raft, Side::Responder) => &[Kind::PEER_REFUSED],
-            (Self::Session, Side::Caller) => &[
-                Kind::PEER_REGISTER,
-                Kind::PEER_PART,
-                Kind::PEER_REPORT,
-                Kind::PEER_PING,
-                Kind::PEER_RESTARTING,
-                Kind::PEER_SHUTTING_DOWN,
-            ],
-            (Self::Session, Side::Responder) => &[
-                Kind::PEER_REFUSED,
-                Kind::PEER_PART,
-                Kind::PEER_ASSIGN,
-                Kind::PEER_MESH,
-                Kind::PEER_SESSION_UPDATE,
-                Kind::PEER_PONG,
-            ],
-            (Self::Forward, Side::Caller) => &[Kind::PEER_FORWARD],
-            (Self::Forward, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_FORWARDED],
-            (Self::Logs, Side::Caller) => &[Kind::PEER_LOGS_REQUEST],
-            (Self::Logs, Side::Responder) => {
-                &[Kind::PEER_REFUSED, Kind::PEER_LOGS, Kind::PEER_LOGS_END]
-            }
-            (Self::Exec, Side::Caller) => &[Kind::PEER_EXEC_REQUEST, Kind::PEER_EXEC],
-            (Self::Exec, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_EXEC],
-            (Self::Volumes, Side::Caller) => &[Kind::PEER_VOLUME_NAMES],
-            (Self::Volumes, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_VOLUME_NAMES],
-            (Self::Images, Side::Caller) => &[Kind::PEER_CHECK_IMAGES],
-            (Self::Images, Side::Responder) => &[Kind::PEER_REFUSED, Kind::PEER_IMAGES_STALE],
-        };
-        kinds.contains(&kind)
-    }
 }
 
 /// The caller's first frame. Its format never changes.

@@ -3,6 +3,7 @@
 use super::*;
 use crate::base::id::TaskId;
 use crate::model::encoding::wire;
+use crate::model::encoding::wire::Kind;
 use crate::model::encoding::wire::{Frame, WireError};
 
 const NODE: NodeId = NodeId::new(7);
