@@ -9,11 +9,11 @@ use crate::base::id::{NodeId, TaskId};
 use crate::daemon::executor::execs::ExecClient;
 use crate::daemon::executor::logs::LinesNext;
 use crate::daemon::exports::{DataplaneStats, ImageStore, InUse, Volume};
+use crate::daemon::handle::NodeAddresses;
 use crate::daemon::handle::{
     Command, Handle, HostInfo, InitRequest, JoinRequest, LockChange, LogStream, Reply,
     RequestError, SwarmState, Tokens, TrustChange, View,
 };
-use crate::daemon::sessions::addresses::Whereabouts;
 use crate::model::engine::Labels;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest};
@@ -167,7 +167,7 @@ pub trait Engine: Send + Sync {
     fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient;
 
     /// A worker's own address and the addresses of its managers.
-    fn worker_addresses(&self) -> Result<Whereabouts, RequestError>;
+    fn worker_addresses(&self) -> Result<NodeAddresses, RequestError>;
 
     /// The tasks recorded on this node, without their status. Also works on a worker.
     fn stored_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError>;
@@ -309,8 +309,8 @@ impl Engine for Handle {
         Self::exec(self, node, request)
     }
 
-    fn worker_addresses(&self) -> Result<Whereabouts, RequestError> {
-        Self::whereabouts(self)
+    fn worker_addresses(&self) -> Result<NodeAddresses, RequestError> {
+        Self::node_addresses(self)
     }
 
     fn stored_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError> {

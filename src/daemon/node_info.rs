@@ -10,7 +10,6 @@ use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
 
 use crate::base::error_chain;
-use crate::daemon::handle::HostInfo;
 use crate::daemon::options::Options;
 use crate::host::images;
 use crate::host::net::reachable_subnets;
@@ -20,6 +19,23 @@ use crate::logic::manager::wire::DESCRIPTION_BYTES_MAX;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{DEVICES_MAX, NodeDescription, Platform};
 use crate::model::volume::{NODE_VOLUMES_MAX, NodeVolume};
+
+/// Static information about the host and the daemon.
+#[derive(Clone, Debug, Default)]
+pub struct HostInfo {
+    pub description: NodeDescription,
+    /// Kernel release.
+    pub kernel: String,
+    /// `PRETTY_NAME` of the operating system.
+    pub os: String,
+    /// `uname -m`.
+    pub machine: String,
+    /// Version of runc.
+    pub runc: String,
+    /// `1` or `2`.
+    pub cgroup_version: String,
+    pub data_root: String,
+}
 
 /// Search depth below `/dev`, enough for `/dev/bus/usb/001/002`.
 const DEVICE_DEPTH_MAX: usize = 4;

@@ -1,8 +1,63 @@
-//! Cluster-level request and response types exchanged between the API and the daemon.
+//! The requests that API threads send to the event loop, and their parameters and responses.
 
+use std::sync::Arc;
+
+use super::error::{RequestError, Responder, reply};
+use crate::base::id::NodeId;
 use crate::base::time::Span;
+use crate::logic::manager::io::{Command, Reply};
 use crate::model::cluster::BootstrapOptions;
 use crate::model::node::{Availability, Role};
+use crate::model::security::unlock_key::UnlockKey;
+use crate::model::security::validity::CERTIFICATE_LIFETIME_MIN;
+use crate::model::task::Task;
+
+/// Timeout for a command.
+pub(crate) const COMMAND_TIMEOUT_SECS: u64 = 30;
+
+/// How long a command is retried without a leader. Longer than an election takes.
+pub(crate) const LEADERLESS_TIMEOUT: Span = Span::from_secs(6);
+
+/// A request and its response channel. The method of `Handle` that sends it documents it.
+#[derive(Debug)]
+pub(crate) enum Request {
+    Command { command: Command, reply_tx: Responder<Reply> },
+    LocalTasks { reply_tx: Responder<Vec<Arc<Task>>> },
+    Init { request: InitRequest, reply_tx: Responder<NodeId> },
+    Join { request: JoinRequest, reply_tx: Responder<Role> },
+    Tokens { reply_tx: Responder<Tokens> },
+    ChangeTrust { change: TrustChange, reply_tx: Responder<Reply> },
+    UnlockKey { reply_tx: Responder<Option<UnlockKey>> },
+    ChangeLock { change: LockChange, reply_tx: Responder<Reply> },
+    Unlock { key: UnlockKey, reply_tx: Responder<()> },
+    Leave { force: bool, reply_tx: Responder<()> },
+    HostShutdown { reply_tx: Responder<()> },
+}
+
+impl Request {
+    /// Responds with an error.
+    pub(crate) fn fail(self, error: RequestError) {
+        match self {
+            Self::Command { reply_tx, .. }
+            | Self::ChangeTrust { reply_tx, .. }
+            | Self::ChangeLock { reply_tx, .. } => reply(&reply_tx, Err(error)),
+            Self::Unlock { reply_tx, .. }
+            | Self::Leave { reply_tx, .. }
+            | Self::HostShutdown { reply_tx } => reply(&reply_tx, Err(error)),
+            Self::LocalTasks { reply_tx } => reply(&reply_tx, Err(error)),
+            Self::Init { reply_tx, .. } => reply(&reply_tx, Err(error)),
+            Self::Join { reply_tx, .. } => reply(&reply_tx, Err(error)),
+            Self::Tokens { reply_tx } => reply(&reply_tx, Err(error)),
+            Self::UnlockKey { reply_tx } => reply(&reply_tx, Err(error)),
+        }
+    }
+
+    /// Responds with Docker's error for a node that is in no swarm.
+    pub(crate) fn fail_without_swarm(self) {
+        let needs_manager = !matches!(self, Self::LocalTasks { .. } | Self::Leave { .. });
+        self.fail(if needs_manager { RequestError::NoSwarm } else { RequestError::NotInSwarm });
+    }
+}
 
 /// Parameters of `swarm init`.
 #[derive(Clone, Debug, Default)]
@@ -75,4 +130,29 @@ pub enum LockChange {
     Off,
     /// Rotates the unlock key.
     Rotate,
+}
+
+/// Validates a certificate lifetime.
+///
+/// # Errors
+/// With Docker's text (swarmkit `manager/controlapi/cluster.go`).
+pub(crate) fn check_certificate_lifetime(lifetime: Span) -> Result<(), RequestError> {
+    if lifetime >= CERTIFICATE_LIFETIME_MIN {
+        return Ok(());
+    }
+    Err(RequestError::Invalid(
+        "rpc error: code = InvalidArgument desc = minimum certificate expiry time must be 1h0m0s"
+            .to_owned(),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lifetime_below_one_hour_is_rejected() {
+        assert!(check_certificate_lifetime(Span::from_secs(3_599)).is_err());
+        assert_eq!(check_certificate_lifetime(Span::from_secs(3_600)), Ok(()));
+    }
 }

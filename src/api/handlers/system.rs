@@ -9,8 +9,8 @@ use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::api::version::{API_VERSION, API_VERSION_MIN};
 use crate::base::id::NodeId;
+use crate::daemon::handle::NodeAddresses;
 use crate::daemon::handle::{HostInfo, SwarmState, View};
-use crate::daemon::sessions::addresses::Whereabouts;
 use crate::model::engine::Labels;
 use crate::model::engine::system::{
     Commit, Component, IndexConfig, Info, Peer, PlatformName, Plugins, RegistryConfig, Runtime,
@@ -220,7 +220,7 @@ fn count_containers(info: &mut Info, states: impl Iterator<Item = TaskState>) {
 
 /// The swarm information that a node has without a manager.
 fn local_swarm_info(engine: &dyn Engine, node: NodeId) -> Result<SwarmInfo, ApiError> {
-    let Whereabouts { address, managers } = engine.worker_addresses()?;
+    let NodeAddresses { address, managers } = engine.worker_addresses()?;
     let peer = |it: ManagerAddress| Peer { node_id: it.node.to_string(), addr: it.address };
     Ok(SwarmInfo {
         node_id: node.to_string(),

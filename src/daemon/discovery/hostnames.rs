@@ -7,11 +7,8 @@
 //! start.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use crate::base::time::{Span, Time};
-use crate::daemon::event_loop::EventLoop;
-use crate::host::net::address;
 
 /// Delay before the first lookup. Nodes that kept their address are found by then.
 const INITIAL_DELAY: Span = Span::from_secs(10);
@@ -24,54 +21,39 @@ const INTERVAL_MAX: Span = Span::from_secs(3_600);
 /// Maximum number of names per lookup.
 const NAMES_MAX: usize = 64;
 
-/// The state of the hostname lookups.
+/// The schedule of the lookups.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct HostnameLookups {
-    /// When to look up next.
-    pub(in crate::daemon) next_at: Option<Time>,
+pub(super) struct HostnameLookups {
+    next_at: Option<Time>,
     interval: Span,
-    /// The addresses from the last lookup.
-    pub(in crate::daemon) resolved: Vec<IpAddr>,
 }
 
 impl HostnameLookups {
-    /// Schedules the first lookup after gossip has started.
-    pub(in crate::daemon) fn start(&mut self, now: Time) {
-        (self.next_at, self.interval) = (Some(now + INITIAL_DELAY), INTERVAL_MIN);
+    /// The schedule after gossip has started.
+    pub(super) fn starting_at(now: Time) -> Self {
+        Self { next_at: Some(now + INITIAL_DELAY), interval: INTERVAL_MIN }
     }
-}
 
-impl EventLoop {
-    /// When due, looks up the hostnames of nodes that are not alive in gossip.
-    pub(in crate::daemon) fn poll_hostname_lookup(&mut self, now: Time) {
-        if self.gossip.lookups.next_at.is_none_or(|at| at > now) {
-            return;
-        }
-        self.gossip.lookups.next_at = None;
-        let Some(manager_state) = &self.node.seat else { return };
-        let alive = self.gossip.alive();
-        let unreachable = manager_state.manager.store().nodes();
-        let unreachable =
-            unreachable.filter(|node| node.id != self.node.id && !alive.contains(&node.id));
-        let names = unreachable.map(|node| node.description.hostname.clone());
-        let names: BTreeSet<String> = names.filter(|name| !name.is_empty()).collect();
+    pub(super) const fn deadline(&self) -> Option<Time> {
+        self.next_at
+    }
+
+    /// Returns the names to resolve if a lookup is due. `unreachable` lists the hostnames of the
+    /// nodes that are not alive in gossip.
+    pub(super) fn poll(
+        &mut self,
+        now: Time,
+        unreachable: impl FnOnce() -> BTreeSet<String>,
+    ) -> Option<Vec<String>> {
+        self.next_at.take_if(|at| *at <= now)?;
+        let names = unreachable().into_iter().filter(|name| !name.is_empty());
+        let names: Vec<String> = names.take(NAMES_MAX).collect();
         if names.is_empty() {
-            return;
+            return None;
         }
-        let names: Vec<String> = names.into_iter().take(NAMES_MAX).collect();
         log::debug!("resolving the hostnames of unreachable nodes: {}", names.join(", "));
-        self.node.links.resolve(names);
-        let interval = self.gossip.lookups.interval;
-        self.gossip.lookups.next_at = Some(now + interval);
-        self.gossip.lookups.interval = Span(interval.0.saturating_mul(2)).min(INTERVAL_MAX);
-    }
-
-    /// Handles a lookup result, ignoring this host's own addresses.
-    pub(in crate::daemon) fn on_hostnames_resolved(&mut self, mut resolved: Vec<IpAddr>) {
-        resolved.retain(|ip| !address::is_local(*ip));
-        if self.gossip.lookups.resolved != resolved {
-            self.gossip.lookups.resolved = resolved;
-            self.update_gossip_peers();
-        }
+        self.next_at = Some(now + self.interval);
+        self.interval = Span(self.interval.0.saturating_mul(2)).min(INTERVAL_MAX);
+        Some(names)
     }
 }

@@ -1,55 +1,15 @@
-//! Shares each node's memory usage through gossip. Among otherwise equal nodes, the scheduler
+//! Samples the memory usage that a node shares by gossip. Among otherwise equal nodes, the scheduler
 //! prefers the one with the lowest usage.
 //!
 //! The value is only a hint. It is in tenths, so that small changes cause no traffic.
 
-use crate::base::time::{Span, Time};
-use crate::daemon::event_loop::EventLoop;
-use crate::logic::manager::io::Input;
+use crate::base::time::Span;
 
-/// Sampling interval.
-const SAMPLE_INTERVAL: Span = Span::from_secs(60);
+pub(super) const SAMPLE_INTERVAL: Span = Span::from_secs(60);
 
-/// Gossip entry: memory in use, in tenths of the total.
-const MEMORY_ENTRY: &str = "memory";
-
-/// The memory usage that this node last published.
-#[derive(Debug, Default)]
-pub(in crate::daemon) struct MemoryReport {
-    /// When to sample next. `None` until gossip has started.
-    pub(in crate::daemon) next_at: Option<Time>,
-    tenths: Option<u8>,
-}
-
-impl MemoryReport {
-    /// The state after gossip has started, with nothing published yet.
-    pub(in crate::daemon) const fn starting_at(now: Time) -> Self {
-        Self { next_at: Some(now), tenths: None }
-    }
-}
-
-impl EventLoop {
-    /// Publishes this node's usage when due. The leader also passes every node's usage to its
-    /// manager.
-    pub(in crate::daemon) fn poll_memory_usage(&mut self, now: Time) {
-        if self.gossip.memory.next_at.is_none_or(|at| now < at) {
-            return;
-        }
-        self.gossip.memory.next_at = Some(now + SAMPLE_INTERVAL);
-        let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let tenths = used_tenths(&text);
-        if tenths != self.gossip.memory.tenths {
-            self.gossip.memory.tenths = tenths;
-            self.gossip.set(MEMORY_ENTRY, tenths.map(|it| it.to_string()));
-        }
-        if self.lead.is_none() {
-            return;
-        }
-        let local = tenths.map(|tenths| (self.node.id, tenths));
-        let loads = self.gossip.values(MEMORY_ENTRY).into_iter().chain(local);
-        let loads: Vec<Input> = loads.map(|(node, tenths)| Input::Load { node, tenths }).collect();
-        self.to_manager.extend(loads);
-    }
+/// This host's memory usage, in tenths of the total.
+pub(super) fn sample() -> Option<u8> {
+    used_tenths(&std::fs::read_to_string("/proc/meminfo").ok()?)
 }
 
 /// Computes the unavailable share of memory, in tenths, from the contents of `/proc/meminfo`.

@@ -1,5 +1,366 @@
-//! Finds other nodes by gossip and by host name.
+//! Finds other nodes through gossip: their liveness, and hints about manager addresses and the
+//! current leader.
+//!
+//! Gossip runs when there are other nodes and a key. Managers read the keys from the store; workers
+//! receive them at join and in their sessions. The keys are persisted so that a restarted node can
+//! find managers whose addresses changed. Gossip data is only a hint: an address is verified by the
+//! certificate of the peer that answers. A node that is alive in gossip is not Down, and gossip
+//! alone never moves a task.
+//!
+//! **Invariant:** nothing here blocks, except to join the gossip thread when it stops.
 
-pub(super) mod gossip;
-pub(super) mod hostnames;
-pub(super) mod memory;
+mod address;
+mod hostnames;
+mod keys;
+mod memory;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+use std::sync::Arc;
+
+use self::address::LocalAddress;
+use self::hostnames::HostnameLookups;
+use self::keys::{Keyring, key_id};
+use crate::base::error_chain;
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Time};
+use crate::daemon::host::Host;
+use crate::daemon::rpc::{Hints, Rpc};
+use crate::daemon::storage::identity::Identity;
+use crate::daemon::storage::node_files::{self, StoredGossip};
+use crate::host::gossip::{AdmittedNodes, Config, Gossip, Member};
+use crate::logic::store::Store;
+use crate::model::address::host_of;
+use crate::model::protocol::peer::ManagerAddress;
+
+/// The gossip port, the same on every node.
+const PORT: u16 = 7946;
+
+/// Delay before retrying a failed start.
+const START_RETRY_DELAY: Span = Span::from_secs(30);
+
+/// Maximum number of persisted peer addresses. Any one peer is enough to find the others.
+const PEERS_MAX: usize = 16;
+
+/// Gossip entry: the `address:port` on which the node accepts connections.
+const ADDRESS_ENTRY: &str = "at";
+
+/// Gossip entry: the term in which the node is the leader.
+const LEADER_ENTRY: &str = "leader";
+
+/// Gossip entry: the id of the newest key that the node can decrypt with.
+const KEY_ID_ENTRY: &str = "key";
+
+/// Gossip entry: memory in use, in tenths of the total.
+const MEMORY_ENTRY: &str = "memory";
+
+/// What this node knows about the others, apart from gossip.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KnownNodes<'a> {
+    /// `None` on a worker.
+    pub(crate) store: Option<&'a Store>,
+    pub(crate) managers: &'a [ManagerAddress],
+}
+
+/// This node's gossip state.
+#[derive(Debug)]
+pub(crate) struct Discovery {
+    host: Arc<Host>,
+    node: NodeId,
+    gossip: Option<Gossip>,
+    /// This node's RPC address.
+    address: Option<SocketAddr>,
+    /// The gossip address advertised to peers.
+    advertised: Option<SocketAddr>,
+    /// The Raft term, while this node is the leader.
+    leader_term: Option<u64>,
+    keyring: Keyring,
+    /// Last known peer addresses. Managers use their store instead.
+    peers: BTreeMap<NodeId, SocketAddr>,
+    /// The addresses from the last hostname lookup.
+    resolved: Vec<IpAddr>,
+    lookups: HostnameLookups,
+    retry_at: Option<Time>,
+    next_memory_sample: Option<Time>,
+    /// The memory usage that this node last published.
+    memory_tenths: Option<u8>,
+}
+
+impl Discovery {
+    /// Loads the persisted keys and peers. Gossip starts in [`Self::reconcile`].
+    pub(crate) fn load(host: Arc<Host>, node: NodeId) -> Self {
+        let StoredGossip { keys, peers } =
+            node_files::read_gossip(&host.data).unwrap_or_else(|err| {
+                log::warn!("cannot read the gossip keys: {}", error_chain::format(&err));
+                StoredGossip::default()
+            });
+        Self {
+            host,
+            node,
+            gossip: None,
+            address: None,
+            advertised: None,
+            leader_term: None,
+            keyring: Keyring::new(keys),
+            peers,
+            resolved: Vec::new(),
+            lookups: HostnameLookups::default(),
+            retry_at: None,
+            next_memory_sample: None,
+            memory_tenths: None,
+        }
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        let (key, lookup) = (self.keyring.deadline(), self.lookups.deadline());
+        [self.retry_at, key, lookup, self.next_memory_sample].into_iter().flatten().min()
+    }
+
+    /// A channel of coalesced change notifications. Call [`Self::apply_changes`] for each.
+    pub(crate) fn changes(&self) -> Option<async_channel::Receiver<()>> {
+        self.gossip.as_ref().map(Gossip::changes)
+    }
+
+    pub(crate) const fn local_address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
+    /// When each node was last seen. Omits nodes that were never seen, or not for a long time.
+    pub(crate) fn last_seen(&self) -> BTreeMap<NodeId, Time> {
+        self.members(|member| member.last_seen)
+    }
+
+    /// The nodes that advertise this key as their newest.
+    pub(crate) fn nodes_with_key(&self, key: &[u8; 32]) -> BTreeSet<NodeId> {
+        let id = key_id(key);
+        self.members(|it| (it.values.get(KEY_ID_ENTRY) == Some(&id)).then_some(()))
+            .into_keys()
+            .collect()
+    }
+
+    /// The RPC address advertised by a live node.
+    pub(crate) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
+        self.values(ADDRESS_ENTRY).remove(&node)
+    }
+
+    /// Installs and persists new gossip keys, primary first.
+    pub(crate) fn install_keys(&mut self, now: Time, keys: Vec<[u8; 32]>) {
+        if self.keyring.install(now, keys) {
+            self.persist(true);
+            self.apply_keys();
+        }
+    }
+
+    /// Advertises the term in which this node is the leader, or that it is not.
+    pub(crate) fn set_leader_term(&mut self, term: Option<u64>) {
+        self.leader_term = term;
+        self.publish(LEADER_ENTRY, term);
+    }
+
+    /// Starts or stops gossip as needed and runs its timers.
+    pub(crate) fn reconcile(
+        &mut self,
+        now: Time,
+        identity: &Identity,
+        known: KnownNodes<'_>,
+        rpc: &Rpc,
+    ) {
+        if self.keyring.expire(now) {
+            self.apply_keys();
+        }
+        self.look_up_hostnames(now, known, rpc);
+        let has_peers = known.store.is_none_or(|store| store.nodes().nth(1).is_some());
+        let advertise = self.address.map(|it| SocketAddr::new(it.ip(), PORT));
+        let advertise = advertise.filter(|_| has_peers && !self.keyring.keys().is_empty());
+        if self.gossip.is_some() && advertise == self.advertised {
+            return;
+        }
+        if let Some(gossip) = self.gossip.take() {
+            gossip.stop();
+            (self.next_memory_sample, self.memory_tenths) = (None, None);
+        }
+        self.advertised = advertise;
+        let Some(advertise) = advertise else { return self.retry_at = None };
+        if self.retry_at.is_none_or(|at| at <= now) {
+            self.start(now, identity, advertise);
+            self.update_peers(known);
+        }
+    }
+
+    /// Publishes this node's memory usage when a sample is due, and then returns that of every live
+    /// node, in tenths.
+    pub(crate) fn sample_memory(&mut self, now: Time) -> Option<BTreeMap<NodeId, u8>> {
+        self.next_memory_sample.filter(|at| *at <= now)?;
+        self.next_memory_sample = Some(now + memory::SAMPLE_INTERVAL);
+        let tenths = memory::sample();
+        if std::mem::replace(&mut self.memory_tenths, tenths) != tenths {
+            self.publish(MEMORY_ENTRY, tenths);
+        }
+        let mut all = self.values(MEMORY_ENTRY);
+        all.extend(tenths.map(|tenths| (self.node, tenths)));
+        Some(all)
+    }
+
+    /// Updates the admitted nodes and the addresses to contact. Managers know all nodes; workers
+    /// admit any.
+    pub(crate) fn update_peers(&self, known: KnownNodes<'_>) {
+        let Some(gossip) = &self.gossip else { return };
+        gossip.admit(known.store.map_or(AdmittedNodes::All, |store| {
+            AdmittedNodes::Only(store.nodes().map(|node| node.id.to_string()).collect())
+        }));
+        gossip.set_seeds(self.peer_ips(known).map(|ip| SocketAddr::new(ip, PORT)).collect());
+    }
+
+    /// Handles the result of a hostname lookup, ignoring this host's own addresses.
+    pub(crate) fn set_resolved(&mut self, mut resolved: Vec<IpAddr>, known: KnownNodes<'_>) {
+        resolved.retain(|ip| !crate::host::net::address::is_local(*ip));
+        if self.resolved != resolved {
+            self.resolved = resolved;
+            self.update_peers(known);
+        }
+    }
+
+    /// Passes gossip's hints about the managers to `rpc`. A worker also persists its peers.
+    pub(crate) fn apply_changes(&mut self, known: KnownNodes<'_>, rpc: &Rpc) {
+        let Some(members) = self.gossip.as_ref().map(Gossip::members) else { return };
+        let is_manager = |node: &NodeId| known.managers.iter().any(|it| it.node == *node);
+        let addresses = self.values(ADDRESS_ENTRY).into_iter().filter(|(node, _)| is_manager(node));
+        let claims = self.values::<u64>(LEADER_ENTRY).into_iter();
+        let claims = claims.filter(|(node, term)| is_manager(node) && *term > 0);
+        let leader = claims.max_by_key(|(_, term)| *term).map(|(node, _)| node);
+        rpc.set_hints(Hints { addresses: addresses.collect(), leader });
+        if known.store.is_none() {
+            self.remember_peers(&members);
+        }
+    }
+
+    /// Detects this node's address, and resets the connections of `rpc` if it has changed.
+    pub(crate) fn refresh_address(
+        &mut self,
+        identity: &mut Identity,
+        known: KnownNodes<'_>,
+        rpc: &mut Rpc,
+    ) {
+        let stored = known.store.and_then(|store| store.node(self.node)?.address.parse().ok());
+        let detected = address::detect(identity, &self.host.data, stored, self.peer_ips(known));
+        let Some(LocalAddress { address, configured }) = detected else { return };
+        let previous = self.address.replace(address);
+        if previous == Some(address) {
+            return;
+        }
+        self.retry_at = None;
+        if previous.is_some() || configured.is_some_and(|ip| ip != address.ip()) {
+            log::info!("this node's address changed to {address}");
+            rpc.address_changed(configured.map(|_| address.to_string()));
+            rpc.set_managers(known.managers, known.store.is_some());
+        }
+    }
+
+    fn start(&mut self, now: Time, identity: &Identity, advertise: SocketAddr) {
+        let (Some(keys), Ok(listen)) =
+            (self.keyring.active(), identity.listen.parse::<SocketAddr>())
+        else {
+            return;
+        };
+        let config = Config {
+            node: self.node.to_string(),
+            cluster: identity.cluster.to_string(),
+            listen: SocketAddr::new(listen.ip(), PORT),
+            advertise,
+            seeds: Vec::new(),
+            state_dir: self.host.data.node(),
+            clock: self.host.clock,
+        };
+        match Gossip::start(config, keys) {
+            Ok(gossip) => {
+                log::debug!("gossip has started as {advertise}");
+                (self.gossip, self.retry_at) = (Some(gossip), None);
+                self.lookups = HostnameLookups::starting_at(now);
+                self.next_memory_sample = Some(now);
+                self.publish(ADDRESS_ENTRY, self.address);
+                self.publish(KEY_ID_ENTRY, self.keyring.newest_id());
+                self.publish(LEADER_ENTRY, self.leader_term);
+            }
+            Err(err) => {
+                log::warn!("{} (will retry)", error_chain::format(&err));
+                self.retry_at = Some(now + START_RETRY_DELAY);
+            }
+        }
+    }
+
+    fn look_up_hostnames(&mut self, now: Time, known: KnownNodes<'_>, rpc: &Rpc) {
+        let mut lookups = std::mem::take(&mut self.lookups);
+        let names = lookups.poll(now, || {
+            let alive = self.members(|member| member.alive.then_some(()));
+            let nodes = known.store.into_iter().flat_map(Store::nodes);
+            let unreachable = nodes.filter(|it| it.id != self.node && !alive.contains_key(&it.id));
+            unreachable.map(|node| node.description.hostname.clone()).collect()
+        });
+        self.lookups = lookups;
+        if let Some(names) = names {
+            rpc.resolve(names);
+        }
+    }
+
+    /// Each member for which `read` returns a value.
+    fn members<T>(&self, read: impl Fn(&Member) -> Option<T>) -> BTreeMap<NodeId, T> {
+        let Some(gossip) = &self.gossip else { return BTreeMap::new() };
+        gossip.members().iter().filter_map(|it| Some((it.node.parse().ok()?, read(it)?))).collect()
+    }
+
+    /// Each live node's value for `key`. Skips values that do not parse.
+    fn values<T: FromStr>(&self, key: &str) -> BTreeMap<NodeId, T> {
+        self.members(|member| member.values.get(key).filter(|_| member.alive)?.parse().ok())
+    }
+
+    fn publish(&self, key: &str, value: Option<impl ToString>) {
+        let Some(gossip) = &self.gossip else { return };
+        let Some(value) = value else { return gossip.remove(key) };
+        if let Err(err) = gossip.set(key, &value.to_string()) {
+            log::warn!("cannot set the gossip value {key}: {err}");
+        }
+    }
+
+    fn apply_keys(&self) {
+        if let (Some(gossip), Some(keys)) = (&self.gossip, self.keyring.active()) {
+            gossip.rotate(keys);
+        }
+        self.publish(KEY_ID_ENTRY, self.keyring.newest_id());
+    }
+
+    /// The last known addresses of other nodes.
+    fn peer_ips(&self, known: KnownNodes<'_>) -> impl Iterator<Item = IpAddr> + use<> {
+        let managers = known.managers.iter().filter(|it| it.node != self.node);
+        let managers = managers.filter_map(|it| host_of(&it.address).parse().ok());
+        let nodes = known.store.into_iter().flat_map(Store::nodes).filter(|it| it.id != self.node);
+        let nodes = nodes.filter_map(|node| node.address.parse().ok());
+        let peers = self.peers.values().map(SocketAddr::ip).filter(|_| known.store.is_none());
+        let all = managers.chain(nodes).chain(peers).chain(self.resolved.iter().copied());
+        all.collect::<BTreeSet<IpAddr>>().into_iter()
+    }
+
+    /// Persists the peer addresses if they have changed.
+    fn remember_peers(&mut self, members: &[Member]) {
+        let mut peers = self.peers.clone();
+        for member in members.iter().filter(|it| it.alive) {
+            let Ok(node) = member.node.parse() else { continue };
+            if peers.len() >= PEERS_MAX && !peers.contains_key(&node) {
+                // Evict peers that are no longer members.
+                peers.retain(|id, _| members.iter().any(|it| it.node == id.to_string()));
+            }
+            if peers.len() < PEERS_MAX || peers.contains_key(&node) {
+                peers.insert(node, member.address);
+            }
+        }
+        if peers != self.peers {
+            self.peers = peers;
+            self.persist(false);
+        }
+    }
+
+    fn persist(&self, keys_changed: bool) {
+        let stored = StoredGossip { keys: self.keyring.keys().to_vec(), peers: self.peers.clone() };
+        self.host.state_writer.queue_gossip(stored, keys_changed);
+    }
+}

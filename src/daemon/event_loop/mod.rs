@@ -1,516 +1,805 @@
-//! The event loop that drives the manager and worker state machines, on the daemon's main thread.
+//! The event loop of a node that is in a swarm, on the daemon's main thread.
 //!
-//! Each iteration waits for an event, drains up to [`BATCH_EVENTS_MAX`], steps the state machines
-//! and dispatches their outputs: Raft entries go to the log thread as one batch, actions to the
-//! thread pool, routing tables to the proxy thread. The loop never blocks on any of them.
+//! It only routes: each event goes to the component that owns its subject, and each component's
+//! outputs go to the components that perform them. An iteration waits for an event, drains up to
+//! [`BATCH_EVENTS_MAX`], then steps the state machines until their input queues are empty. The loop
+//! never blocks on a disk, a container or a connection.
 
-pub(super) mod events;
-pub(super) mod node_log;
-pub(super) mod proposals;
-pub(super) mod quorum;
-pub(super) mod task_log;
-pub(super) mod wait;
+pub(crate) mod wait;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 
-use async_channel::{Receiver, Sender};
+use async_channel::Receiver;
 
-use crate::base::id::NodeId;
+use self::wait::Waiter;
+use crate::base::error_chain;
+use crate::base::id::{NodeId, RequestId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time};
-use crate::daemon::discovery::gossip::GossipState;
-use crate::daemon::event_loop::proposals::Waiting;
-use crate::daemon::event_loop::wait::{Sources, Wake, wait};
-use crate::daemon::executor::pool::ActionPool;
-use crate::daemon::handle::{Event, RequestError, Shared, SwarmState};
-use crate::daemon::lifecycle::init::PendingInit;
-use crate::daemon::lifecycle::node::Host;
-use crate::daemon::proxy_client::ProxyClient;
-use crate::daemon::rpc::Rpc;
-use crate::daemon::security::autolock::Locking;
-use crate::daemon::security::credentials::Issuer;
-use crate::daemon::sessions::leader::Leading;
-use crate::daemon::sessions::worker::Own;
-use crate::daemon::storage::identity::Identity;
-use crate::daemon::storage::log_thread::{LogRequest, LogThread, Persist};
+use crate::daemon::discovery::{Discovery, KnownNodes};
+use crate::daemon::error::{RequestError, Responder, reply};
+use crate::daemon::event::Event;
+use crate::daemon::executor::local_worker::LocalWorker;
+use crate::daemon::handle::{Shared, SwarmState};
+use crate::daemon::host::Host;
+use crate::daemon::manager::init::{self, PendingInit};
+use crate::daemon::manager::proposals::{self, CommandResult, Proposals, Purpose};
+use crate::daemon::manager::{LocalManager, quorum};
+use crate::daemon::requests::{InitRequest, Request};
+use crate::daemon::rpc::{LeaderEvent, Rpc, RpcEvent};
+use crate::daemon::security::authority::ClusterCa;
+use crate::daemon::security::autolock::{self, KeyStore};
+use crate::daemon::sessions::leader::{Effect, LeaderSessions};
+use crate::daemon::sessions::worker::WorkerConnection;
+use crate::daemon::sink::Sink;
+use crate::daemon::storage::identity::{self, Identity};
+use crate::daemon::storage::log_thread::LogEvent;
 use crate::host::net::address;
-use crate::host::os::alarm::Alarm;
-use crate::host::os::clock::Clock;
 use crate::host::pki::Authority;
-use crate::host::runtime::ExitEvent;
 use crate::host::secrets::vault::Vault;
+use crate::logic::manager::io::{Command, Reply};
 use crate::logic::manager::{self, Manager};
-use crate::logic::worker::{self, Worker};
-use crate::model::protocol::peer::ManagerAddress;
-use crate::model::security::validity::CERTIFICATE_LIFETIME;
+use crate::logic::security::admission;
+use crate::logic::security::rotation::Rotation;
+use crate::logic::worker_session::{self, ShutdownReason};
+use crate::logic::{dispatcher, worker};
+use crate::model::address::stored_address;
+use crate::model::cluster::{BootstrapOptions, FEATURE_LEVEL};
+use crate::model::node::Role;
+use crate::model::protocol::peer::{ManagerAddress, Refusal};
+use crate::model::security::unlock_key::UnlockKey;
 
 /// Maximum number of events handled before the state machines are stepped.
 const BATCH_EVENTS_MAX: usize = 256;
 
-/// How long a stopping daemon waits to transfer leadership and notify the leader.
-const GOODBYE_MAX: Span = Span::from_secs(1);
-
-/// Why the event loop exited.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
+/// Why an event loop exited.
+#[derive(Debug)]
+pub(crate) enum Exit {
     /// The daemon is stopping. Containers and the proxy keep running.
     Stop,
-    /// The host is shutting down, so containers must be stopped.
-    GoesDown,
-    /// The node is leaving its swarm, so all swarm state must be removed.
-    Leave,
-    /// A fatal error, such as a log that this release cannot read. The daemon must exit; containers
-    /// keep running.
-    Broken(String),
+    /// The host is shutting down. Respond once the containers are stopped.
+    HostShutdown(Responder<()>),
+    /// The node is leaving. Respond once its state is removed, and then stop if `then_stop`.
+    Leave { reply_tx: Responder<()>, then_stop: bool },
+    /// For example a log that this release cannot read. The daemon exits; containers keep running.
+    Fatal(String),
 }
 
-/// A swarm node's state machines and the components that execute their outputs.
+/// The components of a node that have threads, and so must be stopped after its loop has exited.
 #[derive(Debug)]
-pub(super) struct Node {
-    pub(super) id: NodeId,
-    /// None on a worker.
-    pub(super) seat: Option<ManagerState>,
-    pub(super) worker: Worker,
-    pub(super) plane: ProxyClient,
-    pub(super) acts: ActionPool,
-    pub(super) links: Rpc,
+pub(crate) struct Node {
+    pub(crate) worker: LocalWorker,
+    /// `None` on a worker.
+    pub(crate) manager: Option<LocalManager>,
+    pub(crate) rpc: Rpc,
 }
 
-/// The manager state machine and its Raft log thread.
+/// The persisted state that the event loop starts from.
 #[derive(Debug)]
-pub(super) struct ManagerState {
-    pub(super) manager: Manager,
-    pub(super) log: LogThread,
-}
-
-/// The inputs for constructing the event loop, other than the node.
-#[derive(Debug)]
-pub(super) struct Setting {
-    pub(super) host: Arc<Host>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) identity: Identity,
-    pub(super) clock: Clock,
-    pub(super) requests: Rng,
+pub(crate) struct NodeConfig {
+    pub(crate) identity: Identity,
+    pub(crate) request_ids: Rng,
     /// Last known manager addresses. Empty if this node created the cluster.
-    pub(super) managers: Vec<ManagerAddress>,
+    pub(crate) managers: Vec<ManagerAddress>,
     /// The root CA of a new cluster, until the store has it.
-    pub(super) founding: Option<Authority>,
-    pub(super) vault: Vault,
+    pub(crate) bootstrap_ca: Option<Authority>,
+    pub(crate) vault: Vault,
 }
 
-/// The event loop's state.
+/// The node's components. Each keeps its state private.
 #[derive(Debug)]
-pub(super) struct EventLoop {
-    pub(super) host: Arc<Host>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) identity: Identity,
-    pub(super) clock: Clock,
-    pub(super) requests: Rng,
-    pub(super) waiting: Waiting,
-    pub(super) node: Node,
-    pub(super) to_manager: VecDeque<manager::io::Input>,
-    pub(super) to_worker: VecDeque<worker::io::Input>,
-    pub(super) writes: Vec<Persist>,
+pub(crate) struct EventLoop {
+    host: Arc<Host>,
+    shared: Arc<Shared>,
+    identity: Identity,
+    worker: LocalWorker,
+    manager: Option<LocalManager>,
+    rpc: Rpc,
+    proposals: Proposals,
     /// Present while this node's manager is the leader.
-    pub(super) lead: Option<Leading>,
-    pub(super) own: Own,
-    pub(super) gossip: GossipState,
-    /// The certificate issuer, once the store has the cluster's CA state.
-    pub(super) issuer: Option<Issuer>,
-    pub(super) founding: Option<Authority>,
-    /// The certificate lifetime to use when the cluster's CA state is first written.
-    pub(super) certificate_life: Span,
-    pub(super) lock: Locking,
-    /// The last store index that was reconciled.
-    pub(super) seen: u64,
-    /// The current leader according to this node's manager.
-    pub(super) leader: Option<NodeId>,
-    /// The shutdown deadline, and whether this manager was the leader when shutdown started.
-    pub(super) stopping: Option<(Time, bool)>,
-    /// The daemon is stopping because the host is shutting down.
-    pub(super) goes_down: bool,
-    /// The daemon is stopping because the node is leaving its swarm.
-    pub(super) leaves: bool,
-    /// When to next persist the cached information about the cluster's services.
-    pub(super) keep_known_at: Option<Time>,
-    exits: Receiver<ExitEvent>,
-    /// The pending `init` request, answered once the cluster is persisted.
-    pub(super) init: Option<PendingInit>,
-    /// A fatal error that terminates the loop.
-    pub(super) broken: Option<String>,
+    sessions: Option<LeaderSessions>,
+    connection: WorkerConnection,
+    discovery: Discovery,
+    ca: ClusterCa,
+    keys: KeyStore,
+    init: Option<PendingInit>,
+    /// The leader and the store index that the components last saw.
+    leader: Option<NodeId>,
+    store_index: u64,
+    /// Set during a graceful shutdown.
+    exit: Option<Exit>,
+    fatal: Option<String>,
 }
 
 impl EventLoop {
-    pub(super) fn new(node: Node, setting: Setting, exits: Receiver<ExitEvent>) -> Self {
-        let Setting { host, shared, identity, clock, requests, managers, founding, vault } =
-            setting;
-        Self {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        shared: Arc<Shared>,
+        node: Node,
+        config: NodeConfig,
+    ) -> Self {
+        let Node { worker, manager, rpc } = node;
+        let NodeConfig { identity, request_ids, managers, bootstrap_ca, vault } = config;
+        let id = identity.node;
+        let event_loop = Self {
+            proposals: Proposals::new(id, request_ids),
+            sessions: None,
+            connection: WorkerConnection::new(id, managers),
+            discovery: Discovery::load(Arc::clone(&host), id),
+            ca: ClusterCa::new(id, identity.cluster, bootstrap_ca),
+            keys: KeyStore::new(vault),
+            init: None,
+            leader: None,
+            store_index: 0,
+            exit: None,
+            fatal: None,
             host,
             shared,
             identity,
-            clock,
-            requests,
-            waiting: Waiting::default(),
-            node,
-            lead: None,
-            own: Own::new(managers),
-            gossip: GossipState::default(),
-            issuer: None,
-            founding,
-            certificate_life: CERTIFICATE_LIFETIME,
-            lock: Locking::new(vault),
-            seen: 0,
-            leader: None,
-            stopping: None,
-            goes_down: false,
-            leaves: false,
-            keep_known_at: None,
-            to_manager: VecDeque::new(),
-            to_worker: VecDeque::new(),
-            writes: Vec::new(),
-            exits,
-            init: None,
-            broken: None,
-        }
+            worker,
+            manager,
+            rpc,
+        };
+        event_loop.publish_role();
+        event_loop
     }
 
-    /// Runs until the daemon stops or the node leaves. Returns the node so that the caller can stop
-    /// its threads.
-    pub(super) async fn run(mut self, events: &Receiver<Event>) -> (Node, Ended) {
-        let description = self.node.acts.current_description();
-        // A manager that joined receives the cluster's state from the leader and must not
-        // bootstrap.
-        let founds = self.own.managers.is_empty();
-        if let Some(seat) =
-            self.node.seat.as_mut().filter(|it| founds && !it.manager.is_bootstrapped())
+    /// Sets up the new cluster that [`Self::run`] creates, and responds once that is persisted.
+    pub(crate) fn set_pending_init(
+        &mut self,
+        options: BootstrapOptions,
+        certificate_lifetime: Option<Span>,
+        unlock_key: Option<UnlockKey>,
+        reply_tx: Responder<NodeId>,
+    ) {
+        if let Some(lifetime) = certificate_lifetime {
+            self.ca.set_bootstrap_lifetime(lifetime);
+        }
+        if let Some(manager) = &mut self.manager {
+            manager.set_bootstrap_options(options);
+        }
+        self.keys.reconciler().set_initial_key(unlock_key);
+        self.init = Some(PendingInit::new(reply_tx, 1));
+    }
+
+    /// Runs until the daemon stops or the node leaves.
+    pub(crate) async fn run(mut self, events: &Receiver<Event>) -> (Node, Exit) {
+        self.start();
+        let mut waiter = Waiter::new(&self.host, events);
+        let exit = 'running: loop {
+            let first = waiter.next(self.deadline(), self.discovery.changes()).await;
+            let queued = std::iter::from_fn(|| events.try_recv().ok());
+            for event in first.into_iter().chain(queued).take(BATCH_EVENTS_MAX) {
+                if let Some(exit) = self.handle(event) {
+                    break 'running exit;
+                }
+            }
+            self.step();
+            if let Some(exit) = self.fatal.take().map(Exit::Fatal).or_else(|| self.poll_shutdown())
+            {
+                break exit;
+            }
+        };
+        (Node { worker: self.worker, manager: self.manager, rpc: self.rpc }, exit)
+    }
+
+    fn start(&mut self) {
+        // A manager that joined receives the cluster's state from the leader.
+        if let Some(manager) = &mut self.manager
+            && self.connection.session().managers().is_empty()
         {
-            let mut outputs = Vec::new();
-            seat.manager.bootstrap(self.clock.now(), description, &mut outputs);
-            outputs.into_iter().for_each(|output| self.perform_manager(output));
+            let outputs = manager.bootstrap(self.host.clock.now(), self.worker.description());
+            self.route_manager_outputs(outputs);
         }
-        self.node.links.set_managers(&self.own.managers, self.node.seat.is_some());
-        self.tell_api();
-        self.load_gossip_state();
-        self.to_worker.push_back(worker::io::Input::Interfaces(address::interface_addresses()));
-        self.to_worker.push_back(worker::io::Input::Tick);
-        self.turn();
-        let mut alarm = Alarm::default();
-        loop {
-            let deadline = self.deadline();
-            let gossip = self.gossip.changes();
-            let sources = Sources { events, exits: &self.exits, gossip };
-            let mut next = match wait(sources, deadline, &self.clock, &mut alarm).await {
-                Wake::Event(event) => Some(event),
-                Wake::Deadline => None,
-                Wake::Closed => return (self.node, Ended::Stop),
-            };
-            let mut taken = 0;
-            while let Some(event) = next.take() {
-                if let Some(ended) = self.take(event) {
-                    return (self.node, ended);
-                }
-                taken += 1;
-                if taken < BATCH_EVENTS_MAX {
-                    next = events.try_recv().ok();
-                }
-            }
-            self.turn();
-            if let Some(reason) = self.broken.take() {
-                return (self.node, Ended::Broken(reason));
-            }
-            if self.stopped() {
-                let ended = match (self.leaves, self.goes_down) {
-                    (true, _) => Ended::Leave,
-                    (false, true) => Ended::GoesDown,
-                    (false, false) => Ended::Stop,
-                };
-                return (self.node, ended);
-            }
-        }
+        self.rpc.set_managers(self.connection.session().managers(), self.manager.is_some());
+        self.update_proxy_identity();
+        self.refresh_address();
+        self.step();
     }
 
-    /// The earliest timer deadline.
+    /// The earliest timer deadline of all components.
     fn deadline(&self) -> Option<Time> {
-        let manager = self.node.seat.as_ref().and_then(|seat| seat.manager.deadline());
-        let lead = self.lead.as_ref().and_then(|lead| lead.deadline(self.clock.now().mono));
-        let stop = self.stopping.map(|(by, _)| self.next_session_by().unwrap_or(by).min(by));
-        let (worker, again) = (self.node.worker.deadline(), self.waiting.deadline());
-        let (gossip, lock) = (self.gossip.deadline(), self.lock.deadline());
-        let all = [manager, worker, lead, again, stop, gossip, lock, self.keep_known_at];
-        all.into_iter().flatten().min()
+        let now = self.now();
+        let deadlines = [
+            self.manager().and_then(Manager::deadline),
+            self.sessions.as_ref().and_then(|sessions| sessions.dispatcher().deadline(now)),
+            self.worker.deadline(),
+            self.proposals.deadline(),
+            self.connection.session().deadline(now),
+            self.discovery.deadline(),
+            self.ca.deadline(now),
+            self.keys.deadline(now),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
-    /// Whether a requested shutdown can complete now.
-    fn stopped(&mut self) -> bool {
-        let Some((by, led)) = self.stopping else { return false };
-        let said = self.has_said_goodbye(led);
-        self.turn();
-        said || self.clock.now().mono >= by
-    }
-
-    /// Dispatches an event. Returns `Some` if the loop must exit.
-    fn take(&mut self, event: Event) -> Option<Ended> {
+    /// Routes an event. Returns `Some` if the loop must exit at once.
+    fn handle(&mut self, event: Event) -> Option<Exit> {
         match event {
-            Event::Command { command, reply_tx: answer } => self.ask(command, answer),
-            Event::Init { request, reply_tx: answer } => self.reinit(&request, answer),
-            Event::Join { reply_tx: answer, .. } => reply(&answer, Err(RequestError::AlreadySwarm)),
-            Event::LocalTasks { reply_tx: answer } => reply(&answer, Ok(self.node.worker.tasks())),
-            Event::Tokens { reply_tx: answer } => reply(&answer, self.tokens()),
-            Event::ChangeTrust { change, reply_tx: answer } => self.change_trust(change, answer),
-            Event::UnlockKey { reply_tx: answer } => reply(&answer, self.unlock_key()),
-            Event::ChangeLock { change, reply_tx: answer } => self.change_lock(change, answer),
-            Event::Unlock { reply_tx: answer, .. } => reply(&answer, Err(self.not_locked())),
-            Event::Leave { force, reply_tx: answer } => {
-                if let Some(refused) = self.must_stay().filter(|_| !force) {
-                    reply(&answer, Err(refused));
-                    return None;
+            Event::Request(request) => self.handle_request(*request),
+            Event::Executor(event) => {
+                self.shared.observe(&event);
+                self.worker.handle(event);
+            }
+            Event::Log(event) => {
+                if let LogEvent::PersistFailed { reason, .. } = &event
+                    && let Some(init) = self.init.take()
+                {
+                    init.fail(reason);
                 }
-                if self.stopping.is_some() {
-                    reply(&answer, Err(RequestError::Stopping));
-                    return None;
-                }
-                // The response is sent after the loop has exited and cleanup is complete.
-                self.node.acts.set_leave_reply(answer);
-                self.leaves = true;
-                self.say_goodbye(GOODBYE_MAX);
+                self.send_to_manager(event.into());
             }
-            Event::Persisted { ticket } => {
-                self.to_manager.push_back(manager::io::Input::Persisted { ticket });
+            Event::Rpc(event) => self.handle_rpc(event),
+            Event::Gossip => {
+                let known = known_nodes(self.manager.as_ref(), &self.connection);
+                self.discovery.apply_changes(known, &self.rpc);
             }
-            Event::PersistFailed { ticket, reason } => {
-                self.fail_init(&reason);
-                self.to_manager.push_back(manager::io::Input::PersistRefused { ticket, reason });
-            }
-            Event::SnapshotSaved { index } => {
-                self.to_manager.push_back(manager::io::Input::SnapshotSaved { index });
-            }
-            Event::SnapshotFailed { index } => {
-                self.to_manager.push_back(manager::io::Input::SnapshotRefused { index });
-            }
-            Event::ActionFinished { task, outcome } => {
-                let outcome = self.node.acts.action_finished(task, outcome);
-                self.to_worker.push_back(worker::io::Input::ActionFinished { task, outcome });
-            }
-            Event::ImageMissing { image, task, work } => {
-                self.node.acts.wait_for_image(image, task, work)
-            }
-            Event::PullFinished { image, pulled } => {
-                self.to_worker.extend(self.node.acts.pull_finished(&image, &pulled));
-            }
-            Event::Mounted { point } => self.to_worker.extend(self.node.acts.mounted(&point)),
-            Event::ProbeFinished { task, probed } => {
-                self.node.acts.probe_finished();
-                self.to_worker.push_back(worker::io::Input::ProbeFinished { task, result: probed });
-            }
-            Event::Exited { task, exit } => {
-                self.to_worker.push_back(worker::io::Input::Exited { task, exit });
-            }
-            Event::RoutesApplied { generation, refused } => {
-                self.shared.set_refused_ports(&refused);
-                self.to_worker.push_back(worker::io::Input::RoutesApplied { generation, refused });
-            }
-            Event::Rpc(heard) => self.heard(heard),
-            Event::HostShutdown { reply_tx: answer } => self.go_down(answer),
-            Event::Gossip => self.gossip_changed(),
-            Event::Logs { node, request: asked, messages: said } => {
-                self.ask_logs(node, asked, said)
-            }
-            Event::CheckImages { node, tasks, reply } => self.check_images(node, tasks, reply),
-            Event::Exec { node, work } => self.exec(node, work),
-            Event::Volumes(query) => self.node.links.query_volumes(query),
-            // Let containers use their grace period. A second signal forces an exit.
-            Event::Stop if self.goes_down => {}
-            Event::Stop if self.leaves => self.node.acts.stop_after_leaving(),
-            // A second stop request takes effect immediately.
-            Event::Stop if self.stopping.is_some() => return Some(Ended::Stop),
-            Event::Stop => self.say_goodbye(GOODBYE_MAX),
+            Event::Stop => match &mut self.exit {
+                None => self.start_shutdown(ShutdownReason::DaemonStop, Exit::Stop),
+                // Let containers use their grace period.
+                Some(Exit::HostShutdown(_)) => {}
+                Some(Exit::Leave { then_stop, .. }) => *then_stop = true,
+                // A second stop signal takes effect immediately.
+                Some(Exit::Stop | Exit::Fatal(_)) => return Some(Exit::Stop),
+            },
         }
         None
     }
 
-    /// Steps both state machines until their input queues are empty, then submits the log writes.
-    fn turn(&mut self) {
-        let now = self.clock.now();
-        self.ask_again(now.mono);
-        if let Some(seat) = &self.node.seat
-            && seat.manager.deadline().is_some_and(|deadline| deadline <= now.mono)
-        {
-            self.to_manager.push_back(manager::io::Input::Tick);
+    fn handle_request(&mut self, request: Request) {
+        let store = self.manager().map(Manager::store).ok_or(RequestError::NotManager);
+        match request {
+            Request::Command { command, reply_tx } => self.submit(Ok(Some(command)), reply_tx),
+            Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(self.worker.state().tasks())),
+            Request::Init { request, reply_tx } => match self.force_new_cluster(&request) {
+                Ok(epoch) => self.init = Some(PendingInit::new(reply_tx, epoch)),
+                Err(error) => reply(&reply_tx, Err(error)),
+            },
+            Request::Join { reply_tx, .. } => reply(&reply_tx, Err(RequestError::AlreadySwarm)),
+            Request::Tokens { reply_tx } => reply(&reply_tx, store.and_then(|_| self.ca.tokens())),
+            Request::ChangeTrust { change, reply_tx } => {
+                self.submit(
+                    store.and_then(|store| self.ca.change(change, store)).map(Some),
+                    reply_tx,
+                );
+            }
+            Request::UnlockKey { reply_tx } => {
+                reply(&reply_tx, store.and_then(autolock::unlock_key))
+            }
+            Request::ChangeLock { change, reply_tx } => {
+                self.submit(store.and_then(|store| autolock::change(change, store)), reply_tx);
+            }
+            Request::Unlock { reply_tx, .. } => {
+                reply(&reply_tx, store.and(Err(RequestError::NotLocked)))
+            }
+            Request::Leave { force, reply_tx } => {
+                let states = self.connection.session().node_states();
+                let manager = self.manager().filter(|_| !force);
+                match manager.and_then(|it| quorum::leave_refusal(self.identity.node, it, states)) {
+                    Some(refusal) => reply(&reply_tx, Err(refusal)),
+                    None if self.exit.is_some() => reply(&reply_tx, Err(RequestError::Stopping)),
+                    None => {
+                        let exit = Exit::Leave { reply_tx, then_stop: false };
+                        self.start_shutdown(ShutdownReason::Leave, exit);
+                    }
+                }
+            }
+            Request::HostShutdown { reply_tx } if self.exit.is_some() => {
+                reply(&reply_tx, Err(RequestError::Stopping));
+            }
+            Request::HostShutdown { reply_tx } => {
+                log::info!("the host is shutting down; notifying the swarm");
+                self.start_shutdown(ShutdownReason::HostShutdown, Exit::HostShutdown(reply_tx));
+            }
         }
-        if self.node.worker.deadline().is_some_and(|deadline| deadline <= now.mono) {
-            self.to_worker.push_back(worker::io::Input::Tick);
+    }
+
+    fn handle_rpc(&mut self, event: RpcEvent) {
+        match event {
+            RpcEvent::Raft { from, bytes } => {
+                self.manager.iter_mut().for_each(|it| it.receive(from, &bytes))
+            }
+            RpcEvent::Reachable { peer } => {
+                self.send_to_manager(manager::io::Input::Reachable { peer })
+            }
+            RpcEvent::Node(id, event) => {
+                if let Some(sessions) = &mut self.sessions {
+                    sessions.receive(id, event);
+                    self.step_dispatcher();
+                }
+            }
+            RpcEvent::ProbeAnswered { node } => {
+                self.dispatch(dispatcher::io::Input::ProbeAnswered(node))
+            }
+            // The session was opened just before this manager became the leader.
+            RpcEvent::Leader(_, LeaderEvent::Connected { .. }) if self.sessions.is_some() => {}
+            RpcEvent::Leader(number, event) => {
+                let outputs =
+                    self.connection.receive(self.now(), number, event, self.worker.state());
+                self.route_session_outputs(outputs);
+            }
+            RpcEvent::SessionRefused(refusal) => {
+                // A removed node stops its tasks, because they now run elsewhere and must not run
+                // twice. Their data and logs remain until the user runs `leave`.
+                let is_new = self.shared.set_session_rejection(Some(refusal.to_string()));
+                if is_new && refusal == Refusal::Removed {
+                    log::error!("{refusal}; its tasks are stopped");
+                    self.worker.push(worker::io::Input::Removed);
+                }
+            }
+            RpcEvent::ForwardRequest { from, bytes, responder } => {
+                self.proposals.submit_forwarded(self.manager.as_mut(), from, &bytes, responder);
+            }
+            RpcEvent::ForwardResponse { request, response } => {
+                self.complete_proposal(request, proposals::decode_forwarded(response.as_deref()));
+            }
+            RpcEvent::ReadStore { reply_tx } => self.submit(Ok(Some(Command::Read)), reply_tx),
+            RpcEvent::JoinRequest { join, from, responder } => {
+                let admitted = self.ca.start_join(self.leading(), *join, from, responder);
+                if let (Some((request, command, join)), Some(manager)) =
+                    (admitted, &mut self.manager)
+                {
+                    let purpose = Purpose::Join(Box::new(join));
+                    self.proposals.propose(manager, Some(request), command, purpose);
+                }
+            }
+            RpcEvent::Withdrawn { node } => {
+                let commands = self.leading().map(|it| admission::withdraw(it.store(), node));
+                for command in commands.unwrap_or_default() {
+                    self.propose(command, Purpose::BestEffort);
+                }
+            }
+            RpcEvent::RenewRequest { node, csr, responder } => {
+                self.ca.renew(self.leading(), node, &csr, &responder);
+            }
+            RpcEvent::Renewed { role } => self.apply_certificate(role),
+            RpcEvent::NodeAddress { node, responder } => {
+                if self.address_of(node).is_some_and(|it| responder.try_send(it).is_err()) {
+                    log::debug!("a call to node {node} was cancelled");
+                }
+            }
+            RpcEvent::HostChanged => self.apply_host_change(),
+            RpcEvent::Resolved { addresses } => {
+                let known = known_nodes(self.manager.as_ref(), &self.connection);
+                self.discovery.set_resolved(addresses, known);
+            }
         }
-        let (mut managed, mut worked) = (Vec::new(), Vec::new());
+    }
+
+    /// Steps the state machines until their input queues are empty, then submits the log writes.
+    fn step(&mut self) {
+        let now = self.host.clock.now();
+        if let Some(manager) = &mut self.manager {
+            self.proposals.retry(now.mono, manager);
+            manager.run_timers(now.mono);
+        }
+        self.worker.run_timers(now.mono);
+        let usage = self.discovery.sample_memory(now.mono).filter(|_| self.sessions.is_some());
+        for (node, tenths) in usage.unwrap_or_default() {
+            self.send_to_manager(manager::io::Input::Load { node, tenths });
+        }
         loop {
-            if let Some(input) = self.to_manager.pop_front() {
-                let Some(seat) = &mut self.node.seat else { continue };
-                if matches!(input, manager::io::Input::PersistRefused { .. }) {
-                    // The manager is about to roll back its proposals, so discard their writes.
-                    self.writes.clear();
-                    seat.log.write(LogRequest::Resume);
-                }
-                seat.manager.step(now, input, &mut managed);
-                for output in managed.drain(..) {
-                    self.perform_manager(output);
-                }
-            } else if let Some(input) = self.to_worker.pop_front() {
-                self.find_late(now, &input);
-                self.node.worker.step(now, input, &mut worked);
-                for output in worked.drain(..) {
-                    self.perform_worker(output);
-                }
+            if let Some(outputs) = self.manager.as_mut().and_then(|manager| manager.step(now)) {
+                self.route_manager_outputs(outputs);
+            } else if self.worker.has_inputs() {
+                self.worker.step(now).into_iter().for_each(|report| self.send_report(report));
             } else {
-                self.look(now);
-                if self.to_manager.is_empty() && self.to_worker.is_empty() {
+                self.reconcile(now);
+                if !self.worker.has_inputs()
+                    && !self.manager.as_ref().is_some_and(LocalManager::has_inputs)
+                {
                     break;
                 }
             }
         }
-        self.log_changes(now.mono);
-        self.reconcile_gossip(now.mono);
-        self.hand_over_writes();
-        self.complete_init();
-        self.poll_mesh_cache(now.mono);
-    }
-
-    /// Passes tasks found without a record to the worker before the assignments that name them.
-    fn find_late(&mut self, now: Now, input: &worker::io::Input) {
-        let worker::io::Input::Assignments(assignments) = input else { return };
-        if self.node.worker.accepts(assignments) {
-            self.node
-                .worker
-                .add_recovered(now, &self.node.acts.recover_from_assignments(assignments));
+        let known = known_nodes(self.manager.as_ref(), &self.connection);
+        self.discovery.reconcile(now.mono, &self.identity, known, &self.rpc);
+        let Some(manager) = &mut self.manager else { return };
+        manager.flush();
+        if let Some(sessions) = &mut self.sessions {
+            sessions.log_changes(now.mono, manager.state());
+        }
+        let (store, is_locking) = (manager.state().store(), self.keys.reconciler().is_pending());
+        if let Some(init) = self.init.take_if(|init| init.is_persisted(store) && !is_locking) {
+            init.complete(self.identity.node);
         }
     }
 
-    /// Reconciles the daemon with the manager's current state.
-    fn look(&mut self, now: Now) {
-        self.leave_old_epoch();
-        let Some(seat) = &self.node.seat else { return };
-        let (leads, index) = (seat.manager.is_leader(), seat.manager.store().index());
-        let leader = seat.manager.raft().leader();
-        if leads != self.lead.is_some() {
-            if leads {
-                self.begin_leading(now)
-            } else {
-                self.stop_leading()
-            }
-            self.publish_leadership();
-            self.node.links.set_leader(leader, leads);
-        } else if leader != self.leader {
-            self.node.links.set_leader(leader, leads);
+    /// Passes changes of the manager's leadership and store on to the other components.
+    fn reconcile(&mut self, now: Now) {
+        let session = self.connection.session();
+        if self.manager().is_some_and(|it| session.must_discard_log(it, self.worker.state())) {
+            log::info!(
+                "a new cluster was forced while this manager was disconnected; discarding its Raft log"
+            );
+            self.demote();
+            self.promote();
         }
-        self.leader = leader;
+        let Some(manager) = self.manager() else { return };
+        let (is_leader, leader) = (manager.is_leader(), manager.raft().leader());
+        let index = manager.store().index();
+        let leadership_changed = is_leader != self.sessions.is_some();
+        if leadership_changed {
+            self.set_leading(is_leader);
+        }
+        if std::mem::replace(&mut self.leader, leader) != leader || leadership_changed {
+            self.rpc.set_leader(leader, is_leader);
+        }
         self.shared.set_leaderless(leader.is_none());
-        if index != self.seen {
-            self.seen = index;
-            self.watch_nodes(now.mono);
-            if let Some(managers) = self.new_managers() {
-                self.note_managers(managers.clone());
-                self.tell_all(
-                    crate::model::protocol::peer::SessionUpdate::Managers(managers),
-                    false,
-                );
-            }
-            self.update_gossip_peers();
-            self.tell_trust_of_nodes();
-            self.store_leader_address();
+        if std::mem::replace(&mut self.store_index, index) != index || leadership_changed {
+            self.apply_store_change();
         }
-        self.look_at_trust();
-        self.look_at_rotation(now);
-        self.look_at_lock(now.mono);
-        self.attend(now);
-        self.tell_states();
+        if let Err(reason) = self.reconcile_security(now) {
+            self.fatal = Some(reason);
+        }
+        self.dispatch(dispatcher::io::Input::Tick);
     }
 
-    fn hand_over_writes(&mut self) {
-        let Some(seat) = &mut self.node.seat else { return };
-        if let Some(cluster) = seat.manager.store().cluster() {
-            seat.log.set_feature_level(cluster.feature_level);
+    fn apply_store_change(&mut self) {
+        self.dispatch(dispatcher::io::Input::StoreChanged);
+        if let Some(input) = self.manager().and_then(worker_session::Input::stored_managers) {
+            self.step_session(input);
         }
-        if !self.writes.is_empty() {
-            seat.log.write(LogRequest::Batch(std::mem::take(&mut self.writes)));
+        self.discovery.update_peers(known_nodes(self.manager.as_ref(), &self.connection));
+        self.rpc.set_nodes(self.manager());
+        self.store_local_address();
+    }
+
+    fn reconcile_security(&mut self, now: Now) -> Result<(), String> {
+        let Some(manager) = &self.manager else { return Ok(()) };
+        if self.ca.reload(manager.state(), &self.rpc)? {
+            self.update_proxy_identity();
+            let keys = self.ca.record().map(|record| record.trust().gossip_keys.clone());
+            self.discovery.install_keys(now.mono, keys.unwrap_or_default());
+            self.dispatch(dispatcher::io::Input::TrustChanged);
+        }
+        let Some(manager) = &mut self.manager else { return Ok(()) };
+        if let Some(sessions) = &self.sessions {
+            let leader = (manager.state().store(), sessions.dispatcher());
+            if let Some(command) = self.ca.rotate(now, leader, &self.rpc, &self.discovery)? {
+                self.proposals.propose(manager, None, command, Purpose::Rotation);
+            }
+        }
+        let may_propose = self.sessions.is_some() && self.ca.record().is_some();
+        let store = manager.state().store();
+        if let Some(command) = self.keys.reconcile(now.mono, store, may_propose, &self.rpc)? {
+            self.proposals.propose(manager, None, command, Purpose::Autolock);
+        }
+        Ok(())
+    }
+
+    fn route_manager_outputs(&mut self, outputs: Vec<manager::io::Output>) {
+        use manager::io::Output;
+        for output in outputs {
+            match output {
+                Output::Send { to, message } => self.rpc.send_raft(to, &message),
+                Output::Reply { request, reply } => self.complete_proposal(request, reply),
+                Output::Assign { node, assignments } if node == self.identity.node => {
+                    self.worker.push(worker::io::Input::Assignments(assignments));
+                }
+                Output::Mesh { node, update } if node == self.identity.node => {
+                    self.worker.push(worker::io::Input::Mesh(update));
+                }
+                Output::Assign { node, assignments } => {
+                    self.sessions.iter_mut().for_each(|it| it.send_assignments(node, &assignments));
+                }
+                Output::Mesh { node, update } => {
+                    self.sessions.iter_mut().for_each(|it| it.send_mesh_update(node, &update));
+                }
+                Output::Leader { term, leader } => log::debug!("term {term}: leader {leader:?}"),
+                Output::Fatal { reason } => self.fatal = Some(reason),
+                // Not authoritative: a re-added manager replays its earlier removal. The session
+                // decides.
+                Output::Removed => log::debug!("the Raft log has a removal of this manager"),
+                // `LocalManager` has performed these.
+                Output::Persist { .. } | Output::SaveSnapshot { .. } => {}
+            }
         }
     }
 
-    pub(super) fn perform_manager(&mut self, output: manager::io::Output) {
-        match output {
-            manager::io::Output::Persist { ticket, write, urgent } => {
-                self.writes.push(Persist { ticket, write, urgent });
-            }
-            manager::io::Output::SaveSnapshot { snapshot } => {
-                self.hand_over_writes();
-                if let Some(seat) = &self.node.seat {
-                    seat.log.write(LogRequest::Snapshot(snapshot));
+    fn route_session_outputs(&mut self, outputs: Vec<worker_session::Output>) {
+        use worker_session::Output;
+        for output in outputs {
+            match output {
+                Output::Accept => self.refresh_address(),
+                // `WorkerConnection` has performed these.
+                Output::Close | Output::CloseGracefully(_) => {}
+                Output::Worker(input) => {
+                    if matches!(input, worker::io::Input::Assignments(_)) {
+                        self.shared.set_session_rejection(None);
+                    }
+                    self.worker.push(input);
+                }
+                Output::ManagersChanged { persist } => {
+                    let known = known_nodes(self.manager.as_ref(), &self.connection);
+                    if persist {
+                        self.host.state_writer.queue_managers(known.managers.to_vec());
+                    }
+                    self.discovery.update_peers(known);
+                    self.discovery.apply_changes(known, &self.rpc);
+                    self.rpc.set_managers(known.managers, known.store.is_some());
+                    self.dispatch(dispatcher::io::Input::ManagersChanged);
+                }
+                Output::Roots(roots) => {
+                    self.rpc.set_roots_from_leader(roots);
+                    self.update_proxy_identity();
+                }
+                // A manager takes the keys from its store.
+                Output::GossipKeys(_) if self.manager.is_some() => {}
+                Output::GossipKeys(keys) => self.discovery.install_keys(self.now(), keys),
+                Output::RenewCertificate => self.rpc.renew(),
+                Output::Revoke(nodes) => {
+                    nodes
+                        .into_iter()
+                        .for_each(|node| self.rpc.endpoint().trust().add_removed(node));
+                    self.update_proxy_identity();
                 }
             }
-            manager::io::Output::Reply { request, reply } => self.answered(request, reply),
-            manager::io::Output::Assign { node, assignments } => self.assign(node, assignments),
-            manager::io::Output::Mesh { node, update } => self.tell_mesh(node, update),
-            manager::io::Output::Leader { term, leader } => {
-                log::debug!("term {term}: leader {leader:?}");
-            }
-            manager::io::Output::Fatal { reason } => self.broken = Some(reason),
-            manager::io::Output::Send { to, message } => self.node.links.raft(to, &message),
-            // Not authoritative: a re-added manager replays its earlier removal. The session
-            // decides.
-            manager::io::Output::Removed => log::debug!("this manager was removed once"),
         }
     }
 
-    fn perform_worker(&mut self, output: worker::io::Output) {
-        match output {
-            worker::io::Output::RunAction { task, action, record } => {
-                self.node.acts.submit(task, action, record);
+    fn step_session(&mut self, input: worker_session::Input) {
+        let outputs = self.connection.step(self.now(), input, self.worker.state());
+        self.route_session_outputs(outputs);
+    }
+
+    /// Passes an input to the dispatcher, if this node is the leader.
+    fn dispatch(&mut self, input: dispatcher::io::Input) {
+        if let Some(sessions) = &mut self.sessions {
+            sessions.push(input);
+            self.step_dispatcher();
+        }
+    }
+
+    fn step_dispatcher(&mut self) {
+        let now = self.now();
+        let (Some(sessions), Some(manager)) = (&mut self.sessions, &mut self.manager) else {
+            return;
+        };
+        let cx = dispatcher::io::Context {
+            manager: manager.state(),
+            trust: self.ca.record(),
+            managers: self.connection.session().managers(),
+            gossip_heartbeats: &|| self.discovery.last_seen(),
+        };
+        for effect in sessions.step(now, cx, &self.rpc) {
+            match effect {
+                Effect::Manager(input) => manager.push(input),
+                Effect::Worker(input) => self.worker.push(input),
+                Effect::UpdateAddress(id, command) => {
+                    self.proposals.propose(manager, None, command, Purpose::NodeAddress(id));
+                }
+                Effect::NodeRemoved => self.ca.rotation().node_removed(),
             }
-            worker::io::Output::CancelPrepare { task } => {
-                self.to_worker.extend(self.node.acts.cancel_prepare(task));
+        }
+    }
+
+    /// Submits a user's command. `Ok(None)` means that there is nothing to change.
+    fn submit(
+        &mut self,
+        command: Result<Option<Command>, RequestError>,
+        reply_tx: Responder<Reply>,
+    ) {
+        match command {
+            Ok(Some(command)) => {
+                self.proposals.submit(self.now(), self.manager.as_mut(), command, reply_tx)
             }
-            worker::io::Output::Probe { task, probe } => self.node.acts.probe(task, probe),
-            worker::io::Output::Lease { until } => self.node.acts.renew_lease(until),
-            worker::io::Output::Seal(contents) => self.node.acts.seal(contents),
-            worker::io::Output::Waiting { task, reason } => log::warn!("task {task}: {reason}"),
-            worker::io::Output::PersistFence { fence } => self.node.acts.persist_fence(fence),
-            worker::io::Output::Routes { generation, table, first_error: left_out } => {
-                self.identify_proxy();
-                self.node.plane.set_routes(generation, table, left_out);
-                self.schedule_mesh_cache_write();
+            Ok(None) => reply(&reply_tx, Ok(Reply::Done)),
+            Err(error) => reply(&reply_tx, Err(error)),
+        }
+    }
+
+    fn propose(&mut self, command: Command, purpose: Purpose) {
+        if let Some(manager) = &mut self.manager {
+            self.proposals.propose(manager, None, command, purpose);
+        }
+    }
+
+    fn complete_proposal(&mut self, request: RequestId, result: CommandResult) {
+        let now = self.now();
+        let Some(manager) = self.manager.as_ref().map(LocalManager::state) else { return };
+        let (rpc, connection, discovery) = (&self.rpc, &self.connection, &self.discovery);
+        let cx = proposals::Context { now, manager, rpc, connection, discovery };
+        let Some((purpose, result)) = self.proposals.complete(request, result, cx) else { return };
+        match purpose {
+            Purpose::Join(join) => {
+                let managers = connection.session().managers();
+                if let Some(command) =
+                    self.ca.finish_join(&join, &result, manager.store(), managers)
+                {
+                    self.propose(command, Purpose::BestEffort);
+                }
             }
-            worker::io::Output::Report(report) => {
-                if self.lead.is_some() {
-                    let node = self.node.id;
-                    self.to_manager.push_back(manager::io::Input::Report { node, report });
-                } else {
-                    self.report(&report);
+            Purpose::NodeAddress(id) => self.dispatch(dispatcher::io::Input::AddressUpdated(id)),
+            Purpose::Rotation => self.ca.rotation().proposal_ended(now, result.is_ok()),
+            Purpose::Autolock => self.keys.reconciler().proposal_ended(now, result.is_ok()),
+            Purpose::BestEffort => {
+                if let Err(err) = result {
+                    log::warn!("{err}");
                 }
             }
         }
     }
+
+    fn send_to_manager(&mut self, input: manager::io::Input) {
+        if let Some(manager) = &mut self.manager {
+            manager.push(input);
+        }
+    }
+
+    fn send_report(&mut self, report: manager::io::Report) {
+        if self.sessions.is_some() {
+            self.send_to_manager(manager::io::Input::Report { node: self.identity.node, report });
+        } else if !self.connection.send_report(&report) {
+            self.step_session(worker_session::Input::Reset);
+        }
+    }
+
+    /// Creates or drops the components that exist only on the leader.
+    fn set_leading(&mut self, is_leader: bool) {
+        let node = self.identity.node;
+        *self.ca.rotation() = Rotation::default();
+        let manager = self.manager.as_ref().map(LocalManager::state).filter(|_| is_leader);
+        self.discovery.set_leader_term(manager.map(|manager| manager.raft().term()));
+        self.sessions = manager.map(|manager| LeaderSessions::new(node, manager));
+        if !is_leader {
+            log::info!("this node is no longer the leader");
+            return self.worker.push(worker::io::Input::SessionLost);
+        }
+        log::info!("this node leads the swarm");
+        self.step_session(worker_session::Input::Reset);
+        self.shared.set_session_rejection(None);
+        self.refresh_address();
+        let (description, feature_level) = (self.worker.description(), FEATURE_LEVEL);
+        self.send_to_manager(manager::io::Input::WorkerJoined { node, description, feature_level });
+    }
+
+    /// Handles a renewed certificate, which may carry a new role.
+    fn apply_certificate(&mut self, role: Role) {
+        self.update_proxy_identity();
+        match (role, self.manager.is_some()) {
+            (Role::Manager, false) => self.promote(),
+            (Role::Worker, true) => self.demote(),
+            (Role::Manager, true) | (Role::Worker, false) => {}
+        }
+    }
+
+    /// Starts a manager with an empty log. It receives the state from the leader.
+    fn promote(&mut self) {
+        let events = Sink::new(&self.shared.events);
+        let open = |()| LocalManager::open(&self.host, &self.identity, self.keys.vault(), events);
+        match self.host.clear_raft_log().and_then(open) {
+            Ok(manager) => self.manager = Some(manager),
+            Err(err) => return self.fatal = Some(error_chain::format(&err)),
+        }
+        log::info!("this node is a manager now");
+        self.rpc.set_managers(self.connection.session().managers(), true);
+        self.publish_role();
+    }
+
+    /// Stops the manager and deletes its log.
+    fn demote(&mut self) {
+        let Some(manager) = self.manager.take() else { return };
+        if self.sessions.is_some() {
+            self.set_leading(false);
+        }
+        manager.stop();
+        if let Err(err) = self.host.clear_raft_log() {
+            // Not fatal: the log is also cleared before the next promotion.
+            log::warn!("{}", error_chain::format(&err));
+        }
+        self.keys.demote();
+        log::info!("this node is a worker now");
+        self.proposals.fail_all();
+        self.ca.unload();
+        (self.store_index, self.leader) = (0, None);
+        self.rpc.set_nodes(None);
+        self.rpc.set_managers(self.connection.session().managers(), false);
+        self.rpc.set_leader(None, false);
+        self.publish_role();
+    }
+
+    /// Handles `init` on a node that is already in a swarm. Returns the epoch to wait for.
+    fn force_new_cluster(&mut self, request: &InitRequest) -> Result<u64, RequestError> {
+        if !request.force_new_cluster || self.init.is_some() {
+            return Err(RequestError::AlreadySwarm);
+        }
+        let (now, manager, mut outputs) =
+            (self.host.clock.now(), self.manager.as_mut(), Vec::new());
+        let forced =
+            init::force_new_cluster(manager, &self.identity, &request.advertise, now, &mut outputs);
+        self.route_manager_outputs(outputs);
+        let forced = forced?;
+        if let Some(address) = forced.advertise {
+            self.identity.external_address = identity::is_external_address(&address);
+            self.identity.set_advertise(address, &self.host.data);
+            self.refresh_address();
+        }
+        Ok(forced.epoch)
+    }
+
+    /// Handles a change of this host's addresses, routes, devices or volumes. The leader needs the
+    /// devices, and the routes so that swarm networks do not overlap them.
+    fn apply_host_change(&mut self) {
+        self.worker.push(worker::io::Input::Interfaces(address::interface_addresses()));
+        self.refresh_address();
+        let (node, description) = (self.identity.node, self.worker.description());
+        if self.sessions.is_some() {
+            // The store may have a change pending, so the manager does the comparison.
+            self.send_to_manager(manager::io::Input::DescriptionChanged { node, description });
+        } else {
+            self.connection.send_description(description, &self.rpc);
+        }
+    }
+
+    fn refresh_address(&mut self) {
+        let known = known_nodes(self.manager.as_ref(), &self.connection);
+        self.discovery.refresh_address(&mut self.identity, known, &mut self.rpc);
+        self.store_local_address();
+    }
+
+    fn store_local_address(&mut self) {
+        if let Some(address) = self.discovery.local_address() {
+            self.dispatch(dispatcher::io::Input::LocalAddress(address));
+        }
+    }
+
+    /// A node's best known address. A follower learns a worker's port only from gossip.
+    fn address_of(&self, node: NodeId) -> Option<String> {
+        let session = self.sessions.as_ref().and_then(|it| it.dispatcher().address_of(node));
+        let stored = self.manager().and_then(|manager| manager.store().node(node));
+        let address = session.map(str::to_owned).or_else(|| stored?.manager.clone());
+        let address = address.or_else(|| self.discovery.address_of(node).map(|it| it.to_string()));
+        address.or_else(|| stored.map(|node| stored_address(node)))
+    }
+
+    /// Must be called whenever the credentials, the roots or the removed nodes may have changed.
+    fn update_proxy_identity(&self) {
+        self.worker.set_proxy_identity(self.rpc.proxy_identity());
+    }
+
+    fn publish_role(&self) {
+        let (node, cluster, manager) =
+            (self.identity.node, self.identity.cluster, self.manager.is_some());
+        self.shared.publish(SwarmState::Active { node, cluster, manager }, Some(self.rpc.client()));
+    }
+
+    fn start_shutdown(&mut self, reason: ShutdownReason, exit: Exit) {
+        self.connection.start_shutdown(self.now(), reason, self.sessions.is_some());
+        self.send_to_manager(manager::io::Input::Stopping);
+        self.exit = Some(exit);
+    }
+
+    /// Returns the reason for a requested shutdown once it can complete.
+    fn poll_shutdown(&mut self) -> Option<Exit> {
+        self.exit.as_ref()?;
+        let leading = self.manager.as_ref().filter(|_| self.sessions.is_some());
+        let (now, leading) = (self.now(), leading.map(LocalManager::state));
+        let (outputs, done) = self.connection.poll_shutdown(now, leading, &self.rpc);
+        self.route_session_outputs(outputs);
+        self.step();
+        self.exit.take_if(|_| done)
+    }
+
+    fn manager(&self) -> Option<&Manager> {
+        self.manager.as_ref().map(LocalManager::state)
+    }
+
+    /// This node's manager if it is the leader, or else a redirect to the leader.
+    fn leading(&self) -> Result<&Manager, Refusal> {
+        let manager = self.manager().filter(|_| self.sessions.is_some());
+        manager.ok_or_else(|| Refusal::NotLeader { leader: self.rpc.leader() })
+    }
+
+    fn now(&self) -> Time {
+        self.host.clock.mono()
+    }
 }
 
-/// Publishes the node's swarm state to the API.
-pub(super) fn publish(shared: &Arc<Shared>, state: SwarmState) {
-    shared.set_leaderless(false);
-    if state == SwarmState::Inactive {
-        shared.set_session_rejection(None);
-    }
-    match shared.swarm.write() {
-        Ok(mut swarm) => *swarm = state,
-        Err(poisoned) => *poisoned.into_inner() = state,
-    }
+fn known_nodes<'a>(
+    manager: Option<&'a LocalManager>,
+    connection: &'a WorkerConnection,
+) -> KnownNodes<'a> {
+    let store = manager.map(|manager| manager.state().store());
+    KnownNodes { store, managers: connection.session().managers() }
 }
-
-/// Sends a response. A caller that has disconnected is not an error.
-pub(super) fn reply<T>(
-    answer: &SyncSender<Result<T, RequestError>>,
-    result: Result<T, RequestError>,
-) {
-    if answer.try_send(result).is_err() {
-        log::debug!("a caller went away before its answer");
-    }
-}
-
-/// The channel on which other threads send events to the event loop.
-pub(super) type Events = Sender<Event>;

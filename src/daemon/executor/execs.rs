@@ -46,15 +46,15 @@ pub struct ExecClient {
 
 /// The process's end of an exec session.
 #[derive(Debug)]
-pub(in crate::daemon) struct ExecServer {
-    pub(in crate::daemon) request: ExecRequest,
-    pub(in crate::daemon) input: Receiver<ExecMessage>,
-    pub(in crate::daemon) control: Receiver<ExecMessage>,
-    pub(in crate::daemon) output: Sender<ExecMessage>,
+pub(crate) struct ExecServer {
+    pub(crate) request: ExecRequest,
+    pub(crate) input: Receiver<ExecMessage>,
+    pub(crate) control: Receiver<ExecMessage>,
+    pub(crate) output: Sender<ExecMessage>,
 }
 
 /// Creates both ends of an exec session.
-pub(in crate::daemon) fn channel(request: ExecRequest) -> (ExecClient, ExecServer) {
+pub(crate) fn channel(request: ExecRequest) -> (ExecClient, ExecServer) {
     let (input, input_rx) = async_channel::bounded(MESSAGES_MAX);
     let (control, control_rx) = async_channel::bounded(CONTROLS_MAX);
     let (output_tx, output) = async_channel::bounded(MESSAGES_MAX);
@@ -63,7 +63,7 @@ pub(in crate::daemon) fn channel(request: ExecRequest) -> (ExecClient, ExecServe
 }
 
 /// Runs a process on this node until it exits or the user disconnects.
-pub(in crate::daemon) async fn run(runtime: Arc<Runtime>, server: ExecServer) {
+pub(crate) async fn run(runtime: Arc<Runtime>, server: ExecServer) {
     let ExecServer { request, input, control, output: output_tx } = server;
     let (task, detached) = (request.task, request.detached);
     let started = smol::unblock(move || runtime.exec(&request)).await;

@@ -12,10 +12,7 @@ use crate::model::service::Health;
 use crate::model::task::Task;
 
 /// Merges the service's health check with that of `image`, if there is one.
-pub(in crate::daemon) fn resolve_check(
-    task: &Task,
-    image: Option<&ImageRecord>,
-) -> Option<HealthCheck> {
+pub(crate) fn resolve_check(task: &Task, image: Option<&ImageRecord>) -> Option<HealthCheck> {
     let image =
         image.and_then(|image| image.config.healthcheck.as_ref()).map(from_image_healthcheck);
     HealthCheck::resolve(task.spec.container.health.as_ref(), image.as_ref())
@@ -36,7 +33,7 @@ fn from_image_healthcheck(image: &Healthcheck) -> Health {
 
 impl ActionRunner {
     /// Runs a probe in a task's container.
-    pub(in crate::daemon) fn probe(&self, task: TaskId, probe: &Probe) -> ProbeResult {
+    pub(crate) fn probe(&self, task: TaskId, probe: &Probe) -> ProbeResult {
         match self.runtime.run_health_check(task, &probe.argv, probe.timeout.as_std()) {
             Ok(runtime::ProbeResult::Exited { code, output }) => {
                 log::debug!("task {task}: its health check exited with {code}: {output}");

@@ -31,7 +31,7 @@ const PULLS_PER_REGISTRY_MAX: usize = 3;
 
 /// A lane of actions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::daemon) enum LaneKind {
+pub(crate) enum LaneKind {
     Create,
     Other,
     Signal,
@@ -39,23 +39,23 @@ pub(in crate::daemon) enum LaneKind {
 
 /// An image that must be pulled.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::daemon) struct MissingImage {
+pub(crate) struct MissingImage {
     /// Host and port of its registry.
-    pub(in crate::daemon) registry: String,
+    pub(crate) registry: String,
     /// The image reference from the task's spec.
-    pub(in crate::daemon) name: String,
+    pub(crate) name: String,
 }
 
 /// Work that may start now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::daemon) enum Job<W> {
+pub(crate) enum Job<W> {
     Action(TaskId, W),
     Pull(MissingImage),
 }
 
 /// The queues. `W` is the work to perform on a task.
 #[derive(Debug)]
-pub(in crate::daemon) struct Lanes<W> {
+pub(crate) struct Lanes<W> {
     creates: Lane<W>,
     others: Lane<W>,
     signals: Lane<W>,
@@ -75,7 +75,7 @@ struct Lane<W> {
 }
 
 impl<W> Lanes<W> {
-    pub(in crate::daemon) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let lane = || Lane { running: 0, queue: VecDeque::new() };
         Self {
             creates: lane(),
@@ -89,12 +89,12 @@ impl<W> Lanes<W> {
     }
 
     /// Queues an action.
-    pub(in crate::daemon) fn push(&mut self, kind: LaneKind, task: TaskId, work: W) {
+    pub(crate) fn push(&mut self, kind: LaneKind, task: TaskId, work: W) {
         self.lane(kind).0.queue.push_back((task, work));
     }
 
     /// Returns the next work that may start and marks it as running. Call until it returns `None`.
-    pub(in crate::daemon) fn next_job(&mut self) -> Option<Job<W>> {
+    pub(crate) fn next_job(&mut self) -> Option<Job<W>> {
         for kind in [LaneKind::Signal, LaneKind::Other, LaneKind::Create] {
             let (lane, max) = self.lane(kind);
             if lane.running < max
@@ -120,7 +120,7 @@ impl<W> Lanes<W> {
     }
 
     /// Records that a task's action finished.
-    pub(in crate::daemon) fn action_finished(&mut self, task: TaskId) {
+    pub(crate) fn action_finished(&mut self, task: TaskId) {
         if let Some(kind) = self.in_flight.remove(&task) {
             let (lane, _) = self.lane(kind);
             lane.running = lane.running.saturating_sub(1);
@@ -128,7 +128,7 @@ impl<W> Lanes<W> {
     }
 
     /// Releases an action's thread and parks the action until `image` is pulled.
-    pub(in crate::daemon) fn wait_for_image(&mut self, image: MissingImage, task: TaskId, work: W) {
+    pub(crate) fn wait_for_image(&mut self, image: MissingImage, task: TaskId, work: W) {
         self.action_finished(task);
         if !self.waiting.contains_key(&image) {
             self.queued_pulls.push_back(image.clone());
@@ -138,10 +138,7 @@ impl<W> Lanes<W> {
 
     /// Stops a task from waiting for its image. Returns its work, and also the image if the pull is
     /// running and no other task needs it.
-    pub(in crate::daemon) fn cancel_wait(
-        &mut self,
-        task: TaskId,
-    ) -> Option<(W, Option<MissingImage>)> {
+    pub(crate) fn cancel_wait(&mut self, task: TaskId) -> Option<(W, Option<MissingImage>)> {
         let locate = |(image, items): (&MissingImage, &Vec<(TaskId, W)>)| {
             let index = items.iter().position(|(waiting, _)| *waiting == task)?;
             Some((image.clone(), index))
@@ -161,18 +158,18 @@ impl<W> Lanes<W> {
     }
 
     /// The work of the task that most recently started waiting for `image`.
-    pub(in crate::daemon) fn newest_waiting(&self, image: &MissingImage) -> Option<&W> {
+    pub(crate) fn newest_waiting(&self, image: &MissingImage) -> Option<&W> {
         self.waiting.get(image)?.last().map(|(_, work)| work)
     }
 
     /// Records that a pull succeeded or failed, and returns the tasks that waited for it.
-    pub(in crate::daemon) fn pull_finished(&mut self, image: &MissingImage) -> Vec<(TaskId, W)> {
+    pub(crate) fn pull_finished(&mut self, image: &MissingImage) -> Vec<(TaskId, W)> {
         if self.pulling.remove(image) { self.waiting.remove(image) } else { None }
             .unwrap_or_default()
     }
 
     /// Discards queued work. Running work is unaffected.
-    pub(in crate::daemon) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         for lane in [&mut self.creates, &mut self.others, &mut self.signals] {
             lane.queue.clear();
         }
@@ -181,7 +178,7 @@ impl<W> Lanes<W> {
     }
 
     /// Whether no action or pull is running.
-    pub(in crate::daemon) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.pulling.is_empty()
     }
 

@@ -17,7 +17,7 @@ use crate::host::runtime::{Runtime, RuntimeError};
 use crate::model::protocol::peer::{LogsRequest, TaskLine};
 
 /// Number of remote batches buffered for the client.
-pub(in crate::daemon) const BATCHES_MAX: usize = 4;
+pub(crate) const BATCHES_MAX: usize = 4;
 
 /// A batch is sent once it has this many bytes of text.
 const BATCH_BYTES: usize = 64 << 10;
@@ -117,7 +117,7 @@ impl LocalLogs {
     }
 
     /// Reads up to one batch of available lines, waiting up to `wait` for the first.
-    pub(in crate::daemon) fn batch(&mut self, wait: Duration) -> Result<Batch, LogsError> {
+    pub(crate) fn batch(&mut self, wait: Duration) -> Result<Batch, LogsError> {
         let (mut lines, mut bytes, mut wait) = (Vec::new(), 0, wait);
         while bytes < BATCH_BYTES && lines.len() < BATCH_LINES_MAX {
             match self.next(wait)? {
@@ -136,14 +136,14 @@ impl LocalLogs {
 
 /// Lines in timestamp order.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct Batch {
-    pub(in crate::daemon) lines: Vec<TaskLine>,
-    pub(in crate::daemon) status: BatchStatus,
+pub(crate) struct Batch {
+    pub(crate) lines: Vec<TaskLine>,
+    pub(crate) status: BatchStatus,
 }
 
 /// What follows a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::daemon) enum BatchStatus {
+pub(crate) enum BatchStatus {
     /// More lines are available.
     #[default]
     More,
@@ -155,7 +155,7 @@ pub(in crate::daemon) enum BatchStatus {
 
 /// A message in a remote log stream.
 #[derive(Debug)]
-pub(in crate::daemon) enum LogMessage {
+pub(crate) enum LogMessage {
     /// Lines in timestamp order. Empty if there are no more for now.
     Lines(Vec<TaskLine>),
     /// All logs have ended.
@@ -174,7 +174,7 @@ pub struct RemoteLogs {
 }
 
 impl RemoteLogs {
-    pub(in crate::daemon) const fn new(messages: Receiver<LogMessage>) -> Self {
+    pub(crate) const fn new(messages: Receiver<LogMessage>) -> Self {
         Self { messages, lines: VecDeque::new(), is_live: false }
     }
 
@@ -228,6 +228,6 @@ fn closed_message() -> LogMessage {
 }
 
 /// Formats an error for sending to another node.
-pub(in crate::daemon) fn error_text(err: &LogsError) -> String {
+pub(crate) fn error_text(err: &LogsError) -> String {
     error_chain::format(err)
 }

@@ -2,10 +2,58 @@
 
 pub(super) mod actions;
 pub mod execs;
-pub(super) mod health;
-pub(super) mod lanes;
+mod health;
+mod lanes;
+pub(super) mod local_worker;
 pub mod logs;
-pub(super) mod mount_waits;
+mod mount_waits;
 pub(super) mod pool;
-pub(super) mod stale_images;
-pub(super) mod task_net;
+pub(super) mod proxy_client;
+mod task_net;
+
+use std::sync::Arc;
+
+use self::actions::Work;
+use self::lanes::MissingImage;
+use crate::base::id::TaskId;
+use crate::host::images::Lease;
+use crate::logic::worker::io::{Exit, Outcome, ProbeResult, RefusedPort};
+
+/// A result from one of the executor's threads.
+#[derive(Debug)]
+pub(crate) enum ExecutorEvent {
+    ActionFinished {
+        task: TaskId,
+        outcome: Outcome,
+    },
+    /// An action needs an image that must be pulled first.
+    ImageMissing {
+        image: MissingImage,
+        task: TaskId,
+        work: Work,
+    },
+    /// A pull finished, with a lease on the image or the outcome for the waiting tasks.
+    PullFinished {
+        image: MissingImage,
+        pulled: Result<Arc<Lease>, Outcome>,
+    },
+    /// A file system that tasks wait for has been mounted.
+    Mounted {
+        point: String,
+    },
+    /// A health check probe finished.
+    ProbeFinished {
+        task: TaskId,
+        result: ProbeResult,
+    },
+    /// A container exited.
+    Exited {
+        task: TaskId,
+        exit: Exit,
+    },
+    /// The proxy applied a routing table.
+    RoutesApplied {
+        generation: u64,
+        refused: Vec<RefusedPort>,
+    },
+}

@@ -7,24 +7,24 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::ExecutorEvent;
 use crate::base::id::TaskId;
-use crate::daemon::event_loop::Events;
-use crate::daemon::handle::Event;
+use crate::daemon::sink::Sink;
 use crate::host::os::mount_table;
 use crate::logic::worker::io::{Input, Outcome};
 
 /// The mount point of each waiting task. A thread exits when no task holds its mount point.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct MountWaits(BTreeMap<TaskId, Arc<String>>);
+pub(crate) struct MountWaits(BTreeMap<TaskId, Arc<String>>);
 
 impl MountWaits {
     /// Starts or ends the task's wait according to the outcome of its latest action. Returns the
     /// outcome for the worker.
-    pub(in crate::daemon) fn update(
+    pub(crate) fn update(
         &mut self,
         task: TaskId,
         outcome: Outcome,
-        events: &Events,
+        events: &Sink<ExecutorEvent>,
     ) -> Outcome {
         let Outcome::AwaitsMount { point, err } = &outcome else {
             if matches!(outcome, Outcome::Cleaned | Outcome::Removed) {
@@ -46,13 +46,13 @@ impl MountWaits {
     }
 
     /// Ends the wait of all tasks for this mount point.
-    pub(in crate::daemon) fn mounted(&mut self, point: &str) -> Vec<Input> {
+    pub(crate) fn mounted(&mut self, point: &str) -> Vec<Input> {
         let woken = self.0.extract_if(.., |_, awaited| **awaited == point);
         woken.map(|(task, _)| Input::Mounted { task }).collect()
     }
 }
 
-fn watch(point: &str, events: Events) -> io::Result<Arc<String>> {
+fn watch(point: &str, events: Sink<ExecutorEvent>) -> io::Result<Arc<String>> {
     let shared = Arc::new(point.to_owned());
     let (point, waiters) = (point.to_owned(), Arc::downgrade(&shared));
     log::info!("waiting for {point:?} to be mounted");
@@ -61,7 +61,7 @@ fn watch(point: &str, events: Events) -> io::Result<Arc<String>> {
             // The tasks check again, and report the error if it lasts.
             log::warn!("cannot watch the mount table: {err}");
         }
-        if events.send_blocking(Event::Mounted { point }).is_err() {
+        if !events.send_blocking(ExecutorEvent::Mounted { point }) {
             log::debug!("a file system was mounted after the daemon stopped");
         }
     })?;

@@ -7,26 +7,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::SyncSender;
 
-use async_channel::Receiver;
-
+use super::ExecutorEvent;
 use crate::base::id::TaskId;
 use crate::base::time::Time;
-use crate::daemon::event_loop::{Events, reply};
 use crate::daemon::executor::actions::{ActionResult, ActionRunner, Work};
 use crate::daemon::executor::lanes::{Job, LaneKind, Lanes, MissingImage};
 use crate::daemon::executor::mount_waits::MountWaits;
-use crate::daemon::handle::{Event, RequestError};
 use crate::daemon::node_info;
+use crate::daemon::sink::Sink;
 use crate::host::images::Lease;
 use crate::logic::manager::io::{Assignments, Fence};
 use crate::logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe, RecoveredTask};
 use crate::model::node::NodeDescription;
 use crate::model::protocol::delivery::Contents;
-
-/// How long a leaving node waits for running actions. Shorter than the CLI's timeout.
-const CANCEL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// Maximum concurrent health check probes; further ones are queued. Each costs a thread and a 2 MiB
 /// runc process, possibly for its whole timeout. `host::runtime` limits how many start at once.
@@ -34,9 +28,9 @@ const PROBES_MAX: usize = 64;
 
 /// The action executor.
 #[derive(Debug)]
-pub(in crate::daemon) struct ActionPool {
+pub(crate) struct ActionPool {
     steps: Arc<ActionRunner>,
-    events: Events,
+    events: Sink<ExecutorEvent>,
     lanes: Lanes<Work>,
     /// Running pulls. Setting the flag cancels a pull that no task needs any more.
     pulls: BTreeMap<MissingImage, Arc<AtomicBool>>,
@@ -46,16 +40,13 @@ pub(in crate::daemon) struct ActionPool {
     probes: VecDeque<(TaskId, Probe)>,
     /// Tasks found without a record. They are left untouched until a leader sends its assignments.
     unrecorded: BTreeSet<TaskId>,
-    set_leave_reply: Option<SyncSender<Result<(), RequestError>>>,
-    /// The daemon received a stop request while the node was leaving.
-    stop_after: bool,
 }
 
 impl ActionPool {
-    pub(in crate::daemon) fn new(
+    pub(crate) fn new(
         steps: Arc<ActionRunner>,
         unrecorded: BTreeSet<TaskId>,
-        events: Events,
+        events: Sink<ExecutorEvent>,
     ) -> Self {
         Self {
             steps,
@@ -66,31 +57,15 @@ impl ActionPool {
             running_probes: 0,
             probes: VecDeque::new(),
             unrecorded,
-            set_leave_reply: None,
-            stop_after: false,
         }
     }
 
-    pub(in crate::daemon) fn current_description(&self) -> NodeDescription {
+    pub(crate) fn current_description(&self) -> NodeDescription {
         node_info::current_description(self.steps.description(), &self.steps.runtime)
     }
 
-    /// Stores the channel that is notified when cleanup is complete.
-    pub(in crate::daemon) fn set_leave_reply(
-        &mut self,
-        reply_tx: SyncSender<Result<(), RequestError>>,
-    ) {
-        self.set_leave_reply = Some(reply_tx);
-    }
-
-    pub(in crate::daemon) fn take_leave_reply(
-        &mut self,
-    ) -> Option<SyncSender<Result<(), RequestError>>> {
-        self.set_leave_reply.take()
-    }
-
     /// Discards queued work, cancels pulls and prevents new resources from being created.
-    pub(in crate::daemon) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.steps.close();
         self.lanes.clear();
         self.pulls.values().for_each(|cancelled| cancelled.store(true, Ordering::Relaxed));
@@ -98,71 +73,25 @@ impl ActionPool {
         self.probes.clear();
     }
 
-    /// Defers a stop request until the node has left.
-    pub(in crate::daemon) fn stop_after_leaving(&mut self) {
-        log::info!("waiting for the node to leave before stopping");
-        self.stop_after = true;
+    /// Whether no action or pull is running.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.lanes.is_idle()
     }
 
-    /// Cancels all work because the node is leaving. Running actions stop at their next step. Waits
-    /// for them up to `CANCEL_TIMEOUT`; an action that takes longer, such as a pull from an
-    /// unresponsive registry, creates nothing afterwards.
-    pub(in crate::daemon) async fn cancel_all(&mut self, events: &Receiver<Event>) {
-        self.close();
-        let drain = async {
-            while !self.lanes.is_idle() {
-                match events.recv().await {
-                    Ok(Event::ActionFinished { task, .. } | Event::ImageMissing { task, .. }) => {
-                        self.lanes.action_finished(task);
-                    }
-                    Ok(Event::PullFinished { image, .. }) => {
-                        self.lanes.pull_finished(&image);
-                    }
-                    Ok(
-                        Event::Command { reply_tx, .. }
-                        | Event::ChangeTrust { reply_tx, .. }
-                        | Event::ChangeLock { reply_tx, .. },
-                    ) => reply(&reply_tx, Err(RequestError::NoSwarm)),
-                    Ok(Event::UnlockKey { reply_tx }) => {
-                        reply(&reply_tx, Err(RequestError::NoSwarm))
-                    }
-                    Ok(Event::Unlock { reply_tx, .. }) => {
-                        reply(&reply_tx, Err(RequestError::NoSwarm))
-                    }
-                    Ok(Event::Leave { reply_tx, .. }) => {
-                        reply(&reply_tx, Err(RequestError::NotInSwarm))
-                    }
-                    Ok(Event::Init { reply_tx, .. }) => {
-                        reply(&reply_tx, Err(RequestError::AlreadySwarm))
-                    }
-                    Ok(Event::Join { reply_tx, .. }) => {
-                        reply(&reply_tx, Err(RequestError::AlreadySwarm))
-                    }
-                    Ok(Event::Tokens { reply_tx }) => reply(&reply_tx, Err(RequestError::NoSwarm)),
-                    Ok(Event::HostShutdown { reply_tx }) => {
-                        reply(&reply_tx, Err(RequestError::NoSwarm))
-                    }
-                    Ok(Event::Stop) => self.stop_after_leaving(),
-                    Ok(_) => {}
-                    Err(_) => return,
-                }
-            }
-        };
-        let timeout = async {
-            smol::Timer::after(CANCEL_TIMEOUT).await;
-            log::warn!(
-                "some tasks are still being prepared; the next start removes their leftovers"
-            );
-        };
-        smol::future::or(drain, timeout).await;
-        if self.stop_after && self.events.send(Event::Stop).await.is_err() {
-            log::debug!("cannot requeue the stop request: the event queue is closed");
+    /// After [`Self::close`], records that an action or a pull has ended, and drops its result.
+    pub(crate) fn discard(&mut self, event: &ExecutorEvent) {
+        if let ExecutorEvent::ActionFinished { task, .. }
+        | ExecutorEvent::ImageMissing { task, .. } = event
+        {
+            self.lanes.action_finished(*task);
+        } else if let ExecutorEvent::PullFinished { image, .. } = event {
+            self.lanes.pull_finished(image);
         }
     }
 
     /// Resolves the tasks without a record once complete assignments arrive: returns those that are
     /// still assigned and removes the others.
-    pub(in crate::daemon) fn recover_from_assignments(
+    pub(crate) fn recover_from_assignments(
         &mut self,
         assignments: &Assignments,
     ) -> Vec<RecoveredTask> {
@@ -180,7 +109,7 @@ impl ActionPool {
     }
 
     /// Starts or queues an action.
-    pub(in crate::daemon) fn submit(
+    pub(crate) fn submit(
         &mut self,
         task: TaskId,
         action: Action,
@@ -201,13 +130,13 @@ impl ActionPool {
     }
 
     /// Starts or queues a probe.
-    pub(in crate::daemon) fn probe(&mut self, task: TaskId, probe: Probe) {
+    pub(crate) fn probe(&mut self, task: TaskId, probe: Probe) {
         self.probes.push_back((task, probe));
         self.dispatch_probe();
     }
 
     /// Records that a probe finished and starts the next one.
-    pub(in crate::daemon) fn probe_finished(&mut self) {
+    pub(crate) fn probe_finished(&mut self) {
         self.running_probes = self.running_probes.saturating_sub(1);
         self.dispatch_probe();
     }
@@ -221,7 +150,7 @@ impl ActionPool {
         let (steps, events) = (Arc::clone(&self.steps), self.events.clone());
         smol::unblock(move || {
             let result = steps.probe(task, &probe);
-            if events.send_blocking(Event::ProbeFinished { task, probed: result }).is_err() {
+            if !events.send_blocking(ExecutorEvent::ProbeFinished { task, result }) {
                 log::debug!("task {task}: a probe ended after the daemon stopped");
             }
         })
@@ -229,49 +158,44 @@ impl ActionPool {
     }
 
     /// Persists a fence in the background. The result is not reported.
-    pub(in crate::daemon) fn persist_fence(&self, fence: Fence) {
+    pub(crate) fn persist_fence(&self, fence: Fence) {
         let steps = Arc::clone(&self.steps);
         smol::unblock(move || steps.persist_fence(fence)).detach();
     }
 
     /// Replaces the encrypted copies on disk in the background.
-    pub(in crate::daemon) fn seal(&self, contents: Contents) {
+    pub(crate) fn seal(&self, contents: Contents) {
         let sealed = Arc::clone(&self.steps.sealed);
         sealed.set(contents);
         smol::unblock(move || sealed.flush()).detach();
     }
 
     /// Renews the shims' lease. This only writes a few bytes in memory, so it does not block.
-    pub(in crate::daemon) fn renew_lease(&self, until: Option<Time>) {
+    pub(crate) fn renew_lease(&self, until: Option<Time>) {
         self.steps.renew_lease(until);
     }
 
     /// Records that an action finished and starts the next one. Returns the outcome for the worker.
-    pub(in crate::daemon) fn action_finished(&mut self, task: TaskId, outcome: Outcome) -> Outcome {
+    pub(crate) fn action_finished(&mut self, task: TaskId, outcome: Outcome) -> Outcome {
         self.lanes.action_finished(task);
         self.dispatch();
         self.mount_waits.update(task, outcome, &self.events)
     }
 
     /// A file system was mounted: returns the inputs that wake the tasks that wait for it.
-    pub(in crate::daemon) fn mounted(&mut self, point: &str) -> Vec<Input> {
+    pub(crate) fn mounted(&mut self, point: &str) -> Vec<Input> {
         self.mount_waits.mounted(point)
     }
 
     /// Parks an action until its missing image has been pulled.
-    pub(in crate::daemon) fn wait_for_image(
-        &mut self,
-        image: MissingImage,
-        task: TaskId,
-        work: Work,
-    ) {
+    pub(crate) fn wait_for_image(&mut self, image: MissingImage, task: TaskId, work: Work) {
         self.lanes.wait_for_image(image, task, work);
         self.dispatch();
     }
 
     /// Cancels the preparation of a task if it is waiting for its image. Returns the failure to
     /// pass to the worker.
-    pub(in crate::daemon) fn cancel_prepare(&mut self, task: TaskId) -> Option<Input> {
+    pub(crate) fn cancel_prepare(&mut self, task: TaskId) -> Option<Input> {
         let (_, image) = self.lanes.cancel_wait(task)?;
         if let Some(cancelled) = image.and_then(|image| self.pulls.get(&image)) {
             cancelled.store(true, Ordering::Relaxed);
@@ -282,7 +206,7 @@ impl ActionPool {
     }
 
     /// Handles a finished pull: requeues the actions that waited for it, or returns their failures.
-    pub(in crate::daemon) fn pull_finished(
+    pub(crate) fn pull_finished(
         &mut self,
         image: &MissingImage,
         pulled: &Result<Arc<Lease>, Outcome>,
@@ -321,20 +245,23 @@ impl ActionPool {
                     Job::Action(task, work) => {
                         let event = match steps.perform(task, work) {
                             ActionResult::Finished(outcome) => {
-                                Event::ActionFinished { task, outcome }
+                                ExecutorEvent::ActionFinished { task, outcome }
                             }
                             ActionResult::NeedsImage(image, work) => {
-                                Event::ImageMissing { image, task, work }
+                                ExecutorEvent::ImageMissing { image, task, work }
                             }
                         };
                         (format!("an action of task {task}"), event)
                     }
                     Job::Pull(image) => {
                         let pulled = steps.pull(&image.name, credentials.as_ref(), &cancelled);
-                        (format!("a pull of {}", image.name), Event::PullFinished { image, pulled })
+                        (
+                            format!("a pull of {}", image.name),
+                            ExecutorEvent::PullFinished { image, pulled },
+                        )
                     }
                 };
-                if events.send_blocking(event).is_err() {
+                if !events.send_blocking(event) {
                     log::debug!("{description} ended after the daemon stopped");
                 }
             })

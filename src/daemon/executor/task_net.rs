@@ -15,7 +15,7 @@ fn network<'a>(prepare: &'a Prepare, address: &Address) -> Option<&'a Network> {
 
 /// The task's desired addresses on known networks. `None` on the `host` and `none` networks, where
 /// the task's address is unused.
-pub(in crate::daemon) fn task_net(task: TaskId, prepare: &Prepare) -> Option<TaskNet> {
+pub(crate) fn task_net(task: TaskId, prepare: &Prepare) -> Option<TaskNet> {
     if prepare.task.spec.uses_host_network() || prepare.task.spec.has_no_network() {
         return None;
     }
@@ -37,7 +37,7 @@ pub(in crate::daemon) fn task_net(task: TaskId, prepare: &Prepare) -> Option<Tas
 /// Renders a task's `/etc/hosts`. A spec line is `IP name [alias…]`, where the IP may be
 /// `host-gateway` for this node. Invalid lines were rejected at service creation and are skipped.
 /// On the host network, the host's own file comes first.
-pub(in crate::daemon) fn hosts(prepare: &Prepare, hostname: &str, gateway: Ipv4Addr) -> String {
+pub(crate) fn hosts(prepare: &Prepare, hostname: &str, gateway: Ipv4Addr) -> String {
     let on_host = prepare.task.spec.uses_host_network();
     let node = IpAddr::V4(if on_host { Ipv4Addr::LOCALHOST } else { gateway });
     let mut extra = Vec::new();
@@ -78,7 +78,7 @@ fn hostname_addresses(prepare: &Prepare) -> Vec<Ipv4Addr> {
 /// and tasks and forwards other queries to the host's or the service's servers. Servers that only
 /// the task may query are listed directly. On the host network, the host's own servers are
 /// reachable.
-pub(in crate::daemon) fn resolv_conf(prepare: &Prepare, gateway: Ipv4Addr) -> String {
+pub(crate) fn resolv_conf(prepare: &Prepare, gateway: Ipv4Addr) -> String {
     let mut host = read("/etc/resolv.conf");
     let on_host = prepare.task.spec.uses_host_network();
     if on_host && prepare.container.dns.is_none() {

@@ -1,7 +1,6 @@
 //! Waits for an `init` or `join` request and performs the setup needed before the node starts.
 
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 
 use async_channel::Receiver;
 use smol::future::or;
@@ -9,11 +8,11 @@ use smol::future::or;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
-use crate::daemon::event_loop::reply;
-use crate::daemon::event_loop::wait;
-use crate::daemon::handle::{Event, InitRequest, RequestError};
-use crate::daemon::lifecycle::node::Host;
+use crate::daemon::error::{RequestError, Responder, reply};
+use crate::daemon::event::Event;
+use crate::daemon::host::Host;
 use crate::daemon::node_info;
+use crate::daemon::requests::{InitRequest, Request};
 use crate::daemon::security::autolock::new_key;
 use crate::daemon::storage::identity::Identity;
 use crate::host::secrets::vault::{Vault, VaultError, VaultStatus};
@@ -27,22 +26,22 @@ use crate::model::security::unlock_key::UnlockKey;
 const INITIAL_VERSION: u64 = 1;
 
 /// How the node entered the swarm, with the pending response.
-pub(in crate::daemon) enum SwarmEntry {
+pub(super) enum SwarmEntry {
     /// The node created the swarm. The response is sent once that is persisted.
     Created {
         bootstrap: BootstrapOptions,
         certificate_validity: Option<Span>,
         /// With autolock: the vault, whose keys are already encrypted, and its unlock key.
         unlock: Option<(Vault, UnlockKey)>,
-        reply_tx: SyncSender<Result<NodeId, RequestError>>,
+        reply_tx: Responder<NodeId>,
     },
     /// The node joined with this role. The response is sent once it is running.
-    Joined { role: Role, reply_tx: SyncSender<Result<Role, RequestError>> },
+    Joined { role: Role, reply_tx: Responder<Role> },
 }
 
 impl SwarmEntry {
     /// Fails the request because the node cannot start.
-    pub(in crate::daemon) fn fail(self, failure: RequestError) {
+    pub(super) fn fail(self, failure: RequestError) {
         match self {
             Self::Created { reply_tx, .. } => reply(&reply_tx, Err(failure)),
             Self::Joined { reply_tx, .. } => reply(&reply_tx, Err(failure)),
@@ -70,14 +69,14 @@ fn check_pools(bootstrap: &BootstrapOptions, routes: &[Subnet]) -> Result<(), Re
 }
 
 /// Waits until this host has become a node. Returns `None` if the daemon is stopping.
-pub(in crate::daemon) async fn wait_for_swarm(
+pub(super) async fn wait_for_swarm(
     host: &Arc<Host>,
     events: &Receiver<Event>,
 ) -> Option<(Identity, SwarmEntry)> {
     let mut attempt = None;
     loop {
-        match wait::idle(events).await? {
-            Event::Init { request, reply_tx } => match create_identity(host, &request) {
+        match next_init_or_join(events).await? {
+            Request::Init { request, reply_tx } => match create_identity(host, &request) {
                 Ok((identity, unlock)) => {
                     let InitRequest { bootstrap, certificate_validity, .. } = request;
                     let entry =
@@ -86,9 +85,11 @@ pub(in crate::daemon) async fn wait_for_swarm(
                 }
                 Err(failure) => reply(&reply_tx, Err(failure)),
             },
-            Event::Join { request, reply_tx } => {
+            Request::Join { request, reply_tx } => {
                 let stopped = async {
-                    wait::joining(events).await;
+                    while let Some(request) = next_init_or_join(events).await {
+                        request.fail(RequestError::Joining);
+                    }
                     None
                 };
                 match or(async { Some(host.join(&request, &mut attempt).await) }, stopped).await {
@@ -103,8 +104,24 @@ pub(in crate::daemon) async fn wait_for_swarm(
                     }
                 }
             }
-            // `wait::idle` returns only the two events above.
-            _other => {}
+            other => other.fail_without_swarm(),
+        }
+    }
+}
+
+/// Answers other requests until an `init` or `join` arrives. Returns `None` at a stop signal.
+async fn next_init_or_join(events: &Receiver<Event>) -> Option<Request> {
+    loop {
+        match events.recv().await.ok()? {
+            Event::Request(request) => match *request {
+                Request::Init { .. } | Request::Join { .. } => return Some(*request),
+                // No tasks run here.
+                Request::HostShutdown { reply_tx } => reply(&reply_tx, Ok(())),
+                other => other.fail_without_swarm(),
+            },
+            Event::Stop => return None,
+            // Late events from a previous swarm.
+            Event::Executor(_) | Event::Log(_) | Event::Rpc(_) | Event::Gossip => {}
         }
     }
 }

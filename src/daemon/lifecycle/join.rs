@@ -9,12 +9,12 @@ use std::time::Duration;
 use async_io::Timer;
 
 use crate::base::error_chain;
-use crate::daemon::discovery::gossip::StoredGossip;
-use crate::daemon::handle::{JoinRequest, RequestError};
-use crate::daemon::lifecycle::node::Host;
+use crate::daemon::error::RequestError;
+use crate::daemon::host::Host;
 use crate::daemon::node_info;
-use crate::daemon::security::credentials;
+use crate::daemon::requests::JoinRequest;
 use crate::daemon::storage::identity::{self, Identity};
+use crate::daemon::storage::node_files::{self, StoredGossip};
 use crate::host::net::address;
 use crate::host::os::clock;
 use crate::host::peers::{
@@ -42,7 +42,7 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The token and key of a join, reused across retries. If a manager added the node but its response
 /// was lost, a retry with the same key maps to the same node and leaves no orphan.
 #[derive(Debug)]
-pub(in crate::daemon) struct JoinAttempt {
+pub(crate) struct JoinAttempt {
     token: String,
     key: NodeKey,
 }
@@ -66,7 +66,7 @@ impl Host {
     ///
     /// # Errors
     /// [`RequestError::Invalid`] for invalid input, [`RequestError::Join`] if no manager admits the node.
-    pub(in crate::daemon) async fn join(
+    pub(crate) async fn join(
         &self,
         request: &JoinRequest,
         attempt: &mut Option<JoinAttempt>,
@@ -130,7 +130,7 @@ impl Host {
             advertise,
         };
         if let Err(failure) = self.persist_join(&node_identity, &issued) {
-            if let Err(err) = credentials::remove(&self.data) {
+            if let Err(err) = node_files::remove(&self.data) {
                 log::warn!(
                     "cannot remove node credentials after a failed join: {}",
                     error_chain::format(&err)
@@ -143,9 +143,9 @@ impl Host {
     }
 
     /// Notifies the cluster that this node, which has just joined, cannot start.
-    pub(in crate::daemon) async fn withdraw(&self) {
+    pub(crate) async fn withdraw(&self) {
         let issued = Credentials::read(self.data.path(), None);
-        match (issued, credentials::read_managers(&self.data)) {
+        match (issued, node_files::read_managers(&self.data)) {
             (Ok(Some(credentials)), Ok(managers)) => withdraw(&credentials, &managers).await,
             (_, _) => log::warn!("cannot notify the swarm that this node abandoned its join"),
         }
@@ -158,9 +158,9 @@ impl Host {
     ) -> Result<(), RequestError> {
         let failed = |err: &dyn std::error::Error| RequestError::Host(error_chain::format(err));
         self.clear_raft_log().map_err(|err| failed(&err))?;
-        credentials::write_managers(&self.data, &issued.managers).map_err(|err| failed(&err))?;
+        node_files::write_managers(&self.data, &issued.managers).map_err(|err| failed(&err))?;
         let gossip = StoredGossip { keys: issued.gossip_keys.clone(), ..StoredGossip::default() };
-        credentials::write_gossip(&self.data, &gossip).map_err(|err| failed(&err))?;
+        node_files::write_gossip(&self.data, &gossip).map_err(|err| failed(&err))?;
         issued.credentials.write(self.data.path(), None).map_err(|err| failed(&err))?;
         self.persist_identity(node_identity)
     }
@@ -331,8 +331,13 @@ mod tests {
     /// The first attempt succeeded but its response was lost, and the node was then removed.
     #[test]
     fn removed_node_rejoins_with_a_new_id() {
-        let authority = credentials::new_authority(ClusterId::new(1)).unwrap();
-        let manager_credentials = credentials::found(&authority, NodeId::new(1)).unwrap();
+        let authority =
+            crate::daemon::security::certificates::new_authority(ClusterId::new(1)).unwrap();
+        let manager_credentials = crate::daemon::security::certificates::bootstrap_credentials(
+            &authority,
+            NodeId::new(1),
+        )
+        .unwrap();
         let trust = Trust::new(manager_credentials.roots().to_vec()).unwrap();
         let endpoint = Endpoint::new(&manager_credentials, trust, Clocks::default()).unwrap();
         let listener = Listener::bind((Ipv4Addr::LOCALHOST, 0).into(), endpoint).unwrap();

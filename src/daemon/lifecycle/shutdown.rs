@@ -15,11 +15,11 @@ use smol::future::or;
 
 use crate::base::error_chain;
 use crate::base::id::TaskId;
-use crate::daemon::event_loop::reply;
+use crate::daemon::event::Event;
+use crate::daemon::executor::ExecutorEvent;
 use crate::daemon::executor::pool::ActionPool;
-use crate::daemon::handle::Event;
-use crate::daemon::lifecycle::node::Host;
-use crate::daemon::proxy_client::ProxyClient;
+use crate::daemon::executor::proxy_client::ProxyClient;
+use crate::daemon::host::Host;
 use crate::daemon::storage::records::TaskRecord;
 use crate::host::runtime::{DiscoveredState, ExitEvent, RuntimeError};
 
@@ -46,20 +46,25 @@ struct StopProgress {
 }
 
 impl Host {
-    /// Stops all tasks on this node, then responds to the shutdown request.
-    pub(in crate::daemon) async fn stop_tasks_for_shutdown(
+    /// Stops all tasks on this node.
+    pub(crate) async fn stop_tasks_for_shutdown(
         &self,
         actions: &mut ActionPool,
         proxy: &ProxyClient,
         events: &Receiver<Event>,
     ) {
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
-        let reply_tx = actions.take_leave_reply();
         actions.close();
         proxy.set_routes(LAST_GENERATION, Arc::default(), None);
         let ports_closed = async {
             while let Ok(event) = events.recv().await {
-                if matches!(event, Event::RoutesApplied { generation: LAST_GENERATION, .. }) {
+                if matches!(
+                    event,
+                    Event::Executor(ExecutorEvent::RoutesApplied {
+                        generation: LAST_GENERATION,
+                        ..
+                    })
+                ) {
                     return;
                 }
             }
@@ -77,9 +82,6 @@ impl Host {
             std::future::pending().await
         })
         .await;
-        if let Some(reply_tx) = reply_tx {
-            reply(&reply_tx, Ok(()));
-        }
     }
 
     /// Stops all containers, killing those that exceed their grace period. Gives up at `deadline`.
@@ -110,14 +112,14 @@ impl Host {
                     if stopping.kill_at <= now && !stopping.killed {
                         stopping.killed = true;
                         log::info!("task {task} did not exit: killing it");
-                        self.signal(task, crate::daemon::handle::Runtime::kill);
+                        self.signal(task, crate::host::runtime::Runtime::kill);
                     }
                     continue;
                 }
                 // Kill early enough for the container to be gone before `deadline`.
                 let kill_at = (now + self.grace(task)).min(deadline - LEAVE_MESH_TIMEOUT);
                 progress.insert(task, StopProgress { kill_at, killed: false });
-                self.signal(task, crate::daemon::handle::Runtime::stop_for_shutdown);
+                self.signal(task, crate::host::runtime::Runtime::stop_for_shutdown);
             }
             wait_for_exit(
                 &exits,
@@ -147,7 +149,7 @@ impl Host {
     fn signal<T>(
         &self,
         task: TaskId,
-        signal: impl FnOnce(&crate::daemon::handle::Runtime, TaskId) -> Result<T, RuntimeError>
+        signal: impl FnOnce(&crate::host::runtime::Runtime, TaskId) -> Result<T, RuntimeError>
         + Send
         + 'static,
     ) {

@@ -5,8 +5,7 @@ use std::thread::Builder;
 
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::daemon::event_loop::Events;
-use crate::daemon::handle::Event;
+use crate::daemon::event::Event;
 
 fn stop_signals() -> SigSet {
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect()
@@ -14,12 +13,12 @@ fn stop_signals() -> SigSet {
 
 /// Blocks the signals in this thread and in threads it spawns later. Call this before spawning any
 /// thread: a signal delivered to a thread that does not block it would kill the process.
-pub(in crate::daemon) fn block() -> io::Result<()> {
+pub(crate) fn block() -> io::Result<()> {
     Ok(stop_signals().thread_block()?)
 }
 
 /// Waits for the blocked signals on a dedicated thread. A second signal aborts the process.
-pub(in crate::daemon) fn watch(events: Events) -> io::Result<()> {
+pub(crate) fn watch(events: async_channel::Sender<Event>) -> io::Result<()> {
     let set = stop_signals();
     Builder::new().name("signals".to_owned()).stack_size(64 << 10).spawn(move || {
         let mut stop_requested = false;

@@ -1,8 +1,8 @@
-//! The connection thread. It serves other nodes' requests, connects to the managers, maintains the
+//! The RPC thread. It serves other nodes' requests, connects to the managers, maintains the
 //! worker's session with the leader and renews the certificate.
 //!
 //! The event loop holds a [`Rpc`] and never blocks on it: outgoing messages go into bounded
-//! outboxes or the thread's command queue, and incoming ones arrive as [`RpcEvent`] events. This
+//! outboxes or the thread's job queue, and incoming ones arrive as [`RpcEvent`] events. This
 //! module knows only about connections; the event loop supplies the leader, the managers and the
 //! nodes. An unauthenticated host can reach the event loop only with a single join request, whose
 //! response is awaited.
@@ -10,188 +10,65 @@
 //! **Invariant:** a session's events are delivered in order between its start and its end, and
 //! carry its number. Events from an older session are ignored.
 
-mod ask;
-mod book;
-mod changes;
-mod exec;
-mod images;
-mod logs;
-mod obey;
-mod own_session;
-mod peer;
-mod serve;
-mod volumes;
+mod calls;
+mod directory;
+mod event;
+mod host_changes;
+mod managers;
+mod renewal;
+mod requests;
+mod server;
+mod session;
+mod thread;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
 use async_channel::Sender;
 
-pub(in crate::daemon) use self::book::Hints;
-use self::book::ManagerDirectory;
-pub(in crate::daemon) use self::volumes::VolumeQuery;
-use crate::base::id::{NodeId, RequestId, TaskId};
-use crate::base::time::Time;
-use crate::daemon::event_loop::Events;
-use crate::daemon::executor::execs::ExecServer;
-use crate::daemon::executor::logs::LogMessage;
-use crate::daemon::executor::stale_images::StaleImages;
-use crate::daemon::handle::{Event, Runtime};
+pub(crate) use self::directory::Hints;
+use self::directory::ManagerDirectory;
+pub(crate) use self::event::{IncomingSession, LeaderEvent, NodeEvent, PeerResponder, RpcEvent};
+pub(crate) use self::thread::RpcClient;
+use crate::base::error_chain;
+use crate::base::id::{NodeId, RequestId};
+use crate::daemon::sink::Sink;
+use crate::daemon::storage::stale_images::StaleImages;
 use crate::host::os::clock::Clock;
-use crate::host::peers::{ConnectionLimits, Endpoint, Forwarder, Listener, Outbox, OutboxReceiver};
+use crate::host::peers::{ConnectionLimits, Endpoint, Forwarder, Listener, Outbox};
 use crate::host::pki::{Credentials, PkiError, Root};
+use crate::host::runtime::Runtime;
 use crate::host::secrets::vault::Vault;
-use crate::logic::manager::wire;
+use crate::logic::manager::{Manager, wire};
+use crate::logic::raft::{codec, io as raft};
 use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::node::{NodeDescription, Role};
-use crate::model::protocol::peer::{
-    CertificateId, CloseReason, Join, Joined, LogsRequest, ManagerAddress, Message, Refusal,
-    Registration, Renewed, SessionUpdate,
-};
+use crate::model::protocol::control::{Identity, REMOVED_MAX};
+use crate::model::protocol::peer::{CertificateId, ManagerAddress, Message, Refusal, Registration};
 
-/// Capacity of the thread's command queue, which exceeds the event loop's limit on pending
-/// commands. Overflow is dropped; forwards and probes are retried.
-const ORDERS_MAX: usize = 2_048;
+/// The epoch of a new cluster. No manager can have an older one.
+const FIRST_EPOCH: u64 = 1;
 
-/// The response channel for a request from another host. Dropping it means that no response is
-/// available now.
-pub(in crate::daemon) type PeerResponder<T> = Sender<Result<T, Refusal>>;
-
-/// An event from the connection thread.
-#[derive(Debug)]
-pub(in crate::daemon) enum RpcEvent {
-    /// A Raft message from another manager.
-    Raft { from: NodeId, bytes: Vec<u8> },
-    /// The Raft connection to another manager is established.
-    Reachable { peer: NodeId },
-    /// A node opened a session with this leader. Dropping `outbox` closes it.
-    SessionRequested {
-        node: NodeId,
-        number: u64,
-        /// The role in the node's certificate.
-        role: Role,
-        certificate: CertificateId,
-        registration: Box<Registration>,
-        from: SocketAddr,
-        outbox: Outbox,
-    },
-    /// A node sent a status report.
-    Report { node: NodeId, number: u64, report: serve::Waiting },
-    /// A node's description changed.
-    Described { node: NodeId, number: u64, description: Vec<u8> },
-    /// A node sent a heartbeat.
-    Heartbeat { node: NodeId, number: u64, _permit: serve::Word },
-    /// A node's session ended.
-    SessionClosed { node: NodeId, number: u64, reason: CloseReason },
-    /// A node joined but failed to start.
-    Withdrawn { node: NodeId },
-    /// This node opened a session with the leader. Dropping `outbox` closes it.
-    Connected { number: u64, leader: NodeId, outbox: Outbox },
-    /// The leader sent assignments.
-    Assigned { number: u64, bytes: Vec<u8> },
-    /// The leader sent a mesh update.
-    Mesh { number: u64, bytes: Vec<u8> },
-    /// The leader acknowledged the heartbeat that was sent at `at`.
-    HeartbeatAck { number: u64, at: Time },
-    /// The leader sent another kind of session update.
-    SessionUpdate { number: u64, update: SessionUpdate },
-    /// This node's session ended.
-    Disconnected { number: u64 },
-    /// The leader rejected this node's session, or a manager reported that it was removed.
-    Refused { refusal: Refusal },
-    /// Another manager forwarded a command.
-    ForwardRequest { from: NodeId, bytes: Vec<u8>, responder: Sender<Vec<u8>> },
-    /// The leader's response to a forwarded command, or `None` if it was unreachable.
-    ForwardResponse { request: RequestId, response: Option<Vec<u8>> },
-    /// A join request.
-    JoinRequest { join: Box<Join>, from: SocketAddr, responder: PeerResponder<Joined> },
-    /// A certificate renewal request.
-    RenewRequest { node: NodeId, csr: Vec<u8>, responder: PeerResponder<Renewed> },
-    /// An unresponsive node's host answered a probe.
-    ProbeAnswered { node: NodeId },
-    /// This host's addresses, routes, devices or volumes changed.
-    HostChanged,
-    /// The result of a hostname lookup.
-    Resolved { addresses: Vec<IpAddr> },
-    /// This node's certificate was renewed.
-    Renewed { role: Role },
-}
-
-/// A command from the event loop to the connection thread.
-#[derive(Debug)]
-enum Order {
-    /// Send the Raft messages from `drain` to another manager.
-    Raft {
-        node: NodeId,
-        drain: OutboxReceiver,
-    },
-    /// Notify a former manager that still connects that its epoch has ended.
-    GivenUp {
-        node: NodeId,
-        bytes: Vec<u8>,
-    },
-    Forward {
-        request: RequestId,
-        leader: NodeId,
-        bytes: Vec<u8>,
-    },
-    Probe {
-        node: NodeId,
-        address: String,
-    },
-    Logs {
-        node: NodeId,
-        address: String,
-        asked: LogsRequest,
-        said: Sender<LogMessage>,
-    },
-    CheckImages {
-        node: NodeId,
-        address: String,
-        tasks: Vec<TaskId>,
-        reply: SyncSender<(NodeId, bool)>,
-    },
-    /// Run a process here, or on the node at this address.
-    Exec {
-        node: NodeId,
-        address: String,
-        work: Box<ExecServer>,
-    },
-    /// Connect to nodes without a session so that they learn this node's address.
-    Knock {
-        addresses: Vec<String>,
-    },
-    /// Resolve hostnames.
-    Find {
-        names: Vec<String>,
-    },
-    Renew,
-    Volumes(VolumeQuery),
-    /// Persist the certificate and the roots.
-    Keep,
-}
-
-/// State shared between the event loop and the connection thread.
+/// State shared between the event loop and the RPC thread.
 #[derive(Debug)]
 struct Shared {
     node: NodeId,
     endpoint: Endpoint,
-    events: Events,
+    events: Sink<RpcEvent>,
     clock: Clock,
     vault: Vault,
     /// The base of the node description that is sent at the start of a session.
     description: NodeDescription,
     session_counter: AtomicU64,
     directory: Mutex<ManagerDirectory>,
-    /// Wakes the session when the book changes.
+    /// Wakes the session when the directory changes.
     changed: Sender<()>,
-    /// Wakes the calls that a change of the book makes obsolete.
+    /// Wakes the calls that a change of the directory makes obsolete.
     watch: watch::Watch,
     credentials: Mutex<Credentials>,
     /// Held while the credentials are written.
@@ -210,38 +87,30 @@ struct Shared {
     volume_queries: smol::lock::Semaphore,
 }
 
-/// The inputs for starting the connection thread.
-pub(in crate::daemon) struct RpcConfig {
-    pub(in crate::daemon) endpoint: Endpoint,
-    pub(in crate::daemon) credentials: Credentials,
-    pub(in crate::daemon) listen: SocketAddr,
-    pub(in crate::daemon) events: Events,
-    pub(in crate::daemon) clock: Clock,
+/// The inputs for starting the RPC thread.
+pub(crate) struct RpcConfig {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) credentials: Credentials,
+    pub(crate) listen: SocketAddr,
+    pub(crate) events: Sink<RpcEvent>,
+    pub(crate) clock: Clock,
     /// Persists the credentials.
-    pub(in crate::daemon) vault: Vault,
-    pub(in crate::daemon) description: NodeDescription,
+    pub(crate) vault: Vault,
+    pub(crate) description: NodeDescription,
     /// The `host:port` that this node advertises.
-    pub(in crate::daemon) advertise: String,
-    pub(in crate::daemon) managers: Vec<ManagerAddress>,
+    pub(crate) advertise: String,
+    pub(crate) managers: Vec<ManagerAddress>,
     /// Serves other nodes' log and exec requests.
-    pub(in crate::daemon) runtime: Arc<Runtime>,
-    pub(in crate::daemon) stale_images: StaleImages,
+    pub(crate) runtime: Arc<Runtime>,
+    pub(crate) stale_images: StaleImages,
 }
 
-/// Why roots cannot be trusted.
-#[derive(Debug, thiserror::Error)]
-pub(in crate::daemon) enum TrustError {
-    /// The roots are invalid.
-    #[error(transparent)]
-    Roots(#[from] PkiError),
-}
-
-/// The event loop's handle to the connection thread. Dropping it stops the thread.
+/// The event loop's handle to the RPC thread.
 #[derive(Debug)]
-pub(in crate::daemon) struct Rpc {
+pub(crate) struct Rpc {
     shared: Arc<Shared>,
     limits: ConnectionLimits,
-    orders: Sender<Order>,
+    client: RpcClient,
     /// The Raft message queue for each other manager.
     outboxes: BTreeMap<NodeId, Outbox>,
     thread: Option<JoinHandle<()>>,
@@ -252,7 +121,7 @@ impl Rpc {
     ///
     /// # Errors
     /// If the address is in use or not local, or the thread cannot be spawned.
-    pub(in crate::daemon) fn start(config: RpcConfig) -> io::Result<Self> {
+    pub(crate) fn start(config: RpcConfig) -> io::Result<Self> {
         let RpcConfig {
             endpoint,
             credentials,
@@ -296,29 +165,63 @@ impl Rpc {
             logs_served: AtomicUsize::new(0),
             execs_served: AtomicUsize::new(0),
             execs_detached: AtomicUsize::new(0),
-            volume_queries: smol::lock::Semaphore::new(volumes::SERVED_MAX),
+            volume_queries: smol::lock::Semaphore::new(calls::VOLUME_QUERIES_MAX),
         });
-        let (orders, queue) = async_channel::bounded(ORDERS_MAX);
+        let (client, jobs) = RpcClient::new();
         let thread_shared = Arc::clone(&shared);
         let thread = Builder::new()
-            .name("links".to_owned())
+            .name("rpc".to_owned())
             .stack_size(1 << 20)
-            .spawn(move || obey::run(&thread_shared, listener, &queue, changes))?;
-        Ok(Self { shared, limits, orders, outboxes: BTreeMap::new(), thread: Some(thread) })
+            .spawn(move || thread::run(&thread_shared, listener, &jobs, changes))?;
+        Ok(Self { shared, limits, client, outboxes: BTreeMap::new(), thread: Some(thread) })
     }
 
-    /// Tells the listener the addresses of the cluster's nodes.
-    pub(in crate::daemon) fn set_node_addresses(&self, nodes: BTreeSet<IpAddr>) {
-        self.limits.set_node_addresses(nodes);
+    /// A client with which other threads call nodes directly.
+    pub(crate) fn client(&self) -> RpcClient {
+        self.client.clone()
+    }
+
+    /// Updates the addresses and worker roles of the cluster's nodes, which only a manager knows.
+    pub(crate) fn set_nodes(&self, manager: Option<&Manager>) {
+        let mut workers = BTreeMap::new();
+        if let Some(manager) = manager {
+            let nodes = || manager.store().nodes();
+            self.limits
+                .set_node_addresses(nodes().filter_map(|it| it.address.parse().ok()).collect());
+            // A demoted node counts as a manager until it has left the Raft group.
+            let nodes = nodes()
+                .filter(|it| it.spec.role == Role::Worker && !manager.raft().is_participant(it.id));
+            workers.extend(nodes.map(|node| (node.id, node.meta.updated)));
+        }
+        self.shared.endpoint.trust().set_workers(workers);
+    }
+
+    /// Sends a Raft message to another manager. Delivery is not guaranteed.
+    pub(crate) fn send_raft(&self, to: NodeId, message: &raft::Message) {
+        let bytes = match codec::encode_message(message) {
+            Ok(bytes) => bytes,
+            Err(err) => {
+                return log::error!(
+                    "cannot send a message to node {to}: {}",
+                    error_chain::format(&err)
+                );
+            }
+        };
+        let sent = match self.outboxes.get(&to) {
+            Some(outbox) => outbox.push(&Message::Raft(bytes)),
+            None if message.body == raft::Body::StaleEpoch && message.epoch > FIRST_EPOCH => {
+                self.client.spawn(move |shared| managers::send_stale_epoch(shared, to, bytes))
+            }
+            None => false,
+        };
+        if !sent {
+            log::trace!("dropped a Raft message to node {to}");
+        }
     }
 
     /// Sets the manager addresses. If `is_manager`, this node is a manager and maintains Raft connections
     /// to them.
-    pub(in crate::daemon) fn set_managers(
-        &mut self,
-        managers: &[ManagerAddress],
-        is_manager: bool,
-    ) {
+    pub(crate) fn set_managers(&mut self, managers: &[ManagerAddress], is_manager: bool) {
         let others = managers.iter().filter(|it| it.node != self.shared.node);
         let managers: BTreeMap<NodeId, String> =
             others.map(|it| (it.node, it.address.clone())).collect();
@@ -329,34 +232,37 @@ impl Rpc {
         });
         let mut added: Vec<NodeId> = managers.keys().copied().filter(|_| is_manager).collect();
         added.retain(|node| !self.outboxes.contains_key(node));
-        // Update the book first, because the tasks started below read their addresses from it.
+        // Update the directory first, because the tasks started below read their addresses from it.
         self.update_directory(|directory| {
             (directory.managers, directory.is_manager) = (managers, is_manager)
         });
         for node in added {
             // The queue outlives connections. Raft entries are already at the cluster's level.
-            let (outbox, drain) = Outbox::new(BASE_LEVEL);
-            if self.order(Order::Raft { node, drain }) {
+            let (outbox, outbox_rx) = Outbox::new(BASE_LEVEL);
+            if self
+                .client
+                .spawn(move |shared| managers::maintain_raft_connection(shared, node, outbox_rx))
+            {
                 self.outboxes.insert(node, outbox);
             }
         }
     }
 
     /// Sets the current leader, and whether it is this node.
-    pub(in crate::daemon) fn set_leader(&self, leader: Option<NodeId>, is_leader: bool) {
+    pub(crate) fn set_leader(&self, leader: Option<NodeId>, is_leader: bool) {
         self.update_directory(|directory| {
-            (directory.leader, directory.leads) = (leader, is_leader)
+            (directory.leader, directory.is_leader) = (leader, is_leader)
         });
     }
 
     /// Prevents new sessions because the daemon is stopping.
-    pub(in crate::daemon) fn stop_reconnecting(&self) {
-        self.update_directory(|directory| directory.parting = true);
+    pub(crate) fn stop_reconnecting(&self) {
+        self.update_directory(|directory| directory.shutting_down = true);
     }
 
     /// Resets the connections after this node's address changed. `advertise` is the new advertise
     /// address, unless peers take it from the connection's source.
-    pub(in crate::daemon) fn address_changed(&mut self, advertise: Option<String>) {
+    pub(crate) fn address_changed(&mut self, advertise: Option<String>) {
         self.outboxes.clear();
         self.update_directory(|directory| {
             directory.advertise =
@@ -367,13 +273,9 @@ impl Rpc {
 
     /// Sends the node's description to the leader if it has changed. A leader of the first release
     /// accepts one only at the start of a session, so the session restarts for it.
-    pub(in crate::daemon) fn describe(
-        &self,
-        description: NodeDescription,
-        session: Option<&Outbox>,
-    ) {
+    pub(crate) fn describe(&self, description: NodeDescription, session: Option<&Outbox>) {
         let directory = self.shared.directory().clone();
-        if directory.told.is_none_or(|sent| *sent == description) {
+        if directory.sent_description.is_none_or(|sent| *sent == description) {
             return;
         }
         let sent = session.filter(|outbox| outbox.level() > BASE_LEVEL).is_some_and(|outbox| {
@@ -384,86 +286,53 @@ impl Rpc {
             })
         });
         if sent {
-            self.shared.directory().told = Some(Arc::new(description));
+            self.shared.directory().sent_description = Some(Arc::new(description));
         } else {
             self.update_directory(|directory| directory.renewals += 1);
         }
     }
 
     /// Sets the hints from gossip.
-    pub(in crate::daemon) fn set_hints(&self, hints: Hints) {
+    pub(crate) fn set_hints(&self, hints: Hints) {
         if self.shared.directory().hints != hints {
             self.update_directory(|directory| directory.hints = hints);
         }
     }
 
     /// The current leader and its address.
-    pub(in crate::daemon) fn leader(&self) -> Option<ManagerAddress> {
+    pub(crate) fn leader(&self) -> Option<ManagerAddress> {
         self.shared.directory().leader()
     }
 
     /// Forwards a command. The response arrives as [`RpcEvent::ForwardResponse`]. Returns false if it cannot
     /// be queued.
-    pub(in crate::daemon) fn forward(
-        &self,
-        request: RequestId,
-        leader: NodeId,
-        bytes: Vec<u8>,
-    ) -> bool {
-        self.order(Order::Forward { request, leader, bytes })
+    pub(crate) fn forward(&self, request: RequestId, leader: NodeId, bytes: Vec<u8>) -> bool {
+        self.client.spawn(move |shared| requests::forward(shared, request, leader, bytes))
     }
 
     /// Probes a node's host. A response arrives as [`RpcEvent::ProbeAnswered`].
-    pub(in crate::daemon) fn probe(&self, node: NodeId, address: String) {
-        self.order(Order::Probe { node, address });
+    pub(crate) fn probe(&self, node: NodeId, address: String) {
+        self.client.spawn(move |shared| requests::probe(shared, node, address));
     }
 
     /// Connects to these nodes without sending anything. A node without a session connects back.
-    pub(in crate::daemon) fn announce(&self, addresses: Vec<String>) {
-        self.order(Order::Knock { addresses });
-    }
-
-    /// Requests logs from a node. Responses go to `said`, which is dropped if the request cannot be
-    /// queued.
-    pub(in crate::daemon) fn ask_logs(
-        &self,
-        node: NodeId,
-        address: String,
-        asked: LogsRequest,
-        said: Sender<LogMessage>,
-    ) {
-        self.order(Order::Logs { node, address, asked, said });
-    }
-
-    /// Asks a node whether `tasks` run a stale image. `reply` is dropped if the request fails.
-    pub(in crate::daemon) fn check_images(
-        &self,
-        node: NodeId,
-        address: String,
-        tasks: Vec<TaskId>,
-        reply: SyncSender<(NodeId, bool)>,
-    ) {
-        self.order(Order::CheckImages { node, address, tasks, reply });
-    }
-
-    /// Runs a process for a user of this node: here, or on the node at `address`.
-    pub(in crate::daemon) fn exec(&self, node: NodeId, address: String, work: Box<ExecServer>) {
-        self.order(Order::Exec { node, address, work });
+    pub(crate) fn announce(&self, addresses: Vec<String>) {
+        self.client.spawn(|_| requests::announce(addresses));
     }
 
     /// Resolves hostnames. The result arrives as [`RpcEvent::Resolved`].
-    pub(in crate::daemon) fn resolve(&self, names: Vec<String>) {
-        self.order(Order::Find { names });
+    pub(crate) fn resolve(&self, names: Vec<String>) {
+        self.client.spawn(|shared| requests::resolve_hostnames(shared, names));
     }
 
     /// Renews the certificate. Success is reported as [`RpcEvent::Renewed`].
-    pub(in crate::daemon) fn renew(&self) {
-        self.order(Order::Renew);
+    pub(crate) fn renew(&self) {
+        self.client.spawn(renewal::renew);
     }
 
     /// Replaces the trusted roots and persists them in the background. A node that restarts before
     /// the write receives them again.
-    pub(in crate::daemon) fn set_roots(&self, roots: Vec<Root>) -> Result<(), TrustError> {
+    pub(crate) fn set_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
         self.shared.endpoint.trust().set_roots(roots.clone())?;
         let mut credentials = self.shared.credentials();
         // If these roots did not issue the current certificate, they are persisted with the next
@@ -473,32 +342,52 @@ impl Rpc {
         {
             self.shared.endpoint.replace_credentials(&next)?;
             *credentials = next;
-            self.order(Order::Keep);
+            self.client.spawn(renewal::persist_credentials);
         }
         drop(credentials);
         Ok(())
     }
 
+    /// Like [`Self::set_roots`], for roots (DER) that the leader has sent.
+    pub(crate) fn set_roots_from_leader(&self, roots: Vec<Vec<u8>>) {
+        let roots: Result<Vec<Root>, _> = roots.into_iter().map(Root::parse).collect();
+        if let Err(err) = roots.and_then(|roots| self.set_roots(roots)) {
+            let err = error_chain::format(&err);
+            log::warn!("cannot use the root certificates from the leader: {err}");
+        }
+    }
+
+    /// What the proxy needs for its tunnels: credentials, trusted roots and removed nodes.
+    pub(crate) fn proxy_identity(&self) -> Identity {
+        let credentials = self.credentials();
+        Identity {
+            certificate: credentials.certificate().to_vec(),
+            key: credentials.key().pkcs8().to_vec(),
+            roots: credentials.roots().iter().map(|root| root.der().to_vec()).collect(),
+            removed: self.shared.endpoint.trust().removed(REMOVED_MAX),
+        }
+    }
+
     /// The TLS endpoint, which holds this node's identity and trusted roots.
-    pub(in crate::daemon) fn endpoint(&self) -> &Endpoint {
+    pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.shared.endpoint
     }
 
     /// The root and issue time of the current certificate.
-    pub(in crate::daemon) fn certificate_id(&self) -> CertificateId {
+    pub(crate) fn certificate_id(&self) -> CertificateId {
         let verified = self.shared.credentials().verified();
         CertificateId { root: verified.root, issued: verified.validity.not_before }
     }
 
-    pub(in crate::daemon) fn credentials(&self) -> Credentials {
+    pub(crate) fn credentials(&self) -> Credentials {
         self.shared.credentials().clone()
     }
 
     /// Closes all connections and joins the thread.
-    pub(in crate::daemon) fn stop(mut self) {
+    pub(crate) fn stop(mut self) {
         self.outboxes.clear();
         // Closing works even if the queue is full.
-        self.orders.close();
+        self.client.close();
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
@@ -506,14 +395,6 @@ impl Rpc {
         }
         // Wait for a pending credentials write, which must not land after the caller's cleanup.
         self.shared.vault.wait_for_writes();
-    }
-
-    fn order(&self, order: Order) -> bool {
-        let sent = self.orders.try_send(order);
-        if let Err(err) = &sent {
-            log::warn!("cannot send to the RPC thread: {err}");
-        }
-        sent.is_ok()
     }
 
     fn update_directory(&self, update: impl FnOnce(&mut ManagerDirectory)) {
@@ -531,7 +412,7 @@ impl Shared {
         self.credentials.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs `work`, but gives `None` as soon as the book makes it obsolete. A call to a lost node
+    /// Runs `work`, but gives `None` as soon as the directory makes it obsolete. A call to a lost node
     /// would otherwise last until its timeout.
     async fn unless_obsolete<T>(
         &self,
@@ -549,7 +430,7 @@ impl Shared {
         self.watch.notify();
         // One pending notification is enough.
         if self.changed.try_send(()).is_err() {
-            log::trace!("the session is awake");
+            log::trace!("the session task is already notified");
         }
     }
 
@@ -559,14 +440,14 @@ impl Shared {
 
     /// Sends an event to the event loop, which stops this thread before it exits.
     async fn send_event(&self, event: RpcEvent) {
-        if self.events.send(Event::Rpc(event)).await.is_err() {
-            log::debug!("something was heard after the daemon stopped");
+        if !self.events.send(event).await {
+            log::debug!("an RPC event arrived after the daemon stopped");
         }
     }
 
     /// Sends an event to the event loop without waiting. Returns false if that is not possible.
     fn try_send_event(&self, event: RpcEvent) -> bool {
-        self.events.try_send(Event::Rpc(event)).is_ok()
+        self.events.try_send(event)
     }
 
     /// A refusal that redirects to the leader.

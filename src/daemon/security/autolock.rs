@@ -1,221 +1,137 @@
-//! Reconciles a manager's on-disk encryption with the autolock setting and unlock key in the store.
-//!
-//! The key is a resource in the store, so each manager learns of a change through its log and
-//! re-encrypts its files on a background thread. A manager that was offline keeps using the old key
-//! until it receives the new one. The files are handled in `host::vault`, and the locked state in
-//! `locked`.
-
-use std::sync::mpsc::SyncSender;
+//! Runs the [`AutolockReconciler`], and re-encrypts this manager's keys on a background thread when
+//! it asks. The fsyncs would otherwise delay heartbeats.
 
 use smol::Task;
 
 use crate::base::error_chain;
 use crate::base::time::{Span, Time};
-use crate::daemon::event_loop::proposals::Waiter;
-use crate::daemon::event_loop::{EventLoop, reply};
-use crate::daemon::handle::{LockChange, Reply, RequestError};
+use crate::daemon::error::RequestError;
+use crate::daemon::requests::LockChange;
+use crate::daemon::rpc::Rpc;
 use crate::host::os::entropy;
 use crate::host::secrets::vault::{AutolockChange, Vault, VaultError};
 use crate::logic::manager::io::Command;
-use crate::model::security::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
-
-/// Retry delay after a failed write.
-const AGAIN: Span = Span::from_secs(10);
+use crate::logic::security::autolock::{self, AutolockReconciler, Output};
+use crate::logic::store::Store;
+use crate::model::security::unlock_key::UnlockKey;
 
 /// Poll interval for the background write.
-const LOOK: Span = Span::from_millis(20);
+const POLL_INTERVAL: Span = Span::from_millis(20);
 
-/// The event loop's autolock state.
+/// This node's key files and their autolock state.
 #[derive(Debug)]
-pub(in crate::daemon) struct Locking {
-    pub(in crate::daemon) vault: Vault,
-    /// The last resource version that was applied.
-    seen: u64,
-    /// The running re-encryption. It is in the background because its fsyncs would delay
-    /// heartbeats.
-    turning: Option<Task<Result<AutolockChange, VaultError>>>,
-    /// When to poll or retry.
-    again: Option<Time>,
-    /// A new cluster's unlock key, until the store has it.
-    founding: Option<UnlockKey>,
-    /// A write of that key to the store is in flight.
-    asked: bool,
+pub(crate) struct KeyStore {
+    vault: Vault,
+    reconciler: AutolockReconciler,
+    resealing: Option<Task<Result<AutolockChange, VaultError>>>,
 }
 
-impl Locking {
-    pub(in crate::daemon) fn new(vault: Vault) -> Self {
-        Self { vault, seen: 0, turning: None, again: None, founding: None, asked: false }
+impl KeyStore {
+    pub(crate) fn new(vault: Vault) -> Self {
+        Self { vault, reconciler: AutolockReconciler::default(), resealing: None }
     }
 
-    /// The earliest timer deadline.
-    pub(in crate::daemon) fn deadline(&self) -> Option<Time> {
-        self.again
+    pub(crate) const fn vault(&self) -> &Vault {
+        &self.vault
     }
 
-    /// Polls the background write and returns its result once it has finished.
-    fn turned(&mut self, now: Time) -> Option<Result<AutolockChange, VaultError>> {
-        if !self.turning.as_ref()?.is_finished() {
-            self.again = Some(now + LOOK);
-            return None;
-        }
-        self.again = None;
-        self.turning.take().map(smol::block_on)
+    pub(crate) const fn reconciler(&mut self) -> &mut AutolockReconciler {
+        &mut self.reconciler
     }
 
-    /// Waits for the background write, which must finish before the files are removed.
-    fn settle(&mut self) {
-        if let Some(Err(err)) = self.turning.take().map(smol::block_on) {
-            log::warn!("cannot seal the keys of this manager: {}", error_chain::format(&err));
-        }
+    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
+        self.resealing.as_ref().map(|_| now + POLL_INTERVAL).or(self.reconciler.deadline())
     }
 
-    /// Whether a new cluster's key is not yet in the store, or the files are still being encrypted.
-    pub(in crate::daemon) fn is_founding(&self) -> bool {
-        self.founding.is_some() || self.turning.is_some()
-    }
-
-    /// Sets a new cluster's unlock key.
-    pub(in crate::daemon) fn found(&mut self, key: Option<UnlockKey>) {
-        self.founding = key;
-    }
-}
-
-/// Waits for the background write, since the files may be removed after the event loop exits.
-impl Drop for Locking {
-    fn drop(&mut self) {
-        self.settle();
-    }
-}
-
-/// Generates a random unlock key.
-pub(in crate::daemon) fn new_key() -> Result<UnlockKey, RequestError> {
-    let bytes = entropy::bytes32();
-    bytes
-        .map(UnlockKey)
-        .map_err(|err| RequestError::Host(format!("cannot make an unlock key: {err}")))
-}
-
-impl EventLoop {
-    /// Applies the store's autolock setting, or writes a new cluster's key to the store.
-    pub(in crate::daemon) fn look_at_lock(&mut self, now: Time) {
-        if let Some(turned) = self.lock.turned(now) {
-            self.lock_turned(now, turned);
-        }
-        let Some(seat) = &self.node.seat else { return };
-        let Some(resource) = seat.manager.store().resource_named(RESOURCE_KIND, RESOURCE_NAME)
-        else {
-            return self.found_lock();
-        };
-        let version = resource.meta.version;
-        let is_done = version == self.lock.seen && self.lock.again.is_none_or(|at| at > now);
-        if is_done || self.lock.turning.is_some() {
-            return;
-        }
-        let key = match Autolock::decode(&resource.payload) {
-            Ok(Autolock { key }) => key,
-            Err(err) => {
-                self.broken = Some(format!("the swarm's unlock key cannot be used: {err}"));
-                return;
-            }
-        };
-        (self.lock.seen, self.lock.again, self.lock.founding) = (version, Some(now + LOOK), None);
-        let vault = self.lock.vault.clone();
-        self.lock.turning = Some(smol::unblock(move || vault.set_autolock(version, key.as_ref())));
-    }
-
-    fn lock_turned(&mut self, now: Time, turned: Result<AutolockChange, VaultError>) {
-        match turned {
-            Ok(AutolockChange::Unchanged) => {}
-            Ok(AutolockChange::On) => {
-                log::info!("autolock is on: this manager needs the unlock key after a restart");
-                // The current private key has been on disk in plaintext, so replace it.
-                self.node.links.renew();
-            }
-            Ok(AutolockChange::Rotated) => log::info!("this manager now uses the new unlock key"),
-            Ok(AutolockChange::Off) => log::info!("this manager needs no unlock key any more"),
-            Err(err) => {
-                log::error!("cannot seal the keys of this manager: {}", error_chain::format(&err));
-                self.lock.again = Some(now + AGAIN);
+    /// Applies the store's autolock setting. Returns the command that stores a new cluster's key,
+    /// if `may_propose` and that is due.
+    ///
+    /// # Errors
+    /// If the stored key is malformed, which is fatal.
+    pub(crate) fn reconcile(
+        &mut self,
+        now: Time,
+        store: &Store,
+        may_propose: bool,
+        rpc: &Rpc,
+    ) -> Result<Option<Command>, String> {
+        if self.resealing.as_ref().is_some_and(Task::is_finished) {
+            let change = self.wait_for_reseal();
+            self.reconciler.reseal_ended(now, change.is_some());
+            match change {
+                None | Some(AutolockChange::Unchanged) => {}
+                Some(AutolockChange::On) => {
+                    log::info!("autolock is on: this manager needs the unlock key after a restart");
+                    // The current private key has been on disk in plaintext, so replace it.
+                    rpc.renew();
+                }
+                Some(AutolockChange::Rotated) => {
+                    log::info!("this manager now uses the new unlock key");
+                }
+                Some(AutolockChange::Off) => {
+                    log::info!("this manager needs no unlock key any more")
+                }
             }
         }
-    }
-
-    /// Puts the key of a new cluster into its store.
-    fn found_lock(&mut self) {
-        // Written after the cluster's trust, to which it belongs.
-        let now = self.clock.mono();
-        let waits = self.lead.as_ref().is_none_or(|lead| lead.rotation.waits(now));
-        if waits || self.issuer.is_none() || self.lock.asked {
-            return;
-        }
-        let Some(key) = &self.lock.founding else { return };
-        match set(Some(key.clone())) {
-            Ok(command) => {
-                self.lock.asked = true;
-                self.put(command, Waiter::Lock);
+        let output = self.reconciler.step(now, store, may_propose);
+        match output.map_err(|err| format!("the swarm's unlock key is invalid: {err}"))? {
+            None => Ok(None),
+            Some(Output::Propose(command)) => Ok(Some(command)),
+            Some(Output::Reseal { version, key }) => {
+                let vault = self.vault.clone();
+                self.resealing =
+                    Some(smol::unblock(move || vault.set_autolock(version, key.as_ref())));
+                Ok(None)
             }
-            Err(failure) => self.broken = Some(failure.to_string()),
-        }
-    }
-
-    /// Handles the result of writing a new cluster's key to the store.
-    pub(in crate::daemon) fn lock_written(&mut self, done: bool) {
-        self.lock.asked = done;
-        let now = self.clock.mono();
-        if let Some(lead) = &mut self.lead {
-            lead.rotation.refused(now, !done);
         }
     }
 
     /// Decrypts this node's keys permanently because it is no longer a manager.
-    pub(in crate::daemon) fn give_up_lock(&mut self) {
-        self.lock.settle();
-        (self.lock.seen, self.lock.again) = (0, None);
-        if let Err(err) = self.lock.vault.disable_after_demotion() {
+    pub(crate) fn demote(&mut self) {
+        self.wait_for_reseal();
+        self.reconciler = AutolockReconciler::default();
+        if let Err(err) = self.vault.disable_after_demotion() {
             log::error!("cannot store this node's keys unlocked: {}", error_chain::format(&err));
         }
     }
 
-    /// The cluster's unlock key, or `None` if autolock is off.
-    pub(in crate::daemon) fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {
-        let seat = self.node.seat.as_ref().ok_or(RequestError::NotManager)?;
-        match seat.manager.store().resource_named(RESOURCE_KIND, RESOURCE_NAME) {
-            None => Ok(None),
-            Some(resource) => Autolock::decode(&resource.payload)
-                .map(|autolock| autolock.key)
-                .map_err(|err| RequestError::Host(err.to_string())),
-        }
-    }
-
-    /// The error for `unlock` on a node that is not locked.
-    pub(in crate::daemon) fn not_locked(&self) -> RequestError {
-        if self.node.seat.is_some() { RequestError::NotLocked } else { RequestError::NotManager }
-    }
-
-    /// Handles a request to turn autolock on or off or to rotate the key.
-    pub(in crate::daemon) fn change_lock(
-        &mut self,
-        change: LockChange,
-        answer: SyncSender<Result<Reply, RequestError>>,
-    ) {
-        let key = self.unlock_key().and_then(|key| match (change, key) {
-            (LockChange::On, None) | (LockChange::Rotate, Some(_)) => new_key().map(Some).map(Some),
-            (LockChange::Off, Some(_)) => Ok(Some(None)),
-            (LockChange::On, Some(_)) | (LockChange::Off, None) => Ok(None),
-            (LockChange::Rotate, None) => Err(RequestError::Invalid(
-                "cannot rotate because autolock is not turned on".to_owned(),
-            )),
-        });
-        match key.and_then(|key| key.map(set).transpose()) {
-            Ok(Some(command)) => self.ask(command, answer),
-            Ok(None) => reply(&answer, Ok(Reply::Done)),
-            Err(failure) => reply(&answer, Err(failure)),
-        }
+    /// Blocks until the background write has ended. `None` if there is none, or if it failed.
+    fn wait_for_reseal(&mut self) -> Option<AutolockChange> {
+        let log = |err: &VaultError| {
+            log::error!("cannot seal the keys of this manager: {}", error_chain::format(err));
+        };
+        smol::block_on(self.resealing.take()?).inspect_err(log).ok()
     }
 }
 
-fn set(key: Option<UnlockKey>) -> Result<Command, RequestError> {
-    let payload = Autolock { key }.encode().map_err(|err| RequestError::Host(err.to_string()))?;
-    let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());
-    Ok(Command::SetResource { kind, name, payload })
+/// Waits for the background write, since the files may be removed after the event loop exits.
+impl Drop for KeyStore {
+    fn drop(&mut self) {
+        self.wait_for_reseal();
+    }
+}
+
+/// Generates a random unlock key.
+pub(crate) fn new_key() -> Result<UnlockKey, RequestError> {
+    let failed = |err| RequestError::Host(format!("cannot generate an unlock key: {err}"));
+    entropy::bytes32().map(UnlockKey).map_err(failed)
+}
+
+/// The cluster's unlock key, or `None` if autolock is off.
+pub(crate) fn unlock_key(store: &Store) -> Result<Option<UnlockKey>, RequestError> {
+    autolock::stored_key(store).map_err(|err| RequestError::Host(err.to_string()))
+}
+
+/// Returns the command for a user's change to autolock, or `None` if it changes nothing.
+pub(crate) fn change(change: LockChange, store: &Store) -> Result<Option<Command>, RequestError> {
+    let key = match (change, unlock_key(store)?) {
+        (LockChange::On, None) | (LockChange::Rotate, Some(_)) => Some(new_key()?),
+        (LockChange::Off, Some(_)) => None,
+        (LockChange::On, Some(_)) | (LockChange::Off, None) => return Ok(None),
+        (LockChange::Rotate, None) => {
+            let message = "cannot rotate because autolock is not turned on";
+            return Err(RequestError::Invalid(message.to_owned()));
+        }
+    };
+    autolock::set_key(key).map(Some).map_err(|err| RequestError::Host(err.to_string()))
 }

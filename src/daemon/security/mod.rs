@@ -1,7 +1,5 @@
-//! Join admission, certificates, key rotation and autolock.
+//! Performs the cryptography and file operations for the decisions in `logic::security`.
 
-pub(super) mod admission;
-pub(super) mod autolock;
-pub(super) mod credentials;
-pub(super) mod locked;
-pub(super) mod rotation;
+pub(crate) mod authority;
+pub(crate) mod autolock;
+pub(crate) mod certificates;

@@ -1,6 +1,5 @@
-//! Both ends of the session between a worker and the leader.
+//! Connects the two session state machines to their connections: the leader's dispatcher, and each
+//! other node's worker session.
 
-pub mod addresses;
-pub(super) mod clones;
-pub(super) mod leader;
-pub(super) mod worker;
+pub(crate) mod leader;
+pub(crate) mod worker;

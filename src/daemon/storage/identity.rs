@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::error_chain;
 use crate::base::id::{ClusterId, NodeId};
-use crate::daemon::handle::InitRequest;
+use crate::daemon::requests::InitRequest;
+use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file;
 use crate::host::net::address;
 use crate::model::encoding::wire;
@@ -17,18 +19,18 @@ const IDENTITY_VERSION: u16 = 2;
 
 /// A node's identity, stored in `node/identity`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::daemon) struct Identity {
-    pub(in crate::daemon) node: NodeId,
-    pub(in crate::daemon) cluster: ClusterId,
+pub(crate) struct Identity {
+    pub(crate) node: NodeId,
+    pub(crate) cluster: ClusterId,
     /// The `address:port` at which other nodes reach this one.
-    pub(in crate::daemon) advertise: String,
+    pub(crate) advertise: String,
     /// The `address:port` to listen on.
-    pub(in crate::daemon) listen: String,
+    pub(crate) listen: String,
     /// Set while a `leave` is in progress, so that the next start completes the cleanup.
-    pub(in crate::daemon) leaving: bool,
+    pub(crate) leaving: bool,
     /// The advertise address did not belong to this host when it was configured. A router forwards
     /// it, so it stays valid when the host's own address changes.
-    pub(in crate::daemon) external_address: bool,
+    pub(crate) external_address: bool,
 }
 
 /// Version 1 of [`Identity`].
@@ -42,14 +44,24 @@ struct IdentityV1 {
 }
 
 impl Identity {
-    pub(in crate::daemon) fn path(data_root: &Path) -> PathBuf {
+    /// Changes and persists the advertise address. A failed write is only logged.
+    pub(crate) fn set_advertise(&mut self, address: String, data: &DataRoot) {
+        self.advertise = address;
+        if let Err(err) = self.write(data.path()) {
+            log::error!(
+                "cannot persist the address {}: {}",
+                self.advertise,
+                error_chain::format(&err)
+            );
+        }
+    }
+
+    pub(crate) fn path(data_root: &Path) -> PathBuf {
         data_root.join("node/identity")
     }
 
     /// Reads the identity. Returns `None` if the node is not in a swarm.
-    pub(in crate::daemon) fn read(
-        data_root: &Path,
-    ) -> Result<Option<Self>, state_file::StateFileError> {
+    pub(crate) fn read(data_root: &Path) -> Result<Option<Self>, state_file::StateFileError> {
         let path = Self::path(data_root);
         let Some((1, payload)) = state_file::load(&path, Kind::NODE)? else {
             return state_file::read(&path, Kind::NODE, IDENTITY_VERSION);
@@ -62,16 +74,13 @@ impl Identity {
     }
 
     /// Persists the identity.
-    pub(in crate::daemon) fn write(
-        &self,
-        data_root: &Path,
-    ) -> Result<(), state_file::StateFileError> {
+    pub(crate) fn write(&self, data_root: &Path) -> Result<(), state_file::StateFileError> {
         state_file::write(&Self::path(data_root), Kind::NODE, IDENTITY_VERSION, self)
     }
 }
 
 /// Whether `advertise` is an IP address that does not belong to this host.
-pub(in crate::daemon) fn is_external_address(advertise: &str) -> bool {
+pub(crate) fn is_external_address(advertise: &str) -> bool {
     let ip = advertise.parse::<SocketAddr>().map(|address| address.ip());
     ip.is_ok_and(|ip| !address::is_local(ip))
 }
@@ -80,7 +89,7 @@ pub(in crate::daemon) fn is_external_address(advertise: &str) -> bool {
 ///
 /// # Errors
 /// Docker's message if an address is invalid or none can be chosen.
-pub(in crate::daemon) fn addresses(request: &InitRequest) -> Result<(String, String), String> {
+pub(crate) fn addresses(request: &InitRequest) -> Result<(String, String), String> {
     let (advertise, listen) = address::choose(&request.advertise, &request.listen)?;
     address::check_free(&listen)?;
     Ok((advertise, listen))
@@ -91,10 +100,7 @@ pub(in crate::daemon) fn addresses(request: &InitRequest) -> Result<(String, Str
 ///
 /// # Errors
 /// As [`addresses`].
-pub(in crate::daemon) fn join_addresses(
-    advertise: &str,
-    listen: &str,
-) -> Result<(String, String), String> {
+pub(crate) fn join_addresses(advertise: &str, listen: &str) -> Result<(String, String), String> {
     if !advertise.is_empty() {
         let (advertise, listen) = address::choose(advertise, listen)?;
         address::check_free(&listen)?;

@@ -12,19 +12,20 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{Builder, JoinHandle};
 
-use async_channel::Sender as Events;
-
 use crate::base::error_chain;
-use crate::daemon::handle::Event;
+use crate::daemon::error::Fatal;
+use crate::daemon::sink::Sink;
 use crate::host::disk::wal::{APPEND_BYTES_MAX, Wal, WalError};
 use crate::host::install::stored_level;
+use crate::host::secrets::vault::Vault;
+use crate::logic::manager::io::Input;
 use crate::logic::raft::codec;
-use crate::logic::raft::io::{self as raft, Snapshot, Ticket};
+use crate::logic::raft::io::{self as raft, Recovered, Snapshot, Ticket};
 use crate::model::encoding::wire::LogRecord;
 
 /// A request to the log thread.
 #[derive(Debug)]
-pub(in crate::daemon) enum LogRequest {
+pub(crate) enum LogRequest {
     /// Persist these writes in order.
     Batch(Vec<Persist>),
     /// Save this snapshot and compact the log up to it.
@@ -35,29 +36,57 @@ pub(in crate::daemon) enum LogRequest {
     Resume,
 }
 
+/// The result of a [`LogRequest`].
+#[derive(Debug)]
+pub(crate) enum LogEvent {
+    /// All writes up to and including this ticket are durable.
+    Persisted {
+        ticket: Ticket,
+    },
+    /// This write and all later ones did not reach the log.
+    PersistFailed {
+        ticket: Ticket,
+        reason: String,
+    },
+    /// A snapshot through this index is durable.
+    SnapshotSaved {
+        index: u64,
+    },
+    SnapshotFailed {
+        index: u64,
+    },
+}
+
+impl From<LogEvent> for Input {
+    fn from(event: LogEvent) -> Self {
+        match event {
+            LogEvent::Persisted { ticket } => Self::Persisted { ticket },
+            LogEvent::PersistFailed { ticket, reason } => Self::PersistRefused { ticket, reason },
+            LogEvent::SnapshotSaved { index } => Self::SnapshotSaved { index },
+            LogEvent::SnapshotFailed { index } => Self::SnapshotRefused { index },
+        }
+    }
+}
+
 /// One write requested by the manager.
 #[derive(Debug)]
-pub(in crate::daemon) struct Persist {
-    pub(in crate::daemon) ticket: Ticket,
-    pub(in crate::daemon) write: raft::Write,
+pub(crate) struct Persist {
+    pub(crate) ticket: Ticket,
+    pub(crate) write: raft::Write,
     /// Whether the write may use the reserved space when the disk is full.
-    pub(in crate::daemon) urgent: bool,
+    pub(crate) urgent: bool,
 }
 
 /// The event loop's handle to the log thread. Dropping it lets the thread drain its queue and exit.
 #[derive(Debug)]
-pub(in crate::daemon) struct LogThread {
+pub(crate) struct LogThread {
     writes: Option<Sender<LogRequest>>,
     feature_level: u32,
     thread: Option<JoinHandle<()>>,
 }
 
 impl LogThread {
-    pub(in crate::daemon) fn start(
-        wal: Wal,
-        dir: PathBuf,
-        events: Events<Event>,
-    ) -> std::io::Result<Self> {
+    pub(crate) fn start(wal: Wal, dir: PathBuf, events: Sink<LogEvent>) -> std::io::Result<Self> {
         let (writes, queue) = channel();
         let thread = Builder::new()
             .name("log".to_owned())
@@ -66,8 +95,8 @@ impl LogThread {
         Ok(Self { writes: Some(writes), feature_level: 0, thread: Some(thread) })
     }
 
-    /// Queues a request. The result arrives as an [`Event`].
-    pub(in crate::daemon) fn write(&self, write: LogRequest) {
+    /// Queues a request. The result arrives as an [`LogEvent`].
+    pub(crate) fn write(&self, write: LogRequest) {
         if let Some(writes) = &self.writes
             && writes.send(write).is_err()
         {
@@ -76,14 +105,14 @@ impl LogThread {
     }
 
     /// Sets the cluster's feature level for subsequent writes.
-    pub(in crate::daemon) fn set_feature_level(&mut self, level: u32) {
+    pub(crate) fn set_feature_level(&mut self, level: u32) {
         if std::mem::replace(&mut self.feature_level, level) != level {
             self.write(LogRequest::FeatureLevel(level));
         }
     }
 
     /// Waits until everything queued is written.
-    pub(in crate::daemon) fn stop(mut self) {
+    pub(crate) fn stop(mut self) {
         self.writes = None;
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
@@ -93,7 +122,33 @@ impl LogThread {
     }
 }
 
-fn run(wal: Wal, dir: &Path, queue: &Receiver<LogRequest>, events: &Events<Event>) {
+/// Opens the Raft log in `dir` and reads its contents.
+pub(crate) fn open(dir: &Path, vault: &Vault) -> Result<(Wal, Recovered), Fatal> {
+    let key = vault.log_key().map_err(|err| Fatal::new("cannot load the Raft log's key", err))?;
+    let (wal, found) =
+        Wal::open(dir, &key).map_err(|err| Fatal::new("cannot open the log", err))?;
+    if let Some(truncation) = &found.torn_tail {
+        log::warn!("{truncation}");
+    }
+    for damaged in &found.damaged_snapshots {
+        log::warn!("{damaged}");
+    }
+    let unreadable = |err| Fatal::new("cannot decode the Raft log", err);
+    let snapshot = found.snapshot.map(|found| {
+        let (members, data) = codec::from_snapshot(&found.data)?;
+        Ok(Snapshot { index: found.index, term: found.term, members, data })
+    });
+    let entries = found.entries.into_iter().map(codec::from_record);
+    let recovered = Recovered {
+        hard_state: found.hard_state,
+        snapshot: snapshot.transpose().map_err(unreadable)?,
+        entries: entries.collect::<Result<_, _>>().map_err(unreadable)?,
+        truncated_after: found.truncated_after,
+    };
+    Ok((wal, recovered))
+}
+
+fn run(wal: Wal, dir: &Path, queue: &Receiver<LogRequest>, events: &Sink<LogEvent>) {
     let mut writer = Writer { wal, failed: false };
     let mut next = queue.recv().ok();
     while let Some(write) = next.take() {
@@ -125,7 +180,7 @@ fn run(wal: Wal, dir: &Path, queue: &Receiver<LogRequest>, events: &Events<Event
             }
         };
         for event in results {
-            if events.send_blocking(event).is_err() {
+            if !events.send_blocking(event) {
                 return;
             }
         }
@@ -152,7 +207,7 @@ struct Group {
 }
 
 impl Writer {
-    fn persist(&mut self, batch: Vec<Persist>) -> Vec<Event> {
+    fn persist(&mut self, batch: Vec<Persist>) -> Vec<LogEvent> {
         if self.failed {
             return Vec::new();
         }
@@ -171,7 +226,7 @@ impl Writer {
                             Err(error) => {
                                 self.failed = true;
                                 let reason = error.to_string();
-                                events.push(Event::PersistFailed { ticket, reason });
+                                events.push(LogEvent::PersistFailed { ticket, reason });
                                 return events;
                             }
                         }
@@ -217,7 +272,7 @@ impl Writer {
     }
 
     /// Writes a group. Returns false if the write failed.
-    fn append(&mut self, group: Group, events: &mut Vec<Event>) -> bool {
+    fn append(&mut self, group: Group, events: &mut Vec<LogEvent>) -> bool {
         let Group { first, last, records, urgent, .. } = group;
         let wal = &mut self.wal;
         let written = if urgent { wal.append_urgent(&records) } else { wal.append(&records) };
@@ -229,18 +284,18 @@ impl Writer {
         first: Ticket,
         last: Ticket,
         written: Result<(), WalError>,
-        events: &mut Vec<Event>,
+        events: &mut Vec<LogEvent>,
     ) -> bool {
         match written {
             Ok(()) => {
-                events.push(Event::Persisted { ticket: last });
+                events.push(LogEvent::Persisted { ticket: last });
                 true
             }
             Err(err) => {
                 let reason = error_chain::format(&err);
                 log::error!("cannot write the Raft log: {reason}");
                 self.failed = true;
-                events.push(Event::PersistFailed { ticket: first, reason });
+                events.push(LogEvent::PersistFailed { ticket: first, reason });
                 false
             }
         }
@@ -256,13 +311,13 @@ impl Writer {
         self.wal.compact(snapshot.index).map(|_removed| ())
     }
 
-    fn save(&mut self, snapshot: &Snapshot) -> Event {
+    fn save(&mut self, snapshot: &Snapshot) -> LogEvent {
         let index = snapshot.index;
         match self.install(snapshot) {
-            Ok(()) => Event::SnapshotSaved { index },
+            Ok(()) => LogEvent::SnapshotSaved { index },
             Err(err) => {
                 log::error!("cannot save a snapshot: {}", error_chain::format(&err));
-                Event::SnapshotFailed { index }
+                LogEvent::SnapshotFailed { index }
             }
         }
     }

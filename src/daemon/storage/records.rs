@@ -23,20 +23,20 @@ const RECORD_VERSION: u16 = 3;
 
 /// One task's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::daemon) struct TaskRecord {
+pub(crate) struct TaskRecord {
     /// The task, with its desired state and, once it has ended, its final status.
-    pub(in crate::daemon) task: Task,
+    pub(crate) task: Task,
     /// The task's networks, stored so that a node can boot without a manager.
-    pub(in crate::daemon) networks: Vec<Network>,
+    pub(crate) networks: Vec<Network>,
     /// For a replacement task that this worker created itself, its sequence number until a manager
     /// adopts it.
-    pub(in crate::daemon) local_sequence: Option<u32>,
+    pub(crate) local_sequence: Option<u32>,
     /// Fence of the assignment.
-    pub(in crate::daemon) fence: Fence,
+    pub(crate) fence: Fence,
     /// Id of the container's image, which protects it from pruning.
-    pub(in crate::daemon) image: Digest,
+    pub(crate) image: Digest,
     /// The boot in which the container was created.
-    pub(in crate::daemon) boot_id: String,
+    pub(crate) boot_id: String,
 }
 
 /// Version 2 of [`TaskRecord`].
@@ -95,10 +95,7 @@ impl TaskRecord {
     }
 
     /// Reads the record of a task; `None` when there is none.
-    pub(in crate::daemon) fn read(
-        data: &DataRoot,
-        task: TaskId,
-    ) -> Result<Option<Self>, StateFileError> {
+    pub(crate) fn read(data: &DataRoot, task: TaskId) -> Result<Option<Self>, StateFileError> {
         let path = Self::path(data, task);
         let Some((version, payload)) = state_file::load(&path, Kind::TASK)? else {
             return Ok(None);
@@ -113,7 +110,7 @@ impl TaskRecord {
     }
 
     /// Persists the record. The task's directory must exist.
-    pub(in crate::daemon) fn write(&self, data: &DataRoot) -> Result<(), StateFileError> {
+    pub(crate) fn write(&self, data: &DataRoot) -> Result<(), StateFileError> {
         state_file::write(&Self::path(data, self.task.id), Kind::TASK, RECORD_VERSION, self)
     }
 }
@@ -126,23 +123,23 @@ fn fence_path(data: &DataRoot) -> PathBuf {
 }
 
 /// Reads the persisted fence, or the lowest one if there is none.
-pub(in crate::daemon) fn read_fence(data: &DataRoot) -> Result<Fence, StateFileError> {
+pub(crate) fn read_fence(data: &DataRoot) -> Result<Fence, StateFileError> {
     let stored = state_file::read(&fence_path(data), Kind::WORKER, FENCE_VERSION)?;
     Ok(stored.unwrap_or_default())
 }
 
 /// Persists the fence.
-pub(in crate::daemon) fn write_fence(data: &DataRoot, fence: Fence) -> Result<(), StateFileError> {
+pub(crate) fn write_fence(data: &DataRoot, fence: Fence) -> Result<(), StateFileError> {
     state_file::write(&fence_path(data), Kind::WORKER, FENCE_VERSION, &fence)
 }
 
 /// Removes the fence, since another cluster's epochs and terms start over.
-pub(in crate::daemon) fn remove_fence(data: &DataRoot) -> Result<(), StateFileError> {
+pub(crate) fn remove_fence(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::remove(&fence_path(data))
 }
 
 /// Lists the tasks that have a directory, sorted. Ignores other entries.
-pub(in crate::daemon) fn task_ids(data: &DataRoot) -> std::io::Result<Vec<TaskId>> {
+pub(crate) fn task_ids(data: &DataRoot) -> std::io::Result<Vec<TaskId>> {
     let entries = match std::fs::read_dir(data.tasks()) {
         Ok(entries) => entries,
         Err(err) if err.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -160,7 +157,7 @@ pub(in crate::daemon) fn task_ids(data: &DataRoot) -> std::io::Result<Vec<TaskId
 
 /// Returns the images used by tasks, each with the id of one of those tasks. Fails if a record is
 /// unreadable; its image is then unknown, so the caller must not remove any.
-pub(in crate::daemon) fn images_in_use(data: &DataRoot) -> Result<InUse, RecordsError> {
+pub(crate) fn images_in_use(data: &DataRoot) -> Result<InUse, RecordsError> {
     let tasks = task_ids(data).map_err(RecordsError::List)?;
     let mut used = InUse::new();
     for task in tasks {
@@ -176,7 +173,7 @@ pub(in crate::daemon) fn images_in_use(data: &DataRoot) -> Result<InUse, Records
 }
 
 /// Reads this node's tasks from their records.
-pub(in crate::daemon) fn tasks(data: &DataRoot) -> Result<Vec<Arc<Task>>, RecordsError> {
+pub(crate) fn tasks(data: &DataRoot) -> Result<Vec<Arc<Task>>, RecordsError> {
     let tasks = task_ids(data).map_err(RecordsError::List)?.into_iter();
     let read = |task| match TaskRecord::read(data, task) {
         Ok(record) => Ok(record.map(|record| Arc::new(record.task))),
@@ -187,7 +184,7 @@ pub(in crate::daemon) fn tasks(data: &DataRoot) -> Result<Vec<Arc<Task>>, Record
 
 /// Why the task records could not be read.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::daemon) enum RecordsError {
+pub(crate) enum RecordsError {
     #[error("cannot list the task directories")]
     List(#[source] std::io::Error),
     #[error("cannot read the record of task {task}")]

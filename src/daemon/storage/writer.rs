@@ -6,9 +6,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::node_files::{self, StoredGossip};
 use crate::base::error_chain;
-use crate::daemon::discovery::gossip::StoredGossip;
-use crate::daemon::security::credentials;
 use crate::host::disk::layout::DataRoot;
 use crate::model::protocol::peer::ManagerAddress;
 
@@ -23,7 +22,7 @@ struct PendingWrites {
 
 /// The background writer. Clones share their state.
 #[derive(Clone, Debug)]
-pub(in crate::daemon) struct StateWriter {
+pub(crate) struct StateWriter {
     data: DataRoot,
     pending: Arc<Mutex<PendingWrites>>,
     /// Held while files are written.
@@ -31,18 +30,18 @@ pub(in crate::daemon) struct StateWriter {
 }
 
 impl StateWriter {
-    pub(in crate::daemon) fn new(data: DataRoot) -> Self {
+    pub(crate) fn new(data: DataRoot) -> Self {
         Self { data, pending: Arc::default(), writing: Arc::default() }
     }
 
     /// Queues a write of the manager addresses.
-    pub(in crate::daemon) fn queue_managers(&self, managers: Vec<ManagerAddress>) {
+    pub(crate) fn queue_managers(&self, managers: Vec<ManagerAddress>) {
         lock(&self.pending).managers = Some(managers);
         self.spawn_flush();
     }
 
     /// Queues a write of the gossip state.
-    pub(in crate::daemon) fn queue_gossip(&self, state: StoredGossip, new_keys: bool) {
+    pub(crate) fn queue_gossip(&self, state: StoredGossip, new_keys: bool) {
         let mut pending = lock(&self.pending);
         pending.gossip = Some(state);
         pending.keys_changed |= new_keys;
@@ -56,17 +55,17 @@ impl StateWriter {
     }
 
     /// Flushes the pending writes, blocking until they are done.
-    pub(in crate::daemon) fn flush(&self) {
+    pub(crate) fn flush(&self) {
         let _guard = lock(&self.writing);
         let PendingWrites { managers, gossip, keys_changed } =
             std::mem::take(&mut *lock(&self.pending));
         if let Some(managers) = managers
-            && let Err(err) = credentials::write_managers(&self.data, &managers)
+            && let Err(err) = node_files::write_managers(&self.data, &managers)
         {
             log::warn!("cannot persist the managers' addresses: {}", error_chain::format(&err));
         }
         let write =
-            if keys_changed { credentials::write_gossip } else { credentials::write_gossip_lazily };
+            if keys_changed { node_files::write_gossip } else { node_files::write_gossip_unsynced };
         let written = gossip.map(|state| write(&self.data, &state));
         if let Some(Err(err)) = written {
             log::warn!("cannot persist the gossip state: {}", error_chain::format(&err));

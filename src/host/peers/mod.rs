@@ -42,7 +42,7 @@ pub use self::outbox::{OUTBOX_BYTES_MAX, OUTBOX_FRAMES_MAX, Outbox, OutboxReceiv
 pub use self::resolve::{RESOLVE_TIMEOUT, ResolveError, resolve};
 
 /// The default manager port.
-pub const PORT: u16 = 2377;
+pub const PORT: u16 = crate::model::address::RPC_PORT;
 
 /// TCP connect timeout.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -12,11 +12,11 @@ use skep::base::time::{Now, Span, Time, Wall};
 use skep::daemon::executor::execs::ExecClient;
 use skep::daemon::executor::logs::LinesNext;
 use skep::daemon::exports::{DataplaneStats, ImageStore, InUse, Volume};
+use skep::daemon::handle::NodeAddresses;
 use skep::daemon::handle::{
     Command, HostInfo, InitRequest, JoinRequest, LockChange, Reply, RequestError, SwarmState,
     Tokens, TrustChange, View,
 };
-use skep::daemon::sessions::addresses::Whereabouts;
 use skep::host::images::{Platform as ImagePlatform, RegistryConfig};
 use skep::logic::manager::Manager;
 use skep::logic::manager::io::{Assignments, Config, Input, Output, Report};
@@ -289,8 +289,8 @@ impl Engine for FakeEngine {
         ExecClient { input, control, output: receiver }
     }
 
-    fn worker_addresses(&self) -> Result<Whereabouts, RequestError> {
-        Ok(Whereabouts::default())
+    fn worker_addresses(&self) -> Result<NodeAddresses, RequestError> {
+        Ok(NodeAddresses::default())
     }
 
     fn stored_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError> {

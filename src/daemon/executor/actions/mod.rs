@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{Scope, ScopedJoinHandle};
 
-pub(in crate::daemon) use self::recovery::RecoveredTasks;
+pub(crate) use self::recovery::RecoveredTasks;
 use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::base::time::Time;
 use crate::daemon::executor::health;
 use crate::daemon::executor::lanes::MissingImage;
 use crate::daemon::executor::task_net::{hosts, resolv_conf, task_net};
-use crate::daemon::lifecycle::node::Host;
+use crate::daemon::host::Host;
 use crate::daemon::storage::records::{self, TaskRecord};
 use crate::host::disk::layout::DataRoot;
 use crate::host::images::{ErrorKind, ImageError, ImageRecord, ImageStore, Lease};
@@ -36,12 +36,12 @@ use crate::model::service::RestartCondition;
 
 /// The host parts that actions need.
 #[derive(Debug)]
-pub(in crate::daemon) struct ActionRunner {
+pub(crate) struct ActionRunner {
     data: DataRoot,
     images: Arc<ImageStore>,
-    pub(in crate::daemon) runtime: Arc<Runtime>,
+    pub(crate) runtime: Arc<Runtime>,
     net: Arc<Net>,
-    pub(in crate::daemon) sealed: Arc<SealedCopies>,
+    pub(crate) sealed: Arc<SealedCopies>,
     description: NodeDescription,
     clock: Clock,
     boot_id: String,
@@ -53,24 +53,24 @@ pub(in crate::daemon) struct ActionRunner {
 
 /// An action on a task, with its inputs.
 #[derive(Debug)]
-pub(in crate::daemon) struct Work {
-    pub(in crate::daemon) action: Action,
+pub(crate) struct Work {
+    pub(crate) action: Action,
     /// Written concurrently with the action, regardless of its outcome.
-    pub(in crate::daemon) record: Option<Box<PersistedTask>>,
+    pub(crate) record: Option<Box<PersistedTask>>,
     /// Protects the image pulled for this task from removal.
-    pub(in crate::daemon) lease: Option<Arc<Lease>>,
+    pub(crate) lease: Option<Arc<Lease>>,
 }
 
 impl Work {
     /// The credentials for pulling the task's image.
-    pub(in crate::daemon) fn credentials(&self) -> Option<Content> {
+    pub(crate) fn credentials(&self) -> Option<Content> {
         if let Action::Prepare(prepare) = &self.action { prepare.credentials.clone() } else { None }
     }
 }
 
 /// The result of an action.
 #[derive(Debug)]
-pub(in crate::daemon) enum ActionResult {
+pub(crate) enum ActionResult {
     Finished(Outcome),
     /// Nothing was done, because the image must be pulled first.
     NeedsImage(MissingImage, Work),
@@ -85,7 +85,7 @@ struct StepError {
 }
 
 impl ActionRunner {
-    pub(in crate::daemon) fn new(host: &Host, boot_id: String) -> Self {
+    pub(crate) fn new(host: &Host, boot_id: String) -> Self {
         Self {
             data: host.data.clone(),
             images: Arc::clone(&host.images),
@@ -101,7 +101,7 @@ impl ActionRunner {
     }
 
     /// Stops all later steps from creating anything.
-    pub(in crate::daemon) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
     }
 
@@ -114,13 +114,13 @@ impl ActionRunner {
         Ok(())
     }
 
-    pub(in crate::daemon) const fn description(&self) -> &NodeDescription {
+    pub(crate) const fn description(&self) -> &NodeDescription {
         &self.description
     }
 
     /// Executes one action and writes the task record concurrently. `Clean` and `Persist` fail if
     /// the write fails, because the task's address is reported free afterwards.
-    pub(in crate::daemon) fn perform(&self, task: TaskId, work: Work) -> ActionResult {
+    pub(crate) fn perform(&self, task: TaskId, work: Work) -> ActionResult {
         if let Action::Prepare(prepare) = &work.action {
             match self.missing_image(&prepare.container.image) {
                 Ok(None) => {}
@@ -184,7 +184,7 @@ impl ActionRunner {
 
     /// Persists a newer leader's fence. If this fails, the node may accept an older leader after a
     /// daemon restart.
-    pub(in crate::daemon) fn persist_fence(&self, fence: Fence) {
+    pub(crate) fn persist_fence(&self, fence: Fence) {
         let mut persisted_fence = match self.persisted_fence.lock() {
             Ok(persisted_fence) => persisted_fence,
             Err(poisoned) => poisoned.into_inner(),
@@ -201,7 +201,7 @@ impl ActionRunner {
     }
 
     /// Extends the lease that shims enforce on containers that must not run twice.
-    pub(in crate::daemon) fn renew_lease(&self, until: Option<Time>) {
+    pub(crate) fn renew_lease(&self, until: Option<Time>) {
         let until = until.map(|until| self.clock.since_boot(until));
         if let Err(err) = self.runtime.renew_lease(until) {
             log::error!("tasks with on-disconnect=stop will stop: {}", error_chain::format(&err));
@@ -364,7 +364,7 @@ impl ActionRunner {
     }
 
     /// Pulls an image; cancelled when `cancelled` is set.
-    pub(in crate::daemon) fn pull(
+    pub(crate) fn pull(
         &self,
         name: &str,
         credentials: Option<&Content>,
@@ -479,7 +479,7 @@ impl From<ImageError> for StepError {
 }
 
 /// Converts a container's exit record for the worker.
-pub(in crate::daemon) const fn to_exit(record: &ExitRecord) -> Exit {
+pub(crate) const fn to_exit(record: &ExitRecord) -> Exit {
     Exit {
         code: record.code,
         oom: record.oom,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{ActionRunner, to_exit};
 use crate::base::error_chain;
 use crate::base::id::TaskId;
-use crate::daemon::Fatal;
+use crate::daemon::error::Fatal;
 use crate::daemon::executor::health;
 use crate::daemon::storage::records::{self, TaskRecord};
 use crate::host::runtime::{DiscoveredState, RuntimeError};
@@ -21,18 +21,18 @@ use crate::model::task::Task;
 
 /// The result of task recovery.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct RecoveredTasks {
-    pub(in crate::daemon) tasks: Vec<RecoveredTask>,
+pub(crate) struct RecoveredTasks {
+    pub(crate) tasks: Vec<RecoveredTask>,
     /// Tasks that have a directory but no readable record, and are not in the local log.
-    pub(in crate::daemon) unrecorded: BTreeSet<TaskId>,
+    pub(crate) unrecorded: BTreeSet<TaskId>,
     /// The highest fence found.
-    pub(in crate::daemon) fence: Fence,
+    pub(crate) fence: Fence,
 }
 
 impl ActionRunner {
     /// Recovers every task that has a directory. If a record is damaged or missing, uses the
     /// store's copy from `stored_task`.
-    pub(in crate::daemon) fn recover_tasks(
+    pub(crate) fn recover_tasks(
         &self,
         stored_task: impl Fn(TaskId) -> Option<Task>,
     ) -> Result<RecoveredTasks, Fatal> {
@@ -91,7 +91,7 @@ impl ActionRunner {
 
     /// Recovers the `unrecorded` tasks from the leader's full assignment set. Tasks that are not in it
     /// are orphans.
-    pub(in crate::daemon) fn recover_from_assignments(
+    pub(crate) fn recover_from_assignments(
         &self,
         unrecorded: &BTreeSet<TaskId>,
         assignments: &Assignments,
@@ -120,7 +120,7 @@ impl ActionRunner {
     }
 
     /// Removes an orphaned task, unless it has gained a record in the meantime.
-    pub(in crate::daemon) fn remove_orphan(&self, task: TaskId) {
+    pub(crate) fn remove_orphan(&self, task: TaskId) {
         if matches!(TaskRecord::read(&self.data, task), Ok(Some(_))) {
             return;
         }

@@ -13,14 +13,14 @@ use crate::host::images::ImageStore;
 
 /// Compares this node's tasks with its image store.
 #[derive(Clone, Debug)]
-pub(in crate::daemon) struct StaleImages {
-    pub(in crate::daemon) data: DataRoot,
-    pub(in crate::daemon) images: Arc<ImageStore>,
+pub(crate) struct StaleImages {
+    pub(crate) data: DataRoot,
+    pub(crate) images: Arc<ImageStore>,
 }
 
 impl StaleImages {
     /// Whether a restart would give one of `tasks` a different image.
-    pub(in crate::daemon) fn any(&self, tasks: &[TaskId]) -> Result<bool, String> {
+    pub(crate) fn any(&self, tasks: &[TaskId]) -> Result<bool, String> {
         for task in tasks {
             let record =
                 TaskRecord::read(&self.data, *task).map_err(|err| error_chain::format(&err))?;

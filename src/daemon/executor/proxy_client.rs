@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use super::ExecutorEvent;
 use crate::base::error_chain;
-use crate::daemon::event_loop::Events;
-use crate::daemon::handle::Event;
+use crate::daemon::sink::Sink;
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
 use crate::logic::worker::io::RefusedPort;
 use crate::model::protocol::control::Identity;
@@ -47,13 +47,16 @@ enum ProxyRequest {
 
 /// The event loop's handle to the proxy thread.
 #[derive(Debug)]
-pub(super) struct ProxyClient {
+pub(crate) struct ProxyClient {
     requests: Sender<ProxyRequest>,
     thread: JoinHandle<()>,
 }
 
 impl ProxyClient {
-    pub(super) fn start(config: DataplaneConfig, events: Events) -> std::io::Result<Self> {
+    pub(crate) fn start(
+        config: DataplaneConfig,
+        events: Sink<ExecutorEvent>,
+    ) -> std::io::Result<Self> {
         let (requests, queue) = channel();
         let client = ProxyClientThread {
             config,
@@ -77,8 +80,8 @@ impl ProxyClient {
     }
 
     /// Applies a routing table and logs any route that was omitted from it. The result arrives as
-    /// [`Event::RoutesApplied`] for this generation or a newer one.
-    pub(super) fn set_routes(
+    /// [`ExecutorEvent::RoutesApplied`] for this generation or a newer one.
+    pub(crate) fn set_routes(
         &self,
         generation: u64,
         table: Arc<RouteTable>,
@@ -93,14 +96,14 @@ impl ProxyClient {
     }
 
     /// Sets the credentials that the proxy uses with other nodes' proxies.
-    pub(super) fn set_identity(&self, identity: Identity) {
+    pub(crate) fn set_identity(&self, identity: Identity) {
         if self.requests.send(ProxyRequest::Identity(identity)).is_err() {
             log::error!("the proxy client thread has exited");
         }
     }
 
     /// Stops the thread. The proxy keeps running with its last table.
-    pub(super) fn stop(self) {
+    pub(crate) fn stop(self) {
         if self.requests.send(ProxyRequest::Stop).is_err() || self.thread.join().is_err() {
             log::error!("the proxy client thread panicked");
         }
@@ -109,7 +112,7 @@ impl ProxyClient {
 
 struct ProxyClientThread {
     config: DataplaneConfig,
-    events: Events,
+    events: Sink<ExecutorEvent>,
     requests: Sender<ProxyRequest>,
     dataplane: Option<Dataplane>,
     /// Process id of the proxy being watched for exit.
@@ -171,8 +174,8 @@ impl ProxyClientThread {
             }
             if changed {
                 let refused = self.apply();
-                let event = Event::RoutesApplied { generation: self.generation, refused };
-                if self.events.send_blocking(event).is_err() {
+                let event = ExecutorEvent::RoutesApplied { generation: self.generation, refused };
+                if !self.events.send_blocking(event) {
                     return;
                 }
             }

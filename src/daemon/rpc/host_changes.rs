@@ -1,4 +1,4 @@
-//! Notifies the event loop when addresses, routes, devices or volumes of this machine change.
+//! Notifies the event loop when addresses, routes, devices or volumes of this host change.
 
 use std::future::pending;
 use std::io;
@@ -13,12 +13,12 @@ use crate::host::netlink::AddressEvents;
 use crate::host::os::device_events::DeviceEvents;
 
 /// Debounce delay, since changes come in bursts.
-const SETTLE: Duration = Duration::from_secs(1);
+const DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// Watches for address and device changes until the thread exits.
 pub(super) async fn watch(shared: Arc<Shared>) {
-    let addresses = seen("addresses", AddressEvents::open());
-    let devices = seen("devices", DeviceEvents::open());
+    let addresses = or_warn("addresses", AddressEvents::open());
+    let devices = or_warn("devices", DeviceEvents::open());
     loop {
         let address = async {
             match &addresses {
@@ -35,7 +35,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
         if let Err(err) = or(address, device).await {
             return log::warn!("stopped watching this host for changes: {err}");
         }
-        Timer::after(SETTLE).await;
+        Timer::after(DEBOUNCE).await;
         shared.send_event(RpcEvent::HostChanged).await;
     }
 }
@@ -46,10 +46,10 @@ pub(super) async fn watch_volumes(shared: Arc<Shared>) {
     loop {
         shared.runtime.volumes().index().changed().await;
         shared.send_event(RpcEvent::HostChanged).await;
-        Timer::after(SETTLE).await;
+        Timer::after(DEBOUNCE).await;
     }
 }
 
-fn seen<T>(what: &str, opened: io::Result<T>) -> Option<T> {
+fn or_warn<T>(what: &str, opened: io::Result<T>) -> Option<T> {
     opened.inspect_err(|err| log::warn!("cannot watch this host's {what} for changes: {err}")).ok()
 }

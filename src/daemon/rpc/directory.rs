@@ -1,4 +1,4 @@
-//! The address book shared by the event loop and the connection thread: manager addresses, the
+//! The directory shared by the event loop and the RPC thread: manager addresses, the
 //! current leader and unverified hints.
 
 use std::collections::BTreeMap;
@@ -19,19 +19,19 @@ pub(super) struct ManagerDirectory {
     /// Whether this node is a manager.
     pub(super) is_manager: bool,
     /// Whether this node is the leader.
-    pub(super) leads: bool,
+    pub(super) is_leader: bool,
     /// Incremented to force a new session.
     pub(super) renewals: u64,
     /// No new session is to be opened after the current one.
-    pub(super) parting: bool,
+    pub(super) shutting_down: bool,
     /// The `host:port` that this node advertises.
     pub(super) advertise: String,
     pub(super) hints: Hints,
     /// The node description last sent to the leader.
-    pub(super) told: Option<Arc<NodeDescription>>,
+    pub(super) sent_description: Option<Arc<NodeDescription>>,
     /// The source of the last connection without a valid handshake. It may be a manager that has
     /// moved and is looking for this node.
-    pub(super) knocked: Option<IpAddr>,
+    pub(super) announced_from: Option<IpAddr>,
     /// The source addresses of current and former managers.
     pub(super) callers: BTreeMap<NodeId, IpAddr>,
     /// Former managers that still connect, and until when each is ignored.
@@ -68,11 +68,11 @@ impl Incoming {
 
 /// Unverified information about managers from gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::daemon) struct Hints {
+pub(crate) struct Hints {
     /// Fallback addresses, tried if a manager does not respond at its stored address.
-    pub(in crate::daemon) addresses: BTreeMap<NodeId, SocketAddr>,
+    pub(crate) addresses: BTreeMap<NodeId, SocketAddr>,
     /// The node that claims to be the leader.
-    pub(in crate::daemon) leader: Option<NodeId>,
+    pub(crate) leader: Option<NodeId>,
 }
 
 impl ManagerDirectory {
@@ -85,13 +85,13 @@ impl ManagerDirectory {
     /// Records a connection without a valid handshake as an address hint. A manager ignores those
     /// from known manager addresses, since managers also contact each other this way. A worker does
     /// not, since its list may be outdated.
-    pub(super) fn knock(&mut self, from: IpAddr) {
+    pub(super) fn record_announcement(&mut self, from: IpAddr) {
         let is_at = |address: &str| {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             host.trim_matches(['[', ']']).parse() == Ok(from)
         };
         if !self.is_manager || !self.managers.values().any(|address| is_at(address)) {
-            self.knocked = Some(from);
+            self.announced_from = Some(from);
         }
     }
 
@@ -138,35 +138,35 @@ mod tests {
 
     #[test]
     fn raft_outranks_gossip_on_whether_the_leader_is_new() {
-        let book = |leader: Option<u128>, hint: Option<u128>| ManagerDirectory {
+        let directory = |leader: Option<u128>, hint: Option<u128>| ManagerDirectory {
             leader: leader.map(NodeId::new),
             hints: Hints { leader: hint.map(NodeId::new), ..Hints::default() },
             ..ManagerDirectory::default()
         };
         for (earlier, now, is_new) in [
-            (book(Some(1), None), book(Some(2), None), true),
-            (book(Some(1), None), book(None, None), false),
-            (book(None, Some(1)), book(None, Some(2)), true),
-            (book(None, Some(1)), book(None, None), false),
-            (book(Some(2), Some(1)), book(Some(2), Some(2)), false),
+            (directory(Some(1), None), directory(Some(2), None), true),
+            (directory(Some(1), None), directory(None, None), false),
+            (directory(None, Some(1)), directory(None, Some(2)), true),
+            (directory(None, Some(1)), directory(None, None), false),
+            (directory(Some(2), Some(1)), directory(Some(2), Some(2)), false),
         ] {
             assert_eq!(now.has_new_leader(&earlier), is_new, "{earlier:?} to {now:?}");
         }
     }
 
     #[test]
-    fn manager_ignores_knocks_from_known_manager_addresses() {
-        let mut book = ManagerDirectory { is_manager: true, ..ManagerDirectory::default() };
+    fn manager_ignores_announcements_from_known_manager_addresses() {
+        let mut directory = ManagerDirectory { is_manager: true, ..ManagerDirectory::default() };
         for (node, address) in [(1, "10.0.0.1:2377"), (2, "[fd00::2]:2377")] {
-            book.managers.insert(NodeId::new(node), address.to_owned());
+            directory.managers.insert(NodeId::new(node), address.to_owned());
         }
-        for (from, noted) in [("10.0.0.1", false), ("fd00::2", false), ("10.0.0.9", true)] {
+        for (from, recorded) in [("10.0.0.1", false), ("fd00::2", false), ("10.0.0.9", true)] {
             let from = from.parse().unwrap();
-            book.knock(from);
-            assert_eq!(book.knocked == Some(from), noted, "{from}");
+            directory.record_announcement(from);
+            assert_eq!(directory.announced_from == Some(from), recorded, "{from}");
         }
-        book.is_manager = false;
-        book.knock("10.0.0.1".parse().unwrap());
-        assert_eq!(book.knocked, "10.0.0.1".parse().ok());
+        directory.is_manager = false;
+        directory.record_announcement("10.0.0.1".parse().unwrap());
+        assert_eq!(directory.announced_from, "10.0.0.1".parse().ok());
     }
 }

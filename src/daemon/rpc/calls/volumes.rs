@@ -2,49 +2,45 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use super::{Order, Rpc, Shared, peer};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
-use crate::daemon::event_loop::reply;
-use crate::daemon::handle::{COMMAND_TIMEOUT_SECS, Command, Event, Reply, RequestError};
+use crate::daemon::error::{RequestError, Responder, reply};
+use crate::daemon::requests::COMMAND_TIMEOUT_SECS;
+use crate::daemon::rpc::{RpcClient, RpcEvent, Shared, managers};
 use crate::host::peers::{AuthorizedCall, ConnectionError, DialError, RESPONSE_TIMEOUT};
+use crate::logic::manager::io::Reply;
 use crate::logic::volume_usage;
 use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
 
 /// The most queries that a manager serves at once. It refuses further ones as busy.
-pub(super) const SERVED_MAX: usize = 8;
+pub(crate) const SERVED_MAX: usize = 8;
 
-/// A worker's request for those of `names` that services refer to.
-#[derive(Debug)]
-pub(in crate::daemon) struct VolumeQuery {
-    pub(in crate::daemon) names: BTreeSet<String>,
-    pub(in crate::daemon) answer: SyncSender<Result<BTreeSet<String>, RequestError>>,
-}
-
-impl Rpc {
-    /// Sends the query to a manager.
-    pub(in crate::daemon) fn query_volumes(&self, query: VolumeQuery) {
-        self.order(Order::Volumes(query));
+impl RpcClient {
+    /// Asks the leader, or any manager if none is known, which of `names` services refer to.
+    pub(crate) fn query_volumes(
+        &self,
+        names: BTreeSet<String>,
+        reply_tx: Responder<BTreeSet<String>>,
+    ) {
+        self.spawn(async move |shared: Arc<Shared>| {
+            reply(&reply_tx, request(&shared, names).await.map_err(RequestError::Host));
+        });
     }
 }
 
-/// Sends the query to the leader, or to any manager if no leader is known.
-pub(super) async fn query(shared: Arc<Shared>, query: VolumeQuery) {
-    let result = request(&shared, query.names).await;
-    reply(&query.answer, result.map_err(RequestError::Host));
-}
-
 async fn request(shared: &Shared, names: BTreeSet<String>) -> Result<BTreeSet<String>, String> {
-    let book = shared.directory().clone();
-    let any = book.managers.first_key_value();
+    let directory = shared.directory().clone();
+    let any = directory.managers.first_key_value();
     let any = any.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
-    let manager = book.leader().or(any).ok_or("this node knows no manager")?;
-    let mut connection = match peer::dial(shared, &manager, Call::Volumes).await {
+    let manager = directory.leader().or(any).ok_or("this node knows no manager")?;
+    let mut connection = match managers::dial(shared, &manager, Call::Volumes).await {
         Ok(dialled) => dialled.connection,
-        Err(peer::CallError::Dial(DialError::Refused { refusal: Refusal::NoSuchCall, .. })) => {
+        Err(managers::CallError::Dial(DialError::Refused {
+            refusal: Refusal::NoSuchCall, ..
+        })) => {
             return Err(format!("the manager at {} runs an older release", manager.address));
         }
         Err(error) => return Err(error_chain::format(&error)),
@@ -67,17 +63,10 @@ pub(super) async fn serve(
         accepted.refuse(Refusal::Busy("it is serving other volume queries".to_owned())).await;
         return Ok(());
     };
-    let mut welcomed = accepted.welcome().await?;
-    let Message::VolumeNames(names) = welcomed.receive_request().await? else { return Ok(()) };
-    let (answer, read) = sync_channel(1);
-    if shared
-        .events
-        .send(Event::Command { command: Command::Read, reply_tx: answer })
-        .await
-        .is_err()
-    {
-        return Ok(());
-    }
+    let mut call = accepted.welcome().await?;
+    let Message::VolumeNames(names) = call.receive_request().await? else { return Ok(()) };
+    let (reply_tx, read) = sync_channel(1);
+    shared.send_event(RpcEvent::ReadStore { reply_tx }).await;
     let response =
         smol::unblock(move || match read.recv_timeout(Duration::from_secs(COMMAND_TIMEOUT_SECS)) {
             Ok(Ok(Reply::View(view))) => {
@@ -85,5 +74,5 @@ pub(super) async fn serve(
             }
             Ok(_) | Err(_) => Message::Refused(Refusal::Busy("it has no leader".to_owned())),
         });
-    welcomed.respond(&response.await).await
+    call.respond(&response.await).await
 }

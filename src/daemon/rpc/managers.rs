@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_io::Timer;
 
-use super::{ManagerDirectory, Order, Rpc, RpcEvent, Shared};
+use super::{ManagerDirectory, RpcEvent, Shared};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
@@ -24,41 +24,17 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// How long a former manager's connections are ignored: after an attempt to notify it, and after a
 /// successful notification.
-const HEAR_AGAIN: Span = Span::from_secs(5);
-const TOLD_FOR: Span = Span::from_secs(60);
+const FORMER_RETRY_DELAY: Span = Span::from_secs(5);
+const FORMER_NOTIFIED_DELAY: Span = Span::from_secs(60);
 
-/// The epoch of a new cluster. No manager can have an older one.
-const FIRST_EPOCH: u64 = 1;
-
-impl Rpc {
-    /// Sends a Raft message to another manager. Delivery is not guaranteed.
-    pub(in crate::daemon) fn raft(&self, to: NodeId, message: &raft::Message) {
-        let bytes = match codec::encode_message(message) {
-            Ok(bytes) => bytes,
-            Err(err) => {
-                return log::error!(
-                    "cannot send a message to node {to}: {}",
-                    error_chain::format(&err)
-                );
-            }
-        };
-        let sent = match self.outboxes.get(&to) {
-            Some(outbox) => outbox.push(&Message::Raft(bytes)),
-            None if message.body == raft::Body::StaleEpoch && message.epoch > FIRST_EPOCH => {
-                self.order(Order::GivenUp { node: to, bytes })
-            }
-            None => false,
-        };
-        if !sent {
-            log::trace!("a message to the consensus of node {to} is dropped");
-        }
-    }
-}
-
-/// Sends the messages from `drain`, redialling as needed, until its outbox is dropped.
-pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: OutboxReceiver) {
-    let (mut wait, mut hurried) = (RETRY_MIN, false);
-    while !drain.is_closed() {
+/// Sends the messages from `outbox_rx`, redialling as needed, until its outbox is dropped.
+pub(super) async fn maintain_raft_connection(
+    shared: Arc<Shared>,
+    node: NodeId,
+    outbox_rx: OutboxReceiver,
+) {
+    let (mut wait, mut redialled_early) = (RETRY_MIN, false);
+    while !outbox_rx.is_closed() {
         let address = shared.directory().managers.get(&node).cloned();
         let Some(address) = address else { return };
         let manager = ManagerAddress { node, address };
@@ -66,20 +42,23 @@ pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: OutboxReceive
         let mut opened = shared.directory().incoming(node).opened;
         // An incoming connection shows that the manager is back, so a pending SYN or a retry wait
         // is cut short. Only once: two managers that dial at the same time must both finish.
-        let has_called = |book: &ManagerDirectory| !hurried && book.incoming(node).opened != opened;
-        let dialled = shared.unless_obsolete(has_called, dialled).await;
-        hurried = dialled.is_none();
+        let has_connected = |directory: &ManagerDirectory| {
+            !redialled_early && directory.incoming(node).opened != opened
+        };
+        let dialled = shared.unless_obsolete(has_connected, dialled).await;
+        redialled_early = dialled.is_none();
         match dialled {
             None => continue,
             Some(Ok(OutgoingCall { connection, .. })) => {
                 wait = RETRY_MIN;
-                drain.clear();
+                outbox_rx.clear();
                 log::info!("connected to the manager of node {node}");
                 let losses = shared.directory().incoming(node).after_loss;
                 shared.send_event(RpcEvent::Reachable { peer: node }).await;
-                let is_stale = |book: &ManagerDirectory| book.incoming(node).after_loss != losses;
-                let carried = Box::pin(connection.drive(&drain, |_nothing| {}));
-                match shared.unless_obsolete(is_stale, carried).await {
+                let is_stale =
+                    |directory: &ManagerDirectory| directory.incoming(node).after_loss != losses;
+                let result = Box::pin(connection.drive(&outbox_rx, |_nothing| {}));
+                match shared.unless_obsolete(is_stale, result).await {
                     None => continue,
                     Some(Ok(())) => return,
                     Some(Err(err)) => {
@@ -93,9 +72,9 @@ pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: OutboxReceive
             }
         }
         // Queued messages would be stale by the time of the next connection.
-        drain.clear();
+        outbox_rx.clear();
         shared
-            .unless_obsolete(|book| book.incoming(node).opened != opened, async {
+            .unless_obsolete(|directory| directory.incoming(node).opened != opened, async {
                 Timer::after(wait).await
             })
             .await;
@@ -104,23 +83,23 @@ pub(super) async fn keep(shared: Arc<Shared>, node: NodeId, drain: OutboxReceive
 }
 
 /// A manager's candidate addresses: its last known one, the gossip hint and the source of the last
-/// knock.
+/// announcement.
 pub(super) async fn addresses(
     shared: &Shared,
     manager: &ManagerAddress,
 ) -> Result<Vec<SocketAddr>, ResolveError> {
     let port = manager.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-    let (hint, knocked) = {
-        let book = shared.directory();
-        (book.hints.addresses.get(&manager.node).copied(), book.knocked)
+    let (hint, announced_from) = {
+        let directory = shared.directory();
+        (directory.hints.addresses.get(&manager.node).copied(), directory.announced_from)
     };
-    let knocked = knocked.map(|ip| SocketAddr::new(ip, port.unwrap_or(PORT)));
+    let announced_from = announced_from.map(|ip| SocketAddr::new(ip, port.unwrap_or(PORT)));
     let known = resolve(&manager.address).await;
-    if hint.or(knocked).is_none() {
+    if hint.or(announced_from).is_none() {
         return known;
     }
     let mut addresses = known.unwrap_or_default();
-    for guess in hint.into_iter().chain(knocked) {
+    for guess in hint.into_iter().chain(announced_from) {
         if !addresses.contains(&guess) {
             addresses.push(guess);
         }
@@ -134,7 +113,7 @@ pub(super) async fn dial(
     manager: &ManagerAddress,
     call: Call,
 ) -> Result<OutgoingCall, CallError> {
-    reach(shared, manager, call == Call::Session, async |address, expected| {
+    call_any_address(shared, manager, call == Call::Session, async |address, expected| {
         shared.endpoint.dial(address, expected, call).await
     })
     .await
@@ -144,19 +123,19 @@ pub(super) async fn dial(
 /// `any` is set, that manager is used, because all known managers may have been replaced while this
 /// node was offline. Its claim that this node was removed is ignored, since it may have been left
 /// behind by `--force-new-cluster`.
-pub(super) async fn reach<T>(
+pub(super) async fn call_any_address<T>(
     shared: &Shared,
     manager: &ManagerAddress,
     any: bool,
-    make: impl AsyncFn(SocketAddr, ExpectedPeer) -> Result<T, DialError>,
+    send: impl AsyncFn(SocketAddr, ExpectedPeer) -> Result<T, DialError>,
 ) -> Result<T, CallError> {
     let mut failed = CallError::NoAddress;
-    let mut places = addresses(shared, manager).await?;
+    let mut candidates = addresses(shared, manager).await?;
     for expected in [ExpectedPeer::Node(manager.node), ExpectedPeer::AnyManager] {
         let mut others = Vec::new();
-        for address in places {
-            match Box::pin(make(address, expected)).await {
-                Ok(made) => return Ok(made),
+        for address in candidates {
+            match Box::pin(send(address, expected)).await {
+                Ok(response) => return Ok(response),
                 Err(DialError::Refused { refusal: Refusal::Removed, .. })
                     if matches!(expected, ExpectedPeer::AnyManager) => {}
                 // The manager itself responded, so the other candidate addresses are irrelevant.
@@ -169,7 +148,7 @@ pub(super) async fn reach<T>(
                 }
             }
         }
-        places = others;
+        candidates = others;
     }
     Err(failed)
 }
@@ -177,31 +156,32 @@ pub(super) async fn reach<T>(
 /// Handles a rejected Raft connection from a demoted or removed manager. It may be unaware that its
 /// epoch has ended and still lead the managers left behind by `--force-new-cluster`. Raft notifies
 /// any sender from an older epoch, so this injects a message from it with epoch 0.
-pub(super) fn hear_former(shared: &Shared, node: NodeId, from: IpAddr) {
+pub(super) fn handle_former_manager(shared: &Shared, node: NodeId, from: IpAddr) {
     {
-        let (mut book, now) = (shared.directory(), shared.clock.mono());
-        book.callers.insert(node, from);
-        book.former.retain(|_, until| now < *until);
-        if book.former.contains_key(&node) {
+        let (mut directory, now) = (shared.directory(), shared.clock.mono());
+        directory.callers.insert(node, from);
+        directory.former.retain(|_, until| now < *until);
+        if directory.former.contains_key(&node) {
             return;
         }
-        book.former.insert(node, now + HEAR_AGAIN);
+        directory.former.insert(node, now + FORMER_RETRY_DELAY);
     }
-    let word = raft::Message { epoch: 0, term: 0, body: raft::Body::HeartbeatReply { read: 0 } };
-    let Ok(bytes) = codec::encode_message(&word) else { return };
+    let heartbeat =
+        raft::Message { epoch: 0, term: 0, body: raft::Body::HeartbeatReply { read: 0 } };
+    let Ok(bytes) = codec::encode_message(&heartbeat) else { return };
     if !shared.try_send_event(RpcEvent::Raft { from: node, bytes }) {
-        log::debug!("node {node} is a manager no more, and is told so when it calls again");
+        log::debug!("former manager {node} will be notified when it connects again");
     }
 }
 
 /// Connects to a former manager and delivers Raft's notice that its epoch has ended. The
 /// recipient's Raft decides whether that applies to it.
-pub(super) async fn tell_given_up(shared: Arc<Shared>, node: NodeId, bytes: Vec<u8>) {
+pub(super) async fn send_stale_epoch(shared: Arc<Shared>, node: NodeId, bytes: Vec<u8>) {
     let address = {
-        let book = shared.directory();
-        let Some(ip) = book.callers.get(&node).copied() else { return };
+        let directory = shared.directory();
+        let Some(ip) = directory.callers.get(&node).copied() else { return };
         // Its port is no longer known, so assume the same as this node's.
-        let port = book.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let port = directory.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         SocketAddr::new(ip, port.unwrap_or(PORT))
     };
     let dialled = shared.endpoint.dial(address, ExpectedPeer::Former(node), Call::Raft);
@@ -209,8 +189,11 @@ pub(super) async fn tell_given_up(shared: Arc<Shared>, node: NodeId, bytes: Vec<
         Ok(OutgoingCall { mut connection, .. }) => {
             match connection.sender.send(&Message::Raft(bytes)).await {
                 Ok(()) => {
-                    log::debug!("node {node} was a manager, and is told which epoch this is");
-                    shared.directory().former.insert(node, shared.clock.mono() + TOLD_FOR);
+                    log::debug!("notified former manager {node} of the current epoch");
+                    shared
+                        .directory()
+                        .former
+                        .insert(node, shared.clock.mono() + FORMER_NOTIFIED_DELAY);
                     connection.sender.close().await;
                 }
                 Err(err) => log::debug!("node {node}: {}", error_chain::format(&err)),
@@ -227,6 +210,6 @@ pub(super) enum CallError {
     Resolve(#[from] ResolveError),
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("no manager is known that could be called")]
+    #[error("no manager address is known")]
     NoAddress,
 }

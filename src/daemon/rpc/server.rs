@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::obey::Tasks;
-use super::{RpcEvent, Shared, peer};
+use super::thread::Tasks;
+use super::{IncomingSession, NodeEvent, RpcEvent, Shared, calls, managers};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::host::peers::{
     AuthorizedCall, ConnectionError, FORWARD_IDLE_TIMEOUT, HandshakeError, Incoming, IncomingCall,
     Listener, Outbox,
 };
+use crate::logic::dispatcher::io::SessionId;
 use crate::logic::manager::wire::REPORT_BYTES_MAX;
 use crate::model::protocol::peer::{Call, Caller, CloseReason, Message, Refusal, Registration};
 
@@ -22,38 +23,38 @@ const REPORTS_BYTES_MAX: usize = 16 << 20;
 
 /// Limit on one session's messages queued for the event loop, so that a single node cannot fill the
 /// shared queue. A node that exceeds it loses its session.
-const WORDS_MAX: usize = 512;
+const QUEUED_MESSAGES_MAX: usize = 512;
 
 /// A token that counts one of a session's queued messages until it is dropped.
 #[derive(Clone, Debug, Default)]
-pub(in crate::daemon) struct Word(Arc<()>);
+pub(crate) struct QueuePermit(Arc<()>);
 
-impl Word {
-    fn waiting(&self) -> usize {
+impl QueuePermit {
+    fn queued(&self) -> usize {
         Arc::strong_count(&self.0) - 1
     }
 }
 
 /// A report queued for the event loop. Counts against the limits until it is dropped.
 #[derive(Debug)]
-pub(in crate::daemon) struct Waiting {
-    pub(in crate::daemon) bytes: Vec<u8>,
-    all: Arc<AtomicUsize>,
-    _word: Word,
+pub(crate) struct QueuedReport {
+    pub(crate) bytes: Vec<u8>,
+    total_bytes: Arc<AtomicUsize>,
+    _permit: QueuePermit,
 }
 
-impl Waiting {
+impl QueuedReport {
     /// Returns `None` if a limit is exceeded.
-    fn new(all: &Arc<AtomicUsize>, word: &Word, bytes: Vec<u8>) -> Option<Self> {
-        let before = all.fetch_add(bytes.len(), Ordering::Relaxed);
-        let waiting = Self { bytes, all: Arc::clone(all), _word: word.clone() };
-        (before <= REPORTS_BYTES_MAX && word.waiting() <= WORDS_MAX).then_some(waiting)
+    fn new(total_bytes: &Arc<AtomicUsize>, permit: &QueuePermit, bytes: Vec<u8>) -> Option<Self> {
+        let before = total_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+        let queued = Self { bytes, total_bytes: Arc::clone(total_bytes), _permit: permit.clone() };
+        (before <= REPORTS_BYTES_MAX && permit.queued() <= QUEUED_MESSAGES_MAX).then_some(queued)
     }
 }
 
-impl Drop for Waiting {
+impl Drop for QueuedReport {
     fn drop(&mut self) {
-        self.all.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+        self.total_bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
 }
 
@@ -71,9 +72,9 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
     let accepted = match incoming.handshake().await {
         Ok(accepted) => accepted,
         Err(err) => {
-            shared.directory().knock(from.ip().to_canonical());
+            shared.directory().record_announcement(from.ip().to_canonical());
             if let HandshakeError::FormerManager { node, .. } = err {
-                peer::hear_former(&shared, node, from.ip());
+                managers::handle_former_manager(&shared, node, from.ip());
             }
             return log::debug!("{from}: {}", error_chain::format(&err));
         }
@@ -85,16 +86,7 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
         (Call::Raft, Some((node, _))) => raft(&shared, accepted, node).await,
         (Call::Session, Some((_, caller))) => session(&shared, accepted, caller, from).await,
         (Call::Forward, Some((node, _))) => forward(&shared, accepted, node).await,
-        (Call::Logs | Call::Exec | Call::Images, Some((node, _)))
-            if !shared.directory().is_known(node) =>
-        {
-            accepted.refuse(Refusal::ManagerNeeded).await;
-            Ok(())
-        }
-        (Call::Logs, Some(_)) => super::logs::serve(Arc::clone(&shared), accepted).await,
-        (Call::Images, Some(_)) => super::images::serve(&shared, accepted).await,
-        (Call::Exec, Some(_)) => super::exec::serve(shared, accepted, &tasks).await,
-        (Call::Volumes, Some((node, _))) => super::volumes::serve(&shared, accepted, node).await,
+        (_, Some((node, _))) => calls::serve(shared, accepted, node, &tasks).await,
         (_, None) => {
             accepted.refuse(Refusal::CertificateNeeded).await;
             Ok(())
@@ -106,11 +98,11 @@ async fn serve(shared: Arc<Shared>, incoming: Incoming, tasks: Tasks) {
 }
 
 /// Completes the handshake if this manager is the leader, otherwise redirects the caller.
-async fn led(
+async fn accept_as_leader(
     shared: &Shared,
     accepted: AuthorizedCall,
 ) -> Result<Option<IncomingCall>, ConnectionError> {
-    if shared.directory().leads {
+    if shared.directory().is_leader {
         return accepted.welcome().await.map(Some);
     }
     accepted.refuse(shared.not_leader()).await;
@@ -118,12 +110,12 @@ async fn led(
 }
 
 /// Converts the event loop's response, or its absence, to a message.
-fn answered<T>(
-    answer: Result<Result<T, Refusal>, async_channel::RecvError>,
+fn to_message<T>(
+    responder: Result<Result<T, Refusal>, async_channel::RecvError>,
     message: impl FnOnce(T) -> Message,
 ) -> Message {
-    match answer {
-        Ok(Ok(answer)) => message(answer),
+    match responder {
+        Ok(Ok(responder)) => message(responder),
         Ok(Err(refusal)) => Message::Refused(refusal),
         Err(async_channel::RecvError) => {
             Message::Refused(Refusal::Busy("it has just stopped being the leader".to_owned()))
@@ -136,13 +128,11 @@ async fn join(
     accepted: AuthorizedCall,
     from: SocketAddr,
 ) -> Result<(), ConnectionError> {
-    let Some(mut welcomed) = led(shared, accepted).await? else { return Ok(()) };
-    let Message::Join(join) = welcomed.receive_request().await? else { return Ok(()) };
-    let (answer, comes) = async_channel::bounded(1);
-    shared
-        .send_event(RpcEvent::JoinRequest { join: Box::new(join), from, responder: answer })
-        .await;
-    welcomed.respond(&answered(comes.recv().await, Message::Joined)).await
+    let Some(mut call) = accept_as_leader(shared, accepted).await? else { return Ok(()) };
+    let Message::Join(join) = call.receive_request().await? else { return Ok(()) };
+    let (responder, response_rx) = async_channel::bounded(1);
+    shared.send_event(RpcEvent::JoinRequest { join: Box::new(join), from, responder }).await;
+    call.respond(&to_message(response_rx.recv().await, Message::Joined)).await
 }
 
 async fn renew(
@@ -150,11 +140,11 @@ async fn renew(
     accepted: AuthorizedCall,
     node: NodeId,
 ) -> Result<(), ConnectionError> {
-    let Some(mut welcomed) = led(shared, accepted).await? else { return Ok(()) };
-    let Message::Renew(csr) = welcomed.receive_request().await? else { return Ok(()) };
-    let (answer, comes) = async_channel::bounded(1);
-    shared.send_event(RpcEvent::RenewRequest { node, csr, responder: answer }).await;
-    welcomed.respond(&answered(comes.recv().await, Message::Renewed)).await
+    let Some(mut call) = accept_as_leader(shared, accepted).await? else { return Ok(()) };
+    let Message::Renew(csr) = call.receive_request().await? else { return Ok(()) };
+    let (responder, response_rx) = async_channel::bounded(1);
+    shared.send_event(RpcEvent::RenewRequest { node, csr, responder }).await;
+    call.respond(&to_message(response_rx.recv().await, Message::Renewed)).await
 }
 
 async fn raft(
@@ -168,24 +158,24 @@ async fn raft(
         return Ok(());
     }
     shared.directory().callers.insert(from, accepted.address.ip());
-    let welcomed = accepted.welcome().await?;
+    let call = accepted.welcome().await?;
     let number = shared.directory().incoming.entry(from).or_default().open();
     shared.watch.notify();
     // Nothing is sent in this direction. The outbox only keeps the connection open.
-    let (outbox, drain) = Outbox::new(welcomed.connection.level());
-    let carried = welcomed.connection.drive(&drain, |message| {
+    let (outbox, outbox_rx) = Outbox::new(call.connection.level());
+    let result = call.connection.drive(&outbox_rx, |message| {
         if let Message::Raft(bytes) = message
             && !shared.try_send_event(RpcEvent::Raft { from, bytes })
         {
-            log::debug!("what the consensus of node {from} says is dropped: too much waits");
+            log::debug!("dropped a Raft message from node {from}: the event queue is full");
         }
     });
-    let carried = carried.await;
+    let result = result.await;
     drop(outbox);
-    if !matches!(carried, Err(ConnectionError::Timeout(_))) {
+    if !matches!(result, Err(ConnectionError::Timeout(_))) {
         shared.directory().incoming.entry(from).or_default().close(number);
     }
-    carried
+    result
 }
 
 async fn session(
@@ -195,73 +185,67 @@ async fn session(
     from: SocketAddr,
 ) -> Result<(), ConnectionError> {
     let (node, role) = (caller.identity.node, caller.identity.role);
-    let certified = caller.certificate;
-    let Some(mut welcomed) = led(shared, accepted).await? else { return Ok(()) };
-    let present = match welcomed.connection.receiver.receive().await? {
-        Message::Register(present) => Box::new(present),
+    let certificate = caller.certificate;
+    let Some(mut call) = accept_as_leader(shared, accepted).await? else { return Ok(()) };
+    let registration = match call.connection.receiver.receive().await? {
+        Message::Register(registration) => registration,
         Message::ShuttingDown => {
             shared.send_event(RpcEvent::Withdrawn { node }).await;
             return Ok(());
         }
         _other => return Ok(()),
     };
-    let number = shared.next_session_number();
-    let (outbox, drain) = Outbox::new(welcomed.connection.level());
+    let id = SessionId { node, number: shared.next_session_number() };
+    let (outbox, outbox_rx) = Outbox::new(call.connection.level());
     // The event loop owns the only outbox and closes the session by dropping it.
-    shared
-        .send_event(RpcEvent::SessionRequested {
-            node,
-            number,
-            role,
-            certificate: certified,
-            registration: present,
-            from,
-            outbox,
-        })
-        .await;
-    let (ended, end) = async_channel::bounded(1);
-    let end_now = |why: &str| {
-        log::warn!("closing the session of node {node}: {why}");
-        if ended.try_send(()).is_err() {
-            log::trace!("it ends already");
+    let session = IncomingSession { role, certificate, registration, source: from, outbox };
+    shared.send_event(RpcEvent::Node(id, NodeEvent::Opened(Box::new(session)))).await;
+    let (close_tx, close_rx) = async_channel::bounded(1);
+    let close = |reason: &str| {
+        log::warn!("closing the session of node {node}: {reason}");
+        if close_tx.try_send(()).is_err() {
+            log::trace!("the session is already closing");
         }
     };
-    let (mut parts, mut parting, word) = (Vec::new(), CloseReason::Silent, Word::default());
-    let carried = welcomed.connection.drive(&drain, |message| {
-        let heard = match message {
+    let (mut parts, mut close_reason, permit) =
+        (Vec::new(), CloseReason::Silent, QueuePermit::default());
+    let result = call.connection.drive(&outbox_rx, |message| {
+        let event = match message {
             // A queued message already proves liveness.
-            Message::Ping(_) if word.waiting() > 0 => return,
-            Message::Ping(_) => RpcEvent::Heartbeat { node, number, _permit: word.clone() },
+            Message::Ping(_) if permit.queued() > 0 => return,
+            Message::Ping(_) => NodeEvent::Heartbeat { _permit: permit.clone() },
             Message::Part(bytes) if parts.len() + bytes.len() <= REPORT_BYTES_MAX => {
                 return parts.extend_from_slice(&bytes);
             }
             Message::Report(bytes) => {
                 parts.extend_from_slice(&bytes);
-                match Waiting::new(&shared.reports, &word, std::mem::take(&mut parts)) {
-                    Some(report) => RpcEvent::Report { node, number, report },
-                    None => return end_now("its reports wait already"),
+                match QueuedReport::new(&shared.reports, &permit, std::mem::take(&mut parts)) {
+                    Some(report) => NodeEvent::Report(report),
+                    None => return close("too many of its reports are queued"),
                 }
             }
             Message::Register(Registration { description, .. }) => {
-                RpcEvent::Described { node, number, description }
+                NodeEvent::Description(description)
             }
-            Message::Restarting => return parting = CloseReason::Restart,
-            Message::ShuttingDown => return parting = CloseReason::Shutdown,
-            other => return end_now(&format!("it says what it may not, kind {}", other.kind().0)),
+            Message::Restarting => return close_reason = CloseReason::Restart,
+            Message::ShuttingDown => return close_reason = CloseReason::Shutdown,
+            other => {
+                return close(&format!("it sent an unexpected message of kind {}", other.kind().0));
+            }
         };
-        if !shared.try_send_event(heard) {
-            end_now("too much waits");
+        if !shared.try_send_event(RpcEvent::Node(id, event)) {
+            close("the event queue is full");
         }
     });
     let overrun = async {
-        if end.recv().await.is_err() {
+        if close_rx.recv().await.is_err() {
             std::future::pending::<()>().await;
         }
         Ok(())
     };
-    let carried = smol::future::or(carried, overrun).await;
-    shared.send_event(RpcEvent::SessionClosed { node, number, reason: parting }).await;
-    carried
+    let result = smol::future::or(result, overrun).await;
+    shared.send_event(RpcEvent::Node(id, NodeEvent::Closed(close_reason))).await;
+    result
 }
 
 async fn forward(
@@ -269,17 +253,17 @@ async fn forward(
     accepted: AuthorizedCall,
     from: NodeId,
 ) -> Result<(), ConnectionError> {
-    let mut welcomed = accepted.welcome().await?;
+    let mut call = accepted.welcome().await?;
     loop {
-        let connection = &mut welcomed.connection;
+        let connection = &mut call.connection;
         let Message::Forward(bytes) =
             connection.receiver.receive_within(FORWARD_IDLE_TIMEOUT).await?
         else {
             return Ok(());
         };
-        let (answer, comes) = async_channel::bounded(1);
-        shared.send_event(RpcEvent::ForwardRequest { from, bytes, responder: answer }).await;
-        let Ok(bytes) = comes.recv().await else { return Ok(()) };
+        let (responder, response_rx) = async_channel::bounded(1);
+        shared.send_event(RpcEvent::ForwardRequest { from, bytes, responder }).await;
+        let Ok(bytes) = response_rx.recv().await else { return Ok(()) };
         connection.sender.send(&Message::Forwarded(bytes)).await?;
     }
 }

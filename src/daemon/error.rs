@@ -1,0 +1,119 @@
+//! The daemon's two kinds of error: those that fail one request, and those that end the process.
+
+use std::sync::mpsc::SyncSender;
+
+use crate::logic::manager::io::CommandError;
+
+/// The message for a request that finds a queue full.
+pub(crate) const BUSY: &str = "the daemon is busy: too many pending requests, try again";
+
+/// The channel on which an API thread waits for its response.
+pub(crate) type Responder<T> = SyncSender<Result<T, RequestError>>;
+
+/// Sends a response. A caller that has disconnected is not an error.
+pub(crate) fn reply<T>(responder: &Responder<T>, result: Result<T, RequestError>) {
+    if responder.try_send(result).is_err() {
+        log::debug!("a caller disconnected before its response");
+    }
+}
+
+/// Why a request failed. `Display` gives the user-facing message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The manager rejected the command.
+    #[error(transparent)]
+    Refused(CommandError),
+    /// Docker's text for a cluster without a leader, then the missing managers and the remedy; 503.
+    #[error("{0}")]
+    NoQuorum(String),
+    /// Docker's text for a manager's command without a swarm; 503.
+    #[error(
+        "This node is not a swarm manager. Use \"skep init\" or \"skep join\" to connect this node to swarm and try again."
+    )]
+    NoSwarm,
+    /// Docker's text for a manager's command on a worker; 503.
+    #[error(
+        "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager."
+    )]
+    NotManager,
+    /// Docker's text for `leave` of one of several managers without force; 503.
+    #[error(
+        "You are attempting to leave the swarm on a node that is participating as a manager. {0}The only way to restore a swarm that has lost consensus is to reinitialize it with `--force-new-cluster`. Use `--force` to suppress this message."
+    )]
+    Manager(String),
+    /// The join failed, but a retry may succeed; 503.
+    #[error("{0}")]
+    Join(String),
+    /// The join was rejected permanently, for example for a wrong token; 400.
+    #[error("{0}")]
+    JoinRefused(String),
+    /// A join is in progress; 503.
+    #[error(
+        "This node is already joining a swarm: wait for the join, or stop the daemon to cancel it"
+    )]
+    Joining,
+    /// Docker's text for a second `init`; 503.
+    #[error(
+        "This node is already part of a swarm. Use \"skep leave\" to leave this swarm and join another one."
+    )]
+    AlreadySwarm,
+    /// Docker's text for `leave` without a swarm; 503.
+    #[error("This node is not part of a swarm")]
+    NotInSwarm,
+    /// Docker's text for `leave` of the last manager without force; 503.
+    #[error(
+        "You are attempting to leave the swarm on a node that is participating as a manager. Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message. "
+    )]
+    LastManager,
+    /// Docker's text for a request that needs a locked manager's store; 503.
+    #[error(
+        "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"skep unlock\" to unlock it."
+    )]
+    Locked,
+    /// Docker's text for `leave` of a locked manager without force; 503.
+    #[error(
+        "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message."
+    )]
+    LockedLeave,
+    /// Docker's text for `unlock` of a manager that is not locked; 409.
+    #[error("swarm is not locked")]
+    NotLocked,
+    /// Docker's text for `unlock` with the wrong key; 401.
+    #[error("swarm could not be unlocked: invalid key provided")]
+    WrongKey,
+    /// Invalid input; 400.
+    #[error("{0}")]
+    Invalid(String),
+    /// An operation on the host failed; 500.
+    #[error("{0}")]
+    Host(String),
+    /// The request timed out but may still take effect; 504.
+    #[error("the daemon did not answer in time; the request may still take effect")]
+    Timeout,
+    /// The daemon is stopping; 503.
+    #[error("the daemon is stopping")]
+    Stopping,
+}
+
+/// A fatal error. It is printed with its causes once, when the daemon exits.
+#[derive(Debug, thiserror::Error)]
+#[error("{operation}")]
+pub struct Fatal {
+    operation: String,
+    #[source]
+    source: Option<Box<dyn std::error::Error + Send + Sync>>,
+}
+
+impl Fatal {
+    /// Wraps an error with a description of the failed operation.
+    pub fn new(
+        operation: impl Into<String>,
+        source: impl std::error::Error + Send + Sync + 'static,
+    ) -> Self {
+        Self { operation: operation.into(), source: Some(Box::new(source)) }
+    }
+
+    pub(crate) fn message(operation: impl Into<String>) -> Self {
+        Self { operation: operation.into(), source: None }
+    }
+}

@@ -1,0 +1,38 @@
+//! The items of the event loop's queue.
+
+use super::executor::ExecutorEvent;
+use super::requests::Request;
+use super::rpc::RpcEvent;
+use super::storage::log_thread::LogEvent;
+
+/// An input to the event loop from the rest of the process.
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// A request from an API thread. Boxed, because the queue is preallocated.
+    Request(Box<Request>),
+    Executor(ExecutorEvent),
+    Log(LogEvent),
+    Rpc(RpcEvent),
+    /// The gossip state changed.
+    Gossip,
+    /// The daemon received a stop signal.
+    Stop,
+}
+
+impl From<ExecutorEvent> for Event {
+    fn from(event: ExecutorEvent) -> Self {
+        Self::Executor(event)
+    }
+}
+
+impl From<LogEvent> for Event {
+    fn from(event: LogEvent) -> Self {
+        Self::Log(event)
+    }
+}
+
+impl From<RpcEvent> for Event {
+    fn from(event: RpcEvent) -> Self {
+        Self::Rpc(event)
+    }
+}

@@ -1,0 +1,193 @@
+//! Connects this node's [`Worker`] state machine to the action pool and the proxy.
+//!
+//! It needs neither credentials nor the Raft log, so a locked manager runs it too.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use super::ExecutorEvent;
+use super::actions::{ActionRunner, RecoveredTasks};
+use super::pool::ActionPool;
+use super::proxy_client::ProxyClient;
+use crate::base::error_chain;
+use crate::base::id::{NodeId, TaskId};
+use crate::base::time::{Now, Span, Time};
+use crate::daemon::error::Fatal;
+use crate::daemon::host::{Host, random_seed};
+use crate::daemon::sink::Sink;
+use crate::daemon::storage::mesh_cache::MeshCache;
+use crate::host::net::address;
+use crate::host::os::clock;
+use crate::logic::manager::io::Report;
+use crate::logic::worker::Worker;
+use crate::logic::worker::io::{Config, Input, Output};
+use crate::model::node::NodeDescription;
+use crate::model::protocol::control::Identity;
+use crate::model::task::Task;
+
+/// Delay before the mesh cache is written, which batches route changes. The write cannot wait for
+/// shutdown, because the daemon may be killed.
+const MESH_CACHE_DELAY: Span = Span::from_secs(1);
+
+/// The worker, its input queue and the components that perform its outputs.
+#[derive(Debug)]
+pub(crate) struct LocalWorker {
+    worker: Worker,
+    inputs: VecDeque<Input>,
+    actions: ActionPool,
+    proxy: ProxyClient,
+    mesh_cache: MeshCache,
+    mesh_cache_due: Option<Time>,
+}
+
+impl LocalWorker {
+    /// Recovers existing tasks and starts the worker. `stored_task` looks up a task in the store
+    /// when its record is unreadable.
+    pub(crate) fn start(
+        host: &Host,
+        node: NodeId,
+        events: Sink<ExecutorEvent>,
+        stored_task: impl Fn(TaskId) -> Option<Task>,
+    ) -> Result<Self, Fatal> {
+        let boot_id = clock::boot_id().map_err(|err| Fatal::new("cannot read the boot id", err))?;
+        let runner = Arc::new(ActionRunner::new(host, boot_id));
+        let now = host.clock.now();
+        let RecoveredTasks { tasks, unrecorded, fence } = runner.recover_tasks(stored_task)?;
+        let recorded: BTreeSet<TaskId> = tasks.iter().map(|it| it.task.id).collect();
+        match host.net.retain(&(&recorded | &unrecorded)) {
+            Ok(removed) => removed.iter().for_each(|what| log::info!("removed leftover {what}")),
+            Err(err) => log::warn!("cannot remove leftovers: {}", error_chain::format(&err)),
+        }
+        let mesh_cache = host.mesh_cache();
+        let config = Config {
+            node,
+            description: host.info.description.clone(),
+            seed: random_seed()?,
+            recovered: tasks,
+            fence,
+            // A node that joined a cluster has peers that can take over its tasks.
+            single_manager: host.read_managers()?.is_empty(),
+            previous_mesh: mesh_cache.take(),
+            sealed: host.sealed.load(),
+        };
+        let worker = Worker::new(config, now);
+        let proxy = ProxyClient::start(host.proxy_config.clone(), events.clone())
+            .map_err(|err| Fatal::new("cannot start the proxy thread", err))?;
+        Ok(Self {
+            worker,
+            inputs: VecDeque::from([
+                Input::Interfaces(address::interface_addresses()),
+                Input::Tick,
+            ]),
+            actions: ActionPool::new(runner, unrecorded, events),
+            proxy,
+            mesh_cache,
+            mesh_cache_due: None,
+        })
+    }
+
+    pub(crate) const fn state(&self) -> &Worker {
+        &self.worker
+    }
+
+    /// The node's description, with the host's current devices, routes and volumes.
+    pub(crate) fn description(&self) -> NodeDescription {
+        self.actions.current_description()
+    }
+
+    pub(crate) fn push(&mut self, input: Input) {
+        self.inputs.push_back(input);
+    }
+
+    pub(crate) fn has_inputs(&self) -> bool {
+        !self.inputs.is_empty()
+    }
+
+    /// Queues the worker's inputs that result from an event.
+    pub(crate) fn handle(&mut self, event: ExecutorEvent) {
+        match event {
+            ExecutorEvent::ActionFinished { task, outcome } => {
+                let outcome = self.actions.action_finished(task, outcome);
+                self.push(Input::ActionFinished { task, outcome });
+            }
+            ExecutorEvent::ImageMissing { image, task, work } => {
+                self.actions.wait_for_image(image, task, work);
+            }
+            ExecutorEvent::PullFinished { image, pulled } => {
+                self.inputs.extend(self.actions.pull_finished(&image, &pulled));
+            }
+            ExecutorEvent::Mounted { point } => self.inputs.extend(self.actions.mounted(&point)),
+            ExecutorEvent::ProbeFinished { task, result } => {
+                self.actions.probe_finished();
+                self.push(Input::ProbeFinished { task, result });
+            }
+            ExecutorEvent::Exited { task, exit } => self.push(Input::Exited { task, exit }),
+            ExecutorEvent::RoutesApplied { generation, refused } => {
+                self.push(Input::RoutesApplied { generation, refused });
+            }
+        }
+    }
+
+    /// When [`Self::run_timers`] is next due.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        [self.worker.deadline(), self.mesh_cache_due].into_iter().flatten().min()
+    }
+
+    pub(crate) fn run_timers(&mut self, now: Time) {
+        if self.worker.deadline().is_some_and(|deadline| deadline <= now) {
+            self.push(Input::Tick);
+        }
+        if self.mesh_cache_due.take_if(|due| *due <= now).is_some() {
+            self.write_mesh_cache();
+        }
+    }
+
+    /// Handles the next queued input. Returns the resulting status reports for the leader.
+    pub(crate) fn step(&mut self, now: Now) -> Vec<Report> {
+        let (mut outputs, mut reports) = (Vec::new(), Vec::new());
+        let Some(input) = self.inputs.pop_front() else { return reports };
+        // Tasks found without a record must reach the worker before the assignments that name them.
+        if let Input::Assignments(assignments) = &input
+            && self.worker.accepts(assignments)
+        {
+            self.worker.add_recovered(now, &self.actions.recover_from_assignments(assignments));
+        }
+        self.worker.step(now, input, &mut outputs);
+        for output in outputs {
+            match output {
+                Output::RunAction { task, action, record } => {
+                    self.actions.submit(task, action, record);
+                }
+                Output::CancelPrepare { task } => {
+                    self.inputs.extend(self.actions.cancel_prepare(task));
+                }
+                Output::Probe { task, probe } => self.actions.probe(task, probe),
+                Output::Lease { until } => self.actions.renew_lease(until),
+                Output::Seal(contents) => self.actions.seal(contents),
+                Output::Waiting { task, reason } => log::warn!("task {task}: {reason}"),
+                Output::PersistFence { fence } => self.actions.persist_fence(fence),
+                Output::Routes { generation, table, first_error } => {
+                    self.proxy.set_routes(generation, table, first_error);
+                    self.mesh_cache_due.get_or_insert(now.mono + MESH_CACHE_DELAY);
+                }
+                Output::Report(report) => reports.push(report),
+            }
+        }
+        reports
+    }
+
+    /// Gives the proxy the credentials for its tunnels to other nodes.
+    pub(crate) fn set_proxy_identity(&self, identity: Identity) {
+        self.proxy.set_identity(identity);
+    }
+
+    /// Writes the mesh cache and ends the worker. Returns the components that still have threads.
+    pub(crate) fn finish(self) -> (ActionPool, ProxyClient) {
+        self.write_mesh_cache();
+        (self.actions, self.proxy)
+    }
+
+    fn write_mesh_cache(&self) {
+        self.mesh_cache.write(self.worker.mesh_records());
+    }
+}

@@ -1,0 +1,197 @@
+//! The host components that a daemon has whether or not it is in a swarm.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use super::error::Fatal;
+use super::node_info::{self, HostInfo};
+use super::options::Options;
+use super::storage::identity::Identity;
+use super::storage::mesh_cache::MeshCache;
+use super::storage::node_files;
+use super::storage::stale_images::StaleImages;
+use super::storage::writer::StateWriter;
+use crate::host::dataplane::DataplaneConfig;
+use crate::host::disk::layout::{DataRoot, ExecRoot};
+use crate::host::disk::lock::RootLock;
+use crate::host::images::{ImageStore, RegistryConfig};
+use crate::host::net::{Net, NetConfig};
+use crate::host::os::clock::Clock;
+use crate::host::os::failpoint::{self, NoSuchPoint};
+use crate::host::os::{cgroup_home, entropy};
+use crate::host::runtime::{Runtime, RuntimeConfig};
+use crate::host::secrets::sealed_copies::SealedCopies;
+use crate::model::protocol::peer::ManagerAddress;
+
+/// Timeout for the proxy to start or to apply a routing table.
+const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The image store, container runtime, network and directories of this host.
+#[derive(Debug)]
+pub(crate) struct Host {
+    pub(crate) info: HostInfo,
+    pub(crate) images: Arc<ImageStore>,
+    pub(crate) runtime: Arc<Runtime>,
+    pub(crate) net: Arc<Net>,
+    pub(crate) data: DataRoot,
+    pub(crate) state_writer: StateWriter,
+    pub(crate) sealed: Arc<SealedCopies>,
+    pub(crate) proxy_config: DataplaneConfig,
+    pub(crate) clock: Clock,
+    /// Whether this process found an identity at startup or created one, and so owns the swarm
+    /// state on disk.
+    pub(crate) had_swarm: AtomicBool,
+    // Held for the whole life of the process.
+    _locks: [RootLock; 2],
+}
+
+impl Host {
+    /// Locks the data and exec roots and opens the host components.
+    pub(crate) fn open(options: &Options) -> Result<Self, Fatal> {
+        if !nix::unistd::geteuid().is_root() {
+            return Err(Fatal::message("the daemon needs root (sudo skep daemon)"));
+        }
+        arm_failpoint(options)?;
+        let data = DataRoot::prepare(&options.data_root)
+            .map_err(|err| Fatal::new("cannot use the data root", err))?;
+        let exec = ExecRoot::prepare(&options.exec_root)
+            .map_err(|err| Fatal::new("cannot use the exec root", err))?;
+        if data.path().canonicalize().ok() == exec.path().canonicalize().ok() {
+            return Err(Fatal::message(
+                "the data root and the exec root must be different directories",
+            ));
+        }
+        // Lock before touching their contents, since another daemon's containers may depend on
+        // both.
+        let lock = |what, path| {
+            RootLock::acquire(what, path)
+                .map_err(|err| Fatal::new(format!("cannot lock the {what} root"), err))
+        };
+        let locks = [lock("data", data.path())?, lock("exec", exec.path())?];
+        let cgroups = cgroup_home::enter(data.path())
+            .map_err(|err| Fatal::new("cannot set up the cgroups", err))?;
+        let exe = std::env::current_exe()
+            .map_err(|err| Fatal::new("cannot find the path of this executable", err))?;
+        let runtime = Runtime::open(RuntimeConfig {
+            data_root: data.path().to_owned(),
+            exec_root: exec.path().to_owned(),
+            cgroup_parent: cgroups.tasks.clone(),
+            runc: PathBuf::from("runc"),
+            exe: exe.clone(),
+        })
+        .map_err(|err| Fatal::new("cannot use runc", err))?;
+        let info = node_info::read(options, runtime.runc_version());
+        let images = ImageStore::open(
+            &data.images(),
+            platform(&info.description.platform),
+            RegistryConfig {
+                insecure: options.insecure_registry.clone(),
+                ca_files: options.registry_ca.iter().cloned().collect(),
+                ..RegistryConfig::default()
+            },
+        )
+        .map_err(|err| Fatal::new("cannot open the image store", err))?;
+        let net = Net::open(NetConfig {
+            data_root: data.path().to_owned(),
+            exec_root: exec.path().to_owned(),
+            allow_transit: options.ip_forward_no_drop,
+        })
+        .map_err(|err| Fatal::new("cannot set up networking", err))?;
+        let net = Arc::new(net);
+        net.watch_table().map_err(|err| Fatal::new("cannot monitor the nftables rules", err))?;
+        let proxy_config = DataplaneConfig {
+            exec_root: exec.path().to_owned(),
+            data_root: Some(data.path().to_owned()),
+            build: build_id(&exe)?,
+            binary: exe,
+            cgroup_procs: cgroups.daemon_procs.clone(),
+            timeout: PROXY_TIMEOUT,
+        };
+        Ok(Self {
+            info,
+            images: Arc::new(images),
+            runtime: Arc::new(runtime),
+            net,
+            state_writer: StateWriter::new(data.clone()),
+            sealed: Arc::new(SealedCopies::new(data.path())),
+            had_swarm: AtomicBool::new(Identity::path(data.path()).exists()),
+            data,
+            proxy_config,
+            clock: Clock::new(),
+            _locks: locks,
+        })
+    }
+
+    /// The last known manager addresses. Empty on a node that has always been the only manager.
+    pub(crate) fn read_managers(&self) -> Result<Vec<ManagerAddress>, Fatal> {
+        node_files::read_managers(&self.data)
+            .map_err(|err| Fatal::new("cannot read the manager addresses", err))
+    }
+
+    /// Deletes this node's Raft log.
+    pub(crate) fn clear_raft_log(&self) -> Result<(), Fatal> {
+        empty_dir(&self.data.raft())
+    }
+
+    pub(crate) fn mesh_cache(&self) -> MeshCache {
+        MeshCache::new(&self.proxy_config.exec_root)
+    }
+
+    pub(crate) fn stale_images(&self) -> StaleImages {
+        StaleImages { data: self.data.clone(), images: Arc::clone(&self.images) }
+    }
+}
+
+/// A seed for a state machine's random number generator.
+pub(crate) fn random_seed() -> Result<[u8; 32], Fatal> {
+    entropy::bytes32().map_err(|err| Fatal::new("cannot read the system's entropy", err))
+}
+
+/// Removes the contents of a directory.
+pub(crate) fn empty_dir(dir: &std::path::Path) -> Result<(), Fatal> {
+    let failed = |err| Fatal::new(format!("cannot empty {}", dir.display()), err);
+    let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(err) if err.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(err) => return Err(failed(err)),
+    };
+    for entry in entries {
+        let path = entry.map_err(failed)?.path();
+        crate::host::os::tree::remove_tree(&path).map_err(failed)?;
+    }
+    Ok(())
+}
+
+fn arm_failpoint(options: &Options) -> Result<(), Fatal> {
+    let point = options.failpoint.clone().or_else(|| std::env::var("SKEP_FAILPOINT").ok());
+    if let Some(text) = point {
+        let armed =
+            text.parse().map_err(|err: NoSuchPoint| Fatal::new("cannot arm a fail point", err))?;
+        failpoint::arm(armed);
+    }
+    Ok(())
+}
+
+/// Identifies this executable, so that a proxy from a different build is replaced.
+fn build_id(exe: &std::path::Path) -> Result<String, Fatal> {
+    use std::os::unix::fs::MetadataExt;
+    let file =
+        std::fs::metadata(exe).map_err(|err| Fatal::new("cannot stat this executable", err))?;
+    Ok(format!(
+        "{}-{}-{}.{}",
+        env!("CARGO_PKG_VERSION"),
+        file.size(),
+        file.mtime(),
+        file.mtime_nsec()
+    ))
+}
+
+fn platform(node_platform: &crate::model::node::Platform) -> crate::host::images::Platform {
+    crate::host::images::Platform {
+        os: node_platform.os.clone(),
+        architecture: node_platform.arch.clone(),
+        variant: node_platform.variant.clone(),
+    }
+}

@@ -1,0 +1,74 @@
+//! Leaves the swarm after the event loop has exited.
+
+use std::time::Duration;
+
+use async_channel::Receiver;
+use smol::future::or;
+
+use crate::base::error_chain;
+use crate::daemon::error::RequestError;
+use crate::daemon::event::Event;
+use crate::daemon::executor::pool::ActionPool;
+use crate::daemon::host::Host;
+use crate::daemon::requests::Request;
+use crate::daemon::storage::identity::Identity;
+
+/// How long a leaving node waits for running actions. Shorter than the CLI's timeout.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Cancels the running actions, calls `stop_threads` and removes the node's swarm state. Sets
+/// `stop_requested` if a stop signal arrives meanwhile.
+///
+/// Once the `leaving` flag is persisted, the next start resumes an interrupted cleanup. On a full
+/// disk the flag may not be written.
+pub(super) async fn leave(
+    host: &Host,
+    mut identity: Identity,
+    (actions, stop_threads): (ActionPool, impl FnOnce()),
+    events: &Receiver<Event>,
+    stop_requested: &mut bool,
+) -> Result<(), RequestError> {
+    identity.leaving = true;
+    if let Err(err) = identity.write(host.data.path()) {
+        log::warn!("cannot mark the node as leaving: {}", error_chain::format(&err));
+    }
+    // Running actions could otherwise create resources during the cleanup. One that outlasts the
+    // timeout, such as a pull from an unresponsive registry, creates nothing afterwards.
+    or(cancel_actions(actions, events, stop_requested), async {
+        smol::Timer::after(CANCEL_TIMEOUT).await;
+        log::warn!("some tasks are still being prepared; the next start removes their leftovers");
+    })
+    .await;
+    stop_threads();
+    host.remove_swarm().map_err(|err| {
+        let message = error_chain::format(&err);
+        log::error!("leave: {message}");
+        RequestError::Host(message)
+    })
+}
+
+/// Waits until every running action has stopped at its next step.
+async fn cancel_actions(
+    mut actions: ActionPool,
+    events: &Receiver<Event>,
+    stop_requested: &mut bool,
+) {
+    actions.close();
+    while !actions.is_idle() {
+        match events.recv().await {
+            Ok(Event::Executor(event)) => actions.discard(&event),
+            Ok(Event::Request(request)) => match *request {
+                Request::Init { .. } | Request::Join { .. } => {
+                    request.fail(RequestError::AlreadySwarm)
+                }
+                _ => request.fail_without_swarm(),
+            },
+            Ok(Event::Stop) => {
+                log::info!("waiting for the node to leave before stopping");
+                *stop_requested = true;
+            }
+            Ok(Event::Log(_) | Event::Rpc(_) | Event::Gossip) => {}
+            Err(_) => return,
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Creates and removes a node's swarm state: its identity, credentials, log, containers and network.
+
+use std::sync::atomic::Ordering;
+
+use crate::base::error_chain;
+use crate::base::id::{ClusterId, NodeId};
+use crate::daemon::error::{Fatal, RequestError};
+use crate::daemon::host::{Host, empty_dir};
+use crate::daemon::requests::{InitRequest, check_certificate_lifetime};
+use crate::daemon::storage::identity::{self, Identity};
+use crate::daemon::storage::{node_files, records};
+use crate::host::dataplane::Dataplane;
+use crate::host::os::entropy;
+
+impl Host {
+    /// Removes the kernel network state of a daemon that is not in a swarm.
+    pub(crate) fn close(&self) {
+        if let Err(err) = self.net.teardown_all() {
+            log::warn!("cannot remove the nftables rules: {}", error_chain::format(&err));
+        }
+    }
+
+    /// Removes leftovers of a swarm that this node is no longer in. `leaving` means that a `leave`
+    /// was interrupted.
+    ///
+    /// # Errors
+    /// If there is a Raft log but no identity. Only an operator can decide to remove it.
+    pub(crate) fn remove_leftovers(&self, leaving: bool) -> Result<(), Fatal> {
+        let raft = self.data.raft();
+        if !leaving && std::fs::read_dir(&raft).is_ok_and(|mut files| files.next().is_some()) {
+            return Err(Fatal::message(format!(
+                "{} is missing but a Raft log exists in {} (restore it from a backup; or, to abandon the \
+                 swarm, remove the log)",
+                Identity::path(self.data.path()).display(),
+                raft.display()
+            )));
+        }
+        let is_clean = self.runtime.discover().is_ok_and(|found| found.is_empty())
+            && records::task_ids(&self.data).is_ok_and(|tasks| tasks.is_empty());
+        if !leaving && is_clean {
+            return Ok(());
+        }
+        log::info!("removing the leftovers of this node's previous swarm");
+        if let Err(err) = self.remove_swarm() {
+            log::error!(
+                "leave: {} (the next start or init tries again)",
+                error_chain::format(&err)
+            );
+        }
+        Ok(())
+    }
+
+    /// Creates the identity of a new cluster's first node.
+    pub(crate) fn create_identity(&self, request: &InitRequest) -> Result<Identity, RequestError> {
+        request.certificate_validity.map_or(Ok(()), check_certificate_lifetime)?;
+        let (advertise, listen) = identity::addresses(request).map_err(RequestError::Invalid)?;
+        self.remove_previous_swarm()?;
+        let random = |what: &str| {
+            entropy::u128()
+                .map_err(|err| RequestError::Host(format!("cannot generate {what} id: {err}")))
+        };
+        let new_identity = Identity {
+            node: NodeId::new(random("a node")?),
+            cluster: ClusterId::new(random("a cluster")?),
+            external_address: identity::is_external_address(&advertise),
+            advertise,
+            listen,
+            leaving: false,
+        };
+        // Credentials left by an interrupted join belong to another cluster.
+        node_files::remove(&self.data).map_err(|err| {
+            RequestError::Host(format!(
+                "cannot remove an old certificate: {}",
+                error_chain::format(&err)
+            ))
+        })?;
+        self.persist_identity(&new_identity)?;
+        Ok(new_identity)
+    }
+
+    /// Persists the node's identity.
+    pub(crate) fn persist_identity(&self, new_identity: &Identity) -> Result<(), RequestError> {
+        self.had_swarm.store(true, Ordering::Relaxed);
+        new_identity.write(self.data.path()).map_err(|err| {
+            RequestError::Host(format!(
+                "cannot persist the node identity: {}",
+                error_chain::format(&err)
+            ))
+        })
+    }
+
+    /// Completes a failed cleanup before entering a new swarm, which must not inherit the old log.
+    /// Refuses if the identity appeared after this process started: its disk was mounted late, and
+    /// that swarm must not be removed.
+    pub(crate) fn remove_previous_swarm(&self) -> Result<(), RequestError> {
+        let path = Identity::path(self.data.path());
+        if !path.exists() {
+            return Ok(());
+        }
+        if !self.had_swarm.load(Ordering::Relaxed) {
+            return Err(RequestError::Host(format!(
+                "{} did not exist when the daemon started: this host is in a swarm, but its disk was \
+                 mounted late. Nothing was changed; restart the daemon (sudo systemctl restart skep) to \
+                 rejoin that swarm",
+                path.display()
+            )));
+        }
+        self.remove_swarm().map_err(|err| RequestError::Host(error_chain::format(&err)))
+    }
+
+    /// Removes the swarm's containers, networks, ports and state. Volumes and images remain, as in
+    /// Docker. Safe to interrupt and repeat.
+    pub(crate) fn remove_swarm(&self) -> Result<(), Fatal> {
+        self.mesh_cache().remove();
+        // Flush pending writes so that none lands after the removal.
+        self.state_writer.flush();
+        self.sealed.clear().map_err(|err| Fatal::new("cannot remove the sealed secrets", err))?;
+        let tasks = records::task_ids(&self.data)
+            .map_err(|err| Fatal::new("cannot list the task directories", err))?;
+        for task in tasks {
+            self.runtime
+                .remove(task)
+                .map_err(|err| Fatal::new(format!("cannot remove task {task}"), err))?;
+        }
+        let running = Dataplane::connect(self.proxy_config.clone());
+        if let Some(dataplane) = running.map_err(|err| Fatal::new("cannot reach the proxy", err))? {
+            dataplane.shutdown(false).map_err(|err| Fatal::new("cannot stop the proxy", err))?;
+        }
+        self.net.teardown_all().map_err(|err| Fatal::new("cannot remove the network", err))?;
+        self.runtime.purge();
+        for dir in [self.data.raft(), self.data.tasks()] {
+            empty_dir(&dir)?;
+        }
+        records::remove_fence(&self.data)
+            .map_err(|err| Fatal::new("cannot remove the fence", err))?;
+        node_files::remove(&self.data)
+            .map_err(|err| Fatal::new("cannot remove the certificate", err))?;
+        // Removed last, because without it the node is not in a swarm.
+        crate::host::disk::state_file::remove(&Identity::path(self.data.path()))
+            .map_err(|err| Fatal::new("cannot remove the identity", err))
+    }
+}

@@ -1,0 +1,130 @@
+//! Explains quorum to users: why a cluster has no leader, and why a manager may not leave.
+
+use std::collections::BTreeMap;
+
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Time};
+use crate::daemon::error::RequestError;
+use crate::logic::dispatcher::is_sole_manager;
+use crate::logic::manager::Manager;
+use crate::model::address::host_of;
+use crate::model::node::{NodeState, Role};
+use crate::model::protocol::peer::ManagerAddress;
+
+/// A manager counts as missing after this long without a gossip heartbeat.
+const MISSING_AFTER: Span = Span::from_secs(3);
+
+/// Names the missing managers and the remedy. Follows Docker's "no leader" message.
+pub(super) fn advice(
+    now: Time,
+    local: NodeId,
+    manager: &Manager,
+    addresses: &[ManagerAddress],
+    last_seen: &BTreeMap<NodeId, Time>,
+) -> String {
+    let is_online = |id: &NodeId| {
+        *id == local || last_seen.get(id).is_some_and(|at| now.since(*at) < MISSING_AFTER)
+    };
+    let describe = |id: &NodeId| {
+        let name = manager.node_name(*id);
+        match addresses.iter().find(|it| it.node == *id) {
+            Some(it) => format!("{name} ({})", host_of(&it.address)),
+            None => name,
+        }
+    };
+    let voters = manager.raft().members().voters.iter();
+    let mut missing: Vec<String> = voters.filter(|id| !is_online(id)).map(describe).collect();
+    missing.sort();
+    format_advice(&missing)
+}
+
+fn format_advice(missing: &[String]) -> String {
+    let remedy = match missing {
+        [] => "No manager appears to be offline: check that they reach each other on 2377/tcp."
+            .to_owned(),
+        names => format!(
+            "Unreachable managers: {}. Bring them back online or, if they are lost for good, run \
+             'skep init --force-new-cluster' on this node.",
+            names.join(", ")
+        ),
+    };
+    format!("{remedy} Tasks keep running; 'skep node ps --local' lists those on this node.")
+}
+
+/// Returns the reason why this manager may not leave without `--force`. As in Docker, a manager
+/// never may. The message depends on whether the remaining reachable managers would have quorum.
+/// A follower passes the node states that the leader sent it.
+pub(crate) fn leave_refusal(
+    local: NodeId,
+    manager: &Manager,
+    leader_states: &BTreeMap<NodeId, NodeState>,
+) -> Option<RequestError> {
+    let raft = manager.raft();
+    let is_worker = manager.store().node(local).is_some_and(|node| node.spec.role == Role::Worker);
+    if is_worker && !raft.is_participant(local) {
+        // Already demoted; only the worker certificate is outstanding.
+        return None;
+    }
+    if is_sole_manager(manager) {
+        return Some(RequestError::LastManager);
+    }
+    if raft.leader().is_none() {
+        let warning = "Doing so may lose the consensus of your cluster. ";
+        return Some(RequestError::Manager(warning.to_owned()));
+    }
+    let states = if manager.is_leader() {
+        &manager.node_states().into_iter().collect()
+    } else {
+        leader_states
+    };
+    let voters = &raft.members().voters;
+    let is_reachable = |id: &&NodeId| **id == local || states.get(*id) == Some(&NodeState::Ready);
+    let reachable = voters.iter().filter(is_reachable).count();
+    Some(RequestError::Manager(loss_of_quorum(reachable, voters.len())))
+}
+
+/// Returns Docker's warning if leaving would lose quorum, otherwise an empty string. A manager that
+/// leaves by force remains a member until it is demoted and removed.
+fn loss_of_quorum(reachable: usize, all: usize) -> String {
+    let left = reachable.saturating_sub(1);
+    if left > all / 2 {
+        return String::new();
+    }
+    format!(
+        "Removing this node leaves {left} managers out of {all}. Without a Raft quorum your swarm \
+         will be inaccessible. "
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_cluster_is_suggested_only_if_a_manager_is_missing() {
+        let text = format_advice(&["pi2 (10.0.0.2)".to_owned(), "pi3".to_owned()]);
+        assert!(text.starts_with("Unreachable managers: pi2 (10.0.0.2), pi3. "), "{text}");
+        assert!(text.contains("'skep init --force-new-cluster'"), "{text}");
+        let text = format_advice(&[]);
+        assert!(text.contains("2377/tcp") && !text.contains("--force-new-cluster"), "{text}");
+    }
+
+    #[test]
+    fn leave_warns_if_reachable_managers_would_lose_quorum() {
+        let warns = |reachable, all| !loss_of_quorum(reachable, all).is_empty();
+        for (reachable, all, warned) in [
+            (2, 2, true),
+            (3, 3, false),
+            (2, 3, true),
+            (4, 4, false),
+            (3, 4, true),
+            (2, 4, true),
+            (5, 5, false),
+            (4, 5, false),
+            (3, 5, true),
+        ] {
+            assert_eq!(warns(reachable, all), warned, "{reachable} of {all}");
+        }
+        assert!(loss_of_quorum(2, 3).contains("leaves 1 managers out of 3. Without a Raft quorum"));
+    }
+}

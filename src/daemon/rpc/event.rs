@@ -1,0 +1,126 @@
+//! What the RPC thread reports to the event loop.
+
+use std::net::{IpAddr, SocketAddr};
+
+use async_channel::Sender;
+
+use super::server::{QueuePermit, QueuedReport};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::time::Time;
+use crate::daemon::error::Responder;
+use crate::host::peers::Outbox;
+use crate::logic::dispatcher::io::SessionId;
+use crate::logic::manager::io::Reply;
+use crate::model::node::Role;
+use crate::model::protocol::peer::{
+    CertificateId, CloseReason, Join, Joined, Refusal, Registration, Renewed, SessionUpdate,
+};
+
+/// The response channel for a request from another host. Dropping it means that no response is
+/// available now.
+pub(crate) type PeerResponder<T> = Sender<Result<T, Refusal>>;
+
+#[derive(Debug)]
+pub(crate) enum RpcEvent {
+    /// A Raft message from another manager.
+    Raft {
+        from: NodeId,
+        bytes: Vec<u8>,
+    },
+    /// The Raft connection to another manager is established.
+    Reachable {
+        peer: NodeId,
+    },
+    /// An event in a node's session with this leader.
+    Node(SessionId, NodeEvent),
+    /// An event in this node's session with the leader, and that session's number.
+    Leader(u64, LeaderEvent),
+    /// The leader rejected this node's session, or a manager reported that it was removed.
+    SessionRefused(Refusal),
+    /// Another manager forwarded a command.
+    ForwardRequest {
+        from: NodeId,
+        bytes: Vec<u8>,
+        responder: Sender<Vec<u8>>,
+    },
+    /// The leader's response to a forwarded command, or `None` if it was unreachable.
+    ForwardResponse {
+        request: RequestId,
+        response: Option<Vec<u8>>,
+    },
+    JoinRequest {
+        join: Box<Join>,
+        from: SocketAddr,
+        responder: PeerResponder<Joined>,
+    },
+    /// A node joined but failed to start.
+    Withdrawn {
+        node: NodeId,
+    },
+    RenewRequest {
+        node: NodeId,
+        csr: Vec<u8>,
+        responder: PeerResponder<Renewed>,
+    },
+    /// This node's certificate was renewed.
+    Renewed {
+        role: Role,
+    },
+    /// A call that is being served needs a view of the store.
+    ReadStore {
+        reply_tx: Responder<Reply>,
+    },
+    /// An outgoing call needs a node's `host:port`. The responder is dropped if none is known.
+    NodeAddress {
+        node: NodeId,
+        responder: Sender<String>,
+    },
+    /// An unresponsive node's host answered a probe.
+    ProbeAnswered {
+        node: NodeId,
+    },
+    /// This host's addresses, routes, devices or volumes changed.
+    HostChanged,
+    /// The result of a hostname lookup.
+    Resolved {
+        addresses: Vec<IpAddr>,
+    },
+}
+
+/// What a node sends to the leader. Payloads are decoded on the event loop.
+#[derive(Debug)]
+pub(crate) enum NodeEvent {
+    Opened(Box<IncomingSession>),
+    Heartbeat { _permit: QueuePermit },
+    Report(QueuedReport),
+    Description(Vec<u8>),
+    Closed(CloseReason),
+}
+
+/// A node's request to open a session.
+#[derive(Debug)]
+pub(crate) struct IncomingSession {
+    /// The role in the node's certificate.
+    pub(crate) role: Role,
+    pub(crate) certificate: CertificateId,
+    pub(crate) registration: Registration,
+    pub(crate) source: SocketAddr,
+    /// Dropping it closes the session.
+    pub(crate) outbox: Outbox,
+}
+
+/// What the leader sends to this node. Payloads are decoded on the event loop.
+#[derive(Debug)]
+pub(crate) enum LeaderEvent {
+    /// Dropping `outbox` closes the session.
+    Connected {
+        leader: NodeId,
+        outbox: Outbox,
+    },
+    Assignments(Vec<u8>),
+    Mesh(Vec<u8>),
+    /// The leader acknowledged the heartbeat that was sent at this time.
+    HeartbeatAck(Time),
+    Update(SessionUpdate),
+    Disconnected,
+}

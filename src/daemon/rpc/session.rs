@@ -1,0 +1,284 @@
+//! Maintains this node's session connection: finds the leader and receives its assignments and
+//! updates.
+//!
+//! While this node's manager is the leader there is no session, and the worker receives updates
+//! directly.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_channel::Receiver;
+use async_io::Timer;
+use smol::future::or;
+
+use super::managers::{self, CallError};
+use super::renewal;
+use super::{LeaderEvent, ManagerDirectory, RpcEvent, Shared};
+use crate::base::error_chain;
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Time};
+use crate::daemon::node_info;
+use crate::host::peers::{Connection, ConnectionError, DialError, Outbox, OutgoingCall};
+use crate::logic::manager::wire::{self, ASSIGNMENTS_BYTES_MAX};
+use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal, Registration};
+
+/// Delay between attempts to find the leader.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// Reconnect delay after a session closed cleanly.
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+
+/// Maximum of the exponential backoff after a rejected session. Also the delay after a manager
+/// reported this node as removed.
+const REFUSED_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// A session that the event loop closes within this time is short. After `SHORT_SESSIONS_MAX` short sessions
+/// in a row, reconnecting backs off.
+const SHORT_SESSION: Span = Span::from_secs(1);
+const SHORT_SESSIONS_MAX: u32 = 5;
+
+/// Maximum number of leader redirects per attempt.
+const REDIRECTS_MAX: usize = 4;
+
+/// Encodes the node's description for a new session. If it is too long, the leader rejects the
+/// session with an error.
+fn description(shared: &Shared, level: u32) -> Vec<u8> {
+    let description = node_info::current_description(&shared.description, &shared.runtime);
+    shared.directory().sent_description = Some(Arc::new(description.clone()));
+    wire::encode_description(&description, level).unwrap_or_default()
+}
+
+/// Finds the leader and maintains a session with it until the thread exits.
+pub(super) async fn maintain(shared: Arc<Shared>, changes: Receiver<()>) {
+    let (mut attempt, mut refused, mut short_sessions) = (0, RETRY_DELAY, 0);
+    let (mut restarted, mut hinted) = (true, None);
+    loop {
+        let directory = shared.directory().clone();
+        restarted &= !directory.is_leader;
+        if directory.shutting_down || directory.is_leader || directory.managers.is_empty() {
+            if changes.recv().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        // On even turns `connect_to_leader` follows the hint. A new hint is tried first.
+        if std::mem::replace(&mut hinted, directory.hints.leader) != directory.hints.leader {
+            attempt += attempt % 2;
+        }
+        let (mut wait, found) =
+            (RETRY_DELAY, connect_to_leader(&shared, &directory, &mut attempt).await);
+        if let Err(refusal @ Refusal::Removed) = found {
+            shared.send_event(RpcEvent::SessionRefused(refusal)).await;
+            wait = REFUSED_DELAY_MAX;
+        } else if let Ok((leader, connection)) = found {
+            let number = shared.next_session_number();
+            let (outbox, outbox_rx) = Outbox::new(connection.level());
+            let description = description(&shared, outbox.level());
+            let registration =
+                Registration { description, advertise: directory.advertise.clone(), restarted };
+            restarted = false;
+            if outbox.push(&Message::Register(registration)) {
+                shared
+                    .send_event(RpcEvent::Leader(number, LeaderEvent::Connected { leader, outbox }))
+                    .await;
+                let (ended, reset) = async_channel::bounded(1);
+                let mut receiver = SessionReceiver::new(&shared, number, ended);
+                let result = async {
+                    let ended =
+                        connection.drive(&outbox_rx, |message| receiver.receive(message)).await;
+                    ended.map(|()| true)
+                };
+                let stale = async {
+                    let ended =
+                        until_stale(&shared, leader, directory.renewals, &changes, &reset).await;
+                    ended.map(|()| false)
+                };
+                let started_at = shared.clock.mono();
+                match or(result, stale).await {
+                    Ok(closed_locally) => {
+                        log::info!("the session with the leader ended");
+                        let lasted = shared.clock.mono().since(started_at);
+                        short_sessions = if closed_locally && lasted < SHORT_SESSION {
+                            short_sessions + 1
+                        } else {
+                            0
+                        };
+                        wait = if short_sessions < SHORT_SESSIONS_MAX {
+                            RECONNECT_DELAY
+                        } else {
+                            REFUSED_DELAY_MAX
+                        };
+                        refused = RETRY_DELAY;
+                    }
+                    Err(ConnectionError::Refused(refusal)) => {
+                        log::warn!("the leader refuses this node's session: {refusal}");
+                        shared.send_event(RpcEvent::SessionRefused(refusal)).await;
+                        wait = refused;
+                        refused = (refused * 2).min(REFUSED_DELAY_MAX);
+                    }
+                    Err(err) => {
+                        log::info!(
+                            "the session with the leader ended: {}",
+                            error_chain::format(&err)
+                        );
+                        refused = RETRY_DELAY;
+                    }
+                }
+                shared.send_event(RpcEvent::Leader(number, LeaderEvent::Disconnected)).await;
+            }
+        }
+        pause(&shared, &directory, &changes, wait).await;
+    }
+}
+
+/// Waits before the next attempt, unless the leader or the hints differ from those in `directory`.
+async fn pause(
+    shared: &Shared,
+    directory: &ManagerDirectory,
+    changes: &Receiver<()>,
+    wait: Duration,
+) {
+    let timeout = async {
+        Timer::after(wait).await;
+    };
+    let changed = async {
+        while changes.recv().await.is_ok() {
+            let now = shared.directory();
+            if now.is_leader || now.leader != directory.leader || now.hints != directory.hints {
+                return;
+            }
+        }
+    };
+    or(timeout, changed).await;
+}
+
+/// Connects to the leader, as named by this node's manager or by a redirect from any manager.
+async fn connect_to_leader(
+    shared: &Shared,
+    directory: &ManagerDirectory,
+    attempt: &mut usize,
+) -> Result<(NodeId, Connection), Refusal> {
+    let none = || Refusal::NotLeader { leader: None };
+    let any = || {
+        let (node, address) =
+            directory.managers.iter().nth(*attempt % directory.managers.len().max(1))?;
+        Some(ManagerAddress { node: *node, address: address.clone() })
+    };
+    // Follow the gossip hint only on every other attempt, since it may be false or unreachable.
+    let hinted = directory.hints.leader.filter(|_| attempt.is_multiple_of(2));
+    let hinted = hinted.and_then(|node| {
+        Some(ManagerAddress { node, address: directory.managers.get(&node)?.clone() })
+    });
+    let mut next = directory.leader().or(hinted).or_else(any);
+    *attempt = attempt.wrapping_add(1);
+    for _redirect in 0..REDIRECTS_MAX {
+        let manager = next.take().ok_or_else(none)?;
+        let dial = managers::dial(shared, &manager, Call::Session);
+        let dialled =
+            shared.unless_obsolete(|now| now.has_new_leader(directory), Box::pin(dial)).await;
+        match dialled.ok_or_else(none)? {
+            Ok(OutgoingCall { server, connection }) => {
+                let leader = server.identity.node;
+                log::info!("opened a session with the leader, node {leader}");
+                return Ok((leader, connection));
+            }
+            Err(CallError::Dial(DialError::Refused {
+                refusal: Refusal::NotLeader { leader },
+                ..
+            })) => next = leader.filter(|it| *it != manager && it.node != shared.node),
+            Err(CallError::Dial(DialError::Refused { refusal: Refusal::Expired, .. })) => {
+                log::warn!("this node's certificate has expired; renewing it");
+                renewal::renew_now(shared, renewal::Issuers::Any).await;
+            }
+            Err(CallError::Dial(DialError::Refused { refusal: Refusal::Removed, .. })) => {
+                return Err(Refusal::Removed);
+            }
+            Err(err) => log::debug!("node {}: {}", manager.node, error_chain::format(&err)),
+        }
+    }
+    Err(none())
+}
+
+/// Returns when the session must be replaced by a new one.
+async fn until_stale(
+    shared: &Shared,
+    leader_id: NodeId,
+    renewals: u64,
+    changes: &Receiver<()>,
+    reset: &Receiver<()>,
+) -> Result<(), ConnectionError> {
+    let stale = async {
+        while changes.recv().await.is_ok() {
+            let directory = shared.directory();
+            let other =
+                directory.is_manager && directory.leader.is_some_and(|leader| leader != leader_id);
+            if directory.is_leader || directory.renewals != renewals || other {
+                return;
+            }
+        }
+    };
+    let overrun = async {
+        if reset.recv().await.is_ok() {
+            log::warn!("the event queue is full; restarting the session");
+        }
+    };
+    or(stale, overrun).await;
+    Ok(())
+}
+
+/// Handles a session's incoming messages.
+struct SessionReceiver<'a> {
+    shared: &'a Shared,
+    number: u64,
+    /// The origin of ping timestamps.
+    started_at: Time,
+    /// The chunks received so far of a multi-part assignment or mesh update.
+    parts: Vec<u8>,
+    /// Signals that the session must be reset.
+    ended: async_channel::Sender<()>,
+}
+
+impl<'a> SessionReceiver<'a> {
+    fn new(shared: &'a Shared, number: u64, ended: async_channel::Sender<()>) -> Self {
+        Self { shared, number, started_at: shared.clock.mono(), parts: Vec::new(), ended }
+    }
+
+    fn receive(&mut self, message: Message) {
+        let number = self.number;
+        let event = match message {
+            Message::Pong(sent_ms) => {
+                let at = self.started_at + Span::from_millis(sent_ms);
+                Some(LeaderEvent::HeartbeatAck(at.min(self.shared.clock.mono())))
+            }
+            Message::Part(bytes) => {
+                if self.parts.len() + bytes.len() > ASSIGNMENTS_BYTES_MAX {
+                    return self.reset();
+                }
+                self.parts.extend_from_slice(&bytes);
+                None
+            }
+            Message::Assign(bytes) => {
+                let mut payload = std::mem::take(&mut self.parts);
+                payload.extend_from_slice(&bytes);
+                Some(LeaderEvent::Assignments(payload))
+            }
+            Message::Mesh(bytes) => {
+                let mut payload = std::mem::take(&mut self.parts);
+                payload.extend_from_slice(&bytes);
+                Some(LeaderEvent::Mesh(payload))
+            }
+            Message::SessionUpdate(update) => Some(LeaderEvent::Update(update)),
+            // The connection has already rejected every kind that a leader may not send.
+            _ => None,
+        };
+        if event.is_some_and(|event| !self.shared.try_send_event(RpcEvent::Leader(number, event))) {
+            self.reset();
+        }
+    }
+
+    fn reset(&self) {
+        if self.ended.try_send(()).is_err() {
+            log::trace!("the session is already closing");
+        }
+    }
+}

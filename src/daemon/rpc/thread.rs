@@ -1,0 +1,76 @@
+//! The RPC thread's executor, and the client with which other threads start tasks on it.
+
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use async_channel::{Receiver, Sender};
+use smol::LocalExecutor;
+
+use super::{Shared, host_changes, renewal, server, session};
+use crate::host::peers::Listener;
+
+/// Capacity of the job queue, which exceeds the event loop's limit on pending commands. Overflow is
+/// dropped; forwards and probes are retried.
+const JOBS_MAX: usize = 2_048;
+
+/// Spawns one task on the RPC thread.
+pub(super) type Job = Box<dyn FnOnce(Arc<Shared>, &Tasks) + Send>;
+
+/// Starts calls to other nodes from any thread. Never blocks. Each module in `calls` adds the
+/// method for its call.
+#[derive(Clone, Debug)]
+pub(crate) struct RpcClient(Sender<Job>);
+
+impl RpcClient {
+    pub(super) fn new() -> (Self, Receiver<Job>) {
+        let (sender, jobs) = async_channel::bounded(JOBS_MAX);
+        (Self(sender), jobs)
+    }
+
+    /// Runs a task on the RPC thread. If the queue is full or closed, drops it and returns false.
+    pub(super) fn spawn<F: Future<Output = ()> + 'static>(
+        &self,
+        task: impl FnOnce(Arc<Shared>) -> F + Send + 'static,
+    ) -> bool {
+        let sent = self.0.try_send(Box::new(|shared, tasks| tasks.spawn(task(shared))));
+        sent.inspect_err(|err| log::warn!("cannot send to the RPC thread: {err}")).is_ok()
+    }
+
+    /// Makes the thread exit, even if the queue is full.
+    pub(super) fn close(&self) {
+        self.0.close();
+    }
+}
+
+/// Spawns tasks on the thread's executor while it exists.
+#[derive(Clone, Debug)]
+pub(super) struct Tasks(Weak<LocalExecutor<'static>>);
+
+impl Tasks {
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        if let Some(executor) = self.0.upgrade() {
+            executor.spawn(task).detach();
+        }
+    }
+}
+
+/// Runs the thread until the job queue is closed.
+pub(super) fn run(
+    shared: &Arc<Shared>,
+    listener: Listener,
+    jobs: &Receiver<Job>,
+    changes: Receiver<()>,
+) {
+    let executor = Rc::new(LocalExecutor::new());
+    let tasks = Tasks(Rc::downgrade(&executor));
+    tasks.spawn(server::accept(Arc::clone(shared), listener, tasks.clone()));
+    tasks.spawn(session::maintain(Arc::clone(shared), changes));
+    tasks.spawn(renewal::renew_periodically(Arc::clone(shared)));
+    tasks.spawn(host_changes::watch(Arc::clone(shared)));
+    tasks.spawn(host_changes::watch_volumes(Arc::clone(shared)));
+    smol::future::block_on(executor.run(async {
+        while let Ok(job) = jobs.recv().await {
+            job(Arc::clone(shared), &tasks);
+        }
+    }));
+}

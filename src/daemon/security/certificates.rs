@@ -1,0 +1,112 @@
+//! Generates root CAs and signs node certificates.
+
+use crate::base::id::{ClusterId, NodeId};
+use crate::base::time::{Span, Wall};
+use crate::host::os::{clock, entropy};
+use crate::host::pki::{Authority, Credentials, NodeKey, PkiError, Root, SigningRequest};
+use crate::logic::security::trust::{StoredTrust, TrustRecord};
+use crate::logic::store::Store;
+use crate::model::node::Role;
+use crate::model::security::cluster_trust::ClusterTrust;
+use crate::model::security::validity::{CERTIFICATE_LIFETIME, TimeSources, Validity};
+
+/// The cluster's trust record, with the root key loaded for signing.
+#[derive(Debug)]
+pub(super) struct Issuer {
+    pub(super) record: TrustRecord,
+    authority: Authority,
+}
+
+impl Issuer {
+    pub(super) fn new(stored: StoredTrust) -> Result<Self, PkiError> {
+        let key = NodeKey::from_pkcs8(stored.trust.key.clone())?;
+        let root = stored.trust.roots.first().cloned().unwrap_or_default();
+        let authority = Authority::from_parts(root, key)?;
+        let (digest, not_before) =
+            (authority.root().digest(), authority.root().validity().not_before);
+        Ok(Self {
+            record: TrustRecord::new(stored, digest, not_before, clock::build_time()),
+            authority,
+        })
+    }
+
+    /// The roots that nodes are to trust.
+    pub(super) fn roots(&self) -> Result<Vec<Root>, PkiError> {
+        self.record.trust().roots.iter().cloned().map(Root::parse).collect()
+    }
+
+    /// Issues a certificate for a CSR.
+    pub(super) fn issue(
+        &self,
+        csr: &[u8],
+        node: NodeId,
+        role: Role,
+        store: &Store,
+    ) -> Result<Vec<u8>, PkiError> {
+        let validity = self.record.new_validity(clock::wall(), store);
+        self.authority.issue(&SigningRequest::parse(csr)?, node, role, validity)
+    }
+}
+
+/// Generates a root CA.
+pub(crate) fn new_authority(cluster: ClusterId) -> Result<Authority, PkiError> {
+    Authority::generate(cluster, clock::wall().max(clock::build_time()))
+}
+
+/// Creates the trust for a new root, with random join secrets and a gossip key.
+pub(super) fn new_trust(
+    authority: &Authority,
+    cert_lifetime: Span,
+) -> std::io::Result<ClusterTrust> {
+    Ok(ClusterTrust {
+        roots: vec![authority.root().der().to_vec()],
+        key: authority.key().pkcs8().to_vec(),
+        worker_secret: entropy::u128()?,
+        manager_secret: entropy::u128()?,
+        gossip_keys: vec![entropy::bytes32()?],
+        cert_lifetime,
+        next_key: None,
+        renew_since: Wall(0),
+        removed: Vec::new(),
+    })
+}
+
+/// Issues the credentials of a new cluster's first manager.
+pub(crate) fn bootstrap_credentials(
+    authority: &Authority,
+    node: NodeId,
+) -> Result<Credentials, PkiError> {
+    let times = TimeSources {
+        system: clock::wall(),
+        build: clock::build_time(),
+        root_not_before: authority.root().validity().not_before,
+        newest_in_log: Wall(0),
+    };
+    let key = NodeKey::generate()?;
+    let validity = Validity::from_base(times.base(), CERTIFICATE_LIFETIME);
+    let request = SigningRequest::parse(&key.create_csr()?)?;
+    let certificate = authority.issue(&request, node, Role::Manager, validity)?;
+    Credentials::new(key, certificate, vec![authority.root().clone()], clock::wall())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::protocol::peer::CertificateId;
+
+    #[test]
+    fn reissued_certificate_is_not_stale_when_the_clock_is_behind() {
+        let authority = new_authority(ClusterId::new(1)).unwrap();
+        let mut trust = new_trust(&authority, CERTIFICATE_LIFETIME).unwrap();
+        // The leader's clock was ahead when the renewal was forced.
+        let renew_since = Wall(clock::wall().0 + Span::from_secs(100_000).0 + 999_999);
+        trust.renew_since = renew_since;
+        let issuer = Issuer::new(StoredTrust { trust, version: 1, updated: Wall(0) }).unwrap();
+        let csr = NodeKey::generate().unwrap().create_csr().unwrap();
+        let issued = issuer.issue(&csr, NodeId::new(1), Role::Worker, &Store::default()).unwrap();
+        let issued = authority.root().verify(&issued).unwrap().validity.not_before;
+        let new = CertificateId { root: authority.root().digest(), issued };
+        assert!(!issuer.record.is_stale(&new), "{new:?}");
+        assert!(issuer.record.is_stale(&CertificateId { issued: renew_since, ..new }));
+    }
+}

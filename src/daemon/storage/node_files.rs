@@ -1,0 +1,82 @@
+//! The state files with which a restarted node finds its cluster: manager addresses, and gossip keys
+//! and peers.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::NodeId;
+use crate::host::disk::layout::DataRoot;
+use crate::host::disk::state_file::{self, StateFileError};
+use crate::host::pki::Credentials;
+use crate::host::secrets::vault;
+use crate::model::encoding::wire::Kind;
+use crate::model::protocol::peer::{MANAGERS_MAX, ManagerAddress};
+
+/// Format version of the manager addresses file.
+const MANAGERS_VERSION: u16 = 1;
+
+/// Format version of the gossip file.
+const GOSSIP_KEYS_VERSION: u16 = 1;
+
+/// The persisted gossip state, used to find peers after a restart.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredGossip {
+    /// The most recently received keys, primary first.
+    pub(crate) keys: Vec<[u8; 32]>,
+    /// Last known peer addresses. Managers use their store instead.
+    pub(crate) peers: BTreeMap<NodeId, SocketAddr>,
+}
+
+fn managers_path(data: &DataRoot) -> PathBuf {
+    data.node().join("managers")
+}
+
+/// Reads the last known manager addresses. Empty on a node that created its cluster and is alone in
+/// it.
+pub(crate) fn read_managers(data: &DataRoot) -> Result<Vec<ManagerAddress>, StateFileError> {
+    let stored = state_file::read(&managers_path(data), Kind::MANAGERS, MANAGERS_VERSION)?;
+    Ok(stored.unwrap_or_default())
+}
+
+/// Persists up to [`MANAGERS_MAX`] manager addresses.
+pub(crate) fn write_managers(
+    data: &DataRoot,
+    managers: &[ManagerAddress],
+) -> Result<(), StateFileError> {
+    let managers = &managers[..managers.len().min(MANAGERS_MAX)];
+    state_file::write(&managers_path(data), Kind::MANAGERS, MANAGERS_VERSION, managers)
+}
+
+fn gossip_path(data: &DataRoot) -> PathBuf {
+    data.node().join("gossip")
+}
+
+/// Reads the persisted gossip state.
+pub(crate) fn read_gossip(data: &DataRoot) -> Result<StoredGossip, StateFileError> {
+    let stored = state_file::read(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION)?;
+    Ok(stored.unwrap_or_default())
+}
+
+/// Persists the gossip keys and peer addresses.
+pub(crate) fn write_gossip(data: &DataRoot, stored: &StoredGossip) -> Result<(), StateFileError> {
+    state_file::write(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, stored)
+}
+
+/// Like [`write_gossip`] but without syncing, for when only addresses changed.
+pub(crate) fn write_gossip_unsynced(
+    data: &DataRoot,
+    stored: &StoredGossip,
+) -> Result<(), StateFileError> {
+    state_file::write_unsynced(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, stored)
+}
+
+/// Removes the credentials, keys and addresses.
+pub(crate) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
+    state_file::remove(&gossip_path(data))?;
+    state_file::remove(&managers_path(data))?;
+    state_file::remove(&Credentials::path(data.path()))?;
+    vault::remove(data)
+}
