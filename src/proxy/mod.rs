@@ -1,31 +1,36 @@
-//! The proxy: the data plane process, which serves listeners, TCP connections and UDP sessions.
+//! The proxy: the data plane process, which serves published ports and traffic between tasks.
 //!
-//! There is one single-threaded proxy per exec root. It receives routes from the daemon over a
-//! control socket (`crate::model::protocol::control`) and keeps the last table while the daemon is down. On
-//! an upgrade, the new binary takes over the sockets and the old one drains. Remote tasks are
-//! reached through a tunnel to their node's proxy ([`hop`]).
+//! There is one single-threaded proxy per exec root. It receives routes from the daemon and keeps
+//! the last table while the daemon is down. It persists nothing. On an upgrade, the new binary
+//! takes over the sockets and the old one drains.
+//!
+//! [`engine`] runs the event loop and dispatches each event to a component:
+//!
+//! | Component | Owns | Calls |
+//! |---|---|---|
+//! | [`tcp`] | flows: connections from a client to a task | `tunnel` |
+//! | [`udp`] | sessions: the datagrams of one client | `tcp`, for remote tasks |
+//! | [`tunnel`] | TLS connections to the proxies of other nodes | |
+//! | [`dns`] | the resolver for tasks | |
+//! | [`redirect`] | the sockets that receive traffic from local tasks | |
+//! | [`control`] | the daemon's control socket, and takeover | |
+//!
+//! Components have private state and borrow a shared [`context::Context`], which holds the clock,
+//! the [`poller`] and the routes ([`routing`]). Results flow back against the direction of calls as
+//! return values or queued events. [`net`] and [`slab`] are building blocks without proxy state.
 
-mod balance;
-mod calls;
+mod context;
 mod control;
-mod datagram;
-mod dial;
 mod dns;
 mod engine;
-mod flow;
-mod header;
-mod hop;
-mod hosts;
-mod packet;
-mod pump;
+mod net;
+mod poller;
 mod redirect;
-mod rival;
+mod routing;
 mod slab;
-mod socket;
-mod source;
 mod start;
-mod tag;
-mod takeover;
-mod target;
+mod tcp;
+mod tunnel;
+mod udp;
 
 pub use start::run;

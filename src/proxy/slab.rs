@@ -1,19 +1,17 @@
-//! A generational slab and an intrusive timer queue for flows and sessions.
+//! A generational slab and an intrusive timer queue for connections and sessions.
 //!
 //! A [`Slab`] reuses slots, and a [`Key`] includes a generation, so an event for a removed entry
-//! finds nothing. A [`Queue`] links entries of one slab in deadline order, which gives timers
+//! finds nothing. A [`TimerQueue`] links entries of one slab in deadline order, which gives timers
 //! without allocation or search.
-
-use std::ops::{Index, IndexMut};
 
 /// No entry.
 const NONE: u32 = u32::MAX;
 
 /// An empty slab frees its memory if it has more slots than this.
-const KEPT_ENTRIES: usize = 64;
+const RETAINED_SLOTS_MAX: usize = 64;
 
 /// Identifies one entry until it is removed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key {
     pub(super) index: u32,
     pub(super) generation: u32,
@@ -70,7 +68,7 @@ impl<T> Slab<T> {
         entry.next_free = self.free;
         self.free = key.index;
         self.len -= 1;
-        if self.len == 0 && self.entries.len() > KEPT_ENTRIES {
+        if self.len == 0 && self.entries.len() > RETAINED_SLOTS_MAX {
             self.entries = Vec::new();
             self.free = NONE;
         }
@@ -98,106 +96,98 @@ impl<T> Slab<T> {
         self.iter().map(|(key, _)| key).collect()
     }
 
-    fn at(&mut self, index: u32) -> Option<&mut T> {
+    fn get_by_index(&mut self, index: u32) -> Option<&mut T> {
         self.entries.get_mut(index as usize)?.value.as_mut()
-    }
-}
-
-/// Panics on a stale key.
-impl<T> Index<Key> for Slab<T> {
-    type Output = T;
-    fn index(&self, key: Key) -> &T {
-        self.get(key).expect("the caller holds a key of a live entry")
-    }
-}
-
-impl<T> IndexMut<Key> for Slab<T> {
-    fn index_mut(&mut self, key: Key) -> &mut T {
-        self.get_mut(key).expect("the caller holds a key of a live entry")
     }
 }
 
 /// An entry's intrusive list node.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Links {
-    before: u32,
-    after: u32,
-    own: Key,
+pub(super) struct QueueNode {
+    prev: u32,
+    next: u32,
+    key: Key,
     /// The deadline, in microseconds.
-    due: u64,
+    deadline: u64,
     queued: bool,
 }
 
-impl Links {
+impl QueueNode {
     pub(super) const fn new() -> Self {
-        let own = Key { index: NONE, generation: 0 };
-        Self { before: NONE, after: NONE, own, due: 0, queued: false }
+        let key = Key { index: NONE, generation: 0 };
+        Self { prev: NONE, next: NONE, key, deadline: 0, queued: false }
     }
 }
 
-/// An entry that can be in a [`Queue`].
-pub(super) trait Linked {
-    fn links(&mut self) -> &mut Links;
+/// An entry that can be in a [`TimerQueue`].
+pub(super) trait Queued {
+    fn queue_node(&mut self) -> &mut QueueNode;
 }
 
 /// An intrusive list of entries in deadline order.
 #[derive(Debug)]
-pub(super) struct Queue {
+pub(super) struct TimerQueue {
     first: u32,
     last: u32,
 }
 
-impl Queue {
+impl TimerQueue {
     pub(super) const fn new() -> Self {
         Self { first: NONE, last: NONE }
     }
 
-    /// Appends an entry that is in no queue. `due` must not be before the last entry's deadline.
-    pub(super) fn push<T: Linked>(&mut self, slab: &mut Slab<T>, key: Key, due: u64) {
+    /// Appends an entry that is in no queue. `deadline` must not be before the last entry's
+    /// deadline.
+    pub(super) fn push<T: Queued>(&mut self, slab: &mut Slab<T>, key: Key, deadline: u64) {
         let last = self.last;
         let Some(value) = slab.get_mut(key) else { return };
-        debug_assert!(!value.links().queued, "an entry is in one queue at most");
-        *value.links() = Links { before: last, after: NONE, own: key, due, queued: true };
-        match slab.at(last) {
-            Some(value) => value.links().after = key.index,
+        debug_assert!(!value.queue_node().queued, "entry is already queued");
+        *value.queue_node() = QueueNode { prev: last, next: NONE, key, deadline, queued: true };
+        match slab.get_by_index(last) {
+            Some(value) => value.queue_node().next = key.index,
             None => self.first = key.index,
         }
         self.last = key.index;
     }
 
     /// Unlinks an entry, which must be in this queue or in none.
-    pub(super) fn remove<T: Linked>(&mut self, slab: &mut Slab<T>, key: Key) {
+    pub(super) fn remove<T: Queued>(&mut self, slab: &mut Slab<T>, key: Key) {
         let Some(value) = slab.get_mut(key) else { return };
-        let links = *value.links();
-        if !links.queued {
+        let node = *value.queue_node();
+        if !node.queued {
             return;
         }
-        value.links().queued = false;
-        match slab.at(links.before) {
-            Some(value) => value.links().after = links.after,
-            None => self.first = links.after,
+        value.queue_node().queued = false;
+        match slab.get_by_index(node.prev) {
+            Some(value) => value.queue_node().next = node.next,
+            None => self.first = node.next,
         }
-        match slab.at(links.after) {
-            Some(value) => value.links().before = links.before,
-            None => self.last = links.before,
+        match slab.get_by_index(node.next) {
+            Some(value) => value.queue_node().prev = node.prev,
+            None => self.last = node.prev,
         }
     }
 
     /// The first entry and its deadline.
-    pub(super) fn first<T: Linked>(&self, slab: &mut Slab<T>) -> Option<(Key, u64)> {
-        let links = *slab.at(self.first)?.links();
-        links.queued.then_some((links.own, links.due))
+    pub(super) fn first<T: Queued>(&self, slab: &mut Slab<T>) -> Option<(Key, u64)> {
+        let node = *slab.get_by_index(self.first)?.queue_node();
+        node.queued.then_some((node.key, node.deadline))
     }
 
-    /// Pops the first entry if it is due.
-    pub(super) fn pop<T: Linked>(&mut self, slab: &mut Slab<T>, now: u64) -> Option<Key> {
-        let Some((key, due)) = self.first(slab) else {
+    /// The earliest deadline.
+    pub(super) fn next_deadline<T: Queued>(&self, slab: &mut Slab<T>) -> Option<u64> {
+        self.first(slab).map(|(_, deadline)| deadline)
+    }
+
+    /// Pops the first entry if its deadline has passed.
+    pub(super) fn pop_expired<T: Queued>(&mut self, slab: &mut Slab<T>, now: u64) -> Option<Key> {
+        let Some((key, deadline)) = self.first(slab) else {
             // The queue is empty, or its head left the slab without being unlinked. Drop the list
             // rather than let the caller loop forever.
             *self = Self::new();
             return None;
         };
-        if due > now {
+        if deadline > now {
             return None;
         }
         self.remove(slab, key);
@@ -205,21 +195,45 @@ impl Queue {
     }
 }
 
+/// The earlier of two optional deadlines.
+pub(super) fn earliest(one: Option<u64>, other: Option<u64>) -> Option<u64> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        (one, other) => one.or(other),
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::ops::{Index, IndexMut};
+
     use super::*;
 
-    #[derive(Debug)]
-    struct Item(u32, Links);
+    /// For the tests of all components. Panics on a stale key.
+    impl<T> Index<Key> for Slab<T> {
+        type Output = T;
+        fn index(&self, key: Key) -> &T {
+            self.get(key).unwrap()
+        }
+    }
 
-    impl Linked for Item {
-        fn links(&mut self) -> &mut Links {
+    impl<T> IndexMut<Key> for Slab<T> {
+        fn index_mut(&mut self, key: Key) -> &mut T {
+            self.get_mut(key).unwrap()
+        }
+    }
+
+    #[derive(Debug)]
+    struct Item(u32, QueueNode);
+
+    impl Queued for Item {
+        fn queue_node(&mut self) -> &mut QueueNode {
             &mut self.1
         }
     }
 
     #[test]
-    fn a_key_goes_stale_with_its_entry() {
+    fn key_is_stale_after_removal() {
         let mut slab = Slab::new();
         let first = slab.insert('a');
         assert_eq!(slab.remove(first), Some('a'));
@@ -245,34 +259,34 @@ mod tests {
     #[test]
     fn queue_recovers_from_a_dangling_head() {
         let mut slab = Slab::new();
-        let mut queue = Queue::new();
-        let gone = slab.insert(Item(0, Links::new()));
-        queue.push(&mut slab, gone, 10);
-        slab.remove(gone);
-        let next = slab.insert(Item(1, Links::new()));
-        assert_eq!(next.index, gone.index);
-        assert_eq!(queue.pop(&mut slab, 20), None);
+        let mut queue = TimerQueue::new();
+        let removed = slab.insert(Item(0, QueueNode::new()));
+        queue.push(&mut slab, removed, 10);
+        slab.remove(removed);
+        let next = slab.insert(Item(1, QueueNode::new()));
+        assert_eq!(next.index, removed.index);
+        assert_eq!(queue.pop_expired(&mut slab, 20), None);
         queue.push(&mut slab, next, 30);
-        assert_eq!(queue.pop(&mut slab, 30), Some(next));
-        assert_eq!(queue.pop(&mut slab, 30), None);
+        assert_eq!(queue.pop_expired(&mut slab, 30), Some(next));
+        assert_eq!(queue.pop_expired(&mut slab, 30), None);
     }
 
     #[test]
-    fn a_queue_keeps_order_through_removals_from_everywhere() {
+    fn queue_keeps_its_order_after_removals() {
         let mut slab = Slab::new();
-        let mut queue = Queue::new();
-        let keys: Vec<Key> = (0..6).map(|n| slab.insert(Item(n, Links::new()))).collect();
-        for (due, key) in (10..).zip(&keys) {
-            queue.push(&mut slab, *key, due);
+        let mut queue = TimerQueue::new();
+        let keys: Vec<Key> = (0..6).map(|n| slab.insert(Item(n, QueueNode::new()))).collect();
+        for (deadline, key) in (10..).zip(&keys) {
+            queue.push(&mut slab, *key, deadline);
         }
-        for gone in [0, 3, 5] {
-            queue.remove(&mut slab, keys[gone]);
-            queue.remove(&mut slab, keys[gone]);
+        for removed in [0, 3, 5] {
+            queue.remove(&mut slab, keys[removed]);
+            queue.remove(&mut slab, keys[removed]);
         }
         queue.push(&mut slab, keys[3], 20);
         let mut seen = Vec::new();
-        assert_eq!(queue.pop(&mut slab, 10), None);
-        while let Some(key) = queue.pop(&mut slab, 20) {
+        assert_eq!(queue.pop_expired(&mut slab, 10), None);
+        while let Some(key) = queue.pop_expired(&mut slab, 20) {
             seen.push(slab[key].0);
         }
         assert_eq!(seen, [1, 2, 4, 3]);

@@ -1,11 +1,11 @@
-//! How a proxy begins and ends: arguments, detaching, the lock of its exec root, limits.
+//! Starts the proxy process: parses arguments, detaches, locks the exec root and sets limits.
 //!
-//! With `--detach` the caller's child waits until the proxy listens, or failed, and exits with
-//! that: whoever started it needs no other sign, and no zombie is left.
+//! With `--detach` the process forks, and the parent exits once the child is listening or has
+//! failed. The daemon thus learns the result from the exit status, and no zombie is left.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,6 @@ use argh::FromArgs;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::libc;
-use nix::sys::epoll::{EpollEvent, EpollFlags};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::SigSet;
 use nix::sys::stat::Mode;
@@ -23,91 +22,91 @@ use nix::unistd::{ForkResult, dup2_stderr, dup2_stdin, dup2_stdout, fork, pipe2,
 
 use crate::base::id::TaskId;
 use crate::host::net::Names;
-use crate::host::os::seqpacket::{Channel, ControlError, Deadline, listen_at};
-use crate::model::protocol::control::{BUILD_CHARS_MAX, Message, PortError};
+use crate::host::os::seqpacket::{ControlError, Deadline, listen_at};
+use crate::model::protocol::control::{BUILD_CHARS_MAX, PortError};
 use crate::model::protocol::route::{
     Backend, LISTENERS_MAX, ListenKey, Listener, RouteError, Source,
 };
 use crate::model::service::{Protocol, PublishMode};
+use crate::proxy::context::{Context, Limits};
+use crate::proxy::control::Control;
 use crate::proxy::dns::Dns;
-use crate::proxy::engine::{Engine, Limits, RESOLV_CONF};
-use crate::proxy::pump::PIPES_MAX;
+use crate::proxy::engine::Engine;
+use crate::proxy::net::pump::PIPES_MAX;
 use crate::proxy::redirect::Redirect;
-use crate::proxy::tag::Tag;
-use crate::proxy::takeover;
 
-/// TCP connections of one proxy, where memory and descriptors allow.
+/// Default limit on TCP connections. A low descriptor limit reduces it.
 const FLOWS_MAX: usize = 65_536;
 
-/// UDP clients remembered.
+/// Default limit on UDP sessions.
 const SESSIONS_MAX: usize = 8_192;
 
-/// Descriptors for everything else.
+/// Descriptors reserved for everything but flows, sessions, listeners and pipes.
 const SPARE_DESCRIPTORS: usize = 128;
 
 /// How long the old proxy may take to hand over.
-const TAKEOVER: Duration = Duration::from_secs(5);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes of log that one process writes at most.
+/// Maximum log output of one process.
 const LOG_BYTES_MAX: usize = 64 * 1024;
 
-/// Ends after the daemon's and the shims', which can be had again.
+/// The OOM killer takes the daemon and the shims first, because they can be restarted.
 const OOM_SCORE_ADJ: &str = "-950";
 
-/// The data plane of a node: carries published ports. Started by the daemon.
+/// Serve published ports and traffic between tasks. Started by the daemon.
 #[derive(FromArgs, Debug)]
 #[argh(name = "proxy")]
 struct Args {
-    /// the control socket, in the exec root
+    /// path of the control socket, in the exec root
     #[argh(option)]
     control: PathBuf,
 
-    /// the daemon's data root: what its tasks send to each other is carried too
+    /// the daemon's data root; enables forwarding between its tasks
     #[argh(option)]
     data_root: Option<PathBuf>,
 
-    /// file that names the servers this host asks
-    #[argh(option, default = "RESOLV_CONF.into()")]
+    /// file that lists the host's DNS servers
+    #[argh(option, default = "PathBuf::from(\"/etc/resolv.conf\")")]
     resolv_conf: PathBuf,
 
     /// name of this build
     #[argh(option, default = "env!(\"CARGO_PKG_VERSION\").to_owned()")]
     build: String,
 
-    /// take the sockets of the running proxy over
+    /// take over the sockets of the running proxy
     #[argh(switch)]
     takeover: bool,
 
-    /// go to the background once it listens
+    /// run in the background once listening
     #[argh(switch)]
     detach: bool,
 
-    /// a cgroup.procs file to enter (several times: one for each hierarchy)
+    /// cgroup.procs file of a cgroup to join (repeat for each hierarchy)
     #[argh(option)]
     cgroup: Vec<PathBuf>,
 
-    /// file for its few messages; they go nowhere without it
+    /// log file for --detach (default: discard messages)
     #[argh(option)]
     log: Option<PathBuf>,
 
-    /// a route to begin with, [IP:]PORT[/udp]=IP:PORT[,IP:PORT...] (several times)
+    /// initial route, [IP:]PORT[/udp]=IP:PORT[,IP:PORT...] (repeatable)
     #[argh(option, from_str_fn(parse_route))]
     route: Vec<Listener>,
 
-    /// tcp connections at once
+    /// maximum concurrent TCP connections
     #[argh(option, default = "FLOWS_MAX")]
     max_flows: usize,
 
-    /// udp clients at once
+    /// maximum concurrent UDP clients
     #[argh(option, default = "SESSIONS_MAX")]
     max_sessions: usize,
 }
 
-/// Why a proxy did not begin, or ended.
+/// An error that stops the proxy.
 #[derive(Debug, thiserror::Error)]
 enum StartError {
-    #[error("cannot {doing}")]
-    Call { doing: &'static str, source: Errno },
+    #[error("cannot {operation}")]
+    Syscall { operation: &'static str, source: Errno },
     #[error("cannot use {path}")]
     File { path: PathBuf, source: std::io::Error },
     #[error("another proxy already serves {0}")]
@@ -116,22 +115,22 @@ enum StartError {
     Control(#[source] ControlError),
     #[error("cannot take over from the running proxy")]
     TakeOver(#[source] ControlError),
-    #[error("cannot begin with these routes")]
+    #[error("invalid --route")]
     Route(#[source] RouteError),
     #[error("{0}")]
     Port(PortError),
-    #[error("the build's name has more than {BUILD_CHARS_MAX} characters")]
+    #[error("--build is longer than {BUILD_CHARS_MAX} characters")]
     Build,
-    #[error("the limits of connections and clients must be at least 1")]
+    #[error("--max-flows and --max-sessions must be at least 1")]
     Limits,
 }
 
-/// The proxy's face: `arguments` are those after `skep proxy`.
+/// Runs `skep proxy` with the `arguments` that follow the subcommand.
 #[must_use]
 pub fn run(arguments: &[&str]) -> ExitCode {
     let args = match Args::from_args(&["skep proxy"], arguments) {
         Ok(mut args) => {
-            // The directory is left when it goes to the background.
+            // Detaching changes the working directory.
             for path in [Some(&mut args.control), args.log.as_mut()].into_iter().flatten() {
                 if let Ok(absolute) = std::path::absolute(&*path) {
                     *path = absolute;
@@ -141,7 +140,7 @@ pub fn run(arguments: &[&str]) -> ExitCode {
         }
         Err(early) => {
             if early.status.is_err() {
-                say(&early.output);
+                print_error(&early.output);
                 return ExitCode::from(125);
             }
             return match std::io::stdout().write_all(early.output.as_bytes()) {
@@ -151,61 +150,61 @@ pub fn run(arguments: &[&str]) -> ExitCode {
         }
     };
     // The daemon blocks the signals it waits for, and children inherit that: a proxy with SIGTERM
-    // blocked would hold up the machine's shutdown for 90 s.
+    // blocked would delay the host's shutdown for 90 s.
     if let Err(e) = SigSet::empty().thread_set_mask() {
-        say(&chain(&StartError::Call { doing: "unblock signals", source: e }));
+        print_error(&error_chain(&StartError::Syscall { operation: "unblock signals", source: e }));
         return ExitCode::FAILURE;
     }
     let result = if args.detach { detach(&args) } else { serve(&args, || {}) };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            say(&chain(&e));
+            print_error(&error_chain(&e));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Forks; the parent ends when the child listens or has failed.
+/// Forks. The parent returns once the child is listening, and exits if the child fails.
 fn detach(args: &Args) -> Result<(), StartError> {
-    // SAFETY: nothing but the standard streams is used by this process so far.
-    // The call itself: musl has no function for it.
+    // SAFETY: this process has used only the standard streams so far.
+    // musl has no wrapper for this system call.
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
-    let (mut wait, tell) = {
-        let (wait, tell) = pipe2(OFlag::O_CLOEXEC).map_err(call("make a pipe"))?;
-        (std::fs::File::from(wait), std::fs::File::from(tell))
+    let (mut reader, writer) = {
+        let (reader, writer) = pipe2(OFlag::O_CLOEXEC).map_err(syscall_error("create a pipe"))?;
+        (std::fs::File::from(reader), std::fs::File::from(writer))
     };
     // SAFETY: the process has one thread.
-    match unsafe { fork() }.map_err(call("fork"))? {
+    match unsafe { fork() }.map_err(syscall_error("fork"))? {
         ForkResult::Parent { .. } => {
-            drop(tell);
+            drop(writer);
             let mut text = String::new();
-            wait.read_to_string(&mut text).map_err(file(Path::new("the child's pipe")))?;
+            reader.read_to_string(&mut text).map_err(file_error(Path::new("the child's pipe")))?;
             if text == READY {
                 return Ok(());
             }
-            say(&text);
-            // SAFETY: ends this process at once; what it held belongs to the child as well.
+            print_error(&text);
+            // SAFETY: `_exit` runs no cleanup, which could affect resources shared with the child.
             unsafe { libc::_exit(1) }
         }
         ForkResult::Child => {
-            drop(wait);
-            let mut told = Some(tell);
+            drop(reader);
+            let mut pending = Some(writer);
             let ready = || {
-                // The proxy before this one has left by now: it serves, whoever knows.
-                if let Some(mut tell) = told.take()
-                    && let Err(e) = tell.write_all(READY.as_bytes())
+                // The previous proxy is already draining, so keep serving even if this fails.
+                if let Some(mut writer) = pending.take()
+                    && let Err(e) = writer.write_all(READY.as_bytes())
                 {
                     log::warn!("cannot report readiness to the daemon: {e}");
                 }
             };
-            if let Err(e) = background(args).and_then(|()| serve(args, ready)) {
-                let text = chain(&e);
+            if let Err(e) = daemonize(args).and_then(|()| serve(args, ready)) {
+                let text = error_chain(&e);
                 log::error!("{text}");
-                if let Some(mut tell) = told
-                    && let Err(e) = tell.write_all(text.as_bytes())
+                if let Some(mut writer) = pending
+                    && let Err(e) = writer.write_all(text.as_bytes())
                 {
-                    log::error!("nobody waits: {e}");
+                    log::error!("cannot report the failure to the daemon: {e}");
                 }
                 return Err(e);
             }
@@ -216,24 +215,24 @@ fn detach(args: &Args) -> Result<(), StartError> {
 
 const READY: &str = "ready";
 
-/// A session of its own, no terminal, no directory held.
-fn background(args: &Args) -> Result<(), StartError> {
-    setsid().map_err(call("start a session"))?;
+/// Starts a new session, redirects the standard streams and changes to the root directory.
+fn daemonize(args: &Args) -> Result<(), StartError> {
+    setsid().map_err(syscall_error("start a session"))?;
     let null = open("/dev/null", OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())
-        .map_err(call("open /dev/null"))?;
+        .map_err(syscall_error("open /dev/null"))?;
     let flags = OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_CREAT | OFlag::O_CLOEXEC;
     let log = match &args.log {
         Some(path) => open(path, flags, Mode::S_IRUSR | Mode::S_IWUSR)
             .map_err(|errno| StartError::File { path: path.clone(), source: errno.into() })?,
-        None => null.try_clone().map_err(file(Path::new("/dev/null")))?,
+        None => null.try_clone().map_err(file_error(Path::new("/dev/null")))?,
     };
-    dup2_stdin(&null).map_err(call("close the input"))?;
-    dup2_stdout(&null).map_err(call("close the output"))?;
-    dup2_stderr(&log).map_err(call("open the log"))?;
-    nix::unistd::chdir("/").map_err(call("leave the directory"))
+    dup2_stdin(&null).map_err(syscall_error("redirect stdin"))?;
+    dup2_stdout(&null).map_err(syscall_error("redirect stdout"))?;
+    dup2_stderr(&log).map_err(syscall_error("redirect stderr"))?;
+    nix::unistd::chdir("/").map_err(syscall_error("change to the root directory"))
 }
 
-/// Serves until told to end.
+/// Runs the proxy until it is shut down. Calls `ready` once it is listening.
 fn serve(args: &Args, ready: impl FnOnce()) -> Result<(), StartError> {
     if args.build.chars().count() > BUILD_CHARS_MAX {
         return Err(StartError::Build);
@@ -241,101 +240,69 @@ fn serve(args: &Args, ready: impl FnOnce()) -> Result<(), StartError> {
     if args.max_flows == 0 || args.max_sessions == 0 {
         return Err(StartError::Limits);
     }
-    // A second logger is only set by tests, which have their own.
+    // This fails only in tests, which install their own logger.
     if log::set_logger(&LOGGER).is_ok() {
         log::set_max_level(log::LevelFilter::Warn);
     }
     for path in &args.cgroup {
-        std::fs::write(path, "0").map_err(file(path))?;
+        std::fs::write(path, "0").map_err(file_error(path))?;
     }
     if let Err(e) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
-        log::debug!("this process may be ended when memory is short: {e}");
+        log::debug!("cannot set oom_score_adj: {e}");
     }
-    let limits = limits(args)?;
-    let mut engine = Engine::new(limits).map_err(call("make an event queue"))?;
-    engine.control.build.clone_from(&args.build);
-    engine.redirect = Redirect::new(args.data_root.as_deref().map(Names::new));
-    engine.dns = Dns::new(args.resolv_conf.clone());
-    let before = if args.takeover {
-        let until = Deadline::after(TAKEOVER);
-        let inheritance =
-            takeover::ask(&args.control, &args.build, until).map_err(StartError::TakeOver)?;
-        Some((engine.inherit(inheritance), until))
+    let mut cx =
+        Context::new(raise_limits(args)?).map_err(syscall_error("create an epoll instance"))?;
+    let redirect = Redirect::new(&mut cx, args.data_root.as_deref().map(Names::new));
+    let dns = Dns::new(args.resolv_conf.clone());
+    let deadline = Deadline::after(TAKEOVER_TIMEOUT);
+    let (control, inherited) = if args.takeover {
+        let (control, inherited) = Control::take_over(&args.control, &args.build, deadline)
+            .map_err(StartError::TakeOver)?;
+        (control, Some(inherited))
     } else {
-        engine.control.lock = Some(lock(&args.control)?);
-        None
+        (Control::new(&args.build, lock(&args.control)?), None)
     };
-    engine.open_redirect();
-    first_routes(&mut engine, &args.route)?;
+    let mut engine = Engine::new(cx, control, redirect, dns, inherited);
+    if !args.route.is_empty() {
+        // These routes apply until the daemon sends a table.
+        let applied = engine.add_listeners(&args.route).map_err(StartError::Route)?;
+        if let Some(error) = applied.errors.first() {
+            return Err(StartError::Port(*error));
+        }
+    }
     let listener = listen_at(&args.control).map_err(StartError::Control)?;
-    let event = EpollEvent::new(EpollFlags::EPOLLIN, Tag::Control.into());
-    engine.epoll.add(listener.as_fd(), event).map_err(call("watch the control socket"))?;
-    engine.control.listener = Some(listener);
-    engine.control.path = Some(args.control.clone());
-    if let Some((channel, until)) = before {
-        leave_to_us(&channel, until);
-        engine.control.predecessors.push(channel);
-    }
+    engine
+        .listen(listener, &args.control, deadline)
+        .map_err(syscall_error("poll the control socket"))?;
     ready();
-    let ended = engine.run_loop().map_err(call("wait for events"));
-    if let Some(path) = &engine.control.path
-        && let Err(e) = std::fs::remove_file(path)
-    {
-        log::warn!("{}: {e}", path.display());
-    }
-    ended
-}
-
-/// The routes of the command line, in force until the daemon tells others.
-fn first_routes(engine: &mut Engine, routes: &[Listener]) -> Result<(), StartError> {
-    if routes.is_empty() {
-        return Ok(());
-    }
-    let mut table = engine.table.clone();
-    for listener in routes {
-        table.insert(listener.clone()).map_err(StartError::Route)?;
-    }
-    match engine.apply(table, engine.version).errors.first() {
-        Some(error) => Err(StartError::Port(*error)),
-        None => Ok(()),
-    }
+    engine.run().map_err(syscall_error("wait for events"))
 }
 
 fn parse_route(text: &str) -> Result<Listener, String> {
-    let bad = || format!("{text:?} is not a route: [IP:]PORT[/udp]=IP:PORT[,IP:PORT...] is");
-    let (left, right) = text.split_once('=').ok_or_else(bad)?;
-    let (at, protocol) = match left.split_once('/') {
+    let invalid =
+        || format!("invalid route {text:?}: expected [IP:]PORT[/udp]=IP:PORT[,IP:PORT...]");
+    let (left, right) = text.split_once('=').ok_or_else(invalid)?;
+    let (address, protocol) = match left.split_once('/') {
         None | Some((_, "tcp")) => (left.trim_end_matches("/tcp"), Protocol::Tcp),
-        Some((at, "udp")) => (at, Protocol::Udp),
-        Some(_) => return Err(bad()),
+        Some((address, "udp")) => (address, Protocol::Udp),
+        Some(_) => return Err(invalid()),
     };
-    let key = match at.parse::<u16>() {
+    let key = match address.parse::<u16>() {
         Ok(port) => ListenKey::any(port, protocol),
         Err(_) => {
-            let addr: SocketAddr = at.parse().map_err(|_not| bad())?;
+            let addr: SocketAddr = address.parse().map_err(|_error| invalid())?;
             ListenKey { ip: Some(addr.ip()), port: addr.port(), protocol }
         }
     };
     let mut backends = Vec::new();
     for (number, addr) in (1u128..).zip(right.split(',')) {
-        let addr = addr.parse().map_err(|_not| bad())?;
+        let addr = addr.parse().map_err(|_error| invalid())?;
         backends.push(Backend { task: TaskId::new(number), addr, node: None });
     }
     Ok(Listener { key, mode: PublishMode::Ingress, source: Source::Gateway, backends })
 }
 
-/// Tells the old proxy that this one listens. When it does not answer it has ended, or will find
-/// out: both accept meanwhile and no client is lost.
-fn leave_to_us(channel: &Channel, until: Deadline) {
-    let told = channel.send(&Message::TakeOverDone, until).and_then(|()| channel.recv(until));
-    match told.map(|received| received.message) {
-        Ok(Message::Exiting) => {}
-        Ok(other) => log::warn!("the previous proxy responded with {other:?}"),
-        Err(e) => log::warn!("cannot take over from the previous proxy: {e}"),
-    }
-}
-
-/// Takes the exec root, or says that another proxy has it.
+/// Locks the exec root. Fails if another proxy holds the lock.
 fn lock(control: &Path) -> Result<OwnedFd, StartError> {
     let path = control.with_extension("lock");
     let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_CLOEXEC;
@@ -343,43 +310,44 @@ fn lock(control: &Path) -> Result<OwnedFd, StartError> {
         .map_err(|errno| StartError::File { path: path.clone(), source: errno.into() })?;
     // SAFETY: the descriptor is open. The lock belongs to the open file, so that it is handed over
     // with the descriptor; nix's own lock type would release it when it is dropped.
-    let done = unsafe { libc::flock(fd.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) };
-    match Errno::result(done) {
+    let result = unsafe { libc::flock(fd.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) };
+    match Errno::result(result) {
         Ok(_) => Ok(fd),
         Err(Errno::EWOULDBLOCK) => Err(StartError::Locked(control.to_owned())),
         Err(errno) => Err(StartError::File { path, source: errno.into() }),
     }
 }
 
-/// Raises the limit of descriptors as far as it goes and fits the others into it.
-fn limits(args: &Args) -> Result<Limits, StartError> {
+/// Raises the descriptor limit as needed, and lowers the flow limit to fit what is granted.
+fn raise_limits(args: &Args) -> Result<Limits, StartError> {
     let fixed = LISTENERS_MAX + 2 * PIPES_MAX + SPARE_DESCRIPTORS;
-    let wanted = (2 * args.max_flows + args.max_sessions + fixed) as u64;
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).map_err(call("read the limits"))?;
-    let mut given = soft;
-    if soft < wanted {
-        for (soft, hard) in [(wanted, hard.max(wanted)), (hard, hard)] {
+    let needed = (2 * args.max_flows + args.max_sessions + fixed) as u64;
+    let (soft, hard) =
+        getrlimit(Resource::RLIMIT_NOFILE).map_err(syscall_error("read the descriptor limit"))?;
+    let mut granted = soft;
+    if soft < needed {
+        for (soft, hard) in [(needed, hard.max(needed)), (hard, hard)] {
             if setrlimit(Resource::RLIMIT_NOFILE, soft, hard).is_ok() {
-                given = soft;
+                granted = soft;
                 break;
             }
         }
     }
-    let given = usize::try_from(given).unwrap_or(usize::MAX);
-    let flows = given.saturating_sub(args.max_sessions + fixed) / 2;
+    let granted = usize::try_from(granted).unwrap_or(usize::MAX);
+    let flows = granted.saturating_sub(args.max_sessions + fixed) / 2;
     Ok(Limits { flows: args.max_flows.min(flows.max(16)), sessions: args.max_sessions })
 }
 
-fn call(doing: &'static str) -> impl Fn(Errno) -> StartError {
-    move |source| StartError::Call { doing, source }
+fn syscall_error(operation: &'static str) -> impl Fn(Errno) -> StartError {
+    move |source| StartError::Syscall { operation, source }
 }
 
-fn file(path: &Path) -> impl Fn(std::io::Error) -> StartError {
+fn file_error(path: &Path) -> impl Fn(std::io::Error) -> StartError {
     move |source| StartError::File { path: path.to_owned(), source }
 }
 
-/// An error with what caused it, in one line.
-fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error and its causes on one line.
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -389,22 +357,22 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-fn say(text: &str) {
+fn print_error(text: &str) {
     let line = format!("{}\n", text.trim_end());
     if std::io::stderr().write_all(line.as_bytes()).is_err() {
-        // There is nobody left to tell.
+        // There is nowhere else to report this.
     }
 }
 
-/// Warnings and errors, until there were too many.
+/// Writes warnings and errors to stderr, up to [`LOG_BYTES_MAX`].
 #[derive(Debug)]
-struct Stderr {
+struct Logger {
     written: AtomicUsize,
 }
 
-static LOGGER: Stderr = Stderr { written: AtomicUsize::new(0) };
+static LOGGER: Logger = Logger { written: AtomicUsize::new(0) };
 
-impl log::Log for Stderr {
+impl log::Log for Logger {
     fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
         metadata.level() <= log::Level::Warn
     }
@@ -415,7 +383,7 @@ impl log::Log for Stderr {
         }
         let text = format!("proxy {}: {}", std::process::id(), record.args());
         if self.written.fetch_add(text.len(), Ordering::Relaxed) < LOG_BYTES_MAX {
-            say(&text);
+            print_error(&text);
         }
     }
 

@@ -3,10 +3,13 @@
 //!
 //! Forwarded messages stay raw bytes. The parser never follows compression pointers, so its cost is
 //! linear in the message length.
+//!
+//! The `simple-dns` crate does not fit: it rejects query types that it does not know, which must be
+//! forwarded, and it can only change a TTL by decoding and re-encoding the whole response.
 
 use std::net::Ipv4Addr;
 
-const HEAD_BYTES: usize = 12;
+const HEADER_BYTES: usize = 12;
 
 /// Size of a generated record without its data.
 const RECORD_BYTES: usize = 12;
@@ -20,34 +23,34 @@ pub(super) const DATAGRAM_BYTES_MAX: usize = 1_232;
 /// Maximum encoded name length, including length bytes.
 const NAME_BYTES_MAX: usize = 255;
 
-const IS_ANSWER: u16 = 0x8000;
-const OPERATION: u16 = 0x7800;
-const IS_CUT: u16 = 0x0200;
-const WANTS_RECURSION: u16 = 0x0100;
-const HAS_RECURSION: u16 = 0x0080;
+const FLAG_RESPONSE: u16 = 0x8000;
+const OPCODE_MASK: u16 = 0x7800;
+const FLAG_TRUNCATED: u16 = 0x0200;
+const FLAG_RECURSION_DESIRED: u16 = 0x0100;
+const FLAG_RECURSION_AVAILABLE: u16 = 0x0080;
 
 /// Record types.
 pub(super) const A: u16 = 1;
 pub(super) const PTR: u16 = 12;
 const OPT: u16 = 41;
 pub(super) const ANY: u16 = 255;
-const INTERNET: u16 = 1;
+const CLASS_IN: u16 = 1;
 
 /// Response codes.
-pub(super) const MALFORMED: u16 = 1;
-pub(super) const FAILED: u16 = 2;
-pub(super) const NO_SUCH_NAME: u16 = 3;
-const NOT_IMPLEMENTED: u16 = 4;
-const OTHER_EDNS: u16 = 16;
+pub(super) const FORMERR: u16 = 1;
+pub(super) const SERVFAIL: u16 = 2;
+pub(super) const NXDOMAIN: u16 = 3;
+const NOTIMP: u16 = 4;
+const BADVERS: u16 = 16;
 
 /// A parsed client message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Received<'a> {
+pub(super) enum Parsed<'a> {
     Query(Query<'a>),
     /// An invalid or unsupported query, with the error response.
-    Refused(Vec<u8>),
+    Invalid(Vec<u8>),
     /// A message to ignore.
-    Noise,
+    Ignored,
 }
 
 /// A DNS query.
@@ -61,7 +64,7 @@ pub(super) struct Query<'a> {
     /// The raw question section.
     question: &'a [u8],
     /// The client's EDNS UDP payload size.
-    room: Option<usize>,
+    edns_size: Option<usize>,
 }
 
 /// The result of a lookup.
@@ -70,106 +73,109 @@ pub(super) enum Answer {
     Addresses(Vec<Ipv4Addr>),
     Pointer(String),
     /// The name exists but has no record of this type.
-    Nothing,
+    NoData,
     /// An error response code.
-    Failed(u16),
+    Error(u16),
 }
 
 /// Parses a client's message.
-pub(super) fn read(packet: &[u8]) -> Received<'_> {
-    let (Some(id), Some(flags)) = (word(packet, 0), word(packet, 2)) else {
-        return Received::Noise;
+pub(super) fn parse(packet: &[u8]) -> Parsed<'_> {
+    let (Some(id), Some(flags)) = (read_u16(packet, 0), read_u16(packet, 2)) else {
+        return Parsed::Ignored;
     };
-    if packet.len() < HEAD_BYTES || flags & IS_ANSWER != 0 {
-        return Received::Noise;
+    if packet.len() < HEADER_BYTES || flags & FLAG_RESPONSE != 0 {
+        return Parsed::Ignored;
     }
-    let refused = |code| {
+    let invalid = |code| {
         let question: &[u8] = &[];
-        let query = Query { id, flags, name: String::new(), kind: 0, question, room: None };
-        Received::Refused(query.answer(&Answer::Failed(code), 0, PLAIN_BYTES_MAX))
+        let query = Query { id, flags, name: String::new(), kind: 0, question, edns_size: None };
+        Parsed::Invalid(query.response(&Answer::Error(code), 0, PLAIN_BYTES_MAX))
     };
-    if flags & OPERATION != 0 {
-        return refused(NOT_IMPLEMENTED);
+    if flags & OPCODE_MASK != 0 {
+        return invalid(NOTIMP);
     }
-    let Some(end) = name_end(packet, HEAD_BYTES).filter(|_| word(packet, 4) == Some(1)) else {
-        return refused(MALFORMED);
+    let Some(end) = name_end(packet, HEADER_BYTES).filter(|_| read_u16(packet, 4) == Some(1))
+    else {
+        return invalid(FORMERR);
     };
-    let (Some(kind), Some(class)) = (word(packet, end), word(packet, end + 2)) else {
-        return refused(MALFORMED);
+    let (Some(kind), Some(class)) = (read_u16(packet, end), read_u16(packet, end + 2)) else {
+        return invalid(FORMERR);
     };
-    let Some(name) = name_text(&packet[HEAD_BYTES..end]) else { return refused(MALFORMED) };
+    let Some(name) = decode_name(&packet[HEADER_BYTES..end]) else { return invalid(FORMERR) };
     let mut query = Query {
         id,
         flags,
-        name: if class == INTERNET { name } else { String::new() },
+        name: if class == CLASS_IN { name } else { String::new() },
         kind,
-        question: &packet[HEAD_BYTES..end + 4],
-        room: None,
+        question: &packet[HEADER_BYTES..end + 4],
+        edns_size: None,
     };
     for record in records(packet) {
         match record {
-            None => return refused(MALFORMED),
-            Some(Record { kind: OPT, .. }) if query.room.is_some() => return refused(MALFORMED),
+            None => return invalid(FORMERR),
+            Some(Record { kind: OPT, .. }) if query.edns_size.is_some() => return invalid(FORMERR),
             Some(Record { kind: OPT, class, ttl, .. }) => {
-                query.room = Some(usize::from(class).max(PLAIN_BYTES_MAX));
+                query.edns_size = Some(usize::from(class).max(PLAIN_BYTES_MAX));
                 if ttl >> 16 & 0xff != 0 {
-                    let other = query.answer(&Answer::Failed(OTHER_EDNS), 0, PLAIN_BYTES_MAX);
-                    return Received::Refused(other);
+                    let other = query.response(&Answer::Error(BADVERS), 0, PLAIN_BYTES_MAX);
+                    return Parsed::Invalid(other);
                 }
             }
             Some(_) => {}
         }
     }
-    Received::Query(query)
+    Parsed::Query(query)
 }
 
 impl Query<'_> {
     /// The maximum UDP response size for this client.
-    pub(super) fn room(&self) -> usize {
-        self.room.unwrap_or(PLAIN_BYTES_MAX).min(DATAGRAM_BYTES_MAX)
+    pub(super) fn udp_size_max(&self) -> usize {
+        self.edns_size.unwrap_or(PLAIN_BYTES_MAX).min(DATAGRAM_BYTES_MAX)
     }
 
-    /// Encodes a response of at most `room` bytes. Omits addresses that do not fit and sets the TC
-    /// flag, so that the client retries over TCP.
-    pub(super) fn answer(&self, answer: &Answer, ttl: u32, room: usize) -> Vec<u8> {
-        let code = if let Answer::Failed(code) = answer { *code } else { 0 };
-        let mut flags =
-            IS_ANSWER | HAS_RECURSION | self.flags & (OPERATION | WANTS_RECURSION) | code & 0xf;
+    /// Encodes a response of at most `size_max` bytes. Omits addresses that do not fit and sets the
+    /// TC flag, so that the client retries over TCP.
+    pub(super) fn response(&self, answer: &Answer, ttl: u32, size_max: usize) -> Vec<u8> {
+        let code = if let Answer::Error(code) = answer { *code } else { 0 };
+        let mut flags = FLAG_RESPONSE
+            | FLAG_RECURSION_AVAILABLE
+            | self.flags & (OPCODE_MASK | FLAG_RECURSION_DESIRED)
+            | code & 0xf;
         let mut records: Vec<Vec<u8>> = match answer {
             Answer::Addresses(all) => all.iter().map(|address| address.octets().to_vec()).collect(),
-            Answer::Pointer(name) => vec![wire_name(name)],
-            Answer::Nothing | Answer::Failed(_) => Vec::new(),
+            Answer::Pointer(name) => vec![encode_name(name)],
+            Answer::NoData | Answer::Error(_) => Vec::new(),
         };
-        let opt = if self.room.is_some() { 11 } else { 0 };
-        let mut used = HEAD_BYTES + self.question.len() + opt;
+        let opt = if self.edns_size.is_some() { 11 } else { 0 };
+        let mut used = HEADER_BYTES + self.question.len() + opt;
         let fits = records.iter().take_while(|data| {
             used += RECORD_BYTES + data.len();
-            used <= room
+            used <= size_max
         });
         let fits = fits.count();
         if fits < records.len() {
-            flags |= IS_CUT;
+            flags |= FLAG_TRUNCATED;
             records.truncate(fits);
         }
-        let mut packet = Vec::with_capacity(used.min(room));
-        let count = |there: bool| u16::from(there);
+        let mut packet = Vec::with_capacity(used.min(size_max));
+        let count = |present: bool| u16::from(present);
         let answers = u16::try_from(records.len()).unwrap_or(u16::MAX);
-        let asked = count(!self.question.is_empty());
-        for word in [self.id, flags, asked, answers, 0, count(self.room.is_some())] {
-            packet.extend(word.to_be_bytes());
+        let questions = count(!self.question.is_empty());
+        for field in [self.id, flags, questions, answers, 0, count(self.edns_size.is_some())] {
+            packet.extend(field.to_be_bytes());
         }
         packet.extend(self.question);
         let kind = if matches!(answer, Answer::Pointer(_)) { PTR } else { A };
         for data in records {
             // 0xc00c is a pointer to the question's name.
-            for word in [0xc00c, kind, INTERNET] {
-                packet.extend(word.to_be_bytes());
+            for field in [0xc00c, kind, CLASS_IN] {
+                packet.extend(field.to_be_bytes());
             }
             packet.extend(ttl.to_be_bytes());
             packet.extend(u16::try_from(data.len()).unwrap_or(0).to_be_bytes());
             packet.extend(data);
         }
-        if self.room.is_some() {
+        if self.edns_size.is_some() {
             packet.push(0);
             packet.extend(OPT.to_be_bytes());
             packet.extend(u16::try_from(DATAGRAM_BYTES_MAX).unwrap_or(0).to_be_bytes());
@@ -180,56 +186,56 @@ impl Query<'_> {
     }
 }
 
-/// Whether `reply` answers the query `asked`, given without its id.
-pub(super) fn is_reply(reply: &[u8], id: u16, asked: &[u8]) -> bool {
-    // The question follows the header, of which `asked` lacks the first two bytes.
+/// Whether `response` answers `query`, which is given without its id.
+pub(super) fn is_response_to(response: &[u8], id: u16, query: &[u8]) -> bool {
+    // The question follows the header, of which `query` lacks the first two bytes.
     let question = |packet: &[u8]| {
-        let end = name_end(packet, HEAD_BYTES)? + 4;
-        packet.get(HEAD_BYTES..end).map(<[u8]>::to_ascii_lowercase)
+        let end = name_end(packet, HEADER_BYTES)? + 4;
+        packet.get(HEADER_BYTES..end).map(<[u8]>::to_ascii_lowercase)
     };
-    let whole = [&[0, 0], asked].concat();
-    word(reply, 0) == Some(id)
-        && word(reply, 2).is_some_and(|flags| flags & IS_ANSWER != 0)
-        && question(reply).is_some()
-        && question(reply) == question(&whole)
+    let full_query = [&[0, 0], query].concat();
+    read_u16(response, 0) == Some(id)
+        && read_u16(response, 2).is_some_and(|flags| flags & FLAG_RESPONSE != 0)
+        && question(response).is_some()
+        && question(response) == question(&full_query)
 }
 
 /// The response code: 0 is success, 3 is NXDOMAIN.
-pub(super) fn outcome(reply: &[u8]) -> u16 {
-    word(reply, 2).map_or(FAILED, |flags| flags & 0xf)
+pub(super) fn rcode(response: &[u8]) -> u16 {
+    read_u16(response, 2).map_or(SERVFAIL, |flags| flags & 0xf)
 }
 
 /// Whether the answer section is not empty.
-pub(super) fn has_answer(reply: &[u8]) -> bool {
-    word(reply, 6).is_some_and(|answers| answers > 0)
+pub(super) fn has_answer(response: &[u8]) -> bool {
+    read_u16(response, 6).is_some_and(|answers| answers > 0)
 }
 
-/// Whether the reply is truncated.
-pub(super) fn is_cut(reply: &[u8]) -> bool {
-    word(reply, 2).is_some_and(|flags| flags & IS_CUT != 0)
+/// Whether the response is truncated.
+pub(super) fn is_truncated(response: &[u8]) -> bool {
+    read_u16(response, 2).is_some_and(|flags| flags & FLAG_TRUNCATED != 0)
 }
 
-/// The reply's lowest TTL in seconds; `None` if it cannot be cached.
-pub(super) fn lasting(reply: &[u8]) -> Option<u32> {
-    let mut least = None;
-    for record in records(reply) {
+/// The response's lowest TTL in seconds; `None` if it cannot be cached.
+pub(super) fn min_ttl(response: &[u8]) -> Option<u32> {
+    let mut min = None;
+    for record in records(response) {
         let record = record?;
         if record.kind != OPT {
-            least = Some(least.map_or(record.ttl, |least: u32| least.min(record.ttl)));
+            min = Some(min.map_or(record.ttl, |min: u32| min.min(record.ttl)));
         }
     }
-    least
+    min
 }
 
 /// Subtracts `seconds` from every TTL.
-pub(super) fn age(reply: &mut [u8], seconds: u32) {
-    let at: Vec<(usize, u32)> = records(reply)
+pub(super) fn reduce_ttls(response: &mut [u8], seconds: u32) {
+    let ttls: Vec<(usize, u32)> = records(response)
         .flatten()
         .filter(|record| record.kind != OPT)
-        .map(|record| (record.ttl_at, record.ttl.saturating_sub(seconds)))
+        .map(|record| (record.ttl_offset, record.ttl.saturating_sub(seconds)))
         .collect();
-    for (at, ttl) in at {
-        reply[at..at + 4].copy_from_slice(&ttl.to_be_bytes());
+    for (at, ttl) in ttls {
+        response[at..at + 4].copy_from_slice(&ttl.to_be_bytes());
     }
 }
 
@@ -238,26 +244,26 @@ struct Record {
     kind: u16,
     class: u16,
     ttl: u32,
-    ttl_at: usize,
+    ttl_offset: usize,
 }
 
 /// Iterates over the records after the question. Yields `None` and stops at a truncated record.
 fn records(packet: &[u8]) -> impl Iterator<Item = Option<Record>> {
-    let count = (3..6).map(|at| usize::from(word(packet, at * 2).unwrap_or(0))).sum::<usize>();
-    let mut at = match word(packet, 4) {
-        Some(0) => Some(HEAD_BYTES),
-        _ => name_end(packet, HEAD_BYTES).map(|end| end + 4),
+    let count = (3..6).map(|at| usize::from(read_u16(packet, at * 2).unwrap_or(0))).sum::<usize>();
+    let mut at = match read_u16(packet, 4) {
+        Some(0) => Some(HEADER_BYTES),
+        _ => name_end(packet, HEADER_BYTES).map(|end| end + 4),
     };
     (0..count).map_while(move |_| {
         let record = at.and_then(|start| {
             let start = name_end(packet, start)?;
-            let (high, low) = (word(packet, start + 4)?, word(packet, start + 6)?);
-            let end = start + 10 + usize::from(word(packet, start + 8)?);
+            let (high, low) = (read_u16(packet, start + 4)?, read_u16(packet, start + 6)?);
+            let end = start + 10 + usize::from(read_u16(packet, start + 8)?);
             (end <= packet.len()).then(|| {
                 let ttl = u32::from(high) << 16 | u32::from(low);
-                let (kind, class) = (word(packet, start), word(packet, start + 2));
+                let (kind, class) = (read_u16(packet, start), read_u16(packet, start + 2));
                 let (kind, class) = (kind.unwrap_or(0), class.unwrap_or(0));
-                (end, Record { kind, class, ttl, ttl_at: start + 4 })
+                (end, Record { kind, class, ttl, ttl_offset: start + 4 })
             })
         });
         // Stop after a truncated record.
@@ -285,7 +291,7 @@ fn name_end(packet: &[u8], at: usize) -> Option<usize> {
 
 /// Decodes a name. Returns `None` if it contains a pointer, and an empty string if a label has
 /// characters that no cluster name has.
-fn name_text(mut wire: &[u8]) -> Option<String> {
+fn decode_name(mut wire: &[u8]) -> Option<String> {
     let mut name = String::new();
     while let Some((length, rest)) = wire.split_first() {
         let label = rest.get(..usize::from(*length))?;
@@ -305,7 +311,7 @@ fn name_text(mut wire: &[u8]) -> Option<String> {
 }
 
 /// Encodes a name. Truncates overlong labels, which cluster names do not have.
-fn wire_name(name: &str) -> Vec<u8> {
+fn encode_name(name: &str) -> Vec<u8> {
     let mut wire = Vec::with_capacity(name.len() + 2);
     for label in name.split('.').map(str::as_bytes).filter(|label| !label.is_empty()) {
         let label = &label[..label.len().min(63)];
@@ -317,7 +323,7 @@ fn wire_name(name: &str) -> Vec<u8> {
 }
 
 /// Parses the address in an `in-addr.arpa` name.
-pub(super) fn reversed(name: &str) -> Option<Ipv4Addr> {
+pub(super) fn parse_reverse_name(name: &str) -> Option<Ipv4Addr> {
     let mut octets = [0; 4];
     let mut parts = name.strip_suffix(".in-addr.arpa")?.split('.');
     for octet in octets.iter_mut().rev() {
@@ -326,8 +332,8 @@ pub(super) fn reversed(name: &str) -> Option<Ipv4Addr> {
     parts.next().is_none().then(|| octets.into())
 }
 
-fn word(packet: &[u8], at: usize) -> Option<u16> {
-    packet.get(at..at + 2).map(|two| u16::from_be_bytes([two[0], two[1]]))
+fn read_u16(packet: &[u8], at: usize) -> Option<u16> {
+    packet.get(at..at + 2).map(|bytes| u16::from_be_bytes([bytes[0], bytes[1]]))
 }
 
 #[cfg(test)]

@@ -1,0 +1,185 @@
+//! The state that all components share, and admission control for new connections.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use nix::errno::Errno;
+use nix::sys::epoll::EpollFlags;
+
+use crate::proxy::net::injector::Injector;
+use crate::proxy::poller::Poller;
+use crate::proxy::routing::{Routes, Target};
+
+/// How long accepting pauses when the kernel is short of descriptors or memory.
+const PAUSE_US: u64 = 100_000;
+
+/// Capacity limits. At the flow limit accepting pauses and clients wait in the listen backlog. At
+/// the UDP session limit the least recently used session is evicted.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub(super) flows: usize,
+    pub(super) sessions: usize,
+}
+
+/// What a component borrows while it handles an event.
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) poller: Poller,
+    pub(super) routes: Routes,
+    pub(super) injector: Injector,
+    pub(super) admission: Admission,
+    pub(super) limits: Limits,
+    /// The host's address as seen by its tasks. Unspecified if no task traffic is redirected.
+    pub(super) gateway: Ipv4Addr,
+    /// Microseconds since the start, read once per loop iteration.
+    pub(super) now: u64,
+    /// The loop iteration counter.
+    pub(super) iteration: u64,
+    /// The proxy accepts nothing new, and exits when its last connection closes.
+    pub(super) draining: bool,
+}
+
+impl Context {
+    pub(super) fn new(limits: Limits) -> nix::Result<Self> {
+        Ok(Self {
+            poller: Poller::new()?,
+            routes: Routes::default(),
+            injector: Injector::default(),
+            admission: Admission { flows_max: limits.flows, ..Admission::default() },
+            limits,
+            gateway: Ipv4Addr::UNSPECIFIED,
+            now: 0,
+            iteration: 0,
+            draining: false,
+        })
+    }
+
+    /// The address to dial the local `task` from; `None` means the gateway's.
+    pub(super) fn source_address(
+        &self,
+        target: Target,
+        client: IpAddr,
+        task: SocketAddr,
+    ) -> Option<Ipv4Addr> {
+        // Without redirection, responses to the client's address would not return to the proxy.
+        self.routes.preserved_source(target, client, task).filter(|_| self.injector.is_open())
+    }
+}
+
+/// Counts open flows and decides whether the TCP listeners accept. The engine applies a change to
+/// the listeners before it next waits for events.
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    flows: usize,
+    flows_max: usize,
+    pause: Pause,
+    /// How often accepting has paused.
+    pauses: u64,
+    changed: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Pause {
+    #[default]
+    No,
+    /// Until the flow count drops below the limit.
+    Full,
+    /// Until this time.
+    Until(u64),
+}
+
+impl Admission {
+    pub(super) const fn flows(&self) -> usize {
+        self.flows
+    }
+
+    pub(super) const fn pauses(&self) -> u64 {
+        self.pauses
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        self.flows >= self.flows_max
+    }
+
+    pub(super) const fn add_flow(&mut self) {
+        self.flows += 1;
+    }
+
+    /// Resumes slightly below the limit, so that a full proxy does not pause again for every
+    /// client.
+    pub(super) fn remove_flow(&mut self) {
+        self.flows -= 1;
+        if self.pause == Pause::Full
+            && self.flows <= self.flows_max - self.flows_max / 64
+            && !self.is_full()
+        {
+            self.set(Pause::No);
+        }
+    }
+
+    /// Pauses accepting and returns true if the flow limit is reached.
+    pub(super) fn pause_if_full(&mut self) -> bool {
+        if self.is_full() {
+            self.set(Pause::Full);
+        }
+        self.is_full()
+    }
+
+    /// Pauses accepting because the host is short of resources.
+    pub(super) fn pause_briefly(&mut self, now: u64) {
+        self.set(Pause::Until(now + PAUSE_US));
+    }
+
+    /// Whether to call `accept` again after this error. Pauses accepting on a lasting error.
+    pub(super) fn should_retry_accept(&mut self, errno: Errno, now: u64) -> bool {
+        match errno {
+            Errno::EAGAIN => return false,
+            // The client already disconnected, or a signal arrived.
+            Errno::ECONNABORTED | Errno::EINTR | Errno::EPROTO => return true,
+            _ => {}
+        }
+        if !is_resource_shortage(errno) {
+            log::warn!("cannot accept connections: {errno}");
+        }
+        self.pause_briefly(now);
+        false
+    }
+
+    /// The epoll flags for listeners that accept clients.
+    pub(super) fn client_interest(&self) -> EpollFlags {
+        if self.pause == Pause::No { EpollFlags::EPOLLIN } else { EpollFlags::empty() }
+    }
+
+    /// The epoll flags for the tunnel listener. A full proxy still accepts other nodes, to report
+    /// that it is full.
+    pub(super) fn tunnel_interest(&self) -> EpollFlags {
+        if self.next_deadline().is_none() { EpollFlags::EPOLLIN } else { EpollFlags::empty() }
+    }
+
+    /// Whether the epoll flags have changed since the last call.
+    pub(super) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.changed)
+    }
+
+    pub(super) const fn next_deadline(&self) -> Option<u64> {
+        match self.pause {
+            Pause::Until(deadline) => Some(deadline),
+            Pause::No | Pause::Full => None,
+        }
+    }
+
+    pub(super) fn on_timers(&mut self, now: u64) {
+        if self.next_deadline().is_some_and(|deadline| deadline <= now) {
+            self.set(Pause::No);
+        }
+    }
+
+    fn set(&mut self, pause: Pause) {
+        self.pauses += u64::from(self.pause == Pause::No);
+        self.changed |= std::mem::discriminant(&self.pause) != std::mem::discriminant(&pause);
+        self.pause = pause;
+    }
+}
+
+pub(super) const fn is_resource_shortage(errno: Errno) -> bool {
+    matches!(errno, Errno::EMFILE | Errno::ENFILE | Errno::ENOBUFS | Errno::ENOMEM)
+}

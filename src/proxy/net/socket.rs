@@ -1,0 +1,253 @@
+//! Non-blocking socket helpers for the proxy.
+//!
+//! Accepted sockets inherit their listener's options, so a new client costs only the `accept` call.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::ops::RangeInclusive;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use nix::errno::Errno;
+use nix::libc;
+use nix::sys::socket::{
+    AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, accept4, bind, connect,
+    getpeername, getsockname, getsockopt, listen, setsockopt, socket, socketpair, sockopt,
+};
+
+use crate::logic::allocator::DYNAMIC_PORTS;
+use crate::model::protocol::control::PortFault;
+use crate::model::protocol::route::ListenKey;
+use crate::model::service::Protocol;
+
+pub(super) const FLAGS: SockFlag = SockFlag::SOCK_NONBLOCK.union(SockFlag::SOCK_CLOEXEC);
+
+/// The kernel's maximum backlog (`net.core.somaxconn`). An explicit number would not work: `nix`
+/// rejects values above the C library's constant, which is 128 in musl.
+const BACKLOG: Backlog = Backlog::MAXALLOWABLE;
+
+/// Source ports for dialling from a client's address, and the tries per connection. The range lies
+/// below the dynamically published and ephemeral ports.
+const TRANSPARENT_PORTS: RangeInclusive<u16> = 16_384..=*DYNAMIC_PORTS.start() - 1;
+const BIND_TRIES_MAX: usize = 32;
+
+/// TCP keepalive settings.
+const KEEPALIVE_IDLE_S: u32 = 60;
+const KEEPALIVE_INTERVAL_S: u32 = 15;
+const KEEPALIVE_PROBES: u32 = 4;
+
+/// Opens a listener's socket. The wildcard address uses one dual-stack socket, or an IPv4 socket if
+/// the kernel lacks IPv6.
+pub(crate) fn open(key: &ListenKey) -> Result<OwnedFd, PortFault> {
+    let result = match key.ip {
+        Some(ip) => open_at(SocketAddr::new(ip, key.port), key.protocol, true),
+        None => {
+            let wildcard = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), key.port);
+            match open_at(wildcard, key.protocol, false) {
+                Err(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL) => {
+                    let wildcard = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), key.port);
+                    open_at(wildcard, key.protocol, true)
+                }
+                result => result,
+            }
+        }
+    };
+    result.map_err(|errno| match errno {
+        Errno::EADDRINUSE => PortFault::InUse,
+        Errno::EADDRNOTAVAIL | Errno::EAFNOSUPPORT => PortFault::NoSuchAddress,
+        Errno::EACCES | Errno::EPERM => PortFault::Forbidden,
+        other => PortFault::Errno(other as i32),
+    })
+}
+
+/// Opens the tunnel port on all addresses, with `SO_REUSEPORT` because both proxies hold it during
+/// a takeover.
+pub(crate) fn open_shared(port: u16) -> nix::Result<OwnedFd> {
+    let wildcard = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port);
+    match listen_shared(wildcard) {
+        Err(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL) => {
+            listen_shared(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port))
+        }
+        result => result,
+    }
+}
+
+fn listen_shared(addr: SocketAddr) -> nix::Result<OwnedFd> {
+    let fd = socket(family_of(addr), SockType::Stream, FLAGS, None)?;
+    if addr.is_ipv6() {
+        setsockopt(&fd, sockopt::Ipv6V6Only, &false)?;
+    }
+    setsockopt(&fd, sockopt::ReuseAddr, &true)?;
+    setsockopt(&fd, sockopt::ReusePort, &true)?;
+    prepare_stream(fd.as_fd())?;
+    bind(fd.as_raw_fd(), &SockaddrStorage::from(addr))?;
+    listen(&fd, BACKLOG)?;
+    Ok(fd)
+}
+
+/// The peer address.
+pub(crate) fn peer_addr(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
+    socket_addr(&getpeername::<SockaddrStorage>(fd.as_raw_fd()).ok()?)
+}
+
+/// The local address.
+pub(crate) fn local_addr(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
+    socket_addr(&getsockname::<SockaddrStorage>(fd.as_raw_fd()).ok()?)
+}
+
+pub(crate) fn socket_addr(storage: &SockaddrStorage) -> Option<SocketAddr> {
+    if let Some(v4) = storage.as_sockaddr_in() {
+        return Some(SocketAddrV4::from(*v4).into());
+    }
+    storage.as_sockaddr_in6().map(|v6| SocketAddrV6::from(*v6).into())
+}
+
+fn open_at(addr: SocketAddr, protocol: Protocol, v6_only: bool) -> nix::Result<OwnedFd> {
+    let fd = socket(family_of(addr), type_of(protocol), FLAGS, None)?;
+    if addr.is_ipv6() {
+        setsockopt(&fd, sockopt::Ipv6V6Only, &v6_only)?;
+    }
+    match protocol {
+        Protocol::Tcp => {
+            // Only allows binding over `TIME_WAIT` sockets. Two listeners still conflict.
+            setsockopt(&fd, sockopt::ReuseAddr, &true)?;
+            prepare_stream(fd.as_fd())?;
+            enable_keepalive(fd.as_fd())?;
+        }
+        Protocol::Udp if addr.is_ipv6() => setsockopt(&fd, sockopt::Ipv6RecvPacketInfo, &true)?,
+        Protocol::Udp => setsockopt(&fd, sockopt::Ipv4PacketInfo, &true)?,
+    }
+    bind(fd.as_raw_fd(), &SockaddrStorage::from(addr))?;
+    if protocol == Protocol::Tcp {
+        listen(&fd, BACKLOG)?;
+    }
+    Ok(fd)
+}
+
+fn type_of(protocol: Protocol) -> SockType {
+    match protocol {
+        Protocol::Tcp => SockType::Stream,
+        Protocol::Udp => SockType::Datagram,
+    }
+}
+
+fn family_of(addr: SocketAddr) -> AddressFamily {
+    if addr.is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet }
+}
+
+/// Disables Nagle's algorithm, since the sender has already batched its data, and keeps urgent data
+/// inline.
+fn prepare_stream(fd: BorrowedFd<'_>) -> nix::Result<()> {
+    setsockopt(&fd, sockopt::OobInline, &true)?;
+    setsockopt(&fd, sockopt::TcpNoDelay, &true)
+}
+
+/// Enables TCP keepalive.
+pub(crate) fn enable_keepalive(fd: BorrowedFd<'_>) -> nix::Result<()> {
+    setsockopt(&fd, sockopt::KeepAlive, &true)?;
+    setsockopt(&fd, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_S)?;
+    setsockopt(&fd, sockopt::TcpKeepInterval, &KEEPALIVE_INTERVAL_S)?;
+    setsockopt(&fd, sockopt::TcpKeepCount, &KEEPALIVE_PROBES)
+}
+
+/// Accepts one connection.
+pub(crate) fn accept(listener: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
+    let raw = accept4(listener.as_raw_fd(), FLAGS)?;
+    // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(raw) })
+}
+
+/// Starts a connection, from `source` if given. The socket becomes writable when the attempt
+/// completes.
+pub(crate) fn dial(addr: SocketAddr, source: Option<Ipv4Addr>) -> nix::Result<OwnedFd> {
+    let mut tries = 0;
+    loop {
+        let fd = socket(family_of(addr), SockType::Stream, FLAGS, None)?;
+        prepare_stream(fd.as_fd())?;
+        if let Some(source) = source {
+            setsockopt(&fd, sockopt::ReuseAddr, &true)?;
+            bind_transparent(fd.as_fd(), source)?;
+        }
+        match connect(fd.as_raw_fd(), &SockaddrStorage::from(addr)) {
+            Ok(()) | Err(Errno::EINPROGRESS) => return Ok(fd),
+            // A connection from that port to this task already exists.
+            Err(Errno::EADDRNOTAVAIL) if source.is_some() && tries < BIND_TRIES_MAX => tries += 1,
+            Err(errno) => return Err(errno),
+        }
+    }
+}
+
+/// Whether a dial has succeeded or failed; `None` while it is in progress.
+pub(crate) fn dial_result(fd: BorrowedFd<'_>) -> Option<bool> {
+    match getsockopt(&fd, sockopt::SocketError) {
+        Ok(0) => getpeername::<SockaddrStorage>(fd.as_raw_fd()).is_ok().then_some(true),
+        Ok(_) | Err(_) => Some(false),
+    }
+}
+
+/// A socket pair that preserves message boundaries and reports when one end closes.
+pub(crate) fn pair() -> nix::Result<(OwnedFd, OwnedFd)> {
+    socketpair(AddressFamily::Unix, SockType::SeqPacket, None, FLAGS)
+}
+
+/// A UDP socket connected to `addr`, from `source` if given.
+pub(crate) fn dial_udp(addr: SocketAddr, source: Option<Ipv4Addr>) -> nix::Result<OwnedFd> {
+    let fd = socket(family_of(addr), SockType::Datagram, FLAGS, None)?;
+    if let Some(source) = source {
+        bind_transparent(fd.as_fd(), source)?;
+    }
+    connect(fd.as_raw_fd(), &SockaddrStorage::from(addr))?;
+    Ok(fd)
+}
+
+/// Binds a socket to a client's address. The port is outside the ephemeral range, because the
+/// client may also connect to the same task directly.
+fn bind_transparent(fd: BorrowedFd<'_>, address: Ipv4Addr) -> nix::Result<()> {
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    setsockopt(&fd, sockopt::IpTransparent, &true)?;
+    for _ in 0..BIND_TRIES_MAX {
+        let count = TRANSPARENT_PORTS.end() - TRANSPARENT_PORTS.start() + 1;
+        let port = TRANSPARENT_PORTS.start() + NEXT.fetch_add(1, Ordering::Relaxed) % count;
+        let addr = SocketAddr::from((address, port));
+        match bind(fd.as_raw_fd(), &SockaddrStorage::from(addr)) {
+            // Another program holds that port on every address.
+            Err(Errno::EADDRINUSE) => {}
+            result => return result,
+        }
+    }
+    Err(Errno::EADDRNOTAVAIL)
+}
+
+/// Closes a connection so that the peer sees a reset.
+pub(crate) fn reset(fd: OwnedFd) {
+    let linger = libc::linger { l_onoff: 1, l_linger: 0 };
+    if let Err(errno) = setsockopt(&fd, sockopt::Linger, &linger) {
+        log::debug!("cannot set SO_LINGER to reset a connection: {errno}");
+    }
+}
+
+/// Bytes that the peer has not yet acknowledged.
+pub(crate) fn unacknowledged(fd: BorrowedFd<'_>) -> usize {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: TIOCOUTQ writes one int to the address given, which lives through the call.
+    let result = unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    if result == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
+}
+
+/// Opens a TPROXY socket, which receives redirected traffic for any destination.
+pub(crate) fn open_transparent(addr: SocketAddrV4, protocol: Protocol) -> nix::Result<OwnedFd> {
+    let fd = socket(AddressFamily::Inet, type_of(protocol), FLAGS, None)?;
+    setsockopt(&fd, sockopt::IpTransparent, &true)?;
+    match protocol {
+        Protocol::Tcp => {
+            setsockopt(&fd, sockopt::ReuseAddr, &true)?;
+            prepare_stream(fd.as_fd())?;
+            enable_keepalive(fd.as_fd())?;
+        }
+        Protocol::Udp => setsockopt(&fd, sockopt::Ipv4OrigDstAddr, &true)?,
+    }
+    bind(fd.as_raw_fd(), &SockaddrStorage::from(SocketAddr::V4(addr)))?;
+    if protocol == Protocol::Tcp {
+        listen(&fd, BACKLOG)?;
+    }
+    Ok(fd)
+}

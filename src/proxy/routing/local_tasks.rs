@@ -1,0 +1,43 @@
+//! Identifies this node's tasks by their addresses. A task has one address on each of its networks.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use crate::base::id::{NetworkId, TaskId};
+use crate::model::protocol::route::{OverlayRoute, RouteTable};
+
+#[derive(Debug, Default)]
+pub(crate) struct LocalTasks {
+    tasks: BTreeMap<Ipv4Addr, TaskId>,
+    networks: BTreeMap<TaskId, Vec<NetworkId>>,
+}
+
+impl LocalTasks {
+    /// Rebuilds the index from `table`.
+    pub(super) fn update(&mut self, table: &RouteTable) {
+        *self = Self::default();
+        for route in table.overlays() {
+            if let OverlayRoute::Task { address, network, task, node: None } = route {
+                self.tasks.insert(*address, *task);
+                self.networks.entry(*task).or_default().push(*network);
+            }
+        }
+        self.networks.values_mut().for_each(|networks| networks.sort_unstable());
+    }
+
+    pub(crate) fn contains(&self, address: Ipv4Addr) -> bool {
+        self.tasks.contains_key(&address)
+    }
+
+    /// The networks of the task with this address; empty if it is not local.
+    pub(crate) fn networks(&self, address: Ipv4Addr) -> &[NetworkId] {
+        let networks = self.tasks.get(&address).and_then(|task| self.networks.get(task));
+        networks.map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether both addresses belong to the same task.
+    pub(crate) fn is_same_task(&self, one: Ipv4Addr, other: Ipv4Addr) -> bool {
+        one == other
+            || self.tasks.get(&one).is_some_and(|task| self.tasks.get(&other) == Some(task))
+    }
+}

@@ -1,0 +1,250 @@
+//! The routing table and what is derived from it: which destinations a task may reach, which
+//! backend serves a connection, and which source address that backend sees.
+//!
+//! # Source addresses
+//!
+//! As in Docker, a task sees the real address of other tasks and of the clients of a `mode=host`
+//! port. On other published ports it sees the gateway, unless the port has `source=client` or
+//! `proxy-protocol`. That default is the safe one: a preserved address needs a return path through
+//! this host, programs that trust the local network would admit the LAN, and a PROXY header breaks
+//! programs that do not expect it. Only the address is preserved, never the port.
+//!
+//! A task still sees the gateway if the client is on the host's loopback, if the client is the task
+//! itself, or if the task is on internal networks only. Responses could not reach the client
+//! otherwise.
+//!
+//! For a published port, the proxy always connects to the task's first address. Rules in the task's
+//! own namespace (`host::net`) redirect each new flow to the address that has the socket, and
+//! correct the source of UDP responses.
+
+mod balancer;
+mod local_tasks;
+mod ports;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+
+use self::balancer::Balancer;
+pub(super) use self::balancer::{BackendSlot, Picked};
+use self::local_tasks::LocalTasks;
+use self::ports::{Counters, Port, Ports};
+use crate::base::id::{NetworkId, TaskId};
+use crate::model::protocol::route::{OverlayKey, OverlayRoute, RouteTable, Source};
+use crate::model::service::Protocol;
+use crate::proxy::slab::Key;
+
+/// What a client connects to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Target {
+    /// A published port.
+    Port(Key),
+    /// A service or a task, by its address on a cluster network.
+    Address { network: NetworkId, address: Ipv4Addr, port: u16 },
+}
+
+/// The current table, with a load balancer for each published port and service address.
+#[derive(Debug, Default)]
+pub(super) struct Routes {
+    pub(super) ports: Ports,
+    table: RouteTable,
+    version: u64,
+    services: BTreeMap<Ipv4Addr, Balancer>,
+    local_tasks: LocalTasks,
+}
+
+impl Routes {
+    pub(super) const fn table(&self) -> &RouteTable {
+        &self.table
+    }
+
+    pub(super) const fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(super) const fn local_tasks(&self) -> &LocalTasks {
+        &self.local_tasks
+    }
+
+    /// Replaces the table. Remaining backends keep their connection counts. The caller opens and
+    /// closes the sockets of [`Self::ports`].
+    pub(super) fn update(&mut self, table: RouteTable, version: u64) {
+        self.ports.update(&self.table, &table);
+        self.services.retain(|address, _| table.overlay(&OverlayKey::Service(*address)).is_some());
+        for route in table.overlays() {
+            if let OverlayRoute::Service { address, backends, .. } = route
+                && self.table.overlay(&route.key()) != Some(route)
+            {
+                self.services.entry(*address).or_default().update(backends);
+            }
+        }
+        self.local_tasks.update(&table);
+        (self.table, self.version) = (table, version);
+    }
+
+    /// The network of a service or task address.
+    pub(super) fn network_of(&self, address: Ipv4Addr) -> Option<NetworkId> {
+        let keys = [OverlayKey::Service(address), OverlayKey::Task(address)];
+        match keys.iter().find_map(|key| self.table.overlay(key))? {
+            OverlayRoute::Service { network, .. } | OverlayRoute::Task { network, .. } => {
+                Some(*network)
+            }
+            OverlayRoute::Name { .. } | OverlayRoute::Peer { .. } => None,
+        }
+    }
+
+    /// The target at `to`, if it shares a network with the local task at `from`. This check
+    /// isolates networks from each other.
+    pub(super) fn reachable(&self, from: Ipv4Addr, to: SocketAddrV4) -> Option<Target> {
+        let network = self.network_of(*to.ip())?;
+        let target = Target::Address { network, address: *to.ip(), port: to.port() };
+        self.local_tasks.networks(from).contains(&network).then_some(target)
+    }
+
+    /// Picks a backend of `target` that is not in `tried`, and counts a connection to it.
+    pub(super) fn pick(
+        &mut self,
+        target: Target,
+        tried: &[BackendSlot],
+        now: u64,
+    ) -> Option<Picked> {
+        let Target::Address { network, address, port } = target else {
+            return self.balancer(target)?.pick(tried, now);
+        };
+        if let Some(OverlayRoute::Service { network: actual, .. }) =
+            self.table.overlay(&OverlayKey::Service(address))
+        {
+            if *actual != network {
+                return None;
+            }
+            let mut picked = self.balancer(target)?.pick(tried, now)?;
+            picked.addr.set_port(port);
+            return Some(picked);
+        }
+        self.task_at(network, address, port).filter(|_| tried.is_empty())
+    }
+
+    /// The task that has this address, as the only backend of that address.
+    pub(super) fn task_at(
+        &self,
+        network: NetworkId,
+        address: Ipv4Addr,
+        port: u16,
+    ) -> Option<Picked> {
+        match self.table.overlay(&OverlayKey::Task(address))? {
+            OverlayRoute::Task { network: actual, task, node, .. } if *actual == network => {
+                let addr = SocketAddr::from((address, port));
+                Some(Picked { slot: BackendSlot(0), task: *task, addr, node: *node, last: true })
+            }
+            _ => None,
+        }
+    }
+
+    /// Counts a connection to the local `task` behind an ingress port, which another node chose.
+    pub(super) fn pick_local(
+        &mut self,
+        port: u16,
+        protocol: Protocol,
+        task: TaskId,
+    ) -> Option<(Target, Picked)> {
+        let (key, picked) = self.ports.pick_local(&self.table, port, protocol, task)?;
+        Some((Target::Port(key), picked))
+    }
+
+    /// Whether a client that dialled `destination` may connect to `task`. A service sends no new
+    /// connections to a task that is out of rotation.
+    pub(super) fn is_in_rotation(&self, destination: Option<SocketAddr>, task: TaskId) -> bool {
+        let Some(SocketAddr::V4(destination)) = destination else { return true };
+        self.services.get(destination.ip()).is_none_or(|balancer| balancer.lists_task(task))
+    }
+
+    /// Whether a client assigned to this backend may keep using it.
+    pub(super) fn is_listed(&mut self, target: Target, slot: BackendSlot) -> bool {
+        match target {
+            Target::Address { address, .. } if !self.services.contains_key(&address) => {
+                self.table.overlay(&OverlayKey::Task(address)).is_some()
+            }
+            _ => self.balancer(target).is_some_and(|balancer| balancer.is_listed(slot)),
+        }
+    }
+
+    /// Counts an additional connection to a picked backend.
+    pub(super) fn add_connection(&mut self, target: Target, slot: BackendSlot) {
+        if let Some(balancer) = self.balancer(target) {
+            balancer.add_connection(slot);
+        }
+    }
+
+    /// Releases a counted connection.
+    pub(super) fn release(&mut self, target: Target, slot: BackendSlot) {
+        if let Some(balancer) = self.balancer(target) {
+            balancer.release(slot);
+        }
+    }
+
+    /// Records that a backend responded, which clears its backoff.
+    pub(super) fn record_success(&mut self, target: Target, slot: BackendSlot) {
+        if let Some(balancer) = self.balancer(target) {
+            balancer.record_success(slot);
+        }
+    }
+
+    /// Records a failed dial: starts the backend's backoff and releases the counted connection.
+    pub(super) fn record_failure(&mut self, target: Target, slot: BackendSlot, now: u64) {
+        if let Some(counters) = self.counters(target) {
+            counters.dial_failures += 1;
+        }
+        if let Some(balancer) = self.balancer(target) {
+            balancer.record_failure(slot, now);
+        }
+    }
+
+    /// The target's load balancer. A task's own address has none.
+    fn balancer(&mut self, target: Target) -> Option<&mut Balancer> {
+        match target {
+            Target::Port(key) => self.ports.get_mut(key).map(|port| &mut port.balancer),
+            Target::Address { address, .. } => self.services.get_mut(&address),
+        }
+    }
+
+    /// The target's published port, if it is one and still exists.
+    pub(super) fn port(&mut self, target: Target) -> Option<&mut Port> {
+        match target {
+            Target::Port(key) => self.ports.get_mut(key),
+            Target::Address { .. } => None,
+        }
+    }
+
+    pub(super) fn counters(&mut self, target: Target) -> Option<&mut Counters> {
+        self.port(target).map(|port| &mut port.counters)
+    }
+
+    /// How the target's tasks learn the client's address.
+    pub(super) fn source(&self, target: Target) -> Source {
+        match target {
+            Target::Port(key) => self.ports.get(key).map_or(Source::Gateway, |port| port.source),
+            Target::Address { .. } => Source::Client,
+        }
+    }
+
+    /// The client's address, if the proxy should and can dial the local `task` from it.
+    pub(super) fn preserved_source(
+        &self,
+        target: Target,
+        client: IpAddr,
+        task: SocketAddr,
+    ) -> Option<Ipv4Addr> {
+        // Tasks have no IPv6.
+        let (IpAddr::V4(client), IpAddr::V4(task)) =
+            (client.to_canonical(), task.ip().to_canonical())
+        else {
+            return None;
+        };
+        // Responses to a loopback address would not reach the proxy, and a task drops packets whose
+        // source is its own address.
+        let unusable = client.is_loopback() || client.is_unspecified();
+        (self.source(target) == Source::Client
+            && !unusable
+            && !self.local_tasks.is_same_task(client, task))
+        .then_some(client)
+    }
+}

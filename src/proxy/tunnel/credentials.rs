@@ -1,0 +1,60 @@
+//! This node's TLS credentials for tunnels, and the authentication of peers.
+//!
+//! The daemon sends the proxy its certificate, key and roots. The proxy never writes them to disk,
+//! and a successor receives them when it takes over.
+
+use std::sync::Arc;
+
+use rustls::{ClientConfig, ServerConfig};
+
+use super::tls::Tls;
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::host::os::clock;
+use crate::host::peers::{Clocks, Endpoint};
+use crate::host::pki::{Credentials, NodeKey, PkiError, Root, Trust};
+use crate::model::protocol::control::Identity;
+use crate::model::security::validity::{ExpiryStatus, TimeSources, check_expiry};
+
+/// The parsed form of an [`Identity`].
+#[derive(Debug)]
+pub(super) struct TunnelCredentials {
+    pub(super) identity: Identity,
+    pub(super) client: Arc<ClientConfig>,
+    pub(super) server: Arc<ServerConfig>,
+    endpoint: Endpoint,
+    /// When this node's certificate expires.
+    not_after: Wall,
+}
+
+impl TunnelCredentials {
+    pub(super) fn new(identity: Identity) -> Result<Self, PkiError> {
+        let key = NodeKey::from_pkcs8(identity.key.clone())?;
+        let roots = identity.roots.iter().cloned().map(Root::parse).collect::<Result<_, _>>()?;
+        let credentials = Credentials::new(key, identity.certificate.clone(), roots, Wall(0))?;
+        let trust = Trust::new(credentials.roots().to_vec())?;
+        trust.set_removed(identity.removed.iter().copied().collect());
+        let endpoint = Endpoint::new(&credentials, trust, Clocks::default())?;
+        let (client, server) = endpoint.configs();
+        let not_after = credentials.verified().validity.not_after;
+        Ok(Self { identity, client, server, endpoint, not_after })
+    }
+
+    /// The peer's node id, if its certificate is current and it has not been removed.
+    pub(super) fn authenticate(&self, tls: &Tls) -> Option<NodeId> {
+        let peer = self.endpoint.identify_peer(tls.peer_certificates()).ok()??;
+        let expired = peer.validity == ExpiryStatus::Expired && self.enforces_expiry();
+        (!peer.removed && !expired).then_some(peer.identity.node)
+    }
+
+    /// If this node's own certificate looks expired, its clock is ahead or the managers have long
+    /// been down. The mesh must keep working then, so expired peers are accepted.
+    fn enforces_expiry(&self) -> bool {
+        let times = TimeSources {
+            system: clock::wall(),
+            build: clock::build_time(),
+            ..TimeSources::default()
+        };
+        check_expiry(self.not_after, &times) != ExpiryStatus::Expired
+    }
+}

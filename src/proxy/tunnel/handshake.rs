@@ -1,0 +1,143 @@
+//! Accepts tunnels, and tracks them during their TCP and TLS handshakes.
+//!
+//! Unauthenticated peers must not block anyone. Outgoing handshakes have their own queue, and at
+//! the limit a new incoming one evicts the oldest.
+
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use nix::sys::epoll::EpollFlags;
+
+use super::Tunnels;
+use super::connection::{State, Tunnel};
+use super::tls::Tls;
+use crate::proxy::context::Context;
+use crate::proxy::net::socket;
+use crate::proxy::poller::{READ_WRITE, Tag};
+use crate::proxy::slab::{Key, Slab, TimerQueue, earliest};
+
+/// Timeout for both handshakes together.
+const HANDSHAKE_TIMEOUT_US: u64 = 3_000_000;
+
+/// Maximum incoming handshakes in progress.
+pub(super) const INCOMING_HANDSHAKES_MAX: usize = 512;
+
+/// Maximum tunnels from one node. Further ones are closed.
+pub(super) const INCOMING_MAX: usize = 4_224;
+
+/// Connections accepted before yielding to other events.
+const ACCEPT_BATCH_MAX: usize = 16;
+
+/// The timeouts of the handshakes in progress.
+#[derive(Debug)]
+pub(super) struct Handshakes {
+    outgoing: TimerQueue,
+    incoming: TimerQueue,
+    pub(super) incoming_count: usize,
+}
+
+impl Handshakes {
+    pub(super) const fn new() -> Self {
+        Self { outgoing: TimerQueue::new(), incoming: TimerQueue::new(), incoming_count: 0 }
+    }
+
+    pub(super) fn next_deadline(&self, tunnels: &mut Slab<Tunnel>) -> Option<u64> {
+        earliest(self.outgoing.next_deadline(tunnels), self.incoming.next_deadline(tunnels))
+    }
+
+    fn start(&mut self, tunnels: &mut Slab<Tunnel>, key: Key, now: u64) {
+        let Some(tunnel) = tunnels.get(key) else { return };
+        if tunnel.is_outgoing() {
+            self.outgoing.push(tunnels, key, now + HANDSHAKE_TIMEOUT_US);
+        } else {
+            self.incoming.push(tunnels, key, now + HANDSHAKE_TIMEOUT_US);
+            self.incoming_count += 1;
+        }
+    }
+
+    /// Must be called exactly once for each tunnel, when its handshake succeeds or fails.
+    pub(super) fn finish(&mut self, tunnels: &mut Slab<Tunnel>, key: Key) {
+        let Some(tunnel) = tunnels.get(key) else { return };
+        if tunnel.is_outgoing() {
+            self.outgoing.remove(tunnels, key);
+        } else {
+            self.incoming.remove(tunnels, key);
+            self.incoming_count -= 1;
+        }
+    }
+
+    /// Pops a timed-out tunnel. The caller must still close it.
+    pub(super) fn pop_expired(&mut self, tunnels: &mut Slab<Tunnel>, now: u64) -> Option<Key> {
+        self.outgoing.pop_expired(tunnels, now).or_else(|| self.incoming.pop_expired(tunnels, now))
+    }
+}
+
+impl Tunnels {
+    /// Accepts connections from other proxies.
+    pub(crate) fn accept(&mut self, cx: &mut Context) {
+        for _ in 0..ACCEPT_BATCH_MAX {
+            let Some(listener) = &self.listener else { return };
+            let socket = match socket::accept(listener.as_fd()) {
+                Ok(socket) => socket,
+                Err(errno) if cx.admission.should_retry_accept(errno, cx.now) => continue,
+                Err(_) => return,
+            };
+            let Some(credentials) = &self.credentials else { return };
+            let Ok(tls) = Tls::server(Arc::clone(&credentials.server)) else { return };
+            if self.handshakes.incoming_count >= INCOMING_HANDSHAKES_MAX
+                && let Some((oldest, _)) = self.handshakes.incoming.first(&mut self.tunnels)
+            {
+                self.close_tunnel(cx, oldest);
+            }
+            self.add_tunnel(cx, Tunnel::new(socket, tls, None, State::Handshaking));
+        }
+    }
+
+    /// Adds a new tunnel and registers it with epoll. On failure, closes it and returns false.
+    pub(super) fn add_tunnel(&mut self, cx: &Context, tunnel: Tunnel) -> bool {
+        let key = self.tunnels.insert(tunnel);
+        self.handshakes.start(&mut self.tunnels, key, cx.now);
+        let Some(tunnel) = self.tunnels.get(key) else { return false };
+        let added =
+            cx.poller.add(&tunnel.fd, READ_WRITE | EpollFlags::EPOLLRDHUP, Tag::Tunnel(key));
+        if added.is_err() {
+            self.close_tunnel(cx, key);
+        }
+        added.is_ok()
+    }
+
+    /// Completes a handshake: checks that the peer is the expected node and still a cluster member.
+    pub(super) fn finish_handshake(&mut self, cx: &Context, key: Key) {
+        let Some(tunnel) = self.tunnels.get_mut(key) else { return };
+        let is_outgoing = tunnel.is_outgoing();
+        let node =
+            self.credentials.as_ref().and_then(|credentials| credentials.authenticate(&tunnel.tls));
+        let Some(node) = node.filter(|node| tunnel.node.is_none_or(|expected| expected == *node))
+        else {
+            // Anyone can repeat an incoming attempt, so it must not use up the limited log.
+            let level = if is_outgoing { log::Level::Warn } else { log::Level::Debug };
+            log::log!(level, "tunnel: the peer is not a cluster member, or not the expected node");
+            return self.close_tunnel(cx, key);
+        };
+        let peer = self.peers.entry(node).or_default();
+        if !is_outgoing && peer.incoming >= INCOMING_MAX {
+            log::debug!("node {node} has too many tunnels to this node");
+            return self.close_tunnel(cx, key);
+        }
+        peer.last_received_at = cx.now;
+        (tunnel.node, tunnel.verified_at, tunnel.state) = (Some(node), cx.now, State::Idle);
+        if let Err(errno) = socket::enable_keepalive(tunnel.fd.as_fd()) {
+            log::debug!("cannot enable keepalive on a tunnel: {errno}");
+        }
+        self.handshakes.finish(&mut self.tunnels, key);
+        if is_outgoing {
+            peer.connecting -= 1;
+            peer.reconnect_at = None;
+            self.add_to_pool(cx, key);
+            // Connection attempts are limited, so start the next one.
+            self.fill_pool(cx, node);
+        } else {
+            peer.incoming += 1;
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Authorizes the streams that other nodes request. This node decides from its own routes.
+//!
+//! Nodes that are not in the routes, such as removed ones, are refused. Any other node may reach
+//! the tasks behind ingress ports, as it could through the port itself. A task's network address is
+//! reachable only from nodes with a task on that network. The task must be local and accept new
+//! connections; by its own address it is reachable as long as it runs.
+//!
+//! A peer's certificate is verified at the handshake, and again at the first OPEN after ten
+//! minutes.
+
+use super::Tunnels;
+use super::stream::{IncomingStream, Stream, StreamEvent};
+use crate::base::id::NodeId;
+use crate::model::protocol::tunnel::{ControlFrame, Open, RefusalReason, StreamTarget};
+use crate::proxy::context::Context;
+use crate::proxy::routing::{Picked, Target};
+use crate::proxy::slab::Key;
+
+/// Interval for verifying a peer's certificate again, since a tunnel may outlive it or its root.
+pub(super) const VERIFY_INTERVAL_US: u64 = 600_000_000;
+
+impl Tunnels {
+    /// Handles an OPEN request on the tunnel `key`. `open` is `None` for an unsupported version.
+    pub(super) fn on_open_request(&mut self, cx: &mut Context, key: Key, open: Option<Open>) {
+        if !self.verify_if_due(cx, key) {
+            // The peer reconnects with its current certificate.
+            return self.close_tunnel(cx, key);
+        }
+        let node = self.tunnels.get(key).and_then(|tunnel| tunnel.node);
+        let authorized = open.ok_or(RefusalReason::Version).and_then(|open| {
+            Ok((open, self.authorize(cx, node.ok_or(RefusalReason::NoTask)?, &open)?))
+        });
+        let Some(tunnel) = self.tunnels.get_mut(key) else { return };
+        match authorized {
+            Ok((open, (target, backend))) => {
+                let stream = self.streams.insert(Stream { owner: None, tunnel: Some(key) });
+                tunnel.start_stream(stream, &open);
+                (tunnel.client, tunnel.destination) = (open.client, open.destination);
+                let request = IncomingStream { target, backend, datagrams: tunnel.datagrams };
+                self.events.push_back((stream, StreamEvent::Incoming(request)));
+            }
+            Err(reason) => tunnel.send_frame(ControlFrame::Refused(reason), &mut self.buffers),
+        }
+    }
+
+    /// Returns false if the peer's certificate is no longer valid.
+    fn verify_if_due(&mut self, cx: &Context, key: Key) -> bool {
+        let Some(tunnel) = self.tunnels.get_mut(key) else { return false };
+        if cx.now - tunnel.verified_at < VERIFY_INTERVAL_US {
+            return true;
+        }
+        tunnel.verified_at = cx.now;
+        self.credentials
+            .as_ref()
+            .is_some_and(|credentials| credentials.authenticate(&tunnel.tls).is_some())
+    }
+
+    /// Finds the local task that `node` requests, and counts a connection to it.
+    fn authorize(
+        &self,
+        cx: &mut Context,
+        node: NodeId,
+        open: &Open,
+    ) -> Result<(Target, Picked), RefusalReason> {
+        if self.peers.get(&node).is_none_or(|peer| peer.address.is_none()) {
+            // The node was removed despite its valid certificate, or has just joined and will
+            // retry.
+            return Err(RefusalReason::NotOnNetwork);
+        }
+        if cx.admission.is_full() {
+            return Err(RefusalReason::Full);
+        }
+        match open.target {
+            StreamTarget::Port { port, protocol } => {
+                cx.routes.pick_local(port, protocol, open.task).ok_or(RefusalReason::NoTask)
+            }
+            StreamTarget::Network { network, address, port, .. } => {
+                if !self.network_members.contains(&(network, node)) {
+                    return Err(RefusalReason::NotOnNetwork);
+                }
+                let backend = cx.routes.task_at(network, address, port).filter(|backend| {
+                    backend.node.is_none()
+                        && backend.task == open.task
+                        && port > 0
+                        && cx.routes.is_in_rotation(open.destination, backend.task)
+                });
+                Ok((
+                    Target::Address { network, address, port },
+                    backend.ok_or(RefusalReason::NoTask)?,
+                ))
+            }
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! Tunnels between the proxies of two nodes. A proxy forwards a connection for a remote task to the
+//! proxy of that task's node, over mutual TLS 1.3 on port 7947. [`crate::model::protocol::tunnel`]
+//! defines the protocol.
+//!
+//! A *tunnel* is one TLS connection. A *stream* is one client's connection inside a tunnel.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`stream`] | the interface for flows: opens, uses and closes streams, and reports events |
+//! | [`pool`] | outgoing tunnels: assigns them to streams, reconnects and checks their health |
+//! | [`incoming`] | authorizes the streams that other nodes request |
+//! | [`handshake`] | accepts connections and authenticates peers |
+//! | [`frames`] | the state machine of one tunnel |
+//! | [`connection`] | the buffering and encryption of one tunnel |
+//!
+//! **Invariant:** no request or response is sent before the peer is authenticated, and a removed
+//! node has no tunnels.
+//!
+//! **Invariant:** a tunnel carries one stream at a time, and is reusable once both sides have
+//! closed that stream.
+
+mod connection;
+mod credentials;
+mod fairness;
+mod frames;
+mod handshake;
+mod incoming;
+mod pool;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+
+use self::connection::{Buffers, State, Tunnel};
+use self::credentials::TunnelCredentials;
+use self::fairness::ClientShares;
+use self::handshake::Handshakes;
+use self::pool::QueuedRequest;
+use self::stream::Stream;
+pub(super) use self::stream::{IncomingStream, StreamEvent, StreamStatus};
+use crate::base::id::{NetworkId, NodeId};
+use crate::model::protocol::control::{Identity, PEERS_MAX, PeerStats};
+use crate::model::protocol::route::{OverlayRoute, RouteTable};
+use crate::model::protocol::tunnel::PORT;
+use crate::proxy::context::Context;
+use crate::proxy::net::socket;
+use crate::proxy::poller::Tag;
+use crate::proxy::slab::{Key, Slab, TimerQueue};
+
+/// Idle timeout of a tunnel. The last tunnel to a peer stays open.
+const IDLE_TIMEOUT_US: u64 = 60_000_000;
+
+/// Reads of a tunnel without an open stream before yielding to other events.
+const READS_MAX: usize = 8;
+
+/// All tunnels, their streams, and the state of the other nodes.
+#[derive(Debug)]
+pub(super) struct Tunnels {
+    /// Without credentials there are no tunnels.
+    credentials: Option<TunnelCredentials>,
+    listener: Option<OwnedFd>,
+    tunnels: Slab<Tunnel>,
+    streams: Slab<Stream>,
+    buffers: Buffers,
+    peers: BTreeMap<NodeId, Peer>,
+    /// Which nodes have a task on which network.
+    network_members: BTreeSet<(NetworkId, NodeId)>,
+    handshakes: Handshakes,
+    /// Tunnels without a stream.
+    idle_timers: TimerQueue,
+    /// Tunnels that yielded to other events with work remaining.
+    yielded: VecDeque<Key>,
+    /// Streams and their undelivered events.
+    events: VecDeque<(Key, StreamEvent)>,
+    /// The tunnel that continues once `events` is empty, and the reads that it has used.
+    paused: Option<(Key, usize)>,
+    health_check_at: Option<u64>,
+    /// The earliest `reconnect_at` of all peers.
+    reconnect_at: Option<u64>,
+}
+
+/// Another node.
+#[derive(Debug, Default)]
+struct Peer {
+    /// `None` if the routes do not list the node.
+    address: Option<SocketAddr>,
+    /// The address of its existing tunnels. Retained while `address` is `None`.
+    connected_address: Option<SocketAddr>,
+    /// The routes contain tasks on this node.
+    has_tasks: bool,
+    /// Idle outgoing tunnels, most recently used last.
+    idle: Vec<Key>,
+    /// Streams that wait for a tunnel.
+    queue: VecDeque<QueuedRequest>,
+    /// Waiting streams whose client has used its share. They are served last.
+    deferred: VecDeque<QueuedRequest>,
+    /// The numbers of outgoing tunnels: in total, in their handshake, and with a stream.
+    outgoing: usize,
+    connecting: usize,
+    busy: usize,
+    /// The number of incoming tunnels.
+    incoming: usize,
+    shares: ClientShares,
+    last_received_at: u64,
+    backoff_us: u64,
+    reconnect_at: Option<u64>,
+    /// Streams that the node has accepted since this process started.
+    accepted: u64,
+}
+
+impl Peer {
+    /// Whether the pool keeps an idle tunnel to this node, for the next stream and for pings.
+    const fn needs_spare(&self) -> bool {
+        self.has_tasks || self.busy > 0
+    }
+}
+
+impl Tunnels {
+    pub(super) fn new() -> Self {
+        Self {
+            credentials: None,
+            listener: None,
+            tunnels: Slab::new(),
+            streams: Slab::new(),
+            buffers: Buffers::default(),
+            peers: BTreeMap::new(),
+            network_members: BTreeSet::new(),
+            handshakes: Handshakes::new(),
+            idle_timers: TimerQueue::new(),
+            yielded: VecDeque::new(),
+            events: VecDeque::new(),
+            paused: None,
+            health_check_at: None,
+            reconnect_at: None,
+        }
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.tunnels.len() == 0
+    }
+
+    pub(super) fn identity(&self) -> Option<&Identity> {
+        self.credentials.as_ref().map(|credentials| &credentials.identity)
+    }
+
+    /// Installs new credentials and trust roots, and closes the tunnels of removed nodes. Returns
+    /// false if the credentials are invalid.
+    pub(super) fn set_identity(&mut self, cx: &Context, identity: Identity) -> bool {
+        if self.identity() == Some(&identity) {
+            return true;
+        }
+        let removed = identity.removed.clone();
+        match TunnelCredentials::new(identity) {
+            Ok(credentials) => self.credentials = Some(credentials),
+            Err(e) => {
+                log::warn!("cannot load the credentials for tunnels: {e}");
+                return false;
+            }
+        }
+        self.close_where(cx, |tunnel| tunnel.node.is_some_and(|node| removed.contains(&node)));
+        self.reconcile(cx);
+        true
+    }
+
+    /// Opens or closes the listener and the tunnels after the routes or credentials have changed.
+    pub(super) fn reconcile(&mut self, cx: &Context) {
+        self.update_peers(cx.routes.table());
+        let has_peers = self.peers.values().any(|peer| peer.address.is_some());
+        if !has_peers || self.credentials.is_none() || cx.draining {
+            self.close_unused(cx);
+        } else if self.listener.is_none() {
+            self.buffers.allocate();
+            self.listen(cx);
+        }
+        for node in self.peers.keys().copied().collect::<Vec<_>>() {
+            self.follow_address_change(cx, node);
+            self.fill_pool(cx, node);
+        }
+    }
+
+    fn update_peers(&mut self, table: &RouteTable) {
+        for peer in self.peers.values_mut() {
+            (peer.address, peer.has_tasks) = (None, false);
+        }
+        self.network_members.clear();
+        let port_backends = table.listeners().flat_map(|listener| &listener.backends);
+        let mut with_tasks: BTreeSet<NodeId> =
+            port_backends.filter_map(|backend| backend.node).collect();
+        for route in table.overlays() {
+            match route {
+                OverlayRoute::Peer { node, address } => {
+                    self.peers.entry(*node).or_default().address = Some(*address);
+                }
+                OverlayRoute::Task { network, node: Some(node), .. } => {
+                    with_tasks.insert(*node);
+                    self.network_members.insert((*network, *node));
+                }
+                OverlayRoute::Service { backends, .. } => {
+                    with_tasks.extend(backends.iter().filter_map(|backend| backend.node));
+                }
+                OverlayRoute::Task { .. } | OverlayRoute::Name { .. } => {}
+            }
+        }
+        for node in with_tasks {
+            if let Some(peer) = self.peers.get_mut(&node) {
+                peer.has_tasks = peer.address.is_some();
+            }
+        }
+        if self.peers.len() > PEERS_MAX {
+            self.peers
+                .retain(|_, peer| peer.address.is_some() || peer.outgoing + peer.incoming > 0);
+        }
+    }
+
+    fn listen(&mut self, cx: &Context) {
+        let listener = socket::open_shared(PORT).and_then(|listener| {
+            cx.poller.add(&listener, cx.admission.tunnel_interest(), Tag::TunnelListener)?;
+            Ok(listener)
+        });
+        match listener {
+            Ok(listener) => self.listener = Some(listener),
+            Err(e) => log::error!("port {PORT} cannot be opened for other nodes: {e}"),
+        }
+    }
+
+    /// Pauses or resumes accepting.
+    pub(super) fn update_interest(&self, cx: &Context) {
+        if let Some(listener) = &self.listener
+            && let Err(errno) =
+                cx.poller.modify(listener, cx.admission.tunnel_interest(), Tag::TunnelListener)
+        {
+            log::error!("cannot poll the tunnel listener: {errno}");
+        }
+    }
+
+    /// Closes the listener and all tunnels without a stream.
+    pub(super) fn close_unused(&mut self, cx: &Context) {
+        if let Some(listener) = self.listener.take() {
+            cx.poller.remove(listener);
+        }
+        self.close_where(cx, |tunnel| tunnel.stream.is_none());
+        if self.is_empty() {
+            self.buffers.free();
+        }
+    }
+
+    fn close_where(&mut self, cx: &Context, matches: impl Fn(&Tunnel) -> bool) {
+        for key in self.tunnels.keys() {
+            if self.tunnels.get(key).is_some_and(&matches) {
+                self.close_tunnel(cx, key);
+            }
+        }
+    }
+
+    /// Closes a tunnel, reports the loss to its stream, and replaces it if the pool needs one.
+    fn close_tunnel(&mut self, cx: &Context, key: Key) {
+        let Some(state) = self.tunnels.get(key).map(|tunnel| tunnel.state) else { return };
+        let in_handshake = matches!(state, State::Connecting | State::Handshaking);
+        if in_handshake {
+            self.handshakes.finish(&mut self.tunnels, key);
+        } else {
+            self.idle_timers.remove(&mut self.tunnels, key);
+        }
+        let Some(tunnel) = self.tunnels.remove(key) else { return };
+        let awaited_response = tunnel.is_outgoing() && state == State::Opening;
+        if let Some(node) = tunnel.node
+            && let Some(peer) = self.peers.get_mut(&node)
+        {
+            if tunnel.is_outgoing() {
+                peer.outgoing -= 1;
+                peer.connecting -= usize::from(in_handshake);
+                peer.busy -= usize::from(tunnel.stream.is_some());
+                peer.shares.remove(tunnel.counted_client);
+                peer.idle.retain(|idle| *idle != key);
+            } else {
+                peer.incoming -= 1;
+            }
+            if awaited_response {
+                // The tunnel died in the pool, for example in a remote power cut. Older idle
+                // tunnels are dead too.
+                self.close_idle(cx, node);
+            }
+            if tunnel.is_outgoing() && !tunnel.confirmed {
+                self.on_connect_failed(cx, node);
+            } else if tunnel.is_outgoing() && !cx.draining {
+                self.fill_pool(cx, node);
+            }
+        }
+        if let Some(key) = tunnel.stream
+            && let Some(stream) = self.streams.get_mut(key)
+        {
+            stream.tunnel = None;
+            self.report(
+                key,
+                if awaited_response { StreamStatus::Interrupted } else { StreamStatus::Aborted },
+            );
+        }
+    }
+
+    pub(super) fn next_deadline(&mut self) -> Option<u64> {
+        let handshake = self.handshakes.next_deadline(&mut self.tunnels);
+        let idle = self.idle_timers.next_deadline(&mut self.tunnels);
+        [handshake, idle, self.health_check_at, self.reconnect_at].into_iter().flatten().min()
+    }
+
+    /// Handles handshake and idle timeouts, health checks and reconnects.
+    pub(super) fn on_timers(&mut self, cx: &Context) {
+        while let Some(key) = self.handshakes.pop_expired(&mut self.tunnels, cx.now) {
+            self.close_tunnel(cx, key);
+        }
+        while let Some(key) = self.idle_timers.pop_expired(&mut self.tunnels, cx.now) {
+            let Some(tunnel) = self.tunnels.get(key) else { continue };
+            let peer = tunnel.node.and_then(|node| self.peers.get(&node));
+            let is_spare = peer.is_some_and(|peer| peer.idle.len() <= 1 && peer.needs_spare());
+            if tunnel.state == State::Idle && is_spare {
+                self.confirm(key);
+            } else {
+                self.close_tunnel(cx, key);
+            }
+        }
+        if self.health_check_at.take_if(|deadline| *deadline <= cx.now).is_some() {
+            self.check_health(cx);
+        }
+        if self.reconnect_at.take_if(|deadline| *deadline <= cx.now).is_some() {
+            self.reconnect(cx);
+        }
+    }
+
+    pub(super) fn stats(&self) -> Vec<PeerStats> {
+        let stats = |(node, peer): (&NodeId, &Peer)| PeerStats {
+            node: *node,
+            accepted: peer.accepted,
+            streams: peer.busy as u64,
+            outgoing: peer.outgoing as u64,
+            incoming: peer.incoming as u64,
+        };
+        self.peers.iter().take(PEERS_MAX).map(stats).collect()
+    }
+}

@@ -1,0 +1,249 @@
+//! The pool of outgoing tunnels to each node, and the queue of streams that wait for one.
+//!
+//! The pool keeps one spare tunnel to each node that has tasks in the routes. A waiting stream
+//! takes the first tunnel that becomes idle, subject to the rule in [`super::fairness`].
+//!
+//! # Dead tunnels
+//!
+//! A route update that changes a node's address closes the tunnels to the old one. If a tunnel
+//! turns out to be dead (a reset, or OPEN unacknowledged for 2 to 4 s), the proxy closes all idle
+//! tunnels to that node and gives the client a new one.
+//!
+//! The proxy pings a quiet node with open streams every 2 s, on an idle tunnel. Without a response
+//! it resets the streams after 10 s, or after 3 s if the routes no longer include the node. A
+//! draining proxy has no idle tunnel and relies on TCP keepalive.
+
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use super::connection::{State, Tunnel};
+use super::stream::StreamStatus;
+use super::tls::Tls;
+use super::{IDLE_TIMEOUT_US, Peer, Tunnels};
+use crate::base::id::NodeId;
+use crate::model::protocol::tunnel::{ControlFrame, Open};
+use crate::proxy::context::Context;
+use crate::proxy::net::socket;
+use crate::proxy::slab::{Key, earliest};
+
+/// Maximum concurrent connection attempts per node.
+const CONNECTING_MAX: usize = 16;
+
+/// Maximum tunnels to one node. Further streams wait for an idle tunnel, up to the dial timeout.
+pub(super) const OUTGOING_MAX: usize = 4_096;
+
+/// Deferred requests examined each time that a tunnel is idle.
+const DEFERRED_SCAN_MAX: usize = 16;
+
+/// Exponential backoff for reconnecting to an unreachable node while no stream is waiting.
+const BACKOFF_US_MIN: u64 = 250_000;
+const BACKOFF_US_MAX: u64 = 30_000_000;
+
+/// Interval of the health check for nodes with streams, and the quiet time before a ping.
+pub(super) const HEALTH_INTERVAL_US: u64 = 2_000_000;
+
+/// Timeout after which an unresponsive node's streams are reset.
+pub(super) const PEER_TIMEOUT_US: u64 = 10_000_000;
+
+/// The shorter timeout for a node that has left the routes.
+const UNLISTED_PEER_TIMEOUT_US: u64 = 3_000_000;
+
+/// A stream that waits for a tunnel. It may have been closed since.
+#[derive(Debug)]
+pub(super) struct QueuedRequest {
+    pub(super) stream: Key,
+    pub(super) open: Open,
+    /// The client whose share the stream counts against, if the node is busy.
+    pub(super) client: Option<IpAddr>,
+}
+
+impl Peer {
+    /// Removes the oldest request whose client is within its share.
+    fn next_request(&mut self) -> Option<QueuedRequest> {
+        let is_permitted = |request: &QueuedRequest| self.shares.permits(request.client, self.busy);
+        while let Some(request) = self.queue.pop_front() {
+            if is_permitted(&request) {
+                return Some(request);
+            }
+            self.deferred.push_back(request);
+        }
+        let scanned = self.deferred.len().min(DEFERRED_SCAN_MAX);
+        if let Some(index) = self.deferred.iter().take(scanned).position(is_permitted) {
+            return self.deferred.remove(index);
+        }
+        // A client over its share must not block those behind it.
+        self.deferred.rotate_left(scanned);
+        None
+    }
+}
+
+impl Tunnels {
+    /// Assigns idle tunnels to waiting streams, and sends their OPEN requests.
+    pub(super) fn assign_tunnels(&mut self, cx: &Context, node: NodeId) {
+        while let Some(peer) = self.peers.get_mut(&node)
+            && let Some(key) = peer.idle.last().copied()
+            && let Some(request) = peer.next_request()
+        {
+            let Some(stream) = self.streams.get_mut(request.stream) else { continue };
+            peer.idle.pop();
+            self.idle_timers.remove(&mut self.tunnels, key);
+            let Some(tunnel) = self.tunnels.get_mut(key) else { continue };
+            stream.tunnel = Some(key);
+            tunnel.start_stream(request.stream, &request.open);
+            (tunnel.counted_client, tunnel.opened_at) = (request.client, cx.now);
+            if peer.busy == 0 {
+                // No traffic was expected until now, so restart the timeout.
+                peer.last_received_at = cx.now;
+            }
+            peer.busy += 1;
+            peer.shares.add(request.client);
+            tunnel.send_frame(ControlFrame::Open(Some(request.open)), &mut self.buffers);
+            self.health_check_at.get_or_insert(cx.now + HEALTH_INTERVAL_US);
+            if tunnel.failed {
+                self.schedule(key);
+            }
+        }
+    }
+
+    /// Opens tunnels until there is one for each waiting stream, and a spare.
+    pub(super) fn fill_pool(&mut self, cx: &Context, node: NodeId) {
+        while let Some(peer) = self.peers.get_mut(&node)
+            && let (Some(address), Some(credentials)) = (peer.address, &self.credentials)
+        {
+            let spare = usize::from(peer.needs_spare() && !cx.draining);
+            let missing = (peer.queue.len() + spare).saturating_sub(peer.idle.len());
+            if peer.connecting >= missing.min(CONNECTING_MAX) || peer.outgoing >= OUTGOING_MAX {
+                return;
+            }
+            // A draining proxy freed the buffers with its last tunnel.
+            self.buffers.allocate();
+            let tunnel = Tls::client(Arc::clone(&credentials.client), node).ok().and_then(|tls| {
+                let socket = socket::dial(address, None).ok()?;
+                Some(Tunnel::new(socket, tls, Some(node), State::Connecting))
+            });
+            let Some(tunnel) = tunnel else { return self.on_connect_failed(cx, node) };
+            peer.connecting += 1;
+            peer.outgoing += 1;
+            if !self.add_tunnel(cx, tunnel) {
+                return;
+            }
+        }
+    }
+
+    /// Marks an outgoing tunnel as idle, and offers it to waiting streams.
+    pub(super) fn add_to_pool(&mut self, cx: &Context, key: Key) {
+        let Some(node) = self.tunnels.get(key).and_then(|tunnel| tunnel.node) else { return };
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        peer.idle.push(key);
+        self.idle_timers.push(&mut self.tunnels, key, cx.now + IDLE_TIMEOUT_US);
+        self.assign_tunnels(cx, node);
+    }
+
+    /// Records that the peer has accepted this node, and resets the reconnect backoff.
+    pub(super) fn confirm(&mut self, key: Key) {
+        let Some(tunnel) = self.tunnels.get_mut(key).filter(|tunnel| !tunnel.confirmed) else {
+            return;
+        };
+        tunnel.confirmed = true;
+        if let Some(peer) = tunnel.node.and_then(|node| self.peers.get_mut(&node)) {
+            peer.backoff_us = 0;
+        }
+    }
+
+    /// Closes a tunnel without backing off from its node, so that it is replaced at once.
+    fn replace(&mut self, cx: &Context, key: Key) {
+        self.confirm(key);
+        self.close_tunnel(cx, key);
+    }
+
+    fn replace_outgoing(&mut self, cx: &Context, is_stale: impl Fn(&Tunnel) -> bool) {
+        let stale =
+            self.tunnels.iter().filter(|(_, tunnel)| tunnel.is_outgoing() && is_stale(tunnel));
+        for key in stale.map(|(key, _)| key).collect::<Vec<_>>() {
+            self.replace(cx, key);
+        }
+    }
+
+    /// Closes the idle tunnels to a node.
+    pub(super) fn close_idle(&mut self, cx: &Context, node: NodeId) {
+        let idle = self.peers.get_mut(&node).map(|peer| std::mem::take(&mut peer.idle));
+        for key in idle.unwrap_or_default() {
+            self.replace(cx, key);
+        }
+    }
+
+    /// Closes the tunnels to a node's old address, where no peer is left to close them.
+    pub(super) fn follow_address_change(&mut self, cx: &Context, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node)
+            && let Some(address) = peer.address
+            && peer.connected_address.replace(address).is_some_and(|previous| previous != address)
+        {
+            self.replace_outgoing(cx, |tunnel| tunnel.node == Some(node));
+        }
+    }
+
+    /// Handles a failure to connect to `node`. If no other attempt is in progress, schedules a
+    /// reconnect and fails the waiting streams.
+    pub(super) fn on_connect_failed(&mut self, cx: &Context, node: NodeId) {
+        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.connecting == 0) else {
+            return;
+        };
+        if peer.needs_spare() && peer.idle.is_empty() {
+            peer.reconnect_at =
+                Some(cx.now + peer.backoff_us.clamp(BACKOFF_US_MIN, BACKOFF_US_MAX));
+            peer.backoff_us = (peer.backoff_us * 2).clamp(BACKOFF_US_MIN, BACKOFF_US_MAX);
+            self.reconnect_at = earliest(self.reconnect_at, peer.reconnect_at);
+        }
+        let deferred = std::mem::take(&mut peer.deferred);
+        for request in std::mem::take(&mut peer.queue).into_iter().chain(deferred) {
+            self.report(request.stream, StreamStatus::Unavailable);
+        }
+    }
+
+    /// Reconnects to the nodes whose backoff has expired, so that a tunnel is ready when needed.
+    pub(super) fn reconnect(&mut self, cx: &Context) {
+        let mut expired = Vec::new();
+        for (node, peer) in &mut self.peers {
+            if peer.reconnect_at.take_if(|deadline| *deadline <= cx.now).is_some() {
+                expired.push(*node);
+            }
+            self.reconnect_at = earliest(self.reconnect_at, peer.reconnect_at);
+        }
+        for node in expired {
+            self.fill_pool(cx, node);
+        }
+    }
+
+    /// Pings quiet nodes and resets the streams of those that time out.
+    pub(super) fn check_health(&mut self, cx: &Context) {
+        // OPEN was not even acknowledged by TCP, for example because this node's address changed.
+        self.replace_outgoing(cx, |tunnel| {
+            tunnel.state == State::Opening
+                && cx.now - tunnel.opened_at > HEALTH_INTERVAL_US
+                && socket::unacknowledged(tunnel.fd.as_fd()) > 0
+        });
+        let mut dead = Vec::new();
+        for (node, peer) in self.peers.iter().filter(|(_, peer)| peer.busy > 0) {
+            self.health_check_at = Some(cx.now + HEALTH_INTERVAL_US);
+            if peer.idle.is_empty() && (cx.draining || peer.outgoing >= OUTGOING_MAX) {
+                // There is no idle tunnel to ping on, so rely on TCP keepalive.
+                continue;
+            }
+            let quiet_us = cx.now.saturating_sub(peer.last_received_at);
+            let timeout =
+                if peer.address.is_some() { PEER_TIMEOUT_US } else { UNLISTED_PEER_TIMEOUT_US };
+            if quiet_us >= timeout {
+                dead.push(*node);
+            } else if quiet_us >= HEALTH_INTERVAL_US
+                && let Some(tunnel) = peer.idle.last().and_then(|key| self.tunnels.get_mut(*key))
+            {
+                tunnel.send_frame(ControlFrame::Ping, &mut self.buffers);
+            }
+        }
+        for node in dead {
+            log::warn!("node {node} does not respond: resetting its streams");
+            self.close_where(cx, |tunnel| tunnel.node == Some(node));
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Tests badly timed frames, backpressure and yielding on an established tunnel.
+
+use std::os::fd::AsFd;
+
+use nix::errno::Errno;
+use nix::sys::socket::{Shutdown, recv, shutdown};
+use ring::aead::{AES_128_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use rustls::ConnectionTrafficSecrets;
+
+use super::*;
+use crate::model::protocol::tunnel::{ControlFrame, data_header};
+use crate::proxy::net::pump::{Pump, Step};
+
+/// A DATA frame.
+fn data(bytes: &[u8]) -> Vec<u8> {
+    [&data_header(bytes.len())[..], bytes].concat()
+}
+
+/// Encrypts the client's next TLS record, with any content type.
+fn raw_record(client: Tunnel, content_type: u8, body: &[u8]) -> Vec<u8> {
+    let Tls::Client(tls) = client.tls else { panic!("only the client's keys can be extracted") };
+    let (sequence, secrets) = tls.dangerous_into_kernel_connection().unwrap().0.tx;
+    let (cipher, key, iv) = match secrets {
+        ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&AES_128_GCM, key, iv),
+        ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
+        _ => panic!("unexpected cipher suite"),
+    };
+    let mut nonce: [u8; 12] = iv.as_ref().try_into().unwrap();
+    nonce[4..].iter_mut().zip(sequence.to_be_bytes()).for_each(|(byte, mask)| *byte ^= mask);
+    let mut payload = [body, &[content_type]].concat();
+    let length = u16::try_from(payload.len() + cipher.tag_len()).unwrap().to_be_bytes();
+    let header = [23, 3, 3, length[0], length[1]];
+    let nonce = Nonce::assume_unique_for_key(nonce);
+    LessSafeKey::new(UnboundKey::new(cipher, key.as_ref()).unwrap())
+        .seal_in_place_append_tag(nonce, Aad::from(header), &mut payload)
+        .unwrap();
+    [&header[..], &payload].concat()
+}
+
+#[test]
+fn tunnel_can_send_after_a_partial_handshake_message() {
+    const HANDSHAKE: u8 = 22;
+    // The tunnel only fails if garbage follows the partial message.
+    for (garbage, fails) in [(&[][..], false), (&[9; 40], true)] {
+        let (client, mut server) = tunnel_pair();
+        let socket = client.fd.try_clone().unwrap();
+        let partial = raw_record(client, HANDSHAKE, &[24]);
+        write(&socket, &[&partial, garbage].concat());
+        read_once(&mut server);
+        assert_eq!(server.failed, fails);
+        server.send_frame(ControlFrame::Ping, &mut buffers());
+        assert_eq!(server.failed, fails);
+    }
+}
+
+#[test]
+fn reset_and_next_open_may_arrive_together() {
+    let (mut client, mut server) = tunnel_pair();
+    let (sink, _task) = socket::pair().unwrap();
+    let next = ControlFrame::Open(None);
+    send_frames(&mut client, &[data(b"abc"), ControlFrame::Reset.encode(), next.encode()]);
+    server.readable = true;
+    let mut pump = Pump::default();
+    let step = server.receive_into(&mut pump, &mut buffers(), sink.as_fd());
+    assert_eq!((step, server.failed, pump.bytes), (Step::SourceFailed, false, 3));
+    assert_eq!(server.frames, [next]);
+}
+
+#[test]
+fn task_data_may_arrive_behind_a_ping_response() {
+    let (client, mut server) = tunnel_pair();
+    let mut proxy = Proxy::new();
+    let (key, user) = proxy.add_stream(client, State::Opening);
+    send_frames(
+        &mut server,
+        &[ControlFrame::Ping.encode(), ControlFrame::OpenOk.encode(), data(b"abc")],
+    );
+    proxy.event(key, READ_ALL);
+    assert_eq!(recv(user.as_raw_fd(), &mut [0; 8], MsgFlags::empty()), Ok(3));
+}
+
+#[test]
+fn small_datagrams_yield_to_other_events() {
+    const COUNT: usize = 100;
+    const BYTES: u64 = 2 * COUNT as u64;
+    let (mut client, _server) = tunnel_pair();
+    let (source, user) = socket::pair().unwrap();
+    client.datagrams = true;
+    (0..COUNT).for_each(|_| write(&user, b"hi"));
+    let mut pump = Pump::default();
+    pump.readable = true;
+    assert_eq!(client.send_from(&mut pump, &mut buffers(), source.as_fd()), Step::Yield);
+    assert!(pump.bytes < BYTES, "all datagrams were sent without yielding");
+
+    let (mut client, mut server) = tunnel_pair();
+    server.datagrams = true;
+    send_frames(&mut client, &[data(&[2, 0, b'h', b'i'].repeat(COUNT))]);
+    server.readable = true;
+    let (mut pump, mut buffers) = (Pump::default(), buffers());
+    assert_eq!(server.receive_into(&mut pump, &mut buffers, user.as_fd()), Step::Yield);
+    assert!((1..BYTES).contains(&pump.bytes), "all datagrams were delivered without yielding");
+    assert_eq!(server.receive_into(&mut pump, &mut buffers, user.as_fd()), Step::Wait);
+    assert_eq!(pump.bytes, BYTES);
+}
+
+#[test]
+fn data_after_stream_end_yields_to_other_events() {
+    let (mut client, server) = tunnel_pair();
+    let mut proxy = Proxy::new();
+    let key = proxy.add_tunnel(server, State::Closing);
+    for _ in 0..=READS_MAX {
+        send_frames(&mut client, &[data(b"more")]);
+    }
+    proxy.event(key, READ_ALL);
+    assert_eq!(proxy.tunnels.yielded(), 1);
+    proxy.tunnels.run_next_yielded(&mut proxy.cx);
+    assert_eq!(proxy.tunnels.yielded(), 0);
+}
+
+#[test]
+fn peer_that_does_not_read_responses_gets_backpressure() {
+    let (mut client, server) = tunnel_pair();
+    let mut proxy = Proxy::new();
+    let key = proxy.add_tunnel(server, State::Idle);
+    let requests = ControlFrame::Open(None).encode().repeat(32);
+    let blocked = (0..10_000).any(|_| {
+        let record = encrypt(&mut client, &requests);
+        let sent = send(client.fd.as_raw_fd(), &record, MsgFlags::empty());
+        proxy.event(key, READ_ALL);
+        sent == Err(Errno::EAGAIN)
+    });
+    assert!(blocked, "responses are buffered without limit");
+}
+
+#[test]
+fn failed_source_sends_no_fin() {
+    for dead in [false, true] {
+        let ((mut client, mut server), (source, task)) = (tunnel_pair(), socket::pair().unwrap());
+        write(&task, b"half a response");
+        shutdown(task.as_raw_fd(), Shutdown::Write).unwrap();
+        let mut pump = Pump::default();
+        (pump.readable, pump.hung_up, pump.dead) = (true, true, dead);
+        client.send_from(&mut pump, &mut buffers(), source.as_fd());
+        read_once(&mut server);
+        assert_eq!((server.has_data(), server.frames.contains(&ControlFrame::Fin)), (true, !dead));
+    }
+}

@@ -1,0 +1,211 @@
+//! Tests the pool of outgoing tunnels against nodes that are quiet, refuse or shut down.
+
+use std::net::{Ipv4Addr, TcpListener};
+
+use super::*;
+use crate::base::id::TaskId;
+use crate::model::protocol::route::Backend;
+use crate::model::protocol::tunnel::ControlFrame;
+use crate::proxy::routing::Target;
+use crate::proxy::tunnel::pool::{HEALTH_INTERVAL_US, PEER_TIMEOUT_US};
+
+const SERVICE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 9);
+const NETWORK: NetworkId = NetworkId::new(1);
+const SERVICE: Target = Target::Address { network: NETWORK, address: SERVICE_ADDRESS, port: 80 };
+
+/// A peer with one tunnel, which has a stream.
+fn busy_peer() -> Peer {
+    Peer { address: Some(([127, 0, 0, 1], 9).into()), outgoing: 1, busy: 1, ..Peer::default() }
+}
+
+impl Proxy {
+    /// A proxy whose [`SERVICE`] has a task on each of `nodes`. The nodes' address is that of the
+    /// returned listener, which accepts TCP connections but never responds.
+    fn with_remote_service(nodes: &[NodeId]) -> (Self, TcpListener) {
+        let mut proxy = Self::with_identity(&identities()[0]);
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut backends = Vec::new();
+        for (task, node) in (1..).zip(nodes) {
+            let peer = Peer { address: silent.local_addr().ok(), ..Peer::default() };
+            proxy.tunnels.peers.insert(*node, peer);
+            let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+            backends.push(Backend { task: TaskId::new(task), addr, node: Some(*node) });
+        }
+        let mut table = RouteTable::new();
+        let service =
+            OverlayRoute::Service { address: SERVICE_ADDRESS, network: NETWORK, backends };
+        table.insert_overlay(service).unwrap();
+        proxy.cx.routes.update(table, 1);
+        (proxy, silent)
+    }
+
+    /// Adds an idle tunnel to the second node. Returns its key and its remote end.
+    fn add_idle_tunnel(&mut self) -> (Key, Tunnel) {
+        let (client, server) = tunnel_pair();
+        let key = self.add_tunnel(client, State::Idle);
+        let peer = self.tunnels.peers.get_mut(&NODES[1]).unwrap();
+        peer.outgoing += 1;
+        peer.idle.push(key);
+        (key, server)
+    }
+
+    /// Starts a flow to [`SERVICE`].
+    fn connect(&mut self) -> Key {
+        self.tcp.connect(&mut self.cx, &mut self.tunnels, SERVICE, socket::pair().unwrap().0)
+    }
+
+    /// The tunnel of a flow's stream.
+    fn tunnel_of(&self, flow: Key) -> Option<Key> {
+        let (_, stream) = self.tcp.current_dial(flow);
+        self.tunnels.streams[stream.unwrap()].tunnel
+    }
+
+    fn check_health_after(&mut self, micros: u64) {
+        self.cx.now += micros;
+        self.tunnels.check_health(&self.cx);
+        self.tcp.handle_stream_events(&mut self.cx, &mut self.tunnels);
+    }
+}
+
+#[test]
+fn draining_proxy_keeps_quiet_streams() {
+    for (draining, stays_open) in [(true, true), (false, false)] {
+        let (client, _server) = tunnel_pair();
+        let mut proxy = Proxy::new();
+        proxy.tunnels.peers.insert(NODES[1], busy_peer());
+        let (_, _user) = proxy.add_stream(client, State::Open);
+        proxy.cx.draining = draining;
+        proxy.check_health_after(PEER_TIMEOUT_US);
+        assert_eq!(proxy.tunnel_keys().len(), usize::from(stays_open));
+    }
+}
+
+/// The time while a node was unused must not count towards its timeout.
+#[test]
+fn first_stream_after_an_idle_period_stays_open() {
+    let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1]]);
+    let (key, mut server) = proxy.add_idle_tunnel();
+    proxy.cx.now = 2 * PEER_TIMEOUT_US;
+    let flow = proxy.connect();
+    proxy.check_health_after(HEALTH_INTERVAL_US);
+    assert_eq!(proxy.tunnel_of(flow), Some(key));
+    // The remote node needs the dialled address to decide whether the task accepts.
+    read_once(&mut server);
+    let Some(ControlFrame::Open(Some(open))) = server.frames.pop_front() else {
+        panic!("no OPEN was sent")
+    };
+    assert_eq!(open.destination, Some((SERVICE_ADDRESS, 80).into()));
+}
+
+/// After the last stream has closed, a client may still fail over from a local task to a remote
+/// one.
+#[test]
+fn draining_proxy_can_still_open_a_tunnel() {
+    let identities = identities();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut proxy = Proxy::with_identity(&identities[0]);
+    proxy.tunnels.buffers.free();
+    let peer = Peer { address: listener.local_addr().ok(), busy: 1, ..Peer::default() };
+    proxy.tunnels.peers.insert(NODES[1], peer);
+    proxy.tunnels.fill_pool(&proxy.cx, NODES[1]);
+    let key = proxy.tunnel_keys()[0];
+    let socket = listener.accept().unwrap().0;
+    socket.set_nonblocking(true).unwrap();
+    let mut server = server_end(&identities[1], socket.into());
+    while proxy.tunnel(key).is_some_and(|tunnel| tunnel.state != State::Idle) {
+        proxy.event(key, EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT);
+        read_once(&mut server);
+    }
+    assert!(proxy.tunnel(key).is_some(), "the tunnel was read without buffers");
+}
+
+/// Even without a route to a task on the node, the proxy needs a tunnel to ping it on.
+#[test]
+fn node_with_streams_is_redialled() {
+    for (busy, reconnects) in [(1, true), (0, false)] {
+        let Proxy { cx, mut tunnels, .. } = Proxy::new();
+        tunnels.peers.insert(NODES[1], Peer { busy, ..Peer::default() });
+        tunnels.on_connect_failed(&cx, NODES[1]);
+        assert_eq!(tunnels.next_deadline().is_some(), reconnects);
+    }
+}
+
+/// A stream may be idle for hours, as long as pings are answered.
+#[test]
+fn idle_stream_survives_while_pings_are_answered() {
+    let (client, server) = tunnel_pair();
+    let (mut local, mut remote) = (Proxy::new(), Proxy::new());
+    local.tunnels.peers.insert(NODES[1], busy_peer());
+    let (client, _user) = local.add_stream(client, State::Open);
+    let (server, _task) = remote.add_stream(server, State::Open);
+    for _ in 0..3 * 3_600_000_000 / HEALTH_INTERVAL_US {
+        local.check_health_after(HEALTH_INTERVAL_US);
+        local.tunnels.on_timers(&local.cx);
+        remote.event(server, EpollFlags::EPOLLIN);
+        local.event(client, EpollFlags::EPOLLIN);
+        assert!(local.tunnel(client).is_some());
+    }
+    // Without responses, the tunnel is closed.
+    for _ in 0..2 * PEER_TIMEOUT_US / HEALTH_INTERVAL_US {
+        local.check_health_after(HEALTH_INTERVAL_US);
+    }
+    assert!(local.tunnels.is_empty());
+}
+
+#[test]
+fn unresponsive_node_is_deprioritized_and_its_queue_pruned() {
+    let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1], NodeId::new(3)]);
+    let flow = proxy.connect();
+    let (first, _) = proxy.tcp.current_dial(flow);
+    proxy.cx.now += 300_000;
+    proxy.tcp.on_timers(&mut proxy.cx, &mut proxy.tunnels);
+    proxy.tcp.disconnect(&mut proxy.cx, &mut proxy.tunnels, flow);
+    let next = proxy.cx.routes.pick(SERVICE, &[], proxy.cx.now).map(|picked| picked.slot);
+    assert!(next.is_some() && next != first);
+
+    for _ in 0..20 {
+        let flow = proxy.connect();
+        proxy.tcp.disconnect(&mut proxy.cx, &mut proxy.tunnels, flow);
+    }
+    let queued = proxy.tunnels.peers.values().map(|peer| peer.queue.len());
+    assert!(queued.max() <= Some(2), "closed streams are still queued");
+}
+
+/// In TLS 1.3 the client finishes its handshake before the server has verified it.
+#[test]
+fn rejected_node_backs_off() {
+    for (confirmed, reconnects_at_once) in [(false, false), (true, true)] {
+        let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1]]);
+        proxy.tunnels.peers.get_mut(&NODES[1]).unwrap().has_tasks = true;
+        let (key, server) = proxy.add_idle_tunnel();
+        if confirmed {
+            proxy.tunnels.confirm(key);
+        }
+        drop(server);
+        proxy.event(key, READ_ALL | EpollFlags::EPOLLHUP);
+        assert_eq!(proxy.tunnel_keys().len() == 1, reconnects_at_once);
+        assert!(proxy.tunnels.next_deadline().is_some());
+    }
+}
+
+/// This happens while the remote proxy hands over to its successor.
+#[test]
+fn flow_keeps_waiting_for_an_unreachable_node() {
+    let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1]]);
+    proxy.connect();
+    proxy.event(proxy.tunnel_keys()[0], EpollFlags::EPOLLHUP);
+    assert_eq!(proxy.cx.admission.flows(), 1);
+}
+
+/// After the peer's power cut, a tunnel is only found dead when it is used.
+#[test]
+fn dead_pool_does_not_fail_the_client() {
+    let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1]]);
+    let (keys, remote_ends): (Vec<_>, Vec<_>) = (0..8).map(|_| proxy.add_idle_tunnel()).unzip();
+    keys.into_iter().for_each(|key| proxy.tunnels.confirm(key));
+    let flow = proxy.connect();
+    drop(remote_ends);
+    proxy.event(proxy.tunnel_of(flow).unwrap(), READ_ALL | EpollFlags::EPOLLHUP);
+    assert_eq!(proxy.tunnel_of(flow), None, "the flow must wait for a new tunnel");
+    assert!(proxy.tunnels.peers[&NODES[1]].connecting > 0);
+}
