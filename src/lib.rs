@@ -1,5 +1,5 @@
 #![doc = include_str!("ARCHITECTURE.md")]
-// This is the only place where lints are opted out of.
+// Lint exceptions for whole top-level modules are declared only here.
 
 pub mod base;
 pub mod model;
@@ -12,7 +12,7 @@ macro_rules! io_shell {
         #[allow(
             clippy::disallowed_methods,
             clippy::disallowed_types,
-            reason = "I/O shell: what blocks, fails or differs between two runs lives here"
+            reason = "these modules perform I/O and may use clocks, threads and randomness"
         )]
         $(#[$attr])*
         pub mod $name;
@@ -21,15 +21,15 @@ macro_rules! io_shell {
 
 io_shell! {
     api,
-    #[allow(clippy::print_stdout, clippy::print_stderr, reason = "the command line prints")]
+    #[allow(clippy::print_stdout, clippy::print_stderr, reason = "the CLI prints its output")]
     cli,
     daemon,
     demo,
     hello,
     #[allow(unsafe_code, reason = "system calls that nix does not wrap")]
     host,
-    #[allow(unsafe_code, reason = "splice, descriptors over a socket")]
+    #[allow(unsafe_code, reason = "splice and file descriptor passing")]
     proxy,
-    #[allow(unsafe_code, reason = "fork, exec, wait, descriptors")]
+    #[allow(unsafe_code, reason = "fork, exec, wait and raw file descriptors")]
     shim,
 }

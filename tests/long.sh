@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What takes longer than a change may wait for, a stage at a time. Each stage writes a dated result
-# below target/long/ that a note can quote.
+# Runs the checks that are too slow for tests/run.sh, one stage at a time. Each stage writes a dated
+# result file to target/long/.
 #   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults timing mesh postgres stack upgrade systemd vm bench soak install release again hybrid deny advisories clone all
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)

@@ -124,6 +124,8 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
     let lifecycle_loop =
         Lifecycle { host: &host, shared: &shared, events: &events, start_api: &mut start }
             .run(identity);
+    // Event loops avoid `smol::block_on`: it may poll the sockets itself, and the `async-io` thread
+    // would wake up to ten times after each event to check for that.
     smol::future::block_on(smol::future::or(lifecycle_loop, install::notify::run_watchdog()))?;
     install::notify::stopping();
     if let Some(stop) = api {

@@ -1,7 +1,7 @@
 //! The domain model: data types whose constructors reject invalid values. No I/O.
 //!
 //! Everything written to the log or the wire is defined here and encoded with postcard in a (kind,
-//! version, length) record. Released formats are frozen, and [`schema`] extends them.
+//! version, length) record. Released formats are frozen, and [`encoding::schema`] extends them.
 
 pub mod address;
 pub mod cluster;

@@ -2,6 +2,11 @@
 //!
 //! **Invariant:** after a failed registry lookup, a service that is pinned to a digest does not
 //! move to this node's copy of the same repository unless that copy is newer.
+//!
+//! Such a tag can name a different image on each node. On an update with an unchanged tag, the
+//! manager asks each node whether its tasks still run that image, and raises `ForceUpdate` if one
+//! does not. skep's CLI reports a failed registry lookup in the query parameter `imageLookup`; for
+//! Docker's client, see `api::failed_lookups`.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

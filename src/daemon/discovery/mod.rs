@@ -8,6 +8,10 @@
 //! alone never moves a task.
 //!
 //! **Invariant:** nothing here blocks, except to join the gossip thread when it stops.
+//!
+//! A node that was offline during a key rotation cannot decrypt gossip. The leader therefore
+//! periodically opens an empty connection to each node without a session. A node that has no
+//! manager connects back to that address and verifies the certificate.
 
 mod address;
 mod hostnames;

@@ -4,6 +4,11 @@
 //! This runs after the leader has been notified, has marked the node Down and has started replacing
 //! its tasks. No status is reported, and each task is marked so that its exit is ignored. To the
 //! next daemon it looks like a power loss, except that the containers exited cleanly.
+//!
+//! The service manager triggers this with `skep system shutdown` before it stops anything, and a
+//! leader first transfers leadership. The systemd unit passes `--if-stopping`, so that stopping or
+//! restarting only the unit has no such effect. Deciding on SIGTERM in the daemon would not work
+//! without systemd, and a separate shutdown unit would need ordering against both existing units.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -9,6 +9,10 @@
 //!
 //! **Invariant:** a session's events are delivered in order between its start and its end, and
 //! carry its number. Events from an older session are ignored.
+//!
+//! No call waits for its timeout once it is known to be obsolete. A leader change cancels session
+//! dials and forwarded commands, and an incoming Raft connection from a manager that was lost
+//! triggers a redial of the outgoing one.
 
 mod calls;
 mod directory;

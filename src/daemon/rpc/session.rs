@@ -3,6 +3,10 @@
 //!
 //! While this node's manager is the leader there is no session, and the worker receives updates
 //! directly.
+//!
+//! A node that the managers reject as removed stops its tasks, which already run elsewhere, and
+//! keeps their data until the user runs `leave`. A node that the store does not know stops nothing,
+//! because the store may have been restored from an older backup.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! Runs this node's [`WorkerSession`]: decodes what the leader sends, and sends reports and the
 //! shutdown notification over the connection.
+//!
+//! When the node's role changes, the leader asks it to renew its certificate. The node then starts
+//! or stops its manager, without a restart and without affecting tasks.
 
 use crate::base::error_chain;
 use crate::base::id::NodeId;

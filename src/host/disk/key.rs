@@ -1,5 +1,5 @@
 //! The Raft log's key file: plaintext, or encrypted with the node's secret under autolock
-//! (`host::vault`). The log itself is unaware of the difference.
+//! (`host::secrets::vault`). The log itself is unaware of the difference.
 
 use std::fs;
 use std::path::{Path, PathBuf};

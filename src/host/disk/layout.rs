@@ -2,6 +2,17 @@
 //!
 //! The data root survives a reboot; the exec root does not. Both are owner-only, except that others
 //! may traverse the exec root to reach the API socket, whose own mode controls access.
+//!
+//! ```text
+//! DATA_ROOT/lock       held by the root's one daemon
+//!           node/      identity, credentials, autolock vault, known peers, gossip keys, fence
+//!           raft/      log segments, snapshot, key, disk reserve
+//!           tasks/ID/  assignment, writable layer, exit record, container log
+//!           sealed/    encrypted secrets, configs and registry credentials; absent with autolock
+//!           images/    image records, blobs, unpacked layers
+//!           volumes/   named volumes
+//! EXEC_ROOT/           sockets, network namespaces, mounts, runc's state, the shims' lease
+//! ```
 
 use std::fs;
 use std::io;

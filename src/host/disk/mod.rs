@@ -1,6 +1,6 @@
 //! Durable state: directory layout, root locks, the Raft log and small state files.
 //!
-//! Everything here blocks. One thread (`disk`) owns the log; each state file belongs to the owner
+//! Everything here blocks. One thread (`log`) owns the log; each state file belongs to the owner
 //! of its content. The log does I/O through [`Disk`], whose test double drops unsynced data and can
 //! stop at any call, to simulate a crash between any two system calls.
 

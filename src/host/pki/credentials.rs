@@ -218,8 +218,8 @@ impl Credentials {
         self.received
     }
 
-    /// The input for the renewal decision in `model::validity`. `elapsed` is how long this process
-    /// has held the credentials.
+    /// The input for the renewal decision in `model::security::validity`. `elapsed` is how long
+    /// this process has held the credentials.
     #[must_use]
     pub const fn renewal_input(&self, elapsed: Span) -> CurrentCertificate {
         CurrentCertificate { validity: self.verified.validity, received: self.received, elapsed }

@@ -3,6 +3,9 @@
 //! Without its shim a container has no log, no exit code and no lease enforcement, so it does not
 //! keep running. The runtime reports its exit only after it has stopped, because its replacement
 //! may use the same volumes.
+//!
+//! The container's output streams are FIFOs that it also holds open for reading. Its writes
+//! therefore never fail with EPIPE, and the daemon drains them while the container stops.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Read;

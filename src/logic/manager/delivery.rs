@@ -1,7 +1,9 @@
 //! Selects the secrets, configs and registry credentials that the leader sends to a node.
 //!
 //! Credentials are small and can change, so the leader pushes them with the tasks that need them.
-//! Secrets and configs are large and immutable, so a node requests those that it lacks.
+//! Secrets and configs are large and immutable, so a node requests those that it lacks. Each
+//! response is limited in size and the node requests the rest, so any amount fits through the
+//! session's bounded queue.
 //!
 //! **Invariant:** a node receives only what one of its own unfinished tasks uses.
 

@@ -6,6 +6,8 @@
 //! applies to a whole write. If the disk rejects those too, the reserve is spent and they also back
 //! off. Votes and a leader's first entry use the reserve as well, so a leader can be elected and
 //! accept removals even if all managers' disks are full.
+//!
+//! Users can also only remove objects once the state reaches half of the snapshot size limit.
 
 use super::io::Output;
 use super::{DISK_BACKOFF_MAX, DISK_BACKOFF_MIN, Manager};

@@ -4,6 +4,8 @@
 //! Outdated slots are derived from the store each time. Only the slots in progress and the new
 //! tasks' start times are held in memory, so a new leader restarts the monitor period. [`handover`]
 //! decides when a slot's old task stops.
+//!
+//! A slot whose new task finds no node is parked, and does not count toward the parallelism.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,6 +7,11 @@
 //!
 //! **Invariant:** only the user drops a claim under which data may have been written, unless the
 //! service no longer refers to the volume and the node has deleted it.
+//!
+//! A claim is provisional until its task starts, so a node that rejects the task does not keep the
+//! service. Claims are store resources, which the first release also reads, so they take effect
+//! before an upgrade is finalized. Nodes also report their named volumes, which locates volumes
+//! that have no claim.
 
 use std::collections::BTreeSet;
 

@@ -5,6 +5,10 @@
 //! entry that survives on any disk is lost. A cluster therefore recovers from a full power loss
 //! without an operator, and such a member cannot help a shorter log win while another member is
 //! down.
+//!
+//! That member may also have forgotten a newer term, so it trusts a leader only when a quorum that
+//! excludes the member follows that leader. A new log counts as possibly truncated, because its
+//! node may have been a manager before.
 
 use std::collections::BTreeSet;
 

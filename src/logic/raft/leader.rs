@@ -1,4 +1,8 @@
 //! The leader role: taking office, heartbeats and leadership transfer.
+//!
+//! Heartbeats use the short interval while a follower has something to receive or acknowledge, and
+//! the long one otherwise. Two more heartbeats follow a lost one before any election timeout
+//! expires.
 
 use std::collections::BTreeMap;
 

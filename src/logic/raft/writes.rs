@@ -4,6 +4,10 @@
 //!
 //! **Invariant:** `durable` <= `queued` <= the last log index. Truncating the log also lowers the
 //! index that each in-flight write covers.
+//!
+//! When the disk rejects a write, Raft rolls back its non-durable state in memory. A leader with
+//! peers steps down. A sole voter continues in a new term, which distinguishes its next entries
+//! from the rejected ones.
 
 use std::collections::VecDeque;
 

@@ -13,6 +13,11 @@
 //! **Invariants:** only the newest task of a chain can be non-terminal. A base's address is
 //! reported as free only when nothing of its chain remains. No successor is created while a session
 //! is open, or for a task with on-disconnect=stop.
+//!
+//! Once a task's address has been reported as free, only the managers may replace the task. The
+//! worker persists that fact before it sends the report. It also waits until every earlier task of
+//! the chain is recorded as shut down or deleted, because a reboot could otherwise start one of
+//! them on the released address.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

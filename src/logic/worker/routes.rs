@@ -3,6 +3,10 @@
 //!
 //! A port is bound as soon as a task that publishes it is prepared, so that a conflict is detected
 //! before the task starts. Tasks of one service share its ports.
+//!
+//! A task leaves the table before it stops. It gets its stop signal when the proxy acknowledges
+//! that table, after a timeout, or immediately if its lease expires. Existing connections stay open
+//! until the task closes them, so it can finish its responses within the grace period.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Keeps a task from starting while the previous writer of its volume has not stopped.
 //!
 //! The leader orders the tasks of a slot, but it does not track a container that it abandoned while
-//! the node was down, and a recreated service has new slots.
+//! the node was down, and a recreated service has new slots. A stale task record could also restart
+//! the old task after a power cut.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

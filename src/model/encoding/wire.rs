@@ -115,7 +115,7 @@ impl Kind {
     pub const VOLUME_RECORD: Self = Self(207);
     /// The credentials for one image repository.
     pub const REGISTRY_AUTH: Self = Self(208);
-    // 256–: frames between nodes (`model::peer`).
+    // 256–: frames between nodes (`model::protocol::peer`).
     /// Starts the handshake.
     pub const PEER_HELLO: Self = Self(256);
     /// Accepts the request.

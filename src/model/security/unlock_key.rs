@@ -2,7 +2,7 @@
 //! store.
 //!
 //! The record is a resource of the same kind as the cluster trust, so every manager receives
-//! changes through the Raft log. `host::vault` does the encryption.
+//! changes through the Raft log. `host::secrets::vault` does the encryption.
 //!
 //! **Invariant:** only `Display` reveals a key.
 

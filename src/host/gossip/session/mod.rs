@@ -11,8 +11,8 @@
 //! ```
 //! A datagram addressed to this member's salt from before a restart gets a Hello in response.
 //!
-//! Message content is handled in `in_flight` and `filter`. This layer only excludes outsiders: a member
-//! with the key can impersonate others.
+//! Message content is handled in `compact` and `filter`. This layer only excludes outsiders: a
+//! member with the key can impersonate others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Golden tests for the encoding of entries and snapshots.
 //!
 //! A difference here means that logs written by an older release can no longer be read. Declare the
-//! feature level of the new field in `model::schema`.
+//! feature level of the new field in `model::encoding::schema`.
 
 use expect_test::{ExpectFile, expect_file};
 
