@@ -54,7 +54,7 @@ fn description(shared: &Shared, level: u32) -> Vec<u8> {
 
 /// Finds the leader and maintains a session with it until the thread exits.
 pub(super) async fn maintain(shared: Arc<Shared>, changes: Receiver<()>) {
-    let (mut attempt, mut refused, mut short_sessions) = (0, RETRY_DELAY, 0);
+    let (mut attempt, mut backoff) = (0, Backoff::default());
     let (mut restarted, mut hinted) = (true, None);
     loop {
         let directory = shared.directory().clone();
@@ -65,74 +65,104 @@ pub(super) async fn maintain(shared: Arc<Shared>, changes: Receiver<()>) {
             }
             continue;
         }
-        // On even turns `connect_to_leader` follows the hint. A new hint is tried first.
+        // On even attempts `connect_to_leader` follows the hint. A new hint is tried first.
         if std::mem::replace(&mut hinted, directory.hints.leader) != directory.hints.leader {
             attempt += attempt % 2;
         }
-        let (mut wait, found) =
-            (RETRY_DELAY, connect_to_leader(&shared, &directory, &mut attempt).await);
-        if let Err(refusal @ Refusal::Removed) = found {
-            shared.send_event(RpcEvent::SessionRefused(refusal)).await;
-            wait = REFUSED_DELAY_MAX;
-        } else if let Ok((leader, connection)) = found {
-            let number = shared.next_session_number();
-            let (outbox, outbox_rx) = Outbox::new(connection.level());
-            let description = description(&shared, outbox.level());
-            let registration =
-                Registration { description, advertise: directory.advertise.clone(), restarted };
-            restarted = false;
-            if outbox.push(&Message::Register(registration)) {
-                shared
-                    .send_event(RpcEvent::Leader(number, LeaderEvent::Connected { leader, outbox }))
-                    .await;
-                let (ended, reset) = async_channel::bounded(1);
-                let mut receiver = SessionReceiver::new(&shared, number, ended);
-                let result = async {
-                    let ended =
-                        connection.drive(&outbox_rx, |message| receiver.receive(message)).await;
-                    ended.map(|()| true)
-                };
-                let stale = async {
-                    let ended =
-                        until_stale(&shared, leader, directory.renewals, &changes, &reset).await;
-                    ended.map(|()| false)
-                };
-                let started_at = shared.clock.mono();
-                match or(result, stale).await {
-                    Ok(closed_locally) => {
-                        log::info!("the session with the leader ended");
-                        let lasted = shared.clock.mono().since(started_at);
-                        short_sessions = if closed_locally && lasted < SHORT_SESSION {
-                            short_sessions + 1
-                        } else {
-                            0
-                        };
-                        wait = if short_sessions < SHORT_SESSIONS_MAX {
-                            RECONNECT_DELAY
-                        } else {
-                            REFUSED_DELAY_MAX
-                        };
-                        refused = RETRY_DELAY;
-                    }
-                    Err(ConnectionError::Refused(refusal)) => {
-                        log::warn!("the leader refuses this node's session: {refusal}");
-                        shared.send_event(RpcEvent::SessionRefused(refusal)).await;
-                        wait = refused;
-                        refused = (refused * 2).min(REFUSED_DELAY_MAX);
-                    }
-                    Err(err) => {
-                        log::info!(
-                            "the session with the leader ended: {}",
-                            error_chain::format(&err)
-                        );
-                        refused = RETRY_DELAY;
-                    }
-                }
-                shared.send_event(RpcEvent::Leader(number, LeaderEvent::Disconnected)).await;
+        let wait = match connect_to_leader(&shared, &directory, &mut attempt).await {
+            Ok(leader) => {
+                let restarted = std::mem::take(&mut restarted);
+                backoff.after(run(&shared, &directory, &changes, leader, restarted).await)
             }
-        }
+            Err(refusal @ Refusal::Removed) => {
+                shared.send_event(RpcEvent::SessionRefused(refusal)).await;
+                REFUSED_DELAY_MAX
+            }
+            Err(_) => RETRY_DELAY,
+        };
         pause(&shared, &directory, &changes, wait).await;
     }
+}
+
+/// How a session ended.
+#[derive(Clone, Copy)]
+enum SessionEnd {
+    /// This node closed it. `short` if the event loop did so within [`SHORT_SESSION`].
+    Closed {
+        short: bool,
+    },
+    Refused,
+    Failed,
+}
+
+/// Counts the sessions in a row that were refused or short.
+#[derive(Default)]
+struct Backoff {
+    refused: u32,
+    short: u32,
+}
+
+impl Backoff {
+    /// The delay before the next session.
+    fn after(&mut self, end: SessionEnd) -> Duration {
+        let refused = std::mem::take(&mut self.refused);
+        match end {
+            SessionEnd::Closed { short } => {
+                self.short = if short { self.short + 1 } else { 0 };
+                if self.short < SHORT_SESSIONS_MAX { RECONNECT_DELAY } else { REFUSED_DELAY_MAX }
+            }
+            SessionEnd::Refused => {
+                self.refused = refused.saturating_add(1);
+                (RETRY_DELAY * 2_u32.saturating_pow(refused)).min(REFUSED_DELAY_MAX)
+            }
+            SessionEnd::Failed => RETRY_DELAY,
+        }
+    }
+}
+
+/// Registers with the leader and passes its messages to the event loop until the session ends.
+async fn run(
+    shared: &Shared,
+    directory: &ManagerDirectory,
+    changes: &Receiver<()>,
+    (leader, connection): (NodeId, Connection),
+    restarted: bool,
+) -> SessionEnd {
+    let number = shared.next_session_number();
+    let (outbox, outbox_rx) = Outbox::new(connection.level());
+    let (description, advertise) =
+        (description(shared, outbox.level()), directory.advertise.clone());
+    if !outbox.push(&Message::Register(Registration { description, advertise, restarted })) {
+        return SessionEnd::Failed;
+    }
+    shared.send_event(RpcEvent::Leader(number, LeaderEvent::Connected { leader, outbox })).await;
+    let (reset_tx, reset) = async_channel::bounded(1);
+    let mut receiver = SessionReceiver::new(shared, number, reset_tx);
+    let started_at = shared.clock.mono();
+    let closed = async {
+        connection.drive(&outbox_rx, |message| receiver.receive(message)).await?;
+        Ok(shared.clock.mono().since(started_at) < SHORT_SESSION)
+    };
+    let stale = async {
+        until_stale(shared, leader, directory.renewals, changes, &reset).await.map(|()| false)
+    };
+    let end = match or(closed, stale).await {
+        Ok(short) => {
+            log::info!("the session with the leader ended");
+            SessionEnd::Closed { short }
+        }
+        Err(ConnectionError::Refused(refusal)) => {
+            log::warn!("the leader refuses this node's session: {refusal}");
+            shared.send_event(RpcEvent::SessionRefused(refusal)).await;
+            SessionEnd::Refused
+        }
+        Err(err) => {
+            log::info!("the session with the leader ended: {}", error_chain::format(&err));
+            SessionEnd::Failed
+        }
+    };
+    shared.send_event(RpcEvent::Leader(number, LeaderEvent::Disconnected)).await;
+    end
 }
 
 /// Waits before the next attempt, unless the leader or the hints differ from those in `directory`.

@@ -65,8 +65,8 @@ fn take(slots: &[AtomicPtr<u8>; SLOTS]) -> Option<*mut u8> {
 unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         match self.slots(layout) {
-            // SAFETY: the caller guarantees a valid `layout`; `rounded` has a non-zero size.
             Some((slots, rounded)) => {
+                // SAFETY: the caller guarantees a valid `layout`; `rounded` has a non-zero size.
                 take(slots).unwrap_or_else(|| unsafe { System.alloc(rounded) })
             }
             // SAFETY: the caller guarantees a valid `layout`.

@@ -195,7 +195,8 @@ impl TableBuilder {
                 ports.iter().for_each(|port| all.claim_service_port(*service, port));
             }
         }
-        for LocalTask { task, advertised_id, ports, serving, has_external_access, .. } in locals {
+        for local in locals {
+            let LocalTask { task, advertised_id, attached, servers, serving, .. } = local;
             let lease = task.addresses.first().filter(|_| *serving);
             let mut ports = ports.clone();
             // Without external connectivity, the task can reply only to its gateway.
@@ -242,16 +243,8 @@ impl TableBuilder {
                 services.insert((*network, *service), new);
             }
         }
-        for LocalTask {
-            task,
-            advertised_id,
-            attached,
-            has_external_access,
-            servers,
-            serving,
-            ..
-        } in locals
-        {
+        for local in locals {
+            let LocalTask { task, advertised_id, attached, servers, serving, .. } = local;
             for (Address { network, address }, name) in attached {
                 names.add(*network, &format!("{NETWORK_NAME_PREFIX}{name}"), &[]);
                 let service = services.entry((*network, task.service)).or_insert_with(|| {
@@ -267,13 +260,9 @@ impl TableBuilder {
                     node: None,
                 };
                 self.add_task(&location, *serving, service);
-                names.add_container(
-                    &TaskAddress { task: task.id, ..location },
-                    service,
-                    task.slot,
-                    local_node,
-                );
-                if !has_external_access {
+                let container = TaskAddress { task: task.id, ..location };
+                names.add_container(&container, service, task.slot, local_node);
+                if !local.has_external_access {
                     names.add(*network, ISOLATED_TASKS_NAME, &[*address]);
                 }
                 if !servers.is_empty() {

@@ -287,11 +287,8 @@ impl Harness {
             ("space", _) => self.disk_full = false,
             ("restart", _) => {
                 self.manager = manager(&self.log, self.hard_state, self.wall());
-                self.step(Input::WorkerJoined {
-                    node: NODE,
-                    description: description(),
-                    feature_level: 1,
-                });
+                let description = description();
+                self.step(Input::WorkerJoined { node: NODE, description, feature_level: 1 });
             }
             ("deadline", _) => {
                 let left = self.manager.deadline().map(|at| at.since(self.now).0 / 1_000);

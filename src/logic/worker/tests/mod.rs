@@ -435,14 +435,13 @@ impl Harness {
             "removed" => self.unassign(id(target)),
             "fence" => {
                 let mut parts = target.rsplit('.').map(|part| part.parse().unwrap());
-                let [index, term, epoch] =
-                    [0, 1, 1].map(|default_value| parts.next().unwrap_or(default_value));
+                let [index, term, epoch] = [0, 1, 1].map(|or| parts.next().unwrap_or(or));
                 self.fence = Fence { epoch, term, index };
             }
             "adopt" => self.adopt(id(target)),
             "lost" => self.step(Input::SessionLost),
             "out" => self.step(Input::Removed),
-            "heard" => {
+            "heartbeat" => {
                 let before = self.output.len();
                 self.step(Input::LeaderResponded { at: self.now, single_manager: rest == "alone" });
                 assert_eq!(self.output.len(), before, "a ping must cause no output");
@@ -465,16 +464,15 @@ impl Harness {
                     key: ListenKey::any(port.parse().unwrap(), Protocol::Tcp),
                     reason: reason.to_owned(),
                 });
-                let generation = target.parse().unwrap();
-                let refused = refused.into_iter().collect();
+                let (generation, refused) = (target.parse().unwrap(), Vec::from_iter(refused));
                 self.step(Input::RoutesApplied { generation, refused });
             }
-            "told" => self.send_mesh_record(id(target), text),
-            "untold" => {
+            "mesh" => self.send_mesh_record(id(target), text),
+            "unmesh" => {
                 let removed = vec![RecordKey::Task(NETWORK, id(target))];
                 self.step(Input::Mesh(Update { removed, ..Update::default() }));
             }
-            "links" => {
+            "interfaces" => {
                 self.step(Input::Interfaces(rest.split_whitespace().map(parse_interface).collect()))
             }
             "advance" => self.advance(self.now + Span::from_secs(target.parse().unwrap())),
