@@ -90,6 +90,11 @@ impl Shared {
         *self.swarm.write().unwrap_or_else(PoisonError::into_inner) = (state, rpc);
     }
 
+    /// Refuses further logs, exec and other calls to nodes, because the event loop has exited.
+    pub(crate) fn stop_calls(&self) {
+        self.swarm.write().unwrap_or_else(PoisonError::into_inner).1 = None;
+    }
+
     /// Records whether this node's manager is without a leader.
     pub(crate) fn set_leaderless(&self, leaderless: bool) {
         let mut since = self.leaderless_since.write().unwrap_or_else(PoisonError::into_inner);
@@ -406,11 +411,11 @@ impl Handle {
     /// The client for calls to other nodes. Their data does not pass through the event loop.
     fn rpc(&self) -> Result<RpcClient, RequestError> {
         let (state, rpc) = self.shared.swarm.read().unwrap_or_else(PoisonError::into_inner).clone();
-        rpc.ok_or(if state == SwarmState::Locked {
-            RequestError::Locked
-        } else {
-            RequestError::NoSwarm
-        })
+        rpc.ok_or(match state {
+SwarmState::Inactive => RequestError::NoSwarm,
+SwarmState::Locked => RequestError::Locked,
+SwarmState::Active { .. } => RequestError::Stopping,
+})
     }
 
     fn send_request<T>(

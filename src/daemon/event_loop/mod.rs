@@ -192,6 +192,8 @@ impl EventLoop {
             self.route_manager_outputs(outputs);
         }
         self.rpc.set_managers(self.connection.session().managers(), self.manager.is_some());
+        // Nothing has watched the addresses while the node was locked.
+        self.worker.push(worker::io::Input::Interfaces(address::interface_addresses()));
         self.update_proxy_identity();
         self.refresh_address();
         self.step();

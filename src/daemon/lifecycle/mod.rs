@@ -147,6 +147,7 @@ impl Lifecycle<'_> {
         stop_threads: impl FnOnce(),
         exit: Exit,
     ) -> Result<ControlFlow<()>, Fatal> {
+        self.shared.stop_calls();
         let (mut actions, proxy) = worker.finish();
         if let Exit::HostShutdown(reply_tx) = &exit {
             self.host.stop_tasks_for_shutdown(&mut actions, &proxy, self.events).await;
