@@ -412,10 +412,10 @@ impl Handle {
     fn rpc(&self) -> Result<RpcClient, RequestError> {
         let (state, rpc) = self.shared.swarm.read().unwrap_or_else(PoisonError::into_inner).clone();
         rpc.ok_or(match state {
-SwarmState::Inactive => RequestError::NoSwarm,
-SwarmState::Locked => RequestError::Locked,
-SwarmState::Active { .. } => RequestError::Stopping,
-})
+            SwarmState::Inactive => RequestError::NoSwarm,
+            SwarmState::Locked => RequestError::Locked,
+            SwarmState::Active { .. } => RequestError::Stopping,
+        })
     }
 
     fn send_request<T>(

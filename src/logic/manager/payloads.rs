@@ -242,8 +242,7 @@ mod tests {
 
     #[test]
     fn replace_resource_rejects_a_stale_version() {
-        let mut manager =
-            Manager::new(bootstrap::config(), Recovered::default(), NOW).unwrap();
+        let mut manager = Manager::new(bootstrap::config(), Recovered::default(), NOW).unwrap();
         let mut out = Vec::new();
         manager.bootstrap(NOW, NodeDescription::default(), &mut out);
         handle_outputs(&mut manager, out);

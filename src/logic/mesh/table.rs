@@ -243,7 +243,7 @@ impl TableBuilder {
             }
         }
         for local in locals {
-let LocalTask { task, advertised_id, attached, servers, serving, .. } = local;
+            let LocalTask { task, advertised_id, attached, servers, serving, .. } = local;
             for (Address { network, address }, name) in attached {
                 names.add(*network, &format!("{NETWORK_NAME_PREFIX}{name}"), &[]);
                 let service = services.entry((*network, task.service)).or_insert_with(|| {
@@ -260,7 +260,7 @@ let LocalTask { task, advertised_id, attached, servers, serving, .. } = local;
                 };
                 self.add_task(&location, *serving, service);
                 let container = TaskAddress { task: task.id, ..location };
-names.add_container(&container, service, task.slot, local_node);
+                names.add_container(&container, service, task.slot, local_node);
                 if !local.has_external_access {
                     names.add(*network, ISOLATED_TASKS_NAME, &[*address]);
                 }
