@@ -2,9 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::{ClusterId, ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
+use crate::base::id::{
+    ClusterId, ConfigId, NetworkId, NodeId, ResourceId, SecretId, ServiceId, TaskId,
+};
 use crate::base::time::Wall;
+use crate::logic::manager::io::Command;
 use crate::logic::orchestrator::status;
+use crate::logic::security::trust::{StoredTrust, TrustRecord};
 use crate::logic::store::{INTERNAL_REQUEST, Store};
 use crate::model::cluster::Cluster;
 use crate::model::entry::{Change, Entry};
@@ -14,6 +18,10 @@ use crate::model::node::{Node, NodeDescription, NodeSpec};
 use crate::model::object::{Meta, Object};
 use crate::model::payload::FileRef;
 use crate::model::protocol::route::Source;
+use crate::model::resource::Resource;
+use crate::model::security::cluster_trust::ClusterTrust;
+use crate::model::security::join_token::RootDigest;
+use crate::model::security::validity::CERTIFICATE_LIFETIME;
 use crate::model::service::{
     ContainerSpec, EndpointSpec, Labels, Mode, Mount, MountKind, OnDisconnect, Placement, Port,
     Protocol, PublishMode, Resources, RestartPolicy, Service, ServiceSpec, TaskSpec,
@@ -147,4 +155,31 @@ pub(crate) fn secret_ref(id: u128) -> FileRef<SecretId> {
 /// A reference to the config `cID`.
 pub(crate) fn config_ref(id: u128) -> FileRef<ConfigId> {
     file_ref(ConfigId::new(id), format!("c{id}"))
+}
+
+/// The resource that a `SetResource` command stores.
+pub(crate) fn resource(command: Command) -> Object {
+    let Command::SetResource { kind, name, payload } = command else { panic!("{command:?}") };
+    let (id, meta, labels) = (ResourceId::new(1), Meta::default(), Labels::new());
+    Object::Resource(Box::new(Resource { id, meta, kind, name, labels, payload }))
+}
+
+/// A trust with one root and one gossip key.
+pub(crate) fn trust() -> ClusterTrust {
+    ClusterTrust {
+        roots: vec![vec![1]],
+        key: Vec::new(),
+        worker_secret: 1,
+        manager_secret: 2,
+        gossip_keys: vec![[1; 32]],
+        cert_lifetime: CERTIFICATE_LIFETIME,
+        next_key: None,
+        renew_since: Wall(0),
+        removed: Vec::new(),
+    }
+}
+
+pub(crate) fn trust_record(trust: ClusterTrust) -> TrustRecord {
+    let root = RootDigest([trust.roots[0][0]; 32]);
+    TrustRecord::new(StoredTrust { trust, version: 1, updated: Wall(0) }, root, Wall(0), Wall(0))
 }

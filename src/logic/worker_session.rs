@@ -359,3 +359,149 @@ impl Input {
         Some(Self::StoredManagers { managers: managers.collect(), leader, is_leader })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::time::{Now, Wall};
+    use crate::logic::manager::io::Fence;
+
+    const KNOWN_LEADER: u128 = 2;
+    const UNKNOWN_LEADER: u128 = 9;
+
+    /// The session of node 1, whose worker has seen term 5.
+    struct Node {
+        session: WorkerSession,
+        worker: Worker,
+    }
+
+    fn at(millis: u64) -> Time {
+        Time(0) + Span::from_millis(millis)
+    }
+
+    fn addresses(nodes: &[u128]) -> Vec<ManagerAddress> {
+        let address = |id: &u128| ManagerAddress { node: NodeId::new(*id), address: String::new() };
+        nodes.iter().map(address).collect()
+    }
+
+    fn assignments(term: u64) -> Input {
+        let assignments = Assignments {
+            fence: Fence { epoch: 1, term, index: 1 },
+            complete: true,
+            tasks: Vec::new(),
+            removed: Vec::new(),
+            networks: Vec::new(),
+            delivery: Default::default(),
+        };
+        Input::Assignments(1, assignments)
+    }
+
+    fn renew() -> Input {
+        Input::Message(1, LeaderMessage::Update(SessionUpdate::Renew))
+    }
+
+    fn opened(number: u64, leader: u128) -> Input {
+        Input::Opened { number, leader: NodeId::new(leader) }
+    }
+
+    impl Node {
+        fn connected_to(leader: u128) -> Self {
+            let config = worker::io::Config {
+                node: NodeId::new(1),
+                description: Default::default(),
+                seed: [0; 32],
+                recovered: Vec::new(),
+                fence: Fence { epoch: 1, term: 5, index: 1 },
+                single_manager: false,
+                previous_mesh: None,
+                sealed: Default::default(),
+            };
+            let session = WorkerSession::new(config.node, addresses(&[KNOWN_LEADER]));
+            let worker = Worker::new(config, Now { mono: at(0), wall: Wall(0) });
+            let mut node = Self { session, worker };
+            assert!(matches!(node.step(opened(1, leader))[..], [Output::Accept]));
+            node
+        }
+
+        fn step(&mut self, input: Input) -> Vec<Output> {
+            let mut out = Vec::new();
+            self.session.step(at(0), input, &self.worker, &mut out);
+            out
+        }
+
+        fn is_stopped(&mut self, millis: u64) -> bool {
+            self.session.poll_shutdown(at(millis), None, &mut Vec::new())
+        }
+    }
+
+    #[test]
+    fn unknown_leader_is_followed_only_after_current_assignments() {
+        let mut node = Node::connected_to(KNOWN_LEADER);
+        assert!(matches!(node.step(renew())[..], [Output::RenewCertificate]));
+
+        let mut node = Node::connected_to(UNKNOWN_LEADER);
+        assert!(node.step(renew()).is_empty());
+        let out = node.step(assignments(5));
+        assert!(matches!(out[..], [Output::Worker(_), Output::RenewCertificate]), "{out:?}");
+
+        let mut node = Node::connected_to(UNKNOWN_LEADER);
+        node.step(renew());
+        let out = node.step(assignments(4));
+        assert!(matches!(out[..], [Output::Close, Output::Worker(_)]), "{out:?}");
+    }
+
+    #[test]
+    fn buffer_overflow_resets_the_session() {
+        let mut node = Node::connected_to(UNKNOWN_LEADER);
+        // Heartbeat acknowledgements replace each other, so they take one place.
+        let acks = (0..200).map(|n| Input::Message(1, LeaderMessage::HeartbeatAck(at(n))));
+        for input in acks.chain((1..BUFFERED_MAX).map(|_| renew())) {
+            assert!(node.step(input).is_empty());
+        }
+        assert!(matches!(node.step(renew())[..], [Output::Close, Output::Worker(_)]));
+        assert!(node.step(assignments(5)).is_empty());
+    }
+
+    #[test]
+    fn stored_manager_list_without_the_leader_is_ignored() {
+        for (leader, expected) in [(Some(KNOWN_LEADER), KNOWN_LEADER), (Some(3), 3), (None, 3)] {
+            let mut node = Node::connected_to(KNOWN_LEADER);
+            let (managers, leader) = (addresses(&[3]), leader.map(NodeId::new));
+            node.step(Input::StoredManagers { managers, leader, is_leader: false });
+            assert_eq!(node.session.managers(), addresses(&[expected]), "{leader:?}");
+        }
+    }
+
+    #[test]
+    fn shutdown_ends_once_the_leader_is_notified() {
+        for (reason, expected) in [
+            (ShutdownReason::DaemonStop, CloseReason::Restart),
+            (ShutdownReason::HostShutdown, CloseReason::Shutdown),
+            (ShutdownReason::Leave, CloseReason::Shutdown),
+        ] {
+            let (mut node, mut out) = (Node::connected_to(KNOWN_LEADER), Vec::new());
+            node.session.start_shutdown(at(0), reason, false);
+            assert!(!node.session.poll_shutdown(at(0), None, &mut out));
+            assert!(matches!(out[0], Output::CloseGracefully(sent) if sent == expected));
+            assert!(node.step(opened(2, KNOWN_LEADER)).is_empty(), "no further session");
+            assert!(!node.is_stopped(1));
+            node.step(Input::Closed(1));
+            assert!(node.is_stopped(1));
+        }
+    }
+
+    #[test]
+    fn shutdown_without_a_session_waits_only_if_one_is_expected() {
+        for (reason, was_leader, millis) in [
+            (ShutdownReason::DaemonStop, false, 0),
+            (ShutdownReason::DaemonStop, true, 1_000),
+            (ShutdownReason::HostShutdown, false, 1_000),
+            (ShutdownReason::HostShutdown, true, 4_000),
+        ] {
+            let mut node = Node::connected_to(KNOWN_LEADER);
+            node.step(Input::Closed(1));
+            node.session.start_shutdown(at(0), reason, was_leader);
+            assert_eq!((0..5_000).find(|n| node.is_stopped(*n)), Some(millis), "{reason:?}");
+        }
+    }
+}

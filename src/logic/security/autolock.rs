@@ -109,3 +109,46 @@ pub fn set_key(key: Option<UnlockKey>) -> Result<Command, WireError> {
     let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());
     Ok(Command::SetResource { kind, name, payload: Autolock { key }.encode()? })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::logic::fixture;
+
+    const KEY: Option<UnlockKey> = Some(UnlockKey([7; 32]));
+
+    fn at(secs: u64) -> Time {
+        Time(0) + Span::from_secs(secs)
+    }
+
+    #[test]
+    fn failed_reseal_is_retried_after_a_delay() {
+        let store = fixture::store(vec![fixture::resource(set_key(KEY).unwrap())]);
+        let reseals = |autolock: &mut AutolockReconciler, secs| {
+            let output = autolock.step(at(secs), &store, false).unwrap();
+            matches!(output, Some(Output::Reseal { key, .. }) if key == KEY)
+        };
+        let mut autolock = AutolockReconciler::default();
+        assert!(reseals(&mut autolock, 0) && !reseals(&mut autolock, 1));
+        autolock.reseal_ended(at(1), false);
+        assert_eq!(autolock.deadline(), Some(at(11)));
+        assert!(!reseals(&mut autolock, 10) && reseals(&mut autolock, 11));
+        autolock.reseal_ended(at(12), true);
+        assert!(!reseals(&mut autolock, 100) && autolock.deadline().is_none());
+    }
+
+    #[test]
+    fn failed_proposal_of_the_initial_key_is_retried_after_a_delay() {
+        let proposes = |autolock: &mut AutolockReconciler, secs, may_propose| {
+            let output = autolock.step(at(secs), &Store::default(), may_propose).unwrap();
+            matches!(output, Some(Output::Propose(_)))
+        };
+        let mut autolock = AutolockReconciler::default();
+        autolock.set_initial_key(KEY);
+        assert!(!proposes(&mut autolock, 0, false));
+        assert!(proposes(&mut autolock, 0, true) && !proposes(&mut autolock, 1, true));
+        autolock.proposal_ended(at(1), false);
+        assert!(!proposes(&mut autolock, 5, true) && proposes(&mut autolock, 6, true));
+        assert!(autolock.is_pending());
+    }
+}

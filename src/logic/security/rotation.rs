@@ -78,6 +78,9 @@ pub struct Rotation {
     retry_at: Option<Time>,
     /// Earliest time to renew the leader's certificate again.
     renew_at: Option<Time>,
+    /// The root that is being distributed, and the nodes that this leader has since seen with a
+    /// stale certificate.
+    distribution: Option<(Vec<u8>, BTreeSet<NodeId>)>,
 }
 
 impl Rotation {
@@ -92,6 +95,7 @@ impl Rotation {
             return;
         };
         let key_age = self.observe(now, record.trust());
+        self.observe_certificates(record, cx);
         if !may_propose {
             return;
         }
@@ -109,8 +113,10 @@ impl Rotation {
         if self.clock_stepped {
             next.renew_since = base_time;
         }
-        if root_due {
+        if root_due && self.has_seen_all_renew(cx) {
             advance_root(&mut next, base_time);
+        } else if root_due {
+            next.renew_since = certificates(cx).map(|(_, it)| it.issued).fold(base_time, Wall::max);
         }
         let advanced = if key_due { self.advance_key(&mut next, cx) } else { Ok(()) };
         match advanced.and_then(|()| record.replace_with(&next).map_err(|err| err.to_string())) {
@@ -160,6 +166,24 @@ impl Rotation {
         now.mono.since(*since)
     }
 
+    /// Records which nodes have a stale certificate while a new root is being distributed.
+    fn observe_certificates(&mut self, record: &TrustRecord, cx: Context<'_>) {
+        let trust = record.trust();
+        let pending = trust.roots.last().filter(|_| trust.next_key.is_some());
+        self.distribution.take_if(|(root, _)| Some(&*root) != pending);
+        let Some(root) = pending else { return };
+        let (_, seen) = self.distribution.get_or_insert_with(|| (root.clone(), BTreeSet::new()));
+        seen.extend(certificates(cx).filter(|(_, it)| record.is_stale(it)).map(|(node, _)| node));
+    }
+
+    /// Whether every node's current certificate is known to have come with the new root. Its date
+    /// does not prove that: a leader whose clock was ahead may have issued it before the rotation
+    /// started. If this is false, all nodes must renew once more.
+    fn has_seen_all_renew(&self, cx: Context<'_>) -> bool {
+        let Some((_, seen)) = &self.distribution else { return true };
+        cx.store.nodes().all(|node| seen.contains(&node.id))
+    }
+
     fn is_key_step_due(&self, now: Wall, age: Span, record: &TrustRecord, cx: Context<'_>) -> bool {
         match record.trust().gossip_keys.as_slice() {
             [] => true,
@@ -194,12 +218,17 @@ impl Rotation {
     }
 }
 
+/// The certificates of the leader and of the nodes that have a session.
+fn certificates(cx: Context<'_>) -> impl Iterator<Item = (NodeId, CertificateId)> {
+    cx.dispatcher.certificates().chain([cx.local])
+}
+
 /// Whether a root rotation is in progress and every node has renewed since its last step.
 fn is_root_step_due(record: &TrustRecord, cx: Context<'_>) -> bool {
     if !record.trust().is_rotating() {
         return false;
     }
-    let certificates: BTreeMap<_, _> = cx.dispatcher.certificates().chain([cx.local]).collect();
+    let certificates: BTreeMap<_, _> = certificates(cx).collect();
     let is_current = |id| certificates.get(&id).is_some_and(|it| !record.is_stale(it));
     is_current(cx.local.0) && cx.store.nodes().all(|node| is_current(node.id))
 }
@@ -211,5 +240,112 @@ fn advance_root(trust: &mut ClusterTrust, now: Wall) {
     } else {
         log::info!("all nodes have certificates from the new root CA; removing the old root");
         trust.finish_rotation();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::ClusterId;
+    use crate::logic::fixture;
+    use crate::logic::manager::Manager;
+    use crate::logic::manager::io::Config;
+    use crate::logic::raft::io::{Recovered, Timing};
+    use crate::model::object::Object;
+
+    const NEW_KEY: [u8; 32] = [2; 32];
+
+    fn at(secs: u64) -> Now {
+        Now { mono: Time(0) + Span::from_secs(secs), wall: Wall(Span::from_secs(secs).0) }
+    }
+
+    /// Node 1 as the leader, with no sessions.
+    struct Leader {
+        rotation: Rotation,
+        store: Store,
+        dispatcher: Dispatcher,
+        trust: ClusterTrust,
+        /// The date of its certificate.
+        issued: Wall,
+    }
+
+    impl Leader {
+        fn of_nodes(count: u128) -> Self {
+            let config = Config {
+                node: NodeId::new(1),
+                cluster: ClusterId::new(1),
+                seed: [1; 32],
+                report_batch: Span::ZERO,
+                snapshot_after_bytes: 1 << 20,
+                advertise: String::new(),
+                feature_level: 1,
+                timing: Timing::default(),
+            };
+            let manager = Manager::new(config, Recovered::default(), at(0)).unwrap();
+            let nodes = (1..=count).map(|id| Object::Node(Box::new(fixture::node(id))));
+            Self {
+                rotation: Rotation::default(),
+                store: fixture::store(nodes.collect()),
+                dispatcher: Dispatcher::new(NodeId::new(1), &manager),
+                trust: fixture::trust(),
+                issued: at(1).wall,
+            }
+        }
+
+        /// Runs one step and commits its proposal.
+        fn step(&mut self, secs: u64) -> &ClusterTrust {
+            let record = fixture::trust_record(self.trust.clone());
+            let cx = Context {
+                local: (NodeId::new(1), CertificateId { root: record.root(), issued: self.issued }),
+                store: &self.store,
+                trust: Some(&record),
+                dispatcher: &self.dispatcher,
+                nodes_with_key: &|_| BTreeSet::new(),
+                new_key: &|| Ok(NEW_KEY),
+            };
+            let mut out = Vec::new();
+            self.rotation.step(at(secs), cx, &mut out);
+            if let Some(Output::Propose(Command::ReplaceResource { payload, .. })) = out.last() {
+                self.trust = ClusterTrust::decode(payload).unwrap();
+                self.rotation.proposal_ended(at(secs).mono, true);
+            }
+            &self.trust
+        }
+    }
+
+    #[test]
+    fn next_gossip_key_is_distributed_before_use() {
+        let mut leader = Leader::of_nodes(2);
+        let old = leader.step(0).gossip_keys[0];
+        leader.rotation.node_removed();
+        assert_eq!(leader.step(1).gossip_keys, [old, NEW_KEY]);
+        assert_eq!(leader.step(2).gossip_keys, [old, NEW_KEY], "no node has acknowledged it");
+        assert_eq!(leader.step(61).gossip_keys, [old, NEW_KEY]);
+        assert_eq!(leader.step(62).gossip_keys, [NEW_KEY]);
+        assert_eq!(leader.step(63).gossip_keys, [NEW_KEY]);
+    }
+
+    #[test]
+    fn certificate_dated_in_the_future_is_renewed_before_a_new_root_issues() {
+        let mut leader = Leader::of_nodes(1);
+        leader.issued = at(1_000).wall;
+        assert!(leader.trust.start_rotation(vec![2], Vec::new(), at(10).wall));
+        let trust = leader.step(10);
+        assert!(trust.next_key.is_some() && trust.renew_since == at(1_000).wall);
+        assert!(leader.step(11).next_key.is_some());
+        leader.issued = at(1_002).wall;
+        assert_eq!(leader.step(12).roots[0], [2]);
+    }
+
+    #[test]
+    fn deadline_is_never_in_the_past() {
+        let at = |secs| at(secs).mono;
+        let mut rotation = Rotation { keys: Some((vec![[1; 32]], at(10))), ..Rotation::default() };
+        assert_eq!(rotation.deadline(at(10)), Some(at(10 + 12 * 3_600)));
+        assert_eq!(rotation.deadline(at(10 + 12 * 3_600)), None);
+        rotation.keys = Some((vec![[1; 32], NEW_KEY], at(10)));
+        rotation.proposal_ended(at(10), false);
+        assert_eq!(rotation.deadline(at(10)), Some(at(15)));
+        assert_eq!(rotation.deadline(at(15)), Some(at(70)));
     }
 }

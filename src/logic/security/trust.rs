@@ -123,3 +123,21 @@ pub fn create(trust: &ClusterTrust) -> Result<Command, WireError> {
     let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());
     Ok(Command::SetResource { kind, name, payload: trust.encode()? })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::logic::fixture;
+
+    #[test]
+    fn reissued_certificate_is_not_stale_when_the_clock_is_behind() {
+        // The leader's clock was ahead when the renewal was forced.
+        let renew_since = Wall(100_000 * SECOND.0 + 999_999);
+        let record = fixture::trust_record(ClusterTrust { renew_since, ..fixture::trust() });
+        let start = record.new_validity(Wall(1), &Store::default()).not_before;
+        let new = CertificateId { root: record.root(), issued: Wall(start.0 - start.0 % SECOND.0) };
+        assert!(!record.is_stale(&new), "{new:?}");
+        assert!(record.is_stale(&CertificateId { issued: renew_since, ..new }));
+        assert!(record.is_stale(&CertificateId { root: RootDigest([2; 32]), ..new }));
+    }
+}
