@@ -53,7 +53,7 @@ pub(crate) const fn send_fail_point(body: &Body) -> &'static str {
         Body::Read { .. } => "send read",
         Body::ReadReply { .. } => "send read reply",
         Body::TimeoutNow => "send timeout now",
-        Body::StaleEpoch => "send given up",
+        Body::StaleEpoch => "send stale epoch",
     }
 }
 
@@ -93,11 +93,11 @@ impl Fault {
     pub(crate) const fn name(&self) -> &'static str {
         match self {
             Self::Crash { power_loss: false, .. } => "kill",
-            Self::Crash { power_loss: true, .. } => "power cut",
+            Self::Crash { power_loss: true, .. } => "power loss",
             Self::CrashAt { .. } => "crash at a fail point",
-            Self::Partition { partition: Partition::Halves { .. }, .. } => "halves",
-            Self::Partition { partition: Partition::OneWay { .. }, .. } => "one-way",
-            Self::Partition { partition: Partition::Ring, .. } => "ring",
+            Self::Partition { partition: Partition::Halves { .. }, .. } => "two-way partition",
+            Self::Partition { partition: Partition::OneWay { .. }, .. } => "one-way partition",
+            Self::Partition { partition: Partition::Ring, .. } => "ring partition",
             Self::Flap { .. } => "flapping",
             Self::DegradedNetwork { .. } => "bad network",
             Self::DiskFull { .. } => "full disk",
@@ -163,6 +163,16 @@ fn random_host_set(rng: &mut Rng, hosts: usize) -> u32 {
     u32::try_from(set).unwrap()
 }
 
+fn random_link_quality(rng: &mut Rng) -> LinkQuality {
+    LinkQuality {
+        delay_min: log_uniform_span(rng, 1, 30),
+        jitter: log_uniform_span(rng, 1, 100),
+        loss: rng.below(200),
+        duplication: rng.below(100),
+        late: rng.below(50),
+    }
+}
+
 fn random_fault(rng: &mut Rng, kind: u64, config: &PlanConfig) -> Fault {
     let node = usize::try_from(rng.below(config.hosts as u64)).unwrap();
     let manager = usize::try_from(rng.below(config.managers as u64)).unwrap();
@@ -206,13 +216,7 @@ fn random_fault(rng: &mut Rng, kind: u64, config: &PlanConfig) -> Fault {
             Fault::Flap { partition, period, times: 2 + rng.below(8) }
         }
         8 => {
-            let quality = LinkQuality {
-                delay_min: log_uniform_span(rng, 1, 30),
-                jitter: log_uniform_span(rng, 1, 100),
-                loss: rng.below(200),
-                duplication: rng.below(100),
-                late: rng.below(50),
-            };
+            let quality = random_link_quality(rng);
             Fault::DegradedNetwork { quality, span: log_uniform_span(rng, 1_000, 30_000) }
         }
         9 => Fault::DiskFull { node: manager, span: log_uniform_span(rng, 500, 20_000) },

@@ -47,13 +47,13 @@ const TESTS: &[Test] = &[
         net::partitions_block_the_expected_links();
         Ok(())
     }),
-    ("swarm_same", || runner::check_determinism("swarm_same", swarm::run)),
+    ("swarm_determinism", || runner::check_determinism("swarm_determinism", swarm::run)),
     ("swarm", || runner::run_seeds("swarm", SWARM_SEEDS, swarm::run)),
-    ("swarm_moves", || {
-        runner::run_seeds("swarm_moves", RARE_SCENARIO_SEEDS, swarm::run_with_rebalancing)
+    ("swarm_rebalance", || {
+        runner::run_seeds("swarm_rebalance", RARE_SCENARIO_SEEDS, swarm::run_with_rebalancing)
     }),
-    ("swarm_ruin", || {
-        runner::run_seeds("swarm_ruin", RARE_SCENARIO_SEEDS, swarm::run_with_quorum_loss)
+    ("swarm_quorum_loss", || {
+        runner::run_seeds("swarm_quorum_loss", RARE_SCENARIO_SEEDS, swarm::run_with_quorum_loss)
     }),
     ("swarm_volumes", || {
         runner::run_seeds("swarm_volumes", RARE_SCENARIO_SEEDS, swarm::run_with_volumes)
@@ -61,8 +61,8 @@ const TESTS: &[Test] = &[
     ("swarm_files", || {
         runner::run_seeds("swarm_files", RARE_SCENARIO_SEEDS, swarm::run_with_files)
     }),
-    ("swarm_points", swarm::fail_points::run_all),
-    ("raft_same", || runner::check_determinism("raft_same", raft_alone::run)),
+    ("swarm_fail_points", swarm::fail_points::run_all),
+    ("raft_determinism", || runner::check_determinism("raft_determinism", raft_alone::run)),
     ("raft_alone", || runner::run_seeds("raft_alone", RAFT_SEEDS, raft_alone::run)),
 ];
 

@@ -191,7 +191,7 @@ fn summary(seeds: u64, stats: &RunStats) -> String {
     let counts: Vec<String> =
         stats.counts.iter().map(|(name, times)| format!("{name} {times}")).collect();
     let hours = stats.span.0 as f64 / 3.6e9;
-    format!("{seeds} seeds, {hours:.1} simulated hours; faults: {}", counts.join(", "))
+    format!("{seeds} seeds, {hours:.1} simulated hours; events: {}", counts.join(", "))
 }
 
 /// Shrinks a failure by dropping unneeded faults, and prints how to reproduce it.

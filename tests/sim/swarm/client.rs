@@ -17,8 +17,8 @@ use crate::trace::trace;
 /// Client request timeout.
 const REQUEST_TIMEOUT: Span = Span::from_secs(3);
 
-/// First request id for joins. Client request ids start at 1.
-pub(super) const JOIN_REQUESTS: RequestId = RequestId::new(1 << 100);
+/// First request id for clients. A join uses its node id, which is lower.
+const CLIENT_REQUESTS: u128 = 1_000_000;
 
 /// The request in flight.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub(crate) struct ResponseHistory {
 }
 
 impl ResponseHistory {
-    /// Discards history after index `held`. Returns the number of acknowledged writes lost.
+    /// Discards history after index `retained`. Returns the number of acknowledged writes lost.
     pub(crate) fn discard_after(&mut self, retained: u64, old: &ReferenceState) -> u64 {
         let all = self.first_responses.len();
         let is_retained = |request: &RequestId| {
@@ -74,7 +74,7 @@ impl Client {
         Self { current: None, timer_generation: number * 1_000_000, hint: None, pause }
     }
 
-    /// Lowers the read floor after the entries beyond `held` were discarded.
+    /// Lowers the read floor after the entries beyond `retained` were discarded.
     pub(crate) fn discard_after(&mut self, retained: u64) {
         if let Some(current) = &mut self.current {
             current.min_index = current.min_index.min(retained);
@@ -96,7 +96,7 @@ impl World {
                     .schedule(Span::from_millis(500), Event::Client(client, timer_generation));
             };
             self.requests += 1;
-            let request = RequestId::new(self.requests);
+            let request = RequestId::new(CLIENT_REQUESTS + self.requests);
             trace!(self.now, "client {client} sends {request:?} {}", format_command(&command));
             let min_index = self.responses.min_index;
             if matches!(command, Command::Transfer { .. }) {
@@ -141,9 +141,6 @@ impl World {
             Err(
                 CommandError::NotLeader { .. } | CommandError::Unavailable | CommandError::Busy(_),
             ) => {}
-            // A joining node retries with the same id, so a request that a full disk rejected can
-            // still succeed.
-            Err(CommandError::Storage(_)) if request >= JOIN_REQUESTS => {}
             Err(_) => {
                 // For a retried request, the other attempt may still be accepted: the client
                 // ignores the first response.

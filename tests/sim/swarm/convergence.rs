@@ -37,7 +37,7 @@ impl World {
     pub(super) fn is_converged(&self) -> bool {
         self.clients_are_done()
             && self.managers_agree()
-            && self.machines.iter().all(|it| it.joined && it.session.is_some())
+            && self.machines.iter().all(|it| it.has_session())
             && self.reference.store.services().all(|service| self.is_service_converged(service))
             && self.no_orphan_runs()
             && self.no_unhealthy_task_serves()
@@ -261,16 +261,16 @@ impl World {
         for (n, it) in self.machines.iter().enumerate() {
             let raft = it.manager.as_ref().map(skep::logic::manager::Manager::raft);
             text += &format!(
-                "{n} {} up {} leads {} term {:?} members {:?} index {:?} joined {} session {} \
-                 cut {} containers {}\n",
+                "{n} {} up {} leader {} term {:?} members {:?} index {:?} joined {} session {} \
+                 truncated {} containers {}\n",
                 it.id,
                 it.is_up(),
                 it.is_leader(),
                 raft.map(skep::logic::raft::Raft::term),
                 raft.map(skep::logic::raft::Raft::members),
                 it.manager.as_ref().map(|manager| manager.store().index()),
-                it.joined,
-                it.session.is_some(),
+                it.has_joined(),
+                it.has_session(),
                 it.disk.is_truncated(),
                 it.runtime.running().count(),
             );

@@ -1,23 +1,21 @@
 //! Event handling for the swarm simulation: messages, faults, crashes and restarts.
 
-use skep::base::id::{NodeId, RequestId};
+use skep::base::id::NodeId;
 use skep::base::time::{Span, Time, Wall};
+use skep::logic::dispatcher::io as dio;
 use skep::logic::manager::io as mio;
 use skep::logic::raft::io::Members;
+use skep::logic::worker_session as sio;
 use skep::model::cluster::BootstrapOptions;
 
-use super::client::JOIN_REQUESTS;
+use super::autolock::Seal;
+use super::certificates::Credentials;
+use super::connections::Side;
+use super::event_loop::Waiter;
+use super::machine::random_bytes;
 use super::{Event, MachineEvent, STABLE_AFTER, World};
 use crate::faults::{ArmedCrash, Fault, count};
 use crate::trace::{self, trace};
-
-/// Client numbers from this value up denote joining hosts.
-const JOIN_CLIENT_BASE: usize = 1_000;
-
-/// One request id per node id, so that a retried join is idempotent.
-fn join_request(node: NodeId) -> RequestId {
-    RequestId::new(JOIN_REQUESTS.0.0 + node.0.0)
-}
 
 impl World {
     pub(super) fn handle_event(&mut self, event: Event) {
@@ -56,16 +54,8 @@ impl World {
                 self.on_container_exit(machine, task, pid, code)
             }
             Event::Lease(machine, until) => self.check_lease(machine, until),
-            Event::Stream(machine, number, start_machine) => {
-                self.deliver_next(machine, number, start_machine)
-            }
-            Event::Ping(machine, number) => self.ping(machine, number),
-            Event::Connect(machine, incarnation) => self.connect(machine, incarnation),
-            Event::LivenessCheck(manager, incarnation) => self.check_liveness(manager, incarnation),
-            Event::Join(machine, incarnation) => self.join(machine, incarnation),
-            Event::Response(client, request, reply) if client >= JOIN_CLIENT_BASE => {
-                self.on_join_response(client - JOIN_CLIENT_BASE, request, reply.is_ok());
-            }
+            Event::Stream(number, from) => self.deliver_next(number, from),
+            Event::Ping(number) => self.ping(number),
             Event::Response(client, request, reply) => {
                 self.deliver_response(client, request, *reply)
             }
@@ -95,114 +85,87 @@ impl World {
             Event::RestoreNetwork => self.net.quality = self.normal_quality,
             Event::FreeDiskSpace(machine) => self.machines[machine].disk.full = false,
             Event::RestoreDiskSpeed(machine) => self.machines[machine].disk.fsync = self.fsync,
-            Event::ShutdownDone(machine, incarnation, downtime)
-                if self.machines[machine].incarnation == incarnation =>
-            {
-                self.crash(machine, false, downtime);
-            }
-            Event::ShutdownDone(..) => {}
         }
         self.invariant_one_container_runs_in_a_slot();
     }
 
     fn handle_machine_event(&mut self, machine: usize, machine_event: MachineEvent) {
         match machine_event {
-            MachineEvent::DiskDone => self.on_disk_done(machine),
+            MachineEvent::DiskDone => return self.on_disk_done(machine),
             MachineEvent::DiskRefused(ticket) => {
                 self.machines[machine].disk.resume();
                 let reason = "no space left on device".to_owned();
                 self.step_manager(machine, mio::Input::PersistRefused { ticket, reason });
-                self.start_disk(machine);
+                return self.start_disk(machine);
             }
             MachineEvent::Action(task, action, record) => {
-                self.perform_action(machine, task, &action, record.as_deref(), true);
+                return self.perform_action(machine, task, &action, record.as_deref(), true);
             }
-            MachineEvent::Probe(task, pid, probed) => self.finish_probe(machine, task, pid, probed),
-            MachineEvent::Worker(input) => self.step_worker(machine, *input),
+            MachineEvent::Probe(task, pid, probed) => {
+                return self.finish_probe(machine, task, pid, probed);
+            }
+            MachineEvent::Worker(input) => return self.step_worker(machine, *input),
             MachineEvent::Command(request, command, client) => {
                 if self.machines[machine].manager.is_some() {
-                    self.machines[machine].waiting.insert(request, client);
-                    self.step_manager(machine, mio::Input::Command { request, command: *command });
+                    self.submit(machine, request, *command, Waiter::Client(client));
                 }
             }
+            MachineEvent::Connect => self.connect(machine),
+            MachineEvent::SessionFlushed(number) => {
+                self.step_session(machine, sio::Input::Closed(number))
+            }
+            MachineEvent::KernelResponded(node) => {
+                self.step_dispatcher(machine, dio::Input::ProbeAnswered(node))
+            }
+            MachineEvent::Join => self.request_join(machine),
+            MachineEvent::JoinRequest(request) => self.admit_join(machine, *request),
+            MachineEvent::Joined(response) => self.complete_join(machine, *response),
+            MachineEvent::JoinRefused => self.leave_and_rejoin(machine),
+            MachineEvent::RenewalRequest(caller) => self.issue_renewal(machine, caller),
+            MachineEvent::Renewed(credentials) => self.complete_renewal(machine, *credentials),
+            MachineEvent::Resealed => self.finish_reseal(machine),
         }
-    }
-
-    /// Sends a join request to the leader for a host that has not joined yet.
-    fn join(&mut self, machine: usize, incarnation: u64) {
-        let it = &self.machines[machine];
-        if it.incarnation != incarnation || it.joined {
-            return;
-        }
-        self.schedule(Span::from_secs(1), Event::Join(machine, incarnation));
-        let is_reachable_leader = |n: &usize| {
-            let is_running = self.machines[*n].frozen_until <= self.now;
-            is_running && self.machines[*n].is_leader() && self.are_connected(machine, *n)
-        };
-        let leader = (0..self.machines.len()).find(is_reachable_leader);
-        let Some(leader) = leader else { return };
-        let request = join_request(self.machines[machine].id);
-        let command = Box::new(self.join_command(machine));
-        let incarnation = self.machines[leader].incarnation;
-        let wait = self.net.delay(&mut self.rng);
-        let machine_event = MachineEvent::Command(request, command, JOIN_CLIENT_BASE + machine);
-        self.schedule(wait, Event::Machine(leader, incarnation, machine_event));
-    }
-
-    /// Asks the leader to record the address of this host's manager.
-    pub(super) fn report_address(&mut self, machine: usize, leader: usize) {
-        let at = u128::from(self.now.0) * 100 + machine as u128;
-        let command = Box::new(self.join_command(machine));
-        let machine_event = MachineEvent::Command(
-            RequestId::new((1 << 101) + at),
-            command,
-            JOIN_CLIENT_BASE + machine,
-        );
-        let incarnation = self.machines[leader].incarnation;
-        self.schedule(Span(1), Event::Machine(leader, incarnation, machine_event));
-    }
-
-    fn on_join_response(&mut self, machine: usize, request: RequestId, accepted: bool) {
-        let it = &mut self.machines[machine];
-        let same = request == join_request(it.id);
-        if accepted && same && !it.joined {
-            trace!(self.now, "{machine} has joined as {}", it.id);
-            it.joined = true;
-        }
+        self.run_event_loop(machine);
     }
 
     pub(super) fn start_machine(&mut self, machine: usize) {
-        let now = self.now;
+        trace!(self.now, "{machine} starts as {}", self.machines[machine].id);
         let no_cluster = self.reference.store.cluster().is_none();
-        let first = machine == 0 && self.machines[machine].replacement_count == 0 && no_cluster;
-        let sole = first && self.manager_count() == 1;
-        let it = &mut self.machines[machine];
-        it.start(&mut self.rng, now, sole);
-        let incarnation = it.incarnation;
-        trace!(now, "{machine} starts as {}", it.id);
-        if first {
-            it.joined = true;
-            let clock_now = it.clock.now(now);
-            let description = it.description();
-            let mut out = Vec::new();
-            if let Some(manager) = &mut it.manager {
-                let rebalance = self.scenario.rebalance;
-                manager.set_bootstrap_options(BootstrapOptions {
-                    rebalance,
-                    ..BootstrapOptions::default()
-                });
-                manager.step(clock_now, mio::Input::Tick, &mut out);
-                manager.bootstrap(clock_now, description, &mut out);
-            }
-            self.after_manager_step(machine, out);
+        if machine == 0 && self.machines[machine].replacement_count == 0 && no_cluster {
+            self.init_cluster(machine);
         } else {
+            self.machines[machine].start(&mut self.rng, self.now);
             self.check_committed(machine);
         }
-        if self.machines[machine].incarnation == incarnation {
+        self.run_event_loop(machine);
+        if self.machines[machine].is_up() {
             let wait = self.random_delay(50);
-            self.schedule(wait, Event::Connect(machine, incarnation));
-            self.schedule(wait, Event::Join(machine, incarnation));
+            self.schedule_on(machine, wait, MachineEvent::Connect);
+            self.schedule_on(machine, wait, MachineEvent::Join);
         }
+    }
+
+    /// Starts a host with `skep init`, sometimes with `--autolock`.
+    fn init_cluster(&mut self, machine: usize) {
+        let (root, unlock_key) = (random_bytes(&mut self.extra_rng), self.random_unlock_key(4));
+        let it = &mut self.machines[machine];
+        let now = it.clock.now(self.now);
+        it.credentials = Some(Credentials::for_first_manager(&root, now.wall));
+        it.start(&mut self.rng, self.now);
+        it.daemon.initial_root = Some(root.to_vec());
+        it.daemon.autolock.set_initial_key(unlock_key);
+        let description = it.description();
+        let mut out = Vec::new();
+        if let Some(manager) = &mut it.manager {
+            let rebalance = self.scenario.rebalance;
+            manager.set_bootstrap_options(BootstrapOptions {
+                rebalance,
+                ..BootstrapOptions::default()
+            });
+            manager.step(now, mio::Input::Tick, &mut out);
+            manager.bootstrap(now, description, &mut out);
+        }
+        self.after_manager_step(machine, out);
     }
 
     /// Crashes the host if this fail point is armed and due. Returns true if it crashed.
@@ -269,13 +232,8 @@ impl World {
             self.update_running(machine);
         }
         self.schedule(downtime, Event::Restart(machine));
-        for other in 0..self.machines.len() {
-            let session = self.machines[other].session.as_ref();
-            if let Some(session) = session.filter(|session| session.manager == machine) {
-                // Peers detect a killed process immediately, but a power loss only later.
-                let wait = Span::from_millis(if power_loss { 1_300 } else { 5 });
-                self.schedule(wait, Event::Ping(other, session.number));
-            }
+        for side in [Side::Worker, Side::Leader] {
+            self.close_ends_of(machine, side, power_loss);
         }
     }
 
@@ -337,19 +295,6 @@ impl World {
         }
     }
 
-    /// Shuts a daemon down gracefully. A leader first tries to transfer leadership.
-    fn stop_gracefully(&mut self, machine: usize, downtime: Span) {
-        let it = &self.machines[machine];
-        if !it.is_up() || it.frozen_until > self.now {
-            return self.crash(machine, false, downtime);
-        }
-        let (incarnation, was_leader) = (it.incarnation, it.is_leader());
-        self.step_manager(machine, mio::Input::Stopping);
-        count(&mut self.counts, "leaders stopped gracefully", u64::from(was_leader));
-        let wait = Span::from_millis(self.extra_rng.below(1_000));
-        self.schedule(wait, Event::ShutdownDone(machine, incarnation, downtime));
-    }
-
     /// Notifies a random subset of managers that their peers are reachable again.
     fn notify_reachable_peers(&mut self) {
         for one in 0..self.machines.len() {
@@ -392,7 +337,8 @@ impl World {
         it.id = NodeId::new(it.replacement_count * 100 + machine as u128 + 1);
         it.disk.wipe(self.fsync);
         it.runtime = super::runtime::SimRuntime::default();
-        it.joined = false;
+        (it.credentials, it.seal) = (None, Seal::default());
+        (it.stored_managers, it.gossip_keys) = (Vec::new(), Vec::new());
         self.update_running(machine);
     }
 

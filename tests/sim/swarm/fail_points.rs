@@ -12,7 +12,7 @@ use crate::runner::{RunOptions, env_number, print_line, shrink_and_report, try_r
 
 /// Fail points that the random plans do not use.
 const EXTRA_FAIL_POINTS: &[&str] =
-    &["send read", "send read reply", "removed", "probe", "unwanted"];
+    &["send read", "send read reply", "removed", "probe", "cancel prepare"];
 
 /// Has no "before" variant: the disk has already saved the snapshot, and "save snapshot" covers the
 /// time before.
@@ -56,7 +56,7 @@ pub(crate) fn run_all() -> Result<(), String> {
         }
     });
     let failed = failed.into_inner().unwrap();
-    print_line(&format!("swarm_points: {} fail points, {} failed", all.len(), failed.len()));
+    print_line(&format!("swarm_fail_points: {} fail points, {} failed", all.len(), failed.len()));
     if failed.is_empty() { Ok(()) } else { Err(failed.join("; ")) }
 }
 
@@ -69,7 +69,7 @@ fn crash_at(point: FailPoint) -> Result<(), String> {
             Ok(stats) if stats.counts.contains_key("fail point crashes") => return Ok(()),
             Ok(_) => {}
             Err(reason) => {
-                shrink_and_report("swarm_points", run, &options, &reason);
+                shrink_and_report("swarm_fail_points", run, &options, &reason);
                 return Err(format!("{point:?}: {reason}"));
             }
         }

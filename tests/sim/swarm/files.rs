@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 
 use skep::base::id::NodeId;
 use skep::logic::manager::io::{Assignments, Command, Payload};
+use skep::logic::security::autolock::stored_key;
 use skep::logic::worker::io::Prepare;
 use skep::model::cluster::FEATURE_LEVEL;
 use skep::model::payload::FileRef;
 use skep::model::protocol::delivery::Key;
 use skep::model::security::registry_auth;
-use skep::model::security::unlock_key;
-use skep::model::security::unlock_key::{Autolock, UnlockKey};
 use skep::model::service::ContainerSpec;
 use skep::model::task::Task;
 
@@ -51,11 +50,7 @@ impl World {
         let (kind, name, payload) = match self.rng.below(7) {
             0..=2 => return Command::CreateSecret(payload),
             3 => return Command::CreateConfig(payload),
-            4 => {
-                let key = self.rng.one_in(2).then_some(UnlockKey([1; 32]));
-                let name = unlock_key::RESOURCE_NAME.to_owned();
-                (unlock_key::RESOURCE_KIND, name, Autolock { key }.encode().unwrap())
-            }
+            4 => return self.autolock_command(),
             _ => {
                 let name = registry_auth::resource_name("run").unwrap();
                 let old = self.reference.store.resource_named(registry_auth::KIND, &name);
@@ -111,8 +106,7 @@ impl World {
     /// Its disk has the same, or nothing with autolock.
     pub(super) fn files_are_delivered(&self) -> bool {
         let store = &self.reference.store;
-        let lock = store.resource_named(unlock_key::RESOURCE_KIND, unlock_key::RESOURCE_NAME);
-        let autolock = lock.is_some_and(|it| Autolock::decode(&it.payload).unwrap().key.is_some());
+        let autolock = stored_key(store).unwrap().is_some();
         let has_expected_files = |it: &Machine| {
             let Some(cached) = it.worker.as_ref().map(|worker| worker.cached_files()) else {
                 return false;

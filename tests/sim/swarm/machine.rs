@@ -1,23 +1,27 @@
 //! A simulated host: its daemon (a worker and optionally a manager), disk, clock and containers.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use skep::base::id::{ClusterId, NodeId, RequestId};
+use skep::base::id::{ClusterId, NodeId};
 use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};
-use skep::logic::failure_detector::FailureDetector;
 use skep::logic::manager::Manager;
 use skep::logic::manager::io as mio;
 use skep::logic::mesh::MeshRecords;
 use skep::logic::raft::io::{Entry, Timing, Write};
+use skep::logic::security::trust::TrustRecord;
 use skep::logic::worker::Worker;
 use skep::logic::worker::io as wio;
 use skep::model::node::{NodeDescription, Platform};
+use skep::model::protocol::peer::ManagerAddress;
 use skep::model::protocol::route::RouteTable;
 
+use super::autolock::Seal;
+use super::certificates::{Credentials, digests};
+use super::event_loop::Daemon;
 use super::runtime::SimRuntime;
-use super::session::Session;
 use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::faults::ArmedCrash;
@@ -25,14 +29,15 @@ use crate::faults::ArmedCrash;
 /// A manager saves a snapshot after this many bytes of entries.
 const SNAPSHOT_BYTES: u64 = 20_000;
 
-pub(crate) struct Machine {
+pub(super) struct Machine {
     pub id: NodeId,
     /// The workload may make this node a manager.
     pub can_manage: bool,
-    /// The certificate has the manager role, so the daemon starts a manager.
+    /// The certificate has the manager role, or the host will join with a manager token.
     pub is_manager: bool,
     pub manager: Option<Manager>,
     pub worker: Option<Worker>,
+    pub daemon: Daemon,
     pub disk: Disk,
     pub runtime: SimRuntime,
     pub clock: Clock,
@@ -40,8 +45,6 @@ pub(crate) struct Machine {
     pub powered_on: bool,
     /// Incarnation of the daemon process.
     pub incarnation: u64,
-    /// Number of times its manager lost leadership.
-    pub leadership_generation: u64,
     pub frozen_until: Time,
     pub wake_at: Option<Time>,
     /// The daemon's mesh records when it last exited.
@@ -53,21 +56,20 @@ pub(crate) struct Machine {
     pub log: BTreeMap<u64, Entry>,
     /// Highest commit index observed.
     pub seen_commit: u64,
-    /// The node has joined the cluster.
-    pub joined: bool,
+    /// The host does not join before this time, unless the faults have stopped.
+    pub join_at: Time,
+    /// `None` until the node has joined.
+    pub credentials: Option<Credentials>,
+    /// The manager addresses on disk.
+    pub stored_managers: Vec<ManagerAddress>,
+    pub gossip_keys: Vec<[u8; 32]>,
+    pub seal: Seal,
     /// The leader according to this host's manager.
     pub leader: Option<NodeId>,
-    /// Its worker's session.
-    pub session: Option<Session>,
     /// Since when the worker has been fully synchronized with its session's leader.
     pub synced_since: Option<Time>,
     /// When a leader last considered this node not ready.
     pub last_not_ready: Option<Time>,
-    /// The manager's view of the workers while it is the leader.
-    pub membership: FailureDetector,
-    /// Clients waiting for this manager: request → client.
-    pub waiting: BTreeMap<RequestId, usize>,
-    pub saving: bool,
     pub replacement_count: u128,
     /// The highest feature level that this host's release supports.
     pub feature_level: u32,
@@ -75,8 +77,10 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new(index: usize, is_manager: bool, rng: &mut Rng, fsync: Span) -> Self {
+        let id = NodeId::new(index as u128 + 1);
         Self {
-            id: NodeId::new(index as u128 + 1),
+            id,
+            daemon: Daemon::new(id, Vec::new()),
             can_manage: is_manager,
             is_manager,
             manager: None,
@@ -86,7 +90,6 @@ impl Machine {
             clock: Clock::new(rng, Time(0)),
             powered_on: false,
             incarnation: 0,
-            leadership_generation: 0,
             frozen_until: Time(0),
             wake_at: None,
             cached_mesh: MeshRecords::default(),
@@ -94,14 +97,14 @@ impl Machine {
             armed_crash: None,
             log: BTreeMap::new(),
             seen_commit: 0,
-            joined: false,
+            join_at: Time(0),
+            credentials: None,
+            stored_managers: Vec::new(),
+            gossip_keys: Vec::new(),
+            seal: Seal::default(),
             leader: None,
-            session: None,
             synced_since: None,
             last_not_ready: None,
-            membership: FailureDetector::default(),
-            waiting: BTreeMap::new(),
-            saving: false,
             replacement_count: 0,
             feature_level: 1,
         }
@@ -113,6 +116,7 @@ impl Machine {
         NodeDescription {
             hostname: format!("pi-{:?}", self.id.0.0),
             platform,
+            engine_version: "sim".to_owned(),
             nano_cpus: 4_000_000_000,
             memory_bytes: 4 << 30,
             feature_level: Some(self.feature_level).filter(|level| *level > 1),
@@ -120,24 +124,26 @@ impl Machine {
         }
     }
 
-    pub(crate) fn advertise(&self) -> String {
-        format!("10.9.0.{}:2377", self.id.0.0 % 200)
+    pub(crate) fn address(&self) -> SocketAddr {
+        let [.., high, low] = self.id.0.0.to_be_bytes();
+        SocketAddr::from(([10, 9, high, low], 2377))
     }
 
     /// Starts the daemon from its persisted state.
-    pub(crate) fn start(&mut self, rng: &mut Rng, now: Time, single_manager: bool) {
+    pub(crate) fn start(&mut self, rng: &mut Rng, now: Time) {
         self.powered_on = true;
         let clock_now = self.clock.now(now);
-        if self.is_manager {
+        self.daemon = Daemon::new(self.id, self.stored_managers.clone());
+        if self.is_manager && self.has_joined() {
             self.start_manager(rng, now);
         }
         let config = wio::Config {
             node: self.id,
             description: self.description(),
-            seed: seed(rng),
+            seed: random_bytes(rng),
             recovered: self.runtime.recover_tasks(),
             fence: self.runtime.fence(),
-            single_manager,
+            single_manager: self.has_joined() && self.stored_managers.is_empty(),
             sealed: self.runtime.sealed.clone(),
             // Mesh records survive only a graceful shutdown.
             previous_mesh: Some(std::mem::take(&mut self.cached_mesh))
@@ -145,7 +151,7 @@ impl Machine {
                 .or_else(|| Some(MeshRecords::default())),
         };
         self.worker = Some(Worker::new(config, clock_now));
-        self.saving = false;
+        self.daemon.worker_inputs.push_back(wio::Input::Tick);
         self.update_deadline(now);
     }
 
@@ -154,10 +160,10 @@ impl Machine {
         let config = mio::Config {
             node: self.id,
             cluster: ClusterId::new(1),
-            seed: seed(rng),
+            seed: random_bytes(rng),
             report_batch: Span::from_millis(100),
             snapshot_after_bytes: SNAPSHOT_BYTES,
-            advertise: self.advertise(),
+            advertise: self.address().to_string(),
             feature_level: self.feature_level,
             timing: Timing::default(),
         };
@@ -174,21 +180,20 @@ impl Machine {
         (self.manager, self.leader) = (None, None);
         self.is_manager = false;
         self.disk.wipe(fsync);
-        self.membership = FailureDetector::default();
-        self.waiting.clear();
+        self.seal = Seal::default();
+        self.daemon.clear_manager_state();
     }
 
     /// Kills the daemon. Containers keep running.
     pub(crate) fn stop(&mut self) {
         self.cached_mesh =
             self.worker.as_ref().map(|worker| worker.mesh_records().clone()).unwrap_or_default();
-        (self.manager, self.worker, self.session) = (None, None, None);
+        (self.manager, self.worker) = (None, None);
         (self.wake_at, self.armed_crash, self.leader) = (None, None, None);
         self.incarnation += 1;
         self.frozen_until = Time(0);
         self.synced_since = None;
-        self.membership = FailureDetector::default();
-        self.waiting.clear();
+        self.daemon = Daemon::new(self.id, Vec::new());
         self.runtime.probing.clear();
     }
 
@@ -212,16 +217,32 @@ impl Machine {
         self.manager.is_some() && self.leader == Some(self.id)
     }
 
-    /// Whether this host's manager is the only voter.
-    pub(crate) fn is_sole_manager(&self) -> bool {
-        let members = self.manager.as_ref().map(|manager| manager.raft().members());
-        members.is_some_and(|it| it.voters.len() == 1 && it.voters.contains(&self.id))
+    pub(crate) const fn has_joined(&self) -> bool {
+        self.credentials.is_some()
+    }
+
+    /// Whether the worker is connected to a leader, which may be the local manager.
+    pub(crate) const fn has_session(&self) -> bool {
+        self.daemon.connection.is_some() || self.daemon.leadership.is_some()
+    }
+
+    /// The manager and its trust, if this host is a leader that can issue certificates.
+    pub(crate) fn issuer(&self) -> Option<(&Manager, &TrustRecord)> {
+        self.daemon.leadership.as_ref()?;
+        self.manager.as_ref().zip(self.daemon.trust.as_ref())
+    }
+
+    pub(crate) fn set_roots(&mut self, roots: &[Vec<u8>]) {
+        if let Some(credentials) = &mut self.credentials {
+            credentials.roots = digests(roots);
+        }
     }
 
     pub(crate) fn update_deadline(&mut self, now: Time) {
         let manager = self.manager.as_ref().and_then(Manager::deadline);
         let worker = self.worker.as_ref().and_then(Worker::deadline);
-        let first = [manager, worker].into_iter().flatten().min();
+        let daemon = self.daemon.deadline(self.clock.mono(now));
+        let first = [manager, worker, daemon].into_iter().flatten().min();
         self.wake_at =
             first.map(|local| self.clock.true_time_at(local).max(now).max(self.frozen_until));
     }
@@ -244,6 +265,6 @@ impl Machine {
     }
 }
 
-fn seed(rng: &mut Rng) -> [u8; 32] {
+pub(super) fn random_bytes(rng: &mut Rng) -> [u8; 32] {
     std::array::from_fn(|_| u8::try_from(rng.below(256)).unwrap())
 }

@@ -1,24 +1,30 @@
-//! Simulates a whole swarm: production managers and workers, clients, and injected faults.
+//! Simulates a whole swarm: the production state machines of every node, clients, and injected faults.
 
 mod actions;
+mod autolock;
+mod certificates;
 mod client;
+mod connections;
 mod convergence;
+mod discovery;
+mod event_loop;
 mod events;
 pub(crate) mod fail_points;
 mod files;
+mod joins;
 mod machine;
 mod outputs;
 mod quorum_loss;
 mod rebalance;
 mod reference;
+mod rotation;
 mod running;
 mod runtime;
-pub(crate) mod session;
 mod sessions;
 mod volumes;
 mod workload;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep::base::id::{NodeId, RequestId, TaskId};
 use skep::base::rng::Rng;
@@ -27,7 +33,10 @@ use skep::logic::manager::io as mio;
 use skep::logic::raft::io::{Message, Ticket, Write};
 use skep::logic::worker::io as wio;
 
+use self::certificates::Credentials;
 use self::client::{Client, ResponseHistory};
+use self::connections::{Connection, Side};
+use self::joins::{Caller, JoinRequest, JoinResponse};
 use self::machine::Machine;
 use self::quorum_loss::QuorumLoss;
 use self::reference::ReferenceState;
@@ -81,10 +90,10 @@ const FAIL_POINTS: &[&str] = &[
     "act kill",
     "act clean",
     "act remove",
-    "act remember",
+    "act persist",
     "routes",
     "report",
-    "keep fence",
+    "persist fence",
 ];
 
 pub(super) enum MachineEvent {
@@ -95,6 +104,20 @@ pub(super) enum MachineEvent {
     /// A health probe of the container with this pid finishes.
     Probe(TaskId, u32, wio::ProbeResult),
     Command(RequestId, Box<mio::Command>, usize),
+    /// Try to open a session.
+    Connect,
+    /// The last message of a gracefully closed session has been sent.
+    SessionFlushed(u64),
+    KernelResponded(NodeId),
+    /// Try to join.
+    Join,
+    JoinRequest(Box<JoinRequest>),
+    Joined(Box<JoinResponse>),
+    /// An earlier attempt added the node, and it has been removed since.
+    JoinRefused,
+    RenewalRequest(Caller),
+    Renewed(Box<Credentials>),
+    Resealed,
 }
 
 pub(super) enum Event {
@@ -105,12 +128,9 @@ pub(super) enum Event {
     Exit(usize, TaskId, u32, i32),
     /// A host's container lease expires unless it was renewed.
     Lease(usize, Time),
-    /// The next message of a session stream arrives: host, session, whether it goes to the manager.
-    Stream(usize, u64, bool),
-    Ping(usize, u64),
-    Connect(usize, u64),
-    LivenessCheck(usize, u64),
-    Join(usize, u64),
+    /// The next message from this side of a connection arrives.
+    Stream(u64, Side),
+    Ping(u64),
     Response(usize, RequestId, Box<Result<mio::Reply, mio::CommandError>>),
     Client(usize, u64),
     Restart(usize),
@@ -121,8 +141,6 @@ pub(super) enum Event {
     QuorumLoss(quorum_loss::Step),
     FreeDiskSpace(usize),
     RestoreDiskSpeed(usize),
-    /// A graceful shutdown finishes. The host stays down for the given span.
-    ShutdownDone(usize, u64, Span),
 }
 
 /// The state of the whole simulation.
@@ -148,11 +166,14 @@ pub(crate) struct World {
     faults_enabled: bool,
     fault_phase: Span,
     last_partition_id: u64,
-    sessions: u64,
+    connections: BTreeMap<u64, Connection>,
+    last_connection: u64,
+    /// Number of client requests.
     requests: u128,
+    daemon_requests: u128,
     /// A disk lost acknowledged writes.
     writes_lost: bool,
-    leaders: std::collections::BTreeMap<u64, NodeId>,
+    leaders: BTreeMap<u64, NodeId>,
     scenario: Scenario,
     /// A separate generator for features added later, so that existing seeds keep their runs.
     scenario_rng: Rng,
@@ -256,39 +277,61 @@ impl World {
             faults_enabled: true,
             fault_phase: to,
             last_partition_id: 0,
-            sessions: 0,
+            connections: BTreeMap::new(),
+            last_connection: 0,
+            daemon_requests: 0,
             requests: 0,
             writes_lost: false,
-            leaders: std::collections::BTreeMap::new(),
+            leaders: BTreeMap::new(),
             scenario,
             scenario_rng: Rng::new(options.seed ^ 0x3012_e000),
             extra_rng: Rng::new(options.seed ^ 0x1a7e_0000),
             quorum_loss: QuorumLoss::default(),
             volume_data: volumes::VolumeData::default(),
         };
-        for machine in 0..world.machines.len() {
-            world.machines[machine].feature_level = world.feature_level();
-            world.start_machine(machine);
-        }
-        for fault in 0..world.plan.len() {
-            world.queue.push(world.plan[fault].0, Event::Fault(fault));
-        }
-        if scenario.quorum_loss {
-            let at = Span::from_secs(10 + world.scenario_rng.below(50));
-            world.schedule(at, Event::QuorumLoss(quorum_loss::Step::Start));
-        }
-        for client in 0..world.clients.len() {
-            world.schedule(Span::from_millis(500), Event::Client(client, 0));
-        }
+        world.start();
         world
+    }
+
+    /// Starts the hosts and schedules the faults and the clients.
+    fn start(&mut self) {
+        for machine in 0..self.machines.len() {
+            self.machines[machine].feature_level = self.feature_level();
+            if !self.machines[machine].can_manage && self.extra_rng.one_in(3) {
+                self.machines[machine].join_at = Time(self.extra_rng.below(self.fault_phase.0));
+            }
+            self.start_machine(machine);
+        }
+        for fault in 0..self.plan.len() {
+            self.queue.push(self.plan[fault].0, Event::Fault(fault));
+        }
+        if self.scenario.quorum_loss {
+            let at = Span::from_secs(10 + self.scenario_rng.below(50));
+            self.schedule(at, Event::QuorumLoss(quorum_loss::Step::Start));
+        }
+        for client in 0..self.clients.len() {
+            self.schedule(Span::from_millis(500), Event::Client(client, 0));
+        }
     }
 
     fn run(&mut self) {
         self.run_until(Time(0) + self.fault_phase, |world| !world.faults_enabled);
         self.stop_faults();
         let end = self.now + CONVERGENCE_TIMEOUT;
-        self.run_until(end, Self::is_converged);
+        self.run_until(end, |world| {
+            world.is_converged()
+                && world.certificates_match_roles()
+                && world.rotations_are_complete()
+                && world.managers_are_sealed()
+        });
         assert!(self.is_converged(), "liveness_every_slot_runs: {}", self.describe());
+        assert!(
+            self.certificates_match_roles(),
+            "liveness_certificates_match_roles: {}",
+            self.describe()
+        );
+        assert!(self.rotations_are_complete(), "liveness_rotations_complete: {}", self.describe());
+        assert!(self.managers_are_sealed(), "liveness_managers_are_sealed: {}", self.describe());
         self.invariant_managers_converge();
         self.invariant_all_follow_the_new_epoch();
         self.run_until(self.now + MESH_SYNC_TIMEOUT, Self::route_tables_match);
@@ -302,6 +345,11 @@ impl World {
 
     fn schedule(&mut self, span: Span, event: Event) {
         self.queue.push(self.now + span, event);
+    }
+
+    /// Schedules an event for the host's current process.
+    fn schedule_on(&mut self, machine: usize, span: Span, event: MachineEvent) {
+        self.schedule(span, Event::Machine(machine, self.machines[machine].incarnation, event));
     }
 
     fn random_delay(&mut self, millis: u64) -> Span {
@@ -334,24 +382,7 @@ impl World {
         self.now = self.now.max(end);
     }
 
-    /// Fires the host's expired timers.
-    fn tick(&mut self, machine: usize) {
-        let now = self.machines[machine].clock.mono(self.now);
-        let is_due = |at: Option<Time>| at.is_some_and(|at| at <= now);
-        let incarnation = self.machines[machine].incarnation;
-        if is_due(self.machines[machine].manager.as_ref().and_then(|it| it.deadline())) {
-            self.step_manager(machine, mio::Input::Tick);
-        }
-        if self.machines[machine].incarnation == incarnation
-            && is_due(self.machines[machine].worker.as_ref().and_then(|it| it.deadline()))
-        {
-            self.step_worker(machine, wio::Input::Tick);
-        }
-        let now = self.now;
-        self.machines[machine].update_deadline(now);
-    }
-
-    fn step_manager(&mut self, machine: usize, input: mio::Input) {
+    fn apply_manager_input(&mut self, machine: usize, input: mio::Input) {
         let mut out = Vec::new();
         let it = &mut self.machines[machine];
         let now = it.clock.now(self.now);
@@ -371,11 +402,10 @@ impl World {
         }
         self.check_committed(machine);
         self.manager_outputs(machine, out);
-        let now = self.now;
-        self.machines[machine].update_deadline(now);
     }
 
-    fn step_worker(&mut self, machine: usize, input: wio::Input) {
+    fn apply_worker_input(&mut self, machine: usize, input: wio::Input) {
+        self.record_sync(machine, &input);
         let mut out = Vec::new();
         let it = &mut self.machines[machine];
         let now = it.clock.now(self.now);
@@ -389,8 +419,6 @@ impl World {
         }
         self.invariant_a_node_holds_only_files_that_its_tasks_use(machine);
         self.worker_outputs(machine, out);
-        let now = self.now;
-        self.machines[machine].update_deadline(now);
     }
 
     /// Adds this manager's committed entries to the reference history and checks that both agree.
@@ -419,6 +447,7 @@ impl World {
         let it = &mut machines[machine];
         it.seen_commit = index;
         it.log = it.log.split_off(&(index + 1));
+        self.check_trust();
     }
 
     /// Records which nodes were unstable when an entry was first written, since the leader decided

@@ -1,12 +1,12 @@
 //! Executes the outputs of managers and workers, with a fail point before and after each.
 
 use skep::base::id::NodeId;
-use skep::base::time::Span;
 use skep::logic::manager::io as mio;
 use skep::logic::raft::io::{Body, Entry, Message, Write};
 use skep::logic::worker::io::{self as wio, Action};
+use skep::logic::worker_session::LeaderMessage;
 
-use super::session::SessionMessage;
+use super::connections::Message as SessionMessage;
 use super::{Event, MachineEvent, World};
 use crate::disk::{Completion, Job};
 use crate::faults::{count, send_fail_point};
@@ -23,7 +23,7 @@ const fn manager_fail_point(output: &mio::Output) -> &'static str {
         mio::Output::Send { message, .. } => send_fail_point(&message.body),
         mio::Output::Leader { .. } => "leader",
         mio::Output::Removed => "removed",
-        mio::Output::Fatal { .. } => "broken",
+        mio::Output::Fatal { .. } => "fatal",
         mio::Output::Reply { .. } => "reply",
         mio::Output::Assign { .. } => "assign",
         mio::Output::Mesh { .. } => "mesh",
@@ -33,12 +33,12 @@ const fn manager_fail_point(output: &mio::Output) -> &'static str {
 const fn worker_fail_point(output: &wio::Output) -> &'static str {
     match output {
         wio::Output::RunAction { action, .. } => action_fail_point(action),
-        wio::Output::CancelPrepare { .. } => "unwanted",
+        wio::Output::CancelPrepare { .. } => "cancel prepare",
         wio::Output::Probe { .. } => "probe",
         wio::Output::Routes { .. } => "routes",
         wio::Output::Report(_) => "report",
         wio::Output::Lease { .. } => "lease",
-        wio::Output::PersistFence { .. } => "keep fence",
+        wio::Output::PersistFence { .. } => "persist fence",
         wio::Output::Seal(_) => "seal",
         wio::Output::Waiting { .. } => "waiting",
     }
@@ -52,7 +52,7 @@ pub(super) const fn action_fail_point(action: &Action) -> &'static str {
         Action::Kill => "act kill",
         Action::Clean => "act clean",
         Action::Remove => "act remove",
-        Action::Persist => "act remember",
+        Action::Persist => "act persist",
     }
 }
 
@@ -103,33 +103,31 @@ impl World {
             mio::Output::Send { to, message } => self.send(machine, to, message),
             mio::Output::Leader { term, leader } => self.on_leader_change(machine, term, leader),
             mio::Output::Removed => {
-                trace!(self.now, "{machine} is no longer a manager");
                 // Only a hint: a re-added member replays its old removal. The session is
                 // authoritative.
                 trace!(self.now, "{machine} is notified of its removal");
             }
             mio::Output::Fatal { reason } => panic!("invariant_the_log_can_be_read: {reason}"),
-            mio::Output::Reply { request, reply } => {
-                if let Some(client) = self.machines[machine].waiting.remove(&request) {
-                    self.check_reply(machine, request, &reply);
-                    // Drop only successful responses. A rejected request is not in the log, so a
-                    // retry could be accepted.
-                    if self.faults_enabled && reply.is_ok() && self.extra_rng.one_in(20) {
-                        return count(&mut self.counts, "lost responses", 1);
-                    }
-                    self.schedule(Span(200), Event::Response(client, request, Box::new(reply)));
-                }
-            }
+            mio::Output::Reply { request, reply } => self.route_reply(machine, request, reply),
             mio::Output::Assign { node, assignments } => {
                 self.invariant_a_node_receives_only_what_its_tasks_use(machine, node, &assignments);
-                let to = self.machines.iter().position(|it| it.id == node);
-                if let Some(to) = to {
-                    self.send_to_worker(machine, to, SessionMessage::Assign(assignments));
+                let it = &mut self.machines[machine];
+                if node == it.id {
+                    it.daemon.worker_inputs.push_back(wio::Input::Assignments(assignments));
+                } else {
+                    self.send_to_node(machine, node, SessionMessage::Assignments(assignments));
                 }
             }
             mio::Output::Mesh { node, update } => {
-                if let Some(to) = self.machines.iter().position(|it| it.id == node) {
-                    self.send_to_worker(machine, to, SessionMessage::Mesh(update));
+                let it = &mut self.machines[machine];
+                if node == it.id {
+                    it.daemon.worker_inputs.push_back(wio::Input::Mesh(update));
+                } else {
+                    self.send_to_node(
+                        machine,
+                        node,
+                        SessionMessage::Leader(LeaderMessage::Mesh(update)),
+                    );
                 }
             }
         }
@@ -138,23 +136,18 @@ impl World {
     fn on_leader_change(&mut self, machine: usize, term: u64, leader: Option<NodeId>) {
         trace!(self.now, "{machine} knows leader {leader:?} of term {term}");
         let it = &mut self.machines[machine];
-        let (id, was_leader) = (it.id, it.is_leader());
+        let id = it.id;
         it.leader = leader;
         // Until its term is durable, a sole voter's leadership is only local.
         let durable = it.manager.as_ref().is_some_and(|it| it.raft().durable_term() == term);
-        if leader == Some(id) {
+        if leader == Some(id) && durable {
             let last = it.manager.as_ref().map_or(0, |manager| manager.raft().last_index());
-            if durable {
-                let other = *self.leaders_for(machine).entry(term).or_insert(id);
-                assert_eq!(other, id, "invariant_one_leader_per_term: {term}");
-                self.reference_for(machine).invariant_leader_completeness(term, last);
-                self.count("elections");
-            }
-            if !was_leader {
-                self.start_liveness_checks(machine);
-            }
-        } else if was_leader {
-            self.close_sessions_of(machine);
+            let other = *self.leaders_for(machine).entry(term).or_insert(id);
+            assert_eq!(other, id, "invariant_one_leader_per_term: {term}");
+            self.reference_for(machine).invariant_leader_completeness(term, last);
+            self.count("elections");
+        } else if leader.is_some() && leader != it.daemon.session.leader() {
+            self.reconnect(machine);
         }
     }
 
@@ -170,7 +163,8 @@ impl World {
             _ => 0,
         };
         assert!(bytes <= MESSAGE_BYTES_MAX, "invariant_messages_are_bounded: {bytes}");
-        let Some(target) = self.machines.iter().position(|other| other.id == to) else { return };
+        let target = self.machine_index(to).filter(|target| self.handshake(machine, *target));
+        let Some(target) = target else { return };
         for span in self.net.deliver(&mut self.rng, machine, target).into_iter().flatten() {
             self.schedule(span, Event::Peer(target, to, from, Box::new(message.clone())));
         }
@@ -282,9 +276,7 @@ impl World {
                     Event::Machine(machine, incarnation, MachineEvent::Worker(input)),
                 );
             }
-            wio::Output::Report(report) => {
-                self.send_to_leader(machine, SessionMessage::Report(report))
-            }
+            wio::Output::Report(report) => self.send_report(machine, report),
             wio::Output::Lease { until } => self.renew_lease(machine, until),
             wio::Output::Seal(contents) => self.machines[machine].runtime.sealed = contents,
             wio::Output::Waiting { .. } => count(&mut self.counts, "waits for files", 1),

@@ -115,6 +115,11 @@ impl World {
             || !is_known && (is_lost(task.id) || task.adopted_from.is_some_and(is_lost))
     }
 
+    /// Whether a new cluster may still be forced.
+    pub(super) fn may_discard_entries(&self) -> bool {
+        self.scenario.quorum_loss && self.quorum_loss.stage != Stage::Recovered
+    }
+
     /// Records that this host's manager state was erased.
     pub(super) fn clear_superseded(&mut self, machine: usize) {
         self.quorum_loss.superseded.remove(&machine);
@@ -139,7 +144,7 @@ impl World {
             && managers().all(|it| {
                 let members = it.manager.as_ref().map(|it| it.raft().members());
                 let same = members.is_some_and(|it| it.voters == all && it.learners.is_empty());
-                same && it.joined && !it.disk.is_truncated()
+                same && it.has_joined() && !it.disk.is_truncated()
             })
     }
 
@@ -218,9 +223,11 @@ impl World {
             trace!(self.now, "{survivor} cannot force a new cluster: repairing the others");
             count(&mut self.counts, "quorums repaired", 1);
             self.quorum_loss = QuorumLoss::default();
-            return self.after_manager_step(survivor, out);
+            self.after_manager_step(survivor, out);
+            return self.run_event_loop(survivor);
         }
         self.after_manager_step(survivor, out);
+        self.run_event_loop(survivor);
         self.schedule(RETRY_INTERVAL, retry);
     }
 
@@ -256,9 +263,8 @@ impl World {
         // The survivor does not know this node, so the user makes it leave and rejoin.
         for machine in 0..self.machines.len() {
             let it = &self.machines[machine];
-            if it.joined && self.reference.store.node(it.id).is_none() {
-                self.crash(machine, true, RETRY_INTERVAL);
-                self.replace_machine(machine);
+            if it.has_joined() && self.reference.store.node(it.id).is_none() {
+                self.leave_and_rejoin(machine);
             }
         }
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use skep::base::id::{NodeId, RequestId, ServiceId, TaskId};
 use skep::logic::codec;
 use skep::logic::raft::io::{Entry, Payload};
+use skep::logic::security::trust::TrustRecord;
 use skep::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store};
 use skep::model::entry::Change;
 use skep::model::object::{Object, ObjectId};
@@ -30,6 +31,10 @@ pub(crate) struct ReferenceState {
     hashes: BTreeMap<u64, u64>,
     /// Where each request was applied.
     pub applied: BTreeMap<RequestId, (u64, ApplyResult)>,
+    /// The index of the entry that added each joined node.
+    pub joins: BTreeMap<NodeId, u64>,
+    /// The trust when it was last checked.
+    pub trust: Option<TrustRecord>,
     tasks: BTreeMap<TaskId, (TaskState, TaskState)>,
     /// For each uncommitted entry (index, term), the nodes that were unstable when it was first
     /// written.

@@ -137,7 +137,8 @@ impl World {
         let is_over = !self.faults_enabled
             && !self.scenario.quorum_loss
             && self.now > self.healed_at + RECONNECT_GRACE;
-        !is_over && self.session_stable_for(machine).is_none_or(|span| span < STABLE_AFTER)
+        !is_over
+            && self.machines[machine].stable_for(self.now).is_none_or(|span| span < STABLE_AFTER)
     }
 
     /// Whether the cluster wants this container running. For a task unknown to the cluster, the
@@ -171,7 +172,7 @@ impl World {
             let ((id, machine), task) = (at, &self.running.all[at]);
             let stored = self.reference.store.task(*id);
             let stored = stored.map(|task| (task.desired, task.status.state));
-            let session = self.session_stable_for(*machine);
+            let session = self.machines[*machine].stable_for(self.now);
             format!(
                 "{id} of {}.{} on {machine} (session for {session:?}), stored {stored:?}",
                 task.service_name, task.slot

@@ -1,378 +1,243 @@
-//! Simulates worker sessions with the leader: setup, message delivery, teardown and the leader's
-//! failure detection.
+//! Routes messages and outputs between the connections and the production `Dispatcher` and
+//! `WorkerSession`.
 
 use skep::base::id::NodeId;
-use skep::base::time::{Span, Time};
-use skep::logic::failure_detector::{FailureDetector, PING_INTERVAL, SESSION_TIMEOUT};
+use skep::base::time::Span;
+use skep::logic::dispatcher::io::{self as dio, SessionId, SessionRequest};
 use skep::logic::manager::io as mio;
 use skep::logic::worker::io as wio;
-use skep::model::node::Role;
+use skep::logic::worker_session::{self as sio, LeaderMessage};
+use skep::model::node::NodeState;
 use skep::model::protocol::peer::CloseReason;
 
-use super::session::{RETRANSMIT_DELAY, Session, SessionMessage};
-use super::{Event, World};
+use super::connections::{Message, Side};
+use super::event_loop::Waiter;
+use super::{MachineEvent, World};
 use crate::trace::trace;
 
-/// Interval of the leader's liveness checks.
-const LIVENESS_CHECK_INTERVAL: Span = Span::from_millis(200);
-
 /// Interval between a worker's attempts to find the leader.
-const RECONNECT_INTERVAL: Span = Span::from_millis(300);
+const CONNECT_INTERVAL: Span = Span::from_millis(300);
+
+/// Delay before the first attempt after a session has ended.
+pub(super) const RECONNECT_DELAY: Span = Span::from_millis(50);
 
 impl World {
-    fn machine_index(&self, id: NodeId) -> Option<usize> {
-        self.machines.iter().position(|it| it.id == id)
-    }
-
-    /// Whether two hosts can reach each other in both directions.
-    pub(super) fn are_connected(&self, a: usize, b: usize) -> bool {
-        self.net.can_reach(a, b) && self.net.can_reach(b, a)
-    }
-
-    fn is_daemon_running(&self, machine: usize) -> bool {
-        self.machines[machine].is_up() && self.machines[machine].frozen_until <= self.now
-    }
-
-    /// Tries to connect a worker to the leader.
-    pub(super) fn connect(&mut self, machine: usize, incarnation: u64) {
+    /// Tries to open a session with the leader, if the node needs one.
+    pub(super) fn connect(&mut self, machine: usize) {
         let it = &self.machines[machine];
-        if it.incarnation != incarnation || !it.is_up() || it.session.is_some() {
+        let Some(credentials) = it.credentials.as_ref().filter(|_| !it.has_session()) else {
             return;
+        };
+        let (role, certificate) = (credentials.role, credentials.certificate);
+        let leader = self.find_leader(machine);
+        let Some(leader) = leader.filter(|leader| self.handshake(machine, *leader)) else {
+            return self.schedule_on(machine, CONNECT_INTERVAL, MachineEvent::Connect);
+        };
+        let number = self.open_connection(machine, leader);
+        self.step_session(machine, sio::Input::Opened { number, leader: self.machines[leader].id });
+        let it = &mut self.machines[machine];
+        if !it.daemon.session.is_current(number) {
+            return self.close_end(number, Side::Worker, CloseReason::Silent);
         }
-        let try_again = Event::Connect(machine, incarnation);
-        if it.frozen_until > self.now {
-            return self.queue.push(it.frozen_until, try_again);
-        }
-        // The worker asks its local manager, or a random one, for the current leader.
-        let managers: Vec<usize> =
-            (0..self.machines.len()).filter(|n| self.machines[*n].manager.is_some()).collect();
-        if managers.is_empty() || !it.joined {
-            return self.schedule(RECONNECT_INTERVAL, try_again);
-        }
-        let any = managers[usize::try_from(self.rng.below(managers.len() as u64)).unwrap()];
-        let contacted = if it.leader.is_some() { machine } else { any };
-        let reached = self.are_connected(machine, contacted) && self.is_daemon_running(contacted);
-        let leader = self.machines[contacted]
-            .leader
-            .filter(|_| reached)
-            .and_then(|id| self.machine_index(id));
-        let Some(leader) = leader else { return self.schedule(RECONNECT_INTERVAL, try_again) };
-        let can_connect = self.are_connected(machine, leader)
-            && self.is_daemon_running(leader)
-            && self.machines[leader].is_leader();
-        if can_connect {
-            self.open_session(machine, leader);
-        } else {
-            self.schedule(RECONNECT_INTERVAL, try_again);
+        trace!(self.now, "{machine} has session {number} with {leader}");
+        it.daemon.connection = Some(number);
+        let request = SessionRequest {
+            id: SessionId { node: it.id, number },
+            role,
+            certificate,
+            source: it.address(),
+            advertise: it.address().to_string(),
+            description: it.description(),
+            feature_level: it.feature_level,
+            restarted: !std::mem::replace(&mut it.daemon.has_registered, true),
+        };
+        self.send_on(number, Side::Worker, Message::Register(Box::new(request)));
+    }
+
+    /// Ends the node's session, so that it opens a new one.
+    pub(super) fn reconnect(&mut self, machine: usize) {
+        if let Some(number) = self.machines[machine].daemon.connection {
+            self.step_session(machine, sio::Input::Closed(number));
         }
     }
 
-    fn open_session(&mut self, machine: usize, manager: usize) {
-        self.sessions += 1;
-        let number = self.sessions;
-        let now = self.now;
-        trace!(now, "{machine} has session {number} with {manager}");
-        self.machines[machine].session = Some(Session {
-            number,
-            manager,
-            incarnation: self.machines[manager].incarnation,
-            leadership_generation: self.machines[manager].leadership_generation,
-            to_worker: std::collections::VecDeque::new(),
-            to_manager: std::collections::VecDeque::new(),
-            worker_received_at: now,
-            manager_received_at: now,
-        });
-        let node = self.machines[machine].id;
-        let description = self.machines[machine].description();
-        self.machines[manager].membership.session_opened(now, node);
-        self.machines[machine].last_not_ready = Some(now);
-        self.schedule(PING_INTERVAL, Event::Ping(machine, number));
-        self.step_manager(
-            manager,
-            mio::Input::WorkerJoined { node, description, feature_level: self.feature_level() },
-        );
-    }
-
-    /// Sends a message to a worker over its session with this manager.
-    pub(super) fn send_to_worker(
-        &mut self,
-        manager: usize,
-        machine: usize,
-        message: SessionMessage,
-    ) {
-        self.send_on_session(machine, Some(manager), message);
-    }
-
-    /// Sends a message to the leader over the worker's session.
-    pub(super) fn send_to_leader(&mut self, machine: usize, message: SessionMessage) {
-        self.send_on_session(machine, None, message);
-    }
-
-    fn send_on_session(&mut self, machine: usize, from: Option<usize>, message: SessionMessage) {
-        let Some(session) = &mut self.machines[machine].session else { return };
-        if from.is_some_and(|manager| manager != session.manager) {
-            return;
-        }
-        let to_manager = from.is_none();
-        let (number, manager) = (session.number, session.manager);
-        let stream = if to_manager { &mut session.to_manager } else { &mut session.to_worker };
-        stream.push_back(message);
-        assert!(stream.len() < 10_000, "invariant_queues_are_bounded: a session");
-        if stream.len() == 1 {
-            let wait = if machine == manager { Span(20) } else { self.net.delay(&mut self.rng) };
-            self.schedule(wait, Event::Stream(machine, number, to_manager));
-        }
-    }
-
-    /// Delivers the next message of a stream, or schedules its retransmission.
-    pub(super) fn deliver_next(&mut self, machine: usize, number: u64, to_manager: bool) {
-        let now = self.now;
-        let Some(session) = &self.machines[machine].session else { return };
-        if session.number != number {
-            return;
-        }
-        let manager = session.manager;
-        // The manager was elected again, so messages of the old session are dropped.
-        if self.machines[manager].is_leader() && !self.is_leader_unchanged(session) {
-            return;
-        }
-        let (from, to) = if to_manager { (machine, manager) } else { (manager, machine) };
-        let retry = Event::Stream(machine, number, to_manager);
-        let frozen_until = self.machines[to].frozen_until;
-        if frozen_until > now {
-            return self.queue.push(frozen_until, retry);
-        }
-        let lost = self.rng.below(1_000) < self.net.quality.loss;
-        if !self.net.can_reach(from, to) || (lost && from != to) {
-            return self.schedule(RETRANSMIT_DELAY, retry);
-        }
-        let delay = if from == to { Span(20) } else { self.net.delay(&mut self.rng) };
-        let Some(session) = &mut self.machines[machine].session else { return };
-        let stream = if to_manager { &mut session.to_manager } else { &mut session.to_worker };
-        let Some(message) = stream.pop_front() else { return };
-        if !stream.is_empty() {
-            self.schedule(delay, retry);
-        }
-        if to_manager {
-            self.leader_receive(machine, manager, message)
-        } else {
-            self.worker_receive(machine, message)
-        }
-    }
-
-    fn leader_receive(&mut self, machine: usize, manager: usize, message: SessionMessage) {
-        let now = self.now;
-        let node = self.machines[machine].id;
-        if let Some(session) = &mut self.machines[machine].session {
-            session.manager_received_at = now;
-        }
-        self.machines[manager].membership.record_message(now, node);
-        match message {
-            SessionMessage::Report(report) => {
-                trace!(now, "{manager} receives from {machine} {}", format_report(&report));
-                self.step_manager(manager, mio::Input::Report { node, report });
+    pub(super) fn worker_receive(&mut self, machine: usize, number: u64, message: Message) {
+        let input = match message {
+            Message::Assignments(assignments) => sio::Input::Assignments(number, assignments),
+            Message::Leader(message) => sio::Input::Message(number, message),
+            Message::Refused if self.reference.store.node(self.machines[machine].id).is_none() => {
+                return self.leave_and_rejoin(machine);
             }
-            SessionMessage::Ping(sent) => {
-                self.send_to_worker(manager, machine, SessionMessage::Pong(sent));
-                self.step_manager(manager, mio::Input::WorkerResponded { node });
+            Message::Refused | Message::Close(_) => sio::Input::Closed(number),
+            Message::Register(_) | Message::Report(_) | Message::Ping(_) => unreachable!(),
+        };
+        self.step_session(machine, input);
+    }
+
+    pub(super) fn leader_receive(&mut self, leader: usize, id: SessionId, message: Message) {
+        let input = match message {
+            Message::Register(request) => dio::Input::Open(request),
+            Message::Report(report) => dio::Input::Report(id, report),
+            Message::Ping(sent) => {
+                let ack = Message::Leader(LeaderMessage::HeartbeatAck(sent));
+                self.send_on(id.number, Side::Leader, ack);
+                dio::Input::Heartbeat(id)
             }
-            SessionMessage::Assign(_) | SessionMessage::Mesh(_) | SessionMessage::Pong(_) => {}
+            Message::Close(reason) => dio::Input::Closed(id, reason),
+            Message::Assignments(_) | Message::Leader(_) | Message::Refused => unreachable!(),
+        };
+        self.step_dispatcher(leader, input);
+    }
+
+    /// Sends a message over the node's accepted session, if it has one.
+    pub(super) fn send_to_node(&mut self, leader: usize, node: NodeId, message: Message) {
+        let leadership = self.machines[leader].daemon.leadership.as_ref();
+        if let Some(number) = leadership.and_then(|it| it.connections.get(&node)) {
+            self.send_on(*number, Side::Leader, message);
         }
     }
 
-    fn worker_receive(&mut self, machine: usize, message: SessionMessage) {
-        let now = self.now;
-        if let Some(session) = &mut self.machines[machine].session {
-            session.worker_received_at = now;
+    /// Sends a worker's report to the leader, which may be the local manager.
+    pub(super) fn send_report(&mut self, machine: usize, report: mio::Report) {
+        trace!(self.now, "{machine} reports {}", format_report(&report));
+        let it = &mut self.machines[machine];
+        if it.daemon.leadership.is_some() {
+            it.daemon.manager_inputs.push_back(mio::Input::Report { node: it.id, report });
+        } else if let Some(number) = it.daemon.connection {
+            self.send_on(number, Side::Worker, Message::Report(report));
         }
-        match message {
-            SessionMessage::Assign(assignments) => {
-                trace!(now, "{machine} is assigned {}", format_assignments(&assignments));
-                if assignments.complete {
-                    self.machines[machine].synced_since = Some(now);
+    }
+
+    pub(super) fn step_session(&mut self, machine: usize, input: sio::Input) {
+        let it = &mut self.machines[machine];
+        let Some(worker) = &it.worker else { return };
+        let mut out = Vec::new();
+        it.daemon.session.step(it.clock.mono(self.now), input, worker, &mut out);
+        self.session_outputs(machine, out);
+    }
+
+    pub(super) fn session_outputs(&mut self, machine: usize, out: Vec<sio::Output>) {
+        for output in out {
+            let it = &mut self.machines[machine];
+            match output {
+                sio::Output::Worker(input) => it.daemon.worker_inputs.push_back(input),
+                sio::Output::Close => {
+                    let Some(number) = it.daemon.connection.take() else { continue };
+                    trace!(self.now, "{machine} loses session {number}");
+                    self.close_end(number, Side::Worker, CloseReason::Silent);
+                    self.schedule_on(machine, RECONNECT_DELAY, MachineEvent::Connect);
                 }
-                self.step_worker(machine, wio::Input::Assignments(assignments));
-            }
-            SessionMessage::Mesh(update) => {
-                trace!(now, "{machine} receives {update:?}");
-                self.step_worker(machine, wio::Input::Mesh(update));
-            }
-            SessionMessage::Pong(sent) => {
-                let single_manager = self.machines[machine].is_sole_manager();
-                self.step_worker(machine, wio::Input::LeaderResponded { at: sent, single_manager });
-            }
-            SessionMessage::Report(_) | SessionMessage::Ping(_) => {}
-        }
-    }
-
-    /// Sends a worker's ping and checks whether the leader has timed out.
-    pub(super) fn ping(&mut self, machine: usize, number: u64) {
-        let Some(session) = &self.machines[machine].session else { return };
-        if session.number != number {
-            return;
-        }
-        let frozen_until = self.machines[machine].frozen_until;
-        if frozen_until > self.now {
-            return self.queue.push(frozen_until, Event::Ping(machine, number));
-        }
-        let gone = !self.is_leader_unchanged(session);
-        if gone || self.now.since(session.worker_received_at) > SESSION_TIMEOUT {
-            return self.close_session(machine);
-        }
-        let manager = session.manager;
-        self.apply_role(machine, manager);
-        let sent = self.machines[machine].clock.mono(self.now);
-        self.send_to_leader(machine, SessionMessage::Ping(sent));
-        self.schedule(PING_INTERVAL, Event::Ping(machine, number));
-    }
-
-    /// Applies the role, manager or worker, that the session reports for the node.
-    fn apply_role(&mut self, machine: usize, manager: usize) {
-        let Some(leader) = &self.machines[manager].manager else { return };
-        let it = &self.machines[machine];
-        let Some(node) = leader.store().node(it.id) else { return };
-        let member = leader.raft().is_participant(it.id);
-        if node.spec.role == Role::Worker && !member && it.manager.is_some() {
-            self.remove_manager(machine);
-        } else if node.spec.role == Role::Manager && it.manager.is_none() && it.can_manage {
-            trace!(self.now, "{machine} is a manager again");
-            let now = self.now;
-            self.machines[machine].start_manager(&mut self.rng, now);
-            self.machines[machine].update_deadline(now);
-        } else if node.spec.role == Role::Manager && it.manager.is_some() && node.manager.is_none()
-        {
-            self.report_address(machine, manager);
-        } else if node.spec.role == Role::Manager
-            && it.manager.as_ref().is_some_and(|it| it.raft().is_retired())
-        {
-            trace!(self.now, "{machine} is a manager of the new epoch");
-            self.remove_manager(machine);
-            let now = self.now;
-            self.machines[machine].start_manager(&mut self.rng, now);
-            self.machines[machine].update_deadline(now);
-        }
-    }
-
-    /// Whether the manager has been the leader continuously since the session started.
-    fn is_leader_unchanged(&self, session: &Session) -> bool {
-        let it = &self.machines[session.manager];
-        it.incarnation == session.incarnation
-            && it.leadership_generation == session.leadership_generation
-            && it.is_leader()
-    }
-
-    /// Stops a host's manager and erases its log.
-    pub(super) fn remove_manager(&mut self, machine: usize) {
-        trace!(self.now, "{machine} is no longer a manager");
-        let fsync = self.fsync;
-        let was_leader = self.machines[machine].is_leader();
-        self.machines[machine].drop_manager(fsync);
-        self.clear_superseded(machine);
-        if was_leader {
-            self.close_sessions_of(machine);
-        }
-        let now = self.now;
-        self.machines[machine].update_deadline(now);
-    }
-
-    /// Closes the worker's side of a session.
-    pub(super) fn close_session(&mut self, machine: usize) {
-        let Some(session) = self.machines[machine].session.take() else { return };
-        trace!(self.now, "{machine} loses session {}", session.number);
-        self.machines[machine].synced_since = None;
-        let incarnation = self.machines[machine].incarnation;
-        self.schedule(Span::from_millis(50), Event::Connect(machine, incarnation));
-        self.step_worker(machine, wio::Input::SessionLost);
-        let manager = session.manager;
-        if self.is_leader_unchanged(&session) {
-            let node = self.machines[machine].id;
-            self.step_manager(manager, mio::Input::WorkerLeft { node });
-        }
-    }
-
-    /// Closes the sessions of a manager that lost leadership.
-    pub(super) fn close_sessions_of(&mut self, manager: usize) {
-        self.machines[manager].leadership_generation += 1;
-        self.machines[manager].membership = FailureDetector::default();
-        for machine in 0..self.machines.len() {
-            let session = self.machines[machine].session.as_ref();
-            if let Some(session) = session.filter(|session| session.manager == manager) {
-                // The worker detects the closure at its next ping.
-                self.schedule(Span::from_millis(5), Event::Ping(machine, session.number));
+                sio::Output::CloseGracefully(reason) => {
+                    let Some(number) = it.daemon.connection.take() else { continue };
+                    self.close_end(number, Side::Worker, reason);
+                    self.schedule_on(machine, Span(100), MachineEvent::SessionFlushed(number));
+                    self.count("sessions closed gracefully");
+                }
+                sio::Output::ManagersChanged { persist } => {
+                    if persist {
+                        it.stored_managers = it.daemon.session.managers().to_vec();
+                    }
+                    self.step_dispatcher(machine, dio::Input::ManagersChanged);
+                }
+                sio::Output::Roots(roots) => it.set_roots(&roots),
+                // A manager takes the keys from its store.
+                sio::Output::GossipKeys(keys) if it.manager.is_none() => it.gossip_keys = keys,
+                sio::Output::RenewCertificate => self.request_renewal(machine),
+                // `connect` checks for acceptance, and a removed node never runs again.
+                sio::Output::Accept | sio::Output::Revoke(_) | sio::Output::GossipKeys(_) => {}
             }
         }
     }
 
-    /// Starts a new leader's liveness checks. Its gossip state is available immediately.
-    pub(super) fn start_liveness_checks(&mut self, manager: usize) {
-        for machine in 0..self.machines.len() {
-            self.feed_liveness(manager, machine);
-        }
-        let incarnation = self.machines[manager].incarnation;
-        self.schedule(LIVENESS_CHECK_INTERVAL, Event::LivenessCheck(manager, incarnation));
-    }
-
-    /// Feeds a host's kernel and gossip liveness signals to a manager. A host is watched once it
-    /// has joined.
-    fn feed_liveness(&mut self, manager: usize, machine: usize) {
-        let now = self.now;
-        let (node, joined) = (self.machines[machine].id, self.machines[machine].joined);
-        let alive = self.machines[machine].powered_on && self.are_connected(manager, machine);
-        let membership = &mut self.machines[manager].membership;
-        if joined {
-            membership.track(now, node, if alive { now } else { Time(0) });
-        }
-        if alive {
-            membership.record_probe_response(now, node);
-            membership.record_gossip(now, node);
+    /// Steps the host's `Dispatcher`, if it is the leader.
+    pub(super) fn step_dispatcher(&mut self, leader: usize, input: dio::Input) {
+        let Some(mut leadership) = self.machines[leader].daemon.leadership.take() else { return };
+        let it = &self.machines[leader];
+        let cx = dio::Context {
+            manager: it.manager.as_ref().expect("a leader has a manager"),
+            trust: it.daemon.trust.as_ref(),
+            managers: it.daemon.session.managers(),
+            gossip_heartbeats: &|| self.gossip_heartbeats(leader),
+        };
+        let mut out = Vec::new();
+        leadership.dispatcher.step(it.clock.mono(self.now), input, cx, &mut out);
+        self.machines[leader].daemon.leadership = Some(leadership);
+        for output in out {
+            self.dispatcher_output(leader, output);
         }
     }
 
-    /// Runs one of the leader's liveness checks.
-    pub(super) fn check_liveness(&mut self, manager: usize, incarnation: u64) {
-        let it = &self.machines[manager];
-        if it.incarnation != incarnation || !it.is_leader() {
-            return;
-        }
-        let retry = Event::LivenessCheck(manager, incarnation);
-        if it.frozen_until > self.now {
-            return self.queue.push(it.frozen_until, retry);
-        }
-        let now = self.now;
-        for machine in 0..self.machines.len() {
-            self.feed_liveness(manager, machine);
-            let session = self.machines[machine].session.as_ref();
-            if session.is_none_or(|it| it.manager != manager || !self.is_leader_unchanged(it)) {
-                let node = self.machines[machine].id;
-                self.machines[manager].membership.session_closed(node, CloseReason::Silent);
+    fn dispatcher_output(&mut self, leader: usize, output: dio::Output) {
+        let daemon = &mut self.machines[leader].daemon;
+        let leadership = daemon.leadership.as_mut().expect("a dispatcher exists only on a leader");
+        match output {
+            dio::Output::Accept(id) => {
+                if let Some(previous) = leadership.connections.insert(id.node, id.number) {
+                    self.close_end(previous, Side::Leader, CloseReason::Silent);
+                }
+                self.record_node_state(leader, id.node, NodeState::Ready);
+                self.count("sessions");
             }
-        }
-        let transitions = self.machines[manager].membership.evaluate(now);
-        // Record this before the leader acts on the result.
-        for machine in 0..self.machines.len() {
-            if !self.machines[manager].membership.is_ready(self.machines[machine].id) {
-                self.machines[machine].last_not_ready = Some(now);
+            dio::Output::Refuse(id, refusal) => {
+                trace!(self.now, "{leader} refuses {id:?}: {refusal}");
+                self.send_on(id.number, Side::Leader, Message::Refused);
+                self.close_end(id.number, Side::Leader, CloseReason::Silent);
+                self.count("sessions refused");
             }
-        }
-        for (node, state) in transitions {
-            let Some(machine) = self.machine_index(node) else {
-                // The host was replaced by a node with a new id.
-                self.machines[manager].membership.untrack(node);
-                continue;
-            };
-            trace!(now, "{manager} marks {machine} as {state:?}");
-            self.step_manager(manager, mio::Input::Health { node, state });
-            if self.machines[manager].incarnation != incarnation {
-                return;
+            dio::Output::Send(id, update) => {
+                trace!(self.now, "{leader} sends {update:?} in session {}", id.number);
+                self.send_on(
+                    id.number,
+                    Side::Leader,
+                    Message::Leader(LeaderMessage::Update(update)),
+                );
             }
+            dio::Output::Close(node) => {
+                if let Some(number) = leadership.connections.remove(&node) {
+                    self.close_end(number, Side::Leader, CloseReason::Silent);
+                }
+            }
+            dio::Output::Manager(input) => {
+                if let mio::Input::Health { node, state } = input {
+                    self.record_node_state(leader, node, state);
+                }
+                self.machines[leader].daemon.manager_inputs.push_back(input);
+            }
+            dio::Output::Worker(input) => daemon.worker_inputs.push_back(input),
+            dio::Output::UpdateAddress(id, command) => {
+                self.propose(leader, command, Waiter::Address(id))
+            }
+            dio::Output::Probe(node, _) => self.probe_kernel(leader, node),
+            dio::Output::NodeRemoved => leadership.rotation.node_removed(),
+            // Simulated nodes can always find the managers.
+            dio::Output::Announce(_) => {}
         }
-        self.schedule(LIVENESS_CHECK_INTERVAL, retry);
     }
 
-    /// How long this host has had a session without being considered not ready. `None` without a
-    /// session.
-    pub(super) fn session_stable_for(&self, machine: usize) -> Option<Span> {
-        self.machines[machine].stable_for(self.now)
+    /// Records a leader's verdict on a node, for the invariants that tolerate unstable nodes.
+    fn record_node_state(&mut self, leader: usize, node: NodeId, state: NodeState) {
+        trace!(self.now, "{leader} marks {node} as {state:?}");
+        if let Some(leadership) = &mut self.machines[leader].daemon.leadership {
+            leadership.ready.retain(|other| *other != node);
+            leadership.ready.extend((state == NodeState::Ready).then_some(node));
+        }
+        if let Some(machine) = self.machine_index(node) {
+            self.machines[machine].last_not_ready = Some(self.now);
+        }
+    }
+
+    /// Records whether a worker is synchronized with a leader, given its next input.
+    pub(super) fn record_sync(&mut self, machine: usize, input: &wio::Input) {
+        if let wio::Input::Assignments(assignments) = input {
+            trace!(self.now, "{machine} is assigned {}", format_assignments(assignments));
+            if assignments.complete {
+                self.machines[machine].synced_since = Some(self.now);
+            }
+        } else if let wio::Input::Mesh(update) = input {
+            trace!(self.now, "{machine} receives {update:?}");
+        } else if matches!(input, wio::Input::SessionLost) {
+            self.machines[machine].synced_since = None;
+        }
     }
 }
 

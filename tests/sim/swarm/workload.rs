@@ -41,7 +41,7 @@ const JOB_IMAGES: [&str; 5] = ["exit-0-700", "exit-0-700", "exit-0-15000", "exit
 const SERVICES_MAX: usize = 6;
 
 impl World {
-    fn pick<T: Clone>(&mut self, all: &[T]) -> Option<T> {
+    pub(super) fn pick<T: Clone>(&mut self, all: &[T]) -> Option<T> {
         let at = usize::try_from(self.rng.below(all.len() as u64)).unwrap();
         all.get(at).cloned()
     }
@@ -57,6 +57,11 @@ impl World {
         }
         if self.scenario.files && self.rng.one_in(4) {
             return Some(self.files_command());
+        }
+        match self.extra_rng.below(50) {
+            0 => return self.rotate_ca_command(),
+            1 => return Some(self.autolock_command()),
+            _ => {}
         }
         let services: Vec<Arc<Service>> = self.reference.store.services().cloned().collect();
         match self.rng.below(24) {
@@ -377,18 +382,6 @@ impl World {
                 .store
                 .nodes()
                 .all(|node| has_machine(node.id) && node.spec.availability == Availability::Active)
-    }
-
-    /// The command that adds a joining host.
-    pub(super) fn join_command(&self, machine: usize) -> Command {
-        let it = &self.machines[machine];
-        Command::AddNode {
-            id: it.id,
-            description: Box::new(it.description()),
-            role: if it.is_manager { Role::Manager } else { Role::Worker },
-            address: format!("10.9.0.{}", machine + 1),
-            manager: it.is_manager.then(|| it.advertise()),
-        }
     }
 }
 

@@ -1,0 +1,174 @@
+//! The transport of sessions: one ordered stream in each direction, with loss, delay, pings and
+//! timeouts. Each end closes on its own, and the peer finds out by a close message or a timeout.
+
+use std::collections::VecDeque;
+
+use skep::base::id::NodeId;
+use skep::base::time::{Span, Time};
+use skep::logic::dispatcher::io::{SessionId, SessionRequest};
+use skep::logic::failure_detector::{PING_INTERVAL, SESSION_TIMEOUT};
+use skep::logic::manager::io::{Assignments, Report};
+use skep::logic::worker_session::LeaderMessage;
+use skep::model::protocol::peer::CloseReason;
+
+use super::{Event, World};
+
+/// Retransmission delay for a lost segment.
+const RETRANSMIT_DELAY: Span = Span::from_millis(200);
+
+/// One end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Worker,
+    Leader,
+}
+
+/// A message on a session's connection.
+#[derive(Debug)]
+pub(super) enum Message {
+    Register(Box<SessionRequest>),
+    Report(Report),
+    Ping(Time),
+    Assignments(Assignments),
+    Leader(LeaderMessage),
+    Refused,
+    /// The sender closed its end. A timeout is delivered as this message too.
+    Close(CloseReason),
+}
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    node: NodeId,
+    /// Indexed by [`Side`].
+    ends: [End; 2],
+}
+
+#[derive(Debug)]
+struct End {
+    machine: usize,
+    is_open: bool,
+    /// Messages in flight from this end.
+    outgoing: VecDeque<Message>,
+    received_at: Time,
+}
+
+impl Side {
+    const fn peer(self) -> Self {
+        match self {
+            Self::Worker => Self::Leader,
+            Self::Leader => Self::Worker,
+        }
+    }
+}
+
+impl World {
+    /// Opens a connection and returns its number.
+    pub(super) fn open_connection(&mut self, worker: usize, leader: usize) -> u64 {
+        self.last_connection += 1;
+        let (number, received_at) = (self.last_connection, self.now);
+        let end = |machine| End { machine, is_open: true, outgoing: VecDeque::new(), received_at };
+        let connection =
+            Connection { node: self.machines[worker].id, ends: [worker, leader].map(end) };
+        self.connections.insert(number, connection);
+        self.schedule(PING_INTERVAL, Event::Ping(number));
+        number
+    }
+
+    fn open_end(&mut self, number: u64, side: Side) -> Option<&mut End> {
+        Some(&mut self.connections.get_mut(&number)?.ends[side as usize]).filter(|end| end.is_open)
+    }
+
+    /// Queues a message, unless the sender's end is closed.
+    pub(super) fn send_on(&mut self, number: u64, from: Side, message: Message) {
+        let Some(end) = self.open_end(number, from) else { return };
+        end.outgoing.push_back(message);
+        assert!(end.outgoing.len() < 10_000, "invariant_queues_are_bounded: a session");
+        if end.outgoing.len() == 1 {
+            let delay = self.net.delay(&mut self.rng);
+            self.schedule(delay, Event::Stream(number, from));
+        }
+    }
+
+    /// Closes one end after its queued messages.
+    pub(super) fn close_end(&mut self, number: u64, side: Side, reason: CloseReason) {
+        self.send_on(number, side, Message::Close(reason));
+        if let Some(end) = self.open_end(number, side) {
+            end.is_open = false;
+        }
+    }
+
+    /// Closes a host's ends on one side. After a power loss the peers receive nothing more.
+    pub(super) fn close_ends_of(&mut self, machine: usize, side: Side, power_loss: bool) {
+        let all =
+            self.connections.iter().filter(|(_, it)| it.ends[side as usize].machine == machine);
+        for number in all.map(|(number, _)| *number).collect::<Vec<_>>() {
+            self.close_end(number, side, CloseReason::Silent);
+            if let Some(connection) = self.connections.get_mut(&number).filter(|_| power_loss) {
+                connection.ends[side as usize].outgoing.clear();
+            }
+        }
+    }
+
+    /// Delivers the next message of a stream, or schedules its retransmission.
+    pub(super) fn deliver_next(&mut self, number: u64, from: Side) {
+        let Some(connection) = self.connections.get_mut(&number) else { return };
+        let [sender, receiver] = [from, from.peer()].map(|side| &connection.ends[side as usize]);
+        if !receiver.is_open {
+            return;
+        }
+        let next = Event::Stream(number, from);
+        let frozen_until = self.machines[receiver.machine].frozen_until;
+        if frozen_until > self.now {
+            return self.queue.push(frozen_until, next);
+        }
+        let is_lost = self.rng.below(1_000) < self.net.quality.loss;
+        if is_lost || !self.net.can_reach(sender.machine, receiver.machine) {
+            return self.schedule(RETRANSMIT_DELAY, next);
+        }
+        let stream = &mut connection.ends[from as usize].outgoing;
+        let Some(message) = stream.pop_front() else { return };
+        if !stream.is_empty() {
+            let delay = self.net.delay(&mut self.rng);
+            self.schedule(delay, next);
+        }
+        self.receive(number, from.peer(), message);
+    }
+
+    fn receive(&mut self, number: u64, side: Side, message: Message) {
+        let Some(connection) = self.connections.get_mut(&number) else { return };
+        let end = &mut connection.ends[side as usize];
+        end.received_at = self.now;
+        let (machine, id) = (end.machine, SessionId { node: connection.node, number });
+        if matches!(message, Message::Close(_)) {
+            self.close_end(number, side, CloseReason::Silent);
+        }
+        match side {
+            Side::Worker => self.worker_receive(machine, number, message),
+            Side::Leader => self.leader_receive(machine, id, message),
+        }
+        self.run_event_loop(machine);
+    }
+
+    /// Checks both ends for a timeout and sends the worker's ping.
+    pub(super) fn ping(&mut self, number: u64) {
+        for side in [Side::Worker, Side::Leader] {
+            let Some(end) = self.open_end(number, side) else { continue };
+            let (machine, received_at) = (end.machine, end.received_at);
+            if self.machines[machine].frozen_until > self.now {
+                continue;
+            }
+            if self.now.since(received_at) > SESSION_TIMEOUT {
+                self.count("session timeouts");
+                self.receive(number, side, Message::Close(CloseReason::Silent));
+            } else if side == Side::Worker {
+                let sent = self.machines[machine].clock.mono(self.now);
+                self.send_on(number, side, Message::Ping(sent));
+            }
+        }
+        if self.connections[&number].ends.iter().any(|end| end.is_open) {
+            self.schedule(PING_INTERVAL, Event::Ping(number));
+        } else {
+            self.connections.remove(&number);
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Drives the production `Rotation` of the root CA and the gossip key, and checks its invariants.
+
+use skep::base::rng::Rng;
+use skep::base::time::{Span, Wall};
+use skep::logic::dispatcher::io as dio;
+use skep::logic::manager::io::Command;
+use skep::logic::security::rotation::{Context, Output};
+use skep::logic::security::trust::{self, StoredTrust, TrustRecord};
+use skep::logic::store::Store;
+use skep::model::security::cluster_trust::ClusterTrust;
+use skep::model::security::validity::CERTIFICATE_LIFETIME;
+
+use super::World;
+use super::certificates::{digest, digests};
+use super::event_loop::Waiter;
+use super::machine::{Machine, random_bytes};
+use crate::clock::WALL_START;
+use crate::trace::trace;
+
+/// When the simulated release was built.
+const BUILD_TIME: Wall = Wall(WALL_START - Span::from_secs(3_600).0);
+
+/// Reads the store's trust, unless it has the same version as `loaded`.
+fn read_trust(store: &Store, loaded: Option<&TrustRecord>) -> Option<TrustRecord> {
+    let stored = StoredTrust::read(store, loaded).expect("the stored trust decodes")?;
+    let root = digest(&stored.trust.roots[0]);
+    Some(TrustRecord::new(stored, root, BUILD_TIME, BUILD_TIME))
+}
+
+fn new_trust(root: Vec<u8>, rng: &mut Rng) -> ClusterTrust {
+    ClusterTrust {
+        roots: vec![root],
+        key: Vec::new(),
+        worker_secret: rng.next_u128(),
+        manager_secret: rng.next_u128(),
+        gossip_keys: vec![random_bytes(rng)],
+        cert_lifetime: CERTIFICATE_LIFETIME,
+        next_key: None,
+        renew_since: Wall(0),
+        removed: Vec::new(),
+    }
+}
+
+impl World {
+    pub(super) fn committed_trust(&self) -> Option<ClusterTrust> {
+        self.reference.trust.as_ref().map(|record| record.trust().clone())
+    }
+
+    /// Loads a new version of the trust from a manager's store.
+    pub(super) fn reload_trust(&mut self, machine: usize) {
+        let it = &mut self.machines[machine];
+        let (Some(manager), Some(credentials)) = (&it.manager, &it.credentials) else { return };
+        let is_leader = it.daemon.leadership.is_some();
+        let Some(record) = read_trust(manager.store(), it.daemon.trust.as_ref()) else { return };
+        // The store of a manager that is catching up predates its certificate.
+        let roots = &record.trust().roots;
+        if !is_leader && !digests(roots).contains(&credentials.certificate.root) {
+            return;
+        }
+        it.set_roots(roots);
+        it.gossip_keys.clone_from(&record.trust().gossip_keys);
+        it.daemon.trust = Some(record);
+        self.step_dispatcher(machine, dio::Input::TrustChanged);
+    }
+
+    /// Steps the host's `Rotation`, if it is the leader.
+    pub(super) fn step_rotation(&mut self, leader: usize) {
+        let Some(mut leadership) = self.machines[leader].daemon.leadership.take() else { return };
+        let it = &self.machines[leader];
+        let cx = Context {
+            local: (it.id, it.credentials.as_ref().expect("a leader has joined").certificate),
+            store: it.manager.as_ref().expect("a leader has a manager").store(),
+            trust: it.daemon.trust.as_ref(),
+            dispatcher: &leadership.dispatcher,
+            nodes_with_key: &|key| self.nodes_with_key(leader, key),
+            new_key: &|| Ok(random_bytes(&mut Rng::new(self.now.0))),
+        };
+        let mut out = Vec::new();
+        leadership.rotation.step(it.clock.now(self.now), cx, &mut out);
+        self.machines[leader].daemon.leadership = Some(leadership);
+        for output in out {
+            match output {
+                Output::CreateTrust => {
+                    // A crash has lost the root of the first certificate if there is none.
+                    let (daemon, rng) = (&mut self.machines[leader].daemon, &mut self.extra_rng);
+                    let root =
+                        daemon.initial_root.get_or_insert_with(|| random_bytes(rng).to_vec());
+                    let command = trust::create(&new_trust(root.clone(), rng)).unwrap();
+                    self.propose(leader, command, Waiter::Rotation);
+                }
+                Output::Propose(command) => self.propose(leader, command, Waiter::Rotation),
+                Output::RenewCertificate => self.request_renewal(leader),
+            }
+        }
+    }
+
+    /// The command of `skep ca --rotate` on a random manager.
+    pub(super) fn rotate_ca_command(&mut self) -> Option<Command> {
+        // A forced new cluster can discard a root that nodes depend on. They must then rejoin.
+        if self.may_discard_entries() {
+            return None;
+        }
+        let all = 0..self.machines.len();
+        let managers: Vec<usize> =
+            all.filter(|n| self.machines[*n].daemon.trust.is_some()).collect();
+        let machine = self.pick(&managers)?;
+        let it = &self.machines[machine];
+        let (record, store) = (it.daemon.trust.as_ref()?, it.manager.as_ref()?.store());
+        let (mut next, root) = (record.trust().clone(), random_bytes(&mut self.extra_rng).to_vec());
+        let now = record.base_time(it.clock.now(self.now).wall, store);
+        next.start_rotation(root, Vec::new(), now).then(|| record.replace_with(&next).unwrap())
+    }
+
+    /// Checks the committed trust if it has changed.
+    pub(super) fn check_trust(&mut self) {
+        let Some(record) = read_trust(&self.reference.store, self.reference.trust.as_ref()) else {
+            return;
+        };
+        let new = record.trust().clone();
+        let Some(previous) = self.reference.trust.replace(record) else { return };
+        let old = previous.trust();
+        trace!(
+            self.now,
+            "the trust has {} roots, renewal since {:?}",
+            new.roots.len(),
+            new.renew_since
+        );
+        if new.roots[0] != old.roots[0] {
+            self.invariant_a_root_issues_only_when_all_trust_it(&new.roots[0]);
+        }
+        for dropped in old.roots.iter().filter(|root| !new.roots.contains(root)) {
+            self.invariant_no_root_in_use_is_dropped(dropped);
+        }
+        if new.roots.iter().any(|root| !old.roots.contains(root)) {
+            self.count("CA rotations started");
+        } else if old.is_rotating() && !new.is_rotating() {
+            self.count("CA rotations completed");
+        }
+        if new.gossip_keys[0] != old.gossip_keys[0] {
+            self.count("gossip keys rotated");
+        }
+    }
+
+    fn members(&self) -> impl Iterator<Item = &Machine> {
+        self.machines.iter().filter(|it| self.reference.store.node(it.id).is_some())
+    }
+
+    fn invariant_a_root_issues_only_when_all_trust_it(&self, root: &[u8]) {
+        for it in self.members() {
+            let trusts = it.credentials.as_ref().is_none_or(|it| it.roots.contains(&digest(root)));
+            assert!(trusts, "invariant_a_root_issues_only_when_all_trust_it: {}", it.id);
+        }
+    }
+
+    fn invariant_no_root_in_use_is_dropped(&self, root: &[u8]) {
+        for it in self.members() {
+            let uses =
+                it.credentials.as_ref().is_some_and(|it| it.certificate.root == digest(root));
+            assert!(!uses, "invariant_no_root_in_use_is_dropped: {}", it.id);
+        }
+    }
+
+    /// Whether there is one root and one gossip key, and every node has only these and a current
+    /// certificate.
+    pub(super) fn rotations_are_complete(&self) -> bool {
+        let Some(record) = &self.reference.trust else { return false };
+        let trust = record.trust();
+        let is_current = |it: &Machine| {
+            let Some(credentials) = &it.credentials else { return false };
+            !record.is_stale(&credentials.certificate)
+                && credentials.roots == [record.root()]
+                && it.gossip_keys == trust.gossip_keys
+        };
+        !trust.is_rotating() && trust.gossip_keys.len() == 1 && self.machines.iter().all(is_current)
+    }
+}
