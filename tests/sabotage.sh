@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Proves the simulation: puts classic bugs into a copy of the tree, each behind a switch, and shows that
-# each is found within SEEDS seeds (2,000).
+# Tests the simulation: plants the bugs of tests/data/sim/sabotage.txt in a copy of the tree, each behind
+# a switch, and checks that each is found within SEEDS seeds (2,000).
 #   usage: tests/sabotage.sh [WORD]    only the bugs with that word in their name
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
@@ -12,13 +12,13 @@ rm -rf "$work/tree"
 mkdir -p "$work/tree"
 git ls-files -z --cached --others --exclude-standard | tar --null -T - -cf - | tar -C "$work/tree" -xf -
 
-# Replaces text that is in a file exactly once.
+# Replaces text that must occur exactly once in the file.
 replace() {
   local file=$1 old=$2 new=$3 text rest
   text=$(cat "$file" && printf x)
   rest=${text#*"$old"}
-  [ "$rest" != "$text" ] || die "$file does not have the line: $old"
-  [ "${rest#*"$old"}" = "$rest" ] || die "$file has more than once: $old"
+  [ "$rest" != "$text" ] || die "$file does not contain: $old"
+  [ "${rest#*"$old"}" = "$rest" ] || die "$file contains this more than once: $old"
   text=${text/"$old"/"$new"}
   printf %s "${text%x}" >"$file"
 }
@@ -32,7 +32,7 @@ while IFS= read -r name; do
 done <tests/data/sim/sabotage.txt
 cat >>"$work/tree/tests/sim/lib.rs" <<'EOF'
 
-/// Whether this run has the bug of this number.
+/// Whether the bug with this number is enabled.
 #[must_use]
 pub fn has_bug(bug: usize) -> bool {
     static BUG: std::sync::LazyLock<Option<usize>> =
@@ -41,9 +41,9 @@ pub fn has_bug(bug: usize) -> bool {
 }
 EOF
 
-# The dependencies are those of every other test; only what is simulated has to be fast.
+# Shares the target directory, so that the dependencies are not built again.
 simulate() {
-  (cd "$work/tree" && CARGO_TARGET_DIR=$top/target cargo test --quiet --test sim "$@") </dev/null
+  (cd "$work/tree" && CARGO_TARGET_DIR=$top/target cargo test --quiet -p skep-sim --test sim "$@") </dev/null
 }
 simulate --no-run
 
@@ -51,15 +51,15 @@ missed=()
 for bug in "${!names[@]}"; do
   name=${names[bug]} test=${tests[bug]} expect=${expected[bug]}
   [[ $name == *"${1:-}"* ]] || continue
-  said=$work/$bug.txt
-  from=$SECONDS
+  output=$work/$bug.txt
+  started=$SECONDS
   BUG=$bug SEEDS=${SEEDS:-2000} NO_SHRINK=1 TRACE_LINES=0 FAILURES=1000 STOP_AT=$expect \
-    simulate -- --exact "$test" >"$said" 2>&1 || true
-  found=$(grep -aE "seed [0-9]+ FAILED: .*($expect)" "$said" | head -n 1 || true)
+    simulate -- --exact "$test" >"$output" 2>&1 || true
+  found=$(grep -aE "seed [0-9]+ FAILED: .*($expect)" "$output" | head -n 1 || true)
   if [ -n "$found" ]; then
-    say "found  $name ($((SECONDS - from)) s): ${found:0:160}"
+    say "found  $name ($((SECONDS - started)) s): ${found:0:160}"
   else
-    say "MISSED $name: see $said"
+    say "MISSED $name: see $output"
     missed+=("$name")
   fi
 done
