@@ -18,10 +18,10 @@ requested=("$@")
 begin_stages target/long/stages.txt
 trap 'print_summary "${requested[@]}"; give_back' EXIT
 
-# Many seeds of the simulation; SEEDS says how many.
+# Runs SEEDS seeds of the simulation.
 stage_sim() { SEEDS=${SEEDS:-20000} cargo test --profile sim --quiet --test sim; }
 
-# The simulation finds classic bugs that are put in one at a time.
+# Plants known bugs one at a time, and checks that the simulation finds each.
 stage_sabotage() { tests/sabotage.sh; }
 
 # The kill loops of the integration tests, ROUNDS times with other seeds.
@@ -33,7 +33,7 @@ stage_kills() {
   done
 }
 
-# Three managers in trouble, ROUNDS times with other seeds, and twenty machines that join at once.
+# Injects faults into three managers, ROUNDS times with other seeds, and joins twenty nodes at once.
 stage_faults() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
@@ -46,7 +46,7 @@ stage_faults() {
 # The integration tests, one at a time and with their time budgets enforced. Needs an idle machine.
 stage_timing() { TIME_BUDGETS=1 cargo --config .config/gate.toml test --test it -- --test-threads 1; }
 
-# Ports and names on three machines, ROUNDS times, a test at a time: all is right within two seconds of a change.
+# Checks ROUNDS times that ports and names on three nodes converge within two seconds of a change.
 stage_mesh() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
@@ -70,7 +70,7 @@ stage_systemd() {
   tests/systemd.sh
 }
 
-# cgroup v2 under systemd in virtual machines of two kinds, and 20 power cuts, with the files that people download.
+# The release files in two kinds of VM with cgroup v2 and systemd, and 20 power cuts.
 stage_vm() {
   cross/build.sh x86_64 aarch64
   tests/vm.sh --rounds "${ROUNDS:-20}"
@@ -93,16 +93,16 @@ stage_bench() {
   tests/bench/update.sh
 }
 
-# Twenty minutes of containers that come and go.
+# Twenty minutes of starting and stopping containers.
 stage_soak() { tests/bench/soak.sh; }
 
 # The Debian package, the install script and `cargo install --git`.
 stage_install() { tests/install.sh; }
 
-# The files for every kind of board.
+# Builds the release files for every architecture.
 stage_release() { tests/release.sh; }
 
-# The same bytes from another folder, with nothing that an earlier build has left.
+# Checks that a clean build in another directory gives the same bytes.
 stage_again() {
   local target=${TARGET:-aarch64} folder
   folder=$(mktemp -d "${TMPDIR:-/tmp}/skepagain.XXXXXX")
@@ -117,7 +117,7 @@ stage_again() {
   rm -rf "$folder"
 }
 
-# Two kinds of boards in one swarm.
+# Two architectures in one swarm.
 stage_hybrid() {
   cross/build.sh x86_64 aarch64
   tests/hybrid.sh

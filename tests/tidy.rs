@@ -33,6 +33,28 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cli", &["base", "model", "compose"]),
 ];
 
+/// The modules of `daemon`. Each may use only those after it, so they form no import cycle.
+const DAEMON_LAYERS: &[&str] = &[
+    "lifecycle",
+    "event_loop",
+    "handle",
+    "event",
+    "manager",
+    "sessions",
+    "security",
+    "discovery",
+    "rpc",
+    "executor",
+    "host",
+    "storage",
+    "requests",
+    "node_info",
+    "options",
+    "exports",
+    "error",
+    "sink",
+];
+
 /// The facade crates (`src/compat/`) and the only paths that may use them. All other async code
 /// uses smol directly.
 const FACADES: &[&str] = &["tokio", "tokio_stream"];
@@ -146,6 +168,54 @@ fn edges(tree: &Tree) -> Vec<String> {
             if top != from && lookup(top).is_some() && !allowed.contains(&top) {
                 violations.push(format!("{path}:{line}: {from} must not use {top}"));
             }
+        }
+    }
+    violations
+}
+
+/// Finds modules of `daemon` that use a higher layer, or are in no layer.
+fn daemon_layers(tree: &Tree) -> Vec<String> {
+    let mut violations = Vec::new();
+    let layer = |name: &str| DAEMON_LAYERS.iter().position(|it| *it == name);
+    for (path, text) in rust_files(tree) {
+        let Some(rest) = path.strip_prefix("src/daemon/").filter(|it| *it != "mod.rs") else {
+            continue;
+        };
+        let from = rest.split(['/', '.']).next().unwrap_or("");
+        if layer(from).is_none() {
+            violations.push(format!("{path}: {from} is not in the daemon's layers"));
+            continue;
+        }
+        let code = rust::strip_comments_and_literals(text);
+        let named = rust::names_after(&code, "crate").into_iter();
+        let mut named: Vec<_> = named
+            .filter_map(|(line, name)| Some((line, name.strip_prefix("daemon::")?.to_owned())))
+            .collect();
+        if rest == format!("{from}.rs") || rest == format!("{from}/mod.rs") {
+            named.extend(rust::names_after(&code, "super"));
+        }
+        for (line, name) in named {
+            let to = name.split("::").next().unwrap_or("");
+            if layer(to).is_some_and(|to| Some(to) < layer(from)) {
+                violations.push(format!("{path}:{line}: {from} must not use {to}"));
+            }
+        }
+    }
+    violations
+}
+
+/// Finds `name.rs` beside a directory `name/`, and unit tests outside a module called `tests`.
+fn module_files(tree: &Tree) -> Vec<String> {
+    let mut violations = Vec::new();
+    for (path, _) in rust_files(tree) {
+        let dir = format!("{}/", path.trim_end_matches(".rs"));
+        // A file directly in `tests/` is the root of a test target.
+        let is_target = path.matches('/').count() == 1 && path.starts_with("tests/");
+        if !is_target && rust_files(tree).any(|(other, _)| other.starts_with(&dir)) {
+            violations.push(format!("{path}: move it to {dir}mod.rs"));
+        }
+        if path.ends_with("_tests.rs") {
+            violations.push(format!("{path}: put unit tests in a module called tests"));
         }
     }
     violations
@@ -315,6 +385,8 @@ type Rule = fn(&Tree) -> Vec<String>;
 
 const RULES: &[(&str, Rule)] = &[
     ("edges", edges),
+    ("daemon_layers", daemon_layers),
+    ("module_files", module_files),
     ("purity", purity),
     ("module_docs", module_docs),
     ("unfinished", unfinished),

@@ -145,3 +145,28 @@ fn wire_sizes() {
     let expected = ["src/model/a.rs:5: usize in a type that is stored or sent"];
     check("wire_sizes", &[("src/model/a.rs", text), ("src/host/a.rs", text)], &expected);
 }
+
+#[test]
+fn daemon_layers() {
+    let upward = "use crate::daemon::{sink::Sink, event_loop::EventLoop};";
+    let expected = ["src/daemon/rpc/a.rs:1: rpc must not use event_loop"];
+    check("daemon_layers", &[("src/daemon/rpc/a.rs", upward)], &expected);
+    check("daemon_layers", &[("src/daemon/lifecycle/a.rs", upward)], &[]);
+    let sibling = "use super::event::Event;";
+    let expected = ["src/daemon/rpc/mod.rs:1: rpc must not use event"];
+    check("daemon_layers", &[("src/daemon/rpc/mod.rs", sibling)], &expected);
+    check("daemon_layers", &[("src/daemon/rpc/a.rs", sibling)], &[]);
+    let expected = ["src/daemon/extra.rs: extra is not in the daemon's layers"];
+    check("daemon_layers", &[("src/daemon/extra.rs", "")], &expected);
+}
+
+#[test]
+fn module_files() {
+    let files = [("src/a.rs", ""), ("src/a/b.rs", ""), ("src/c_tests.rs", "")];
+    let expected = [
+        "src/a.rs: move it to src/a/mod.rs",
+        "src/c_tests.rs: put unit tests in a module called tests",
+    ];
+    check("module_files", &files, &expected);
+    check("module_files", &[("tests/tidy.rs", ""), ("tests/tidy/rules.rs", "")], &[]);
+}
