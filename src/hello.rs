@@ -76,7 +76,7 @@ fn start() -> io::Result<()> {
 ///
 /// # Errors
 /// Fails only if the poll loop does; a connection error closes just that connection.
-pub fn serve(listener: &TcpListener, name: &str, stop: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn serve(listener: &TcpListener, name: &str, stop: BorrowedFd<'_>) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let body = format!("Hello from {name}\n");
     let mut connections: Vec<Connection> = Vec::new();

@@ -17,31 +17,31 @@ pub struct ApiError {
 
 impl ApiError {
     #[must_use]
-    pub fn new(status: u16, message: impl Into<String>) -> Self {
+    pub(crate) fn new(status: u16, message: impl Into<String>) -> Self {
         Self { status, message: message.into() }
     }
 
     /// 400: the request is invalid.
     #[must_use]
-    pub fn invalid(message: impl Into<String>) -> Self {
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(400, message)
     }
 
     /// 404: the object does not exist.
     #[must_use]
-    pub fn not_found(message: impl Into<String>) -> Self {
+    pub(crate) fn not_found(message: impl Into<String>) -> Self {
         Self::new(404, message)
     }
 
     /// 501: a Docker feature that skep does not implement.
     #[must_use]
-    pub fn unimplemented(what: &str) -> Self {
+    pub(crate) fn unimplemented(what: &str) -> Self {
         Self::new(501, format!("not implemented: {what}"))
     }
 
     /// 404 for an unknown path.
     #[must_use]
-    pub fn page_not_found() -> Self {
+    pub(crate) fn page_not_found() -> Self {
         Self::not_found("page not found")
     }
 }

@@ -17,7 +17,7 @@ pub struct Candidate<'a, T> {
 /// # Errors
 /// With Docker's message if nothing matches or the input is ambiguous. The latter lists the
 /// matches.
-pub fn find<'a, T>(
+pub(crate) fn find<'a, T>(
     kind: &str,
     name_or_id: &str,
     candidates: impl Iterator<Item = Candidate<'a, T>>,
@@ -29,7 +29,7 @@ pub fn find<'a, T>(
 ///
 /// # Errors
 /// As [`find`].
-pub fn find_described<'a, T>(
+pub(crate) fn find_described<'a, T>(
     kind: &str,
     name_or_id: &str,
     candidates: impl Iterator<Item = Candidate<'a, T>>,

@@ -39,7 +39,7 @@ use failed_lookups::FailedLookups;
 use front::{Clients, Limits};
 
 /// The group whose members may use the public socket, where it exists.
-pub const SOCKET_GROUP: &str = "skep";
+pub(crate) const SOCKET_GROUP: &str = "skep";
 
 /// Socket paths and client limits.
 #[derive(Clone, Debug)]

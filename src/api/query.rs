@@ -19,7 +19,7 @@ impl Query {
     ///
     /// # Errors
     /// If the percent-encoding is invalid or not UTF-8, or there are too many parameters.
-    pub fn parse(text: &str) -> Result<Self, ApiError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, ApiError> {
         let mut pairs = Vec::new();
         for part in text.split('&').filter(|part| !part.is_empty()) {
             if pairs.len() == PARAMETERS_MAX {
@@ -33,13 +33,13 @@ impl Query {
 
     /// The parameter's text; empty when it is missing.
     #[must_use]
-    pub fn text(&self, name: &str) -> &str {
+    pub(crate) fn text(&self, name: &str) -> &str {
         self.pairs.iter().find(|(n, _)| n == name).map_or("", |(_, value)| value)
     }
 
     /// Docker's booleans: every value except empty, `0`, `no`, `false` and `none` is true.
     #[must_use]
-    pub fn flag(&self, name: &str) -> bool {
+    pub(crate) fn flag(&self, name: &str) -> bool {
         let value = self.text(name).trim().to_ascii_lowercase();
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
@@ -48,7 +48,7 @@ impl Query {
     ///
     /// # Errors
     /// If the JSON is invalid or a filter is unknown.
-    pub fn filters(&self, allowed: &[&str]) -> Result<Filters, ApiError> {
+    pub(crate) fn filters(&self, allowed: &[&str]) -> Result<Filters, ApiError> {
         Filters::parse(self.text("filters"), allowed)
     }
 }
@@ -57,7 +57,7 @@ impl Query {
 ///
 /// # Errors
 /// When a `%` is not followed by two hexadecimal digits, or the result is not UTF-8.
-pub fn decode(text: &str, plus: bool) -> Result<String, ApiError> {
+pub(crate) fn decode(text: &str, plus: bool) -> Result<String, ApiError> {
     let bad = || ApiError::invalid(format!("invalid URL escape in {text:?}"));
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
@@ -77,7 +77,7 @@ pub fn decode(text: &str, plus: bool) -> Result<String, ApiError> {
 
 /// List filters. Values of one filter are ORed; different filters are ANDed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Filters {
+pub(crate) struct Filters {
     values: BTreeMap<String, Vec<String>>,
 }
 
@@ -113,32 +113,32 @@ impl Filters {
 
     /// The values given for a name.
     #[must_use]
-    pub fn values(&self, name: &str) -> &[String] {
+    pub(crate) fn values(&self, name: &str) -> &[String] {
         self.values.get(name).map_or(&[], Vec::as_slice)
     }
 
     /// True when nothing is given for the name, or `matches` holds for one of its values.
-    pub fn any(&self, name: &str, matches: impl FnMut(&str) -> bool) -> bool {
+    pub(crate) fn any(&self, name: &str, matches: impl FnMut(&str) -> bool) -> bool {
         let values = self.values(name);
         values.is_empty() || values.iter().map(String::as_str).any(matches)
     }
 
     /// Like [`any`](Self::any), with an exact match.
     #[must_use]
-    pub fn exact(&self, name: &str, value: &str) -> bool {
+    pub(crate) fn exact(&self, name: &str, value: &str) -> bool {
         self.any(name, |filter| filter == value)
     }
 
     /// Like [`any`](Self::any), with a prefix match.
     #[must_use]
-    pub fn prefix(&self, name: &str, value: &str) -> bool {
+    pub(crate) fn prefix(&self, name: &str, value: &str) -> bool {
         self.any(name, |filter| value.starts_with(filter))
     }
 
     /// Like [`any`](Self::any), with a substring match. Docker accepts regular expressions; only a
     /// leading `^` and a trailing `$` are supported here.
     #[must_use]
-    pub fn pattern(&self, name: &str, value: &str) -> bool {
+    pub(crate) fn pattern(&self, name: &str, value: &str) -> bool {
         self.any(name, |filter| {
             let start = filter.strip_prefix('^');
             let part = start.unwrap_or(filter);
@@ -153,7 +153,7 @@ impl Filters {
 
     /// True when all of `label=KEY` and `label=KEY=VALUE` hold.
     #[must_use]
-    pub fn labels(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub(crate) fn labels(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(name).iter().all(|filter| match filter.split_once('=') {
             Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
             None => labels.contains_key(filter),
@@ -164,7 +164,7 @@ impl Filters {
     ///
     /// # Errors
     /// With Docker's message if the value is not a boolean.
-    pub fn boolean(&self, name: &str) -> Result<Option<bool>, ApiError> {
+    pub(crate) fn boolean(&self, name: &str) -> Result<Option<bool>, ApiError> {
         let mut found = None;
         for value in self.values(name) {
             found = Some(match value.as_str() {

@@ -11,7 +11,7 @@ use super::version::{API_VERSION, ApiVersion, split};
 /// Maximum size of a JSON body. The HTTP front end enforces the same limit.
 const JSON_BYTES_MAX: u64 = 4 << 20;
 
-pub struct ApiRequest<'a> {
+pub(crate) struct ApiRequest<'a> {
     pub method: String,
     /// API version that the client requested.
     pub version: ApiVersion,
@@ -27,12 +27,16 @@ pub struct ApiRequest<'a> {
 impl<'a> ApiRequest<'a> {
     /// Whether the client is skep's own CLI.
     #[must_use]
-    pub fn is_from_skep(&self) -> bool {
+    pub(crate) fn is_from_skep(&self) -> bool {
         self.header("User-Agent").starts_with("skep/")
     }
 
     /// Creates a request without a target. Call [`set_target`](Self::set_target) next.
-    pub fn new(method: String, headers: Vec<(String, String)>, body: &'a mut dyn Read) -> Self {
+    pub(crate) fn new(
+        method: String,
+        headers: Vec<(String, String)>,
+        body: &'a mut dyn Read,
+    ) -> Self {
         Self {
             method,
             version: API_VERSION,
@@ -48,7 +52,7 @@ impl<'a> ApiRequest<'a> {
     ///
     /// # Errors
     /// If the API version is unsupported or the percent-encoding is invalid.
-    pub fn set_target(&mut self, target: &str) -> Result<(), ApiError> {
+    pub(crate) fn set_target(&mut self, target: &str) -> Result<(), ApiError> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let (version, path) = split(path)?;
         self.version = version;
@@ -59,13 +63,13 @@ impl<'a> ApiRequest<'a> {
 
     /// A header's value; empty when it is missing.
     #[must_use]
-    pub fn header(&self, name: &str) -> &str {
+    pub(crate) fn header(&self, name: &str) -> &str {
         let found = self.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name));
         found.map_or("", |(_, value)| value)
     }
 
     /// The body as a stream.
-    pub fn body(&mut self) -> &mut dyn Read {
+    pub(crate) fn body(&mut self) -> &mut dyn Read {
         self.body
     }
 
@@ -73,13 +77,13 @@ impl<'a> ApiRequest<'a> {
     ///
     /// # Errors
     /// With Docker's message if the body does not deserialize into `T`.
-    pub fn json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
+    pub(crate) fn json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         decode_json(&self.json_bytes()?)
     }
 
     /// As [`json`](Self::json), for a body with a secret or a password. The decoder's own errors quote
     /// values, so only their position is reported.
-    pub fn confidential_json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
+    pub(crate) fn confidential_json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         serde_json::from_slice(&self.json_bytes()?).map_err(|error| {
             let what = if error.is_data() { "a value of the wrong type" } else { "syntax error" };
             let (line, column) = (error.line(), error.column());
@@ -91,7 +95,7 @@ impl<'a> ApiRequest<'a> {
     ///
     /// # Errors
     /// When the body is too large, has another content type or cannot be an object.
-    pub fn json_bytes(&mut self) -> Result<Vec<u8>, ApiError> {
+    pub(crate) fn json_bytes(&mut self) -> Result<Vec<u8>, ApiError> {
         let mut bytes = Vec::new();
         let read = self.body.take(JSON_BYTES_MAX + 1).read_to_end(&mut bytes);
         read.map_err(|error| ApiError::invalid(format!("reading the request's body: {error}")))?;
@@ -121,7 +125,7 @@ impl<'a> ApiRequest<'a> {
 ///
 /// # Errors
 /// With Docker's message if the body does not deserialize into `T`.
-pub fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+pub(crate) fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let mut values = serde_json::Deserializer::from_slice(bytes);
     let value =
         T::deserialize(&mut values).map_err(|e| ApiError::invalid(format!("invalid JSON: {e}")))?;

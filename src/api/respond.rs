@@ -34,13 +34,13 @@ pub type WriteBody = Box<dyn FnOnce(&mut StreamWriter) -> io::Result<()> + Send>
 impl Reply {
     /// 200 with JSON.
     #[must_use]
-    pub fn json<T: Serialize>(value: &T) -> Self {
+    pub(crate) fn json<T: Serialize>(value: &T) -> Self {
         Self::json_with(200, value)
     }
 
     /// JSON with another status.
     #[must_use]
-    pub fn json_with<T: Serialize>(status: u16, value: &T) -> Self {
+    pub(crate) fn json_with<T: Serialize>(status: u16, value: &T) -> Self {
         match serde_json::to_vec(value) {
             Ok(mut body) => {
                 body.push(b'\n');
@@ -54,20 +54,20 @@ impl Reply {
 
     /// An error in Docker's form.
     #[must_use]
-    pub fn error(error: &ApiError) -> Self {
+    pub(crate) fn error(error: &ApiError) -> Self {
         let body = error_body(&error.message).into_bytes();
         Self::Buffered { status: error.status, content_type: JSON, headers: Vec::new(), body }
     }
 
     /// A response without a body.
     #[must_use]
-    pub const fn empty(status: u16) -> Self {
+    pub(crate) const fn empty(status: u16) -> Self {
         Self::Buffered { status, content_type: "", headers: Vec::new(), body: Vec::new() }
     }
 
     /// A stream of JSON values, one per line.
     #[must_use]
-    pub fn json_lines(
+    pub(crate) fn json_lines(
         write: impl FnOnce(&mut StreamWriter) -> io::Result<()> + Send + 'static,
     ) -> Self {
         Self::Stream { content_type: JSON, write: Box::new(write) }
@@ -78,7 +78,7 @@ const JSON: &str = "application/json";
 
 /// Headers sent with every response.
 #[must_use]
-pub fn common_headers() -> [(&'static str, String); 4] {
+pub(crate) fn common_headers() -> [(&'static str, String); 4] {
     [
         ("Api-Version", API_VERSION.to_string()),
         ("Docker-Experimental", "false".to_owned()),
@@ -97,7 +97,7 @@ fn error_body(message: &str) -> String {
 
 /// A complete, serialized error response with `Connection: close`.
 #[must_use]
-pub fn plain_error(status: u16, message: &str) -> String {
+pub(crate) fn plain_error(status: u16, message: &str) -> String {
     let body = error_body(message);
     let mut text = stream_head(status, JSON);
     text.push_str(&format!("Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()));
@@ -106,7 +106,7 @@ pub fn plain_error(status: u16, message: &str) -> String {
 
 /// Status line and headers, without the blank line.
 #[must_use]
-pub fn stream_head(status: u16, content_type: &str) -> String {
+pub(crate) fn stream_head(status: u16, content_type: &str) -> String {
     let mut text = format!("HTTP/1.1 {status} {}\r\n", reason(status));
     for (name, value) in common_headers() {
         text.extend([name, ": ", &value, "\r\n"]);
@@ -143,7 +143,7 @@ impl StreamWriter {
     ///
     /// # Errors
     /// If the client disconnected.
-    pub fn start(
+    pub(crate) fn start(
         mut inner: Box<dyn Write + Send>,
         content_type: &str,
         chunked: bool,
@@ -162,7 +162,7 @@ impl StreamWriter {
     ///
     /// # Errors
     /// If the client disconnected.
-    pub fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         if self.chunked {
             self.inner.write_all(b"0\r\n\r\n")?;
         }
@@ -173,7 +173,7 @@ impl StreamWriter {
     ///
     /// # Errors
     /// If the client disconnected.
-    pub fn line<T: Serialize>(&mut self, value: &T) -> io::Result<()> {
+    pub(crate) fn line<T: Serialize>(&mut self, value: &T) -> io::Result<()> {
         let mut text = serde_json::to_vec(value)?;
         text.extend(b"\r\n");
         self.write_all(&text)

@@ -4,7 +4,7 @@ use crate::model::payload::PayloadKind::{self, Config, Secret};
 
 /// An API endpoint, with the decoded name or ID from its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Route<'a> {
+pub(crate) enum Route<'a> {
     /// `/_ping`
     Ping,
     /// `/version`
@@ -159,7 +159,7 @@ const DOCKER_PREFIXES: [&str; 16] = [
 
 /// Finds the route of a decoded path without version.
 #[must_use]
-pub fn route<'a>(method: &str, path: &'a str) -> Route<'a> {
+pub(crate) fn route<'a>(method: &str, path: &'a str) -> Route<'a> {
     let path = path.strip_prefix('/').unwrap_or(path);
     let (first, rest) = path.split_once('/').unwrap_or((path, ""));
     let found = match method {

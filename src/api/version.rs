@@ -5,14 +5,14 @@ use std::fmt;
 use super::errors::ApiError;
 
 /// The newest supported version, reported to clients.
-pub const API_VERSION: ApiVersion = ApiVersion(51);
+pub(crate) const API_VERSION: ApiVersion = ApiVersion(51);
 
 /// The oldest version accepted.
-pub const API_VERSION_MIN: ApiVersion = ApiVersion(24);
+pub(crate) const API_VERSION_MIN: ApiVersion = ApiVersion(24);
 
 /// A version 1.N of the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ApiVersion(pub u16);
+pub(crate) struct ApiVersion(pub u16);
 
 impl fmt::Display for ApiVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -25,7 +25,7 @@ impl fmt::Display for ApiVersion {
 ///
 /// # Errors
 /// With Docker's message if the version is unsupported.
-pub fn split(path: &str) -> Result<(ApiVersion, &str), ApiError> {
+pub(crate) fn split(path: &str) -> Result<(ApiVersion, &str), ApiError> {
     let newest = Ok((API_VERSION, path));
     let Some((version, _)) = path.strip_prefix("/v").and_then(|rest| rest.split_once('/')) else {
         return newest;

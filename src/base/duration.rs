@@ -15,7 +15,7 @@ const UNITS: [(&str, i128); 8] = [
 ];
 
 /// Parses a Go duration into nanoseconds.
-pub fn parse_duration(text: &str) -> Result<i64, UnitError> {
+pub(crate) fn parse_duration(text: &str) -> Result<i64, UnitError> {
     let invalid = || UnitError::Duration(text.to_owned());
     let (negative, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
@@ -67,14 +67,14 @@ fn parse_component<'a>(text: &str, rest: &'a str) -> Result<(i128, &'a str), Uni
 }
 
 /// Parses a non-negative duration.
-pub fn parse_positive_duration(text: &str) -> Result<i64, UnitError> {
+pub(crate) fn parse_positive_duration(text: &str) -> Result<i64, UnitError> {
     let nanos = parse_duration(text)?;
     if nanos < 0 { Err(UnitError::NegativeDuration) } else { Ok(nanos) }
 }
 
 /// Prints nanoseconds as Go's `Duration.String` does: `1m30s`, `1.5s`, `200ms`, `0s`.
 #[must_use]
-pub fn format_duration(nanos: i64) -> String {
+pub(crate) fn format_duration(nanos: i64) -> String {
     let size = nanos.unsigned_abs();
     let sign = if nanos < 0 { "-" } else { "" };
     if size == 0 {
@@ -113,7 +113,7 @@ fn decimal(whole: u64, fraction: u64, places: usize) -> String {
 
 /// An approximate length of time in words, as `go-units` `HumanDuration`: `About a minute`.
 #[must_use]
-pub fn human_duration(seconds: u64) -> String {
+pub(crate) fn human_duration(seconds: u64) -> String {
     let minutes = seconds / 60;
     let hours = (seconds + 1_800) / 3_600;
     match (seconds, minutes, hours) {

@@ -7,13 +7,13 @@ use std::fmt::Write;
 
 /// Escapes every control character. The result fits one line and one table cell.
 #[must_use]
-pub fn single_line(text: &str) -> Cow<'_, str> {
+pub(crate) fn single_line(text: &str) -> Cow<'_, str> {
     escape(text, char::is_control)
 }
 
 /// Escapes every control character except line feed and tab.
 #[must_use]
-pub fn multi_line(text: &str) -> Cow<'_, str> {
+pub(crate) fn multi_line(text: &str) -> Cow<'_, str> {
     escape(text, |c| c.is_control() && c != '\n' && c != '\t')
 }
 

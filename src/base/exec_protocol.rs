@@ -6,13 +6,13 @@
 //! and the reason.
 
 /// The process started.
-pub const STARTED: u8 = b'S';
+pub(crate) const STARTED: u8 = b'S';
 
 /// The process failed to start; the reason follows.
-pub const FAILED: u8 = b'F';
+pub(crate) const FAILED: u8 = b'F';
 
 /// Sent by the daemon: keep the process running after a disconnect.
-pub const DETACH: u8 = b'K';
+pub(crate) const DETACH: u8 = b'K';
 
 /// The OCI process spec in the shim's directory.
-pub const PROCESS_FILE: &str = "process.json";
+pub(crate) const PROCESS_FILE: &str = "process.json";

@@ -6,10 +6,10 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 /// Length of a formatted ID.
-pub const ID_CHARS: usize = 25;
+pub(crate) const ID_CHARS: usize = 25;
 
 /// Length of a truncated ID in tables.
-pub const ID_CHARS_SHORT: usize = 12;
+pub(crate) const ID_CHARS_SHORT: usize = 12;
 
 /// An untyped ID of 128 random bits. The newtypes below say what it identifies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -147,7 +147,7 @@ impl TaskId {
     /// of all IDs, so two tasks never share an `n`th successor. The formula must not change: the
     /// Raft log depends on it.
     #[must_use]
-    pub fn successor(self, n: u32) -> Self {
+    pub(crate) fn successor(self, n: u32) -> Self {
         const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
         const HALF: u32 = u64::BITS;
         let bits = self.0.0;

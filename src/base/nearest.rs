@@ -5,7 +5,7 @@ const EDITS_MAX: usize = 2;
 
 /// The known name with the smallest edit distance, or else the shortest that starts with `typed`. A
 /// name ending in `-rm` is the last resort.
-pub fn nearest<'a>(
+pub(crate) fn nearest<'a>(
     typed: &str,
     candidates: impl Iterator<Item = &'a str> + Clone,
 ) -> Option<&'a str> {

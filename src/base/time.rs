@@ -50,13 +50,13 @@ impl Span {
 
     /// Converts from Docker's nanoseconds, rounding up so that a non-zero delay stays non-zero.
     #[must_use]
-    pub const fn from_nanos(nanos: u64) -> Self {
+    pub(crate) const fn from_nanos(nanos: u64) -> Self {
         Self(nanos.div_ceil(1_000))
     }
 
     /// Docker's nanoseconds.
     #[must_use]
-    pub const fn as_nanos(self) -> u64 {
+    pub(crate) const fn as_nanos(self) -> u64 {
         self.0.saturating_mul(1_000)
     }
 

@@ -14,7 +14,7 @@ use crate::base::escape;
 const DEFAULT_COLUMNS: usize = 80;
 
 /// Text that [`Context::print`] accepts.
-pub trait Printable {
+pub(crate) trait Printable {
     /// The text to write.
     fn safe_text(&self) -> Cow<'_, str>;
 }
@@ -34,7 +34,7 @@ impl Printable for String {
 /// Output whose values are already escaped where necessary, such as a filled `--format` template.
 /// It is printed unchanged.
 #[derive(Debug)]
-pub struct Rendered(pub String);
+pub(crate) struct Rendered(pub String);
 
 impl Printable for Rendered {
     fn safe_text(&self) -> Cow<'_, str> {
@@ -53,47 +53,47 @@ pub struct Context {
 
 impl Context {
     /// For the daemon at `host`.
-    pub fn new(host: &str) -> Result<Self, CliError> {
+    pub(crate) fn new(host: &str) -> Result<Self, CliError> {
         let out = io::stdout();
         let is_terminal = out.is_terminal();
         Ok(Self { client: Client::new(host)?, out: BufWriter::new(out), is_terminal })
     }
 
     /// Writes text to standard output.
-    pub fn print(&mut self, text: &(impl Printable + ?Sized)) -> Result<(), CliError> {
+    pub(crate) fn print(&mut self, text: &(impl Printable + ?Sized)) -> Result<(), CliError> {
         self.write_bytes(text.safe_text().as_bytes())
     }
 
     /// Writes a line to standard output.
-    pub fn print_line(&mut self, text: &str) -> Result<(), CliError> {
+    pub(crate) fn print_line(&mut self, text: &str) -> Result<(), CliError> {
         self.print(text)?;
         self.print("\n")
     }
 
     /// Writes bytes to standard output unchanged: container output, or cursor movements.
-    pub fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub(crate) fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.out.write_all(bytes).map_err(CliError::Output)
     }
 
-    pub fn flush(&mut self) -> Result<(), CliError> {
+    pub(crate) fn flush(&mut self) -> Result<(), CliError> {
         self.out.flush().map_err(CliError::Output)
     }
 
     /// Flushes standard output, then writes a line to standard error.
-    pub fn print_error(&mut self, text: &str) -> Result<(), CliError> {
+    pub(crate) fn print_error(&mut self, text: &str) -> Result<(), CliError> {
         self.flush()?;
         error_line(text)
     }
 }
 
 /// Writes a line to standard error.
-pub fn error_line(text: &str) -> Result<(), CliError> {
+pub(crate) fn error_line(text: &str) -> Result<(), CliError> {
     writeln!(io::stderr(), "{}", escape::multi_line(text)).map_err(CliError::Output)
 }
 
 /// The width of the terminal, where there is one.
 #[must_use]
-pub fn columns() -> usize {
+pub(crate) fn columns() -> usize {
     let size = rustix::termios::tcgetwinsize(io::stdout());
     size.map_or(DEFAULT_COLUMNS, |size| {
         if size.ws_col == 0 { DEFAULT_COLUMNS } else { usize::from(size.ws_col) }
@@ -101,7 +101,7 @@ pub fn columns() -> usize {
 }
 
 /// Prompts for confirmation of a removal. Only `y` confirms.
-pub fn confirm(ctx: &mut Context, warning: &str) -> Result<bool, CliError> {
+pub(crate) fn confirm(ctx: &mut Context, warning: &str) -> Result<bool, CliError> {
     ctx.print(&format!("{warning}\nAre you sure you want to continue? [y/N] "))?;
     ctx.flush()?;
     let mut answer = String::new();

@@ -8,7 +8,7 @@ use super::commands::host::DATA_ROOT_DEFAULT;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
-pub enum CliError {
+pub(crate) enum CliError {
     /// An error response from the daemon.
     #[error("Error response from daemon: {message}")]
     Daemon { status: u16, message: String },
@@ -78,7 +78,7 @@ pub enum CliError {
 impl CliError {
     /// Whether the daemon does not know the object.
     #[must_use]
-    pub fn is_not_found(&self) -> bool {
+    pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Daemon { status: 404, .. })
     }
 }
@@ -106,6 +106,6 @@ fn go_style_message(error: &io::Error) -> String {
 }
 
 /// Creates an error that prints `text` as is.
-pub fn plain(text: impl Into<String>) -> CliError {
+pub(crate) fn plain(text: impl Into<String>) -> CliError {
     CliError::Plain(text.into())
 }

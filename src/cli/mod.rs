@@ -39,16 +39,16 @@ use crate::cli::commands::volume;
 use crate::cli::input::join_file;
 use args::{Command, Skep};
 use context::{Context, columns, error_line};
-pub use error::CliError;
+pub(crate) use error::CliError;
 
 /// The daemon's default socket.
-pub const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
+pub(crate) const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
 
 /// Default name prefix for the demo's machines.
 const DEMO_NAME: &str = "skep-demo";
 
 /// The environment variable that names the daemon's socket.
-pub const HOST_VARIABLE: &str = "SKEP_HOST";
+pub(crate) const HOST_VARIABLE: &str = "SKEP_HOST";
 
 /// Host operations that the CLI delegates to its caller.
 #[derive(Clone, Copy, Debug)]

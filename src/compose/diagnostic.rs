@@ -6,7 +6,7 @@ use super::node::Location;
 
 /// Printed as `compose.yaml:12: services.web.ports: MESSAGE`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Diagnostic {
+pub(crate) struct Diagnostic {
     pub location: Location,
     /// The path of the key, such as `services.web.ports`. May be empty.
     pub key: String,
@@ -29,20 +29,20 @@ impl fmt::Display for Diagnostic {
 
 /// The errors and warnings found so far.
 #[derive(Debug, Default)]
-pub struct Diagnostics {
+pub(crate) struct Diagnostics {
     pub errors: Vec<Diagnostic>,
     pub warnings: Vec<Diagnostic>,
 }
 
 impl Diagnostics {
     /// Records a problem that prevents a deploy.
-    pub fn error(&mut self, location: &Location, key: &str, message: impl Into<String>) {
+    pub(crate) fn error(&mut self, location: &Location, key: &str, message: impl Into<String>) {
         let (location, key) = (location.clone(), key.to_owned());
         self.errors.push(Diagnostic { location, key, message: message.into() });
     }
 
     /// Records a problem that the user should know of.
-    pub fn warning(&mut self, location: &Location, key: &str, message: impl Into<String>) {
+    pub(crate) fn warning(&mut self, location: &Location, key: &str, message: impl Into<String>) {
         let (location, key) = (location.clone(), key.to_owned());
         self.warnings.push(Diagnostic { location, key, message: message.into() });
     }

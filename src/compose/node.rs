@@ -49,38 +49,38 @@ impl From<&str> for Value {
 impl Node {
     /// A node with `value` at `location`.
     #[must_use]
-    pub fn new(value: Value, location: &Location) -> Self {
+    pub(crate) fn new(value: Value, location: &Location) -> Self {
         Self { value, location: location.clone() }
     }
 
     /// The entry `key` of a mapping, unless it is absent or null.
     #[must_use]
-    pub fn get(&self, key: &str) -> Option<&Self> {
+    pub(crate) fn get(&self, key: &str) -> Option<&Self> {
         let Value::Map(map) = &self.value else { return None };
         map.get(key).filter(|node| !matches!(node.value, Value::Null))
     }
 
     /// The entries of a mapping in key order. Other values have none.
-    pub fn entries(&self) -> impl Iterator<Item = (&str, &Self)> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&str, &Self)> {
         let map = if let Value::Map(map) = &self.value { Some(map) } else { None };
         map.into_iter().flatten().map(|(key, node)| (key.as_str(), node))
     }
 
     /// The items of a list. Other values have none.
     #[must_use]
-    pub fn items(&self) -> &[Self] {
+    pub(crate) fn items(&self) -> &[Self] {
         if let Value::List(items) = &self.value { items } else { &[] }
     }
 
     /// The text of a string.
     #[must_use]
-    pub fn as_str(&self) -> Option<&str> {
+    pub(crate) fn as_str(&self) -> Option<&str> {
         if let Value::String(text) = &self.value { Some(text) } else { None }
     }
 
     /// The text of a string, number or boolean.
     #[must_use]
-    pub fn scalar_text(&self) -> Option<Cow<'_, str>> {
+    pub(crate) fn scalar_text(&self) -> Option<Cow<'_, str>> {
         match &self.value {
             Value::String(text) => Some(text.into()),
             Value::Bool(flag) => Some(flag.to_string().into()),

@@ -20,7 +20,7 @@ pub enum Format {
 
 /// Prints `project`. If it `is_interpolated`, each `$` in a value is escaped as `$$`.
 #[must_use]
-pub fn print(project: Project, format: Format, is_interpolated: bool) -> String {
+pub(crate) fn print(project: Project, format: Format, is_interpolated: bool) -> String {
     let mut root = project.root;
     if is_interpolated {
         escape_dollars(&mut root);

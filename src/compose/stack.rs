@@ -10,10 +10,10 @@ use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::ServiceSpec;
 
 /// Docker's label for the stack that an object belongs to.
-pub const LABEL_NAMESPACE: &str = "com.docker.stack.namespace";
+pub(crate) const LABEL_NAMESPACE: &str = "com.docker.stack.namespace";
 
 /// Docker's label for a service's image as the file names it.
-pub const LABEL_IMAGE: &str = "com.docker.stack.image";
+pub(crate) const LABEL_IMAGE: &str = "com.docker.stack.image";
 
 /// A stack. It contains only the networks, volumes, secrets and configs that a service uses.
 #[derive(Debug, Default)]
@@ -37,12 +37,12 @@ pub struct Origin {
 
 impl Origin {
     /// Records an error at this key.
-    pub fn error(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
+    pub(crate) fn error(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
         diagnostics.error(&self.location, &self.key, message);
     }
 
     /// Records a warning at this key.
-    pub fn warning(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
+    pub(crate) fn warning(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
         diagnostics.warning(&self.location, &self.key, message);
     }
 }

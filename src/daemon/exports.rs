@@ -5,7 +5,8 @@ pub use crate::host::images::{
     Distribution, ErrorKind, ImageError, ImageRecord, ImageStore, InUse, Platform, PullEvent,
     Removed,
 };
+pub use crate::host::runtime::RuntimeError;
+pub(crate) use crate::host::runtime::check_task_spec;
 pub use crate::host::runtime::volume::Volume;
-pub use crate::host::runtime::{RuntimeError, check_task_spec};
-pub use crate::logic::manager::preview;
+pub(crate) use crate::logic::manager::preview;
 pub use crate::logic::volume_usage;

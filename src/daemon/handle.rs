@@ -140,7 +140,7 @@ pub struct NodeAddresses {
 
 /// A stream of task logs from one node.
 #[derive(Debug)]
-pub enum LogStream {
+pub(crate) enum LogStream {
     Local(LocalLogs),
     Remote(RemoteLogs),
 }
@@ -155,7 +155,7 @@ impl Handle {
     /// # Errors
     /// [`RequestError::Refused`] with the manager's reason, [`RequestError::NoSwarm`], [`RequestError::Timeout`] or
     /// [`RequestError::Stopping`].
-    pub fn command(&self, command: Command) -> Result<Reply, RequestError> {
+    pub(crate) fn command(&self, command: Command) -> Result<Reply, RequestError> {
         self.send_request(|reply_tx| Request::Command { command, reply_tx })
     }
 
@@ -163,7 +163,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`command`](Self::command).
-    pub fn view(&self) -> Result<Arc<View>, RequestError> {
+    pub(crate) fn view(&self) -> Result<Arc<View>, RequestError> {
         match self.command(Command::Read)? {
             Reply::View(view) => Ok(view),
             Reply::Created { .. } | Reply::Done => {
@@ -174,7 +174,7 @@ impl Handle {
 
     /// Whether this node is a manager that has had no leader for longer than an election takes.
     #[must_use]
-    pub fn lacks_quorum(&self) -> bool {
+    pub(crate) fn lacks_quorum(&self) -> bool {
         let since = self.shared.leaderless_since.read().unwrap_or_else(PoisonError::into_inner);
         since.is_some_and(|since| since.elapsed() >= LEADERLESS_TIMEOUT.as_std())
     }
@@ -183,13 +183,13 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError::NotInSwarm`] or [`RequestError::Locked`].
-    pub fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
+    pub(crate) fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
         self.send_request(|reply_tx| Request::LocalTasks { reply_tx })
     }
 
     /// Whether this node is in a swarm.
     #[must_use]
-    pub fn swarm(&self) -> SwarmState {
+    pub(crate) fn swarm(&self) -> SwarmState {
         self.shared.swarm.read().unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -198,7 +198,7 @@ impl Handle {
     /// # Errors
     /// [`RequestError::AlreadySwarm`], [`RequestError::Invalid`] for an unusable address, or
     /// [`RequestError::Host`].
-    pub fn init(&self, request: InitRequest) -> Result<NodeId, RequestError> {
+    pub(crate) fn init(&self, request: InitRequest) -> Result<NodeId, RequestError> {
         self.send_request(|reply_tx| Request::Init { request, reply_tx })
     }
 
@@ -207,7 +207,7 @@ impl Handle {
     /// # Errors
     /// [`RequestError::AlreadySwarm`], [`RequestError::Invalid`] for invalid input, or [`RequestError::Join`] if
     /// the managers are unreachable or reject the request. A failed join leaves no state behind.
-    pub fn join(&self, request: JoinRequest) -> Result<Role, RequestError> {
+    pub(crate) fn join(&self, request: JoinRequest) -> Result<Role, RequestError> {
         self.send_request(|reply_tx| Request::Join { request, reply_tx })
     }
 
@@ -215,7 +215,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError::NoSwarm`] or [`RequestError::NotManager`].
-    pub fn tokens(&self) -> Result<Tokens, RequestError> {
+    pub(crate) fn tokens(&self) -> Result<Tokens, RequestError> {
         self.send_request(|reply_tx| Request::Tokens { reply_tx })
     }
 
@@ -224,7 +224,7 @@ impl Handle {
     /// # Errors
     /// As [`tokens`](Self::tokens) and [`command`](Self::command); [`RequestError::Invalid`] if the
     /// certificate lifetime is too short.
-    pub fn change_trust(&self, change: TrustChange) -> Result<(), RequestError> {
+    pub(crate) fn change_trust(&self, change: TrustChange) -> Result<(), RequestError> {
         self.send_request(|reply_tx| Request::ChangeTrust { change, reply_tx }).map(drop)
     }
 
@@ -232,7 +232,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`tokens`](Self::tokens).
-    pub fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {
+    pub(crate) fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {
         self.send_request(|reply_tx| Request::UnlockKey { reply_tx })
     }
 
@@ -240,7 +240,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`command`](Self::command), and [`RequestError::Invalid`] if there is no key to rotate.
-    pub fn change_lock(&self, change: LockChange) -> Result<(), RequestError> {
+    pub(crate) fn change_lock(&self, change: LockChange) -> Result<(), RequestError> {
         self.send_request(|reply_tx| Request::ChangeLock { change, reply_tx }).map(drop)
     }
 
@@ -248,7 +248,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError::WrongKey`], [`RequestError::NotLocked`] or [`RequestError::Host`].
-    pub fn unlock(&self, key: UnlockKey) -> Result<(), RequestError> {
+    pub(crate) fn unlock(&self, key: UnlockKey) -> Result<(), RequestError> {
         self.send_request(|reply_tx| Request::Unlock { key, reply_tx })
     }
 
@@ -256,7 +256,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError::NotInSwarm`], or [`RequestError::LastManager`] without `force`.
-    pub fn leave(&self, force: bool) -> Result<(), RequestError> {
+    pub(crate) fn leave(&self, force: bool) -> Result<(), RequestError> {
         self.send_request_with_timeout(LEAVE_TIMEOUT_SECS, |reply_tx| Request::Leave {
             force,
             reply_tx,
@@ -267,7 +267,7 @@ impl Handle {
     ///
     /// # Errors
     /// If local logs cannot be read. Remote errors are reported when the first line is read.
-    pub fn logs(&self, node: NodeId, request: LogsRequest) -> Result<LogStream, LogsError> {
+    pub(crate) fn logs(&self, node: NodeId, request: LogsRequest) -> Result<LogStream, LogsError> {
         if self.is_local(node) {
             return LocalLogs::open(self.runtime(), &request).map(LogStream::Local);
         }
@@ -281,7 +281,10 @@ impl Handle {
     /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
     /// The result omits nodes that fail or do not respond in time.
     #[must_use]
-    pub fn stale_images(&self, tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
+    pub(crate) fn stale_images(
+        &self,
+        tasks: BTreeMap<NodeId, Vec<TaskId>>,
+    ) -> BTreeMap<NodeId, bool> {
         let deadline = Instant::now() + IMAGE_CHECK_TIMEOUT;
         let (reply, replies) = sync_channel(tasks.len());
         let mut stale = BTreeMap::new();
@@ -304,7 +307,7 @@ impl Handle {
     /// Runs a process in a container on a local or remote node. Never blocks. Errors arrive as the
     /// last message; if the daemon is busy, the channel closes without one.
     #[must_use]
-    pub fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient {
+    pub(crate) fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient {
         let (client, work) = execs::channel(request);
         if let Ok(rpc) = self.rpc() {
             rpc.exec(node, work);
@@ -318,20 +321,20 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError::Stopping`] or [`RequestError::Timeout`].
-    pub fn shut_down_host(&self) -> Result<(), RequestError> {
+    pub(crate) fn shut_down_host(&self) -> Result<(), RequestError> {
         self.send_request_with_timeout(SHUTDOWN_TIMEOUT_SECS, |reply_tx| Request::HostShutdown {
             reply_tx,
         })
     }
 
     #[must_use]
-    pub fn host_info(&self) -> &HostInfo {
+    pub(crate) fn host_info(&self) -> &HostInfo {
         &self.shared.host.info
     }
 
     /// This node's current problems, as user-facing warnings.
     #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         let refused = self.shared.refused_ports.read().unwrap_or_else(PoisonError::into_inner);
         let ports = refused.iter().map(|port| {
             format!("port {} is not published on this node: {}", port.key, port.reason)
@@ -345,13 +348,13 @@ impl Handle {
     ///
     /// # Errors
     /// If the proxy does not respond.
-    pub fn counters(&self) -> Result<Option<DataplaneStats>, RequestError> {
+    pub(crate) fn counters(&self) -> Result<Option<DataplaneStats>, RequestError> {
         Dataplane::read_stats(self.shared.host.proxy_config.clone())
             .map_err(|err| RequestError::Host(error_chain::format(&err)))
     }
 
     #[must_use]
-    pub fn images(&self) -> &ImageStore {
+    pub(crate) fn images(&self) -> &ImageStore {
         &self.shared.host.images
     }
 
@@ -360,13 +363,13 @@ impl Handle {
     ///
     /// # Errors
     /// If a task record cannot be read. No image may be removed in that case.
-    pub fn images_in_use(&self) -> Result<InUse, RequestError> {
+    pub(crate) fn images_in_use(&self) -> Result<InUse, RequestError> {
         records::images_in_use(&self.shared.host.data)
             .map_err(|err| RequestError::Host(error_chain::format(&err)))
     }
 
     /// Reads this node's tasks from their records on disk.
-    pub fn recorded_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
+    pub(crate) fn recorded_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
         records::tasks(&self.shared.host.data)
             .map_err(|err| RequestError::Host(error_chain::format(&err)))
     }
@@ -375,14 +378,17 @@ impl Handle {
     ///
     /// # Errors
     /// When no manager responds, or it runs an older release.
-    pub fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError> {
+    pub(crate) fn query_volumes(
+        &self,
+        names: BTreeSet<String>,
+    ) -> Result<BTreeSet<String>, RequestError> {
         let (reply_tx, reply_rx) = sync_channel(1);
         self.rpc()?.query_volumes(names, reply_tx);
         wait_for_reply(&reply_rx, COMMAND_TIMEOUT_SECS)
     }
 
     /// Reads this node's address and its managers' addresses from its state files.
-    pub fn node_addresses(&self) -> Result<NodeAddresses, RequestError> {
+    pub(crate) fn node_addresses(&self) -> Result<NodeAddresses, RequestError> {
         let failed = |err: &dyn std::error::Error| RequestError::Host(error_chain::format(err));
         let data = &self.shared.host.data;
         let managers = node_files::read_managers(data).map_err(|err| failed(&err))?;
@@ -400,7 +406,7 @@ impl Handle {
 
     /// The containers, volumes and logs of this node.
     #[must_use]
-    pub fn runtime(&self) -> &Runtime {
+    pub(crate) fn runtime(&self) -> &Runtime {
         &self.shared.host.runtime
     }
 

@@ -208,7 +208,7 @@ fn is_device(kind: FileType) -> bool {
 
 /// Maps `uname -m` output to Docker's platform names, as used for image selection.
 #[must_use]
-pub fn platform(machine: &str) -> Platform {
+pub(crate) fn platform(machine: &str) -> Platform {
     let images::Platform { os, architecture, variant } = images::Platform::from_kernel(machine);
     Platform { os, arch: architecture, variant }
 }

@@ -9,7 +9,7 @@ use crate::host::images;
 use crate::model::resource::Generic;
 
 /// Default directory for persistent state.
-pub const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
+pub(crate) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
 /// Default directory for runtime state, which must not survive a reboot.
 pub const EXEC_ROOT_DEFAULT: &str = "/run/skep";
@@ -117,7 +117,7 @@ impl Options {
     ///
     /// # Errors
     /// Returns a user-facing message if an entry is not `KIND=VALUE`.
-    pub fn generic_resources(&self) -> Result<Vec<Generic>, String> {
+    pub(crate) fn generic_resources(&self) -> Result<Vec<Generic>, String> {
         Generic::parse(&self.node_generic_resource)
     }
 
@@ -125,7 +125,7 @@ impl Options {
     ///
     /// # Errors
     /// Returns a user-facing message if the host is not a unix socket.
-    pub fn socket(&self) -> Result<PathBuf, String> {
+    pub(crate) fn socket(&self) -> Result<PathBuf, String> {
         match self.host.as_deref() {
             None => Ok(self.exec_root.join("skep.sock")),
             Some(host) => match host.strip_prefix("unix://") {

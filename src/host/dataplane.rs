@@ -26,7 +26,7 @@ use crate::model::protocol::route::RouteTable;
 pub const SOCKET_NAME: &str = "proxy.sock";
 
 /// Name of the proxy's log in the exec root; at most 64 KiB of each proxy.
-pub const LOG_NAME: &str = "proxy.log";
+pub(crate) const LOG_NAME: &str = "proxy.log";
 
 /// Maximum attempts per call when the proxy dies during it.
 const CALL_ATTEMPTS_MAX: u32 = 3;
@@ -154,7 +154,9 @@ impl Dataplane {
 
     /// Reads the proxy's counters over a separate connection, without changing its routes. `None`
     /// if no proxy is running.
-    pub fn read_stats(config: DataplaneConfig) -> Result<Option<DataplaneStats>, DataplaneError> {
+    pub(crate) fn read_stats(
+        config: DataplaneConfig,
+    ) -> Result<Option<DataplaneStats>, DataplaneError> {
         let deadline = Deadline::after(config.timeout);
         let connection = Self::connect(config)?.and_then(|it| it.connection);
         connection.map(|connection| connection.stats(deadline)).transpose()

@@ -13,22 +13,22 @@ use crate::model::entry::{Change, Entry};
 use crate::model::object::Object;
 
 /// An [`Entry`] of the store.
-pub const STORE_ENTRY: Kind = Kind(192);
+pub(crate) const STORE_ENTRY: Kind = Kind(192);
 
 /// A snapshot of the store.
-pub const STORE_SNAPSHOT: Kind = Kind(193);
+pub(crate) const STORE_SNAPSHOT: Kind = Kind(193);
 
 /// The version that this release writes for both kinds. It also reads [`v1`] and [`v2`].
 const VERSION: u16 = 3;
 
 /// Largest entry: with its envelope it fits into one record of the log.
-pub const STORE_ENTRY_BYTES_MAX: usize = 3 << 19;
+pub(crate) const STORE_ENTRY_BYTES_MAX: usize = 3 << 19;
 
 /// Space reserved for the membership and frame headers around a store snapshot.
-pub const SNAPSHOT_HEADER_BYTES: usize = 8 << 10;
+pub(crate) const SNAPSHOT_HEADER_BYTES: usize = 8 << 10;
 
 /// Largest snapshot: with the members and both frames it fits on the disk.
-pub const STORE_SNAPSHOT_BYTES_MAX: usize = wire::SNAPSHOT_BYTES_MAX - SNAPSHOT_HEADER_BYTES;
+pub(crate) const STORE_SNAPSHOT_BYTES_MAX: usize = wire::SNAPSHOT_BYTES_MAX - SNAPSHOT_HEADER_BYTES;
 
 /// Bytes that cannot be read, or a value that cannot be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -99,7 +99,7 @@ where
 ///
 /// # Errors
 /// As [`encode`].
-pub fn encode_entry(entry: &Entry, level: u32) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn encode_entry(entry: &Entry, level: u32) -> Result<Vec<u8>, CodecError> {
     for change in &entry.changes {
         // The payload of a resource is a frame that every manager decodes.
         if let Change::Put(Object::Resource(resource)) = change

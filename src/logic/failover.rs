@@ -12,17 +12,17 @@ use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 
 /// The backoff after a node's first short outage.
-pub const BACKOFF_MIN: Span = Span::from_secs(10);
+pub(crate) const BACKOFF_MIN: Span = Span::from_secs(10);
 
 /// The longest backoff. A longer outage is a real failure and does not affect the backoff.
-pub const BACKOFF_MAX: Span = Span::from_secs(120);
+pub(crate) const BACKOFF_MAX: Span = Span::from_secs(120);
 
 /// A node loses its backoff after this long without a short outage.
-pub const BACKOFF_RESET: Span = Span::from_secs(3_600);
+pub(crate) const BACKOFF_RESET: Span = Span::from_secs(3_600);
 
 /// The current outages and the backoff of each node.
 #[derive(Debug, Default)]
-pub struct Failover {
+pub(crate) struct Failover {
     /// The configured delay.
     delay: Span,
     outages: BTreeMap<NodeId, Outage>,
@@ -49,37 +49,37 @@ struct Backoff {
 
 impl Failover {
     /// Sets the configured delay. It also applies to current outages.
-    pub const fn set_delay(&mut self, delay: Span) {
+    pub(crate) const fn set_delay(&mut self, delay: Span) {
         self.delay = delay;
     }
 
     /// Records that a node is down.
-    pub fn down(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn down(&mut self, now: Time, node: NodeId) {
         let new = Outage { since: now, down: true, evicted: false, stopped: false };
         self.outages.entry(node).or_insert(new).down = true;
     }
 
     /// Records that a node announced its shutdown. Its containers stop, so no delay applies.
-    pub fn shut_down(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn shut_down(&mut self, now: Time, node: NodeId) {
         self.outages.insert(node, Outage { since: now, down: true, evicted: true, stopped: true });
     }
 
     /// Records that a node's daemon restarted. Its current outage does not affect the backoff.
-    pub fn restarted(&mut self, node: NodeId) {
+    pub(crate) fn restarted(&mut self, node: NodeId) {
         if let Some(outage) = self.outages.get_mut(&node) {
             outage.stopped = true;
         }
     }
 
     /// Records that a node's state is unknown. If it goes down again, the same outage continues.
-    pub fn unknown(&mut self, node: NodeId) {
+    pub(crate) fn unknown(&mut self, node: NodeId) {
         if let Some(outage) = self.outages.get_mut(&node) {
             outage.down = false;
         }
     }
 
     /// Records that a node is ready, which ends its outage.
-    pub fn ready(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn ready(&mut self, now: Time, node: NodeId) {
         let Some(outage) = self.outages.remove(&node) else { return };
         let length = now.since(outage.since);
         if outage.stopped || length > BACKOFF_MAX {
@@ -91,38 +91,38 @@ impl Failover {
     }
 
     /// Forgets the nodes for which `exists` is false.
-    pub fn retain(&mut self, exists: impl Fn(NodeId) -> bool) {
+    pub(crate) fn retain(&mut self, exists: impl Fn(NodeId) -> bool) {
         self.outages.retain(|node, _| exists(*node));
         self.backoffs.retain(|node, _| exists(*node));
     }
 
     /// Whether a node is down, even if its tasks are not replaced yet.
     #[must_use]
-    pub fn is_down(&self, node: NodeId) -> bool {
+    pub(crate) fn is_down(&self, node: NodeId) -> bool {
         self.outages.get(&node).is_some_and(|outage| outage.down)
     }
 
     /// Whether a node is down and its tasks are to be replaced.
     #[must_use]
-    pub fn is_evicted(&self, node: NodeId) -> bool {
+    pub(crate) fn is_evicted(&self, node: NodeId) -> bool {
         self.outages.get(&node).is_some_and(|outage| outage.down && outage.evicted)
     }
 
     /// When the tasks of a node that is down will be replaced. `None` if they are not waiting.
     #[must_use]
-    pub fn eviction_time(&self, node: NodeId) -> Option<Time> {
+    pub(crate) fn eviction_time(&self, node: NodeId) -> Option<Time> {
         let outage = self.outages.get(&node).filter(|outage| outage.down && !outage.evicted)?;
         Some(outage.since + self.delay.max(self.backoff(node, outage.since)))
     }
 
     /// When to call [`Failover::evict_due`].
     #[must_use]
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         self.outages.keys().filter_map(|node| self.eviction_time(*node)).min()
     }
 
     /// Marks the nodes whose delay is over as evicted, and returns them.
-    pub fn evict_due(&mut self, now: Time) -> Vec<NodeId> {
+    pub(crate) fn evict_due(&mut self, now: Time) -> Vec<NodeId> {
         let is_due = |node: &NodeId| self.eviction_time(*node).is_some_and(|at| at <= now);
         let due: Vec<NodeId> = self.outages.keys().copied().filter(is_due).collect();
         for node in &due {

@@ -19,18 +19,18 @@ pub const PING_INTERVAL: Span = HEARTBEAT_MIN;
 pub const SESSION_TIMEOUT: Span = Span::from_millis(1_200);
 
 /// A node whose host responds but whose daemon does not is Down after this long.
-pub const DAEMON_TIMEOUT: Span = Span::from_secs(10);
+pub(crate) const DAEMON_TIMEOUT: Span = Span::from_secs(10);
 
 /// Replaces [`DAEMON_TIMEOUT`] if the daemon announced a restart.
-pub const RESTART_TIMEOUT: Span = Span::from_secs(60);
+pub(crate) const RESTART_TIMEOUT: Span = Span::from_secs(60);
 
 /// A gossip heartbeat counts against Down for this long. Heartbeats come every half second, and one
 /// datagram may be lost.
-pub const GOSSIP_TIMEOUT: Span = Span::from_millis(1_100);
+pub(crate) const GOSSIP_TIMEOUT: Span = Span::from_millis(1_100);
 
 /// The part of [`SESSION_TIMEOUT`] that a new leader grants a node without recent gossip heartbeats: enough
 /// for one kernel probe.
-pub const NEW_LEADER_GRACE: Span = Span::from_millis(500);
+pub(crate) const NEW_LEADER_GRACE: Span = Span::from_millis(500);
 
 /// The node's kernel is probed once its session has been idle this long.
 const PROBE_AFTER: Span = Span(PING_INTERVAL.0 + PING_INTERVAL.0 / 2);
@@ -41,7 +41,7 @@ const STALL_THRESHOLD: Span = Span(PING_INTERVAL.0 * 2);
 
 /// The leader's liveness data for one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Liveness {
+pub(crate) struct Liveness {
     /// Time of the last session message, or when this manager became leader.
     pub last_message: Time,
     /// Time of the last response from the node's kernel.
@@ -56,7 +56,7 @@ impl Liveness {
     /// Initial data for a new session or a new leader. `gossip` is the last gossip heartbeat, or
     /// `now` if gossip does not know the node. An old heartbeat shortens the grace period.
     #[must_use]
-    pub fn new(now: Time, gossip: Time) -> Self {
+    pub(crate) fn new(now: Time, gossip: Time) -> Self {
         let oldest = Time(now.0.saturating_sub(SESSION_TIMEOUT.0 - NEW_LEADER_GRACE.0));
         let close_reason = CloseReason::Silent;
         Self {
@@ -68,7 +68,7 @@ impl Liveness {
     }
 
     /// Records a session message.
-    pub const fn record_message(&mut self, now: Time) {
+    pub(crate) const fn record_message(&mut self, now: Time) {
         (self.last_message, self.last_probe_response, self.close_reason) =
             (now, now, CloseReason::Silent);
     }
@@ -91,7 +91,7 @@ impl Liveness {
     /// the daemon has been unresponsive too long, or it announced a host shutdown. Otherwise
     /// Unknown: the containers may still run.
     #[must_use]
-    pub fn node_state(&self, now: Time, has_session: bool) -> NodeState {
+    pub(crate) fn node_state(&self, now: Time, has_session: bool) -> NodeState {
         let idle = now.since(self.last_message);
         let host_timed_out = now.since(self.last_probe_response) > SESSION_TIMEOUT
             && now.since(self.last_gossip) > GOSSIP_TIMEOUT;
@@ -115,7 +115,7 @@ impl Liveness {
 
     /// When the state may next change without further input.
     #[must_use]
-    pub fn next_deadline(&self, now: Time, has_session: bool) -> Option<Time> {
+    pub(crate) fn next_deadline(&self, now: Time, has_session: bool) -> Option<Time> {
         if !has_session && self.close_reason == CloseReason::Shutdown {
             return None;
         }
@@ -257,7 +257,7 @@ impl FailureDetector {
 
     /// What a node announced when its session ended.
     #[must_use]
-    pub fn close_reason(&self, node: NodeId) -> CloseReason {
+    pub(crate) fn close_reason(&self, node: NodeId) -> CloseReason {
         self.nodes.get(&node).map_or(CloseReason::Silent, |tracked| tracked.liveness.close_reason)
     }
 
@@ -282,7 +282,7 @@ impl FailureDetector {
 
     /// Nodes whose kernels need probing: the daemon is unresponsive and the result can still affect
     /// their state.
-    pub fn nodes_to_probe(&self, now: Time) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn nodes_to_probe(&self, now: Time) -> impl Iterator<Item = NodeId> {
         let idle = move |tracked: &TrackedNode| {
             let idle = now.since(tracked.liveness.last_message);
             let matters = tracked.liveness.daemon_timeout().is_some_and(|timeout| idle <= timeout);

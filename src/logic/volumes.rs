@@ -22,7 +22,7 @@ enum Scope {
 
 /// A mount of a named volume.
 #[derive(Clone, Copy, Debug)]
-pub struct NamedMount<'a> {
+pub(crate) struct NamedMount<'a> {
     /// The volume's name, which may be a template.
     pub name: &'a str,
     labels: &'a Labels,
@@ -30,7 +30,7 @@ pub struct NamedMount<'a> {
 }
 
 /// The named volumes that a task spec mounts.
-pub fn named_mounts(spec: &TaskSpec) -> impl Iterator<Item = NamedMount<'_>> {
+pub(crate) fn named_mounts(spec: &TaskSpec) -> impl Iterator<Item = NamedMount<'_>> {
     spec.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Volume { name, labels, .. } if !name.is_empty() => {
             Some(NamedMount { name, labels, mount })
@@ -41,32 +41,32 @@ pub fn named_mounts(spec: &TaskSpec) -> impl Iterator<Item = NamedMount<'_>> {
 
 /// The first volume that two tasks of a slot must not write at once. With one, updates stop first.
 #[must_use]
-pub fn exclusive_volume(spec: &TaskSpec, mode: Mode) -> Option<&str> {
+pub(crate) fn exclusive_volume(spec: &TaskSpec, mode: Mode) -> Option<&str> {
     named_mounts(spec).find(|mount| mount.is_exclusive(mode)).map(|mount| mount.name)
 }
 
 impl NamedMount<'_> {
     /// Whether the task may write to the volume.
     #[must_use]
-    pub const fn is_writable(&self) -> bool {
+    pub(crate) const fn is_writable(&self) -> bool {
         !self.mount.read_only
     }
 
     /// Whether the task writes to the volume, and the user has not marked it as shareable.
     #[must_use]
-    pub fn needs_single_writer(&self) -> bool {
+    pub(crate) fn needs_single_writer(&self) -> bool {
         self.is_writable() && !self.has_label(LABEL_SHAREABLE, "true")
     }
 
     /// Whether the volume has a single writer, and belongs to the task's slot alone.
     #[must_use]
-    pub fn is_exclusive(&self, mode: Mode) -> bool {
+    pub(crate) fn is_exclusive(&self, mode: Mode) -> bool {
         self.needs_single_writer() && matches!(self.scope(mode), Scope::Slot | Scope::SlotOnNode)
     }
 
     /// Whether a task of a service in this mode must run where the volume's data is.
     #[must_use]
-    pub fn pins(&self, mode: Mode) -> bool {
+    pub(crate) fn pins(&self, mode: Mode) -> bool {
         self.scope(mode) == Scope::Slot
             && !self.has_label(LABEL_PINNED, "false")
             && self.is_node_local()
@@ -74,19 +74,19 @@ impl NamedMount<'_> {
 
     /// Whether the mount's own driver options keep the data on the node.
     #[must_use]
-    pub fn is_node_local(&self) -> bool {
+    pub(crate) fn is_node_local(&self) -> bool {
         volume::is_node_local(&self.mount.driver_options)
     }
 
     /// Whether each slot has a volume of its own.
     #[must_use]
-    pub fn is_per_slot(&self) -> bool {
+    pub(crate) fn is_per_slot(&self) -> bool {
         template::actions(self.name).any(|action| action == ".Task.Slot")
     }
 
     /// The volume's name for a task. Node fields other than the id expand to nothing.
     #[must_use]
-    pub fn name_for(&self, task: &Task) -> String {
+    pub(crate) fn name_for(&self, task: &Task) -> String {
         let node = task.node.unwrap_or(NodeId::new(0));
         let context = Context { task, node, description: &NodeDescription::default() };
         // The template was checked when the service was created.

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use super::node::Node;
 
 /// The default port for RPC between nodes, the same as Docker's.
-pub const RPC_PORT: u16 = 2377;
+pub(crate) const RPC_PORT: u16 = 2377;
 
 /// A node's `host:port`: the advertised address, or the connection's source IP if no host is
 /// advertised.
 #[must_use]
-pub fn advertised_or_source(advertise: &str, source: SocketAddr) -> String {
+pub(crate) fn advertised_or_source(advertise: &str, source: SocketAddr) -> String {
     match advertise.rsplit_once(':') {
         Some((host, _)) if !host.is_empty() => advertise.to_owned(),
         Some(_) | None => {
@@ -21,20 +21,20 @@ pub fn advertised_or_source(advertise: &str, source: SocketAddr) -> String {
 
 /// The host part of `host:port`, without the brackets of IPv6.
 #[must_use]
-pub fn host_of(address: &str) -> &str {
+pub(crate) fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_matches(['[', ']'])
 }
 
 /// The port part of `host:port`, or [`RPC_PORT`] if there is none.
 #[must_use]
-pub fn port_of(address: &str) -> u16 {
+pub(crate) fn port_of(address: &str) -> u16 {
     address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(RPC_PORT)
 }
 
 /// The address to dial for a node that has no session. The store has no port for a worker.
 #[must_use]
-pub fn stored_address(node: &Node) -> String {
+pub(crate) fn stored_address(node: &Node) -> String {
     node.manager.clone().unwrap_or_else(|| join(&node.address, RPC_PORT))
 }
 

@@ -20,7 +20,7 @@ const RECORD_BYTES_MAX: usize = 64;
 const VERSION: u16 = 1;
 
 /// The default and shortest period: the interval at which sessions ping.
-pub const HEARTBEAT_MIN: Span = Span::from_millis(400);
+pub(crate) const HEARTBEAT_MIN: Span = Span::from_millis(400);
 
 /// The number of missed periods after which a node's tasks are replaced.
 const MISSED_HEARTBEATS: u64 = 3;
@@ -41,7 +41,7 @@ impl Default for Dispatcher {
 impl Dispatcher {
     /// How long a node must be unresponsive before its tasks are replaced.
     #[must_use]
-    pub const fn replace_after(self) -> Span {
+    pub(crate) const fn replace_after(self) -> Span {
         Span::from_nanos(self.heartbeat.as_nanos().saturating_mul(MISSED_HEARTBEATS))
     }
 

@@ -7,7 +7,7 @@ use crate::base::id::RequestId;
 use crate::base::time::Wall;
 
 /// Maximum number of changes per entry; a larger batch is split into several entries.
-pub const ENTRY_CHANGES_MAX: usize = 1_000;
+pub(crate) const ENTRY_CHANGES_MAX: usize = 1_000;
 
 /// One log entry, applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ impl Entry {
     /// Whether the entry only removes objects or stops tasks, which frees space on a full disk. A
     /// node removal may also include the write that revokes its certificate.
     #[must_use]
-    pub fn frees_space(&self) -> bool {
+    pub(crate) fn frees_space(&self) -> bool {
         let is_node_removal = |change: &Change| matches!(change, Change::Remove(ObjectId::Node(_)));
         let removes_node = self.changes.iter().any(is_node_removal);
         let is_resource_write =
@@ -58,7 +58,7 @@ pub enum Change {
 impl Change {
     /// Whether the change removes an object or stops a task.
     #[must_use]
-    pub fn frees_space(&self) -> bool {
+    pub(crate) fn frees_space(&self) -> bool {
         match self {
             Self::Remove(_) => true,
             Self::Put(Object::Task(task)) => !task.should_run(),

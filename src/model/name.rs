@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// Longest service name, in bytes (RFC 1035 section 2.3.4).
-pub const NAME_BYTES_MAX: usize = 63;
+pub(crate) const NAME_BYTES_MAX: usize = 63;
 
 /// A service name: letters, digits and hyphens, starting and ending with a letter or digit. As in
 /// Swarm, inner dots and underscores are also allowed.

@@ -15,10 +15,10 @@ pub const GWBRIDGE: &str = "docker_gwbridge";
 
 /// The id for `--network host`, whose tasks see the node's interfaces and addresses. It is not in
 /// the store, because every node has it.
-pub const HOST: NetworkId = NetworkId::new(0x686f_7374);
+pub(crate) const HOST: NetworkId = NetworkId::new(0x686f_7374);
 
 /// Networks that Docker predefines on every node. Cluster networks cannot use these names.
-pub const PREDEFINED: [&str; 4] = ["bridge", "host", "none", GWBRIDGE];
+pub(crate) const PREDEFINED: [&str; 4] = ["bridge", "host", "none", GWBRIDGE];
 
 /// The user's settings for a new network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ pub enum Connectivity {
 impl Network {
     /// What tasks can reach through this network.
     #[must_use]
-    pub fn connectivity(&self) -> Connectivity {
+    pub(crate) fn connectivity(&self) -> Connectivity {
         match self {
             Self { ingress: true, .. } => Connectivity::ExternalOnly,
             Self { internal: true, .. } => Connectivity::Internal,
@@ -119,7 +119,7 @@ pub struct Subnet {
 
 /// A route with a prefix this short is assumed to be a VPN route, not a LAN. A LAN may lie within
 /// it.
-pub const WIDE_PREFIX_MAX: u8 = 12;
+pub(crate) const WIDE_PREFIX_MAX: u8 = 12;
 
 impl Subnet {
     /// Number of addresses in the block, network and broadcast address included.
@@ -136,13 +136,13 @@ impl Subnet {
 
     /// The `n`th address of the block, if it is in it.
     #[must_use]
-    pub fn nth(self, n: u32) -> Option<Ipv4Addr> {
+    pub(crate) fn nth(self, n: u32) -> Option<Ipv4Addr> {
         (n < self.len()).then(|| Ipv4Addr::from(u32::from(self.base) + n))
     }
 
     /// Whether the two have an address in common.
     #[must_use]
-    pub fn overlaps(self, other: Self) -> bool {
+    pub(crate) fn overlaps(self, other: Self) -> bool {
         self.contains(other.base) || other.contains(self.base)
     }
 

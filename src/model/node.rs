@@ -11,10 +11,10 @@ use super::volume::NodeVolume;
 use crate::base::id::NodeId;
 
 /// Maximum number of device paths that a node reports; the last in sort order are omitted.
-pub const DEVICES_MAX: usize = 512;
+pub(crate) const DEVICES_MAX: usize = 512;
 
 /// Maximum number of routes that a node reports; the smallest networks are omitted.
-pub const ROUTES_MAX: usize = 64;
+pub(crate) const ROUTES_MAX: usize = 64;
 
 /// A node as the store holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ impl Node {
 
     /// The host name with control characters escaped, or the id if there is no host name.
     #[must_use]
-    pub fn display_name(&self) -> String {
+    pub(crate) fn display_name(&self) -> String {
         match self.description.hostname.as_str() {
             "" => self.id.to_string(),
             hostname => hostname.escape_debug().to_string(),

@@ -84,7 +84,7 @@ impl Object {
     }
 
     /// The version and timestamps, for `apply` to set.
-    pub const fn meta_mut(&mut self) -> &mut Meta {
+    pub(crate) const fn meta_mut(&mut self) -> &mut Meta {
         match self {
             Self::Cluster(cluster) => &mut cluster.meta,
             Self::Node(node) => &mut node.meta,

@@ -9,19 +9,19 @@ use super::service::Labels;
 use crate::base::id::{ConfigId, SecretId};
 
 /// Size limit of a secret (swarmkit `api/validation/secrets.go`).
-pub const SECRET_BYTES_MAX: usize = 500 << 10;
+pub(crate) const SECRET_BYTES_MAX: usize = 500 << 10;
 
 /// Size limit of a config (swarmkit `manager/controlapi/config.go`).
-pub const CONFIG_BYTES_MAX: usize = 1_000 << 10;
+pub(crate) const CONFIG_BYTES_MAX: usize = 1_000 << 10;
 
 /// The longest name of a secret or config (swarmkit `manager/controlapi/common.go`).
-pub const NAME_CHARS_MAX: usize = 64;
+pub(crate) const NAME_CHARS_MAX: usize = 64;
 
 /// Checks the name of a secret or config.
 ///
 /// # Errors
 /// Returns swarmkit's message for an invalid name.
-pub fn check_name(name: &str) -> Result<(), String> {
+pub(crate) fn check_name(name: &str) -> Result<(), String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let is_valid_end = |c: char| c.is_ascii_alphanumeric();
     let has_valid_ends = name.starts_with(is_valid_end) && name.ends_with(is_valid_end);
@@ -46,7 +46,7 @@ pub enum PayloadKind {
 impl PayloadKind {
     /// The data must be smaller than this many bytes.
     #[must_use]
-    pub const fn size_limit(self) -> usize {
+    pub(crate) const fn size_limit(self) -> usize {
         match self {
             Self::Secret => SECRET_BYTES_MAX,
             Self::Config => CONFIG_BYTES_MAX,
@@ -57,7 +57,7 @@ impl PayloadKind {
     ///
     /// # Errors
     /// Returns swarmkit's message if the data is empty or too large.
-    pub fn check_size(self, bytes: usize) -> Result<(), String> {
+    pub(crate) fn check_size(self, bytes: usize) -> Result<(), String> {
         let limit = self.size_limit();
         if (1..limit).contains(&bytes) {
             return Ok(());

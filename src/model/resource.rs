@@ -9,7 +9,7 @@ use super::service::Labels;
 use crate::base::id::ResourceId;
 
 /// Maximum size of a resource's payload.
-pub const PAYLOAD_BYTES_MAX: usize = 1_000 << 10;
+pub(crate) const PAYLOAD_BYTES_MAX: usize = 1_000 << 10;
 
 /// A stored object with an opaque payload (swarmkit `api/objects.proto` Resource).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,7 +117,7 @@ impl Generic {
     /// The environment variables that list a container's assigned resources:
     /// `DOCKER_RESOURCE_GPU=u1,u2` (swarmkit `genericresource.EnvFormat`).
     #[must_use]
-    pub fn env_vars(all: &[Self]) -> Vec<String> {
+    pub(crate) fn env_vars(all: &[Self]) -> Vec<String> {
         let mut kinds: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for resource in all {
             let value = match resource {

@@ -20,10 +20,10 @@ use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 use super::volume_options::MountOptions;
 
 /// Smallest CPU limit or reservation: 0.001 of a CPU.
-pub const NANO_CPUS_MIN: u64 = 1_000_000;
+pub(crate) const NANO_CPUS_MIN: u64 = 1_000_000;
 
 /// Smallest memory limit or reservation.
-pub const MEMORY_BYTES_MIN: u64 = 4 << 20;
+pub(crate) const MEMORY_BYTES_MIN: u64 = 4 << 20;
 
 /// The CPU shares that the kernel accepts.
 const CPU_SHARES: RangeInclusive<u64> = 2..=262_144;
@@ -32,10 +32,10 @@ const CPU_SHARES: RangeInclusive<u64> = 2..=262_144;
 const IPC_SYSCTLS: [&str; 4] = ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mqueue."];
 
 /// Maximum replicas of one service, so that a typo cannot exhaust a small board.
-pub const REPLICAS_MAX: u64 = 100_000;
+pub(crate) const REPLICAS_MAX: u64 = 100_000;
 
 /// Largest encoded specification. It must fit into one entry of the Raft log.
-pub const SPEC_BYTES_MAX: usize = 3 << 19;
+pub(crate) const SPEC_BYTES_MAX: usize = 3 << 19;
 
 /// Maximum length of an interface name (`IFNAMSIZ` without the NUL).
 const INTERFACE_NAME_BYTES_MAX: usize = 15;
@@ -71,7 +71,7 @@ impl ValidSpec {
     }
 
     #[must_use]
-    pub fn into_spec(self) -> ServiceSpec {
+    pub(crate) fn into_spec(self) -> ServiceSpec {
         self.0
     }
 }
@@ -96,7 +96,7 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// Reports the first violated rule.
-    pub fn validate_request(self) -> Result<ValidSpec, SpecError> {
+    pub(crate) fn validate_request(self) -> Result<ValidSpec, SpecError> {
         self.task.container.mounts.iter().try_for_each(check_volume)?;
         self.validate()
     }
@@ -309,7 +309,7 @@ fn check_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
 ///
 /// # Errors
 /// Reports the count and the limit.
-pub fn check_port_count(count: usize) -> Result<(), SpecError> {
+pub(crate) fn check_port_count(count: usize) -> Result<(), SpecError> {
     if count <= LISTENERS_MAX {
         return Ok(());
     }

@@ -84,7 +84,7 @@ impl Task {
 
     /// The lowest feature level at which a node can run the task.
     #[must_use]
-    pub fn required_level(&self) -> u32 {
+    pub(crate) fn required_level(&self) -> u32 {
         super::encoding::schema::required_level(self).max(self.spec.container.implicit_level())
     }
 

@@ -10,19 +10,19 @@ use super::service::Labels;
 use crate::base::id::{NodeId, TaskId};
 
 /// With the value `false`, this volume label of a mount lets the task move without its data.
-pub const LABEL_PINNED: &str = "skep.pinned";
+pub(crate) const LABEL_PINNED: &str = "skep.pinned";
 
 /// With the value `true`, this volume label of a mount lets two tasks of a slot write at once.
-pub const LABEL_SHAREABLE: &str = "skep.shareable";
+pub(crate) const LABEL_SHAREABLE: &str = "skep.shareable";
 
 /// The kind of the store resources that hold a [`VolumeRecord`]. Their name is the volume's.
 pub const RESOURCE_KIND: &str = "volume";
 
 /// The most named volumes that a node reports. Those that sort after them are left out.
-pub const NODE_VOLUMES_MAX: usize = 512;
+pub(crate) const NODE_VOLUMES_MAX: usize = 512;
 
 /// The most claims on one volume. Those of removed services are dropped first.
-pub const CLAIMS_MAX: usize = 256;
+pub(crate) const CLAIMS_MAX: usize = 256;
 
 const RECORD_BYTES_MAX: usize = 256 << 10;
 const VERSION: u16 = 1;
@@ -33,13 +33,13 @@ const NON_LOCAL_TYPES: [&str; 9] =
 
 /// Whether a volume with these local-driver options keeps its data on its node.
 #[must_use]
-pub fn is_node_local(driver_options: &Labels) -> bool {
+pub(crate) fn is_node_local(driver_options: &Labels) -> bool {
     driver_options.get("type").is_none_or(|kind| !NON_LOCAL_TYPES.contains(&kind.as_str()))
 }
 
 /// Whether a volume has a generated name: 64 hexadecimal digits, as in Docker.
 #[must_use]
-pub fn is_anonymous(name: &str) -> bool {
+pub(crate) fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 

@@ -14,7 +14,7 @@ const VALUE_BYTES_MAX: usize = 4_000;
 /// Valid options of a volume that is a mount.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[allow(missing_debug_implementations, reason = "the list may contain a password")]
-pub struct MountOptions<'a> {
+pub(crate) struct MountOptions<'a> {
     /// The file system type.
     pub fs_type: &'a str,
     /// What is mounted.
@@ -27,7 +27,7 @@ impl<'a> MountOptions<'a> {
     ///
     /// # Errors
     /// With Docker's message where it has one.
-    pub fn parse(options: &'a Labels) -> Result<Option<Self>, String> {
+    pub(crate) fn parse(options: &'a Labels) -> Result<Option<Self>, String> {
         for (key, value) in options {
             if key == "size" {
                 return Err("quota size requested but no quota support: mount a file system of \
@@ -81,25 +81,25 @@ impl<'a> MountOptions<'a> {
     }
 
     /// The comma-separated entries of `o`.
-    pub fn flags(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+    pub(crate) fn flags(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         self.list.split(',')
     }
 
     /// Whether the device is a directory of the node.
     #[must_use]
-    pub fn is_bind(&self) -> bool {
+    pub(crate) fn is_bind(&self) -> bool {
         self.flags().any(|flag| matches!(flag, "bind" | "rbind"))
     }
 
     /// Whether the kernel needs the IP address of a server.
     #[must_use]
-    pub fn is_remote(&self) -> bool {
+    pub(crate) fn is_remote(&self) -> bool {
         !self.is_bind() && (self.is_cifs() || matches!(self.fs_type, "nfs" | "nfs4"))
     }
 
     /// The server in a device such as `host:/export` or `//host/share`.
     #[must_use]
-    pub fn device_host(&self) -> Option<&'a str> {
+    pub(crate) fn device_host(&self) -> Option<&'a str> {
         let host = if self.is_cifs() {
             self.device.strip_prefix("//")?.split('/').next()?
         } else {

@@ -42,11 +42,11 @@ fn main() {
     let args: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
     let [dir, image] = &args[..] else { panic!("usage: processor DIR IMAGE") };
     // The order matters: forking is only safe while the process has a single thread.
-    a_log_is_recovered_after_a_crash(dir);
+    check_wal_recovery(dir);
     println!("log recovered");
     tls_handshake_between_processes();
     println!("TLS between two processes");
-    an_image_is_unpacked(&dir.join("images"), image);
+    check_image_unpack(&dir.join("images"), image);
     println!("image unpacked");
 }
 
@@ -65,7 +65,7 @@ fn run_forked(child: impl FnOnce(), parent: impl FnOnce()) -> WaitStatus {
     }
 }
 
-fn a_log_is_recovered_after_a_crash(dir: &Path) {
+fn check_wal_recovery(dir: &Path) {
     fs::create_dir_all(dir).unwrap();
     let key = LogKey::new([3; 32]);
     let entry = |index: u64| Entry { term: 1, index, data: format!("entry {index}").into_bytes() };
@@ -85,7 +85,7 @@ fn a_log_is_recovered_after_a_crash(dir: &Path) {
 }
 
 /// Unpacks an image with a gzip and a zstd layer. The output must match the image's digests.
-fn an_image_is_unpacked(dir: &Path, image: &Path) {
+fn check_image_unpack(dir: &Path, image: &Path) {
     let limits = Limits { disk_reserve_bytes: 0, ..Limits::default() };
     let config = RegistryConfig { limits, ..RegistryConfig::default() };
     let store = ImageStore::open(dir, Platform::host(), config).unwrap();

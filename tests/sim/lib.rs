@@ -5,7 +5,11 @@
 
 // `--all-targets` ignores `test = false`.
 #![cfg(not(test))]
-#![allow(dead_code, reason = "the I/O modules that use some of these items are not compiled here")]
+#![allow(
+    dead_code,
+    unused_imports,
+    reason = "the I/O modules that use some of these items are not compiled here"
+)]
 
 #[path = "../../src/base/mod.rs"]
 pub mod base;

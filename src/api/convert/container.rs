@@ -11,7 +11,7 @@ use crate::model::service::{
 use super::{container_options, int, nanos, node, payload};
 
 #[must_use]
-pub fn task_spec(spec: &TaskSpec) -> task_json::TaskSpec {
+pub(crate) fn task_spec(spec: &TaskSpec) -> task_json::TaskSpec {
     task_json::TaskSpec {
         force_update: spec.force_update,
         container_spec: Some(container(&spec.container)),

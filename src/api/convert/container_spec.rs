@@ -18,7 +18,7 @@ const HEALTH_NANOS_MIN: i64 = 1_000_000;
 ///
 /// # Errors
 /// With Docker's message for the first invalid field.
-pub fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
+pub(crate) fn parse(spec: json::ContainerSpec) -> Result<ContainerSpec, ApiError> {
     reject_unsupported(&spec)?;
     reject_nul_bytes(&spec)?;
     let options = container_options::parse(&spec)?;

@@ -27,7 +27,7 @@ const PAIRINGS: [fn(&PortConfig, &PortConfig) -> bool; 4] = [
 ];
 
 /// Copies the extensions that the client has not `sent` from `current` into `request`.
-pub fn preserve(
+pub(crate) fn preserve(
     request: &mut json::ServiceSpec,
     sent: &ServiceExtensions,
     current: &ServiceSpec,

@@ -12,7 +12,7 @@ use super::int;
 
 /// An entry of the image list.
 #[must_use]
-pub fn summary(image: &ImageRecord) -> json::ImageSummary {
+pub(crate) fn summary(image: &ImageRecord) -> json::ImageSummary {
     json::ImageSummary {
         id: image.id.to_string(),
         parent_id: String::new(),
@@ -42,7 +42,7 @@ struct ConfigBlobFields {
 
 /// The response to an image inspect. `configuration` is the raw config blob, if stored.
 #[must_use]
-pub fn inspect(image: &ImageRecord, configuration: Option<&[u8]>) -> json::ImageInspect {
+pub(crate) fn inspect(image: &ImageRecord, configuration: Option<&[u8]>) -> json::ImageInspect {
     // An unparsable config blob only leaves these fields empty.
     let extra: ConfigBlobFields =
         configuration.and_then(|bytes| serde_json::from_slice(bytes).ok()).unwrap_or_default();
@@ -93,7 +93,7 @@ pub fn inspect(image: &ImageRecord, configuration: Option<&[u8]>) -> json::Image
 
 /// One step of a removal.
 #[must_use]
-pub fn removed(step: &Removed) -> json::ImageDelete {
+pub(crate) fn removed(step: &Removed) -> json::ImageDelete {
     match step {
         Removed::Untagged(name) => {
             json::ImageDelete { untagged: name.clone(), ..json::ImageDelete::default() }
@@ -106,7 +106,7 @@ pub fn removed(step: &Removed) -> json::ImageDelete {
 
 /// The response to a distribution inspect: the registry's descriptor and platforms.
 #[must_use]
-pub fn distribution(manifest: &Distribution) -> json::DistributionInspect {
+pub(crate) fn distribution(manifest: &Distribution) -> json::DistributionInspect {
     json::DistributionInspect {
         descriptor: json::Descriptor {
             media_type: manifest.media_type.clone(),
@@ -128,7 +128,7 @@ pub fn distribution(manifest: &Distribution) -> json::DistributionInspect {
 
 /// One progress message of a pull.
 #[must_use]
-pub fn progress(event: &PullEvent) -> ProgressMessage {
+pub(crate) fn progress(event: &PullEvent) -> ProgressMessage {
     ProgressMessage {
         status: event.status.clone(),
         id: event.id.clone().unwrap_or_default(),

@@ -19,12 +19,12 @@ use crate::base::time::Span;
 
 /// Converts to the API's signed integer, saturating at `i64::MAX`.
 #[must_use]
-pub fn int(value: u64) -> i64 {
+pub(crate) fn int(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
 /// A span as nanoseconds.
 #[must_use]
-pub fn nanos(span: Span) -> i64 {
+pub(crate) fn nanos(span: Span) -> i64 {
     int(span.as_nanos())
 }

@@ -12,17 +12,17 @@ use crate::model::service::{PublishMode, Service};
 use crate::model::task::{Address, Task, TaskState};
 
 /// The only driver.
-pub const DRIVER: &str = "overlay";
+pub(crate) const DRIVER: &str = "overlay";
 
 /// Whether `name_or_id` is the name or ID of the host network.
 #[must_use]
-pub fn is_host(name_or_id: &str) -> bool {
+pub(crate) fn is_host(name_or_id: &str) -> bool {
     name_or_id == "host" || name_or_id == HOST.to_string()
 }
 
 /// An entry of the network list.
 #[must_use]
-pub fn network(network: &Network) -> json::NetworkResource {
+pub(crate) fn network(network: &Network) -> json::NetworkResource {
     // In Docker, the gateway bridge is a node-local network.
     let (scope, driver) =
         if network.name == GWBRIDGE { ("local", "bridge") } else { ("swarm", DRIVER) };
@@ -59,7 +59,7 @@ fn ipam(network: &Network) -> json::IpamConfig {
 /// A network with its members: this node's containers, the peer nodes and, if `verbose`, the
 /// services.
 #[must_use]
-pub fn detailed(overlay: &Network, view: &View, verbose: bool) -> json::NetworkResource {
+pub(crate) fn detailed(overlay: &Network, view: &View, verbose: bool) -> json::NetworkResource {
     let tasks =
         || view.tasks.iter().filter_map(|task| Some((&**task, running_address(task, overlay.id)?)));
     let local_tasks = tasks().filter(|(task, _)| task.node == view.node);
@@ -140,7 +140,7 @@ fn task_info(task: &Task, address: &Address, view: &View) -> json::TaskInfo {
 
 /// An address with the length of its network's prefix: `10.0.1.5/24`.
 #[must_use]
-pub fn cidr(address: &Address, view: &View) -> String {
+pub(crate) fn cidr(address: &Address, view: &View) -> String {
     let network = view.networks.iter().find(|network| network.id == address.network);
     format!("{}/{}", address.address, network.map_or(32, |network| network.subnet.prefix))
 }
@@ -148,7 +148,7 @@ pub fn cidr(address: &Address, view: &View) -> String {
 /// A task's address with its network. `None` for the gateway bridge, which Docker does not treat as
 /// a swarm network: clients use the first attachment as the task's address.
 #[must_use]
-pub fn attachment(address: &Address, view: &View) -> Option<json_task::NetworkAttachment> {
+pub(crate) fn attachment(address: &Address, view: &View) -> Option<json_task::NetworkAttachment> {
     let network = view.networks.iter().find(|network| network.id == address.network);
     if network.is_some_and(|network| network.name == GWBRIDGE) {
         return None;

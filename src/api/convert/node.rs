@@ -21,7 +21,7 @@ use crate::model::security::pem;
 use super::int;
 
 /// Docker's Raft defaults. They are only reported to clients and configure nothing.
-pub const RAFT: RaftConfig = RaftConfig {
+pub(crate) const RAFT: RaftConfig = RaftConfig {
     keep_old_snapshots: Some(0),
     snapshot_interval: 10_000,
     log_entries_for_slow_followers: 500,
@@ -33,15 +33,15 @@ pub const RAFT: RaftConfig = RaftConfig {
 pub(in crate::api) const DATA_PATH_PORT: u32 = tunnel::PORT as u32;
 
 /// Supported log drivers, sorted by name.
-pub const LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
+pub(crate) const LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
 
-pub const NETWORK_DRIVERS: &[&str] = &["bridge", "host", "null", "overlay"];
+pub(crate) const NETWORK_DRIVERS: &[&str] = &["bridge", "host", "null", "overlay"];
 
-pub const VOLUME_DRIVERS: &[&str] = &["local"];
+pub(crate) const VOLUME_DRIVERS: &[&str] = &["local"];
 
 /// Converts a node. `tls_info` describes the CA that issued its certificate.
 #[must_use]
-pub fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo) -> json::Node {
+pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo) -> json::Node {
     let description = &node.description;
     json::Node {
         id: node.id.to_string(),
@@ -126,7 +126,7 @@ const fn role_name(role: Role) -> &'static str {
 ///
 /// # Errors
 /// 400 for an unknown role.
-pub fn role(name: &str) -> Result<Role, ApiError> {
+pub(crate) fn role(name: &str) -> Result<Role, ApiError> {
     match name.to_ascii_lowercase().as_str() {
         "worker" => Ok(Role::Worker),
         "manager" => Ok(Role::Manager),
@@ -138,7 +138,7 @@ pub fn role(name: &str) -> Result<Role, ApiError> {
 ///
 /// # Errors
 /// 400 for an unknown availability.
-pub fn availability(name: &str) -> Result<Availability, ApiError> {
+pub(crate) fn availability(name: &str) -> Result<Availability, ApiError> {
     match name.to_ascii_lowercase().as_str() {
         "" | "active" => Ok(Availability::Active),
         "pause" => Ok(Availability::Pause),
@@ -149,7 +149,7 @@ pub fn availability(name: &str) -> Result<Availability, ApiError> {
 
 /// Converts a user-defined (generic) resource.
 #[must_use]
-pub fn generic(resource: &Generic) -> GenericResource {
+pub(crate) fn generic(resource: &Generic) -> GenericResource {
     match resource {
         Generic::Count { kind, count } => discrete_resource(kind, *count),
         Generic::Named { kind, value } => GenericResource {
@@ -164,7 +164,7 @@ pub fn generic(resource: &Generic) -> GenericResource {
 
 /// A discrete generic resource.
 #[must_use]
-pub fn discrete_resource(kind: &str, count: u64) -> GenericResource {
+pub(crate) fn discrete_resource(kind: &str, count: u64) -> GenericResource {
     let spec = DiscreteGenericResource { kind: kind.to_owned(), value: int(count) };
     GenericResource { discrete_resource_spec: Some(spec), ..GenericResource::default() }
 }
@@ -183,7 +183,7 @@ fn uname_machine(arch: &str, variant: &str) -> String {
 
 /// Describes the cluster's root CA.
 #[must_use]
-pub fn tls_info(tokens: &Tokens) -> TlsInfo {
+pub(crate) fn tls_info(tokens: &Tokens) -> TlsInfo {
     TlsInfo {
         trust_root: pem::certificate(&tokens.root),
         cert_issuer_subject: base64::encode(&tokens.root_subject),
@@ -193,7 +193,7 @@ pub fn tls_info(tokens: &Tokens) -> TlsInfo {
 
 /// Converts the stored cluster object. CA details and autolock settings are left unset.
 #[must_use]
-pub fn swarm(cluster: &Cluster, dispatcher: Dispatcher) -> Swarm {
+pub(crate) fn swarm(cluster: &Cluster, dispatcher: Dispatcher) -> Swarm {
     Swarm {
         id: cluster.id.to_string(),
         version: Version { index: cluster.meta.version },

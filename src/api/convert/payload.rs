@@ -12,7 +12,7 @@ use crate::model::engine::payload::PayloadSpec;
 use crate::model::payload::{FileRef, PayloadKind};
 
 /// The only template driver.
-pub const TEMPLATE_DRIVER: &str = "golang";
+pub(crate) const TEMPLATE_DRIVER: &str = "golang";
 
 /// The largest file mode.
 const MODE_MAX: u32 = 0o7777;
@@ -21,7 +21,7 @@ const MODE_MAX: u32 = 0o7777;
 ///
 /// # Errors
 /// When the data is not base64, or the request names an unknown driver.
-pub fn parse(kind: PayloadKind, spec: PayloadSpec) -> Result<Payload, ApiError> {
+pub(crate) fn parse(kind: PayloadKind, spec: PayloadSpec) -> Result<Payload, ApiError> {
     if spec.driver.is_some_and(|driver| !driver.name.is_empty()) {
         return Err(ApiError::unimplemented(&format!("{kind} drivers")));
     }
@@ -41,13 +41,13 @@ pub fn parse(kind: PayloadKind, spec: PayloadSpec) -> Result<Payload, ApiError> 
 
 /// A reference to a secret, for the client.
 #[must_use]
-pub fn secret_reference(it: &FileRef<SecretId>) -> SecretReference {
+pub(crate) fn secret_reference(it: &FileRef<SecretId>) -> SecretReference {
     SecretReference { file: target(it), secret_id: it.id.to_string(), secret_name: it.name.clone() }
 }
 
 /// A reference to a config, for the client.
 #[must_use]
-pub fn config_reference(it: &FileRef<ConfigId>) -> ConfigReference {
+pub(crate) fn config_reference(it: &FileRef<ConfigId>) -> ConfigReference {
     let (config_id, config_name) = (it.id.to_string(), it.name.clone());
     ConfigReference { file: target(it), runtime: None, config_id, config_name }
 }
@@ -61,7 +61,7 @@ fn target<Id>(it: &FileRef<Id>) -> Option<FileTarget> {
 ///
 /// # Errors
 /// When a field is missing or invalid.
-pub fn parse_secret(it: SecretReference) -> Result<FileRef<SecretId>, ApiError> {
+pub(crate) fn parse_secret(it: SecretReference) -> Result<FileRef<SecretId>, ApiError> {
     parse_reference(PayloadKind::Secret, &it.secret_id, it.secret_name, it.file)
 }
 
@@ -69,7 +69,7 @@ pub fn parse_secret(it: SecretReference) -> Result<FileRef<SecretId>, ApiError> 
 ///
 /// # Errors
 /// As [`parse_secret`].
-pub fn parse_config(it: ConfigReference) -> Result<FileRef<ConfigId>, ApiError> {
+pub(crate) fn parse_config(it: ConfigReference) -> Result<FileRef<ConfigId>, ApiError> {
     if it.runtime.is_some() {
         return Err(ApiError::unimplemented("configs with a Runtime target"));
     }

@@ -15,7 +15,7 @@ use super::{container, nanos, network};
 
 /// Converts a service, without task counts.
 #[must_use]
-pub fn service(service: &Service, view: &View) -> json::Service {
+pub(crate) fn service(service: &Service, view: &View) -> json::Service {
     json::Service {
         id: service.id.to_string(),
         version: Version { index: service.meta.version },
@@ -42,7 +42,7 @@ fn virtual_ip(vip: &Address, view: &View) -> json::VirtualIp {
 }
 
 #[must_use]
-pub fn spec(spec: &ServiceSpec) -> json::ServiceSpec {
+pub(crate) fn spec(spec: &ServiceSpec) -> json::ServiceSpec {
     json::ServiceSpec {
         name: spec.name.to_string(),
         labels: spec.labels.clone(),
@@ -75,7 +75,7 @@ fn mode(mode: Mode) -> json::ServiceMode {
 
 /// The name of a mode in list filters.
 #[must_use]
-pub const fn mode_name(mode: Mode) -> &'static str {
+pub(crate) const fn mode_name(mode: Mode) -> &'static str {
     match mode {
         Mode::Replicated { .. } => "replicated",
         Mode::Global => "global",
@@ -86,7 +86,7 @@ pub const fn mode_name(mode: Mode) -> &'static str {
 
 /// Task counts. Tasks on a node that is down do not count as running.
 #[must_use]
-pub fn status(service: &Service, view: &View) -> json::ServiceStatus {
+pub(crate) fn status(service: &Service, view: &View) -> json::ServiceStatus {
     let tasks = || view.tasks.iter().filter(|task| task.service == service.id);
     let count = |n: usize| n as u64;
     let down = view.nodes.iter().filter(|(_, state)| *state == NodeState::Down);
@@ -167,7 +167,7 @@ fn endpoint(spec: &ServiceSpec) -> json::EndpointSpec {
 }
 
 #[must_use]
-pub fn port(port: &Port) -> json::PortConfig {
+pub(crate) fn port(port: &Port) -> json::PortConfig {
     let (source, proxy_protocol) = match port.source {
         default if default == Source::default_for(port.mode) => ("", ""),
         Source::Gateway => ("gateway", ""),
@@ -197,7 +197,7 @@ pub fn port(port: &Port) -> json::PortConfig {
 }
 
 /// Fills unset fields with their defaults.
-pub fn insert_defaults(spec: &mut json::ServiceSpec) {
+pub(crate) fn insert_defaults(spec: &mut json::ServiceSpec) {
     let default = update_config(&UpdateConfig::default());
     spec.update_config.get_or_insert_with(|| default.clone());
     spec.rollback_config.get_or_insert(default);

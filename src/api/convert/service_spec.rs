@@ -29,7 +29,10 @@ use crate::model::spec_check::ValidSpec;
 ///
 /// # Errors
 /// With Docker's message for the first invalid field.
-pub fn parse(spec: json::ServiceSpec, networks: &[Arc<Network>]) -> Result<ValidSpec, ApiError> {
+pub(crate) fn parse(
+    spec: json::ServiceSpec,
+    networks: &[Arc<Network>],
+) -> Result<ValidSpec, ApiError> {
     let name = Name::new(&spec.name).map_err(|bad| invalid(bad.to_string()))?;
     let mut template = spec.task_template;
     if template.networks.is_empty() {

@@ -9,7 +9,7 @@ use super::{container, network, node, service};
 
 /// `service.slot.taskid`, or `service.nodeid.taskid` for a global service.
 #[must_use]
-pub fn name(task: &Task) -> String {
+pub(crate) fn name(task: &Task) -> String {
     match (task.slot, task.node) {
         (0, Some(node)) => format!("{}.{node}.{}", task.service_name, task.id),
         (slot, _) => format!("{}.{slot}.{}", task.service_name, task.id),
@@ -17,7 +17,7 @@ pub fn name(task: &Task) -> String {
 }
 
 #[must_use]
-pub fn task(task: &Task, view: &View) -> json::Task {
+pub(crate) fn task(task: &Task, view: &View) -> json::Task {
     let status = &task.status;
     let started = status.pid != 0 || status.exit_code.is_some();
     let service = view.services.iter().find(|service| service.id == task.service);

@@ -9,7 +9,7 @@ use crate::api::query::Query;
 pub(super) const HEADERS_MAX: usize = 100;
 
 /// Header that passes the front end's connection ID to handlers.
-pub const CONNECTION_HEADER: &str = "X-Skep-Connection";
+pub(crate) const CONNECTION_HEADER: &str = "X-Skep-Connection";
 
 /// How the end of a body is delimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -30,7 +30,7 @@ use async_io::{Async, Timer};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use smol::{LocalExecutor, Task};
 
-pub use head::CONNECTION_HEADER;
+pub(crate) use head::CONNECTION_HEADER;
 
 use super::Api;
 
@@ -95,7 +95,7 @@ pub struct Clients {
 impl Clients {
     /// A flag that is set when this connection's client disconnects, or is already set if it has.
     #[must_use]
-    pub fn disconnected(&self, connection: u64) -> Arc<AtomicBool> {
+    pub(crate) fn disconnected(&self, connection: u64) -> Arc<AtomicBool> {
         let table = self.disconnected.lock().unwrap_or_else(PoisonError::into_inner);
         table.get(&connection).map_or_else(|| Arc::new(AtomicBool::new(true)), Arc::clone)
     }

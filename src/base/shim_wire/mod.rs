@@ -10,22 +10,22 @@
 //! daemon overwrites in place.
 
 /// The version this file describes.
-pub const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 1;
 
 /// The file in a task's exec directory to which runc writes the ID of the first process.
-pub const PID_FILE: &str = "pid";
+pub(crate) const PID_FILE: &str = "pid";
 
 /// The FIFOs in a task's exec directory that carry its standard output and error.
-pub const OUTPUT_FIFOS: [&str; 2] = ["stdout", "stderr"];
+pub(crate) const OUTPUT_FIFOS: [&str; 2] = ["stdout", "stderr"];
 
 /// The longest packet.
-pub const PACKET_BYTES_MAX: usize = HEAD_BYTES + STATE_BYTES;
+pub(crate) const PACKET_BYTES_MAX: usize = HEAD_BYTES + STATE_BYTES;
 
 /// Maximum length of the error text in a packet. Longer text is truncated.
-pub const TEXT_BYTES_MAX: usize = 384;
+pub(crate) const TEXT_BYTES_MAX: usize = 384;
 
 /// The length of an exit record on disk.
-pub const RECORD_BYTES: usize = 64;
+pub(crate) const RECORD_BYTES: usize = 64;
 
 /// A container's lifecycle phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,26 +146,26 @@ const DONE_BYTES: usize = 4 + 2 + TEXT_BYTES_MAX;
 
 const KIND_HELLO: u8 = 1;
 /// The kind of [`Request::Start`], as [`Reply::Done`] repeats it.
-pub const KIND_START: u8 = 2;
+pub(crate) const KIND_START: u8 = 2;
 /// The kind of [`Request::Signal`], as [`Reply::Done`] repeats it.
-pub const KIND_SIGNAL: u8 = 3;
+pub(crate) const KIND_SIGNAL: u8 = 3;
 /// The kind of [`Request::Resize`], as [`Reply::Done`] repeats it.
-pub const KIND_RESIZE: u8 = 4;
+pub(crate) const KIND_RESIZE: u8 = 4;
 const KIND_BYE: u8 = 5;
 const KIND_STATE: u8 = 16;
 const KIND_DONE: u8 = 17;
 
 /// The length of the lease's file.
-pub const LEASE_BYTES: usize = 16;
+pub(crate) const LEASE_BYTES: usize = 16;
 
 /// A lease that never expires.
-pub const LEASE_ENDLESS: u64 = u64::MAX;
+pub(crate) const LEASE_ENDLESS: u64 = u64::MAX;
 
 const RECORD_MAGIC: &[u8; 8] = b"SKEPEXIT";
 
 impl Text {
     /// No text.
-    pub const EMPTY: Self = Self { len: 0, bytes: [0; TEXT_BYTES_MAX] };
+    pub(crate) const EMPTY: Self = Self { len: 0, bytes: [0; TEXT_BYTES_MAX] };
 
     /// Copies `text`, truncating it at a character boundary if it does not fit.
     #[must_use]
@@ -381,7 +381,7 @@ impl Exit {
 
     /// Encodes the on-disk exit record. `task` is the task ID's 128 bits.
     #[must_use]
-    pub fn encode_record(&self, task: u128) -> [u8; RECORD_BYTES] {
+    pub(crate) fn encode_record(&self, task: u128) -> [u8; RECORD_BYTES] {
         let mut out = [0; RECORD_BYTES];
         out[..8].copy_from_slice(RECORD_MAGIC);
         out[8..12].copy_from_slice(&[VERSION, 0, 0, 0]);
@@ -398,7 +398,7 @@ impl Exit {
     ///
     /// # Errors
     /// If the record is corrupt, has an unknown version, or belongs to another task.
-    pub fn decode_record(bytes: &[u8], task: u128) -> Result<Self, DecodeError> {
+    pub(crate) fn decode_record(bytes: &[u8], task: u128) -> Result<Self, DecodeError> {
         let record: &[u8; RECORD_BYTES] = bytes.try_into().or(Err(DecodeError::Record))?;
         let (body, checksum) = record.split_at(RECORD_BYTES - 4);
         if body[..8] != *RECORD_MAGIC || crc32fast::hash(body).to_le_bytes() != *checksum {
@@ -421,7 +421,7 @@ impl Exit {
 /// Encodes the lease file. The lease expires when `CLOCK_BOOTTIME` reaches `until_us`. The value is
 /// stored twice (once inverted) so that concurrent readers can detect a torn write.
 #[must_use]
-pub fn encode_lease(until_us: u64) -> [u8; LEASE_BYTES] {
+pub(crate) fn encode_lease(until_us: u64) -> [u8; LEASE_BYTES] {
     let mut out = [0; LEASE_BYTES];
     out[..8].copy_from_slice(&until_us.to_le_bytes());
     out[8..].copy_from_slice(&(!until_us).to_le_bytes());
@@ -430,7 +430,7 @@ pub fn encode_lease(until_us: u64) -> [u8; LEASE_BYTES] {
 
 /// Decodes the lease file; `None` if the write is torn or never happened.
 #[must_use]
-pub fn decode_lease(bytes: &[u8; LEASE_BYTES]) -> Option<u64> {
+pub(crate) fn decode_lease(bytes: &[u8; LEASE_BYTES]) -> Option<u64> {
     let mut fields = FieldReader(bytes);
     let (until, inverse) = (fields.u64(), fields.u64());
     (until == !inverse).then_some(until)

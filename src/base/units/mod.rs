@@ -5,7 +5,7 @@
 
 /// An invalid number, size, CPU count or duration, with Docker's error message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UnitError {
+pub(crate) enum UnitError {
     /// No digit at all, or a negative size.
     #[error("invalid size: '{0}'")]
     Size(String),
@@ -49,19 +49,19 @@ const BINARY: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 
 /// A size in powers of 1000 with four significant digits: `1.234MB`.
 #[must_use]
-pub fn human_size(bytes: u64) -> String {
+pub(crate) fn human_size(bytes: u64) -> String {
     scaled(bytes, 1000.0, &DECIMAL)
 }
 
 /// A size in powers of 1000 with three significant digits, as `image ls` prints it: `133MB`.
 #[must_use]
-pub fn human_size_3(bytes: u64) -> String {
+pub(crate) fn human_size_3(bytes: u64) -> String {
     scaled_digits(bytes, 1000.0, &DECIMAL, 3)
 }
 
 /// A size in powers of 1024 with four significant digits: `23.54GiB`.
 #[must_use]
-pub fn bytes_size(bytes: u64) -> String {
+pub(crate) fn bytes_size(bytes: u64) -> String {
     scaled(bytes, 1024.0, &BINARY)
 }
 
@@ -97,7 +97,7 @@ fn trim_zeros(text: &str) -> &str {
 }
 
 /// Reads `512m`, `1.5g`, `64KiB`, `4096`: powers of 1024, as `--limit-memory` does.
-pub fn parse_ram(text: &str) -> Result<i64, UnitError> {
+pub(crate) fn parse_ram(text: &str) -> Result<i64, UnitError> {
     parse_size(text, 1024.0)
 }
 
@@ -129,7 +129,7 @@ fn parse_size(text: &str, base: f64) -> Result<i64, UnitError> {
 }
 
 /// Reads a floating point number with Go's error text.
-pub fn parse_float(text: &str) -> Result<f64, UnitError> {
+pub(crate) fn parse_float(text: &str) -> Result<f64, UnitError> {
     let is_decimal = text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b));
     match text.parse::<f64>() {
         Ok(value) if is_decimal && value.is_finite() => Ok(value),
@@ -145,12 +145,12 @@ fn number_error(function: &'static str, text: &str, reason: &'static str) -> Uni
 }
 
 /// Reads an unsigned number as Go's `ParseUint(text, 0, 64)`: also `0x1f`, `0o17`, `017`, `0b1`.
-pub fn parse_uint(text: &str) -> Result<u64, UnitError> {
+pub(crate) fn parse_uint(text: &str) -> Result<u64, UnitError> {
     parse_radix(text, text, "ParseUint")
 }
 
 /// Reads a signed number as Go's `ParseInt(text, 0, 64)`.
-pub fn parse_int(text: &str) -> Result<i64, UnitError> {
+pub(crate) fn parse_int(text: &str) -> Result<i64, UnitError> {
     let (negative, digits) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -186,10 +186,10 @@ fn parse_radix(digits: &str, text: &str, function: &'static str) -> Result<u64, 
 }
 
 /// Nanoseconds of CPU time per second in one CPU.
-pub const NANO_CPUS: i64 = 1_000_000_000;
+pub(crate) const NANO_CPUS: i64 = 1_000_000_000;
 
 /// Reads a decimal or fraction of CPUs, `0.5`, `1e-1` or `1/4`, into nano-CPUs, exactly.
-pub fn parse_cpus(text: &str) -> Result<i64, UnitError> {
+pub(crate) fn parse_cpus(text: &str) -> Result<i64, UnitError> {
     let invalid = || UnitError::Cpus(text.to_owned());
     let (numerator, denominator) = match text.split_once('/') {
         Some((dividend, divisor)) => {
@@ -240,7 +240,7 @@ fn rational(text: &str) -> Option<(i128, i32)> {
 
 /// Nano-CPUs as a decimal without needless zeros: `0.5`.
 #[must_use]
-pub fn format_cpus(nanos: i64) -> String {
+pub(crate) fn format_cpus(nanos: i64) -> String {
     let (whole, fraction) = (nanos / NANO_CPUS, nanos % NANO_CPUS);
     trim_zeros(&format!("{whole}.{:09}", fraction.abs())).to_owned()
 }

@@ -57,7 +57,7 @@ pub struct CommandContext {
 }
 
 /// Command aliases: the group, the alias, and the path below that group that it expands to.
-pub const ALIASES: [(&str, &str, &[&str]); 23] = [
+pub(crate) const ALIASES: [(&str, &str, &[&str]); 23] = [
     ("", "images", &["image", "ls"]),
     ("", "rmi", &["image", "rm"]),
     ("config", "list", &["ls"]),
@@ -171,14 +171,14 @@ fn descend(command: CommandContext, name: &str) -> Result<CommandContext, EarlyE
 }
 
 /// A command's own flags, without argh's `--help`.
-pub fn flags(
+pub(crate) fn flags(
     info: &CommandInfoWithArgs,
 ) -> impl Iterator<Item = &'static FlagInfo<'static>> + Clone + use<> {
     info.flags.iter().filter(|flag| long_name(flag) != "help")
 }
 
 /// The form of a command's arguments, as its usage line shows it.
-pub fn synopsis(info: &CommandInfoWithArgs) -> &'static str {
+pub(crate) fn synopsis(info: &CommandInfoWithArgs) -> &'static str {
     info.notes.first().copied().unwrap_or("")
 }
 
@@ -409,12 +409,12 @@ impl Flags {
 }
 
 /// A flag's long name without its dashes.
-pub fn long_name(flag: &FlagInfo<'static>) -> &'static str {
+pub(crate) fn long_name(flag: &FlagInfo<'static>) -> &'static str {
     flag.long.trim_start_matches('-')
 }
 
-/// Whether a flag is true when it stands alone.
-pub fn is_boolean(flag: &FlagInfo<'_>) -> bool {
+/// Whether a flag is boolean and needs no value.
+pub(crate) fn is_boolean(flag: &FlagInfo<'_>) -> bool {
     matches!(flag.kind, FlagInfoKind::Switch | FlagInfoKind::Option { arg_name: "bool" })
 }
 

@@ -9,7 +9,7 @@ use crate::cli::client::query::capitalize;
 use crate::cli::commands::manual::PAGES;
 
 /// The help of one command, wrapped for a terminal of `columns`.
-pub fn render(context: &CommandContext, columns: usize) -> String {
+pub(crate) fn render(context: &CommandContext, columns: usize) -> String {
     let info = &context.info;
     let mut out = format!("{}\n\n{}\n", usage(context), info.description);
     let aliases = aliases(context);
@@ -60,12 +60,12 @@ fn push(out: &mut String, content: std::fmt::Arguments<'_>) {
 }
 
 /// `skep service create`.
-pub fn full_command(context: &CommandContext) -> String {
+pub(crate) fn full_command(context: &CommandContext) -> String {
     format!("skep {}", context.path).trim_end().to_owned()
 }
 
 /// `Usage:  skep service create [OPTIONS] IMAGE [COMMAND] [ARG...]`.
-pub fn usage(context: &CommandContext) -> String {
+pub(crate) fn usage(context: &CommandContext) -> String {
     let mut line = format!("Usage:  {}", full_command(context));
     if argv::flags(&context.info).next().is_some() {
         line.push_str(" [OPTIONS]");

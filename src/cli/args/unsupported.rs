@@ -72,13 +72,13 @@ const UNSUPPORTED_FLAGS: [(&str, &[&str]); 5] = [
 ];
 
 /// Whether Docker has this flag of the command `path`, and this program does not.
-pub fn is_unsupported_flag(path: &str, name: &str) -> bool {
+pub(crate) fn is_unsupported_flag(path: &str, name: &str) -> bool {
     UNSUPPORTED_FLAGS
         .iter()
         .any(|(command, names)| path.ends_with(command) && names.contains(&name))
 }
 
 /// Whether Docker has this command in the group `path`, and this program does not.
-pub fn is_unsupported_command(path: &str, name: &str) -> bool {
+pub(crate) fn is_unsupported_command(path: &str, name: &str) -> bool {
     UNSUPPORTED_COMMANDS.iter().any(|(group, names)| *group == path && names.contains(&name))
 }

@@ -21,7 +21,7 @@ use super::error::CliError;
 use crate::model::engine::ErrorBody;
 
 /// The Engine API version that the client requests.
-pub const API_VERSION: &str = "1.51";
+pub(crate) const API_VERSION: &str = "1.51";
 
 /// Maximum size of a buffered response body.
 const BODY_BYTES_MAX: u64 = 64 << 20;
@@ -77,7 +77,7 @@ impl fmt::Debug for Payload<'_> {
 
 impl Client {
     /// For a host in Docker's form, `unix:///run/skep/skep.sock`.
-    pub fn new(host: &str) -> Result<Self, CliError> {
+    pub(crate) fn new(host: &str) -> Result<Self, CliError> {
         match host.strip_prefix("unix://") {
             Some(path) if path.starts_with('/') => {
                 Ok(Self { host: host.to_owned(), path: PathBuf::from(path), registry_auth: None })
@@ -88,41 +88,35 @@ impl Client {
 
     /// A client that sends `header`, a result of [`super::credentials::registry_auth::header`], with each request.
     #[must_use]
-    pub fn with_registry_auth(&self, header: Option<&str>) -> Self {
+    pub(crate) fn with_registry_auth(&self, header: Option<&str>) -> Self {
         Self { registry_auth: header.map(str::to_owned), ..self.clone() }
     }
 
-    /// The host as it was given.
-    #[must_use]
-    pub fn host(&self) -> &str {
-        &self.host
-    }
-
     /// Checks that the daemon responds.
-    pub fn ping(&self) -> Result<(), CliError> {
+    pub(crate) fn ping(&self) -> Result<(), CliError> {
         self.send("GET", "/_ping", Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text().map(drop)
     }
 
     /// Gets and decodes the JSON at `path`, which has no version prefix.
-    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+    pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
         let text = self.get_text(path)?;
         serde_json::from_str(&text).map_err(CliError::BadJson)
     }
 
     /// The JSON text at a path, as the daemon sent it.
-    pub fn get_text(&self, path: &str) -> Result<String, CliError> {
+    pub(crate) fn get_text(&self, path: &str) -> Result<String, CliError> {
         self.send("GET", &versioned(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Posts JSON and returns the response text.
-    pub fn post(&self, path: &str, body: &impl Serialize) -> Result<String, CliError> {
+    pub(crate) fn post(&self, path: &str, body: &impl Serialize) -> Result<String, CliError> {
         let json = serde_json::to_vec(body).map_err(CliError::BadJson)?;
         let payload = Payload::Json(json);
         self.send("POST", &versioned(path), payload, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Posts JSON and decodes the response.
-    pub fn post_json<T: DeserializeOwned>(
+    pub(crate) fn post_json<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
@@ -131,17 +125,17 @@ impl Client {
     }
 
     /// Posts an empty body and returns the response text.
-    pub fn post_empty(&self, path: &str) -> Result<String, CliError> {
+    pub(crate) fn post_empty(&self, path: &str) -> Result<String, CliError> {
         self.send("POST", &versioned(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Sends a `DELETE` and returns the response text.
-    pub fn delete(&self, path: &str) -> Result<String, CliError> {
+    pub(crate) fn delete(&self, path: &str) -> Result<String, CliError> {
         self.send("DELETE", &versioned(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Sends a request and returns the response for streaming.
-    pub fn stream(
+    pub(crate) fn stream(
         &self,
         method: &str,
         path: &str,
@@ -151,7 +145,7 @@ impl Client {
     }
 
     /// Posts JSON and hijacks the connection. Returns its write and read sides.
-    pub fn upgrade(
+    pub(crate) fn upgrade(
         &self,
         path: &str,
         body: &impl Serialize,
@@ -202,7 +196,7 @@ fn versioned(path: &str) -> String {
 
 impl Response {
     /// Turns an error status into an error.
-    pub fn error_for_status(mut self) -> Result<Self, CliError> {
+    pub(crate) fn error_for_status(mut self) -> Result<Self, CliError> {
         if self.status < 400 {
             return Ok(self);
         }
@@ -232,7 +226,7 @@ impl Response {
 
 /// Percent-encodes text for a path or query.
 #[must_use]
-pub fn encode(text: &str) -> String {
+pub(crate) fn encode(text: &str) -> String {
     let mut out = String::new();
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
@@ -249,7 +243,7 @@ const ATTEMPTS_MAX: u32 = 5;
 
 /// Retries a read-modify-write on a version conflict. Managers write concurrently, for example
 /// update progress and node addresses.
-pub fn retry_on_conflict<T>(
+pub(crate) fn retry_on_conflict<T>(
     mut change: impl FnMut() -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let mut attempts = 1;

@@ -9,29 +9,29 @@ use crate::model::engine::system::Info;
 
 /// `filters=…` of a query: `{"key":{"value":true}}`.
 #[derive(Clone, Debug, Default)]
-pub struct Filters(BTreeMap<String, BTreeMap<String, bool>>);
+pub(crate) struct Filters(BTreeMap<String, BTreeMap<String, bool>>);
 
 impl Filters {
     /// Builds filters from repeated `-f key=value` flags.
     #[must_use]
-    pub fn new(flags: &[Filter]) -> Self {
+    pub(crate) fn new(flags: &[Filter]) -> Self {
         flags.iter().fold(Self::default(), |filters, (key, value)| filters.with(key, value))
     }
 
     /// Adds a filter.
     #[must_use]
-    pub fn with(mut self, key: &str, value: &str) -> Self {
+    pub(crate) fn with(mut self, key: &str, value: &str) -> Self {
         self.0.entry(key.to_owned()).or_default().insert(value.to_owned(), true);
         self
     }
 
     /// Removes a key and returns its values.
-    pub fn take(&mut self, key: &str) -> Vec<String> {
+    pub(crate) fn take(&mut self, key: &str) -> Vec<String> {
         self.0.remove(key).unwrap_or_default().into_keys().collect()
     }
 
     /// Appends the `filters` query parameter to `path`.
-    pub fn append_to(&self, path: &str) -> Result<String, CliError> {
+    pub(crate) fn append_to(&self, path: &str) -> Result<String, CliError> {
         if self.0.is_empty() {
             return Ok(path.to_owned());
         }
@@ -42,7 +42,7 @@ impl Filters {
 }
 
 /// Resolves `self` to the local node's ID. Other names are returned unchanged.
-pub fn resolve_node(client: &Client, name: &str) -> Result<String, CliError> {
+pub(crate) fn resolve_node(client: &Client, name: &str) -> Result<String, CliError> {
     if name != "self" {
         return Ok(name.to_owned());
     }
@@ -56,7 +56,7 @@ pub fn resolve_node(client: &Client, name: &str) -> Result<String, CliError> {
 
 /// Strips the digest from a tagged image, for tables.
 #[must_use]
-pub fn strip_digest(image: &str) -> &str {
+pub(crate) fn strip_digest(image: &str) -> &str {
     match image.split_once('@') {
         Some((name, _)) if has_tag(name) => name,
         _ => image,
@@ -65,13 +65,13 @@ pub fn strip_digest(image: &str) -> &str {
 
 /// Whether the last part of an image's name carries a tag.
 #[must_use]
-pub fn has_tag(name: &str) -> bool {
+pub(crate) fn has_tag(name: &str) -> bool {
     name.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
 /// Truncates to `length` characters, ending in `…` if truncated.
 #[must_use]
-pub fn ellipsis(text: &str, length: usize) -> String {
+pub(crate) fn ellipsis(text: &str, length: usize) -> String {
     if text.chars().count() <= length {
         return text.to_owned();
     }
@@ -80,14 +80,14 @@ pub fn ellipsis(text: &str, length: usize) -> String {
 
 /// The first letter in upper case.
 #[must_use]
-pub fn capitalize(text: &str) -> String {
+pub(crate) fn capitalize(text: &str) -> String {
     let mut chars = text.chars();
     chars.next().map_or_else(String::new, |first| first.to_uppercase().chain(chars).collect())
 }
 
 /// The first 12 characters of an id.
 #[must_use]
-pub fn short_id(id: &str) -> String {
+pub(crate) fn short_id(id: &str) -> String {
     id.chars().take(12).collect()
 }
 

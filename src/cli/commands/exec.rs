@@ -28,7 +28,7 @@ const COPY_BUFFER_BYTES: usize = 32 << 10;
 const UNKNOWN_EXIT_CODE: u8 = 255;
 
 /// Runs the process; its exit status is the command's.
-pub fn run(args: &Exec, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: &Exec, ctx: &mut Context) -> Result<(), CliError> {
     let Some((target, cmd)) = args.words.split_first() else { return Err(CliError::Reported) };
     let attached = !args.detach;
     if args.tty && args.interactive && attached && !io::stdin().is_terminal() {

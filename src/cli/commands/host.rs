@@ -14,7 +14,7 @@ use crate::model::engine::system::Info;
 pub(crate) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
 /// Checks this host against skep's requirements and prints the results.
-pub fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     let info = ctx.client.get::<Info>("/info");
     // A running daemon holds its ports itself.
     let with_ports = matches!(info, Err(CliError::NotRunning { .. }));
@@ -31,7 +31,7 @@ pub fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliEr
 }
 
 /// Reports unmet requirements before a daemon is started.
-pub fn check_before_start(
+pub(crate) fn check_before_start(
     ctx: &mut Context,
     hooks: &Hooks,
     flag: Option<&String>,
@@ -73,7 +73,7 @@ fn data_root(flag: Option<&str>) -> PathBuf {
 }
 
 /// Replaces the daemon's binary on this host, or finalizes an upgrade.
-pub fn upgrade(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn upgrade(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     let file = match (&args.file, args.finalize) {
         (Some(file), false) => file,
         (None, true) => return finalize_upgrade(ctx),
@@ -103,7 +103,11 @@ fn finalize_upgrade(ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Leaves the swarm and removes skep from this machine.
-pub fn uninstall(args: &Uninstall, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn uninstall(
+    args: &Uninstall,
+    ctx: &mut Context,
+    hooks: &Hooks,
+) -> Result<(), CliError> {
     let root = data_root(args.data_root.as_deref());
     // Leaving the swarm is irreversible, so check all preconditions first.
     let is_running = (hooks.check_uninstall)(&root).map_err(plain)?;

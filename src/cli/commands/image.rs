@@ -31,7 +31,7 @@ const HEADINGS: [(&str, &str); 7] = [
 const NONE: &str = "<none>";
 
 /// Runs one command.
-pub fn run(command: ImageCommand, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(command: ImageCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         ImageCommand::Inspect(args) => inspect(&args, ctx),
         ImageCommand::Load(args) => load(&args, ctx),
@@ -43,7 +43,7 @@ pub fn run(command: ImageCommand, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Downloads an image from a registry.
-pub fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
     let image = &args.image;
     let (name, tag) = match image.split_once('@') {
         Some((name, digest)) => (name.to_owned(), digest.to_owned()),
@@ -75,7 +75,7 @@ pub fn pull(args: &Pull, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Loads images from a tar archive.
-pub fn load(args: &Load, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn load(args: &Load, ctx: &mut Context) -> Result<(), CliError> {
     let (mut source_name, mut total) = ("standard input", None);
     let mut reader: Box<dyn Read> = match args.input.as_deref() {
         Some(path) if !path.is_empty() => {

@@ -12,7 +12,7 @@ pub struct Page {
 impl Page {
     /// The heading on the first line.
     #[must_use]
-    pub fn title(&self) -> &'static str {
+    pub(crate) fn title(&self) -> &'static str {
         self.text.lines().next().unwrap_or("").trim_start_matches("# ")
     }
 }
@@ -24,7 +24,7 @@ macro_rules! page {
 }
 
 /// All pages, in reading order. A command takes precedence over a topic of the same name.
-pub static PAGES: &[Page] = &[
+pub(crate) static PAGES: &[Page] = &[
     page!("install"),
     page!("clusters"),
     page!("services"),

@@ -39,7 +39,7 @@ const INGRESS_WARNING: &str = "WARNING! Before removing the routing-mesh network
     and functionality of newly create ingress networks will be impaired.";
 
 /// Runs one command.
-pub fn run(command: NetworkCommand, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(command: NetworkCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         NetworkCommand::Create(args) => create(args, ctx),
         NetworkCommand::Inspect(args) => inspect(&args, ctx),

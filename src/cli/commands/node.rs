@@ -35,7 +35,7 @@ const LISTING: Listing<'_> = Listing {
 };
 
 /// Runs one command.
-pub fn run(command: NodeCommand, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(command: NodeCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         NodeCommand::Demote(args) => set_role(&args.nodes, "worker", ctx),
         NodeCommand::Promote(args) => set_role(&args.nodes, "manager", ctx),

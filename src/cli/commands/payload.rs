@@ -37,7 +37,7 @@ const CONFIGS: Listing<'_> =
     Listing { table: "{{.ID}}\t{{.Name}}\t{{.CreatedAt}}\t{{.UpdatedAt}}", ..SECRETS };
 
 /// Runs a `secret` command.
-pub fn secret(command: SecretCommand, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn secret(command: SecretCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         SecretCommand::Create(args) => {
             reject_unsupported(&[("--driver", args.driver.is_some())])?;
@@ -52,7 +52,7 @@ pub fn secret(command: SecretCommand, ctx: &mut Context) -> Result<(), CliError>
 }
 
 /// Runs a `config` command.
-pub fn config(command: ConfigCommand, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn config(command: ConfigCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         ConfigCommand::Create(args) => {
             create(ctx, Config, spec(args.name, &args.label, args.template_driver), &args.file)
@@ -86,7 +86,7 @@ fn create(
 }
 
 /// Reads the content of a secret or config unchanged. Stops at the size limit.
-pub fn read_data(
+pub(crate) fn read_data(
     kind: PayloadKind,
     source_name: &str,
     reader: impl Read,

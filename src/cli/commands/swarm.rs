@@ -23,7 +23,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The default daemon socket. With `--exec-root`, `init` and `join` use the socket in that
 /// directory.
-pub fn default_host(command: &Command) -> Result<String, CliError> {
+pub(crate) fn default_host(command: &Command) -> Result<String, CliError> {
     let exec_root = match command {
         Command::Init(init) | Command::Swarm(Swarm { command: SwarmCommand::Init(init) }) => {
             &init.exec_root
@@ -71,7 +71,7 @@ pub fn default_host(command: &Command) -> Result<String, CliError> {
 }
 
 /// Starts a daemon if none is running and initializes a new swarm.
-pub fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     check_availability(args.availability.as_deref())?;
     let text = |address: &Option<String>| address.clone().unwrap_or_default();
     let (advertise, listen) = (text(&args.advertise_addr), text(&args.listen_addr));
@@ -176,7 +176,7 @@ fn ensure_daemon(
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Joins this host to a swarm.
-pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     check_availability(args.availability.as_deref())?;
     let token = match (args.token, args.token_file) {
         (Some(_), Some(_)) => return Err(plain("--token and --token-file are mutually exclusive")),
@@ -232,7 +232,7 @@ pub fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError
 }
 
 /// Shows or rotates a join token.
-pub fn join_token(args: &JoinToken, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn join_token(args: &JoinToken, ctx: &mut Context) -> Result<(), CliError> {
     let role = args.role.as_str();
     let rotate = match role {
         "worker" => "rotateWorkerToken",
@@ -278,7 +278,7 @@ const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shows the root certificate, or rotates it and waits until every node has a certificate from the
 /// new root.
-pub fn ca(args: &Ca, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn ca(args: &Ca, ctx: &mut Context) -> Result<(), CliError> {
     let mut swarm: SwarmJson = ctx.client.get("/swarm")?;
     if !args.rotate {
         if args.cert_expiry.is_some() {
@@ -328,7 +328,7 @@ fn with_address_hint(reason: String) -> String {
     }
 }
 
-pub fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
     ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(args.force)))?;
     ctx.print_line("Node left the swarm.")
 }

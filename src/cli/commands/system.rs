@@ -18,7 +18,7 @@ use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::{Info, SwarmInfo, SystemVersion};
 
 /// Prints the versions of this program and of the daemon.
-pub fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError> {
     let client_version = env!("CARGO_PKG_VERSION");
     let (os, arch) = (std::env::consts::OS, arch());
     let server = ctx.client.get_text("/version");
@@ -47,7 +47,7 @@ pub fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError> {
 
 /// Moves this node's tasks to other nodes and stops them before the host shuts down. With
 /// `--if-stopping`, a daemon that is not running is not an error.
-pub fn shutdown(args: &Shutdown, ctx: &Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn shutdown(args: &Shutdown, ctx: &Context, hooks: &Hooks) -> Result<(), CliError> {
     if args.if_stopping && !(hooks.is_stopping)() {
         return Ok(());
     }
@@ -101,7 +101,7 @@ fn write_server_version(out: &mut String, server: &SystemVersion) -> fmt::Result
 }
 
 /// Prints information about the daemon and its host.
-pub fn info(args: &InfoArgs, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn info(args: &InfoArgs, ctx: &mut Context) -> Result<(), CliError> {
     let text = ctx.client.get_text("/info")?;
     if let Some(format) = args.format.as_deref() {
         let value: Value = serde_json::from_str(&text).map_err(CliError::BadJson)?;

@@ -12,7 +12,7 @@ use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::{LocalTasks, Task};
 
 /// The route that lists the tasks of the daemon's own node.
-pub const LOCAL_PATH: &str = "/skep/tasks";
+pub(crate) const LOCAL_PATH: &str = "/skep/tasks";
 
 /// Maximum length of an error in the table, in characters.
 const ERROR_CHARS_MAX: usize = 30;
@@ -20,7 +20,7 @@ const ERROR_CHARS_MAX: usize = 30;
 /// The limit for a task that has not ended: its error says what the task is waiting for.
 const WAITING_ERROR_CHARS_MAX: usize = 160;
 
-pub const LISTING: Listing<'_> = Listing {
+pub(crate) const LISTING: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}\t{{.Ports}}",
     quiet: "{{.ID}}",
     headings: &[
@@ -37,7 +37,7 @@ pub const LISTING: Listing<'_> = Listing {
 
 /// Resolves service and node ids to names, with one request per id.
 #[derive(Debug)]
-pub struct NameResolver<'a> {
+pub(crate) struct NameResolver<'a> {
     client: &'a Client,
     resolve: bool,
     services: BTreeMap<String, String>,
@@ -47,19 +47,19 @@ pub struct NameResolver<'a> {
 impl<'a> NameResolver<'a> {
     /// If `resolve` is false, ids are returned unchanged.
     #[must_use]
-    pub fn new(client: &'a Client, resolve: bool) -> Self {
+    pub(crate) fn new(client: &'a Client, resolve: bool) -> Self {
         Self { client, resolve, services: BTreeMap::new(), nodes: BTreeMap::new() }
     }
 
     /// Caches the names from a list of local tasks, so that no manager needs to be queried.
-    pub fn add_local(&mut self, local: &LocalTasks) {
+    pub(crate) fn add_local(&mut self, local: &LocalTasks) {
         self.services.extend(local.services.clone());
         let nodes = local.tasks.iter().map(|task| (task.node_id.clone(), local.hostname.clone()));
         self.nodes.extend(nodes);
     }
 
     /// Returns a service's name, or its id if the lookup fails.
-    pub fn service(&mut self, id: &str) -> String {
+    pub(crate) fn service(&mut self, id: &str) -> String {
         if !self.resolve || id.is_empty() {
             return id.to_owned();
         }
@@ -70,7 +70,7 @@ impl<'a> NameResolver<'a> {
     }
 
     /// Returns a node's name or hostname, or its id if the lookup fails.
-    pub fn node(&mut self, id: &str) -> String {
+    pub(crate) fn node(&mut self, id: &str) -> String {
         if !self.resolve || id.is_empty() {
             return id.to_owned();
         }
@@ -83,7 +83,7 @@ impl<'a> NameResolver<'a> {
         self.nodes.entry(id.to_owned()).or_insert_with(name).clone()
     }
 
-    pub fn find_task(&self, id: &str) -> Option<Task> {
+    pub(crate) fn find_task(&self, id: &str) -> Option<Task> {
         match self.client.get::<Task>(&format!("/tasks/{}", encode(id))) {
             Ok(task) if !id.is_empty() => Some(task),
             Ok(_) | Err(_) => None,
@@ -91,7 +91,7 @@ impl<'a> NameResolver<'a> {
     }
 
     /// Returns a task's name: `web.1`, or `web.NODEID` for a global service.
-    pub fn task(&mut self, task: &Task) -> String {
+    pub(crate) fn task(&mut self, task: &Task) -> String {
         let service = self.service(&task.service_id);
         if task.slot != 0 {
             format!("{service}.{}", task.slot)
@@ -103,7 +103,7 @@ impl<'a> NameResolver<'a> {
 
 /// The lines of a table, sorted by name. Within a name the running task comes first, then one that
 /// waits to run, then the history, newest first. `indent` marks all but the first of a name.
-pub fn rows(
+pub(crate) fn rows(
     tasks: Vec<Task>,
     names: &mut NameResolver<'_>,
     trunc: bool,

@@ -12,7 +12,7 @@ use crate::model::engine::swarm::{Swarm, UnlockKey};
 use crate::model::engine::system::Info;
 
 /// Unlocks this manager with a key from the terminal or from standard input.
-pub fn unlock(ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn unlock(ctx: &mut Context) -> Result<(), CliError> {
     let info: Info = ctx.client.get("/info")?;
     match info.swarm.local_node_state.as_str() {
         "locked" => {}
@@ -24,7 +24,7 @@ pub fn unlock(ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Shows or rotates the unlock key.
-pub fn unlock_key(args: &UnlockKeyArgs, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn unlock_key(args: &UnlockKeyArgs, ctx: &mut Context) -> Result<(), CliError> {
     if args.rotate {
         let swarm: Swarm = ctx.client.get("/swarm")?;
         if !swarm.spec.encryption_config.auto_lock_managers {
@@ -53,7 +53,7 @@ fn fetch_key(ctx: &Context) -> Result<String, CliError> {
 }
 
 /// Prints the unlock key with instructions.
-pub fn print_key(ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn print_key(ctx: &mut Context) -> Result<(), CliError> {
     let unlock_key = fetch_key(ctx)?;
     ctx.print(&format!(
         "To unlock a swarm manager after it restarts, run the `skep unlock`\ncommand and provide the \
@@ -63,7 +63,7 @@ pub fn print_key(ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Changes the cluster's settings; without any it prints the help, as Docker does.
-pub fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     let Update { autolock, cert_expiry, dispatcher_heartbeat, rebalance, task_history_limit } =
         args;
     let numbers = [cert_expiry, dispatcher_heartbeat, task_history_limit];

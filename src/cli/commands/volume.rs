@@ -42,7 +42,7 @@ const CLUSTER_LISTING: Listing<'_> = Listing {
     ],
 };
 
-pub fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         VolumeCommand::Create(args) => create(args, ctx),
         VolumeCommand::Inspect(args) => inspect(&args, ctx),

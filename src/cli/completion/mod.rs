@@ -13,10 +13,10 @@ use super::commands::manual;
 use super::error::{CliError, plain};
 
 /// The hidden command that the scripts run.
-pub const COMPLETE_COMMAND: &str = "__complete";
+pub(crate) const COMPLETE_COMMAND: &str = "__complete";
 
 /// The completion script for `shell`.
-pub fn script(shell: &str) -> Result<&'static str, CliError> {
+pub(crate) fn script(shell: &str) -> Result<&'static str, CliError> {
     match shell {
         "bash" => Ok(include_str!("skep.bash")),
         "zsh" => Ok(include_str!("skep.zsh")),
@@ -27,7 +27,7 @@ pub fn script(shell: &str) -> Result<&'static str, CliError> {
 
 /// Completes the last of `words`, as one `CANDIDATE<tab>DESCRIPTION` line per match. The scripts
 /// fall back to file names if there is none.
-pub fn complete(tree: &CommandInfoWithArgs, words: &[String]) -> String {
+pub(crate) fn complete(tree: &CommandInfoWithArgs, words: &[String]) -> String {
     let Some((prefix, before)) = words.split_last() else { return String::new() };
     let Some(position) = Position::after(tree, before) else { return String::new() };
     let mut candidates =

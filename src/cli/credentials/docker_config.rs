@@ -161,11 +161,11 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
     let directory = path.parent().unwrap_or(path);
     if !directory.exists() {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        copy_owner(directory.parent().unwrap_or(directory), directory);
+        copy_owner_and_mode(directory.parent().unwrap_or(directory), directory);
     }
     let temporary = path.with_extension(format!("json.{}", std::process::id()));
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    copy_owner(if path.exists() { path } else { directory }, &temporary);
+    copy_owner_and_mode(if path.exists() { path } else { directory }, &temporary);
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
     written.and_then(|()| fs::rename(&temporary, path)).inspect_err(|_failed| {
         drop(fs::remove_file(&temporary));
@@ -173,7 +173,7 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Keeps a user's file readable for that user after `sudo -E skep login`. Only root can do this.
-fn copy_owner(from: &Path, to: &Path) {
+fn copy_owner_and_mode(from: &Path, to: &Path) {
     drop(fs::metadata(from).and_then(|it| chown(to, Some(it.uid()), Some(it.gid()))));
 }
 

@@ -9,21 +9,21 @@ use crate::model::image::reference::Reference;
 
 /// The `X-Registry-Auth` value for the registry of `image`, or `None` if the user has no login
 /// there. Send it with [`crate::cli::client::Client::with_registry_auth`].
-pub fn header(image: &str) -> Result<Option<String>, CliError> {
+pub(crate) fn header(image: &str) -> Result<Option<String>, CliError> {
     // The daemon reports an invalid reference.
     let Ok(reference) = Reference::parse(image) else { return Ok(None) };
     DockerConfig::load()?.login(reference.domain())?.as_ref().map(encode).transpose()
 }
 
 /// As [`header`], but an unreadable login is only a warning, because the image may be public.
-pub fn header_or_warn(ctx: &mut Context, image: &str) -> Result<Option<String>, CliError> {
+pub(crate) fn header_or_warn(ctx: &mut Context, image: &str) -> Result<Option<String>, CliError> {
     header(image).or_else(|error| {
         ctx.print_error(&format!("warning: continuing without a login: {error}")).map(|()| None)
     })
 }
 
 /// The header for a command with `--with-registry-auth`. Warns if the user has no login.
-pub fn requested_header(ctx: &mut Context, image: &str) -> Result<Option<String>, CliError> {
+pub(crate) fn requested_header(ctx: &mut Context, image: &str) -> Result<Option<String>, CliError> {
     let header = header(image)?;
     if header.is_none()
         && let Some(advice) = missing_login(image)
@@ -35,7 +35,7 @@ pub fn requested_header(ctx: &mut Context, image: &str) -> Result<Option<String>
 
 /// Adds advice to an error that denies access to `image`, for a user who has no login.
 #[must_use]
-pub fn with_advice(mut error: CliError, image: &str) -> CliError {
+pub(crate) fn with_advice(mut error: CliError, image: &str) -> CliError {
     if let CliError::Daemon { message, .. } | CliError::Plain(message) = &mut error
         && message.contains("pull access denied")
         && let Some(advice) = missing_login(image)
@@ -60,13 +60,13 @@ fn missing_login(image: &str) -> Option<String> {
 }
 
 /// The `X-Registry-Auth` value for `login`.
-pub fn encode(login: &AuthConfig) -> Result<String, CliError> {
+pub(crate) fn encode(login: &AuthConfig) -> Result<String, CliError> {
     Ok(base64::encode_url(&serde_json::to_vec(login).map_err(CliError::BadJson)?))
 }
 
 /// Whether a failed image lookup could succeed with a login. Registries do not distinguish missing
 /// from private repositories, and give anonymous users a lower rate limit.
 #[must_use]
-pub fn may_need_login(error: &CliError) -> bool {
+pub(crate) fn may_need_login(error: &CliError) -> bool {
     error.is_not_found() || error.to_string().contains("the registry answered 429")
 }

@@ -1,4 +1,4 @@
-//! Reads prompts and the files that users name on the command line.
+//! Reads interactive input and the files that users name on the command line.
 
 pub(crate) mod join_file;
 pub(crate) mod prompt;

@@ -9,19 +9,19 @@ use crate::base::duration::human_duration;
 
 /// Parses an RFC 3339 time into Unix microseconds; `None` if it is unset or invalid.
 #[must_use]
-pub fn parse_micros(time: &str) -> Option<i64> {
+pub(crate) fn parse_micros(time: &str) -> Option<i64> {
     time.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_microsecond)
 }
 
 /// The current Unix time in seconds.
 #[must_use]
-pub fn now() -> u64 {
+pub(crate) fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 /// The current Unix time in microseconds.
 #[must_use]
-pub fn now_micros() -> i64 {
+pub(crate) fn now_micros() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
 }
@@ -29,7 +29,7 @@ pub fn now_micros() -> i64 {
 /// Formats an age such as `5 minutes ago`. `now` is in Unix microseconds, because whole seconds
 /// would give ages up to a second older than Docker's.
 #[must_use]
-pub fn ago(time: &str, now: i64) -> String {
+pub(crate) fn ago(time: &str, now: i64) -> String {
     match parse_micros(time).filter(|timestamp| *timestamp >= 0) {
         Some(timestamp) => {
             let seconds = now.saturating_sub(timestamp).max(0).unsigned_abs() / 1_000_000;
@@ -41,13 +41,13 @@ pub fn ago(time: &str, now: i64) -> String {
 
 /// `2026-11-22 10:21:42.297617547 +0000 utc`, as `node inspect --pretty` prints it.
 #[must_use]
-pub fn format_date(time: &str) -> String {
+pub(crate) fn format_date(time: &str) -> String {
     time.trim_end_matches('Z').replacen('T', " ", 1) + " +0000 utc"
 }
 
 /// The user's time zone: `TZ`, else the system's, else UTC.
 #[must_use]
-pub fn local_zone() -> TimeZone {
+pub(crate) fn local_zone() -> TimeZone {
     let path = match std::env::var("TZ") {
         Ok(name) => match TimeZone::posix(&name) {
             Ok(parsed) => return parsed,

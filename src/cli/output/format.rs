@@ -13,11 +13,11 @@ use crate::cli::error::plain;
 use crate::model::engine::Labels;
 
 /// One line of a list: its columns by their template names.
-pub type Row = Map<String, Value>;
+pub(crate) type Row = Map<String, Value>;
 
 /// The default layout of a list command.
 #[derive(Clone, Copy, Debug)]
-pub struct Listing<'a> {
+pub(crate) struct Listing<'a> {
     /// Docker's template of the plain table: `{{.ID}}\t{{.Name}}`.
     pub table: &'a str,
     /// What `-q` shows of each line.
@@ -28,7 +28,7 @@ pub struct Listing<'a> {
 
 impl Listing<'_> {
     /// The text of a list; the heading is printed for an empty one too.
-    pub fn text(
+    pub(crate) fn text(
         &self,
         rows: &[Row],
         format: Option<&str>,
@@ -78,7 +78,7 @@ fn render_lines(template: &Template, rows: &[Row]) -> Result<Vec<String>, CliErr
 const MULTI_LINE_FIELDS: [&str; 2] = ["TrustRoot", "Warnings"];
 
 /// Decodes an API object for a layout with one value per line, such as `--pretty`.
-pub fn decode_for_display<T: DeserializeOwned>(json: &str) -> Result<T, CliError> {
+pub(crate) fn decode_for_display<T: DeserializeOwned>(json: &str) -> Result<T, CliError> {
     let value = escape_strings(serde_json::from_str(json).map_err(CliError::BadJson)?);
     serde_json::from_str(&value.to_string()).map_err(CliError::BadJson)
 }
@@ -125,13 +125,13 @@ fn unescape(text: &str) -> String {
 
 /// A row from names and values.
 #[must_use]
-pub fn row<const N: usize>(cells: [(&str, String); N]) -> Row {
+pub(crate) fn row<const N: usize>(cells: [(&str, String); N]) -> Row {
     cells.into_iter().map(|(name, value)| (name.to_owned(), Value::String(value))).collect()
 }
 
 /// Adds an object's labels to its row: all of them as `Labels`, and each for `.Label "x"`.
 #[must_use]
-pub fn with_labels(mut row: Row, labels: &Labels) -> Row {
+pub(crate) fn with_labels(mut row: Row, labels: &Labels) -> Row {
     let all: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     row.insert("Labels".to_owned(), all.join(",").into());
     row.insert("Label".to_owned(), json!(labels));
@@ -139,7 +139,7 @@ pub fn with_labels(mut row: Row, labels: &Labels) -> Row {
 }
 
 /// Whether `inspect` should print human-readable output: `--pretty` or `--format pretty`.
-pub fn is_pretty(pretty: bool, format: Option<&str>) -> Result<bool, CliError> {
+pub(crate) fn is_pretty(pretty: bool, format: Option<&str>) -> Result<bool, CliError> {
     match format.unwrap_or("") {
         "" => Ok(pretty),
         _ if pretty => Err(plain("--format is incompatible with human friendly format")),
@@ -153,7 +153,7 @@ pub fn is_pretty(pretty: bool, format: Option<&str>) -> Result<bool, CliError> {
 
 /// Renders `inspect` output from raw JSON objects of one type: an indented array, or one template
 /// result per line.
-pub fn inspect(
+pub(crate) fn inspect(
     kind: &'static str,
     objects: &[String],
     format: Option<&str>,
@@ -177,7 +177,7 @@ pub fn inspect(
 
 /// Fetches each object by name. Returns the rendered output and the errors for the names that
 /// failed.
-pub fn inspect_all(
+pub(crate) fn inspect_all(
     kind: &'static str,
     names: &[String],
     format: Option<&str>,
@@ -195,14 +195,14 @@ pub fn inspect_all(
 }
 
 /// Prints the errors after the output, and fails if there are any.
-pub fn report_errors(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
+pub(crate) fn report_errors(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
     errors.iter().try_for_each(|error| ctx.print_error(error))?;
     if errors.is_empty() { Ok(()) } else { Err(CliError::Reported) }
 }
 
 /// Pretty-prints JSON with four-space indentation, preserving field order.
 #[must_use]
-pub fn indent(json: &str) -> String {
+pub(crate) fn indent(json: &str) -> String {
     let mut out = String::new();
     let mut depth = 0usize;
     let mut chars = json.chars().filter(|c| *c >= ' ').peekable();

@@ -19,7 +19,7 @@ const LINE_BYTES_MAX: u64 = 1 << 20;
 const BAR_COLUMNS: usize = 110;
 
 /// Renders the stream until it ends. An error message in the stream fails the command.
-pub fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<(), CliError> {
+pub(crate) fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<(), CliError> {
     let mut body = BufReader::new(body);
     let mut lines: Vec<(String, String)> = Vec::new();
     loop {
@@ -113,7 +113,7 @@ fn progress_bar(message: &ProgressMessage, columns: usize) -> String {
 
 /// The fully qualified reference: `nginx:1` becomes `docker.io/library/nginx:1`.
 #[must_use]
-pub fn canonical(image: &str) -> String {
+pub(crate) fn canonical(image: &str) -> String {
     match image.split_once('/') {
         Some((first, _)) if first.contains(['.', ':']) || first == "localhost" => image.to_owned(),
         Some(_) => format!("docker.io/{image}"),
@@ -123,7 +123,7 @@ pub fn canonical(image: &str) -> String {
 
 /// `2026-11-22 10:21:42 +0000 UTC`.
 #[must_use]
-pub fn format_date(seconds: i64) -> String {
+pub(crate) fn format_date(seconds: i64) -> String {
     let time = jiff::Timestamp::from_second(seconds).map(|time| time.to_string());
     time.map_or_else(
         |_| String::new(),

@@ -8,7 +8,7 @@ const PADDING: usize = 3;
 
 /// Aligns tab-separated cells in columns. The last cell of a line is not padded.
 #[must_use]
-pub fn align(lines: &[String]) -> String {
+pub(crate) fn align(lines: &[String]) -> String {
     let rows: Vec<Vec<&str>> = lines.iter().map(|line| line.split('\t').collect()).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns)
@@ -37,7 +37,7 @@ pub fn align(lines: &[String]) -> String {
 
 /// Compares names so that numbers inside them count as numbers: `web.2` before `web.10`.
 #[must_use]
-pub fn natural_cmp(a: &str, b: &str) -> Ordering {
+pub(crate) fn natural_cmp(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a, b);
     loop {
         match (left.chars().next(), right.chars().next()) {

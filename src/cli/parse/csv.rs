@@ -1,7 +1,7 @@
 //! Parses one CSV record with the quoting rules of Go's `encoding/csv`.
 
 /// Splits a record into its fields; a field in double quotes may hold commas and doubled quotes.
-pub fn fields(text: &str) -> Result<Vec<String>, String> {
+pub(crate) fn fields(text: &str) -> Result<Vec<String>, String> {
     let mut out = Vec::new();
     let mut rest = text;
     loop {

@@ -3,7 +3,7 @@
 use crate::model::engine::container_spec::DeviceMapping;
 
 /// Parses a device mapping. Permissions default to `rwm`.
-pub fn parse(text: &str) -> Result<DeviceMapping, String> {
+pub(crate) fn parse(text: &str) -> Result<DeviceMapping, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let (host, container, mode) = match parts.as_slice() {
         [host] => (*host, *host, "rwm"),

@@ -13,7 +13,7 @@ pub struct FileFlag {
 }
 
 /// Parses one value of the flag.
-pub fn parse(text: &str) -> Result<FileFlag, String> {
+pub(crate) fn parse(text: &str) -> Result<FileFlag, String> {
     let mut source = String::new();
     let mut file =
         FileTarget { name: String::new(), uid: "0".to_owned(), gid: "0".to_owned(), mode: 0o444 };

@@ -17,7 +17,7 @@ use argh::{FlagInfo, FlagInfoKind};
 
 /// Validates a flag's value before argh sees it, so that the error names the flag as Docker does.
 /// List flags are dispatched by flag name, all others by value type.
-pub fn check(flag: &FlagInfo<'_>, text: &str) -> Result<(), String> {
+pub(crate) fn check(flag: &FlagInfo<'_>, text: &str) -> Result<(), String> {
     let FlagInfoKind::Option { arg_name } = flag.kind else {
         return value::boolean(text).map(drop);
     };

@@ -17,7 +17,7 @@ const BOOLEAN_KEYS: [&str; 7] = [
 ];
 
 /// Parses one mount. The type defaults to `volume`.
-pub fn parse(text: &str) -> Result<Mount, String> {
+pub(crate) fn parse(text: &str) -> Result<Mount, String> {
     let text = text.trim();
     if text.is_empty() {
         return Err("value is empty".to_owned());

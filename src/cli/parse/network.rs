@@ -4,7 +4,7 @@ use super::csv;
 use crate::model::engine::task::NetworkAttachmentConfig;
 
 /// Parses one network attachment.
-pub fn parse(text: &str) -> Result<NetworkAttachmentConfig, String> {
+pub(crate) fn parse(text: &str) -> Result<NetworkAttachmentConfig, String> {
     let mut network = NetworkAttachmentConfig::default();
     if !is_long_syntax(text) {
         text.clone_into(&mut network.target);

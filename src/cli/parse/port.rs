@@ -8,7 +8,7 @@ use super::{csv, network};
 use crate::model::engine::service::PortConfig;
 
 /// Expands one `--publish` value into its ports.
-pub fn parse(text: &str) -> Result<Vec<PortConfig>, String> {
+pub(crate) fn parse(text: &str) -> Result<Vec<PortConfig>, String> {
     if network::is_long_syntax(text) {
         parse_long(text).map(|port| vec![port])
     } else {
@@ -18,7 +18,7 @@ pub fn parse(text: &str) -> Result<Vec<PortConfig>, String> {
 
 /// Parses `--publish-rm`, which accepts any `--publish` syntax. Only the target port, the protocol
 /// and an explicit mode are matched.
-pub fn parse_removal(text: &str) -> Result<Vec<Removal>, String> {
+pub(crate) fn parse_removal(text: &str) -> Result<Vec<Removal>, String> {
     let has_mode = text.to_lowercase().contains("mode=");
     let removal = |port: PortConfig| Removal {
         target: port.target_port,
@@ -39,7 +39,7 @@ pub struct Removal {
 
 impl Removal {
     /// Whether `port` matches.
-    pub fn matches(&self, port: &PortConfig) -> bool {
+    pub(crate) fn matches(&self, port: &PortConfig) -> bool {
         self.target == port.target_port
             && self.protocol == port.protocol
             && self.mode.as_ref().is_none_or(|mode| *mode == port.publish_mode)

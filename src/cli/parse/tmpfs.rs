@@ -4,7 +4,7 @@ use crate::model::engine::container_spec::{Mount, TmpfsOptions};
 use crate::model::service::check_tmpfs_option;
 
 /// A tmpfs mount with the kernel's mount options.
-pub fn parse(text: &str) -> Result<Mount, String> {
+pub(crate) fn parse(text: &str) -> Result<Mount, String> {
     let (target, list) = text.split_once(':').unwrap_or((text, ""));
     if !target.starts_with('/') {
         return Err(format!("{target:?} is not an absolute path"));

@@ -13,37 +13,37 @@ use crate::model::service::HOST_GATEWAY;
 pub type Filter = (String, String);
 
 /// An unsigned number.
-pub fn uint(text: &str) -> Result<u64, String> {
+pub(crate) fn uint(text: &str) -> Result<u64, String> {
     units::parse_uint(text).map_err(|e| e.to_string())
 }
 
 /// A signed number.
-pub fn int(text: &str) -> Result<i64, String> {
+pub(crate) fn int(text: &str) -> Result<i64, String> {
     units::parse_int(text).map_err(|e| e.to_string())
 }
 
 /// A floating point number.
-pub fn float(text: &str) -> Result<f64, String> {
+pub(crate) fn float(text: &str) -> Result<f64, String> {
     units::parse_float(text).map_err(|e| e.to_string())
 }
 
 /// A duration in nanoseconds, not below zero.
-pub fn duration(text: &str) -> Result<i64, String> {
+pub(crate) fn duration(text: &str) -> Result<i64, String> {
     duration::parse_positive_duration(text).map_err(|e| e.to_string())
 }
 
 /// Nano-CPUs.
-pub fn cpus(text: &str) -> Result<i64, String> {
+pub(crate) fn cpus(text: &str) -> Result<i64, String> {
     units::parse_cpus(text).map_err(|e| e.to_string())
 }
 
 /// Bytes.
-pub fn bytes(text: &str) -> Result<i64, String> {
+pub(crate) fn bytes(text: &str) -> Result<i64, String> {
     units::parse_ram(text).map_err(|e| e.to_string())
 }
 
 /// Parses a boolean as Go's `ParseBool` does.
-pub fn boolean(text: &str) -> Result<bool, String> {
+pub(crate) fn boolean(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
@@ -52,7 +52,7 @@ pub fn boolean(text: &str) -> Result<bool, String> {
 }
 
 /// `K=V`, or `K` alone, whose value the caller takes from the environment.
-pub fn env(text: &str) -> Result<(&str, Option<&str>), String> {
+pub(crate) fn env(text: &str) -> Result<(&str, Option<&str>), String> {
     let (key, value) = match text.split_once('=') {
         Some((key, value)) => (key, Some(value)),
         None => (text, None),
@@ -64,7 +64,7 @@ pub fn env(text: &str) -> Result<(&str, Option<&str>), String> {
 }
 
 /// Validates a label: a key without whitespace and an optional value.
-pub fn label(text: &str) -> Result<(), String> {
+pub(crate) fn label(text: &str) -> Result<(), String> {
     let key = text.split('=').next().unwrap_or("");
     let key = key.trim_start_matches([' ', '\t', '\n', '\r']);
     if key.is_empty() {
@@ -77,7 +77,7 @@ pub fn label(text: &str) -> Result<(), String> {
 }
 
 /// `host:ip` or `host=ip` as host and address.
-pub fn host(text: &str) -> Result<(String, String), String> {
+pub(crate) fn host(text: &str) -> Result<(String, String), String> {
     let parts = text.split_once('=').or_else(|| text.split_once(':'));
     let (name, address) = match parts {
         Some((name, address)) if !name.is_empty() && !name.contains(':') => (name, address),
@@ -95,7 +95,7 @@ pub fn host(text: &str) -> Result<(String, String), String> {
 }
 
 /// Parses a comma-separated list of CIDR blocks.
-pub fn pools(text: &str) -> Result<Vec<String>, String> {
+pub(crate) fn pools(text: &str) -> Result<Vec<String>, String> {
     let pool = |text: &str| match text.trim().parse::<Subnet>() {
         Ok(pool) => Ok(pool.to_string()),
         Err(SubnetError::Format(text)) => {
@@ -107,13 +107,13 @@ pub fn pools(text: &str) -> Result<Vec<String>, String> {
 }
 
 /// An IP address.
-pub fn ip(text: &str) -> Result<(), String> {
+pub(crate) fn ip(text: &str) -> Result<(), String> {
     let parsed = text.trim().parse::<IpAddr>();
     parsed.map(drop).map_err(|_error| format!("IP address is not correctly formatted: {text}"))
 }
 
 /// A DNS search domain; `.` switches searching off.
-pub fn domain(text: &str) -> Result<(), String> {
+pub(crate) fn domain(text: &str) -> Result<(), String> {
     let name = text.trim_matches(' ');
     let labels = name.strip_suffix('.').unwrap_or(name).split('.');
     let label = |part: &str| {
@@ -149,7 +149,7 @@ const ULIMITS: [&str; 15] = [
 ];
 
 /// The value of `--resolve-image`.
-pub fn resolve_image(text: &str) -> Result<ResolveImage, String> {
+pub(crate) fn resolve_image(text: &str) -> Result<ResolveImage, String> {
     match text {
         "always" => Ok(ResolveImage::Always),
         "changed" => Ok(ResolveImage::Changed),
@@ -159,7 +159,7 @@ pub fn resolve_image(text: &str) -> Result<ResolveImage, String> {
 }
 
 /// `name=soft[:hard]`.
-pub fn ulimit(text: &str) -> Result<Ulimit, String> {
+pub(crate) fn ulimit(text: &str) -> Result<Ulimit, String> {
     let Some((name, limits)) = text.split_once('=') else {
         return Err(format!("invalid ulimit argument: {text}"));
     };
@@ -184,7 +184,7 @@ pub fn ulimit(text: &str) -> Result<Ulimit, String> {
 }
 
 /// `key=value`; the key in lower case.
-pub fn filter(text: &str) -> Result<Filter, String> {
+pub(crate) fn filter(text: &str) -> Result<Filter, String> {
     let Some((key, value)) = text.split_once('=') else {
         return Err("bad format of filter (expected name=value)".to_owned());
     };
@@ -192,7 +192,7 @@ pub fn filter(text: &str) -> Result<Filter, String> {
 }
 
 /// Parses `spread=node.labels.X` and returns the descriptor after `spread=`.
-pub fn preference(text: &str) -> Result<String, String> {
+pub(crate) fn preference(text: &str) -> Result<String, String> {
     let Some((strategy, descriptor)) = text.split_once('=') else {
         let form = "placement preference must be of the format \"<strategy>=<arg>\"";
         return Err(form.to_owned());

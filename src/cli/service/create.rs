@@ -21,7 +21,7 @@ use crate::model::engine::{Created, Driver, Empty, Labels};
 use crate::model::spec_check::check_port_count;
 
 /// Creates a service and, unless detached, waits until it converges.
-pub fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     reject_unsupported(&unsupported(&args))?;
     let (detach, quiet, resolve) = (args.detach, args.quiet, !args.no_resolve_image);
     let (secrets, configs) = (args.secret.clone(), args.config.clone());
@@ -55,7 +55,7 @@ fn unsupported(args: &Create) -> Vec<(&'static str, bool)> {
 }
 
 /// Fails on the first of these flags that was given.
-pub fn reject_unsupported(flags: &[(&'static str, bool)]) -> Result<(), CliError> {
+pub(crate) fn reject_unsupported(flags: &[(&'static str, bool)]) -> Result<(), CliError> {
     match flags.iter().find(|(_, is_set)| *is_set) {
         Some((flag, _)) => Err(plain(format!("{flag} is not yet supported by skep"))),
         None => Ok(()),
@@ -63,7 +63,7 @@ pub fn reject_unsupported(flags: &[(&'static str, bool)]) -> Result<(), CliError
 }
 
 /// Builds the spec from the flags.
-pub fn spec(args: Create) -> Result<ServiceSpec, CliError> {
+pub(crate) fn spec(args: Create) -> Result<ServiceSpec, CliError> {
     let mode = mode(&args)?;
     let labels = labels(&args.label);
     let endpoint = EndpointSpec {
@@ -132,7 +132,7 @@ fn mode(args: &Create) -> Result<ServiceMode, CliError> {
 }
 
 /// `vip` or `dnsrr`; the daemon refuses others.
-pub fn endpoint_mode(mode: Option<&str>) -> String {
+pub(crate) fn endpoint_mode(mode: Option<&str>) -> String {
     mode.unwrap_or("vip").to_lowercase()
 }
 
@@ -175,19 +175,19 @@ fn container(args: Create) -> Result<ContainerSpec, CliError> {
 }
 
 /// Rejects too many ports early, before a registry lookup and a request of several megabytes.
-pub fn validate_port_count(spec: &ServiceSpec) -> Result<(), CliError> {
+pub(crate) fn validate_port_count(spec: &ServiceSpec) -> Result<(), CliError> {
     let count = spec.endpoint_spec.as_ref().map_or(0, |endpoint| endpoint.ports.len());
     check_port_count(count).map_err(|error| plain(error.0))
 }
 
 /// Converts `--host host:ip` to the API's `ip host`.
-pub fn host(text: &str) -> Option<String> {
+pub(crate) fn host(text: &str) -> Option<String> {
     value::host(text).ok().map(|(name, address)| format!("{address} {name}"))
 }
 
 /// Makes a relative mount source absolute. As in Docker, only a source that starts with a dot is
 /// relative; anything else may be a volume name.
-pub fn resolve_relative_source(mut mount: Mount) -> Mount {
+pub(crate) fn resolve_relative_source(mut mount: Mount) -> Mount {
     if mount.source.starts_with('.')
         && let Ok(mut path) = std::env::current_dir()
     {
@@ -206,7 +206,7 @@ pub fn resolve_relative_source(mut mount: Mount) -> Mount {
 }
 
 /// `K=V` pairs as a map; `K` alone has an empty value.
-pub fn labels(pairs: &[String]) -> Labels {
+pub(crate) fn labels(pairs: &[String]) -> Labels {
     let pair = |text: &String| {
         let (key, value) = text.split_once('=').unwrap_or((text, ""));
         (key.to_owned(), value.to_owned())
@@ -251,12 +251,12 @@ fn placement(args: &Create) -> Placement {
 }
 
 /// A preference for spreading over a label.
-pub fn spread(descriptor: &str) -> PlacementPreference {
+pub(crate) fn spread(descriptor: &str) -> PlacementPreference {
     PlacementPreference { spread: Some(SpreadOver { spread_descriptor: descriptor.to_owned() }) }
 }
 
 /// The log driver, if a driver or a log option was given.
-pub fn log_driver(name: Option<&str>, options: &[String]) -> Option<Driver> {
+pub(crate) fn log_driver(name: Option<&str>, options: &[String]) -> Option<Driver> {
     if name.is_none() && options.is_empty() {
         return None;
     }

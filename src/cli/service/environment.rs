@@ -13,7 +13,7 @@ const ENV_FILE_BYTES_MAX: u64 = 16 << 20;
 const ERROR_NAME_CHARS_MAX: usize = 60;
 
 /// Merges the variables from files, then flags. For a repeated name, the last value wins.
-pub fn merge(files: &[String], flags: &[String]) -> Result<Vec<String>, CliError> {
+pub(crate) fn merge(files: &[String], flags: &[String]) -> Result<Vec<String>, CliError> {
     let mut all = Vec::new();
     for path in files {
         let text = text_input::read(path, ENV_FILE_BYTES_MAX, is_comment)?;
@@ -33,7 +33,7 @@ pub fn merge(files: &[String], flags: &[String]) -> Result<Vec<String>, CliError
 
 /// Warns about the values from files that a shell would read differently. `variables` is the
 /// result of [`merge`]. Values can be secret, so a warning does not show them.
-pub fn warnings(variables: &[String], flags: &[String]) -> Vec<String> {
+pub(crate) fn warnings(variables: &[String], flags: &[String]) -> Vec<String> {
     let from_files = variables.iter().filter(|it| flags.iter().all(|flag| name(flag) != name(it)));
     let warning = |(name, value): (&str, &str)| {
         let is_quoted = |quote| value.strip_prefix(quote).is_some_and(|it| it.ends_with(quote));
@@ -52,7 +52,7 @@ pub fn warnings(variables: &[String], flags: &[String]) -> Vec<String> {
 }
 
 /// Replaces the variable of the same name in place, or appends it.
-pub fn upsert(variables: &mut Vec<String>, new: String) {
+pub(crate) fn upsert(variables: &mut Vec<String>, new: String) {
     let name = name(&new).to_owned();
     let mut new = Some(new);
     variables.retain_mut(|old| {
@@ -67,7 +67,7 @@ pub fn upsert(variables: &mut Vec<String>, new: String) {
 }
 
 /// The part before `=`.
-pub fn name(variable: &str) -> &str {
+pub(crate) fn name(variable: &str) -> &str {
     variable.split('=').next().unwrap_or(variable)
 }
 

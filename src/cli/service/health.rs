@@ -8,7 +8,7 @@ use crate::model::engine::container_spec::HealthConfig;
 
 /// The health check flags of `create` or `update`.
 #[derive(Debug)]
-pub struct Flags<'a> {
+pub(crate) struct Flags<'a> {
     command: Option<&'a str>,
     interval: Option<i64>,
     timeout: Option<i64>,
@@ -40,7 +40,7 @@ flags_of!(Create);
 flags_of!(Update);
 
 /// Applies the flags to `check`, with Docker's rules.
-pub fn apply(check: &mut Option<HealthConfig>, flags: &Flags<'_>) -> Result<(), CliError> {
+pub(crate) fn apply(check: &mut Option<HealthConfig>, flags: &Flags<'_>) -> Result<(), CliError> {
     let times = [flags.interval, flags.timeout, flags.start_period, flags.start_interval];
     let has_health_flags =
         flags.command.is_some() || flags.retries.is_some() || times.iter().any(Option::is_some);

@@ -15,7 +15,7 @@ const BUILTIN_IMAGE: &str = "skep/hello";
 
 /// The outcome of [`pin`]. The daemon needs it to choose an image for a tag without a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lookup {
+pub(crate) enum Lookup {
     /// The image has a digest, or the user named no image.
     Done,
     /// The registry was not asked.
@@ -27,7 +27,7 @@ pub enum Lookup {
 impl Lookup {
     /// The query parameter for a create or update request, after `separator`.
     #[must_use]
-    pub fn parameter(self, separator: char) -> String {
+    pub(crate) fn parameter(self, separator: char) -> String {
         match self {
             Self::Done => String::new(),
             Self::Skipped => format!("{separator}imageLookup=skipped"),
@@ -40,7 +40,7 @@ impl Lookup {
 /// registry lookup is a warning, not an error.
 ///
 /// `auth` is the `X-Registry-Auth` value that the create or update request will carry, if any.
-pub fn pin(
+pub(crate) fn pin(
     ctx: &mut Context,
     template: &mut TaskSpec,
     resolve: bool,
@@ -106,7 +106,7 @@ fn query_registry(
 
 /// Copies an earlier [`pin`] result into a refetched spec, so that a retry neither queries the
 /// registry nor warns again.
-pub fn copy_pin(template: &mut TaskSpec, previous: &TaskSpec) {
+pub(crate) fn copy_pin(template: &mut TaskSpec, previous: &TaskSpec) {
     if let (Some(container), Some(pinned)) =
         (&mut template.container_spec, &previous.container_spec)
     {

@@ -9,7 +9,7 @@ use crate::cli::output::format;
 use crate::model::engine::service::Service;
 
 /// Prints services as JSON, through a template, or in the `--pretty` layout.
-pub fn run(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     let is_pretty = format::is_pretty(args.pretty, args.format.as_deref())?;
     let mut found = Vec::new();
     let mut missing = Vec::new();

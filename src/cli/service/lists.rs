@@ -13,7 +13,7 @@ use crate::model::resource::Generic;
 use super::environment;
 
 /// Removes by key, then adds `K=V`, so a key that is in both lists is kept.
-pub fn map(map: &mut Labels, remove: &[String], add: &[String]) {
+pub(crate) fn map(map: &mut Labels, remove: &[String], add: &[String]) {
     for key in remove {
         map.remove(key);
     }
@@ -24,7 +24,7 @@ pub fn map(map: &mut Labels, remove: &[String], add: &[String]) {
 }
 
 /// Edits environment variables, keyed by name.
-pub fn env(list: &mut Vec<String>, remove: &[String], add: &[String]) {
+pub(crate) fn env(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     for variable in add {
         let inherited = std::env::var(variable).ok().map(|value| format!("{variable}={value}"));
         let new = if variable.contains('=') { None } else { inherited };
@@ -38,7 +38,7 @@ pub fn env(list: &mut Vec<String>, remove: &[String], add: &[String]) {
 }
 
 /// Edits a list of plain values.
-pub fn values(list: &mut Vec<String>, remove: &[String], add: &[String]) {
+pub(crate) fn values(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     for value in add {
         if !list.contains(value) {
             list.push(value.clone());
@@ -56,7 +56,7 @@ fn upsert<T>(list: &mut Vec<T>, new: T, is_same: impl Fn(&T, &T) -> bool) {
 }
 
 /// Edits mounts, keyed by target.
-pub fn mounts(list: &mut Vec<Mount>, remove: &[String], add: &[Mount]) {
+pub(crate) fn mounts(list: &mut Vec<Mount>, remove: &[String], add: &[Mount]) {
     for new in add {
         upsert(list, new.clone(), |old, new| old.target == new.target);
     }
@@ -65,7 +65,7 @@ pub fn mounts(list: &mut Vec<Mount>, remove: &[String], add: &[Mount]) {
 
 /// Edits ports, removing by target port and protocol. Publishing a port twice is an error. Adding
 /// an existing entry changes nothing, even if the cluster assigns its number.
-pub fn ports(
+pub(crate) fn ports(
     list: &mut Vec<PortConfig>,
     remove: &[Vec<Removal>],
     add: &[Vec<PortConfig>],
@@ -99,7 +99,7 @@ pub fn ports(
 }
 
 /// Edits ulimits, keyed by name.
-pub fn ulimits(list: &mut Vec<Ulimit>, remove: &[String], add: &[Ulimit]) {
+pub(crate) fn ulimits(list: &mut Vec<Ulimit>, remove: &[String], add: &[Ulimit]) {
     list.retain(|limit| !remove.contains(&limit.name));
     for new in add {
         upsert(list, new.clone(), |old, new| old.name == new.name);
@@ -107,7 +107,7 @@ pub fn ulimits(list: &mut Vec<Ulimit>, remove: &[String], add: &[Ulimit]) {
 }
 
 /// Edits devices, keyed by container path.
-pub fn devices(list: &mut Vec<DeviceMapping>, remove: &[String], add: &[DeviceMapping]) {
+pub(crate) fn devices(list: &mut Vec<DeviceMapping>, remove: &[String], add: &[DeviceMapping]) {
     list.retain(|device| !remove.contains(&device.path_in_container));
     for new in add {
         upsert(list, new.clone(), |old, new| old.path_in_container == new.path_in_container);
@@ -115,7 +115,7 @@ pub fn devices(list: &mut Vec<DeviceMapping>, remove: &[String], add: &[DeviceMa
 }
 
 /// Edits generic resource reservations: added as `KIND=COUNT`, removed by kind.
-pub fn generic(
+pub(crate) fn generic(
     list: &mut Vec<GenericResource>,
     remove: &[String],
     add: &[String],
@@ -155,7 +155,7 @@ pub fn generic(
 }
 
 /// Extra hosts, `ip name name…`: added as `name:ip`, removed by name or `name:ip`.
-pub fn hosts(list: &mut Vec<String>, remove: &[String], add: &[String]) {
+pub(crate) fn hosts(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     for text in remove {
         let (name, ip) = match text.split_once([':', '=']) {
             Some((name, ip)) => (name, Some(ip)),

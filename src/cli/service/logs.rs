@@ -30,7 +30,7 @@ const FRAME_BYTES_MAX: u32 = 16 << 20;
 const NO_LEADER: &str = "The swarm does not have a leader";
 
 /// Streams the logs of a service or of one task.
-pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     let target = &args.target;
     let mut local = false;
     let (base, tty, slot_width) = match ctx.client.get::<Service>(&path(target)) {
@@ -67,7 +67,7 @@ pub fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Streams the merged logs of several services. `args.target` is not used.
-pub fn run_merged(ids: &[&str], args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run_merged(ids: &[&str], args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     let route = format!("/skep/logs?service={}&", ids.join(","));
     stream(ctx, &route, args, StreamOptions { tty: false, local: false, slot_width: 1 })
 }

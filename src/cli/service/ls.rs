@@ -22,14 +22,14 @@ const LISTING: Listing<'_> = Listing {
 };
 
 /// Lists services.
-pub fn run(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let path = Filters::new(&args.filter).append_to("/services?status=true")?;
     let services = ctx.client.get(&path)?;
     print(ctx, services, args.format.as_deref(), args.quiet)
 }
 
 /// Prints the table of services.
-pub fn print(
+pub(crate) fn print(
     ctx: &mut Context,
     mut services: Vec<Service>,
     format: Option<&str>,
@@ -54,7 +54,7 @@ fn service_row(service: &Service) -> Row {
 }
 
 /// The display name of a service's mode.
-pub fn mode(service: &Service) -> &'static str {
+pub(crate) fn mode(service: &Service) -> &'static str {
     let mode = &service.spec.mode;
     if mode.global.is_some() {
         "global"

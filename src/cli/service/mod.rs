@@ -26,7 +26,7 @@ use super::error::plain;
 use crate::model::engine::service::Service;
 
 /// Runs one command.
-pub fn run(command: ServiceCommand, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(command: ServiceCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         ServiceCommand::Create(create) => create::run(create, ctx),
         ServiceCommand::Inspect(args) => inspect::run(&args, ctx),

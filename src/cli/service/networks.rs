@@ -15,7 +15,7 @@ fn look_up(client: &Client, network_name: &str) -> Result<NetworkResource, CliEr
 
 /// Removes and adds network attachments. A spec refers to networks by ID, so each name is resolved
 /// through the daemon.
-pub fn apply_changes(
+pub(crate) fn apply_changes(
     client: &Client,
     spec: &mut ServiceSpec,
     remove: &[String],
@@ -43,7 +43,7 @@ pub fn apply_changes(
 }
 
 /// Replaces network IDs with names for display. A deleted network keeps its ID.
-pub fn resolve_names(client: &Client, spec: &mut ServiceSpec) {
+pub(crate) fn resolve_names(client: &Client, spec: &mut ServiceSpec) {
     for network in &mut spec.task_template.networks {
         if let Ok(found) = look_up(client, &network.target) {
             network.target = found.name;

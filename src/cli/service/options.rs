@@ -11,7 +11,7 @@ use crate::cli::error::plain;
 use crate::model::engine::container_spec::{ContainerSpec, Privileges};
 
 /// A spec in which only these options are set.
-pub fn create(args: &Create) -> Result<ContainerSpec, CliError> {
+pub(crate) fn create(args: &Create) -> Result<ContainerSpec, CliError> {
     Ok(ContainerSpec {
         privileges: edit_privileges(None, &[], &args.security_opt)?,
         privileged: args.privileged.unwrap_or_default(),
@@ -25,7 +25,7 @@ pub fn create(args: &Create) -> Result<ContainerSpec, CliError> {
 }
 
 /// Changes the options that the flags name.
-pub fn update(spec: &mut ContainerSpec, args: &Update) -> Result<(), CliError> {
+pub(crate) fn update(spec: &mut ContainerSpec, args: &Update) -> Result<(), CliError> {
     spec.privileges =
         edit_privileges(spec.privileges.take(), &args.security_opt_rm, &args.security_opt_add)?;
     spec.privileged = args.privileged.unwrap_or(spec.privileged);
@@ -52,7 +52,7 @@ fn edit_privileges(
 }
 
 /// Writes the options that are set, for `service inspect --pretty`.
-pub fn pretty(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
+pub(crate) fn pretty(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
     let security = spec.privileges.as_ref().map(Privileges::options).unwrap_or_default();
     let when = |is_set: bool, text: String| if is_set { text } else { String::new() };
     for (name, value) in [

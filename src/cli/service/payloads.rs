@@ -51,7 +51,7 @@ impl Reference for ConfigReference {
 
 /// Removes the references to the names in `remove`, then adds `add`. An added reference replaces an
 /// old one with the same target.
-pub fn apply_changes<R: Reference>(
+pub(crate) fn apply_changes<R: Reference>(
     ctx: &mut Context,
     references: &mut Vec<R>,
     remove: &[String],
@@ -85,7 +85,7 @@ pub fn apply_changes<R: Reference>(
 
 /// The `Configs` and `Secrets` sections of `service inspect --pretty`.
 #[must_use]
-pub fn pretty(spec: &ContainerSpec) -> String {
+pub(crate) fn pretty(spec: &ContainerSpec) -> String {
     section("Configs", &spec.configs) + &section("Secrets", &spec.secrets)
 }
 

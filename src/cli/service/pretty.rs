@@ -13,7 +13,7 @@ use crate::model::engine::service::{PortConfig, Service, UpdateConfig};
 use crate::model::engine::task::{ResourceRequirements, TaskSpec};
 
 /// Renders a service in Docker's `--pretty` layout. `now` is in Unix microseconds.
-pub fn render(service: &Service, now: i64) -> String {
+pub(crate) fn render(service: &Service, now: i64) -> String {
     let mut out = String::new();
     match write(&mut out, service, now) {
         Ok(()) => out,

@@ -27,7 +27,7 @@ use crate::model::engine::task::Task;
 const POLL_INTERVAL_MILLIS: u16 = 200;
 
 /// Waits until a service converges. `name` is the name that the user typed.
-pub fn wait(ctx: &mut Context, id: &str, name: &str, quiet: bool) -> Result<(), CliError> {
+pub(crate) fn wait(ctx: &mut Context, id: &str, name: &str, quiet: bool) -> Result<(), CliError> {
     let mut sigint = SigSet::empty();
     sigint.add(Signal::SIGINT);
     let signals = sigint
@@ -101,7 +101,7 @@ fn fetch_snapshot(client: &Client, id: &str) -> Result<ServiceSnapshot, CliError
 }
 
 /// The task whose failure paused the service's update or rolled it back.
-pub fn failed_task(client: &Client, service: &Service) -> Option<Task> {
+pub(crate) fn failed_task(client: &Client, service: &Service) -> Option<Task> {
     let (_, rest) = service.update_status.as_ref()?.message.split_once(" of task ")?;
     let id = rest.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
     NameResolver::new(client, false).find_task(id)
@@ -109,13 +109,13 @@ pub fn failed_task(client: &Client, service: &Service) -> Option<Task> {
 
 /// The lines currently on screen.
 #[derive(Debug, Default)]
-pub struct Screen {
+pub(crate) struct Screen {
     drawn: Vec<String>,
 }
 
 impl Screen {
     /// Redraws in place on a terminal; otherwise prints only new lines.
-    pub fn draw(&mut self, ctx: &mut Context, lines: &[String]) -> Result<(), CliError> {
+    pub(crate) fn draw(&mut self, ctx: &mut Context, lines: &[String]) -> Result<(), CliError> {
         if lines == self.drawn {
             return Ok(());
         }

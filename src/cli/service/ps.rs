@@ -13,7 +13,7 @@ use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 
 /// Lists the tasks of services. Unknown services are reported after the table.
-pub fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     let (ids, missing) = resolve(&ctx.client, &args.services)?;
     if !ids.is_empty() {
         let filters = filters(&ctx.client, args, &ids)?;

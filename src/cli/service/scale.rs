@@ -9,7 +9,7 @@ use crate::cli::context::Context;
 use crate::cli::error::plain;
 
 /// Scales each service in turn, then waits for each to converge.
-pub fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {
     for text in &args.scales {
         if text.split_once('=').is_none_or(|(name, count)| name.is_empty() || count.is_empty()) {
             return Err(plain(format!(

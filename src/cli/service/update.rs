@@ -14,7 +14,7 @@ use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse, UpdateCo
 use crate::model::engine::task::TaskSpec;
 
 /// Updates a service and, without `--detach`, waits until it converges.
-pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
     reject_unsupported(&unsupported(&args))?;
     if args.rollback {
         // Never retried on a version conflict: a second rollback would undo the first.
@@ -70,7 +70,7 @@ pub fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Sends a spec and returns the daemon's warnings. `options` is appended to the query.
-pub fn send(
+pub(crate) fn send(
     client: &Client,
     id: &str,
     version: u64,
@@ -88,7 +88,7 @@ pub fn send(
 }
 
 /// Prints warnings on standard error.
-pub fn warn(ctx: &mut Context, warnings: &[String]) -> Result<(), CliError> {
+pub(crate) fn warn(ctx: &mut Context, warnings: &[String]) -> Result<(), CliError> {
     warnings.iter().try_for_each(|warning| ctx.print_error(warning))
 }
 
@@ -100,7 +100,7 @@ fn unsupported(args: &Update) -> Vec<(&'static str, bool)> {
 }
 
 /// Applies the flags to a spec.
-pub fn apply(spec: &mut ServiceSpec, args: &Update) -> Result<(), CliError> {
+pub(crate) fn apply(spec: &mut ServiceSpec, args: &Update) -> Result<(), CliError> {
     lists::map(&mut spec.labels, &args.label_rm, &args.label_add);
     if let Some(replicas) = args.replicas {
         match (&mut spec.mode.replicated, &mut spec.mode.replicated_job) {
@@ -252,7 +252,7 @@ fn change_capabilities(spec: &mut ContainerSpec, add: &[String], drop: &[String]
 }
 
 /// Normalizes both lists to sorted `CAP_X` or `ALL`. Adding takes precedence over dropping.
-pub fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
+pub(crate) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     let all = |list: Vec<String>| {
         if list.iter().any(|name| name == "ALL") { vec!["ALL".to_owned()] } else { list }
     };

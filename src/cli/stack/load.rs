@@ -19,7 +19,7 @@ const LINE_BYTES_MAX: usize = 1000;
 
 /// The flags that select and configure Compose files.
 #[derive(Debug, Default)]
-pub struct LoadOptions {
+pub(crate) struct LoadOptions {
     /// The values of `-c`, each a comma-separated list as in Docker. `-` is standard input.
     pub files: Vec<String>,
     /// The stack's name, which overrides the name in the files.
@@ -34,7 +34,7 @@ pub struct LoadOptions {
 
 /// The file system of this machine.
 #[derive(Debug)]
-pub struct HostFiles;
+pub(crate) struct HostFiles;
 
 impl Files for HostFiles {
     fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
@@ -49,7 +49,7 @@ fn read_limited(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Loads a project, prints its warnings, and returns its errors as one.
-pub fn load(options: &LoadOptions) -> Result<Project, CliError> {
+pub(crate) fn load(options: &LoadOptions) -> Result<Project, CliError> {
     let files = options.files.iter().flat_map(|list| list.split(','));
     let files: Vec<String> = files.map(str::to_owned).collect();
     let standard_input = match files.iter().filter(|file| *file == STANDARD_INPUT).count() {
@@ -79,7 +79,7 @@ pub fn load(options: &LoadOptions) -> Result<Project, CliError> {
 }
 
 /// Prints the warnings to standard error, and returns the errors as one.
-pub fn report(diagnostics: Diagnostics) -> Result<(), CliError> {
+pub(crate) fn report(diagnostics: Diagnostics) -> Result<(), CliError> {
     for line in format_diagnostics(&diagnostics.warnings, "warnings") {
         error_line(&format!("WARNING: {line}"))?;
     }

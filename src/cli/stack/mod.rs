@@ -22,7 +22,7 @@ use super::context::Context;
 use super::error::CliError;
 
 /// Runs a `stack` command.
-pub fn run(command: StackCommand, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(command: StackCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         StackCommand::Config(args) => config::run(args, ctx),
         StackCommand::Deploy(args) => deploy::run(&args, ctx),

@@ -142,9 +142,9 @@ fn add_restarts(services: &mut [ServicePlan], snapshot: &Snapshot) {
             previous.zip(label.as_ref()).is_some_and(|(previous, now)| previous != now);
         if !service.needs_write() {
             let is_paused = current.update_status.as_ref().is_some_and(|it| it.state == "paused");
-            let has_given_up = progress::has_given_up(current, snapshot);
-            service.retry = is_paused || has_given_up;
-            restart = has_given_up && !is_paused;
+            let has_failed_for_good = progress::has_failed_for_good(current, snapshot);
+            service.retry = is_paused || has_failed_for_good;
+            restart = has_failed_for_good && !is_paused;
         }
         let template = &mut service.desired.spec.task_template;
         if restart && *template == current.spec.task_template {

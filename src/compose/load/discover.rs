@@ -25,7 +25,7 @@ const OVERRIDE_NAMES: [&str; 4] = [
 const STACK_NAMES: [&str; 2] = ["docker-stack.yml", "stack.yml"];
 
 /// The file name that stands for standard input.
-pub const STANDARD_INPUT: &str = "-";
+pub(crate) const STANDARD_INPUT: &str = "-";
 
 /// The inputs of a project.
 #[derive(Debug)]

@@ -40,7 +40,7 @@ use std::path::{Path, PathBuf};
 
 use assemble::{Assembler, ParsedFile};
 use discover::Inputs;
-pub use discover::STANDARD_INPUT;
+pub(crate) use discover::STANDARD_INPUT;
 use environment::Environment;
 use reader::Reader;
 use session::Session;
@@ -75,7 +75,7 @@ pub struct Options {
 }
 
 /// Loads a project. It is `None` exactly if the diagnostics contain an error.
-pub fn load(options: &Options, files: &dyn Files) -> (Option<Project>, Diagnostics) {
+pub(crate) fn load(options: &Options, files: &dyn Files) -> (Option<Project>, Diagnostics) {
     let mut session = Session::new(options.skip_interpolation);
     let mut reader = Reader::new(files, &options.working_directory);
     let project = load_project(options, &mut reader, &mut session);

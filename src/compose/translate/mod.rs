@@ -86,7 +86,7 @@ fn clean(path: &Path) -> PathBuf {
 
 /// Translates `project`. The stack is only usable if the diagnostics contain no error.
 #[must_use]
-pub fn translate(project: &Project, files: &dyn Files) -> (Stack, Diagnostics) {
+pub(crate) fn translate(project: &Project, files: &dyn Files) -> (Stack, Diagnostics) {
     let reader = Reader::default();
     let root = reader.root(&project.root);
     let name = root.text("name").unwrap_or_default();

@@ -41,7 +41,7 @@ pub enum LinesNext {
 
 /// Why reading logs failed. `Display` gives the user-facing message.
 #[derive(Debug, thiserror::Error)]
-pub enum LogsError {
+pub(crate) enum LogsError {
     /// A local log file could not be read.
     #[error(transparent)]
     Read(#[from] RuntimeError),
@@ -52,7 +52,7 @@ pub enum LogsError {
 
 /// Logs of tasks of this node, merged by time.
 #[derive(Debug)]
-pub struct LocalLogs {
+pub(crate) struct LocalLogs {
     open: Vec<OpenLog>,
 }
 
@@ -66,7 +66,7 @@ struct OpenLog {
 
 impl LocalLogs {
     /// Opens the logs.
-    pub fn open(runtime: &Runtime, request: &LogsRequest) -> Result<Self, LogsError> {
+    pub(crate) fn open(runtime: &Runtime, request: &LogsRequest) -> Result<Self, LogsError> {
         let query = LogQuery {
             follow: request.follow,
             tail: request.tail,
@@ -81,7 +81,7 @@ impl LocalLogs {
     }
 
     /// Returns the oldest available line. Waits up to `wait` for one if a log may still grow.
-    pub fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
+    pub(crate) fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
         if !self.read_ahead(Duration::ZERO)? && !self.read_ahead(wait)? {
             return Ok(if self.open.is_empty() { LinesNext::End } else { LinesNext::Idle });
         }
@@ -166,7 +166,7 @@ pub(crate) enum LogMessage {
 
 /// Logs of tasks of another node.
 #[derive(Debug)]
-pub struct RemoteLogs {
+pub(crate) struct RemoteLogs {
     messages: Receiver<LogMessage>,
     lines: VecDeque<TaskLine>,
     /// Whether the backlog has been received, so that further lines are live.
@@ -183,7 +183,7 @@ impl RemoteLogs {
     ///
     /// # Errors
     /// If the node is unreachable or the connection fails.
-    pub fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
+    pub(crate) fn next(&mut self, wait: Duration) -> Result<LinesNext, LogsError> {
         let deadline = Instant::now() + if self.is_live { wait } else { FIRST_RESPONSE_TIMEOUT };
         loop {
             if let Some(line) = self.lines.pop_front() {

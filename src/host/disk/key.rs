@@ -44,7 +44,11 @@ pub fn load_or_create_key(dir: &Path) -> Result<LogKey, KeyError> {
 
 /// Loads or creates the log key, decrypting it with `secret` if needed. With `seal`, a new key is
 /// stored encrypted.
-pub fn open_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<LogKey, KeyError> {
+pub(crate) fn open_key(
+    dir: &Path,
+    secret: Option<&Secret>,
+    seal: bool,
+) -> Result<LogKey, KeyError> {
     let path = dir.join(FILE_NAME);
     if let Some((key, _was_sealed)) = read(&path, secret)? {
         return Ok(key);
@@ -63,7 +67,7 @@ pub fn open_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<LogKe
 
 /// Rewrites the key file encrypted or in plaintext. Does nothing if it is missing or already in
 /// that form.
-pub fn reseal_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<(), KeyError> {
+pub(crate) fn reseal_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<(), KeyError> {
     let path = dir.join(FILE_NAME);
     match read(&path, secret)? {
         Some((key, was_sealed)) if was_sealed != seal => {

@@ -67,7 +67,7 @@ impl DataRoot {
 
     /// Identity and keys of the node.
     #[must_use]
-    pub fn node(&self) -> PathBuf {
+    pub(crate) fn node(&self) -> PathBuf {
         self.0.join("node")
     }
 
@@ -79,12 +79,12 @@ impl DataRoot {
 
     /// One directory per task.
     #[must_use]
-    pub fn tasks(&self) -> PathBuf {
+    pub(crate) fn tasks(&self) -> PathBuf {
         self.0.join("tasks")
     }
 
     #[must_use]
-    pub fn task(&self, id: TaskId) -> PathBuf {
+    pub(crate) fn task(&self, id: TaskId) -> PathBuf {
         self.tasks().join(id.to_string())
     }
 
@@ -96,7 +96,7 @@ impl DataRoot {
 
     /// The named volumes.
     #[must_use]
-    pub fn volumes(&self) -> PathBuf {
+    pub(crate) fn volumes(&self) -> PathBuf {
         self.0.join("volumes")
     }
 }
@@ -119,34 +119,10 @@ impl ExecRoot {
         &self.0
     }
 
-    /// The API socket, unless overridden by `--host`.
-    #[must_use]
-    pub fn api_socket(&self) -> PathBuf {
-        self.0.join("skep.sock")
-    }
-
-    /// The proxy's control socket.
-    #[must_use]
-    pub fn proxy_socket(&self) -> PathBuf {
-        self.0.join("proxy.sock")
-    }
-
     /// One directory per running task.
     #[must_use]
     pub fn tasks(&self) -> PathBuf {
         self.0.join("tasks")
-    }
-
-    /// A running task's directory: bundle, root file system, sockets.
-    #[must_use]
-    pub fn task(&self, id: TaskId) -> PathBuf {
-        self.tasks().join(id.to_string())
-    }
-
-    /// A shim's control socket.
-    #[must_use]
-    pub fn shim_socket(&self, id: TaskId) -> PathBuf {
-        self.task(id).join("shim.sock")
     }
 
     /// The tasks' network namespaces, pinned by mounts.

@@ -50,7 +50,7 @@ impl FileError {
 
     /// The file system is full or the quota is exceeded.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         is_full(&self.source)
     }
 }

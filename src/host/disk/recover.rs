@@ -310,11 +310,8 @@ impl<D: Disk> Reader<'_, D> {
             }
         }
         let length = u64::try_from(frames.offset()).unwrap_or(u64::MAX);
-        log.finished.push(ClosedSegment {
-            path: raw.path.clone(),
-            index_max: log.replay.index_max,
-            bytes: length,
-        });
+        log.finished
+            .push(ClosedSegment { path: raw.path.clone(), index_max: log.replay.index_max });
         let (last_index, last_term) = log.replay.tail.last;
         let previous = PreviousSegment { length, last_index, last_term, tag: frames.chain() };
         debug_assert!(header.sequence == raw.sequence);

@@ -29,7 +29,7 @@ impl Secret {
 
     /// Generates a random secret.
     #[must_use]
-    pub fn generate() -> Self {
+    pub(crate) fn generate() -> Self {
         Self::new(crypto::random())
     }
 
@@ -41,7 +41,7 @@ impl Secret {
 
     /// Encrypts `plaintext` for one `purpose`, with `aad` as associated data.
     #[must_use]
-    pub fn seal(&self, purpose: &'static [u8], aad: &[u8], plaintext: &[u8]) -> Sealed {
+    pub(crate) fn seal(&self, purpose: &'static [u8], aad: &[u8], plaintext: &[u8]) -> Sealed {
         self.seal_with(crypto::random(), purpose, aad, plaintext)
     }
 

@@ -15,7 +15,7 @@ use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::cluster::FEATURE_LEVEL;
 
-pub use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
+pub(crate) use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
 
 /// Snapshots that are kept: the newest and the one before it.
 pub(super) const SNAPSHOTS_RETAINED: usize = 2;

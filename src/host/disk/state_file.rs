@@ -22,7 +22,7 @@ use crate::model::encoding::wire;
 use crate::model::encoding::wire::{Kind, WireError};
 
 /// The largest payload of a state file.
-pub const STATE_FILE_BYTES_MAX: usize = 4 << 20;
+pub(crate) const STATE_FILE_BYTES_MAX: usize = 4 << 20;
 
 const MAGIC: &[u8; 8] = b"skepfile";
 const HEADER_BYTES: usize = 12;
@@ -85,7 +85,7 @@ where
 
 /// Writes a state file without fsync, for data that may be lost. Readers never get a partial value,
 /// but a power failure may leave the old file or none.
-pub fn write_unsynced<T>(
+pub(crate) fn write_unsynced<T>(
     path: &Path,
     kind: Kind,
     version: u16,
@@ -190,7 +190,7 @@ pub fn remove(path: &Path) -> Result<(), StateFileError> {
 }
 
 /// Atomically and durably replaces a file in an external format, such as runc's or an image's.
-pub fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), StateFileError> {
+pub(crate) fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), StateFileError> {
     Ok(replace(path, bytes, Durable::Yes)?)
 }
 

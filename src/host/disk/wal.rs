@@ -20,7 +20,7 @@ use crate::host::os::failpoint::Point;
 use crate::model::encoding::wire::{LogRecord, WireError};
 
 /// Size at which a new segment is started.
-pub const SEGMENT_BYTES_MAX: u64 = 4 << 20;
+pub(crate) const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
 /// Disk space reserved for writes that free space on a full disk. Ordinary appends are rejected
 /// while the reserve is incomplete.
@@ -168,7 +168,6 @@ pub(super) struct ClosedSegment {
     pub(super) path: PathBuf,
     /// The highest index that was written in it.
     pub(super) index_max: u64,
-    pub(super) bytes: u64,
 }
 
 /// The segment that is written.
@@ -237,12 +236,6 @@ impl<D: Disk> Wal<D> {
             written = self.write(records);
         }
         written
-    }
-
-    /// Index of the last entry that is durable, 0 where there is none.
-    #[must_use]
-    pub const fn last_index(&self) -> u64 {
-        self.tail.last.0
     }
 
     /// Sets the feature level of new files; releases that do not support it refuse them. This is
@@ -332,13 +325,6 @@ impl<D: Disk> Wal<D> {
             failpoint::hit(Point::WalBetweenRemoves);
         }
         Ok(old)
-    }
-
-    /// Bytes of the log on disk, without snapshots.
-    #[must_use]
-    pub fn size(&self) -> u64 {
-        let active = self.active.as_ref().map_or(0, |active| active.len);
-        self.closed_segments.iter().map(|segment| segment.bytes).sum::<u64>() + active
     }
 
     /// Segments on disk. The first append after each start adds one; compaction removes them.
@@ -443,8 +429,8 @@ impl<D: Disk> Wal<D> {
         let path = self.dir.join(segment::file_name(header.sequence, header.first_index));
         let file = self.write_new_file(&path, &bytes)?;
         if let Some(old) = self.active.take() {
-            let ActiveSegment { path, index_max, len: bytes, .. } = old;
-            self.closed_segments.push(ClosedSegment { path, index_max, bytes });
+            let ActiveSegment { path, index_max, .. } = old;
+            self.closed_segments.push(ClosedSegment { path, index_max });
         }
         let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         let index_max = self.tail.last.0;

@@ -44,18 +44,18 @@ mod window;
 mod wire;
 
 pub use counters::{Counter, Counters};
-pub use seal::{KEY_BYTES, Key, Keys, Salt};
+pub use seal::{Key, Keys, Salt};
 pub use shared::AdmittedNodes;
 use shared::SharedState;
 
 /// Maximum message size (chitchat's own limit).
-pub const MESSAGE_BYTES_MAX: usize = 65_507;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 65_507;
 /// Maximum key length.
-pub const KEY_BYTES_MAX: usize = 64;
+pub(crate) const KEY_BYTES_MAX: usize = 64;
 /// Maximum value length.
 pub const VALUE_BYTES_MAX: usize = 16 << 10;
 /// Maximum keys per node.
-pub const KEYS_MAX: usize = 32;
+pub(crate) const KEYS_MAX: usize = 32;
 /// Maximum total bytes of keys and values per node.
 pub const STATE_BYTES_MAX: usize = 32 << 10;
 
@@ -131,7 +131,6 @@ pub struct Member {
 pub struct Gossip {
     shared: Arc<SharedState>,
     changes: Receiver<()>,
-    local: SocketAddr,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -150,18 +149,11 @@ impl Gossip {
         let listen = |source| StartError::Listen { address: config.listen, source };
         let socket = address::bind_socket(config.listen, SockType::Datagram).map_err(listen)?;
         let socket = Async::new(UdpSocket::from(socket)).map_err(listen)?;
-        let local = socket.get_ref().local_addr().map_err(listen)?;
         let (shared, wakeups, changes) = SharedState::new(config, keys);
         let shared = Arc::new(shared);
         let thread = supervisor::spawn(Arc::clone(&shared), socket, wakeups);
         let thread = thread.map_err(StartError::System)?;
-        Ok(Self { shared, changes, local, thread: Some(thread) })
-    }
-
-    /// The address that it listens on.
-    #[must_use]
-    pub const fn local_addr(&self) -> SocketAddr {
-        self.local
+        Ok(Self { shared, changes, thread: Some(thread) })
     }
 
     /// Publishes a value to all members.

@@ -17,7 +17,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::{digest, hkdf};
 
 /// Bytes of a cluster key.
-pub const KEY_BYTES: usize = 32;
+pub(crate) const KEY_BYTES: usize = 32;
 /// Header size.
 pub(super) const HEADER_BYTES: usize = 24;
 /// Authentication tag size.

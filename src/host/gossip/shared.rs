@@ -35,7 +35,7 @@ pub enum AdmittedNodes {
 impl AdmittedNodes {
     /// Whether a node is admitted.
     #[must_use]
-    pub fn is_admitted(&self, node: &str) -> bool {
+    pub(crate) fn is_admitted(&self, node: &str) -> bool {
         match self {
             Self::All => true,
             Self::Only(nodes) => nodes.contains(node),

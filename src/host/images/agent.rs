@@ -59,7 +59,7 @@ pub(super) fn build_agent(
 }
 
 /// Reads the certificates in a PEM file, ignoring other items.
-pub fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>> {
+pub(crate) fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>> {
     let pem = fs::read(path).map_err(|e| ImageError::io("read certificates of", path, e))?;
     let items = parse_pem(&pem).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(certificate),

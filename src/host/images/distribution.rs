@@ -67,7 +67,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// The image is not on this node, and the registry does not provide it for this platform.
-    pub fn declared_volumes(
+    pub(crate) fn declared_volumes(
         &self,
         reference: &Reference,
         credentials: Option<&Credentials>,
@@ -96,7 +96,7 @@ impl ImageStore {
 
     /// Resolves a reference to the digest this node pulled it with, for offline sites.
     #[must_use]
-    pub fn local_distribution(&self, reference: &Reference) -> Option<Distribution> {
+    pub(crate) fn local_distribution(&self, reference: &Reference) -> Option<Distribution> {
         let reference = reference.clone().with_default_tag();
         let state = self.inner.lock();
         let id = state.find(&reference.canonical()).ok()?;
@@ -115,12 +115,12 @@ impl ImageStore {
 
     /// The registries that the daemon's `--insecure-registry` names.
     #[must_use]
-    pub fn insecure_registries(&self) -> &[String] {
+    pub(crate) fn insecure_registries(&self) -> &[String] {
         &self.inner.registry.insecure
     }
 
     /// Caches a repository's credentials for [`pull_for_task`](Self::pull_for_task).
-    pub fn cache_credentials(&self, reference: &Reference, credentials: Credentials) {
+    pub(crate) fn cache_credentials(&self, reference: &Reference, credentials: Credentials) {
         let mut cache = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
         cache.put(&reference.name(), credentials);
     }
@@ -130,7 +130,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// As [`pull_for`](Self::pull_for).
-    pub fn pull_for_task(
+    pub(crate) fn pull_for_task(
         &self,
         reference: &Reference,
         delivered: Option<Credentials>,

@@ -44,7 +44,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// The program cannot be read, or the disk is full.
-    pub fn ensure_hello(&self) -> Result<ImageRecord> {
+    pub(crate) fn ensure_hello(&self) -> Result<ImageRecord> {
         self.ensure_hello_from(Path::new("/proc/self/exe"))
     }
 

@@ -42,7 +42,7 @@ mod throughput;
 mod unpack;
 mod xattr;
 
-pub use agent::certificates;
+pub(crate) use agent::certificates;
 pub use auth::Credentials;
 pub use distribution::Distribution;
 pub use error::{ErrorKind, ImageError, Result};

@@ -62,7 +62,7 @@ impl Platform {
 
     /// The platform that this binary can run if `uname -m` reports `machine`.
     #[must_use]
-    pub fn from_kernel(machine: &str) -> Self {
+    pub(crate) fn from_kernel(machine: &str) -> Self {
         Self::for_binary(std::env::consts::ARCH, machine)
     }
 
@@ -84,7 +84,7 @@ impl Platform {
 
     /// Converts a kernel architecture name to the OCI name.
     #[must_use]
-    pub fn with_oci_names(self) -> Self {
+    pub(crate) fn with_oci_names(self) -> Self {
         match Self::from_uname(&self.architecture) {
             known if known.architecture != self.architecture => known,
             _ => self,
@@ -106,7 +106,7 @@ impl Platform {
 
     /// Ranks `image` for this platform: 0 is the best match, `None` is incompatible.
     #[must_use]
-    pub fn rank(&self, image: &Self) -> Option<usize> {
+    pub(crate) fn rank(&self, image: &Self) -> Option<usize> {
         if self.os != image.os {
             return None;
         }

@@ -218,14 +218,6 @@ impl Drop for Lease {
     }
 }
 
-impl Lease {
-    /// The ID of the leased image.
-    #[must_use]
-    pub fn id(&self) -> Digest {
-        self.id
-    }
-}
-
 impl State {
     /// Resolves a reference or a full ID.
     fn find_exact(&self, name: &str) -> Option<Digest> {

@@ -137,7 +137,7 @@ impl RunningDaemon {
 
     /// Stops the daemon, starts the binary at the same path (which may have been replaced) and
     /// waits until it is ready.
-    pub fn restart(&self) -> Result<(), InstalledError> {
+    pub(crate) fn restart(&self) -> Result<(), InstalledError> {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::restart(unit)?),
             Starter::Detached => {
@@ -153,7 +153,7 @@ impl RunningDaemon {
     }
 
     /// Starts the daemon after it has exited or failed to become ready.
-    pub fn start(&self) -> Result<(), InstalledError> {
+    pub(crate) fn start(&self) -> Result<(), InstalledError> {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::restart(unit)?),
             Starter::Detached => Ok(start::detach(&self.program, &self.args, &self.exec_root)?),
@@ -161,7 +161,7 @@ impl RunningDaemon {
     }
 
     /// Stops the daemon permanently and removes its systemd unit.
-    pub fn remove(&self) -> Result<(), InstalledError> {
+    pub(crate) fn remove(&self) -> Result<(), InstalledError> {
         match &self.starter {
             Starter::Unit(unit) => Ok(systemd::remove(unit)?),
             Starter::Detached => terminate(self.pid, STOP_TIMEOUT),
@@ -186,7 +186,7 @@ pub fn is_packaged(program: &Path) -> bool {
 
 /// Whether a running daemon uses this binary, or a systemd unit may start it.
 #[must_use]
-pub fn is_needed(program: &Path) -> bool {
+pub(crate) fn is_needed(program: &Path) -> bool {
     let runs = |process: &Path| {
         let exe = fs::read_link(process.join("exe")).map(strip_deleted_suffix);
         let line = fs::read(process.join("cmdline")).unwrap_or_default();

@@ -12,7 +12,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
 /// Service manager environment variables that child processes must not inherit.
-pub const VARIABLES: [&str; 8] = [
+pub(crate) const VARIABLES: [&str; 8] = [
     "NOTIFY_SOCKET",
     "WATCHDOG_PID",
     "WATCHDOG_USEC",
@@ -24,23 +24,18 @@ pub const VARIABLES: [&str; 8] = [
 ];
 
 /// Reports that the daemon is ready.
-pub fn ready() {
+pub(crate) fn ready() {
     notify("READY=1\n");
 }
 
 /// Reports that the daemon is shutting down.
-pub fn stopping() {
+pub(crate) fn stopping() {
     notify("STOPPING=1\n");
-}
-
-/// One line for `systemctl status`.
-pub fn status(text: &str) {
-    notify(&format!("STATUS={}\n", text.replace('\n', " ")));
 }
 
 /// Sends a watchdog keep-alive every half timeout, to show that the polling thread is responsive.
 /// Never returns. If the watchdog is disabled, it never wakes the thread.
-pub async fn run_watchdog<T>() -> T {
+pub(crate) async fn run_watchdog<T>() -> T {
     let variable = |name| std::env::var(name).ok();
     let configured =
         watchdog_timeout(variable("WATCHDOG_USEC").as_deref(), variable("WATCHDOG_PID").as_deref());

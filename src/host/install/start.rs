@@ -124,7 +124,7 @@ pub fn start_daemon(options: &DaemonOptions) -> Result<(), StartError> {
 }
 
 /// Starts the daemon in a session of its own and waits until it is ready.
-pub fn start_detached(options: &DaemonOptions) -> Result<(), StartError> {
+pub(crate) fn start_detached(options: &DaemonOptions) -> Result<(), StartError> {
     let exec_root = options.exec_root.as_deref().unwrap_or(Path::new(EXEC_ROOT_DEFAULT));
     detach(&options.exe, &command(options)[1..], exec_root)
 }

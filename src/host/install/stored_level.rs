@@ -33,7 +33,7 @@ pub fn required(data_root: &Path) -> u32 {
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn record(log_dir: &Path, level: u32) -> Result<(), StateFileError> {
+pub(crate) fn record(log_dir: &Path, level: u32) -> Result<(), StateFileError> {
     if level <= log_level(log_dir) {
         return Ok(());
     }

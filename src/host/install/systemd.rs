@@ -66,7 +66,7 @@ pub enum SystemdError {
 
 /// Whether systemd is process 1.
 #[must_use]
-pub fn is_booted() -> bool {
+pub(crate) fn is_booted() -> bool {
     Path::new(BOOTED_DIR).is_dir()
 }
 
@@ -84,7 +84,7 @@ pub fn is_stopping() -> bool {
 ///
 /// # Errors
 /// If a unit cannot be written or does not start. Includes the daemon's last log lines.
-pub fn start(
+pub(crate) fn start(
     name: &str,
     command: &[String],
     data_root: &Path,
@@ -104,7 +104,7 @@ pub fn start(
 
 /// The unit of a process that systemd itself has started as a service's main process.
 #[must_use]
-pub fn unit_of(pid: u32) -> Option<String> {
+pub(crate) fn unit_of(pid: u32) -> Option<String> {
     let unit = is_booted().then(|| fs::read_to_string(format!("/proc/{pid}/cgroup")));
     let unit = service_from_cgroups(&unit?.ok()?)?;
     let main = run("systemctl", &["show", "--property=MainPID", "--value", &unit]).ok()?;
@@ -123,7 +123,7 @@ fn service_from_cgroups(cgroups: &str) -> Option<String> {
 ///
 /// # Errors
 /// If a unit cannot be written or systemd cannot reload.
-pub fn update_units() -> Result<(), SystemdError> {
+pub(crate) fn update_units() -> Result<(), SystemdError> {
     let Some(unit) = unit_of(std::process::id()) else { return Ok(()) };
     let mut changed = false;
     for name in [unit.as_str(), TASKS_NAME] {
@@ -176,7 +176,7 @@ fn first_arg_end(command: &str) -> Option<usize> {
 ///
 /// # Errors
 /// If the restart fails. Includes the daemon's last log lines.
-pub fn restart(unit: &str) -> Result<(), SystemdError> {
+pub(crate) fn restart(unit: &str) -> Result<(), SystemdError> {
     systemctl("restart", &["restart", unit], unit).map_err(|error| with_journal(error, unit))
 }
 
@@ -185,7 +185,7 @@ pub fn restart(unit: &str) -> Result<(), SystemdError> {
 ///
 /// # Errors
 /// When systemd refuses or a file cannot be removed.
-pub fn remove(unit: &str) -> Result<(), SystemdError> {
+pub(crate) fn remove(unit: &str) -> Result<(), SystemdError> {
     systemctl("disable", &["disable", "--now", "--quiet", unit], unit)?;
     remove_file(unit)?;
     let others = fs::read_dir(UNIT_DIR).into_iter().flatten().flatten();
@@ -211,14 +211,14 @@ pub fn remove(unit: &str) -> Result<(), SystemdError> {
 ///
 /// # Errors
 /// As [`remove`].
-pub fn remove_installed(name: &str) -> Result<(), SystemdError> {
+pub(crate) fn remove_installed(name: &str) -> Result<(), SystemdError> {
     let unit = format!("{name}.service");
     if is_booted() && Path::new(UNIT_DIR).join(&unit).exists() { remove(&unit) } else { Ok(()) }
 }
 
 /// Whether an administrator's unit starts a daemon from this program.
 #[must_use]
-pub fn any_unit_starts(program: &Path) -> bool {
+pub(crate) fn any_unit_starts(program: &Path) -> bool {
     let command = format!("{} daemon", quote(&program.display().to_string()));
     let units = fs::read_dir(UNIT_DIR).into_iter().flatten().flatten();
     let mut texts = units.filter_map(|unit| fs::read_to_string(unit.path()).ok());

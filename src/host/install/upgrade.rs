@@ -136,7 +136,7 @@ pub fn upgrade(
 
 /// Called once the daemon is ready. Removes the old binary left by a killed upgrade, which the next
 /// boot would otherwise restore.
-pub fn clean_up_interrupted() {
+pub(crate) fn clean_up_interrupted() {
     let Ok(program) = std::env::current_exe() else { return };
     let old = with_suffix(&program, OLD_SUFFIX);
     let is_in_progress =

@@ -125,7 +125,7 @@ fn check_local(listen: SocketAddr) -> Result<(), String> {
 ///
 /// # Errors
 /// The address is in use or not local.
-pub fn bind_socket(address: SocketAddr, kind: SockType) -> io::Result<OwnedFd> {
+pub(crate) fn bind_socket(address: SocketAddr, kind: SockType) -> io::Result<OwnedFd> {
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
         let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
         match bind_exact(all, kind) {
@@ -195,7 +195,7 @@ fn parse(text: &str) -> Option<SocketAddr> {
 
 /// This host's addresses by interface name.
 #[must_use]
-pub fn interface_addresses() -> BTreeMap<String, Vec<IpAddr>> {
+pub(crate) fn interface_addresses() -> BTreeMap<String, Vec<IpAddr>> {
     let mut by_interface: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     for entry in nix::ifaddrs::getifaddrs().into_iter().flatten() {
         let Some(address) = entry.address else { continue };
@@ -210,7 +210,7 @@ pub fn interface_addresses() -> BTreeMap<String, Vec<IpAddr>> {
 
 /// Whether an address is one of this machine's interfaces.
 #[must_use]
-pub fn is_local(ip: IpAddr) -> bool {
+pub(crate) fn is_local(ip: IpAddr) -> bool {
     let Ok(mut found) = nix::ifaddrs::getifaddrs() else { return false };
     found.any(|entry| {
         let Some(address) = entry.address else { return false };
@@ -223,14 +223,14 @@ pub fn is_local(ip: IpAddr) -> bool {
 
 /// The advertise address of a host that started without a network, once it can be determined.
 #[must_use]
-pub fn detect_advertise_ip() -> Option<IpAddr> {
+pub(crate) fn detect_advertise_ip() -> Option<IpAddr> {
     choose_unambiguous(&advertise_candidates()).unwrap_or_else(|_several| default_route_ip())
 }
 
 /// The source address for the first routable of `hosts`, or else for outbound traffic. `None` while
 /// there is only loopback.
 #[must_use]
-pub fn source_ip_for(hosts: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
+pub(crate) fn source_ip_for(hosts: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
     let is_usable = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_link_local(),
         IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_unicast_link_local(),

@@ -43,15 +43,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, thread};
 
 pub use error::NetError;
-pub use files::{
-    DnsConfig, NAMESERVERS_DEFAULT, RESOLVED_FILE, only_loopback_servers, render_hosts,
-    render_resolv_conf,
-};
+pub(crate) use files::NAMESERVERS_DEFAULT;
 pub use host_networks::reachable_subnets;
-pub use names::{DATA_ROOT_DEFAULT, Names};
-pub use netns::{NetnsError, enter_or_create, unpin};
+pub(crate) use names::DATA_ROOT_DEFAULT;
+pub use names::Names;
+pub use netns::NetnsError;
+pub(crate) use netns::{enter_or_create, unpin};
 pub use nft::NftError;
-pub use ruleset::{Elements, NetState, render, render_add, render_remove, render_teardown};
+pub(crate) use ruleset::{NetState, render, render_teardown};
 pub use sysctl::SysctlError;
 
 use self::nft::Nft;
@@ -62,7 +61,7 @@ use crate::host::os::failpoint::Point;
 use crate::model::network::{Connectivity, Subnet};
 
 /// Maximum number of networks per task.
-pub const ADDRESSES_MAX: usize = 64;
+pub(crate) const ADDRESSES_MAX: usize = 64;
 
 /// The `RTPROT_*` value that marks skep's routes. 0–63 are assigned to others.
 const ROUTE_PROTOCOL: u8 = 83;

@@ -11,7 +11,7 @@ use crate::host::netlink::Mac;
 use crate::model::network::Connectivity;
 
 /// The default data root. Its table name has no tag.
-pub const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
+pub(crate) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
 /// Length of the daemon's tag in an interface name.
 const TAG_CHARS: usize = 4;
@@ -72,7 +72,7 @@ impl Names {
 
     /// The metric of a network's guard route. It stores the network's isolation mode in the kernel.
     #[must_use]
-    pub const fn guard_metric(&self, reach: Connectivity) -> u32 {
+    pub(crate) const fn guard_metric(&self, reach: Connectivity) -> u32 {
         let first = match reach {
             Connectivity::Full => 0x53,
             Connectivity::ExternalOnly => 0x54,
@@ -85,7 +85,7 @@ impl Names {
     /// Decodes the isolation mode from a guard route's metric. Returns `None` for another daemon's
     /// route.
     #[must_use]
-    pub fn decode_guard_metric(&self, metric: u32) -> Option<Connectivity> {
+    pub(crate) fn decode_guard_metric(&self, metric: u32) -> Option<Connectivity> {
         let all = [Connectivity::Full, Connectivity::ExternalOnly, Connectivity::Internal];
         all.into_iter().find(|reach| self.guard_metric(*reach) == metric)
     }
@@ -100,7 +100,7 @@ impl Names {
 
     /// Whether the interface name belongs to this daemon.
     #[must_use]
-    pub fn owns(&self, link: &str) -> bool {
+    pub(crate) fn owns(&self, link: &str) -> bool {
         let digits = link.strip_prefix(&self.link_prefix);
         digits.is_some_and(|rest| {
             rest.len() == TASK_CHARS && rest.bytes().all(|b| b.is_ascii_alphanumeric())

@@ -38,7 +38,7 @@ fn failed(operation: &'static str, path: &Path, source: impl Into<io::Error>) ->
 
 /// Moves the calling thread into the namespace pinned at `path`, creating and pinning it if
 /// necessary. Call only from a short-lived thread.
-pub fn enter_or_create(path: &Path) -> Result<File, NetnsError> {
+pub(crate) fn enter_or_create(path: &Path) -> Result<File, NetnsError> {
     if let Some(file) = open_pinned(path)? {
         setns(&file, CloneFlags::CLONE_NEWNET)
             .map_err(|e| failed("enter the network namespace", path, e))?;
@@ -50,7 +50,7 @@ pub fn enter_or_create(path: &Path) -> Result<File, NetnsError> {
 
 /// Removes the pin. Returns false if there was none. The namespace is destroyed when its last
 /// process exits.
-pub fn unpin(path: &Path) -> Result<bool, NetnsError> {
+pub(crate) fn unpin(path: &Path) -> Result<bool, NetnsError> {
     for _ in 0..PIN_MOUNTS_MAX {
         match umount2(path, MntFlags::MNT_DETACH) {
             Ok(()) => {}

@@ -29,7 +29,7 @@ impl Net {
     ///
     /// # Errors
     /// When the namespace cannot be entered or nft rejects the table.
-    pub fn redirect_ports(&self, task: &TaskNet, ports: &[Port]) -> Result<()> {
+    pub(crate) fn redirect_ports(&self, task: &TaskNet, ports: &[Port]) -> Result<()> {
         let ports: Vec<_> = ports.iter().map(|port| (port.protocol, port.target)).collect();
         let Some(table) = render(&task.addresses, &ports, self.names.gateway) else {
             return Ok(());

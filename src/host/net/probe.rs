@@ -22,7 +22,7 @@ use crate::model::service::Protocol;
 
 /// The probe results.
 #[derive(Debug)]
-pub struct ProbeResults {
+pub(crate) struct ProbeResults {
     /// Whether a veth pair can be created.
     pub veth: Result<()>,
     /// The packet rules.
@@ -35,7 +35,7 @@ pub struct ProbeResults {
 ///
 /// # Errors
 /// The temporary namespace cannot be created.
-pub fn probe_kernel(data_root: &Path) -> io::Result<ProbeResults> {
+pub(crate) fn probe_kernel(data_root: &Path) -> io::Result<ProbeResults> {
     let names = Names::new(data_root);
     let nft = Nft::find();
     let handle = thread::Builder::new().name("trial".to_owned()).spawn(move || {

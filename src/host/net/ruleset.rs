@@ -26,7 +26,7 @@ use crate::model::protocol::tunnel::MESH_PORT;
 
 /// The input for rendering the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NetState {
+pub(crate) struct NetState {
     /// Allowed pairs of interface and source address.
     pub sources: BTreeSet<(String, Ipv4Addr)>,
     /// Networks with a local task, and their isolation modes.
@@ -35,7 +35,7 @@ pub struct NetState {
 
 /// Set elements to add or remove for one task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Elements {
+pub(crate) struct Elements {
     /// As in [`NetState::sources`].
     pub sources: BTreeSet<(String, Ipv4Addr)>,
     /// As in [`NetState::networks`].
@@ -44,7 +44,7 @@ pub struct Elements {
 
 /// Renders a transaction that replaces the whole table.
 #[must_use]
-pub fn render(names: &Names, state: &NetState) -> String {
+pub(crate) fn render(names: &Names, state: &NetState) -> String {
     let Names { table, link_prefix: prefix, gateway, mark, syn_log_group, udp_log_group, .. } =
         names;
     let proxy = format!("tproxy ip to {gateway}:{MESH_PORT} meta mark set {mark:#010x} accept");
@@ -128,20 +128,20 @@ fn render_sets(state: &NetState) -> String {
 
 /// Renders an idempotent transaction that adds the elements.
 #[must_use]
-pub fn render_add(names: &Names, elements: &Elements) -> String {
+pub(crate) fn render_add(names: &Names, elements: &Elements) -> String {
     element_commands(names, "add", elements)
 }
 
 /// Renders an idempotent transaction that removes the elements.
 #[must_use]
-pub fn render_remove(names: &Names, elements: &Elements) -> String {
+pub(crate) fn render_remove(names: &Names, elements: &Elements) -> String {
     // `destroy element` would do this in one step, but needs Linux 6.3 and nft 1.0.7.
     element_commands(names, "add", elements) + &element_commands(names, "delete", elements)
 }
 
 /// Renders an idempotent transaction that removes the table.
 #[must_use]
-pub fn render_teardown(names: &Names) -> String {
+pub(crate) fn render_teardown(names: &Names) -> String {
     let table = &names.table;
     format!("add table inet {table}\ndelete table inet {table}\n")
 }

@@ -18,13 +18,13 @@ const GROUPS: u32 = 0x10 | 0x40 | 0x100 | 0x400;
 
 /// A subscription to these changes in the namespace of the thread that opened it.
 #[derive(Debug)]
-pub struct AddressEvents {
+pub(crate) struct AddressEvents {
     socket: Async<OwnedFd>,
 }
 
 impl AddressEvents {
     /// Subscribes to changes.
-    pub fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let protocol = SockProtocol::NetlinkRoute;
         let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
@@ -33,7 +33,7 @@ impl AddressEvents {
     }
 
     /// Waits until something has changed.
-    pub async fn changed(&self) -> io::Result<()> {
+    pub(crate) async fn changed(&self) -> io::Result<()> {
         self.socket.readable().await?;
         // Drain the socket and report a single change. Long messages are truncated.
         let mut buffer = [0; 4096];

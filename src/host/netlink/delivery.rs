@@ -28,7 +28,7 @@ const LOOPBACK: u32 = 1;
 
 impl Socket {
     /// Delivers packets with this mark locally. Idempotent.
-    pub fn deliver_marked(&mut self, mark: u32) -> Result<()> {
+    pub(crate) fn deliver_marked(&mut self, mark: u32) -> Result<()> {
         let route = route(RTM_NEWROUTE, mark);
         let rule = rule(RTM_NEWRULE, mark);
         for (operation, message) in [("deliver marked packets", route), ("route by mark", rule)] {
@@ -41,7 +41,7 @@ impl Socket {
     }
 
     /// Undoes [`Self::deliver_marked`]. Idempotent.
-    pub fn remove_mark_delivery(&mut self, mark: u32) -> Result<()> {
+    pub(crate) fn remove_mark_delivery(&mut self, mark: u32) -> Result<()> {
         let rule = rule(RTM_DELRULE, mark);
         let route = route(RTM_DELROUTE, mark);
         for message in [rule, route] {

@@ -25,7 +25,7 @@ const SKIP_STATS: u32 = 8;
 const VETH_PEER: u16 = 1;
 
 /// A hardware address.
-pub type Mac = [u8; 6];
+pub(crate) type Mac = [u8; 6];
 
 /// A network interface as reported by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct Link {
 
 /// A veth pair to create, with one end in this namespace and the peer in another.
 #[derive(Debug)]
-pub struct VethPair<'a> {
+pub(crate) struct VethPair<'a> {
     /// Name of the end in this namespace.
     pub name: &'a str,
     /// Hardware address of that end.
@@ -63,7 +63,7 @@ impl Socket {
     ///
     /// # Errors
     /// `EOPNOTSUPP` if the kernel lacks veth support, or any other kernel error.
-    pub fn create_veth(&mut self, pair: &VethPair<'_>) -> Result<()> {
+    pub(crate) fn create_veth(&mut self, pair: &VethPair<'_>) -> Result<()> {
         let peer = [
             ifinfomsg(0, 0, 0).to_vec(),
             attribute(IFLA_IFNAME, pair.peer_name.as_bytes()),
@@ -95,18 +95,18 @@ impl Socket {
     }
 
     /// All links of this namespace.
-    pub fn links(&mut self) -> Result<Vec<Link>> {
+    pub(crate) fn links(&mut self) -> Result<Vec<Link>> {
         let found = self.dump("list the links", get_link())?;
         Ok(found.iter().filter_map(parse_link).collect())
     }
 
     /// Brings a link up.
-    pub fn set_up(&mut self, link: &Link) -> Result<()> {
+    pub(crate) fn set_up(&mut self, link: &Link) -> Result<()> {
         self.set_flags(link, UP, "up")
     }
 
     /// Brings an interface down, which also removes its routes.
-    pub fn set_down(&mut self, link: &Link) -> Result<()> {
+    pub(crate) fn set_down(&mut self, link: &Link) -> Result<()> {
         self.set_flags(link, 0, "down")
     }
 
@@ -117,7 +117,7 @@ impl Socket {
     }
 
     /// Sets an interface's alias.
-    pub fn set_alias(&mut self, link: &Link, alias: &str) -> Result<()> {
+    pub(crate) fn set_alias(&mut self, link: &Link, alias: &str) -> Result<()> {
         let request = Request::new(RTM_SETLINK, &ifinfomsg(link.index, 0, 0))
             .with(IFLA_IFALIAS, alias.as_bytes());
         let operation = format!("label the link {}", link.name);
@@ -125,7 +125,7 @@ impl Socket {
     }
 
     /// Deletes an interface and its peer. Returns false if it did not exist.
-    pub fn delete_link(&mut self, name: &str) -> Result<bool> {
+    pub(crate) fn delete_link(&mut self, name: &str) -> Result<bool> {
         let request =
             Request::new(RTM_DELLINK, &ifinfomsg(0, 0, 0)).with(IFLA_IFNAME, name.as_bytes());
         let operation = format!("remove the link {name}");

@@ -20,11 +20,12 @@ use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike as _};
 
-pub use address_events::AddressEvents;
-pub use link::{Link, Mac, VethPair};
+pub(crate) use address_events::AddressEvents;
+pub use link::Link;
+pub(crate) use link::{Mac, VethPair};
 use message::{HEADER_LEN, Request, Response, attributes, messages};
-pub use nft_events::NftEvents;
-pub use route::{Route, RouteKind};
+pub(crate) use nft_events::NftEvents;
+pub(crate) use route::{Route, RouteKind};
 
 /// Receive timeout. The kernel normally responds immediately.
 const RECEIVE_TIMEOUT_SECS: i64 = 10;
@@ -82,7 +83,7 @@ pub enum NetlinkError {
 impl NetlinkError {
     /// The errno, if the kernel rejected the request.
     #[must_use]
-    pub fn errno(&self) -> Option<Errno> {
+    pub(crate) fn errno(&self) -> Option<Errno> {
         match self {
             Self::Refused { source, .. } => source.raw_os_error().map(Errno::from_raw),
             Self::Open(_) | Self::Send { .. } | Self::Receive { .. } => None,
@@ -91,7 +92,7 @@ impl NetlinkError {
 
     /// Whether the object does not exist.
     #[must_use]
-    pub fn is_not_found(&self) -> bool {
+    pub(crate) fn is_not_found(&self) -> bool {
         matches!(
             self.errno(),
             Some(Errno::ENODEV | Errno::ENOENT | Errno::ESRCH | Errno::EADDRNOTAVAIL)
@@ -100,7 +101,7 @@ impl NetlinkError {
 
     /// Whether the object already exists.
     #[must_use]
-    pub fn is_already_exists(&self) -> bool {
+    pub(crate) fn is_already_exists(&self) -> bool {
         self.errno() == Some(Errno::EEXIST)
     }
 }

@@ -29,13 +29,13 @@ const NAME_ATTR: u16 = 1;
 
 /// A subscription to nftables changes in the namespace of the thread that opened it.
 #[derive(Debug)]
-pub struct NftEvents {
+pub(crate) struct NftEvents {
     raw: RawSocket,
 }
 
 impl NftEvents {
     /// Subscribes to changes.
-    pub fn open() -> Result<Self> {
+    pub(crate) fn open() -> Result<Self> {
         let mut raw = RawSocket::new(NETLINK_NETFILTER).map_err(NetlinkError::Open)?;
         raw.bind(&SocketAddr::new(0, 0)).map_err(NetlinkError::Open)?;
         raw.add_membership(GROUP).map_err(NetlinkError::Open)?;
@@ -45,7 +45,7 @@ impl NftEvents {
     /// Blocks until the table `own_table` is removed, or another table has a chain set or a rule removed.
     /// Also returns if the kernel reports dropped messages. Messages that are already queued are
     /// coalesced into the same event.
-    pub fn wait_changed(&self, own_table: &str) -> Result<()> {
+    pub(crate) fn wait_changed(&self, own_table: &str) -> Result<()> {
         loop {
             match self.raw.recv_from_full() {
                 Ok((bytes, _)) if messages(&bytes).any(|m| is_relevant(m, own_table)) => break,

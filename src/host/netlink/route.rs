@@ -20,7 +20,7 @@ const RTMSG_LEN: usize = 12;
 
 /// What a route does with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RouteKind {
+pub(crate) enum RouteKind {
     /// Sends it straight out of a link.
     Link,
     /// Sends it to a gateway.
@@ -33,7 +33,7 @@ pub enum RouteKind {
 
 /// An IPv4 route of the main table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Route {
+pub(crate) struct Route {
     /// Destination. With `prefix` 0 this is the default route.
     pub destination: Ipv4Addr,
     /// Length of the prefix of `destination`.
@@ -51,7 +51,12 @@ pub struct Route {
 
 impl Socket {
     /// Adds an address to an interface. Idempotent.
-    pub fn add_address(&mut self, link: &Link, address: Ipv4Addr, local: bool) -> Result<()> {
+    pub(crate) fn add_address(
+        &mut self,
+        link: &Link,
+        address: Ipv4Addr,
+        local: bool,
+    ) -> Result<()> {
         let scope = if local { RT_SCOPE_LINK } else { RT_SCOPE_UNIVERSE };
         let mut header = vec![INET, 32, 0, scope];
         header.extend(link.index.to_ne_bytes());
@@ -66,7 +71,7 @@ impl Socket {
     }
 
     /// Adds a route. Returns false if any route with the same destination and metric exists.
-    pub fn add_route(&mut self, route: &Route) -> Result<bool> {
+    pub(crate) fn add_route(&mut self, route: &Route) -> Result<bool> {
         let operation = format!("add the route to {}/{}", route.destination, route.prefix);
         let request = request(RTM_NEWROUTE, route);
         match self.change(&operation, request, CREATE | EXCLUSIVE) {
@@ -77,7 +82,7 @@ impl Socket {
     }
 
     /// Removes a route; false if there was none.
-    pub fn delete_route(&mut self, route: &Route) -> Result<bool> {
+    pub(crate) fn delete_route(&mut self, route: &Route) -> Result<bool> {
         let operation = format!("remove the route to {}/{}", route.destination, route.prefix);
         match self.change(&operation, request(RTM_DELROUTE, route), 0) {
             Ok(()) => Ok(true),
@@ -87,7 +92,7 @@ impl Socket {
     }
 
     /// The IPv4 routes of the main table.
-    pub fn routes(&mut self) -> Result<Vec<Route>> {
+    pub(crate) fn routes(&mut self) -> Result<Vec<Route>> {
         let mut header = [0; RTMSG_LEN];
         header[0] = INET;
         let found = self.dump("list the routes", Request::new(RTM_GETROUTE, &header))?;
@@ -95,7 +100,7 @@ impl Socket {
     }
 
     /// Sets a permanent neighbour (ARP) entry.
-    pub fn set_neighbour(&mut self, link: &Link, address: Ipv4Addr, mac: Mac) -> Result<()> {
+    pub(crate) fn set_neighbour(&mut self, link: &Link, address: Ipv4Addr, mac: Mac) -> Result<()> {
         let mut header = vec![INET, 0, 0, 0];
         header.extend(link.index.to_ne_bytes());
         header.extend(NUD_PERMANENT.to_ne_bytes());

@@ -13,7 +13,7 @@ const SLACK: Duration = Duration::from_millis(1);
 
 /// A reusable deadline timer.
 #[derive(Debug)]
-pub struct Alarm {
+pub(crate) struct Alarm {
     timer: Timer,
     /// When the underlying timer fires.
     fires_at: Option<Instant>,
@@ -28,7 +28,7 @@ impl Default for Alarm {
 impl Alarm {
     /// Completes at the deadline, or up to a millisecond later. May be cancelled and called again
     /// with any deadline.
-    pub async fn wait_until(&mut self, deadline: Instant) {
+    pub(crate) async fn wait_until(&mut self, deadline: Instant) {
         while Instant::now() < deadline {
             if self.fires_at.is_none_or(|at| at > deadline + SLACK) {
                 self.timer.set_at(deadline);
@@ -40,7 +40,7 @@ impl Alarm {
     }
 
     /// Completes after `span`, or never if the deadline overflows.
-    pub async fn wait_for(&mut self, span: Duration) {
+    pub(crate) async fn wait_for(&mut self, span: Duration) {
         match Instant::now().checked_add(span) {
             Some(deadline) => self.wait_until(deadline).await,
             None => std::future::pending().await,

@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A step that failed, and on what.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {operation} {path}", path = .path.display())]
-pub struct CgroupHomeError {
+pub(crate) struct CgroupHomeError {
     operation: &'static str,
     path: PathBuf,
     #[source]
@@ -47,7 +47,7 @@ pub struct CgroupHomeError {
 
 /// The cgroups of the daemon and its tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CgroupHome {
+pub(crate) struct CgroupHome {
     /// The tasks' parent: absolute below the root of each hierarchy.
     pub tasks: String,
     /// `cgroup.procs` files that a data plane process writes to join the daemon's cgroup.
@@ -55,7 +55,7 @@ pub struct CgroupHome {
 }
 
 /// Creates the cgroups and moves the daemon into its own. Idempotent.
-pub fn enter(data_root: &Path) -> Result<CgroupHome, CgroupHomeError> {
+pub(crate) fn enter(data_root: &Path) -> Result<CgroupHome, CgroupHomeError> {
     let root = Path::new(ROOT);
     let kind = statfs(root).map_err(|e| failed("inspect", root, e.into()))?.filesystem_type();
     let self_cgroup = fs::read_to_string("/proc/self/cgroup")
@@ -82,7 +82,7 @@ pub fn enter(data_root: &Path) -> Result<CgroupHome, CgroupHomeError> {
 }
 
 /// Removes a stopped daemon's cgroups. Non-empty ones are left in place.
-pub fn remove(data_root: &Path) {
+pub(crate) fn remove(data_root: &Path) {
     let name = format!("skep-{}", Names::new(data_root).tag);
     let hierarchies = fs::read_dir(ROOT).into_iter().flatten().flatten().map(|entry| entry.path());
     for root in hierarchies.chain([PathBuf::from(ROOT)]) {

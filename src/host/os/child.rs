@@ -28,7 +28,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Error from running a program.
 #[derive(Debug, thiserror::Error)]
-pub enum ChildError {
+pub(crate) enum ChildError {
     /// Spawning or pipe I/O failed.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -39,7 +39,11 @@ pub enum ChildError {
 
 /// Runs a program in its own process group, writes `input` to it and waits for it to exit. Kills
 /// the group after `timeout`.
-pub fn run(command: &mut Command, input: &[u8], timeout: Duration) -> Result<Output, ChildError> {
+pub(crate) fn run(
+    command: &mut Command,
+    input: &[u8],
+    timeout: Duration,
+) -> Result<Output, ChildError> {
     let deadline = Instant::now() + timeout;
     let stdin = if input.is_empty() { Stdio::null() } else { Stdio::piped() };
     command.process_group(0).stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());

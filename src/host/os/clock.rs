@@ -54,14 +54,14 @@ impl Clock {
     /// Converts `at` to an `Instant`. Returns the current instant if `at` is in the past or would
     /// overflow.
     #[must_use]
-    pub fn instant(&self, at: Time) -> Instant {
+    pub(crate) fn instant(&self, at: Time) -> Instant {
         let now = Instant::now();
         now.checked_add(at.since(self.mono()).as_std()).unwrap_or(now)
     }
 
     /// Converts `at` to `CLOCK_BOOTTIME`, which is comparable across processes.
     #[must_use]
-    pub fn since_boot(&self, at: Time) -> Duration {
+    pub(crate) fn since_boot(&self, at: Time) -> Duration {
         self.origin.saturating_add(Duration::from_micros(at.0))
     }
 }
@@ -97,7 +97,7 @@ static OFFSET: OnceLock<PathBuf> = OnceLock::new();
 
 /// Offsets this process's wall clock by the seconds in `file`, which is reread on every call. For
 /// tests only: time namespaces do not cover the wall clock.
-pub fn set_offset_file(file: PathBuf) {
+pub(crate) fn set_offset_file(file: PathBuf) {
     // The first file set wins.
     if OFFSET.set(file).is_err() {
         log::debug!("the wall clock offset file is already set");
@@ -106,7 +106,7 @@ pub fn set_offset_file(file: PathBuf) {
 
 /// When this program was built.
 #[must_use]
-pub const fn build_time() -> Wall {
+pub(crate) const fn build_time() -> Wall {
     Wall(BUILD_SECS * 1_000_000)
 }
 
@@ -125,7 +125,7 @@ const fn parse_decimal(text: &[u8]) -> u64 {
 ///
 /// # Errors
 /// When `/proc` is not mounted.
-pub fn boot_id() -> io::Result<String> {
+pub(crate) fn boot_id() -> io::Result<String> {
     fs::read_to_string(BOOT_ID_FILE).map(|text| text.trim().to_owned())
 }
 

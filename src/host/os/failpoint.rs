@@ -4,7 +4,6 @@
 //! `--failpoint NAME[:N]` or `SKEP_FAILPOINT`, the N-th hit makes the process send itself SIGKILL.
 //! Every point must be in the list below, and tests iterate over [`Point::ALL`].
 
-use std::env::VarError;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 
@@ -134,20 +133,9 @@ pub fn arm(armed: Armed) {
     ARMED.store(armed.point as u16 + 1, Ordering::Release);
 }
 
-/// Parses `SKEP_FAILPOINT`. Read once, at daemon startup.
-pub fn from_environment() -> Result<Option<Armed>, NoSuchPoint> {
-    match std::env::var("SKEP_FAILPOINT") {
-        Ok(text) => text.parse().map(Some),
-        Err(VarError::NotPresent) => Ok(None),
-        Err(VarError::NotUnicode(text)) => {
-            Err(NoSuchPoint { text: text.to_string_lossy().into_owned() })
-        }
-    }
-}
-
 /// Counts a hit, and kills the process if it is the armed one.
 #[inline]
-pub fn hit(point: Point) {
+pub(crate) fn hit(point: Point) {
     if ARMED.load(Ordering::Relaxed) == point as u16 + 1 {
         count_hit();
     }

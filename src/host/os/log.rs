@@ -19,7 +19,7 @@ use crate::base::escape;
 use crate::host::os::clock;
 
 /// Size at which the log file is rotated to `NAME.1`.
-pub const FILE_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 8 << 10;
@@ -28,7 +28,7 @@ const LINE_BYTES_MAX: usize = 8 << 10;
 const LEVEL_VARIABLE: &str = "SKEP_LOG";
 
 /// Starts logging; a second call does nothing.
-pub fn init() {
+pub(crate) fn init() {
     let configured = std::env::var(LEVEL_VARIABLE).ok();
     let level = configured.and_then(|text| text.parse().ok()).unwrap_or(LevelFilter::Info);
     let logger = Logger {
@@ -41,7 +41,7 @@ pub fn init() {
 }
 
 /// Prints unformatted text, such as usage or version, to stderr or stdout.
-pub fn print_plain(text: &str, error: bool) {
+pub(crate) fn print_plain(text: &str, error: bool) {
     let written = if error {
         io::stderr().lock().write_all(text.as_bytes())
     } else {

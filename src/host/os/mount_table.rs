@@ -29,7 +29,7 @@ pub fn mounted() -> io::Result<Vec<PathBuf>> {
 ///
 /// # Errors
 /// When a table cannot be read.
-pub fn missing_mount(path: &Path) -> io::Result<Option<PathBuf>> {
+pub(crate) fn missing_mount(path: &Path) -> io::Result<Option<PathBuf>> {
     // mount(8) reads the same variable.
     let fstab = std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into());
     match fs::read(fstab) {
@@ -44,7 +44,7 @@ pub fn missing_mount(path: &Path) -> io::Result<Option<PathBuf>> {
 ///
 /// # Errors
 /// When the kernel's table cannot be read or watched.
-pub fn wait_for(point: &Path, should_wait: impl Fn() -> bool) -> io::Result<()> {
+pub(crate) fn wait_for(point: &Path, should_wait: impl Fn() -> bool) -> io::Result<()> {
     // The kernel reports every change since the file was opened.
     let table = File::open(MOUNTINFO)?;
     while should_wait() && !mounted()?.iter().any(|it| it == point) {

@@ -74,7 +74,7 @@ pub struct Received {
 
 /// Listens at `path`, atomically replacing any existing socket. The holder of the exec root's lock
 /// owns the path.
-pub fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
+pub(crate) fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
     let path_error = |source: Errno| ControlError::Path { path: path.to_owned(), source };
     let temp_path = path.with_extension(format!("sock.{}", std::process::id()));
     remove(&temp_path).map_err(path_error)?;
@@ -96,7 +96,7 @@ pub fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
 ///
 /// # Errors
 /// If accept fails, or the peer runs as another user. The connection is then closed.
-pub fn accept_at(listener: BorrowedFd<'_>) -> Result<Option<Channel>, ControlError> {
+pub(crate) fn accept_at(listener: BorrowedFd<'_>) -> Result<Option<Channel>, ControlError> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     match accept4(listener.as_raw_fd(), flags) {
         Ok(raw) => {
@@ -144,7 +144,7 @@ impl Channel {
     ///
     /// # Errors
     /// [`ControlError::Disconnected`] if the peer disconnected.
-    pub fn try_send(
+    pub(crate) fn try_send(
         &self,
         message: &Message,
         descriptors: &[BorrowedFd<'_>],
@@ -168,7 +168,7 @@ impl Channel {
     ///
     /// # Errors
     /// [`ControlError::Disconnected`] at EOF, or [`ControlError::Message`] for a malformed message.
-    pub fn try_recv(&self) -> Result<Option<Received>, ControlError> {
+    pub(crate) fn try_recv(&self) -> Result<Option<Received>, ControlError> {
         let mut packet = vec![0u8; PACKET_BYTES_MAX + 1];
         let mut space = cmsg_space!([RawFd; DESCRIPTORS_MAX]);
         let (length, flags, descriptors) = {
@@ -269,19 +269,19 @@ impl Deadline {
 
     /// Whether the deadline has passed.
     #[must_use]
-    pub fn is_expired(&self) -> bool {
+    pub(crate) fn is_expired(&self) -> bool {
         Instant::now() >= self.at
     }
 
     /// The remaining time, or zero.
     #[must_use]
-    pub fn remaining(&self) -> Duration {
+    pub(crate) fn remaining(&self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
     }
 
     /// The timeout error for this deadline.
     #[must_use]
-    pub const fn timeout_error(&self) -> ControlError {
+    pub(crate) const fn timeout_error(&self) -> ControlError {
         ControlError::Timeout(self.span)
     }
 }

@@ -93,6 +93,7 @@ pub struct Receiver {
     steps: usize,
     phase: Phase,
     authorization: Option<PeerAuthorization>,
+    #[cfg_attr(not(test), expect(dead_code, reason = "tests check that sessions resume"))]
     resumed: bool,
 }
 
@@ -179,7 +180,8 @@ impl Connection {
 
     /// Whether the TLS session was resumed, which avoids signatures.
     #[must_use]
-    pub const fn is_resumed(&self) -> bool {
+    #[cfg(test)]
+    pub(crate) const fn is_resumed(&self) -> bool {
         self.receiver.resumed
     }
 
@@ -193,7 +195,7 @@ impl Connection {
 
     /// The highest feature level that both ends support.
     #[must_use]
-    pub const fn level(&self) -> u32 {
+    pub(crate) const fn level(&self) -> u32 {
         self.sender.level
     }
 
@@ -205,7 +207,7 @@ impl Connection {
     }
 
     /// Sends a request and receives the response, both within `limit`.
-    pub async fn request(
+    pub(crate) async fn request(
         &mut self,
         message: &Message,
         limit: Duration,
@@ -231,7 +233,7 @@ impl Sender {
     ///
     /// # Errors
     /// The message is too long, which leaves the connection usable, or the connection fails.
-    pub async fn send(&mut self, message: &Message) -> Result<(), ConnectionError> {
+    pub(crate) async fn send(&mut self, message: &Message) -> Result<(), ConnectionError> {
         self.queue(message)?;
         self.flush().await
     }
@@ -240,7 +242,7 @@ impl Sender {
     ///
     /// # Errors
     /// The message is too long and was not queued.
-    pub fn queue(&mut self, message: &Message) -> Result<(), WireError> {
+    pub(crate) fn queue(&mut self, message: &Message) -> Result<(), WireError> {
         message.encode_into(self.level, &mut self.queued)
     }
 
@@ -251,12 +253,12 @@ impl Sender {
 
     /// Bytes that are queued.
     #[must_use]
-    pub fn queued(&self) -> usize {
+    pub(crate) fn queued(&self) -> usize {
         self.queued.len()
     }
 
     /// Sends what is queued.
-    pub async fn flush(&mut self) -> Result<(), ConnectionError> {
+    pub(crate) async fn flush(&mut self) -> Result<(), ConnectionError> {
         // The timeout applies per chunk, so that a slow link does not time out.
         for chunk in self.queued.chunks(BUFFER_RETAINED_BYTES) {
             let sent = async {
@@ -272,7 +274,7 @@ impl Sender {
     }
 
     /// Closes the connection gracefully, so that the peer receives everything sent.
-    pub async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         let closed = with_timeout(IO_TIMEOUT, self.half.close()).await;
         if let Some(Err(err)) = closed {
             log::trace!("cannot close a connection gracefully: {err}");
@@ -285,7 +287,7 @@ impl Receiver {
     ///
     /// # Errors
     /// A timeout, a connection failure or a refusal from the peer.
-    pub async fn receive(&mut self) -> Result<Message, ConnectionError> {
+    pub(crate) async fn receive(&mut self) -> Result<Message, ConnectionError> {
         self.receive_within(IO_TIMEOUT).await
     }
 
@@ -293,7 +295,10 @@ impl Receiver {
     ///
     /// # Errors
     /// As [`Self::receive`].
-    pub async fn receive_within(&mut self, limit: Duration) -> Result<Message, ConnectionError> {
+    pub(crate) async fn receive_within(
+        &mut self,
+        limit: Duration,
+    ) -> Result<Message, ConnectionError> {
         let timed_out = || ConnectionError::Timeout(limit);
         if self.phase.is_single_message() {
             return with_timeout(limit, self.receive_message(Duration::MAX))

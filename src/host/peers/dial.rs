@@ -267,7 +267,7 @@ pub(super) fn set_socket_options(socket: &TcpStream) -> io::Result<()> {
 
 /// Whether the host at `address` is up: it accepts or refuses the connection. This says nothing
 /// about the daemon.
-pub async fn is_host_up(address: SocketAddr, limit: Duration) -> bool {
+pub(crate) async fn is_host_up(address: SocketAddr, limit: Duration) -> bool {
     match with_timeout(limit, Async::<TcpStream>::connect(address)).await {
         Some(Ok(_connected)) => true,
         Some(Err(err)) => err.kind() == io::ErrorKind::ConnectionRefused,

@@ -28,13 +28,13 @@ use crate::model::protocol::peer::{Exchange, Message, Side};
 
 /// Interval at which a node pings the leader. Three missed pings are evidence that the node is
 /// down.
-pub const SESSION_PING_INTERVAL: Duration = Duration::from_millis(400);
+pub(crate) const SESSION_PING_INTERVAL: Duration = Duration::from_millis(400);
 
 /// A session is closed if nothing is received for this long.
-pub const SESSION_TIMEOUT: Duration = Duration::from_millis(1_200);
+pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 /// Keep-alive interval on an idle Raft connection.
-pub const RAFT_PING_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const RAFT_PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long to keep reading after sending has finished. The peer's last messages may still be in
 /// flight, and closing a socket with unread data discards unsent data.
@@ -59,7 +59,7 @@ impl Connection {
     /// Runs the call until the connection fails or the outbox is dropped. `on_message` receives every
     /// message, including pings and pongs, since each proves liveness. Pings are sent and answered
     /// here. After sending finishes or fails, the peer's remaining messages are still read.
-    pub async fn drive(
+    pub(crate) async fn drive(
         self,
         drain: &OutboxReceiver,
         mut on_message: impl FnMut(Message),

@@ -68,7 +68,7 @@ impl Endpoint {
 
     /// Uses these credentials for new connections. Their roots are presented to peers, but the
     /// trusted roots only change through [`Self::trust`].
-    pub fn replace_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
+    pub(crate) fn replace_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
         let current = Arc::new(TlsConfigs::new(credentials, &self.shared.trust)?);
         *self.shared.current.write().unwrap_or_else(PoisonError::into_inner) = current;
         Ok(())
@@ -76,13 +76,13 @@ impl Endpoint {
 
     /// The trust store.
     #[must_use]
-    pub fn trust(&self) -> &Trust {
+    pub(crate) fn trust(&self) -> &Trust {
         &self.shared.trust
     }
 
     /// This node's ID.
     #[must_use]
-    pub fn node(&self) -> NodeId {
+    pub(crate) fn node(&self) -> NodeId {
         self.current().node
     }
 
@@ -101,7 +101,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// The certificate does not chain to a trusted root.
-    pub fn identify_peer(
+    pub(crate) fn identify_peer(
         &self,
         chain: Option<&[CertificateDer<'_>]>,
     ) -> Result<Option<Caller>, PkiError> {

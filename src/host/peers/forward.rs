@@ -23,7 +23,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(FORWARD_IDLE_TIMEOUT.as_secs(
 
 /// Why a forwarded command got no response.
 #[derive(Debug, thiserror::Error)]
-pub enum ForwardError {
+pub(crate) enum ForwardError {
     /// The leader cannot be called.
     #[error("cannot reach the leader")]
     Dial(#[from] DialError),
@@ -34,7 +34,7 @@ pub enum ForwardError {
 
 /// Forwards commands. Each uses one connection exclusively.
 #[derive(Debug)]
-pub struct Forwarder {
+pub(crate) struct Forwarder {
     endpoint: Endpoint,
     idle: Mutex<VecDeque<IdleConnection>>,
 }
@@ -49,7 +49,7 @@ struct IdleConnection {
 impl Forwarder {
     /// Creates a forwarder with an empty pool.
     #[must_use]
-    pub const fn new(endpoint: Endpoint) -> Self {
+    pub(crate) const fn new(endpoint: Endpoint) -> Self {
         Self { endpoint, idle: Mutex::new(VecDeque::new()) }
     }
 
@@ -57,7 +57,7 @@ impl Forwarder {
     ///
     /// # Errors
     /// No response arrived within `deadline`. The command may still have been executed.
-    pub async fn call(
+    pub(crate) async fn call(
         &self,
         leader: NodeId,
         address: SocketAddr,

@@ -33,7 +33,7 @@ pub struct JoinRequest {
 
 /// The credentials and cluster information that a join returns.
 #[derive(Clone)]
-pub struct JoinCredentials {
+pub(crate) struct JoinCredentials {
     /// The verified node credentials.
     pub credentials: Credentials,
     /// Manager addresses.
@@ -54,7 +54,7 @@ impl std::fmt::Debug for JoinCredentials {
 ///
 /// # Errors
 /// See [`DialError`]. A failed join leaves no local state.
-pub async fn join(
+pub(crate) async fn join(
     address: SocketAddr,
     token: &JoinToken,
     key: &NodeKey,
@@ -104,7 +104,7 @@ pub async fn join(
 /// Requests a certificate for a new `key` from the manager at `address`. The caller must persist
 /// the result before using it ([`Credentials::write`], [`Endpoint::replace_credentials`]) and trust its roots
 /// ([`Trust::set_roots`](crate::host::pki::Trust::set_roots)).
-pub async fn renew(
+pub(crate) async fn renew(
     endpoint: &Endpoint,
     address: SocketAddr,
     expected: ExpectedPeer,

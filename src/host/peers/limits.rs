@@ -34,7 +34,7 @@ pub(super) const USER_CONNECTIONS_MAX: usize = 384;
 
 /// The connection limiter. Clones share state.
 #[derive(Clone, Debug, Default)]
-pub struct ConnectionLimits {
+pub(crate) struct ConnectionLimits {
     state: Arc<Mutex<LimitsState>>,
 }
 
@@ -72,7 +72,7 @@ enum Holder {
 
 impl ConnectionLimits {
     /// Sets the known node addresses. Connections from them still have to authenticate.
-    pub fn set_node_addresses(&self, nodes: BTreeSet<IpAddr>) {
+    pub(crate) fn set_node_addresses(&self, nodes: BTreeSet<IpAddr>) {
         self.lock().node_addresses = nodes;
     }
 

@@ -39,7 +39,7 @@ pub struct Incoming {
     permit: ConnectionPermit,
 }
 
-/// An authorised call that awaits [`Self::welcome`] or [`Self::refuse`].
+/// An authorized call that awaits [`Self::welcome`] or [`Self::refuse`].
 #[derive(Debug)]
 pub struct AuthorizedCall {
     pub call: Call,
@@ -99,7 +99,7 @@ impl Listener {
 
     /// The listener's connection limiter.
     #[must_use]
-    pub fn limits(&self) -> ConnectionLimits {
+    pub(crate) fn limits(&self) -> ConnectionLimits {
         self.limits.clone()
     }
 
@@ -137,7 +137,7 @@ impl Listener {
 impl Incoming {
     /// The remote address. It does not prove identity.
     #[must_use]
-    pub const fn address(&self) -> SocketAddr {
+    pub(crate) const fn address(&self) -> SocketAddr {
         self.address
     }
 
@@ -145,7 +145,7 @@ impl Incoming {
     /// [`HANDSHAKE_TIMEOUT`], or earlier if evicted.
     ///
     /// # Errors
-    /// The peer is not authorised for the call. It is sent the reason where possible.
+    /// The peer is not authorized for the call. It is sent the reason where possible.
     pub async fn handshake(self) -> Result<AuthorizedCall, HandshakeError> {
         let evicted = self.permit.evicted();
         let eviction = async {
@@ -190,7 +190,7 @@ impl Incoming {
         let Some(permit) = permit else {
             send_refusal(
                 connection,
-                Refusal::Busy("this node has too many connections to it".into()),
+                Refusal::Busy("the calling node has too many open connections".into()),
             )
             .await;
             return Err(HandshakeError::TooManyConnections);
@@ -225,8 +225,8 @@ async fn send_refusal(mut connection: Connection, refusal: Refusal) {
 
 impl AuthorizedCall {
     /// The negotiated protocol version.
-    #[must_use]
-    pub const fn version(&self) -> u16 {
+    #[cfg(test)]
+    pub(super) const fn version(&self) -> u16 {
         self.welcome.version
     }
 
@@ -238,14 +238,14 @@ impl AuthorizedCall {
     }
 
     /// Sends a refusal and closes the connection.
-    pub async fn refuse(self, refusal: Refusal) {
+    pub(crate) async fn refuse(self, refusal: Refusal) {
         send_refusal(self.connection, refusal).await;
     }
 }
 
 impl IncomingCall {
     /// Receives the single request of a join or renewal.
-    pub async fn receive_request(&mut self) -> Result<Message, ConnectionError> {
+    pub(crate) async fn receive_request(&mut self) -> Result<Message, ConnectionError> {
         let evicted = self.permit.evicted();
         let eviction = async {
             evicted.await;
@@ -258,7 +258,7 @@ impl IncomingCall {
     ///
     /// # Errors
     /// The connection failed. The client may retry.
-    pub async fn respond(self, response: &Message) -> Result<(), ConnectionError> {
+    pub(crate) async fn respond(self, response: &Message) -> Result<(), ConnectionError> {
         let Self { mut connection, permit: _permit } = self;
         connection.sender.send(response).await?;
         connection.sender.close().await;

@@ -31,37 +31,38 @@ use std::time::Duration;
 use async_io::Timer;
 
 pub use self::connection::{Connection, ConnectionError, Receiver, Sender};
-pub use self::dial::{DialError, ExpectedPeer, OutgoingCall, is_host_up};
-pub use self::driver::{RAFT_PING_INTERVAL, SESSION_PING_INTERVAL, SESSION_TIMEOUT};
+pub(crate) use self::dial::is_host_up;
+pub use self::dial::{DialError, ExpectedPeer, OutgoingCall};
 pub use self::endpoint::{Clocks, Endpoint};
-pub use self::forward::{ForwardError, Forwarder};
-pub use self::join::{JoinCredentials, JoinRequest, join, renew};
-pub use self::limits::ConnectionLimits;
+pub(crate) use self::forward::Forwarder;
+pub use self::join::JoinRequest;
+pub(crate) use self::join::{JoinCredentials, join, renew};
+pub(crate) use self::limits::ConnectionLimits;
 pub use self::listen::{AuthorizedCall, HandshakeError, Incoming, IncomingCall, Listener};
-pub use self::outbox::{OUTBOX_BYTES_MAX, OUTBOX_FRAMES_MAX, Outbox, OutboxReceiver};
-pub use self::resolve::{RESOLVE_TIMEOUT, ResolveError, resolve};
+pub(crate) use self::outbox::{Outbox, OutboxReceiver};
+pub(crate) use self::resolve::{ResolveError, resolve};
 
 /// The default manager port.
-pub const PORT: u16 = crate::model::address::RPC_PORT;
+pub(crate) const PORT: u16 = crate::model::address::RPC_PORT;
 
 /// TCP connect timeout.
-pub const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for the TLS handshake, and again for the `Hello` exchange.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Read and write timeout on an open connection.
-pub const IO_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for the response to a join or renewal, which the manager first writes to the Raft log.
 /// Together with DNS, dial and handshakes this stays within the user's 20 s timeout.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The leader's idle timeout for command forwarding connections.
-pub const FORWARD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const FORWARD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `work` with a timeout. Returns `None` after `limit`.
-pub async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
     let timer = async {
         Timer::after(limit).await;
         None

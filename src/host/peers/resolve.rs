@@ -7,14 +7,14 @@ use std::time::Duration;
 use super::{PORT, with_timeout};
 
 /// DNS lookup timeout.
-pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum addresses used per name.
 const ADDRESSES_MAX: usize = 4;
 
 /// An address resolution error.
 #[derive(Debug, thiserror::Error)]
-pub enum ResolveError {
+pub(crate) enum ResolveError {
     /// Invalid address syntax.
     #[error("invalid address {0:?} (as in 192.168.1.10:2377 or pi-1:2377)")]
     InvalidAddress(String),
@@ -32,7 +32,7 @@ pub enum ResolveError {
 
 /// Resolves `host`, `host:port` or an IP address. The port defaults to [`PORT`]. Returns at least
 /// one address, in the resolver's order.
-pub async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError> {
+pub(crate) async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     let (host, port) =
         split_host_port(text).ok_or_else(|| ResolveError::InvalidAddress(text.to_owned()))?;
     if let Ok(ip) = host.parse::<IpAddr>() {

@@ -44,7 +44,7 @@ impl Authority {
     ///
     /// # Errors
     /// When the bytes are not a root of a cluster.
-    pub fn from_parts(certificate: Vec<u8>, key: NodeKey) -> Result<Self, PkiError> {
+    pub(crate) fn from_parts(certificate: Vec<u8>, key: NodeKey) -> Result<Self, PkiError> {
         let root = Root::parse(certificate)?;
         let issuer = Issuer::new(root_params(root.cluster()), key.key_pair()?);
         let authority = Self { root, key, issuer };
@@ -60,7 +60,7 @@ impl Authority {
 
     /// The root's private key. Its holder can impersonate any node.
     #[must_use]
-    pub const fn key(&self) -> &NodeKey {
+    pub(crate) const fn key(&self) -> &NodeKey {
         &self.key
     }
 

@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::{NodeKey, PkiError, Root, Trust, VerifiedCertificate};
-use crate::base::time::{Span, Wall};
+use crate::base::time::Wall;
 use crate::host::disk::sealed::{Sealed, Secret};
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::model::encoding::wire::{Frame, Kind};
 use crate::model::node::Role;
-use crate::model::security::validity::CurrentCertificate;
 
 /// File version with a plaintext private key.
 const VERSION_PLAINTEXT: u16 = 1;
@@ -65,7 +64,7 @@ enum StoredCredentials {
 
 /// The part of the file that can be read without the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CredentialsSummary {
+pub(crate) struct CredentialsSummary {
     /// The verified certificate.
     pub verified: VerifiedCertificate,
     /// The private key is sealed.
@@ -97,7 +96,7 @@ impl Credentials {
     ///
     /// # Errors
     /// None of the roots issued the certificate.
-    pub fn with_trusted_roots(&self, roots: Vec<Root>) -> Result<Self, PkiError> {
+    pub(crate) fn with_trusted_roots(&self, roots: Vec<Root>) -> Result<Self, PkiError> {
         Self::new(self.key.clone(), self.certificate.clone(), roots, self.received)
     }
 
@@ -109,7 +108,7 @@ impl Credentials {
 
     /// Path of the credentials file, which only its owner can read.
     #[must_use]
-    pub fn path(data_root: &Path) -> PathBuf {
+    pub(crate) fn path(data_root: &Path) -> PathBuf {
         data_root.join("node/certificate")
     }
 
@@ -142,7 +141,9 @@ impl Credentials {
     }
 
     /// Reads the identity without decrypting the key. Returns `None` if there are no credentials.
-    pub fn read_summary(data_root: &Path) -> Result<Option<CredentialsSummary>, CredentialsError> {
+    pub(crate) fn read_summary(
+        data_root: &Path,
+    ) -> Result<Option<CredentialsSummary>, CredentialsError> {
         let path = Self::path(data_root);
         let (certificate, roots, sealed) = match load(&path)? {
             None => return Ok(None),
@@ -162,7 +163,11 @@ impl Credentials {
     ///
     /// # Errors
     /// The write failed. The previous credentials are then unchanged.
-    pub fn write(&self, data_root: &Path, secret: Option<&Secret>) -> Result<(), CredentialsError> {
+    pub(crate) fn write(
+        &self,
+        data_root: &Path,
+        secret: Option<&Secret>,
+    ) -> Result<(), CredentialsError> {
         let (certificate, received) = (self.certificate.clone(), self.received);
         let roots = self.roots.iter().map(|root| root.der().to_vec()).collect();
         let path = Self::path(data_root);
@@ -181,7 +186,7 @@ impl Credentials {
     }
 
     /// Seals or unseals the stored key. Idempotent.
-    pub fn reseal(
+    pub(crate) fn reseal(
         data_root: &Path,
         secret: Option<&Secret>,
         seal: bool,
@@ -197,13 +202,13 @@ impl Credentials {
     }
 
     #[must_use]
-    pub const fn key(&self) -> &NodeKey {
+    pub(crate) const fn key(&self) -> &NodeKey {
         &self.key
     }
 
     /// The certificate (DER).
     #[must_use]
-    pub fn certificate(&self) -> &[u8] {
+    pub(crate) fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
@@ -214,20 +219,13 @@ impl Credentials {
 
     /// The system time at which the certificate arrived.
     #[must_use]
-    pub const fn received(&self) -> Wall {
+    pub(crate) const fn received(&self) -> Wall {
         self.received
-    }
-
-    /// The input for the renewal decision in `model::security::validity`. `elapsed` is how long
-    /// this process has held the credentials.
-    #[must_use]
-    pub const fn renewal_input(&self, elapsed: Span) -> CurrentCertificate {
-        CurrentCertificate { validity: self.verified.validity, received: self.received, elapsed }
     }
 
     /// The certificate's identity and validity period.
     #[must_use]
-    pub const fn verified(&self) -> VerifiedCertificate {
+    pub(crate) const fn verified(&self) -> VerifiedCertificate {
         self.verified
     }
 }

@@ -86,7 +86,7 @@ impl SigningRequest {
     /// The node ID, derived from the public key. A joining node therefore cannot claim another
     /// node's ID, and a retry with the same key gets the same ID.
     #[must_use]
-    pub fn node(&self) -> NodeId {
+    pub(crate) fn node(&self) -> NodeId {
         let hash = digest(&SHA256, &self.point);
         let (first, _rest) = hash.as_ref().split_first_chunk().expect("32 bytes");
         NodeId::new(u128::from_be_bytes(*first))

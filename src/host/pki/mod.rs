@@ -22,10 +22,11 @@ mod trust;
 
 pub use self::authority::Authority;
 pub use self::credentials::{Credentials, CredentialsError};
-pub use self::der::subject_and_key;
+pub(crate) use self::der::subject_and_key;
 pub use self::key::{NodeKey, SigningRequest};
+pub(crate) use self::trust::VerifiedCertificate;
 pub(crate) use self::trust::digest_of;
-pub use self::trust::{Root, Trust, VerifiedCertificate};
+pub use self::trust::{Root, Trust};
 
 /// An error creating or verifying a key or certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -31,7 +31,7 @@ pub struct Root {
 
 /// A certificate whose chain is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VerifiedCertificate {
+pub(crate) struct VerifiedCertificate {
     pub identity: PeerIdentity,
     /// The validity period, not yet checked against a clock.
     pub validity: Validity,
@@ -61,19 +61,19 @@ impl Root {
 
     /// Its digest, as in the join token.
     #[must_use]
-    pub fn digest(&self) -> RootDigest {
+    pub(crate) fn digest(&self) -> RootDigest {
         digest_of(&self.der)
     }
 
     /// The cluster that this root belongs to.
     #[must_use]
-    pub const fn cluster(&self) -> ClusterId {
+    pub(crate) const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
     /// The validity period. It is not enforced.
     #[must_use]
-    pub const fn validity(&self) -> Validity {
+    pub(crate) const fn validity(&self) -> Validity {
         self.validity
     }
 
@@ -82,7 +82,7 @@ impl Root {
     ///
     /// # Errors
     /// This root did not issue it, or it does not name a node of the root's cluster.
-    pub fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
+    pub(crate) fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
         const MALFORMED: PkiError = PkiError::Malformed { what: "certificate" };
         if certificate.len() > CERTIFICATE_BYTES_MAX {
             return Err(MALFORMED);
@@ -154,7 +154,7 @@ impl Trust {
 
     /// The trusted roots. The first issues new certificates.
     #[must_use]
-    pub fn roots(&self) -> Vec<Root> {
+    pub(crate) fn roots(&self) -> Vec<Root> {
         self.read(|state| state.roots.clone())
     }
 
@@ -162,33 +162,33 @@ impl Trust {
     ///
     /// # Errors
     /// The list is empty, is longer than [`ROOTS_MAX`], or contains another cluster's root.
-    pub fn set_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
+    pub(crate) fn set_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
         check_roots(&roots, self.read(|state| state.roots.first().map(Root::cluster)))?;
         self.write(|state| state.roots = roots);
         Ok(())
     }
 
     /// Replaces the set of removed nodes, which are refused regardless of their certificates.
-    pub fn set_removed(&self, removed: BTreeSet<NodeId>) {
+    pub(crate) fn set_removed(&self, removed: BTreeSet<NodeId>) {
         if self.read(|state| state.removed != removed) {
             self.write(|state| state.removed = removed);
         }
     }
 
     /// Adds a node to the removed set.
-    pub fn add_removed(&self, node: NodeId) {
+    pub(crate) fn add_removed(&self, node: NodeId) {
         self.write(|state| state.removed.extend([node]));
     }
 
     /// Returns up to `limit` removed nodes.
     #[must_use]
-    pub fn removed(&self, limit: usize) -> Vec<NodeId> {
+    pub(crate) fn removed(&self, limit: usize) -> Vec<NodeId> {
         self.read(|state| state.removed.iter().copied().take(limit).collect())
     }
 
     /// Whether a node was removed.
     #[must_use]
-    pub fn is_removed(&self, node: NodeId) -> bool {
+    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
         self.read(|state| state.removed.contains(&node))
     }
 
@@ -197,7 +197,7 @@ impl Trust {
     ///
     /// A newer certificate is accepted, because this store may be behind and that node may be the
     /// leader by now.
-    pub fn set_workers(&self, workers: BTreeMap<NodeId, Wall>) {
+    pub(crate) fn set_workers(&self, workers: BTreeMap<NodeId, Wall>) {
         if self.read(|state| state.workers != workers) {
             self.write(|state| state.workers = workers);
         }
@@ -205,7 +205,7 @@ impl Trust {
 
     /// Whether the node is known to be a worker as of `issued` or later.
     #[must_use]
-    pub fn is_demoted(&self, node: NodeId, issued: Wall) -> bool {
+    pub(crate) fn is_demoted(&self, node: NodeId, issued: Wall) -> bool {
         self.read(|state| state.workers.get(&node).is_some_and(|since| issued <= *since))
     }
 
@@ -214,7 +214,7 @@ impl Trust {
     ///
     /// # Errors
     /// No trusted root issued it, or it does not name a node of the cluster.
-    pub fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
+    pub(crate) fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
         let mut result = Err(PkiError::Untrusted);
         for root in self.roots() {
             result = root.verify(certificate);

@@ -28,7 +28,7 @@ const FREEZERS: [(&str, &str, &str); 2] =
 
 /// The host's cgroup layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CgroupVersion {
+pub(crate) enum CgroupVersion {
     /// One hierarchy for each controller.
     V1,
     /// Like V1, plus a v2 hierarchy without controllers.
@@ -53,7 +53,7 @@ impl Cgroups {
     ///
     /// # Errors
     /// No cgroups are mounted.
-    pub fn detect(parent: &str) -> Result<Self, RuntimeError> {
+    pub(crate) fn detect(parent: &str) -> Result<Self, RuntimeError> {
         let parent = format!("/{}", parent.trim_matches('/'));
         let unified =
             statfs(ROOT).context("inspect", ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC;
@@ -83,19 +83,19 @@ impl Cgroups {
     }
 
     #[must_use]
-    pub const fn version(&self) -> CgroupVersion {
+    pub(crate) const fn version(&self) -> CgroupVersion {
         self.version
     }
 
     /// Whether a controller such as `memory`, `cpu` or `pids` is available.
     #[must_use]
-    pub fn has(&self, controller: &str) -> bool {
+    pub(crate) fn has(&self, controller: &str) -> bool {
         self.hierarchy_of(controller).is_some()
     }
 
     /// Swap can be limited too.
     #[must_use]
-    pub const fn has_swap(&self) -> bool {
+    pub(crate) const fn has_swap(&self) -> bool {
         self.swap
     }
 
@@ -107,7 +107,7 @@ impl Cgroups {
 
     /// The file that counts OOM kills.
     #[must_use]
-    pub fn oom_file(&self, id: &str) -> Option<PathBuf> {
+    pub(crate) fn oom_file(&self, id: &str) -> Option<PathBuf> {
         let name = match self.version {
             CgroupVersion::V2 => "memory.events",
             CgroupVersion::V1 | CgroupVersion::Hybrid => "memory.oom_control",
@@ -118,14 +118,14 @@ impl Cgroups {
     /// A cgroup directory that contains all processes of a container. runc cannot work without the
     /// device hierarchy of version 1.
     #[must_use]
-    pub fn process_cgroup_dir(&self, id: &str) -> Option<PathBuf> {
+    pub(crate) fn process_cgroup_dir(&self, id: &str) -> Option<PathBuf> {
         let unified = (self.version == CgroupVersion::V2).then_some(Path::new(ROOT));
         unified.or_else(|| self.hierarchy_of("devices")).map(|root| self.cgroup_dir(root, id))
     }
 
     /// Thaws a container that was frozen externally, for example by `runc pause`. A frozen process
     /// handles no signals, and on cgroup v1 not even SIGKILL. A no-op if it is not frozen.
-    pub fn thaw(&self, id: &str) -> Result<(), RuntimeError> {
+    pub(crate) fn thaw(&self, id: &str) -> Result<(), RuntimeError> {
         for (root, _) in &self.hierarchies {
             for (name, thawed, thaw_value) in FREEZERS {
                 let path = self.cgroup_dir(root, id).join(name);
@@ -139,13 +139,13 @@ impl Cgroups {
     }
 
     /// Kills all processes in a container's cgroup.
-    pub fn kill(&self, id: &str) -> Result<(), RuntimeError> {
+    pub(crate) fn kill(&self, id: &str) -> Result<(), RuntimeError> {
         self.thaw(id)?;
         self.hierarchies.iter().try_for_each(|(root, _)| kill_all(&self.cgroup_dir(root, id)))
     }
 
     /// Creates a child cgroup without limits, in every hierarchy that contains the container.
-    pub fn create_child(&self, id: &str, name: &str) -> Result<(), RuntimeError> {
+    pub(crate) fn create_child(&self, id: &str, name: &str) -> Result<(), RuntimeError> {
         for (root, _) in &self.hierarchies {
             let parent_dir = self.cgroup_dir(root, id);
             if !parent_dir.exists() {
@@ -169,7 +169,7 @@ impl Cgroups {
     }
 
     /// Kills remaining processes and removes the container's cgroup from every hierarchy.
-    pub fn remove(&self, id: &str) -> Result<(), RuntimeError> {
+    pub(crate) fn remove(&self, id: &str) -> Result<(), RuntimeError> {
         self.thaw(id)?;
         for (root, _) in &self.hierarchies {
             let directory = self.cgroup_dir(root, id);
@@ -183,7 +183,7 @@ impl Cgroups {
 
     /// Removes the daemon's parent cgroup and its ancestors while they are empty, stopping at a
     /// systemd service.
-    pub fn remove_parent(&self) {
+    pub(crate) fn remove_parent(&self) {
         for (root, _) in &self.hierarchies {
             let mut path = self.parent.as_str();
             while let Some((parent_dir, _)) = path.rsplit_once('/')

@@ -42,7 +42,7 @@ impl Source {
                 Ok(Some(Self { _fd: fd, path }))
             }
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP | Errno::EXDEV) => Ok(None),
-            Err(err) => Err(err).context("open the image's", target),
+            Err(err) => Err(err).context("open the image directory", target),
         }
     }
 
@@ -51,8 +51,8 @@ impl Source {
     }
 
     /// Copies the directory's owner and mode to `to`.
-    pub(super) fn copy_owner(&self, to: &Path) -> Result<(), RuntimeError> {
-        copy_owner(&self.path, to)
+    pub(super) fn copy_owner_and_mode(&self, to: &Path) -> Result<(), RuntimeError> {
+        copy_owner_and_mode(&self.path, to)
     }
 
     /// Copies the directory's contents recursively.
@@ -173,7 +173,7 @@ fn c_path(path: &Path) -> io::Result<CString> {
 }
 
 /// Copies the owner and mode of directory `from` to `to`.
-pub(super) fn copy_owner(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+pub(super) fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), RuntimeError> {
     let meta = fs::metadata(from).context("inspect", from)?;
     lchown(to, Some(meta.uid()), Some(meta.gid())).context("change the owner of", to)?;
     fs::set_permissions(to, fs::Permissions::from_mode(meta.mode() & 0o7777))

@@ -85,7 +85,7 @@ pub struct ExitHandle {
 
 /// A chunk of output.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OutputChunk {
+pub(crate) enum OutputChunk {
     /// From stdout or the terminal.
     Stdout(Vec<u8>),
     /// From stderr.
@@ -325,7 +325,7 @@ fn wait_for_start(control: &UnixStream) -> Result<Option<OwnedFd>, ExecError> {
 
 impl Input {
     /// Writes to the process's stdin. Data is discarded once the process has closed it.
-    pub async fn write(&self, mut bytes: &[u8]) {
+    pub(crate) async fn write(&self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             match self.0.write_with(|mut file| file.write(bytes)).await {
                 Ok(count) => bytes = &bytes[count..],
@@ -337,7 +337,7 @@ impl Input {
 
 impl Terminal {
     /// Sets the window size.
-    pub fn resize(&self, window: WindowSize) {
+    pub(crate) fn resize(&self, window: WindowSize) {
         let WindowSize { rows, cols } = window;
         let size = Winsize { ws_row: rows, ws_col: cols, ws_xpixel: 0, ws_ypixel: 0 };
         if let Err(err) = tcsetwinsize(&*self.0, size) {
@@ -348,7 +348,7 @@ impl Terminal {
 
 impl Output {
     /// Returns the next chunk, or `None` when all streams are closed.
-    pub async fn next(&mut self) -> Option<OutputChunk> {
+    pub(crate) async fn next(&mut self) -> Option<OutputChunk> {
         while self.stdout.is_some() || self.stderr.is_some() {
             let (out, err) = (self.stdout.as_deref(), self.stderr.as_deref());
             let out = async { OutputChunk::Stdout(read(out).await) };
@@ -385,7 +385,7 @@ impl ExitHandle {
     }
 
     /// Detaches the process, so that it keeps running after this handle is dropped.
-    pub fn detach(&self) {
+    pub(crate) fn detach(&self) {
         let mut control = self.control.get_ref();
         if let Err(err) = control.write_all(&[DETACH]) {
             log::debug!("cannot detach an exec process that has exited: {err}");

@@ -66,7 +66,7 @@ pub struct ContainerInputs {
 impl ContainerInputs {
     /// The configured host name, or else the short task id.
     #[must_use]
-    pub fn hostname(&self, task: TaskId) -> String {
+    pub(crate) fn hostname(&self, task: TaskId) -> String {
         match self.container.hostname.as_str() {
             "" => task.short(),
             name => name.to_owned(),
@@ -76,7 +76,7 @@ impl ContainerInputs {
     /// The program and its arguments: `Command` replaces the image's entrypoint and with it the
     /// image's command, `Args` replace the image's command.
     #[must_use]
-    pub fn argv(&self) -> Vec<String> {
+    pub(crate) fn argv(&self) -> Vec<String> {
         let (spec, image) = (&self.container, &self.image);
         let (head, tail) = match (spec.command.is_empty(), spec.args.is_empty()) {
             (true, true) => (&image.entrypoint, &image.cmd),
@@ -88,13 +88,13 @@ impl ContainerInputs {
 
     /// The configured user, or else the image's.
     #[must_use]
-    pub fn user(&self) -> &str {
+    pub(crate) fn user(&self) -> &str {
         if self.container.user.is_empty() { &self.image.user } else { &self.container.user }
     }
 
     /// The configured working directory, or else the image's, or else `/`.
     #[must_use]
-    pub fn workdir(&self) -> &str {
+    pub(crate) fn workdir(&self) -> &str {
         match (self.container.dir.as_str(), self.image.workdir.as_str()) {
             ("", "") => "/",
             ("", dir) | (dir, _) => dir,
@@ -103,7 +103,7 @@ impl ContainerInputs {
 
     /// The name of the signal that asks the container to stop.
     #[must_use]
-    pub fn stop_signal(&self) -> &str {
+    pub(crate) fn stop_signal(&self) -> &str {
         match (self.container.stop_signal.as_str(), self.image.stop_signal.as_str()) {
             ("", "") => "SIGTERM",
             ("", signal) | (signal, _) => signal,
@@ -113,7 +113,7 @@ impl ContainerInputs {
     /// The environment: Docker's base, the image's on top, the user's on top of that. A user's
     /// `NAME` without `=` takes the variable away.
     #[must_use]
-    pub fn env(&self, hostname: &str) -> Vec<String> {
+    pub(crate) fn env(&self, hostname: &str) -> Vec<String> {
         const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
         let mut env = vec![PATH.to_owned(), format!("HOSTNAME={hostname}")];
         if self.container.tty {

@@ -28,7 +28,7 @@ impl Runtime {
     ///
     /// # Errors
     /// As [`start`](Self::start).
-    pub fn start_before(
+    pub(crate) fn start_before(
         &self,
         task: TaskId,
         deadline: Option<Instant>,

@@ -58,7 +58,7 @@ mod user;
 pub mod volume;
 mod watch;
 
-pub use self::prepare::check_task_spec;
+pub(crate) use self::prepare::check_task_spec;
 pub use error::RuntimeError;
 pub use inputs::{ContainerInputs, ImageView, Netns};
 pub use probe::ProbeResult;
@@ -269,7 +269,7 @@ impl Runtime {
 
     /// The version string that runc reports.
     #[must_use]
-    pub fn runc_version(&self) -> &str {
+    pub(crate) fn runc_version(&self) -> &str {
         &self.runc.version.text
     }
 

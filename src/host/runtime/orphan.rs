@@ -135,7 +135,11 @@ impl Runtime {
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn record_grace(&self, task: TaskId, grace: Option<Span>) -> Result<(), RuntimeError> {
+    pub(crate) fn record_grace(
+        &self,
+        task: TaskId,
+        grace: Option<Span>,
+    ) -> Result<(), RuntimeError> {
         let path = self.paths(task).stop_grace();
         let text = grace.map(|grace| grace.0.to_string());
         let changed = text.filter(|text| !fs::read_to_string(&path).is_ok_and(|old| old == *text));

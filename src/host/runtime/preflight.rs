@@ -16,7 +16,7 @@ use crate::host::os::tree;
 ///
 /// # Errors
 /// When there is none, or one that is too old.
-pub fn runc_version() -> Result<RuncVersion, RuntimeError> {
+pub(crate) fn runc_version() -> Result<RuncVersion, RuntimeError> {
     Runc::open("runc".as_ref(), "/".as_ref()).map(|runc| runc.version)
 }
 
@@ -25,7 +25,7 @@ pub fn runc_version() -> Result<RuncVersion, RuntimeError> {
 ///
 /// # Errors
 /// Where the kernel has no overlayfs, or none on the file system of `directory`.
-pub fn try_overlay(directory: &Path) -> Result<(), RuntimeError> {
+pub(crate) fn try_overlay(directory: &Path) -> Result<(), RuntimeError> {
     let scratch = directory.join(format!(".skep-trial-{}", std::process::id()));
     let lower = scratch.join("lower");
     let mounted = overlay::create_dir(&lower, 0o700).and_then(|()| {

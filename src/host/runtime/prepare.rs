@@ -337,7 +337,7 @@ struct LogOptions {
 }
 
 /// Checks the settings that otherwise fail only when a node prepares a task.
-pub fn check_task_spec(task: &crate::model::service::TaskSpec) -> Result<(), RuntimeError> {
+pub(crate) fn check_task_spec(task: &crate::model::service::TaskSpec) -> Result<(), RuntimeError> {
     let container = &task.container;
     caps::bounding(&container.cap_add, &container.cap_drop, u64::MAX)?;
     for limit in &container.ulimits {

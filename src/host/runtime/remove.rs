@@ -84,7 +84,7 @@ impl Runtime {
     ///
     /// # Errors
     /// When volumes or tasks cannot be listed.
-    pub fn unused_volumes(&self) -> Result<BTreeSet<String>, RuntimeError> {
+    pub(crate) fn unused_volumes(&self) -> Result<BTreeSet<String>, RuntimeError> {
         let users = self.volume_users()?;
         let mut names: BTreeSet<_> =
             self.volumes.list()?.into_iter().map(|volume| volume.name).collect();

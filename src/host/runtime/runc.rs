@@ -49,7 +49,7 @@ pub(super) enum RuncState {
 
 /// The parsed output of `runc --version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RuncVersion {
+pub(crate) struct RuncVersion {
     /// The text after `runc version`.
     pub text: String,
     number: VersionNumber,
@@ -60,7 +60,7 @@ pub struct RuncVersion {
 impl RuncVersion {
     /// From the output of `runc --version`.
     #[must_use]
-    pub fn parse(output: &str) -> Option<Self> {
+    pub(crate) fn parse(output: &str) -> Option<Self> {
         let mut lines = output.lines();
         let text = lines.next()?.strip_prefix("runc version ")?.trim().to_owned();
         let mut parts = text.split(['.', '-', '+', '~', ' ']).map_while(|part| part.parse().ok());
@@ -75,13 +75,13 @@ impl RuncVersion {
 
     /// New enough to work with.
     #[must_use]
-    pub fn is_supported(&self) -> bool {
+    pub(crate) fn is_supported(&self) -> bool {
         self.number >= VERSION_MIN
     }
 
     /// A log warning that lists this version's known vulnerabilities, if any.
     #[must_use]
-    pub fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         let is_fixed = |fixes: &[VersionNumber]| {
             fixes
                 .iter()

@@ -25,7 +25,7 @@ const PURPOSE: &[u8] = b"skep sealed copy 1";
 
 /// The copies of one node.
 #[derive(Debug)]
-pub struct SealedCopies {
+pub(crate) struct SealedCopies {
     directory: PathBuf,
     key_file: PathBuf,
     /// What the disk should hold, until it does.
@@ -37,7 +37,7 @@ pub struct SealedCopies {
 impl SealedCopies {
     /// Performs no I/O.
     #[must_use]
-    pub fn new(data_root: &Path) -> Self {
+    pub(crate) fn new(data_root: &Path) -> Self {
         Self {
             directory: data_root.join("sealed"),
             key_file: data_root.join("node/sealed.key"),
@@ -48,7 +48,7 @@ impl SealedCopies {
 
     /// Reads the copies. Deletes those that cannot be read, which a manager will send again.
     #[must_use]
-    pub fn load(&self) -> Contents {
+    pub(crate) fn load(&self) -> Contents {
         let mut written = lock(&self.written);
         written.clear();
         let secret = self.read_secret().ok().flatten();
@@ -70,12 +70,12 @@ impl SealedCopies {
     }
 
     /// Sets what the next [`flush`](Self::flush) puts on the disk. Never waits for I/O.
-    pub fn set(&self, contents: Contents) {
+    pub(crate) fn set(&self, contents: Contents) {
         *lock(&self.pending) = Some(contents);
     }
 
     /// Makes the disk match the last [`set`](Self::set). After a failure, the next call tries again.
-    pub fn flush(&self) {
+    pub(crate) fn flush(&self) {
         let mut written = lock(&self.written);
         let Some(desired) = lock(&self.pending).take() else { return };
         if let Err(err) = self.reconcile(&mut written, &desired) {
@@ -91,7 +91,7 @@ impl SealedCopies {
     ///
     /// # Errors
     /// When a file cannot be removed.
-    pub fn clear(&self) -> Result<(), StateFileError> {
+    pub(crate) fn clear(&self) -> Result<(), StateFileError> {
         let mut written = lock(&self.written);
         *lock(&self.pending) = None;
         self.remove_all(&mut written)

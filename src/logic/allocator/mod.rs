@@ -23,10 +23,10 @@ use crate::model::service::{EndpointMode, Port, PublishMode, Service, ServiceSpe
 use crate::model::task::{Address, Task};
 
 /// First and last port that are picked when the user names none (Docker's range).
-pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
+pub(crate) const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
 /// Name of the network of published ports.
-pub const INGRESS: &str = "ingress";
+pub(crate) const INGRESS: &str = "ingress";
 
 /// Addresses at the start of a subnet that are never allocated: the network address.
 const RESERVED_AT_START: u32 = 1;
@@ -155,7 +155,7 @@ pub enum AddressError {
 
 /// Checks that a service's networks exist. One may have been removed since the client looked it up,
 /// or a rollback may refer to a removed one.
-pub fn check_networks(store: &Store, spec: &ServiceSpec) -> Result<(), AddressError> {
+pub(crate) fn check_networks(store: &Store, spec: &ServiceSpec) -> Result<(), AddressError> {
     if let Some(missing) = spec.task.attached_networks().find(|id| store.network(*id).is_none()) {
         return Err(AddressError::NoNetwork(missing));
     }
@@ -171,7 +171,7 @@ pub fn check_networks(store: &Store, spec: &ServiceSpec) -> Result<(), AddressEr
 ///
 /// # Errors
 /// When a port is published and there is no ingress network.
-pub fn network_for<'a>(
+pub(crate) fn network_for<'a>(
     store: &'a Store,
     ports: &[Port],
 ) -> Result<Option<&'a Network>, AddressError> {

@@ -19,15 +19,15 @@ const fn block(a: u8, b: u8, prefix: u8) -> Subnet {
 }
 
 /// Default pools: Docker's, the other private ranges, and carrier-grade NAT (RFC 6598).
-pub const POOLS: [Subnet; 4] =
+pub(crate) const POOLS: [Subnet; 4] =
     [block(10, 0, 8), block(172, 16, 12), block(192, 168, 16), block(100, 64, 10)];
 
 /// Default subnet prefix length, as in Docker.
-pub const PREFIX: u8 = 24;
+pub(crate) const PREFIX: u8 = 24;
 
 /// The pools and initial subnets of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialSubnets {
+pub(crate) struct InitialSubnets {
     pub pools: Vec<Subnet>,
     /// The subnet for tasks that publish ports.
     pub ingress: Subnet,
@@ -38,7 +38,7 @@ pub struct InitialSubnets {
 /// Picks a new cluster's subnets from the `user_pools` pools or the defaults, avoiding the first node's
 /// `routes`. Returns `None` if they do not fit.
 #[must_use]
-pub fn initial_subnets(
+pub(crate) fn initial_subnets(
     user_pools: &[Subnet],
     prefix: u8,
     routes: &[Subnet],
@@ -66,7 +66,7 @@ pub fn initial_subnets(
 
 /// The subnet of a new network; `None` when the pools are used up.
 #[must_use]
-pub fn next_subnet(store: &Store) -> Option<Subnet> {
+pub(crate) fn next_subnet(store: &Store) -> Option<Subnet> {
     let cluster = store.cluster()?;
     let networks = store.networks().map(|network| network.subnet);
     let leftover = leftover_addresses(store).map(|(subnet, _)| subnet);
@@ -115,7 +115,7 @@ fn lowest_free_block(pools: &[Subnet], prefix: u8, taken: &[Subnet]) -> Option<S
 
 /// Describes what already uses addresses in this block, for an error message.
 #[must_use]
-pub fn holder(store: &Store, block: Subnet) -> Option<String> {
+pub(crate) fn holder(store: &Store, block: Subnet) -> Option<String> {
     let network = store.networks().find(|network| network.subnet.overlaps(block));
     let of_network =
         |network: &Arc<Network>| format!("{} of network {}", network.subnet, network.name);

@@ -20,7 +20,7 @@ use crate::model::object::{Object, ObjectId};
 
 /// The rollback window: how long all nodes must support a level, without interruption, before the
 /// leader raises the cluster to it.
-pub const RAISE_AFTER: Span = Span::from_secs(600);
+pub(crate) const RAISE_AFTER: Span = Span::from_secs(600);
 
 /// This release does not support the cluster's feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -133,7 +133,7 @@ impl Manager {
     /// Why the leader refuses a node's session: the node was rolled back to `level` and cannot
     /// decode one of its unfinished tasks.
     #[must_use]
-    pub fn session_refusal(&self, id: NodeId, level: u32) -> Option<String> {
+    pub(crate) fn session_refusal(&self, id: NodeId, level: u32) -> Option<String> {
         if level >= self.log_level() {
             return None;
         }
@@ -151,7 +151,7 @@ impl Manager {
 
     /// A node's name for messages.
     #[must_use]
-    pub fn node_name(&self, id: NodeId) -> String {
+    pub(crate) fn node_name(&self, id: NodeId) -> String {
         self.committed.node(id).map_or_else(|| id.to_string(), |node| node.display_name())
     }
 

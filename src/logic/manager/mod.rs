@@ -44,13 +44,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use self::disk_full::DiskBackoff;
 use self::dispatch::Dispatch;
 use self::feature_level::ScheduledRaise;
-pub use self::feature_level::{RAISE_AFTER, TooOld};
+pub use self::feature_level::TooOld;
 use self::inflight::InFlightQueue;
 use self::io::{Adopted, Command, Config, Input, Output};
 use self::mesh::Mesh;
 pub use self::recover::RecoverError;
 use self::report::Reports;
-pub use self::spec_rules::preview;
+pub(crate) use self::spec_rules::preview;
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time};
@@ -66,10 +66,10 @@ use crate::model::entry::Change;
 use crate::model::node::{NodeDescription, NodeState};
 
 /// Minimum backoff before retrying internal writes after the disk rejected one.
-pub const DISK_BACKOFF_MIN: Span = Span::from_secs(1);
+pub(crate) const DISK_BACKOFF_MIN: Span = Span::from_secs(1);
 
 /// Maximum backoff.
-pub const DISK_BACKOFF_MAX: Span = Span::from_secs(30);
+pub(crate) const DISK_BACKOFF_MAX: Span = Span::from_secs(30);
 
 /// Maximum number of commands queued until a new leader's first entry is applied. Further clients
 /// are asked to retry.
@@ -301,7 +301,7 @@ impl Manager {
 
     /// Whether the cluster's first entry is committed.
     #[must_use]
-    pub const fn is_bootstrapped(&self) -> bool {
+    pub(crate) const fn is_bootstrapped(&self) -> bool {
         self.committed.cluster().is_some()
     }
 
@@ -325,13 +325,13 @@ impl Manager {
 
     /// Each node's state. Only the leader knows these.
     #[must_use]
-    pub fn node_states(&self) -> Vec<(NodeId, NodeState)> {
+    pub(crate) fn node_states(&self) -> Vec<(NodeId, NodeState)> {
         self.committed.nodes().map(|node| (node.id, self.node_state(node.id))).collect()
     }
 
     /// Recent changes to the committed state.
     #[must_use]
-    pub const fn feed(&self) -> &Feed {
+    pub(crate) const fn feed(&self) -> &Feed {
         &self.feed
     }
 

@@ -212,13 +212,13 @@ impl Manager {
 
     /// A node's state as users and the mesh see it.
     #[must_use]
-    pub fn node_state(&self, id: NodeId) -> NodeState {
+    pub(crate) fn node_state(&self, id: NodeId) -> NodeState {
         if self.leader.failover.is_down(id) { NodeState::Down } else { self.leader.nodes.state(id) }
     }
 
     /// When the tasks of a node that is down will be replaced. `None` if they are not waiting.
     #[must_use]
-    pub fn eviction_time(&self, id: NodeId) -> Option<Time> {
+    pub(crate) fn eviction_time(&self, id: NodeId) -> Option<Time> {
         self.leader.failover.eviction_time(id)
     }
 

@@ -10,7 +10,7 @@ use crate::model::service::ServiceSpec;
 
 /// Validates `spec` as the first or next spec of its service, and returns the nodes that satisfy its
 /// constraints. Whether its ports are free and its references exist is left to the caller.
-pub fn preview(view: &View, spec: &ServiceSpec) -> Result<Vec<NodeId>, CommandError> {
+pub(crate) fn preview(view: &View, spec: &ServiceSpec) -> Result<Vec<NodeId>, CommandError> {
     if let Some(current) = view.services.iter().find(|it| it.spec.name == spec.name) {
         check_change(&current.spec, spec).map_err(|error| {
             let remedy =

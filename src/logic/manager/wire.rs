@@ -25,20 +25,20 @@ const VERSION: u16 = 2;
 const DESCRIPTION_VERSION: u16 = 3;
 
 /// Size limit of a command or a response.
-pub const COMMAND_BYTES_MAX: usize = PROPOSAL_BYTES_MAX + (64 << 10);
+pub(crate) const COMMAND_BYTES_MAX: usize = PROPOSAL_BYTES_MAX + (64 << 10);
 
 /// Size limit of a node's assignments, and of a mesh update.
-pub const ASSIGNMENTS_BYTES_MAX: usize = 64 << 20;
+pub(crate) const ASSIGNMENTS_BYTES_MAX: usize = 64 << 20;
 
 /// Largest report.
-pub const REPORT_BYTES_MAX: usize = 16 << 20;
+pub(crate) const REPORT_BYTES_MAX: usize = 16 << 20;
 
 /// Largest description of a node.
-pub const DESCRIPTION_BYTES_MAX: usize = 64 << 10;
+pub(crate) const DESCRIPTION_BYTES_MAX: usize = 64 << 10;
 
 /// A command forwarded to the leader. Retries with the same request id are applied once.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ForwardedCommand {
+pub(crate) struct ForwardedCommand {
     /// The idempotency key.
     pub request: RequestId,
     pub command: Command,
@@ -46,7 +46,7 @@ pub struct ForwardedCommand {
 
 /// The leader's response to a forwarded command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CommandResponse {
+pub(crate) enum CommandResponse {
     /// The object was created.
     Created(Id),
     /// The command succeeded.
@@ -58,7 +58,7 @@ pub enum CommandResponse {
 impl CommandResponse {
     /// Converts a manager's reply to its wire form.
     #[must_use]
-    pub fn new(reply: Result<Reply, CommandError>) -> Self {
+    pub(crate) fn new(reply: Result<Reply, CommandError>) -> Self {
         match reply {
             Ok(Reply::Created { id }) => Self::Created(id),
             // Reads are served locally and never forwarded.
@@ -71,7 +71,7 @@ impl CommandResponse {
     ///
     /// # Errors
     /// The error that the leader returned.
-    pub fn into_reply(self) -> Result<Reply, CommandError> {
+    pub(crate) fn into_reply(self) -> Result<Reply, CommandError> {
         match self {
             Self::Created(id) => Ok(Reply::Created { id }),
             Self::Done => Ok(Reply::Done),
@@ -97,7 +97,10 @@ fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8], limit: usize) -> Result
 ///
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
-pub fn encode_command(forwarded: &ForwardedCommand, level: u32) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn encode_command(
+    forwarded: &ForwardedCommand,
+    level: u32,
+) -> Result<Vec<u8>, CodecError> {
     // An older leader would accept references to secrets and configs, and never deliver them.
     if let Command::CreateService { spec } | Command::UpdateService { spec: Some(spec), .. } =
         &forwarded.command
@@ -112,7 +115,7 @@ pub fn encode_command(forwarded: &ForwardedCommand, level: u32) -> Result<Vec<u8
 ///
 /// # Errors
 /// When the kind, version, length, structure or contained spec is invalid.
-pub fn decode_command(bytes: &[u8]) -> Result<ForwardedCommand, CodecError> {
+pub(crate) fn decode_command(bytes: &[u8]) -> Result<ForwardedCommand, CodecError> {
     let forwarded: ForwardedCommand = decode(Kind::COMMAND, bytes, COMMAND_BYTES_MAX)?;
     if forwarded.request == INTERNAL_REQUEST {
         return Err(CodecError::Wire(WireError::Malformed {
@@ -127,7 +130,10 @@ pub fn decode_command(bytes: &[u8]) -> Result<ForwardedCommand, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
-pub fn encode_response(response: &CommandResponse, level: u32) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn encode_response(
+    response: &CommandResponse,
+    level: u32,
+) -> Result<Vec<u8>, CodecError> {
     encode(Kind::COMMAND_RESPONSE, response, level, COMMAND_BYTES_MAX)
 }
 
@@ -135,7 +141,7 @@ pub fn encode_response(response: &CommandResponse, level: u32) -> Result<Vec<u8>
 ///
 /// # Errors
 /// As [`decode_command`].
-pub fn decode_response(bytes: &[u8]) -> Result<CommandResponse, CodecError> {
+pub(crate) fn decode_response(bytes: &[u8]) -> Result<CommandResponse, CodecError> {
     decode(Kind::COMMAND_RESPONSE, bytes, COMMAND_BYTES_MAX)
 }
 
@@ -143,7 +149,10 @@ pub fn decode_response(bytes: &[u8]) -> Result<CommandResponse, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`ASSIGNMENTS_BYTES_MAX`].
-pub fn encode_assignments(assignments: &Assignments, level: u32) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn encode_assignments(
+    assignments: &Assignments,
+    level: u32,
+) -> Result<Vec<u8>, CodecError> {
     encode(Kind::ASSIGNMENTS, assignments, level, ASSIGNMENTS_BYTES_MAX)
 }
 
@@ -151,7 +160,7 @@ pub fn encode_assignments(assignments: &Assignments, level: u32) -> Result<Vec<u
 ///
 /// # Errors
 /// As [`decode_command`].
-pub fn decode_assignments(bytes: &[u8]) -> Result<Assignments, CodecError> {
+pub(crate) fn decode_assignments(bytes: &[u8]) -> Result<Assignments, CodecError> {
     decode(Kind::ASSIGNMENTS, bytes, ASSIGNMENTS_BYTES_MAX)
 }
 
@@ -159,7 +168,7 @@ pub fn decode_assignments(bytes: &[u8]) -> Result<Assignments, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`ASSIGNMENTS_BYTES_MAX`].
-pub fn encode_mesh(update: &mesh::Update, level: u32) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn encode_mesh(update: &mesh::Update, level: u32) -> Result<Vec<u8>, CodecError> {
     encode(Kind::MESH, update, level, ASSIGNMENTS_BYTES_MAX)
 }
 
@@ -167,7 +176,7 @@ pub fn encode_mesh(update: &mesh::Update, level: u32) -> Result<Vec<u8>, CodecEr
 ///
 /// # Errors
 /// As [`decode_command`].
-pub fn decode_mesh(bytes: &[u8]) -> Result<mesh::Update, CodecError> {
+pub(crate) fn decode_mesh(bytes: &[u8]) -> Result<mesh::Update, CodecError> {
     decode(Kind::MESH, bytes, ASSIGNMENTS_BYTES_MAX)
 }
 
@@ -175,7 +184,7 @@ pub fn decode_mesh(bytes: &[u8]) -> Result<mesh::Update, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`REPORT_BYTES_MAX`].
-pub fn encode_report(report: &Report, level: u32) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn encode_report(report: &Report, level: u32) -> Result<Vec<u8>, CodecError> {
     encode(Kind::REPORT, report, level, REPORT_BYTES_MAX)
 }
 
@@ -183,7 +192,7 @@ pub fn encode_report(report: &Report, level: u32) -> Result<Vec<u8>, CodecError>
 ///
 /// # Errors
 /// As [`decode_command`].
-pub fn decode_report(bytes: &[u8]) -> Result<Report, CodecError> {
+pub(crate) fn decode_report(bytes: &[u8]) -> Result<Report, CodecError> {
     decode(Kind::REPORT, bytes, REPORT_BYTES_MAX)
 }
 
@@ -191,7 +200,7 @@ pub fn decode_report(bytes: &[u8]) -> Result<Report, CodecError> {
 ///
 /// # Errors
 /// When it is longer than [`DESCRIPTION_BYTES_MAX`].
-pub fn encode_description(
+pub(crate) fn encode_description(
     description: &NodeDescription,
     level: u32,
 ) -> Result<Vec<u8>, CodecError> {
@@ -211,7 +220,7 @@ fn encode_description_with_level(
 ///
 /// # Errors
 /// As [`decode_command`].
-pub fn decode_description(bytes: &[u8]) -> Result<(NodeDescription, u32), CodecError> {
+pub(crate) fn decode_description(bytes: &[u8]) -> Result<(NodeDescription, u32), CodecError> {
     let frame = parse_frame(bytes, DESCRIPTION_BYTES_MAX)?;
     let decoded = match frame.version {
         VERSION => frame.decode(Kind::DESCRIPTION, VERSION).map(|description| (description, 1)),

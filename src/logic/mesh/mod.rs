@@ -22,12 +22,12 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use self::servers::name_servers;
+pub(crate) use self::servers::name_servers;
 pub use self::table::{LocalTask, table};
 
 /// Maximum number of records per node; further ones are dropped. The store's limit is reached
 /// first.
-pub const RECORDS_MAX: usize = 1 << 18;
+pub(crate) const RECORDS_MAX: usize = 1 << 18;
 
 /// The key of a mesh record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -155,7 +155,7 @@ impl PublishedPort {
 
     /// The ingress-mode ports that have a published number.
     #[must_use]
-    pub fn ingress_ports(ports: &[Port]) -> Vec<Self> {
+    pub(crate) fn ingress_ports(ports: &[Port]) -> Vec<Self> {
         let ingress =
             ports.iter().filter(|it| it.mode == PublishMode::Ingress && it.published != 0);
         ingress.map(|port| Self::new(port, port.published)).collect()
@@ -190,7 +190,7 @@ impl MeshRecords {
     }
 
     /// The records of one network: services first, then tasks.
-    pub fn in_network(&self, network: NetworkId) -> impl Iterator<Item = &MeshRecord> {
+    pub(crate) fn in_network(&self, network: NetworkId) -> impl Iterator<Item = &MeshRecord> {
         let services = [0, u128::MAX].map(|id| RecordKey::Service(network, ServiceId::new(id)));
         let tasks = [0, u128::MAX].map(|id| RecordKey::Task(network, TaskId::new(id)));
         let all = [services, tasks].into_iter();
@@ -211,7 +211,7 @@ impl MeshRecords {
 
     /// A complete update with all records.
     #[must_use]
-    pub fn full_update(&self) -> Update {
+    pub(crate) fn full_update(&self) -> Update {
         Update { complete: true, put: self.iter().cloned().collect(), ..Update::default() }
     }
 

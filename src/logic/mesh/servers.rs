@@ -9,7 +9,7 @@ use crate::model::service::Dns;
 /// are skipped because no task can reach them. Empty if any server is reachable only by the task
 /// itself: inside the container, or on one of its `networks`.
 #[must_use]
-pub fn name_servers<'a>(
+pub(crate) fn name_servers<'a>(
     dns: Option<&Dns>,
     mut networks: impl Iterator<Item = &'a Network>,
 ) -> Vec<Ipv4Addr> {

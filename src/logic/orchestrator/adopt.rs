@@ -18,7 +18,7 @@ const ERR_STATUS_LOST: &str = "how it ended is not known any more";
 
 /// The successors that a worker created for one task on its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RestartChain {
+pub(crate) struct RestartChain {
     /// The task that the managers know.
     pub base: TaskId,
     /// The base's final status; `None` if the worker has lost it.
@@ -30,7 +30,7 @@ pub struct RestartChain {
 }
 
 /// Stores a chain. Idempotent. Returns false if the chain is rejected.
-pub fn adopt(tx: &mut Transaction<'_>, chain: &RestartChain) -> bool {
+pub(crate) fn adopt(tx: &mut Transaction<'_>, chain: &RestartChain) -> bool {
     let (id, status) = &chain.last;
     if tx.task(*id).is_some() {
         return true;

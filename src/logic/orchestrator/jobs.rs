@@ -20,7 +20,7 @@ use crate::model::task::{Task, TaskState};
 /// The job status after a service is created or updated, which starts the next run. `None` for
 /// other modes.
 #[must_use]
-pub fn next_run(mode: Mode, last: Option<JobStatus>, now: Wall) -> Option<JobStatus> {
+pub(crate) fn next_run(mode: Mode, last: Option<JobStatus>, now: Wall) -> Option<JobStatus> {
     let iteration = last.map_or(0, |last| last.iteration + 1);
     mode.is_job().then_some(JobStatus { iteration, last_execution: now })
 }

@@ -25,13 +25,15 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use self::adopt::{RestartChain, adopt};
-pub use self::nodes::{ORPHAN_AFTER, affected_services, final_status, move_task, orphan_all};
+pub(crate) use self::adopt::{RestartChain, adopt};
+pub(crate) use self::nodes::{
+    ORPHAN_AFTER, affected_services, final_status, move_task, orphan_all,
+};
 pub use self::reaper::limit as history_limit;
-pub use self::restart::{BACKOFF_MAX, is_early_exit};
+pub(crate) use self::restart::{BACKOFF_MAX, is_early_exit};
+pub use self::transaction::Transaction;
 pub(crate) use self::transaction::status;
-pub use self::transaction::{SlotKey, Transaction};
-pub use self::volumes::{drop_obsolete_claims, release as release_volume};
+pub(crate) use self::volumes::{drop_obsolete_claims, release as release_volume};
 
 use crate::base::id::{ServiceId, TaskId};
 use crate::base::time::Time;
@@ -55,7 +57,7 @@ pub struct ServiceState {
 
 impl ServiceState {
     /// Clears the state, which is then rebuilt from the store.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
 }

@@ -36,7 +36,7 @@ use crate::model::task::{LEASE, LEASE_MARGIN, Task, TaskState, TaskStatus};
 
 /// The tasks of a node that has been down this long are orphaned ([`orphan_all`]; swarmkit
 /// `dispatcher` defaultNodeDownPeriod).
-pub const ORPHAN_AFTER: Span = Span::from_secs(24 * 3_600);
+pub(crate) const ORPHAN_AFTER: Span = Span::from_secs(24 * 3_600);
 
 /// Status message of a task whose node no longer meets its requirements.
 const MESSAGE_UNFIT: &str = "task rejected by constraint enforcer";
@@ -168,7 +168,7 @@ fn has_capacity(tx: &Transaction<'_>, node: &Arc<Node>, task: &Task) -> bool {
 /// Maps the final status that a worker reported to the stored one: a task evicted from an
 /// unsuitable node becomes `Rejected`.
 #[must_use]
-pub fn final_status(task: &Task, reported: TaskStatus) -> TaskStatus {
+pub(crate) fn final_status(task: &Task, reported: TaskStatus) -> TaskStatus {
     if reported.state != TaskState::Shutdown || task.status.err != ERR_UNFIT {
         return reported;
     }
@@ -405,7 +405,7 @@ pub(super) fn shut_down_expired(tx: &mut Transaction<'_>, ids: &[TaskId]) {
 ///
 /// Returns false and does nothing during an update, or if the task is not running or must not run
 /// twice.
-pub fn move_task(
+pub(crate) fn move_task(
     tx: &mut Transaction<'_>,
     service: &Service,
     service_state: &mut ServiceState,
@@ -454,7 +454,7 @@ pub(super) fn cancel_failed_moves(tx: &mut Transaction<'_>, service_state: &mut 
 /// Orphans the tasks of a removed or long-down node and releases their addresses. Global tasks that
 /// only wait for the node hold nothing there. A task whose data is on a node that may still return
 /// is kept, because nothing can replace it.
-pub fn orphan_all(tx: &mut Transaction<'_>, node: NodeId) {
+pub(crate) fn orphan_all(tx: &mut Transaction<'_>, node: NodeId) {
     let placed = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned;
     let member = tx.store.node(node).is_some();
     let retained =
@@ -469,7 +469,7 @@ pub fn orphan_all(tx: &mut Transaction<'_>, node: NodeId) {
 /// The services affected by a node change: those with a task on it, and global ones. The caller
 /// adds services with waiting tasks.
 #[must_use]
-pub fn affected_services(store: &Store, node: NodeId) -> BTreeSet<ServiceId> {
+pub(crate) fn affected_services(store: &Store, node: NodeId) -> BTreeSet<ServiceId> {
     let global = store.services().filter(|service| service.spec.mode.is_global());
     let on_node = store.tasks_of_node(node).map(|task| task.service);
     on_node.chain(global.map(|service| service.id)).collect()

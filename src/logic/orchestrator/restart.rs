@@ -35,7 +35,7 @@ pub(super) const FAILURES_BEFORE_BACKOFF: usize = 3;
 pub(super) const BACKOFF_MIN: Span = Span::from_secs(1);
 
 /// Longest delay, unless the policy's own is longer.
-pub const BACKOFF_MAX: Span = Span::from_secs(300);
+pub(crate) const BACKOFF_MAX: Span = Span::from_secs(300);
 
 /// Whether the policy allows replacing tasks that did not exit on their own. As in Swarm, condition
 /// `none` also prevents rescheduling to another node. Jobs are always rescheduled, because they
@@ -191,7 +191,7 @@ fn failed_early(task: &Task, service: &Service, exited: Wall) -> bool {
 
 /// Whether exiting in `state` after running for `ran` (`None`: never started) counts toward the
 /// backoff.
-pub fn is_early_exit(state: TaskState, ran: Option<Span>) -> bool {
+pub(crate) fn is_early_exit(state: TaskState, ran: Option<Span>) -> bool {
     match state {
         TaskState::Rejected => true,
         TaskState::Failed => ran.is_none_or(|ran| ran < STABLE_AFTER),

@@ -25,7 +25,7 @@ use crate::model::volume::{self, NodeVolume, VolumeRecord};
 
 /// Identifies a task's slot: a number, or a node in a global service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SlotKey {
+pub(crate) enum SlotKey {
     /// Of a replicated service.
     Slot(u64),
     /// Of a global service.
@@ -86,14 +86,20 @@ impl<'a> Transaction<'a> {
     /// Sets each node's last contact time. The fallback is the time when the node was first seen
     /// down, which is later and therefore safe.
     #[must_use]
-    pub const fn with_last_contact(mut self, last_contact: &'a BTreeMap<NodeId, Time>) -> Self {
+    pub(crate) const fn with_last_contact(
+        mut self,
+        last_contact: &'a BTreeMap<NodeId, Time>,
+    ) -> Self {
         self.last_contact = Some(last_contact);
         self
     }
 
     /// Node descriptions that the store cannot hold in full during the rollback window.
     #[must_use]
-    pub const fn with_deferred(mut self, deferred: &'a BTreeMap<NodeId, NodeDescription>) -> Self {
+    pub(crate) const fn with_deferred(
+        mut self,
+        deferred: &'a BTreeMap<NodeId, NodeDescription>,
+    ) -> Self {
         self.deferred = Some(deferred);
         self
     }
@@ -154,7 +160,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns a task for modification.
-    pub fn edit(&mut self, id: TaskId) -> Option<&mut Task> {
+    pub(crate) fn edit(&mut self, id: TaskId) -> Option<&mut Task> {
         let store = self.store;
         self.slots = None;
         self.tasks

@@ -133,7 +133,7 @@ impl Location {
 ///
 /// # Errors
 /// The text for the user, if there is nothing to give up.
-pub fn release(
+pub(crate) fn release(
     tx: &mut Transaction<'_>,
     name: &str,
     is_down: impl Fn(NodeId) -> bool,
@@ -168,7 +168,7 @@ pub fn release(
 }
 
 /// Drops the claims on volumes that the node has deleted and that their service no longer mounts.
-pub fn drop_obsolete_claims(tx: &mut Transaction<'_>, node: &Node) {
+pub(crate) fn drop_obsolete_claims(tx: &mut Transaction<'_>, node: &Node) {
     for (name, _) in tx.store.volumes() {
         let mut record = tx.volume(&name);
         let may_mount = |service: &Service| {

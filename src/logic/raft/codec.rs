@@ -71,7 +71,7 @@ pub fn to_record(entry: &Entry) -> Result<wire::Entry, CodecError> {
 ///
 /// # Errors
 /// When the kind is unknown or the payload is malformed.
-pub fn from_record(record: wire::Entry) -> Result<Entry, CodecError> {
+pub(crate) fn from_record(record: wire::Entry) -> Result<Entry, CodecError> {
     let wire::Entry { term, index, data } = record;
     let Frame { kind, version, payload: _ } = parse_frame(&data, RECORD_BYTES_MAX)?;
     let payload = match kind {
@@ -98,7 +98,7 @@ pub fn to_snapshot(members: &Members, store: &[u8]) -> Result<Vec<u8>, CodecErro
 ///
 /// # Errors
 /// When the kind is unknown or the payload is malformed.
-pub fn from_snapshot(bytes: &[u8]) -> Result<(Members, Arc<[u8]>), CodecError> {
+pub(crate) fn from_snapshot(bytes: &[u8]) -> Result<(Members, Arc<[u8]>), CodecError> {
     let (frame, _rest) = wire::split(bytes, SNAPSHOT_FRAME_BYTES_MAX).map_err(CodecError::Wire)?;
     if frame.kind == Kind::STORE_SNAPSHOT {
         return Ok((Members::default(), bytes.into()));

@@ -19,10 +19,10 @@ use crate::model::encoding::wire::HardState;
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Largest proposal. One entry may be larger than [`MESSAGE_BYTES_MAX`]: it then travels alone.
-pub const PROPOSAL_BYTES_MAX: usize = 3 << 19;
+pub(crate) const PROPOSAL_BYTES_MAX: usize = 3 << 19;
 
 /// Maximum number of members, including learners.
-pub const MEMBERS_MAX: usize = 15;
+pub(crate) const MEMBERS_MAX: usize = 15;
 
 /// A write's sequence number. Writes become durable in this order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

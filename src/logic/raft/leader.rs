@@ -149,7 +149,7 @@ impl Raft {
     /// Whether the member is active and has responded since this leader's election. Decisions must
     /// not rely on a member that was already down before.
     #[must_use]
-    pub fn has_responded(&self, now: Time, member: NodeId) -> bool {
+    pub(crate) fn has_responded(&self, now: Time, member: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let responded = leader.peers.get(&member).is_some_and(Progress::has_responded);
         member == self.config.id || (responded && self.is_active(now, member))
@@ -167,7 +167,7 @@ impl Raft {
 
     /// Whether a proposal within the size limits would be accepted now.
     #[must_use]
-    pub fn accepts_proposals(&self) -> bool {
+    pub(crate) fn accepts_proposals(&self) -> bool {
         self.may_propose().is_ok()
     }
 

@@ -45,7 +45,7 @@ impl Members {
 
     /// How many of these members are missing from `next`.
     #[must_use]
-    pub fn count_removed(&self, next: &Self) -> usize {
+    pub(crate) fn count_removed(&self, next: &Self) -> usize {
         self.all().into_iter().filter(|id| !next.contains(*id)).count()
     }
 

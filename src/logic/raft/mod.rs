@@ -43,9 +43,6 @@ use std::sync::Arc;
 /// Size limit of a disk write. A single entry may exceed it.
 const WRITE_BYTES_MAX: u64 = 2 << 20;
 
-pub use self::read::READS_MAX;
-pub use self::snapshot::{CHUNK_BYTES_MAX, LOG_BYTES_MAX, SNAPSHOT_BYTES_MAX, TAIL_BYTES};
-
 use self::election::VoteTally;
 use self::follower::FollowerState;
 use self::io::{
@@ -61,10 +58,10 @@ use crate::base::time::{Span, Time};
 use crate::model::encoding::wire::HardState;
 
 /// Messages with a higher term are ignored. Elections cannot realistically reach it.
-pub const TERM_MAX: u64 = 1 << 62;
+pub(crate) const TERM_MAX: u64 = 1 << 62;
 
 /// Highest index accepted from another member.
-pub const INDEX_MAX: u64 = 1 << 62;
+pub(crate) const INDEX_MAX: u64 = 1 << 62;
 
 /// A member's Raft role.
 #[derive(Debug)]
@@ -439,13 +436,15 @@ impl Raft {
 
     /// The membership as of `index`, for a snapshot.
     #[must_use]
-    pub fn members_at(&self, index: u64) -> &Members {
+    #[cfg(test)]
+    pub(crate) fn members_at(&self, index: u64) -> &Members {
         self.log.members_at(index)
     }
 
     /// Term of a retained entry, for a snapshot.
     #[must_use]
-    pub fn term_at(&self, index: u64) -> Option<u64> {
+    #[cfg(test)]
+    pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         self.log.term(index)
     }
 
@@ -458,7 +457,7 @@ impl Raft {
     /// The last durable index. The commit index may be ahead of it if a quorum outpaces this disk;
     /// snapshots may cover only durable entries.
     #[must_use]
-    pub const fn durable_index(&self) -> u64 {
+    pub(crate) const fn durable_index(&self) -> u64 {
         self.writes.durable()
     }
 
@@ -470,7 +469,8 @@ impl Raft {
 
     /// Index of the first retained entry.
     #[must_use]
-    pub const fn first_index(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) const fn first_index(&self) -> u64 {
         self.log.base() + 1
     }
 
@@ -488,7 +488,7 @@ impl Raft {
     }
 
     /// Raises the epoch to the store's. A lower one is ignored.
-    pub fn set_epoch(&mut self, epoch: u64) {
+    pub(crate) fn set_epoch(&mut self, epoch: u64) {
         self.config.epoch = self.config.epoch.max(epoch);
     }
 }

@@ -10,7 +10,7 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Time;
 
 /// Limit on pending reads, on a leader and on a follower each. Further reads fail immediately.
-pub const READS_MAX: usize = 1_024;
+pub(crate) const READS_MAX: usize = 1_024;
 
 /// The origin of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

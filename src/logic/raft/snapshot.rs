@@ -11,17 +11,17 @@ use crate::model::encoding::wire;
 use crate::model::encoding::wire::HardState;
 
 /// Maximum chunk size.
-pub const CHUNK_BYTES_MAX: usize = 256 << 10;
+pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// Larger snapshots are ignored, since they could not be stored.
-pub const SNAPSHOT_BYTES_MAX: u64 = wire::SNAPSHOT_BYTES_MAX as u64;
+pub(crate) const SNAPSHOT_BYTES_MAX: u64 = wire::SNAPSHOT_BYTES_MAX as u64;
 
 /// Bytes of entries retained after compaction, for slightly lagging followers.
-pub const TAIL_BYTES: u64 = 256 << 10;
+pub(crate) const TAIL_BYTES: u64 = 256 << 10;
 
 /// Bytes of entries retained while a follower receives an older snapshot, so that it can continue
 /// from there. Beyond this they are compacted, and it needs a new snapshot.
-pub const LOG_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// A snapshot's identity. Chunks of different snapshots are never combined.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use crate::model::node::{Node, Role};
 
 /// An invalid constraint. `Display` gives Swarm's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConstraintError {
+pub(crate) enum ConstraintError {
     /// Neither `==` nor `!=`.
     #[error("constraint expected one operator from ==, !=")]
     Operator,
@@ -36,7 +36,7 @@ const ENGINE_LABEL_PREFIX: &str = "engine.labels.";
 
 /// One constraint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Constraint<'a> {
+pub(crate) struct Constraint<'a> {
     key: &'a str,
     equal: bool,
     value: &'a str,
@@ -47,7 +47,7 @@ impl<'a> Constraint<'a> {
     ///
     /// # Errors
     /// With Swarm's text if it is malformed.
-    pub fn parse(text: &'a str) -> Result<Self, ConstraintError> {
+    pub(crate) fn parse(text: &'a str) -> Result<Self, ConstraintError> {
         let (key, equal, value) = match (text.split_once("=="), text.split_once("!=")) {
             (Some((key, value)), None) => (key, true, value),
             (None, Some((key, value))) => (key, false, value),
@@ -75,7 +75,7 @@ impl<'a> Constraint<'a> {
     ///
     /// # Errors
     /// Lists the valid keys.
-    pub fn check(&self) -> Result<(), ConstraintError> {
+    pub(crate) fn check(&self) -> Result<(), ConstraintError> {
         let key = self.key.to_ascii_lowercase();
         let label = [NODE_LABEL_PREFIX, ENGINE_LABEL_PREFIX]
             .iter()
@@ -90,7 +90,7 @@ impl<'a> Constraint<'a> {
     /// Whether the node satisfies the constraint. A missing label compares as empty; an unknown key
     /// matches no node.
     #[must_use]
-    pub fn matches(&self, node: &Node) -> bool {
+    pub(crate) fn matches(&self, node: &Node) -> bool {
         let compare = |actual: &str| actual.eq_ignore_ascii_case(self.value) == self.equal;
         let label = |labels: &crate::model::service::Labels, key: &str| {
             compare(labels.get(key).map_or("", String::as_str))
@@ -146,7 +146,7 @@ fn address_matches(expected: &str, actual: &str) -> Option<bool> {
 
 /// Normalizes architecture aliases.
 #[must_use]
-pub fn normalize_arch(arch: &str) -> &str {
+pub(crate) fn normalize_arch(arch: &str) -> &str {
     match arch {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

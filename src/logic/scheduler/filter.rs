@@ -152,7 +152,7 @@ fn supports_platform(node: &Node, task: &TaskSpec) -> bool {
 /// Whether the node lists all of the task's devices. Nodes also list directories that contain
 /// devices.
 #[must_use]
-pub fn has_devices(node: &Node, task: &TaskSpec) -> bool {
+pub(crate) fn has_devices(node: &Node, task: &TaskSpec) -> bool {
     fn parts(path: &str) -> impl Iterator<Item = &str> {
         path.split('/').filter(|part| !matches!(*part, "" | "."))
     }

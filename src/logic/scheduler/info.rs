@@ -11,7 +11,7 @@ use crate::model::task::Task;
 
 /// A node and the resources held by its unfinished tasks.
 #[derive(Clone, Debug)]
-pub struct NodeInfo {
+pub(crate) struct NodeInfo {
     pub(super) node: Arc<Node>,
     pub(super) state: NodeState,
     pub(super) tasks: u64,

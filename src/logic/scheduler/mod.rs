@@ -20,30 +20,30 @@ pub mod rebalance;
 #[cfg(test)]
 mod tests;
 
-pub use self::filter::has_devices;
-pub use self::info::NodeInfo;
-pub use self::nodes::{NodeTable, reservations_still_fit};
+pub(crate) use self::filter::has_devices;
+pub(crate) use self::info::NodeInfo;
+pub use self::nodes::NodeTable;
+pub(crate) use self::nodes::reservations_still_fit;
 pub use self::overlay::Overlay;
-pub use self::rank::SPREAD_MAX;
 pub use self::rebalance::rebalance;
 
 use crate::base::time::Span;
 
 /// Maximum number of unfinished tasks per node.
-pub const TASKS_PER_NODE_MAX: u64 = 1_000;
+pub(crate) const TASKS_PER_NODE_MAX: u64 = 1_000;
 
 /// A node ranks last if a service's version failed this often on it within [`FAILURES_WINDOW`]
 /// (swarmkit `scheduler.maxFailures`).
 pub const FAILURES_MAX: usize = 5;
 
 /// Failures older than this do not count (swarmkit `scheduler.monitorFailures`).
-pub const FAILURES_WINDOW: Span = Span::from_secs(300);
+pub(crate) const FAILURES_WINDOW: Span = Span::from_secs(300);
 
 /// Message of a task that waits for a node.
-pub const MESSAGE_PENDING: &str = "pending task scheduling";
+pub(crate) const MESSAGE_PENDING: &str = "pending task scheduling";
 
 /// Message of a task that was given a node.
-pub const MESSAGE_ASSIGNED: &str = "scheduler assigned task to node";
+pub(crate) const MESSAGE_ASSIGNED: &str = "scheduler assigned task to node";
 
 /// Message of a global service's task that may run on its node.
-pub const MESSAGE_CONFIRMED: &str = "scheduler confirmed task can run on preassigned node";
+pub(crate) const MESSAGE_CONFIRMED: &str = "scheduler confirmed task can run on preassigned node";

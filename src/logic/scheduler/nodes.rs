@@ -51,7 +51,7 @@ impl NodeTable {
 
     /// Rebuilds the table after a failed write or a snapshot restore. Node states and memory use
     /// are kept.
-    pub fn reset(&mut self, store: &Store) {
+    pub(crate) fn reset(&mut self, store: &Store) {
         let (states, memory) = (std::mem::take(&mut self.states), std::mem::take(&mut self.memory));
         *self = Self { states, memory, ..Self::default() };
         self.load(store);
@@ -108,12 +108,13 @@ impl NodeTable {
 
     /// All states that were set, by node.
     #[must_use]
-    pub const fn states(&self) -> &BTreeMap<NodeId, NodeState> {
+    #[cfg(test)]
+    pub(crate) const fn states(&self) -> &BTreeMap<NodeId, NodeState> {
         &self.states
     }
 
     /// Sets the node's reported memory use.
-    pub fn set_memory(&mut self, id: NodeId, memory: u8) {
+    pub(crate) fn set_memory(&mut self, id: NodeId, memory: u8) {
         self.memory.insert(id, memory);
         if let Some(info) = self.infos.get_mut(&id) {
             info.set_memory_tenths(memory);
@@ -231,7 +232,7 @@ impl NodeTable {
 
 /// Whether the node can still honor the reservations of task `id` after those of the tasks before
 /// it. Tasks that no longer fit, and pending tasks, hold nothing.
-pub fn reservations_still_fit<'a>(
+pub(crate) fn reservations_still_fit<'a>(
     node: &Arc<Node>,
     tasks: impl IntoIterator<Item = &'a Arc<Task>>,
     id: TaskId,

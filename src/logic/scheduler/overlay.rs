@@ -66,7 +66,7 @@ impl<'a> Overlay<'a> {
     }
 
     /// Overrides the table's version of a task.
-    pub fn put(&mut self, task: &Task) {
+    pub(crate) fn put(&mut self, task: &Task) {
         self.release_task(task.id);
         if is_placed(task) {
             self.add_task(task);
@@ -74,7 +74,7 @@ impl<'a> Overlay<'a> {
     }
 
     /// Releases a task's resources.
-    pub fn release_task(&mut self, id: TaskId) {
+    pub(crate) fn release_task(&mut self, id: TaskId) {
         let old = match self.tasks.get_mut(&id) {
             Some(modified) => modified.take(),
             None => self.nodes.counted(id).map(|task| task.as_ref().clone()),
@@ -126,7 +126,7 @@ impl<'a> Overlay<'a> {
     ///
     /// # Errors
     /// Why no node fits, in Swarm's wording, for the task's status.
-    pub fn place(&mut self, task: &mut Task) -> Result<NodeId, String> {
+    pub(crate) fn place(&mut self, task: &mut Task) -> Result<NodeId, String> {
         self.release_task(task.id);
         if self.group.as_ref().is_none_or(|group| !group.matches(task)) {
             self.group = Some(self.build_group(task));
@@ -157,7 +157,7 @@ impl<'a> Overlay<'a> {
     ///
     /// # Errors
     /// The text for the task's status.
-    pub fn place_among(
+    pub(crate) fn place_among(
         &mut self,
         nodes: &[NodeId],
         task: &mut Task,
@@ -184,7 +184,7 @@ impl<'a> Overlay<'a> {
 
     /// Whether a placed task fits on its node beside all other tasks there.
     #[must_use]
-    pub fn fits_without_replacing(&self, task: &Task) -> bool {
+    pub(crate) fn fits_without_replacing(&self, task: &Task) -> bool {
         let max = task.spec.placement.max_replicas;
         let node = task.node.and_then(|node| self.info_without(node, task.service, &[task.id]));
         node.is_some_and(|(info, service_tasks)| {
@@ -195,7 +195,7 @@ impl<'a> Overlay<'a> {
     /// Whether this version of the task's service has failed so often on the node that other nodes
     /// are preferred.
     #[must_use]
-    pub fn has_repeated_failures(&self, node: NodeId, task: &Task) -> bool {
+    pub(crate) fn has_repeated_failures(&self, node: NodeId, task: &Task) -> bool {
         self.nodes.failures(node, task, self.now) > 0
     }
 
@@ -287,7 +287,7 @@ impl<'a> Overlay<'a> {
     /// Whether the node is eligible for a global service: it is neither down nor drained, and
     /// satisfies the constraints, platforms and devices.
     #[must_use]
-    pub fn is_eligible(&self, node: NodeId, task: &TaskSpec) -> bool {
+    pub(crate) fn is_eligible(&self, node: NodeId, task: &TaskSpec) -> bool {
         self.nodes.infos().get(&node).is_some_and(|info| filter::eligible(info, task))
     }
 

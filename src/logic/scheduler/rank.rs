@@ -7,7 +7,7 @@ use crate::base::id::NodeId;
 use crate::model::node::Node;
 
 /// Placement preferences beyond this many are ignored.
-pub const SPREAD_MAX: usize = 16;
+pub(crate) const SPREAD_MAX: usize = 16;
 
 /// A node's rank for a task; lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

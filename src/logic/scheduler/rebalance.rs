@@ -23,10 +23,10 @@ use crate::model::service::{Mode, MountKind, OnDisconnect, Service, TaskSpec, Up
 use crate::model::task::{Task, TaskState};
 
 /// Interval between moves, and between checks while a service has not settled.
-pub const REBALANCE_INTERVAL: Span = Span::from_secs(60);
+pub(crate) const REBALANCE_INTERVAL: Span = Span::from_secs(60);
 
 /// How long a move whose successor is not running blocks other moves.
-pub const MOVE_TIMEOUT: Span = Span::from_secs(600);
+pub(crate) const MOVE_TIMEOUT: Span = Span::from_secs(600);
 
 /// The last move. It is held in memory only, so a new leader has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,11 +12,11 @@ use super::{Applied, Effect, Store, Stored};
 
 /// Maximum number of buffered events; the oldest are evicted. Each keeps an old object alive, about
 /// 2 KiB.
-pub const FEED_EVENTS_MAX: usize = 512;
+pub(crate) const FEED_EVENTS_MAX: usize = 512;
 
 /// Maximum bytes of services, tasks, secrets, configs and resources held by buffered events; the
 /// oldest are evicted.
-pub const FEED_PAYLOAD_BYTES_MAX: usize = 4 << 20;
+pub(crate) const FEED_PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 /// One write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,14 +32,14 @@ pub struct Event {
 /// The requested events were evicted. The watcher must reread the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("changes up to entry {floor} are no longer retained")]
-pub struct Lagged {
+pub(crate) struct Lagged {
     /// The oldest index that can still be requested.
     pub floor: u64,
 }
 
 /// The most recent events.
 #[derive(Clone, Debug)]
-pub struct Feed {
+pub(crate) struct Feed {
     events: VecDeque<Event>,
     /// The buffer holds every event of the entries after this index.
     floor: u64,
@@ -49,12 +49,12 @@ pub struct Feed {
 impl Feed {
     /// Creates an empty feed that starts at the store's current index.
     #[must_use]
-    pub const fn new(store: &Store) -> Self {
+    pub(crate) const fn new(store: &Store) -> Self {
         Self { events: VecDeque::new(), floor: store.index(), payload_bytes: 0 }
     }
 
     /// Records the changes of the entry at `index`.
-    pub fn record(&mut self, index: u64, applied: &Applied) {
+    pub(crate) fn record(&mut self, index: u64, applied: &Applied) {
         for (effect, before) in applied.effects.iter().zip(&applied.before) {
             let event = Event { index, before: before.clone(), after: effect.stored() };
             // Removing a nonexistent object produces no event.
@@ -75,7 +75,7 @@ impl Feed {
     ///
     /// # Errors
     /// Returns [`Lagged`] if any of them were evicted.
-    pub fn since(&self, index: u64) -> Result<impl Iterator<Item = &Event>, Lagged> {
+    pub(crate) fn since(&self, index: u64) -> Result<impl Iterator<Item = &Event>, Lagged> {
         if index < self.floor {
             return Err(Lagged { floor: self.floor });
         }

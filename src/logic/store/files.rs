@@ -34,7 +34,7 @@ impl Store {
     ///
     /// # Errors
     /// With swarmkit's text for those that are missing.
-    pub fn check_files(&self, container: &ContainerSpec) -> Result<(), String> {
+    pub(crate) fn check_files(&self, container: &ContainerSpec) -> Result<(), String> {
         for kind in [PayloadKind::Secret, PayloadKind::Config] {
             let files = container.files().filter(|file| file.kind == kind);
             let missing = files.filter(|file| self.name_of(&file.key) != Some(file.name));

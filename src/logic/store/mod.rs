@@ -20,7 +20,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 pub use self::apply::{Applied, ApplyResult, Effect};
-pub use self::feed::{Event, FEED_EVENTS_MAX, FEED_PAYLOAD_BYTES_MAX, Feed, Lagged};
+pub use self::feed::Event;
+pub(crate) use self::feed::Feed;
 use self::index::Index;
 pub use self::snapshot::SnapshotError;
 pub use self::stored::Stored;
@@ -41,7 +42,7 @@ use crate::model::volume::{self, VolumeRecord};
 
 /// Number of request results cached for deduplication. A retry of an older request is treated as
 /// new.
-pub const RESULT_CACHE_MAX: usize = 4_096;
+pub(crate) const RESULT_CACHE_MAX: usize = 4_096;
 
 /// The request id of entries that the manager proposes itself. Their results are not cached.
 pub const INTERNAL_REQUEST: RequestId = RequestId::new(0);
@@ -142,7 +143,7 @@ impl Store {
     }
 
     #[must_use]
-    pub fn network_named(&self, name: &str) -> Option<&Arc<Network>> {
+    pub(crate) fn network_named(&self, name: &str) -> Option<&Arc<Network>> {
         self.indexes.network_names.get(name).find_map(|id| self.networks.get(&id))
     }
 
@@ -157,13 +158,13 @@ impl Store {
     }
 
     #[must_use]
-    pub fn service_named(&self, name: &Name) -> Option<&Arc<Service>> {
+    pub(crate) fn service_named(&self, name: &Name) -> Option<&Arc<Service>> {
         self.indexes.service_names.get(name).find_map(|id| self.services.get(&id))
     }
 
     /// The services whose spec references this network, secret or config, in id order. An object
     /// cannot be removed while it is referenced. Previous specs do not count.
-    pub fn services_using(&self, id: ObjectId) -> impl Iterator<Item = &Arc<Service>> {
+    pub(crate) fn services_using(&self, id: ObjectId) -> impl Iterator<Item = &Arc<Service>> {
         self.indexes.users.get(&id).filter_map(|service| self.services.get(&service))
     }
 
@@ -194,13 +195,21 @@ impl Store {
     }
 
     /// The tasks in a replicated service's slot in id order.
-    pub fn tasks_of_slot(&self, id: ServiceId, slot: u64) -> impl Iterator<Item = &Arc<Task>> {
+    pub(crate) fn tasks_of_slot(
+        &self,
+        id: ServiceId,
+        slot: u64,
+    ) -> impl Iterator<Item = &Arc<Task>> {
         let slot: Slot = (id, slot, None);
         self.indexes.tasks_by_slot.get(&slot).filter_map(|task| self.tasks.get(&task))
     }
 
     /// The tasks of a global service on a node in id order.
-    pub fn tasks_of_global(&self, id: ServiceId, node: NodeId) -> impl Iterator<Item = &Arc<Task>> {
+    pub(crate) fn tasks_of_global(
+        &self,
+        id: ServiceId,
+        node: NodeId,
+    ) -> impl Iterator<Item = &Arc<Task>> {
         let slot: Slot = (id, 0, Some(node));
         self.indexes.tasks_by_slot.get(&slot).filter_map(|task| self.tasks.get(&task))
     }
@@ -216,7 +225,7 @@ impl Store {
     }
 
     #[must_use]
-    pub fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
+    pub(crate) fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
         self.indexes.secret_names.get(name).find_map(|id| self.secrets.get(&id))
     }
 
@@ -231,7 +240,7 @@ impl Store {
     }
 
     #[must_use]
-    pub fn config_named(&self, name: &str) -> Option<&Arc<Config>> {
+    pub(crate) fn config_named(&self, name: &str) -> Option<&Arc<Config>> {
         self.indexes.config_names.get(name).find_map(|id| self.configs.get(&id))
     }
 
@@ -241,7 +250,7 @@ impl Store {
     }
 
     #[must_use]
-    pub fn resource(&self, id: ResourceId) -> Option<&Arc<Resource>> {
+    pub(crate) fn resource(&self, id: ResourceId) -> Option<&Arc<Resource>> {
         self.resources.get(&id)
     }
 
@@ -276,7 +285,7 @@ impl Store {
     }
 
     /// The network's leased addresses from `first` upwards, in order.
-    pub fn leases_from(
+    pub(crate) fn leases_from(
         &self,
         network: NetworkId,
         first: Ipv4Addr,

@@ -17,7 +17,7 @@ const EXPANDED_FILE_BYTES_MAX: usize = 4 << 20;
 ///
 /// # Errors
 /// With a message for the task's status.
-pub fn task_files(
+pub(crate) fn task_files(
     container: &ContainerSpec,
     context: &Context<'_>,
     contents: &Contents,

@@ -8,21 +8,21 @@ mod files;
 
 use std::borrow::Cow;
 
-pub use self::files::task_files;
+pub(crate) use self::files::task_files;
 use crate::base::id::NodeId;
 use crate::model::node::NodeDescription;
 use crate::model::service::{ContainerSpec, MountKind};
 use crate::model::task::Task;
 
 /// Maximum size of an expanded template.
-pub const EXPANDED_BYTES_MAX: usize = 64 << 10;
+pub(crate) const EXPANDED_BYTES_MAX: usize = 64 << 10;
 
 /// The whitespace that Go's trim markers remove.
 const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// Why a template cannot be expanded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TemplateError {
+pub(crate) enum TemplateError {
     /// `{{` without `}}`.
     #[error("template: expansion:1: unclosed action")]
     Unclosed,
@@ -60,7 +60,7 @@ pub struct Context<'a> {
 ///
 /// # Errors
 /// Returns Docker's error for an invalid template.
-pub fn expand(text: &str, context: Option<&Context<'_>>) -> Result<String, TemplateError> {
+pub(crate) fn expand(text: &str, context: Option<&Context<'_>>) -> Result<String, TemplateError> {
     let resolved = |action| evaluate(action, context).map(|text| text.into_bytes().into());
     let bytes =
         expand_with(text, EXPANDED_BYTES_MAX, resolved).map_err(|(_offset, error)| error)?;
@@ -177,7 +177,7 @@ fn uname_arch(arch: &str) -> &str {
 
 /// `service.slot.task`, or `service.node.task` in a global service: also the container's name.
 #[must_use]
-pub fn task_name(task: &Task) -> String {
+pub(crate) fn task_name(task: &Task) -> String {
     let (service, id) = (&task.service_name, task.id);
     match (task.slot, task.node) {
         (0, Some(node)) => format!("{service}.{node}.{id}"),
@@ -189,7 +189,7 @@ pub fn task_name(task: &Task) -> String {
 ///
 /// # Errors
 /// Returns the message with which Docker rejects the service creation.
-pub fn expand_container(
+pub(crate) fn expand_container(
     container: &ContainerSpec,
     context: Option<&Context<'_>>,
 ) -> Result<ContainerSpec, String> {

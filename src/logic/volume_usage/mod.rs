@@ -85,7 +85,11 @@ fn patterns(view: &View, service: &Service, spec: &ServiceSpec, node: NodeId) ->
 
 /// Those of a node's volumes that the current or the previous spec of a service mounts, in any slot.
 #[must_use]
-pub fn referenced(view: &View, node: NodeId, mut names: BTreeSet<String>) -> BTreeSet<String> {
+pub(crate) fn referenced(
+    view: &View,
+    node: NodeId,
+    mut names: BTreeSet<String>,
+) -> BTreeSet<String> {
     let mut all = Vec::new();
     for service in &view.services {
         for spec in [&service.spec].into_iter().chain(service.previous_spec.as_deref()) {
@@ -142,7 +146,7 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
 
 /// The services with a task that can run only on this node, each with a volume that pins it.
 #[must_use]
-pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
+pub(crate) fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
     let mut pinned = BTreeSet::new();
     for task in view.tasks.iter().filter(|task| task.should_run()) {
         let Some(service) = view.services.iter().find(|service| service.id == task.service) else {
@@ -170,7 +174,7 @@ pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
 
 /// The warning for a spec whose start-first order has no effect because of a volume.
 #[must_use]
-pub fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
+pub(crate) fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
     let starts_first =
         spec.update.iter().chain(&spec.rollback).any(|it| it.order == UpdateOrder::StartFirst);
     if !starts_first || spec.mode == (Mode::Replicated { replicas: 0 }) {
@@ -187,7 +191,7 @@ pub fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
 
 /// The warning for an unconstrained spec that is about to claim one of several copies of a volume.
 #[must_use]
-pub fn ambiguous_copy_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
+pub(crate) fn ambiguous_copy_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
     if spec.mode == (Mode::Replicated { replicas: 0 })
         || !spec.task.placement.constraints.is_empty()
     {

@@ -43,7 +43,7 @@ impl Worker {
                         && stopping_writers.blocks(&state.task) => {}
                 Step::Act(ActionKind::Prepare) if self.files.is_missing_files_for(&state.task) => {
                     if !self.session.is_open() {
-                        self.files.explain_wait(state, now, out);
+                        self.files.report_missing_file(state, now, out);
                     }
                 }
                 // The previous holder of the address is being removed, which triggers another pass.

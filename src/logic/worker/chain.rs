@@ -7,7 +7,7 @@
 //! when the daemon restarts, which can only undercount attempts.
 //!
 //! A successor has its base's slot, address and mounts, and the id that the managers would also
-//! give it ([`TaskId::successor`]). Its record names its base before anything else is created. By
+//! give it ([`TaskId::successor`]). Its record is written before anything else is created. By
 //! then, only the log and exit record of its predecessor remain on the host.
 //!
 //! **Invariants:** only the newest task of a chain can be non-terminal. A base's address is
@@ -34,7 +34,7 @@ use crate::model::service::{RestartCondition, RestartPolicy};
 use crate::model::task::{Task, TaskState, TaskStatus};
 
 /// Terminated successors kept per chain for the report; the oldest are dropped.
-pub const CHAIN_MAX: usize = 5;
+pub(crate) const CHAIN_MAX: usize = 5;
 
 /// Exit times kept per chain for the policy's window. The attempts counted in a window are capped
 /// at this.
@@ -47,7 +47,7 @@ const FAILURES_BEFORE_BACKOFF: u32 = 3;
 const BACKOFF_MIN: Span = Span::from_secs(1);
 
 /// Status message of a successor before it runs.
-pub const MESSAGE_SUCCESSOR: &str = "restarted by its node without a manager";
+pub(crate) const MESSAGE_SUCCESSOR: &str = "restarted by its node without a manager";
 
 /// The successors of one task that no manager has adopted or rejected yet.
 #[derive(Debug, Default)]
@@ -190,7 +190,7 @@ impl Worker {
         if now.mono < due {
             return Some(due);
         }
-        if !state.is_off_host() {
+        if !state.is_cleaned_up() {
             return None;
         }
         let exit_time = state.chain_index.is_some().then_some(state.status.timestamp);

@@ -7,7 +7,7 @@
 //! **Invariant:** a task is never prepared without all of its files.
 //!
 //! `Output::Seal` mirrors these items to encrypted files, which are synced before the task starts.
-//! With autolock the mirror is empty, so after a reboot the task waits for a session. Releases
+//! With autolock nothing is persisted, so after a reboot the task waits for a session. Releases
 //! below feature level 3 ignore references to files, so `Task::required_level` keeps such tasks off
 //! them.
 
@@ -110,7 +110,7 @@ impl FileCache {
     }
 
     /// Records why a task cannot start without a manager.
-    pub(super) fn explain_wait(
+    pub(super) fn report_missing_file(
         &self,
         task_machine: &mut TaskMachine,
         now: Now,

@@ -63,20 +63,14 @@ use crate::model::network::Network;
 use crate::model::protocol::delivery::Contents;
 use crate::model::task::TaskState;
 
-pub use self::chain::{CHAIN_MAX, MESSAGE_SUCCESSOR};
+pub(crate) use self::chain::CHAIN_MAX;
 pub use self::health::HealthCheck;
-pub use self::next_step::{
-    INTERFACE_TIMEOUT, KILL_RETRY_INTERVAL, PORT_BIND_TIMEOUT, ROTATION_LEAVE_TIMEOUT, STOP_GRACE,
-};
-pub use self::routes::{DYNAMIC_PORT_ATTEMPTS_MAX, EPHEMERAL_PORTS};
-pub use self::session::{LEASE_GRACE_MAX, LOCAL_RESTART_DELAY, STARTUP_HOLD, shim_grace};
-pub use self::task_machine::{
-    ERR_LEASE_EXPIRED, MESSAGE_RESTARTED, RETRY_MAX, RETRY_MIN, RETRY_TIMEOUT,
-};
+pub(crate) use self::routes::{DYNAMIC_PORT_ATTEMPTS_MAX, EPHEMERAL_PORTS};
+pub use self::session::shim_grace;
 
 /// How long after startup the proxy keeps its existing table while waiting for the first
 /// assignments.
-pub const ROUTE_TABLE_HOLD: Span = Span::from_secs(1);
+pub(crate) const ROUTE_TABLE_HOLD: Span = Span::from_secs(1);
 
 /// The worker state machine.
 #[derive(Debug)]
@@ -178,13 +172,13 @@ impl Worker {
     /// Whether the assignments pass the fence check. A sole manager always passes: no other can
     /// have superseded it, and after a full disk its term may be lower than one it sent before.
     #[must_use]
-    pub fn accepts(&self, assignments: &Assignments) -> bool {
+    pub(crate) fn accepts(&self, assignments: &Assignments) -> bool {
         assignments.fence >= self.fence || self.session.is_single_manager()
     }
 
     /// Adds tasks of earlier runs that were recovered late. Call this before passing the
     /// assignments that include them.
-    pub fn add_recovered(&mut self, now: Now, recovered: &[RecoveredTask]) {
+    pub(crate) fn add_recovered(&mut self, now: Now, recovered: &[RecoveredTask]) {
         for recovered in recovered {
             let state = || TaskMachine::recovered(recovered, now.mono);
             self.tasks.entry(recovered.task.id).or_insert_with(state);
@@ -452,57 +446,5 @@ impl Worker {
         if self.session.take_first_report() || self.report != Report::default() {
             out.push(Output::Report(std::mem::take(&mut self.report)));
         }
-    }
-}
-
-#[cfg(test)]
-mod network_tests {
-    use super::*;
-    use crate::base::id::NodeId;
-    use crate::base::time::Wall;
-    use crate::logic::fixture;
-    use crate::model::node::NodeDescription;
-    use crate::model::task::{Address, Task};
-
-    #[test]
-    fn removed_network_is_kept_while_a_local_task_uses_it() {
-        let (node, description) = (NodeId::new(1), NodeDescription::default());
-        let (recovered, fence) = (Vec::new(), Fence::default());
-        let (single_manager, previous_mesh, sealed) = (false, None, Contents::new());
-        let config = Config {
-            node,
-            description,
-            seed: [0; 32],
-            recovered,
-            fence,
-            single_manager,
-            previous_mesh,
-            sealed,
-        };
-        let now = Now { mono: Time(1), wall: Wall(1) };
-        let mut worker = Worker::new(config, now);
-        let mut assign = |networks: &[u128], tasks: Vec<Task>| {
-            let networks = networks.iter().map(|id| fixture::network(*id, "net", 24));
-            worker.step(
-                now,
-                Input::Assignments(Assignments {
-                    fence,
-                    complete: true,
-                    tasks: tasks.into_iter().map(Arc::new).collect(),
-                    removed: Vec::new(),
-                    networks: networks.map(Arc::new).collect(),
-                    delivery: Default::default(),
-                }),
-                &mut Vec::new(),
-            );
-            worker.networks.keys().map(|id| id.0.0).collect::<Vec<_>>()
-        };
-        let mut task = fixture::task(1, 2);
-        let address = Address { network: NetworkId::new(3), address: [10, 0, 0, 3].into() };
-        // A task that should not run has nothing on the host, so it is removed immediately.
-        (task.desired, task.addresses) = (TaskState::Shutdown, vec![address]);
-        assert_eq!(assign(&[3, 4], vec![task]), [3, 4]);
-        assert_eq!(assign(&[5], Vec::new()), [3, 5], "the task is not gone yet");
-        assert_eq!(assign(&[5], Vec::new()), [5]);
     }
 }

@@ -5,21 +5,21 @@ use crate::base::time::{Span, Time};
 use crate::model::task::Task;
 
 /// Time between the stop signal and SIGKILL when the spec has none.
-pub const STOP_GRACE: Span = Span::from_secs(10);
+pub(crate) const STOP_GRACE: Span = Span::from_secs(10);
 
 /// How long to wait for the proxy to remove a task from the rotation before sending the stop
 /// signal.
-pub const ROTATION_LEAVE_TIMEOUT: Span = Span::from_secs(1);
+pub(crate) const ROTATION_LEAVE_TIMEOUT: Span = Span::from_secs(1);
 
 /// How long to wait for the proxy to confirm a task's ports before starting the task anyway.
-pub const PORT_BIND_TIMEOUT: Span = Span::from_secs(5);
+pub(crate) const PORT_BIND_TIMEOUT: Span = Span::from_secs(5);
 
 /// How long to wait for an interface to get an address before rejecting a task with a port on it.
 /// After a boot, an interface has no address until it is configured.
-pub const INTERFACE_TIMEOUT: Span = Span::from_secs(60);
+pub(crate) const INTERFACE_TIMEOUT: Span = Span::from_secs(60);
 
 /// SIGKILL is sent again after this long; the wait doubles.
-pub const KILL_RETRY_INTERVAL: Span = Span::from_secs(10);
+pub(crate) const KILL_RETRY_INTERVAL: Span = Span::from_secs(10);
 
 /// The longest wait between two SIGKILLs, in doublings of [`KILL_RETRY_INTERVAL`].
 const KILL_DOUBLINGS_MAX: u32 = 6;

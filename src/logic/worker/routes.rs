@@ -24,10 +24,10 @@ use crate::model::service::{Port, PublishMode};
 use crate::model::task::{Address, TaskState};
 
 /// The range for dynamically assigned host-mode ports (the kernel's ephemeral range).
-pub const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32_768..=60_999;
+pub(crate) const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32_768..=60_999;
 
 /// A task is rejected after this many dynamically assigned port numbers were refused.
-pub const DYNAMIC_PORT_ATTEMPTS_MAX: u32 = 8;
+pub(crate) const DYNAMIC_PORT_ATTEMPTS_MAX: u32 = 8;
 
 /// The route table, its inputs and the generation that the proxy applied.
 #[derive(Debug, Default)]

@@ -40,13 +40,13 @@ use crate::model::service::OnDisconnect;
 use crate::model::task::{LEASE, LEASE_GRACE_SHIM, Task};
 
 /// How long after startup to wait for a manager before resuming recovered tasks.
-pub const STARTUP_HOLD: Span = Span::from_secs(2);
+pub(crate) const STARTUP_HOLD: Span = Span::from_secs(2);
 
 /// After this long without a session the worker restarts tasks by itself.
-pub const LOCAL_RESTART_DELAY: Span = Span::from_secs(5);
+pub(crate) const LOCAL_RESTART_DELAY: Span = Span::from_secs(5);
 
 /// Maximum time between the stop signal and SIGKILL when a lease expires.
-pub const LEASE_GRACE_MAX: Span = Span::from_secs(2);
+pub(crate) const LEASE_GRACE_MAX: Span = Span::from_secs(2);
 
 /// The session with the leader.
 #[derive(Debug)]
@@ -168,7 +168,7 @@ pub fn shim_grace(task: &Task) -> Option<Span> {
 impl Worker {
     /// Publishes the lease to the shims if any leased task exists.
     pub(super) fn publish_lease(&mut self, out: &mut Vec<Output>) {
-        if self.tasks.values().any(|state| state.is_leased() && !state.is_off_host())
+        if self.tasks.values().any(|state| state.is_leased() && !state.is_cleaned_up())
             && let Some(until) = self.session.changed_lease()
         {
             out.push(Output::Lease { until });

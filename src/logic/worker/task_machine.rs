@@ -15,21 +15,21 @@ use crate::model::service::{OnDisconnect, RestartCondition};
 use crate::model::task::{Address, Task, TaskState, TaskStatus};
 
 /// Initial delay before retrying a failed action; doubles up to [`RETRY_MAX`].
-pub const RETRY_MIN: Span = Span::from_secs(1);
+pub(crate) const RETRY_MIN: Span = Span::from_secs(1);
 
 /// Maximum retry delay.
-pub const RETRY_MAX: Span = Span::from_secs(60);
+pub(crate) const RETRY_MAX: Span = Span::from_secs(60);
 
 /// While connected, the worker gives up on a task that it could not create or start for this long.
 /// The manager may have another node for it, and an update may be waiting for it. With doubling
 /// delays, this is the sixth attempt.
-pub const RETRY_TIMEOUT: Span = Span::from_secs(30);
+pub(crate) const RETRY_TIMEOUT: Span = Span::from_secs(30);
 
 /// Status message of a task that was restarted under the same id after a reboot.
-pub const MESSAGE_RESTARTED: &str = "restarted after reboot";
+pub(crate) const MESSAGE_RESTARTED: &str = "restarted after reboot";
 
 /// Error of a task that was stopped because its lease expired.
-pub const ERR_LEASE_EXPIRED: &str = "stopped: no manager was heard (on-disconnect=stop)";
+pub(crate) const ERR_LEASE_EXPIRED: &str = "stopped: no manager was heard (on-disconnect=stop)";
 
 /// Error of a task whose shim died.
 const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the container (exit code unknown)";
@@ -270,11 +270,11 @@ impl TaskMachine {
 
     /// The task has terminated and its addresses can be released.
     pub(super) fn is_cleaned(&self) -> bool {
-        self.is_off_host() && self.is_terminal() && !self.task.addresses.is_empty()
+        self.is_cleaned_up() && self.is_terminal() && !self.task.addresses.is_empty()
     }
 
     /// Nothing on the node holds its addresses.
-    pub(super) fn is_off_host(&self) -> bool {
+    pub(super) fn is_cleaned_up(&self) -> bool {
         matches!(self.host, HostState::Empty | HostState::Cleaned) && self.current_action.is_none()
     }
 

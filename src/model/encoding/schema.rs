@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The feature level of the first release. Every node reads it.
-pub const BASE_LEVEL: u32 = 1;
+pub(crate) const BASE_LEVEL: u32 = 1;
 
 /// State of one pass over a value.
 #[derive(Clone, Copy)]
@@ -55,14 +55,14 @@ thread_local! {
 
 /// A field added at `LEVEL` that changes behaviour. A value that sets it requires that level.
 #[derive(Debug)]
-pub struct Since<const LEVEL: u32, const ADVISORY: bool = false>;
+pub(crate) struct Since<const LEVEL: u32, const ADVISORY: bool = false>;
 
 /// A field added at `LEVEL` that only informs. It is left out for readers below that level.
-pub type Advisory<const LEVEL: u32> = Since<LEVEL, true>;
+pub(crate) type Advisory<const LEVEL: u32> = Since<LEVEL, true>;
 
 impl<const LEVEL: u32, const ADVISORY: bool> Since<LEVEL, ADVISORY> {
     /// Writes the field, or nothing below its level.
-    pub fn serialize<T, S>(value: &T, serializer: S) -> Result<S::Ok, S::Error>
+    pub(crate) fn serialize<T, S>(value: &T, serializer: S) -> Result<S::Ok, S::Error>
     where
         T: Serialize + Default + PartialEq,
         S: Serializer,
@@ -82,7 +82,7 @@ impl<const LEVEL: u32, const ADVISORY: bool> Since<LEVEL, ADVISORY> {
     }
 
     /// Reads the field, or returns its default below its level.
-    pub fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
+    pub(crate) fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
     where
         T: Deserialize<'de> + Default,
         D: Deserializer<'de>,
@@ -93,7 +93,7 @@ impl<const LEVEL: u32, const ADVISORY: bool> Since<LEVEL, ADVISORY> {
 
 impl<const LEVEL: u32> Since<LEVEL> {
     /// Writes the content of an enum variant that was added at `LEVEL`.
-    pub fn variant<T: Serialize, S: Serializer>(
+    pub(crate) fn variant<T: Serialize, S: Serializer>(
         value: &T,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
@@ -139,13 +139,13 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], level: u32) -> Option<T> {
 
 /// The lowest level at which a node can receive `value`.
 #[must_use]
-pub fn required_level<T: Serialize>(value: &T) -> u32 {
+pub(crate) fn required_level<T: Serialize>(value: &T) -> u32 {
     encode(value, BASE_LEVEL).map_or(u32::MAX, |encoded| encoded.level)
 }
 
 /// `value` as a reader at `level` receives it, or `None` if it arrives unchanged.
 #[must_use]
-pub fn downgraded<T: Serialize + DeserializeOwned>(value: &T, level: u32) -> Option<T> {
+pub(crate) fn downgraded<T: Serialize + DeserializeOwned>(value: &T, level: u32) -> Option<T> {
     let encoded = encode(value, level).ok().filter(|encoded| encoded.lossy)?;
     decode(&encoded.bytes, encoded.level)
 }

@@ -21,10 +21,10 @@ pub const HEADER_BYTES: usize = 8;
 /// Maximum size of a snapshot on disk (framed membership and store). A larger store could be
 /// neither compacted nor sent to a follower, so users cannot add data beyond half of it. All other
 /// snapshot limits derive from this one.
-pub const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
+pub(crate) const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
 
 /// The largest payload of one record of the log. Above the largest proposal (1.5 MiB).
-pub const RECORD_BYTES_MAX: usize = 2 << 20;
+pub(crate) const RECORD_BYTES_MAX: usize = 2 << 20;
 
 /// The type of a payload. Numbers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,145 +33,144 @@ pub struct Kind(pub u16);
 impl Kind {
     // 1–63: records of the log.
     /// [`Entry`].
-    pub const ENTRY: Self = Self(1);
+    pub(crate) const ENTRY: Self = Self(1);
     /// [`HardState`].
-    pub const HARD_STATE: Self = Self(2);
+    pub(crate) const HARD_STATE: Self = Self(2);
     /// [`LogRecord::SnapshotMark`].
-    pub const SNAPSHOT_MARK: Self = Self(3);
+    pub(crate) const SNAPSHOT_MARK: Self = Self(3);
     /// [`LogRecord::Truncated`].
-    pub const TRUNCATED: Self = Self(4);
+    pub(crate) const TRUNCATED: Self = Self(4);
     /// [`LogRecord::TruncationRepaired`].
-    pub const TRUNCATION_REPAIRED: Self = Self(5);
+    pub(crate) const TRUNCATION_REPAIRED: Self = Self(5);
     // 64–127: state files.
     /// The encryption key of the Raft log.
-    pub const LOG_KEY: Self = Self(64);
+    pub(crate) const LOG_KEY: Self = Self(64);
     /// This node's identity.
     pub const NODE: Self = Self(65);
     /// The worker's persisted state for one task.
     pub const TASK: Self = Self(66);
-    /// A container's exit status.
-    pub const EXIT: Self = Self(67);
+    // 67 is reserved.
     /// One image of the store.
     pub const IMAGE: Self = Self(68);
     /// One volume.
-    pub const VOLUME: Self = Self(69);
+    pub(crate) const VOLUME: Self = Self(69);
     /// The driver options of one volume.
-    pub const VOLUME_OPTIONS: Self = Self(82);
+    pub(crate) const VOLUME_OPTIONS: Self = Self(82);
     /// Names of the volumes that a task uses.
-    pub const TASK_VOLUMES: Self = Self(74);
+    pub(crate) const TASK_VOLUMES: Self = Self(74);
     /// The worker's fence and address book.
-    pub const WORKER: Self = Self(70);
+    pub(crate) const WORKER: Self = Self(70);
     /// The last known manager addresses.
-    pub const MANAGERS: Self = Self(72);
+    pub(crate) const MANAGERS: Self = Self(72);
     /// A node's key, certificate and roots.
-    pub const CREDENTIALS: Self = Self(71);
+    pub(crate) const CREDENTIALS: Self = Self(71);
     /// Key material that unlocks an autolocked manager.
-    pub const VAULT: Self = Self(73);
+    pub(crate) const VAULT: Self = Self(73);
     /// The gossip generation: the number of starts on this node.
-    pub const GENERATION: Self = Self(76);
+    pub(crate) const GENERATION: Self = Self(76);
     /// The last received gossip keys.
-    pub const GOSSIP_KEYS: Self = Self(77);
+    pub(crate) const GOSSIP_KEYS: Self = Self(77);
     /// The mapping from names to images.
-    pub const IMAGE_NAMES: Self = Self(80);
+    pub(crate) const IMAGE_NAMES: Self = Self(80);
     /// An unpacked layer.
     pub const IMAGE_LAYER: Self = Self(81);
     /// An encrypted secret, config or registry credential of this node's tasks.
-    pub const SEALED_COPY: Self = Self(90);
+    pub(crate) const SEALED_COPY: Self = Self(90);
     /// The key of those copies.
-    pub const SEALED_KEY: Self = Self(91);
+    pub(crate) const SEALED_KEY: Self = Self(91);
     // 128–191: frames between the processes of one node.
     // 192–: what the log's entries and the snapshots hold.
     /// An entry of the store.
-    pub const STORE_ENTRY: Self = Self(192);
+    pub(crate) const STORE_ENTRY: Self = Self(192);
     /// A snapshot of the store.
-    pub const STORE_SNAPSHOT: Self = Self(193);
+    pub(crate) const STORE_SNAPSHOT: Self = Self(193);
     /// A Raft message.
-    pub const RAFT_MESSAGE: Self = Self(194);
+    pub(crate) const RAFT_MESSAGE: Self = Self(194);
     /// A no-op entry.
-    pub const RAFT_NOOP: Self = Self(195);
+    pub(crate) const RAFT_NOOP: Self = Self(195);
     /// A membership entry.
-    pub const RAFT_MEMBERS: Self = Self(196);
+    pub(crate) const RAFT_MEMBERS: Self = Self(196);
     /// A store snapshot with its membership.
-    pub const RAFT_SNAPSHOT: Self = Self(197);
+    pub(crate) const RAFT_SNAPSHOT: Self = Self(197);
     /// A command that a manager forwards to the leader.
-    pub const COMMAND: Self = Self(198);
+    pub(crate) const COMMAND: Self = Self(198);
     /// The leader's response.
-    pub const COMMAND_RESPONSE: Self = Self(199);
+    pub(crate) const COMMAND_RESPONSE: Self = Self(199);
     /// A worker's assignments.
-    pub const ASSIGNMENTS: Self = Self(200);
+    pub(crate) const ASSIGNMENTS: Self = Self(200);
     /// A worker's status report.
-    pub const REPORT: Self = Self(201);
+    pub(crate) const REPORT: Self = Self(201);
     /// A node's description.
-    pub const DESCRIPTION: Self = Self(202);
+    pub(crate) const DESCRIPTION: Self = Self(202);
     /// Service mesh data for a node.
-    pub const MESH: Self = Self(206);
+    pub(crate) const MESH: Self = Self(206);
     /// Root, secrets and keys of the cluster.
-    pub const CLUSTER_TRUST: Self = Self(203);
+    pub(crate) const CLUSTER_TRUST: Self = Self(203);
     /// The autolock key.
-    pub const AUTOLOCK: Self = Self(204);
+    pub(crate) const AUTOLOCK: Self = Self(204);
     /// The workers' reporting interval.
-    pub const DISPATCHER: Self = Self(205);
+    pub(crate) const DISPATCHER: Self = Self(205);
     /// The nodes that hold a volume.
-    pub const VOLUME_RECORD: Self = Self(207);
+    pub(crate) const VOLUME_RECORD: Self = Self(207);
     /// The credentials for one image repository.
-    pub const REGISTRY_AUTH: Self = Self(208);
+    pub(crate) const REGISTRY_AUTH: Self = Self(208);
     // 256–: frames between nodes (`model::protocol::peer`).
     /// Starts the handshake.
-    pub const PEER_HELLO: Self = Self(256);
+    pub(crate) const PEER_HELLO: Self = Self(256);
     /// Accepts the request.
-    pub const PEER_WELCOME: Self = Self(257);
+    pub(crate) const PEER_WELCOME: Self = Self(257);
     /// Rejects or terminates the request.
-    pub const PEER_REFUSED: Self = Self(258);
+    pub(crate) const PEER_REFUSED: Self = Self(258);
     /// A join request.
-    pub const PEER_JOIN: Self = Self(259);
+    pub(crate) const PEER_JOIN: Self = Self(259);
     /// The response to a successful join.
-    pub const PEER_JOINED: Self = Self(260);
+    pub(crate) const PEER_JOINED: Self = Self(260);
     /// A certificate renewal request.
-    pub const PEER_RENEW: Self = Self(261);
+    pub(crate) const PEER_RENEW: Self = Self(261);
     /// The renewed certificate.
-    pub const PEER_RENEWED: Self = Self(262);
+    pub(crate) const PEER_RENEWED: Self = Self(262);
     /// A Raft message.
-    pub const PEER_RAFT: Self = Self(263);
+    pub(crate) const PEER_RAFT: Self = Self(263);
     /// Assignments.
-    pub const PEER_ASSIGN: Self = Self(264);
+    pub(crate) const PEER_ASSIGN: Self = Self(264);
     /// A worker's report.
-    pub const PEER_REPORT: Self = Self(265);
+    pub(crate) const PEER_REPORT: Self = Self(265);
     /// Other session updates for a node.
-    pub const PEER_SESSION_UPDATE: Self = Self(266);
+    pub(crate) const PEER_SESSION_UPDATE: Self = Self(266);
     /// A keepalive.
-    pub const PEER_PING: Self = Self(267);
+    pub(crate) const PEER_PING: Self = Self(267);
     /// The response to a keepalive.
-    pub const PEER_PONG: Self = Self(268);
+    pub(crate) const PEER_PONG: Self = Self(268);
     /// A command for the leader.
-    pub const PEER_FORWARD: Self = Self(269);
+    pub(crate) const PEER_FORWARD: Self = Self(269);
     /// The leader's response.
-    pub const PEER_FORWARDED: Self = Self(270);
+    pub(crate) const PEER_FORWARDED: Self = Self(270);
     /// A node's description, sent at the start of its session.
-    pub const PEER_REGISTER: Self = Self(271);
+    pub(crate) const PEER_REGISTER: Self = Self(271);
     /// A leading chunk of assignments or of a report that exceeds one frame.
-    pub const PEER_PART: Self = Self(272);
+    pub(crate) const PEER_PART: Self = Self(272);
     /// A node's daemon is exiting gracefully.
-    pub const PEER_RESTARTING: Self = Self(273);
+    pub(crate) const PEER_RESTARTING: Self = Self(273);
     /// A node's host is shutting down.
-    pub const PEER_SHUTTING_DOWN: Self = Self(280);
+    pub(crate) const PEER_SHUTTING_DOWN: Self = Self(280);
     /// A manager's log request.
-    pub const PEER_LOGS_REQUEST: Self = Self(281);
+    pub(crate) const PEER_LOGS_REQUEST: Self = Self(281);
     /// Log lines.
-    pub const PEER_LOGS: Self = Self(282);
+    pub(crate) const PEER_LOGS: Self = Self(282);
     /// The end of the log stream.
-    pub const PEER_LOGS_END: Self = Self(283);
+    pub(crate) const PEER_LOGS_END: Self = Self(283);
     /// A manager's request to exec a process in a task's container.
-    pub const PEER_EXEC_REQUEST: Self = Self(290);
+    pub(crate) const PEER_EXEC_REQUEST: Self = Self(290);
     /// A message of a running exec session.
-    pub const PEER_EXEC: Self = Self(291);
+    pub(crate) const PEER_EXEC: Self = Self(291);
     /// Volume names: a worker's own, or those of them that services refer to.
-    pub const PEER_VOLUME_NAMES: Self = Self(295);
+    pub(crate) const PEER_VOLUME_NAMES: Self = Self(295);
     /// A manager asks whether tasks run a stale image.
-    pub const PEER_CHECK_IMAGES: Self = Self(297);
+    pub(crate) const PEER_CHECK_IMAGES: Self = Self(297);
     /// The response to that request.
-    pub const PEER_IMAGES_STALE: Self = Self(298);
+    pub(crate) const PEER_IMAGES_STALE: Self = Self(298);
     /// Service mesh data for a node.
-    pub const PEER_MESH: Self = Self(300);
+    pub(crate) const PEER_MESH: Self = Self(300);
 }
 
 /// A frame with its payload not yet decoded.
@@ -214,7 +213,7 @@ pub enum WireError {
 
 /// Appends one frame for local storage to `out`; leaves `out` as it was on an error. Advisory fields
 /// do not raise its level, so they never prevent a rollback.
-pub fn encode_into<T: Serialize + ?Sized>(
+pub(crate) fn encode_into<T: Serialize + ?Sized>(
     kind: Kind,
     version: u16,
     value: &T,
@@ -228,7 +227,7 @@ pub fn encode_into<T: Serialize + ?Sized>(
 
 /// Appends one frame that a reader at feature level `level` can decode; leaves `out` as it was on an
 /// error.
-pub fn encode_for<T: Serialize + ?Sized>(
+pub(crate) fn encode_for<T: Serialize + ?Sized>(
     level: u32,
     kind: Kind,
     version: u16,
@@ -243,7 +242,7 @@ pub fn encode_for<T: Serialize + ?Sized>(
 }
 
 /// Checks that a reader at level `supported` can decode data of level `needed`.
-pub const fn check_level(needed: u32, supported: u32) -> Result<(), WireError> {
+pub(crate) const fn check_level(needed: u32, supported: u32) -> Result<(), WireError> {
     if needed > supported { Err(WireError::Level { needed, supported }) } else { Ok(()) }
 }
 
@@ -260,7 +259,7 @@ fn append(
 }
 
 /// Appends one frame with a raw payload; leaves `out` unchanged on an error.
-pub fn encode_raw_into(
+pub(crate) fn encode_raw_into(
     kind: Kind,
     version: u16,
     payload: &[u8],
@@ -317,7 +316,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The raw payload, if the frame has this kind and version.
-    pub fn raw(&self, kind: Kind, version: u16) -> Result<&'a [u8], WireError> {
+    pub(crate) fn raw(&self, kind: Kind, version: u16) -> Result<&'a [u8], WireError> {
         if (self.kind, self.version) != (kind, version) {
             return Err(WireError::Unknown { kind: self.kind, version: self.version });
         }
@@ -396,7 +395,7 @@ impl LogRecord {
     }
 
     /// Appends the record's frame to `out`.
-    pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), WireError> {
+    pub(crate) fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), WireError> {
         const MAX: usize = RECORD_BYTES_MAX;
         let v = Self::VERSION;
         match self {

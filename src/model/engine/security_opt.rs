@@ -8,7 +8,7 @@ impl Privileges {
     ///
     /// # Errors
     /// When the option is unknown or unsupported. The message lists the alternatives.
-    pub fn apply_option(&mut self, option: &str) -> Result<(), String> {
+    pub(crate) fn apply_option(&mut self, option: &str) -> Result<(), String> {
         let (key, value) = option.split_once(['=', ':']).unwrap_or((option, ""));
         let mode = |mode: &str| Some(SecurityProfile { mode: mode.into(), profile: String::new() });
         match (key, value) {
@@ -36,7 +36,7 @@ impl Privileges {
     ///
     /// # Errors
     /// When the key is unknown.
-    pub fn remove_option(&mut self, option: &str) -> Result<(), String> {
+    pub(crate) fn remove_option(&mut self, option: &str) -> Result<(), String> {
         match option.split(['=', ':']).next().unwrap_or_default() {
             "no-new-privileges" => self.no_new_privileges = false,
             "seccomp" => self.seccomp = None,

@@ -3,24 +3,24 @@
 use super::{Labels, engine};
 
 /// Bytes before the payload of each log frame: the stream, three zeros, the length in big endian.
-pub const FRAME_HEADER: usize = 8;
+pub(crate) const FRAME_HEADER: usize = 8;
 
 /// `Content-Type` of frames, from API 1.42 on.
-pub const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream";
+pub(crate) const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream";
 
 /// `Content-Type` of a terminal's bytes, and of frames before API 1.42.
-pub const RAW_STREAM: &str = "application/vnd.docker.raw-stream";
+pub(crate) const RAW_STREAM: &str = "application/vnd.docker.raw-stream";
 
 /// The detail key for the node id, on each line of a service's log.
-pub const DETAIL_NODE: &str = "com.docker.swarm.node.id";
+pub(crate) const DETAIL_NODE: &str = "com.docker.swarm.node.id";
 /// The detail key for the service id.
-pub const DETAIL_SERVICE: &str = "com.docker.swarm.service.id";
+pub(crate) const DETAIL_SERVICE: &str = "com.docker.swarm.service.id";
 /// The detail key for the task id.
-pub const DETAIL_TASK: &str = "com.docker.swarm.task.id";
+pub(crate) const DETAIL_TASK: &str = "com.docker.swarm.task.id";
 
 /// Where the payload of a log frame came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StdStream {
+pub(crate) enum StdStream {
     /// Never used by logs.
     Stdin,
     /// Standard output.
@@ -34,12 +34,12 @@ pub enum StdStream {
 /// The first byte of a frame names no stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unrecognized stream: {0}")]
-pub struct UnknownStream(pub u8);
+pub(crate) struct UnknownStream(pub u8);
 
 impl StdStream {
     /// The header of a frame with `len` bytes of payload.
     #[must_use]
-    pub fn header(self, len: u32) -> [u8; FRAME_HEADER] {
+    pub(crate) fn header(self, len: u32) -> [u8; FRAME_HEADER] {
         let stream = match self {
             Self::Stdin => 0,
             Self::Stdout => 1,
@@ -51,7 +51,7 @@ impl StdStream {
     }
 
     /// The stream and the length that a header announces.
-    pub fn parse(header: [u8; FRAME_HEADER]) -> Result<(Self, u32), UnknownStream> {
+    pub(crate) fn parse(header: [u8; FRAME_HEADER]) -> Result<(Self, u32), UnknownStream> {
         let [stream, _, _, _, a, b, c, d] = header;
         let stream = match stream {
             0 => Self::Stdin,

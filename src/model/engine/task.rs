@@ -160,7 +160,7 @@ impl Platform {
     /// The placement constraint for an image's platform. As in Docker, `arm` matches any
     /// architecture, because its variants cannot be compared.
     #[must_use]
-    pub fn for_placement(os: String, architecture: String) -> Self {
+    pub(crate) fn for_placement(os: String, architecture: String) -> Self {
         Self { os, architecture: if architecture == "arm" { String::new() } else { architecture } }
     }
 }

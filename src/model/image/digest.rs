@@ -48,7 +48,7 @@ impl Digest {
 
     /// From 64 lower-case hex digits.
     #[must_use]
-    pub fn from_hex(hex: &str) -> Option<Self> {
+    pub(crate) fn from_hex(hex: &str) -> Option<Self> {
         let digits = hex.as_bytes();
         if digits.len() != 64 {
             return None;

@@ -12,19 +12,19 @@ use std::str::FromStr;
 use super::digest::{Digest, DigestError};
 
 /// The default registry.
-pub const DEFAULT_DOMAIN: &str = "docker.io";
+pub(crate) const DEFAULT_DOMAIN: &str = "docker.io";
 
 /// The default tag.
-pub const DEFAULT_TAG: &str = "latest";
+pub(crate) const DEFAULT_TAG: &str = "latest";
 
 /// Maximum length of a name, excluding the domain.
-pub const NAME_CHARS_MAX: usize = 255;
+pub(crate) const NAME_CHARS_MAX: usize = 255;
 
 /// The longest tag.
-pub const TAG_CHARS_MAX: usize = 128;
+pub(crate) const TAG_CHARS_MAX: usize = 128;
 
 /// The built-in image that skep builds from its own binary. It is never pulled.
-pub const HELLO_NAME: &str = "docker.io/skep/hello";
+pub(crate) const HELLO_NAME: &str = "docker.io/skep/hello";
 
 const OFFICIAL_PREFIX: &str = "library/";
 const LEGACY_DOMAIN: &str = "index.docker.io";
@@ -98,7 +98,7 @@ impl Reference {
 
     /// The registry: `docker.io`, `pi-1:5000`.
     #[must_use]
-    pub fn domain(&self) -> &str {
+    pub(crate) fn domain(&self) -> &str {
         &self.domain
     }
 
@@ -110,7 +110,7 @@ impl Reference {
 
     /// The tag, if one is named.
     #[must_use]
-    pub fn tag(&self) -> Option<&str> {
+    pub(crate) fn tag(&self) -> Option<&str> {
         self.tag.as_deref()
     }
 
@@ -128,7 +128,7 @@ impl Reference {
 
     /// The name as people write it: `nginx`.
     #[must_use]
-    pub fn familiar_name(&self) -> String {
+    pub(crate) fn familiar_name(&self) -> String {
         if self.domain != DEFAULT_DOMAIN {
             return self.name();
         }
@@ -141,13 +141,13 @@ impl Reference {
 
     /// The whole normalised text: `docker.io/library/nginx:alpine`.
     #[must_use]
-    pub fn canonical(&self) -> String {
+    pub(crate) fn canonical(&self) -> String {
         self.with_suffix(self.name())
     }
 
     /// Adds `current_tasks` where neither tag nor digest is named.
     #[must_use]
-    pub fn with_default_tag(mut self) -> Self {
+    pub(crate) fn with_default_tag(mut self) -> Self {
         if self.tag.is_none() && self.digest.is_none() {
             self.tag = Some(DEFAULT_TAG.to_owned());
         }
@@ -156,28 +156,28 @@ impl Reference {
 
     /// The same name with this digest; the tag stays.
     #[must_use]
-    pub fn with_digest(mut self, digest: Digest) -> Self {
+    pub(crate) fn with_digest(mut self, digest: Digest) -> Self {
         self.digest = Some(digest);
         self
     }
 
     /// The same name and tag without a digest.
     #[must_use]
-    pub fn without_digest(mut self) -> Self {
+    pub(crate) fn without_digest(mut self) -> Self {
         self.digest = None;
         self
     }
 
     /// The same name and digest without a tag.
     #[must_use]
-    pub fn without_tag(mut self) -> Self {
+    pub(crate) fn without_tag(mut self) -> Self {
         self.tag = None;
         self
     }
 
     /// Whether this names the built-in image, [`HELLO_NAME`].
     #[must_use]
-    pub fn is_hello(&self) -> bool {
+    pub(crate) fn is_hello(&self) -> bool {
         self.name() == HELLO_NAME
     }
 
@@ -197,7 +197,7 @@ impl Reference {
 /// The registry that a login address means, as in [`Reference::domain`]. The address may be a URL,
 /// and an empty one means Docker Hub.
 #[must_use]
-pub fn registry_of(address: &str) -> &str {
+pub(crate) fn registry_of(address: &str) -> &str {
     let address = address.split_once("://").map_or(address, |(_, rest)| rest);
     match address.split('/').next().unwrap_or_default() {
         "" | LEGACY_DOMAIN | "registry-1.docker.io" => DEFAULT_DOMAIN,

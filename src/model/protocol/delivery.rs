@@ -13,10 +13,10 @@ use crate::model::payload::{FileRef, PayloadKind};
 use crate::model::service::ContainerSpec;
 
 /// The feature level at which nodes receive secrets, configs and registry credentials.
-pub const LEVEL: u32 = 3;
+pub(crate) const LEVEL: u32 = 3;
 
 /// The total size of one task's secrets and configs, which its node keeps in memory.
-pub const TASK_FILES_BYTES_MAX: usize = 128 << 20;
+pub(crate) const TASK_FILES_BYTES_MAX: usize = 128 << 20;
 
 /// Identifies a secret, a config, or the credentials for an image repository.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -99,7 +99,7 @@ impl<'a> FileUse<'a> {
 
 /// An absolute path without empty and `.` components.
 #[must_use]
-pub fn clean_path(path: &str) -> String {
+pub(crate) fn clean_path(path: &str) -> String {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     format!("/{}", parts.join("/"))
 }
@@ -116,7 +116,7 @@ impl ContainerSpec {
     /// The feature level that the container needs although its encoding does not show it. Older
     /// releases would start it without its secrets and configs, and reject a quoted `{{`.
     #[must_use]
-    pub fn implicit_level(&self) -> u32 {
+    pub(crate) fn implicit_level(&self) -> u32 {
         let has_literal = self.env.iter().any(|entry| entry.contains(r#""{{""#));
         if has_literal || self.files().next().is_some() {
             LEVEL

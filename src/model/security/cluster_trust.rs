@@ -20,14 +20,14 @@ pub const RESOURCE_KIND: &str = "trust";
 pub const RESOURCE_NAME: &str = "cluster";
 
 /// Maximum size of the record, in bytes.
-pub const CLUSTER_TRUST_BYTES_MAX: usize = 64 << 10;
+pub(crate) const CLUSTER_TRUST_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of trusted roots: the issuing one, plus a previous one, a next one or both.
-pub const ROOTS_MAX: usize = 3;
+pub(crate) const ROOTS_MAX: usize = 3;
 
 /// Maximum number of revoked nodes; the oldest is dropped first. A dropped node's certificate is
 /// usable only until it expires.
-pub const REMOVED_MAX: usize = 1_024;
+pub(crate) const REMOVED_MAX: usize = 1_024;
 
 /// Version 1 lacked `next_key`, `renew_since` and `removed`.
 const VERSION: u16 = 2;
@@ -94,7 +94,7 @@ impl From<ClusterTrustV1> for ClusterTrust {
 impl ClusterTrust {
     /// The role that a join secret grants, or `None` if it is invalid. Runs in constant time.
     #[must_use]
-    pub const fn role_of(&self, secret: u128) -> Option<Role> {
+    pub(crate) const fn role_of(&self, secret: u128) -> Option<Role> {
         let (worker, manager) = (self.worker_secret ^ secret, self.manager_secret ^ secret);
         match (worker, manager) {
             (0, _) => Some(Role::Worker),
@@ -135,7 +135,7 @@ impl ClusterTrust {
     }
 
     /// Makes the next root the issuer, once all nodes trust it. The previous root stays trusted.
-    pub fn issue_from_next(&mut self, now: Wall) {
+    pub(crate) fn issue_from_next(&mut self, now: Wall) {
         if let Some(key) = self.next_key.take() {
             self.roots.rotate_right(1);
             (self.key, self.renew_since) = (key, now);
@@ -143,14 +143,14 @@ impl ClusterTrust {
     }
 
     /// Drops the previous roots, once all nodes have certificates from the issuing one.
-    pub fn finish_rotation(&mut self) {
+    pub(crate) fn finish_rotation(&mut self) {
         if self.next_key.is_none() {
             self.roots.truncate(1);
         }
     }
 
     /// Revokes the certificate of a removed node.
-    pub fn revoke(&mut self, node: NodeId) {
+    pub(crate) fn revoke(&mut self, node: NodeId) {
         self.removed.retain(|it| *it != node);
         let excess = (self.removed.len() + 1).saturating_sub(REMOVED_MAX);
         self.removed.drain(..excess);

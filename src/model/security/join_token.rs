@@ -19,7 +19,7 @@ const DIGEST_CHARS: usize = 50;
 const SECRET_CHARS: usize = ID_CHARS;
 
 /// Length of a token.
-pub const JOIN_TOKEN_CHARS: usize = PREFIX.len() + DIGEST_CHARS + 1 + SECRET_CHARS;
+pub(crate) const JOIN_TOKEN_CHARS: usize = PREFIX.len() + DIGEST_CHARS + 1 + SECRET_CHARS;
 
 /// sha256 of the root certificate (DER).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -73,7 +73,7 @@ pub fn resource_name(image: &str) -> Option<String> {
 }
 
 /// The resource names for a service's current and previous image. A rollback needs the latter.
-pub fn used_by(service: &Service) -> impl Iterator<Item = String> {
+pub(crate) fn used_by(service: &Service) -> impl Iterator<Item = String> {
     let specs = std::iter::once(&service.spec).chain(service.previous_spec.as_deref());
     specs.filter_map(|spec| resource_name(&spec.task.container.image))
 }

@@ -16,17 +16,17 @@ const DAY: Span = Span::from_secs(86_400);
 pub const CERTIFICATE_LIFETIME: Span = Span::from_secs(90 * 86_400);
 
 /// Minimum configurable lifetime (swarmkit `ca/certificates.go`, `MinNodeCertExpiration`).
-pub const CERTIFICATE_LIFETIME_MIN: Span = Span::from_secs(3_600);
+pub(crate) const CERTIFICATE_LIFETIME_MIN: Span = Span::from_secs(3_600);
 
 /// 9999-12-31T00:00:00Z, which means no expiry (RFC 5280 section 4.1.2.5).
-pub const NO_EXPIRY: Wall = Wall(253_402_214_400_000_000);
+pub(crate) const NO_EXPIRY: Wall = Wall(253_402_214_400_000_000);
 
 /// A larger jump relative to the monotonic clock means that the wall clock was set.
 const CLOCK_STEP_THRESHOLD: Span = DAY;
 
 /// The time sources available to a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TimeSources {
+pub(crate) struct TimeSources {
     pub system: Wall,
     /// When this program was built.
     pub build: Wall,
@@ -39,13 +39,13 @@ pub struct TimeSources {
 impl TimeSources {
     /// The start time for new certificates: the latest of all time sources.
     #[must_use]
-    pub fn base(&self) -> Wall {
+    pub(crate) fn base(&self) -> Wall {
         self.system.max(self.build).max(self.root_not_before).max(self.newest_in_log)
     }
 
     /// Whether the system clock is plausible, that is, not before the build time.
     #[must_use]
-    pub fn is_clock_plausible(&self) -> bool {
+    pub(crate) fn is_clock_plausible(&self) -> bool {
         self.system >= self.build
     }
 }
@@ -70,7 +70,7 @@ pub enum ExpiryStatus {
 
 /// Checks the expiry of a certificate that ends at `not_after`.
 #[must_use]
-pub fn check_expiry(not_after: Wall, times: &TimeSources) -> ExpiryStatus {
+pub(crate) fn check_expiry(not_after: Wall, times: &TimeSources) -> ExpiryStatus {
     if !times.is_clock_plausible() {
         ExpiryStatus::Unknown
     } else if times.system > not_after {
@@ -82,7 +82,7 @@ pub fn check_expiry(not_after: Wall, times: &TimeSources) -> ExpiryStatus {
 
 /// The node's current certificate, as input for [`is_renewal_due`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CurrentCertificate {
+pub(crate) struct CurrentCertificate {
     pub validity: Validity,
     /// The system time when the node received it.
     pub received: Wall,
@@ -100,14 +100,14 @@ impl Validity {
 
     /// The length of the period.
     #[must_use]
-    pub const fn lifetime(self) -> Span {
+    pub(crate) const fn lifetime(self) -> Span {
         Span(self.not_after.0.saturating_sub(self.not_before.0))
     }
 
     /// The age at which to renew: 50 to 80 % of the lifetime, derived from `seed` so that nodes
     /// that joined together do not renew together.
     #[must_use]
-    pub fn renewal_age(self, seed: u64) -> Span {
+    pub(crate) fn renewal_age(self, seed: u64) -> Span {
         let permille = 500 + u128::from(Rng::new(seed).below(301));
         Span(u64::try_from(u128::from(self.lifetime().0) * permille / 1_000).unwrap_or(u64::MAX))
     }
@@ -117,7 +117,11 @@ impl Validity {
 /// receipt, or the monotonic time since receipt. The clock may have been wrong at any point, so no
 /// single measure suffices.
 #[must_use]
-pub fn is_renewal_due(certificate: &CurrentCertificate, seed: u64, times: &TimeSources) -> bool {
+pub(crate) fn is_renewal_due(
+    certificate: &CurrentCertificate,
+    seed: u64,
+    times: &TimeSources,
+) -> bool {
     let after = certificate.validity.renewal_age(seed);
     let by_dates = times.is_clock_plausible()
         && times.system.0.saturating_sub(certificate.validity.not_before.0) >= after.0;
@@ -130,7 +134,7 @@ pub fn is_renewal_due(certificate: &CurrentCertificate, seed: u64, times: &TimeS
 /// Whether the wall clock jumped by more than a day between two readings. The leader then reissues
 /// all certificates.
 #[must_use]
-pub const fn clock_stepped(earlier: Now, later: Now) -> bool {
+pub(crate) const fn clock_stepped(earlier: Now, later: Now) -> bool {
     let expected = earlier.wall.0.saturating_add(later.mono.since(earlier.mono).0);
     expected.abs_diff(later.wall.0) > CLOCK_STEP_THRESHOLD.0
 }

@@ -20,14 +20,13 @@ mod options;
 mod port;
 mod update;
 
-pub use self::options::{
-    Confinement, ContainerOptions, DeviceRule, LocalNetwork, check_tmpfs_option,
-};
+pub use self::options::{Confinement, ContainerOptions, LocalNetwork};
+pub(crate) use self::options::{DeviceRule, check_tmpfs_option};
 pub use self::port::{Port, Protocol, PublishMode};
 pub use self::update::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 
 /// Stands for the address of the task's own node in a line of its `/etc/hosts`.
-pub const HOST_GATEWAY: &str = "host-gateway";
+pub(crate) const HOST_GATEWAY: &str = "host-gateway";
 
 /// Key and value pairs in key order.
 pub type Labels = BTreeMap<String, String>;
@@ -83,7 +82,7 @@ impl ServiceSpec {
     /// Whether the specs differ in a way that affects tasks. An update then replaces the tasks that
     /// are outdated ([`super::task::Task::is_outdated`]) or violate their placement.
     #[must_use]
-    pub fn differs_for_tasks(&self, other: &Self) -> bool {
+    pub(crate) fn differs_for_tasks(&self, other: &Self) -> bool {
         self.task != other.task || self.endpoint != other.endpoint
     }
 }
@@ -113,7 +112,7 @@ impl Mode {
 
     /// One task on each node instead of numbered slots.
     #[must_use]
-    pub const fn is_global(self) -> bool {
+    pub(crate) const fn is_global(self) -> bool {
         match self {
             Self::Global | Self::GlobalJob => true,
             Self::Replicated { .. } | Self::ReplicatedJob { .. } => false,
@@ -124,13 +123,13 @@ impl Mode {
 impl TaskSpec {
     /// Its tasks use their node's own network instead of one of their own.
     #[must_use]
-    pub fn uses_host_network(&self) -> bool {
+    pub(crate) fn uses_host_network(&self) -> bool {
         self.networks.iter().any(|attachment| attachment.network == HOST)
     }
 
     /// Its tasks have only a loopback interface.
     #[must_use]
-    pub fn has_no_network(&self) -> bool {
+    pub(crate) fn has_no_network(&self) -> bool {
         self.container.options.network == Some(LocalNetwork::None)
     }
 
@@ -175,7 +174,7 @@ impl OnDisconnect {
     /// The default policy. A task with a device and a reserved generic resource needs exclusive
     /// access, so it must not run twice.
     #[must_use]
-    pub const fn default_for(container: &ContainerSpec, resources: &Resources) -> Self {
+    pub(crate) const fn default_for(container: &ContainerSpec, resources: &Resources) -> Self {
         let is_exclusive = !container.devices.is_empty() && !resources.reserve_generic.is_empty();
         if is_exclusive { Self::Stop } else { Self::Keep }
     }

@@ -28,7 +28,7 @@ pub struct ContainerOptions {
 impl ContainerOptions {
     /// Whether a protection applies to the container.
     #[must_use]
-    pub fn is_confined(&self, confinement: Confinement) -> bool {
+    pub(crate) fn is_confined(&self, confinement: Confinement) -> bool {
         !self.privileged && !self.unconfined.contains(&confinement)
     }
 }
@@ -58,7 +58,7 @@ pub enum LocalNetwork {
 impl LocalNetwork {
     /// The network with this name.
     #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         [Self::Bridge, Self::None].into_iter().find(|network| network.name() == name)
     }
 
@@ -74,7 +74,7 @@ impl LocalNetwork {
 
 /// A rule of the device cgroup that allows access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DeviceRule<'a> {
+pub(crate) struct DeviceRule<'a> {
     /// The device types: `c`, `b` or both.
     pub kinds: &'static [char],
     /// `None` matches every number.
@@ -90,7 +90,7 @@ impl<'a> DeviceRule<'a> {
     ///
     /// # Errors
     /// With the expected syntax.
-    pub fn parse(text: &'a str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &'a str) -> Result<Self, String> {
         Self::fields(text).ok_or_else(|| {
             format!(
                 "invalid device cgroup rule {text:?}: write a type (c, b or a), MAJOR:MINOR and \
@@ -129,7 +129,7 @@ const TMPFS_FLAGS: &str = "ro rw exec noexec suid nosuid dev nodev sync async di
 ///
 /// # Errors
 /// With the values or the options that are allowed.
-pub fn check_tmpfs_option(option: &str) -> Result<(), String> {
+pub(crate) fn check_tmpfs_option(option: &str) -> Result<(), String> {
     let is_count = |value: &str, units: &str| {
         let digits = value.strip_suffix(|unit| units.contains(unit)).unwrap_or(value);
         digits.parse::<u64>().is_ok()

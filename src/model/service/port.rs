@@ -36,7 +36,7 @@ impl Port {
     /// Whether the ports conflict on one node: same number and protocol, and neither distinct
     /// addresses nor distinct interfaces.
     #[must_use]
-    pub fn conflicts_with(&self, other: &Self) -> bool {
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
         let interfaces = [self, other].map(|port| &port.interface);
         let distinct_interfaces =
             interfaces.iter().all(|name| !name.is_empty()) && interfaces[0] != interfaces[1];
@@ -48,7 +48,7 @@ impl Port {
     /// Whether one service can have both ports. Nodes identify an ingress port to each other by
     /// number only, so it must have the same target and source wherever it is published.
     #[must_use]
-    pub fn is_consistent_with(&self, other: &Self) -> bool {
+    pub(crate) fn is_consistent_with(&self, other: &Self) -> bool {
         let key = |port: &Self| (port.published, port.protocol, port.mode);
         self.mode == PublishMode::Host
             || key(self) != key(other)

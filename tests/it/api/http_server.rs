@@ -370,8 +370,7 @@ fn many_clients_at_once_are_all_served() {
 #[test]
 fn followed_log_streams_until_the_client_disconnects() {
     let log = [Some((false, "one\n")), None, Some((false, "two\n"))];
-    let server =
-        Server::with_engine(Limits::default(), |folder| FakeEngine::new(folder).with_log(&log));
+    let server = Server::with_engine(Limits::default(), |dir| FakeEngine::new(dir).with_log(&log));
     let body = "{\"Name\":\"web\",\"TaskTemplate\":{\"ContainerSpec\":{\"Image\":\"x\"}}}";
     let response = server.send_raw(
         format!(
@@ -419,8 +418,7 @@ fn volume_subpath_cannot_escape_the_volume() {
 #[test]
 fn stream_limit_leaves_capacity_for_other_requests() {
     let log = [Some((false, "one\n")), None, Some((false, "two\n"))];
-    let server =
-        Server::with_engine(Limits::default(), |folder| FakeEngine::new(folder).with_log(&log));
+    let server = Server::with_engine(Limits::default(), |dir| FakeEngine::new(dir).with_log(&log));
     let body = "{\"Name\":\"web\",\"TaskTemplate\":{\"ContainerSpec\":{\"Image\":\"x\"}}}";
     let head = "POST /services/create HTTP/1.1\r\nContent-Type: application/json\r\n";
     let length = body.len();

@@ -196,7 +196,7 @@ const KNOWN_DIFFERENCES: &[(&str, i32, &str, &str)] = &[
         "service ls --format json",
         0,
         "\"Name\":\"web\"",
-        "as Docker 23 and later do; earlier ones print the word",
+        "as Docker 23 and later do; earlier ones print the literal `json`",
     ),
     ("service ps --format json web", 0, "\"Name\":\"web.1\"", "as above"),
     ("node ls --format json", 0, "\"Self\":true", "as above"),

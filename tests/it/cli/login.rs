@@ -26,7 +26,7 @@ fn logins_are_shared_with_docker() {
     let node = Node::swarm();
     let _registry = Registry::start_private(&node, "ann", "sword fish");
     let (file, link) = (node.dir.join("dotfiles.json"), node.dir.join(".docker/config.json"));
-    let saved = || serde_json::from_slice::<Value>(&fs::read(&file).unwrap()).unwrap();
+    let read_config = || serde_json::from_slice::<Value>(&fs::read(&file).unwrap()).unwrap();
     let other = json!({"auths": {"other.lan": {"auth": "YTpi"}}, "psFormat": "{{.ID}}"});
     fs::write(&file, other.to_string()).unwrap();
     chown(&file, Some(1234), None).unwrap();
@@ -44,7 +44,7 @@ fn logins_are_shared_with_docker() {
     assert_eq!(terminal.wait_exit_code(), 0);
     let mut expected = other.clone();
     expected["auths"][REGISTRY] = json!({"auth": "YW5uOnN3b3JkIGZpc2g="});
-    assert_eq!(saved(), expected);
+    assert_eq!(read_config(), expected);
     let metadata = fs::metadata(&file).unwrap();
     assert_eq!((metadata.mode() & 0o777, metadata.uid()), (0o600, 1234));
 
@@ -69,14 +69,14 @@ fn logins_are_shared_with_docker() {
         (log_index() == before + 2).then_some(())
     });
     assert!(node.ok(&["logout", "--cluster", REGISTRY]).contains("Removed 1 stored credential"));
-    assert_eq!(saved()["auths"], other["auths"]);
+    assert_eq!(read_config()["auths"], other["auths"]);
     assert!(node.fails(&["pull", "127.0.0.1:5000/app"]).err.contains("has no login for 127.0.0.1"));
     docker.ok(&["service", "update", "-d", "--with-registry-auth", "a"]);
     assert!(node.ok(&["logout", "--cluster", REGISTRY]).contains("stores no credentials"));
 
     fs::write(&file, json!({"credsStore": "test"}).to_string()).unwrap();
     use_a_credential_helper(&node);
-    assert!(!saved().to_string().contains("auth\""), "{}", saved());
+    assert!(!read_config().to_string().contains("auth\""), "{}", read_config());
     fs::write(&file, "{,").unwrap();
     assert!(
         node.fails(&["login", "-u", "ann", "-p", "sword fish", REGISTRY]).err.contains("line 1")

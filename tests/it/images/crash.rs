@@ -43,8 +43,9 @@ fn busy_child() {
             store.remove(&format!("crash:{n}"), true, &InUse::new).unwrap();
         }
         if n == 5 {
-            let keep = |image: &ImageRecord| !image.repo_tags.contains(&"crash:1".to_owned());
-            store.prune(true, &keep, &InUse::new).unwrap();
+            let should_prune =
+                |image: &ImageRecord| !image.repo_tags.contains(&"crash:1".to_owned());
+            store.prune(true, &should_prune, &InUse::new).unwrap();
         }
     }
 }

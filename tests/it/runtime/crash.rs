@@ -13,7 +13,7 @@ use skep::host::runtime::{DiscoveredState, DiscoveredTask, Runtime, RuntimeConfi
 use super::{RuntimeFixture, task, wait_until};
 
 /// The environment variable that holds the helper's job.
-const JOB: &str = "SKEP_IT_HELPER";
+const HELPER_ENV: &str = "SKEP_IT_HELPER";
 
 /// Times a daemon is killed at a random moment.
 const RANDOM_KILLS: u32 = 12;
@@ -24,7 +24,11 @@ pub(super) struct Helper {
     wrapper: Vec<String>,
 }
 
-/// A helper on the roots of `fixture` that does `job`: `life`, `life=POINT` or `forever`.
+/// A helper that uses the data and exec directories of `fixture`. `job` is one of:
+///
+/// * `run-once`: runs one task without a volume, and does not remove it.
+/// * `kill-at=POINT`: runs and removes one task, but is killed at that fail point.
+/// * `loop`: runs and removes tasks until it is killed.
 pub(super) fn helper(fixture: &RuntimeFixture, job: &str) -> Helper {
     let config = &fixture.config;
     let job = format!(
@@ -53,7 +57,7 @@ impl Helper {
         let mut command = Command::new(argv.next().unwrap());
         command.args(argv);
         command.args(["--exact", "--ignored", "runtime::crash::helper_process"]);
-        command.env(JOB, &self.job).stdin(Stdio::null()).stdout(Stdio::null());
+        command.env(HELPER_ENV, &self.job).stdin(Stdio::null()).stdout(Stdio::null());
         command.stderr(Stdio::null());
         command
     }
@@ -71,7 +75,7 @@ impl Helper {
 #[test]
 #[ignore = "the daemon of the other tests; does nothing by itself"]
 fn helper_process() {
-    let job = std::env::var(JOB).unwrap();
+    let job = std::env::var(HELPER_ENV).unwrap();
     let lines: Vec<&str> = job.lines().collect();
     let config = RuntimeConfig {
         data_root: lines[0].into(),
@@ -83,14 +87,14 @@ fn helper_process() {
     let base = config.data_root.parent().unwrap().to_owned();
     let runtime = Some(Runtime::open(config.clone()).unwrap());
     let mut fixture = RuntimeFixture { base, config, runtime };
-    if let Some(point) = lines[3].strip_prefix("life=") {
+    if let Some(point) = lines[3].strip_prefix("kill-at=") {
         failpoint::arm(point.parse().unwrap());
     }
     let mut n = 1;
     loop {
         run_lifecycle(&fixture, task(n));
         n += 1;
-        if lines[3] != "forever" {
+        if lines[3] != "loop" {
             break;
         }
     }
@@ -100,7 +104,7 @@ fn helper_process() {
 
 fn inputs(fixture: &RuntimeFixture) -> skep::host::runtime::ContainerInputs {
     let mut inputs = fixture.shell("cat /data/file; exit 3");
-    if std::env::var(JOB).is_ok_and(|job| job.ends_with("\nlife")) {
+    if std::env::var(HELPER_ENV).is_ok_and(|job| job.ends_with("\nrun-once")) {
         return inputs;
     }
     inputs.image.volumes = super::strings(&["/data"]);
@@ -110,7 +114,7 @@ fn inputs(fixture: &RuntimeFixture) -> skep::host::runtime::ContainerInputs {
 fn run_lifecycle(fixture: &RuntimeFixture, task: skep::base::id::TaskId) {
     assert_eq!(fixture.run(task, &inputs(fixture)).code, 3);
     fixture.runtime().clean(task).unwrap();
-    if !std::env::var(JOB).unwrap().ends_with("life") {
+    if !std::env::var(HELPER_ENV).unwrap().ends_with("run-once") {
         fixture.runtime().remove(task).unwrap();
     }
 }
@@ -123,7 +127,7 @@ fn container_points() -> impl Iterator<Item = Point> {
 fn killed_at(point: Point) -> (RuntimeFixture, Vec<DiscoveredTask>) {
     let mut fixture = RuntimeFixture::new();
     fixture.runtime = None;
-    let status = helper(&fixture, &format!("life={}", point.name())).run();
+    let status = helper(&fixture, &format!("kill-at={}", point.name())).run();
     assert_eq!(
         std::os::unix::process::ExitStatusExt::signal(&status),
         Some(9),
@@ -181,7 +185,7 @@ fn random_kills_leak_nothing() {
     for _ in 0..RANDOM_KILLS {
         let mut fixture = RuntimeFixture::new();
         fixture.runtime = None;
-        let mut daemon = helper(&fixture, "forever").command().spawn().unwrap();
+        let mut daemon = helper(&fixture, "loop").command().spawn().unwrap();
         let pause = std::time::Duration::from_millis(rng.below(1_500));
         smol::block_on(smol::Timer::after(pause));
         daemon.kill().unwrap();

@@ -214,7 +214,7 @@ fn malformed_packet_closes_only_its_connection() {
 fn only_the_exit_record_is_synced() {
     let fixture = RuntimeFixture::new();
     let trace = fixture.base.join("trace");
-    let status = super::crash::helper(&fixture, "life")
+    let status = super::crash::helper(&fixture, "run-once")
         .wrap(
             "strace",
             &["-f", "-qq", "-e", "trace=fsync,fdatasync,sync_file_range,syncfs,sync", "-o"],

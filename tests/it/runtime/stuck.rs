@@ -263,7 +263,7 @@ fn the_runc_that_was_checked_is_the_one_that_runs() {
     let calls = fixture.base.join("runc-calls");
     std::fs::remove_file(&calls).unwrap();
     let path = format!("{}:/usr/sbin:/usr/bin:/bin", fixture.base.join("bin").display());
-    assert!(super::crash::helper(&fixture, "life").run_with_path(&path).success());
+    assert!(super::crash::helper(&fixture, "run-once").run_with_path(&path).success());
     let calls = std::fs::read_to_string(calls).unwrap();
     for subcommand in ["--version", " create ", " start "] {
         assert!(calls.contains(subcommand), "{calls}");

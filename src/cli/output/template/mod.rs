@@ -17,10 +17,10 @@ use self::types::{HEADING, ROW, TypedValue};
 
 /// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Template(Vec<Node>);
+pub(crate) struct Template(Vec<Node>);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TemplateError {
+pub(crate) enum TemplateError {
     /// Invalid syntax.
     #[error("template parsing error: template: :1: {0}")]
     Parse(String),
@@ -72,7 +72,7 @@ pub(crate) enum Term {
 }
 
 impl Template {
-    pub fn parse(text: &str) -> Result<Self, TemplateError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, TemplateError> {
         let mut parts = tokenize(text)?.into_iter();
         let (nodes, end) = parse_block(&mut parts, 0)?;
         match end {
@@ -83,7 +83,11 @@ impl Template {
 
     /// Evaluates the template. `kind` names the value's type in `types`. For an unknown
     /// type, a missing field prints Go's `<no value>`.
-    pub fn execute(&self, value: Value, kind: &'static str) -> Result<String, TemplateError> {
+    pub(crate) fn execute(
+        &self,
+        value: Value,
+        kind: &'static str,
+    ) -> Result<String, TemplateError> {
         self.execute_for(io::stdout().is_terminal(), value, kind)
     }
 

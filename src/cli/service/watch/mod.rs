@@ -44,7 +44,7 @@ const STATES: [&str; 9] = [
 
 /// The result of one poll of the cluster.
 #[derive(Clone, Debug, Default)]
-pub struct ServiceSnapshot {
+pub(crate) struct ServiceSnapshot {
     pub service: Service,
     /// The tasks that have the service's current spec.
     pub tasks: Vec<Task>,
@@ -55,7 +55,7 @@ pub struct ServiceSnapshot {
 
 /// How the wait ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WaitOutcome {
+pub(crate) enum WaitOutcome {
     Converged,
     /// The update or rollback was paused.
     Failed(String),
@@ -88,12 +88,12 @@ pub struct Watch {
 impl Watch {
     /// `name` is the service as the user named it.
     #[must_use]
-    pub fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         Self { name: name.to_owned(), ..Self::default() }
     }
 
     /// Processes one poll result. `now` is in milliseconds.
-    pub fn step(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
+    pub(crate) fn step(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
         self.errors = self.task_errors.take_due(now, snapshot);
         let mode = &snapshot.service.spec.mode;
         if mode.replicated_job.is_some() || mode.global_job.is_some() {
@@ -184,7 +184,7 @@ impl Watch {
 
     /// Returns the new lines for standard error. They include task errors if the progress lines do
     /// not show them, which is the case with `quiet` and for a large service.
-    pub fn take_messages(&mut self, quiet: bool) -> Vec<String> {
+    pub(crate) fn take_messages(&mut self, quiet: bool) -> Vec<String> {
         let mut messages = std::mem::take(&mut self.errors);
         let shows_errors =
             self.task_lines.iter().any(|(_, text, state)| state.is_none() && text != " ");
@@ -236,7 +236,7 @@ impl Watch {
 
     /// Renders the progress lines. Bars appear only on a terminal that is wide enough.
     #[must_use]
-    pub fn lines(&self, terminal: bool, columns: usize) -> Vec<String> {
+    pub(crate) fn lines(&self, terminal: bool, columns: usize) -> Vec<String> {
         let mut lines = Vec::new();
         lines.extend(self.rollback.clone());
         lines.push(self.overall_line.clone());

@@ -25,7 +25,7 @@ use super::window::ReplayWindow;
 use crate::base::time::{Span, Time};
 
 /// Maximum datagram size; fits an Ethernet frame with headroom for tunnels.
-pub const DATAGRAM_BYTES_MAX: usize = 1_400;
+pub(crate) const DATAGRAM_BYTES_MAX: usize = 1_400;
 
 /// Maximum peer addresses tracked, with LRU eviction.
 const PEERS_MAX: usize = 1_024;
@@ -110,7 +110,7 @@ impl SessionLayer {
     }
 
     /// Replaces the keys. Datagrams encrypted with any other key are rejected afterwards.
-    pub fn rotate(&mut self, keys: Keys) {
+    pub(crate) fn rotate(&mut self, keys: Keys) {
         self.sender_key = SenderKey::derive(&keys.primary, &self.salt, &self.cluster);
         self.keys = keys;
         for sender in self.senders.values_mut() {

@@ -3,6 +3,10 @@
 use std::time::Instant;
 
 use super::*;
+use crate::host::peers::driver::SESSION_PING_INTERVAL;
+use crate::host::peers::forward::ForwardError;
+use crate::host::peers::outbox::OUTBOX_BYTES_MAX;
+use crate::host::peers::outbox::OUTBOX_FRAMES_MAX;
 use crate::model::protocol::peer::MEMBER_BYTES_MAX;
 
 /// An established call between two managers.

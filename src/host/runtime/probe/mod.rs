@@ -127,7 +127,7 @@ impl Runtime {
     ///
     /// # Errors
     /// When something in it cannot be killed.
-    pub fn kill_health_checks(&self, task: TaskId) -> Result<(), RuntimeError> {
+    pub(crate) fn kill_health_checks(&self, task: TaskId) -> Result<(), RuntimeError> {
         self.cgroups.remove(&format!("{task}/{CGROUP}"))
     }
 

@@ -46,7 +46,7 @@ impl Volumes {
         }
         let Some(source) = Source::open(root, Path::new(target))? else { return Ok(()) };
         if source.is_empty()? {
-            return source.copy_owner(&data);
+            return source.copy_owner_and_mode(&data);
         }
         if device(&data)? != device(&volume_dir)? {
             // The user mounted a disk there, so rename would not work.
@@ -103,7 +103,7 @@ fn device(path: &Path) -> Result<u64, RuntimeError> {
 }
 
 fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {
-    source.copy_owner(to)?;
+    source.copy_owner_and_mode(to)?;
     source.copy_into(to)?;
     copyup::sync(to)
 }
@@ -112,7 +112,7 @@ fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {
 /// could preserve the container's writes but lose the initial content.
 fn move_into_data(volume_dir: &Path) -> Result<(), RuntimeError> {
     let (filled, data) = (volume_dir.join(FILLED), volume_dir.join(DATA_DIR));
-    copyup::copy_owner(&filled, &data)?;
+    copyup::copy_owner_and_mode(&filled, &data)?;
     let entries: Result<Vec<_>, _> = fs::read_dir(&filled).context("list", &filled)?.collect();
     for entry in entries.context("list", &filled)? {
         let to = data.join(entry.file_name());

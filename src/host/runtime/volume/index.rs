@@ -10,7 +10,7 @@ use crate::model::volume::{NodeVolume, is_anonymous};
 
 /// The names of all volumes that are not anonymous.
 #[derive(Debug)]
-pub struct Index {
+pub(crate) struct Index {
     /// Whether each volume keeps its data on this node.
     local: Mutex<BTreeMap<String, bool>>,
     /// Holds one notification, which stands for all changes since the last one was received.
@@ -24,13 +24,13 @@ impl Index {
 
     /// The named volumes, sorted by name.
     #[must_use]
-    pub fn named(&self) -> Vec<NodeVolume> {
+    pub(crate) fn named(&self) -> Vec<NodeVolume> {
         let all = self.lock();
         all.iter().map(|(name, local)| NodeVolume { name: name.clone(), local: *local }).collect()
     }
 
     /// Waits until a named volume is created or removed. Supports one waiter.
-    pub async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         let received = self.changes.1.recv().await;
         debug_assert!(received.is_ok(), "the index owns the sender");
     }

@@ -21,9 +21,9 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::index::Index;
+pub(crate) use self::index::Index;
 pub(super) use self::mounter::Mounter;
-pub use self::options::has_options;
+pub(crate) use self::options::has_options;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::mounts::normalize_target;
 use super::overlay::create_dir;
@@ -157,7 +157,7 @@ impl Volumes {
 
     /// The named volumes, for the node's description.
     #[must_use]
-    pub const fn index(&self) -> &Index {
+    pub(crate) const fn index(&self) -> &Index {
         &self.index
     }
 

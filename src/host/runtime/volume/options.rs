@@ -20,7 +20,7 @@ const VERSION: u16 = 1;
 
 /// Whether the volume in `volume_dir` has driver options.
 #[must_use]
-pub fn has_options(volume_dir: &Path) -> bool {
+pub(crate) fn has_options(volume_dir: &Path) -> bool {
     volume_dir.join(FILE).exists()
 }
 

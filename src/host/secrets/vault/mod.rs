@@ -51,7 +51,7 @@ enum VaultFile {
 
 /// Why keys cannot be read or persisted.
 #[derive(Debug, thiserror::Error)]
-pub enum VaultError {
+pub(crate) enum VaultError {
     /// The vault's own file.
     #[error("cannot access this node's key vault")]
     StateFile(#[from] StateFileError),
@@ -65,7 +65,7 @@ pub enum VaultError {
 
 /// The state of the vault at startup.
 #[derive(Debug)]
-pub enum VaultStatus {
+pub(crate) enum VaultStatus {
     /// Its keys can be read.
     Open(Vault),
     /// The unlock key is needed.
@@ -82,7 +82,7 @@ pub struct Locked {
 
 /// How the autolock setting changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AutolockChange {
+pub(crate) enum AutolockChange {
     /// Unchanged.
     Unchanged,
     /// The node will need its key after a restart.
@@ -95,7 +95,7 @@ pub enum AutolockChange {
 
 /// An unlocked vault. Clones share state.
 #[derive(Clone, Debug)]
-pub struct Vault {
+pub(crate) struct Vault {
     data: DataRoot,
     state: Arc<Mutex<State>>,
 }
@@ -126,7 +126,7 @@ fn path(data: &DataRoot) -> PathBuf {
 ///
 /// # Errors
 /// When the file cannot be removed.
-pub fn remove(data: &DataRoot) -> Result<(), StateFileError> {
+pub(crate) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::remove(&path(data))
 }
 
@@ -135,7 +135,7 @@ impl Vault {
     ///
     /// # Errors
     /// When a file cannot be read.
-    pub fn load(data: &DataRoot) -> Result<VaultStatus, VaultError> {
+    pub(crate) fn load(data: &DataRoot) -> Result<VaultStatus, VaultError> {
         let open = |state| {
             VaultStatus::Open(Self { data: data.clone(), state: Arc::new(Mutex::new(state)) })
         };
@@ -167,7 +167,7 @@ impl Vault {
     ///
     /// # Errors
     /// If a file cannot be written. The next call completes the remaining steps.
-    pub fn set_autolock(
+    pub(crate) fn set_autolock(
         &self,
         version: u64,
         key: Option<&UnlockKey>,
@@ -205,7 +205,7 @@ impl Vault {
     ///
     /// # Errors
     /// As [`Self::set_autolock`].
-    pub fn finish_transition(&self) -> Result<(), VaultError> {
+    pub(crate) fn finish_transition(&self) -> Result<(), VaultError> {
         let mut state = self.state();
         if state.transition_pending { self.reseal_keys(&mut state) } else { Ok(()) }
     }
@@ -227,7 +227,7 @@ impl Vault {
     ///
     /// # Errors
     /// When a file cannot be written; then the node needs its key after a restart.
-    pub fn disable_after_demotion(&self) -> Result<(), VaultError> {
+    pub(crate) fn disable_after_demotion(&self) -> Result<(), VaultError> {
         let mut state = self.state();
         // The node may have been promoted again by now.
         Credentials::reseal(self.data.path(), state.secret.as_ref(), false)?;
@@ -240,7 +240,7 @@ impl Vault {
     ///
     /// # Errors
     /// When it cannot be read or written.
-    pub fn log_key(&self) -> Result<LogKey, VaultError> {
+    pub(crate) fn log_key(&self) -> Result<LogKey, VaultError> {
         let state = self.state();
         let seal = state.sealing_secret().is_some();
         Ok(key::open_key(&self.data.raft(), state.secret.as_ref(), seal)?)
@@ -250,7 +250,7 @@ impl Vault {
     ///
     /// # Errors
     /// As [`Credentials::read`].
-    pub fn credentials(&self) -> Result<Option<Credentials>, CredentialsError> {
+    pub(crate) fn credentials(&self) -> Result<Option<Credentials>, CredentialsError> {
         Credentials::read(self.data.path(), self.state().secret.as_ref())
     }
 
@@ -258,12 +258,15 @@ impl Vault {
     ///
     /// # Errors
     /// As [`Credentials::write`].
-    pub fn persist_credentials(&self, credentials: &Credentials) -> Result<(), CredentialsError> {
+    pub(crate) fn persist_credentials(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<(), CredentialsError> {
         credentials.write(self.data.path(), self.state().sealing_secret())
     }
 
     /// Waits for what [`Vault::persist_credentials`] writes in another thread.
-    pub fn wait_for_writes(&self) {
+    pub(crate) fn wait_for_writes(&self) {
         drop(self.state());
     }
 
@@ -275,7 +278,7 @@ impl Vault {
 impl Locked {
     /// Unlocks the vault if `key` is the latest unlock key.
     #[must_use]
-    pub fn unlock(&self, key: &UnlockKey) -> Option<Vault> {
+    pub(crate) fn unlock(&self, key: &UnlockKey) -> Option<Vault> {
         let decrypted = Secret::new(key.0).open(PURPOSE, b"", &self.secret)?;
         let secret = Some(Secret::new(decrypted.try_into().ok()?));
         let (version, key) = (self.version, Some(key.clone()));

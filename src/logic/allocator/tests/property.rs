@@ -144,14 +144,14 @@ impl Harness {
             let mut changed = false;
             for id in 1..4 {
                 let now = self.now();
-                let mut draft = Transaction::new(&self.store, &self.nodes, &mut self.rng, now);
+                let mut tx = Transaction::new(&self.store, &self.nodes, &mut self.rng, now);
                 match self.store.service(ServiceId::new(id)) {
                     Some(service) => {
-                        reconcile(&mut draft, service, self.service_states.entry(id).or_default());
+                        reconcile(&mut tx, service, self.service_states.entry(id).or_default());
                     }
-                    None => remove_all(&mut draft, ServiceId::new(id)),
+                    None => remove_all(&mut tx, ServiceId::new(id)),
                 }
-                let changes = draft.into_changes();
+                let changes = tx.into_changes();
                 changed |= !changes.is_empty();
                 self.write(changes);
             }

@@ -3,10 +3,10 @@
 
 use super::cluster::TestCluster;
 use super::member::id;
-use crate::logic::raft::READS_MAX;
 use crate::logic::raft::io::{
     Body, Entry, Input, Message, PROPOSAL_BYTES_MAX, Payload, ProposeError, Write,
 };
+use crate::logic::raft::read::READS_MAX;
 
 /// Three members; 1 leads in term 2 with entries 1 and 2, all durable.
 pub(super) fn with_leader(more: &[&str]) -> TestCluster {

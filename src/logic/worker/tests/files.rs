@@ -7,8 +7,10 @@ use crate::base::id::{SecretId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
 use crate::logic::manager::io::Assignments;
+use crate::logic::worker::Worker;
 use crate::logic::worker::io::{Action, Input, Outcome, Output, RecoveredContainer, RecoveredTask};
-use crate::logic::worker::{LOCAL_RESTART_DELAY, STARTUP_HOLD, Worker};
+use crate::logic::worker::session::LOCAL_RESTART_DELAY;
+use crate::logic::worker::session::STARTUP_HOLD;
 use crate::model::protocol::delivery::{Content, Contents, Delivery, Key};
 use crate::model::task::{Task, TaskState};
 

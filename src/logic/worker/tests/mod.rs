@@ -27,6 +27,7 @@
 
 mod fake_host;
 mod files;
+mod networks;
 mod property;
 mod script_helpers;
 

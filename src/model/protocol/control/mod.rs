@@ -22,7 +22,7 @@ pub mod parts;
 mod v1;
 
 /// The newest version of any kind.
-pub const VERSION: u8 = 2;
+pub(crate) const VERSION: u8 = 2;
 
 /// The low bits of the version identify the layout. The others hold the feature level minus one.
 const LAYOUT_BITS: u8 = 3;
@@ -31,19 +31,19 @@ const LAYOUT_BITS: u8 = 3;
 pub const HEADER_BYTES: usize = 6;
 
 /// Maximum packet size. One listener with all its backends fits.
-pub const PACKET_BYTES_MAX: usize = 64 * 1024;
+pub(crate) const PACKET_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum listening sockets handed over per packet; the kernel's limit is 253.
-pub const HANDOVER_SOCKETS_MAX: usize = 128;
+pub(crate) const HANDOVER_SOCKETS_MAX: usize = 128;
 
 /// Maximum number of removed nodes sent to a proxy; the most recent ones are sent.
-pub const REMOVED_MAX: usize = 2_048;
+pub(crate) const REMOVED_MAX: usize = 2_048;
 
 /// Maximum number of nodes in a counters response, so that it fits into one packet.
-pub const PEERS_MAX: usize = 1_000;
+pub(crate) const PEERS_MAX: usize = 1_000;
 
 /// Maximum length of a build name.
-pub const BUILD_CHARS_MAX: usize = 64;
+pub(crate) const BUILD_CHARS_MAX: usize = 64;
 
 /// A message on the control socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,7 +136,7 @@ pub struct Applied {
 
 impl Applied {
     /// Maximum number of ports listed in one response.
-    pub const ERRORS_MAX: usize = 512;
+    pub(crate) const ERRORS_MAX: usize = 512;
 }
 
 /// A port that could not be opened.

@@ -84,14 +84,14 @@ fn encoded_bytes<T: Serialize>(value: &T) -> usize {
 
 /// Reassembles the parts of a [`Change`]. Bounded by the table's capacity.
 #[derive(Debug, Default)]
-pub struct Reassembler {
+pub(crate) struct Reassembler {
     first: Option<Change>,
     next: u32,
 }
 
 /// Why the parts cannot be reassembled.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReassemblyError {
+pub(crate) enum ReassemblyError {
     /// A part is missing or belongs to another change.
     #[error("route update part {0} arrived out of order")]
     Order(u32),
@@ -114,7 +114,7 @@ impl Reassembler {
     /// # Errors
     /// Fails if the parts are inconsistent, do not apply to version `current` or exceed the table's
     /// limits. The buffered parts are then dropped.
-    pub fn push(
+    pub(crate) fn push(
         &mut self,
         part: Change,
         current: u64,

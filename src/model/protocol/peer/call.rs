@@ -37,7 +37,7 @@ enum Access {
 
 /// The message pattern of a call, which determines its timeouts and pings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exchange {
+pub(crate) enum Exchange {
     /// One request and one response.
     Single,
     /// Any number of messages, without pings.
@@ -195,13 +195,13 @@ impl Call {
 
     /// The call with this number.
     #[must_use]
-    pub fn from_number(number: u16) -> Option<Self> {
+    pub(crate) fn from_number(number: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|call| call.number() == number)
     }
 
     /// The call's message pattern.
     #[must_use]
-    pub const fn exchange(self) -> Exchange {
+    pub(crate) const fn exchange(self) -> Exchange {
         self.spec().exchange
     }
 
@@ -213,7 +213,7 @@ impl Call {
 
     /// Whether only managers may make the call.
     #[must_use]
-    pub fn requires_manager(self) -> bool {
+    pub(crate) fn requires_manager(self) -> bool {
         self.spec().access == Access::Manager
     }
 
@@ -221,7 +221,7 @@ impl Call {
     ///
     /// # Errors
     /// Returns the refusal to send to the caller.
-    pub fn authorize(self, caller: Option<&Caller>) -> Result<(), Refusal> {
+    pub(crate) fn authorize(self, caller: Option<&Caller>) -> Result<(), Refusal> {
         let access = self.spec().access;
         if access == Access::Anyone {
             return Ok(());
@@ -246,7 +246,7 @@ impl Call {
 
     /// Whether this side may send this kind of frame in this call. A refusal ends any call.
     #[must_use]
-    pub fn allows_frame(self, kind: Kind, from: Side) -> bool {
+    pub(crate) fn allows_frame(self, kind: Kind, from: Side) -> bool {
         match from {
             Side::Caller => self.spec().requests.contains(&kind),
             Side::Responder => kind == Kind::PEER_REFUSED || self.spec().responses.contains(&kind),

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::TaskId;
 
 /// Maximum size of one stream chunk.
-pub const EXEC_BYTES_MAX: usize = 32 << 10;
+pub(crate) const EXEC_BYTES_MAX: usize = 32 << 10;
 
 /// Maximum number of unacknowledged chunks. A user who stops reading thus blocks the process, not
 /// the connection.
-pub const EXEC_UNACKED_CHUNKS_MAX: usize = 8;
+pub(crate) const EXEC_UNACKED_CHUNKS_MAX: usize = 8;
 
 /// A request to run a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +93,7 @@ pub enum ExecFailure {
 impl ExecFailure {
     /// The exit status that Docker gives such a process, as a shell would.
     #[must_use]
-    pub fn exit_code(&self) -> i32 {
+    pub(crate) fn exit_code(&self) -> i32 {
         let Self::Runtime(text) = self else { return 126 };
         let has = |patterns: &[&str]| patterns.iter().any(|pattern| text.contains(pattern));
         if has(&["executable file not found", "no such file or directory"]) { 127 } else { 126 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::TaskId;
 
 /// Maximum number of tasks per request; a node rejects more.
-pub const LOG_TASKS_MAX: usize = 256;
+pub(crate) const LOG_TASKS_MAX: usize = 256;
 
 /// A request for logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ const JOIN_BYTES_MAX: usize = 128 << 10;
 
 /// Size limit of frames that only members send: Raft messages (the largest proposal is sent alone),
 /// assignments, reports and commands.
-pub const MEMBER_BYTES_MAX: usize = 2 << 20;
+pub(crate) const MEMBER_BYTES_MAX: usize = 2 << 20;
 
 /// The frame version of formats that never change.
 const FRAME_VERSION: u16 = 1;

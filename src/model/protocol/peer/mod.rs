@@ -17,12 +17,14 @@ mod message;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::call::{Call, CallOrigin, Exchange, Side};
-pub use self::exec::{
-    EXEC_BYTES_MAX, EXEC_UNACKED_CHUNKS_MAX, ExecFailure, ExecMessage, ExecRequest, WindowSize,
-};
-pub use self::logs::{LOG_TASKS_MAX, LogsRequest, TaskLine};
-pub use self::message::{MEMBER_BYTES_MAX, Message, limit};
+pub(crate) use self::call::Exchange;
+pub use self::call::{Call, CallOrigin, Side};
+pub(crate) use self::exec::{EXEC_BYTES_MAX, EXEC_UNACKED_CHUNKS_MAX};
+pub use self::exec::{ExecFailure, ExecMessage, ExecRequest, WindowSize};
+pub(crate) use self::logs::LOG_TASKS_MAX;
+pub use self::logs::{LogsRequest, TaskLine};
+pub(crate) use self::message::MEMBER_BYTES_MAX;
+pub use self::message::{Message, limit};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
 use crate::model::cluster::FEATURE_LEVEL;
@@ -34,13 +36,13 @@ use crate::model::security::validity::ExpiryStatus;
 /// The newest protocol version of this release. Each feature level adds one, so the handshake
 /// gives both nodes the highest level that they share.
 #[expect(clippy::cast_possible_truncation, reason = "a frame header has one byte for the level")]
-pub const PROTOCOL_NEWEST: u16 = PROTOCOL_OLDEST + (FEATURE_LEVEL - BASE_LEVEL) as u16;
+pub(crate) const PROTOCOL_NEWEST: u16 = PROTOCOL_OLDEST + (FEATURE_LEVEL - BASE_LEVEL) as u16;
 
 /// The protocol version of feature level 1.
-pub const PROTOCOL_OLDEST: u16 = 3;
+pub(crate) const PROTOCOL_OLDEST: u16 = 3;
 
 /// Maximum number of managers sent to a node; more would not be useful.
-pub const MANAGERS_MAX: usize = 64;
+pub(crate) const MANAGERS_MAX: usize = 64;
 
 /// The identity in a node's verified certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +100,7 @@ impl Hello {
     ///
     /// # Errors
     /// Fails if they have no version in common.
-    pub fn negotiate(&self) -> Result<Welcome, Refusal> {
+    pub(crate) fn negotiate(&self) -> Result<Welcome, Refusal> {
         let version = self.newest.min(PROTOCOL_NEWEST);
         if version < self.oldest.max(PROTOCOL_OLDEST) {
             return Err(Refusal::Version { oldest: PROTOCOL_OLDEST, newest: PROTOCOL_NEWEST });

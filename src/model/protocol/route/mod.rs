@@ -13,22 +13,20 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::overlay::{
-    DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, NAME_BYTES_MAX, NETWORK_NAME_PREFIX, OverlayKey,
-    OverlayRoute,
-};
+pub(crate) use self::overlay::{DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX};
+pub use self::overlay::{ISOLATED_TASKS_NAME, OverlayKey, OverlayRoute};
 use crate::base::id::{NodeId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
 
 /// Maximum listeners per proxy. More published ports than the dynamic range has indicate a mistake.
-pub const LISTENERS_MAX: usize = 4_096;
+pub(crate) const LISTENERS_MAX: usize = 4_096;
 
 /// Maximum overlay routes per proxy: enough for 10,000 tasks on a network, each with an address and
 /// a name.
-pub const OVERLAY_MAX: usize = 65_536;
+pub(crate) const OVERLAY_MAX: usize = 65_536;
 
 /// Maximum backends per listener, so that a full listener fits into one control packet.
-pub const BACKENDS_MAX: usize = 1_024;
+pub(crate) const BACKENDS_MAX: usize = 1_024;
 
 mod overlay;
 
@@ -71,7 +69,7 @@ pub enum Source {
 impl Source {
     /// The default for a publish mode.
     #[must_use]
-    pub const fn default_for(mode: PublishMode) -> Self {
+    pub(crate) const fn default_for(mode: PublishMode) -> Self {
         match mode {
             PublishMode::Ingress => Self::Gateway,
             PublishMode::Host => Self::Client,
@@ -169,13 +167,13 @@ impl ListenKey {
 
     /// A key that listens on no address. Its tasks receive only what other nodes forward.
     #[must_use]
-    pub const fn none(port: u16, protocol: Protocol) -> Self {
+    pub(crate) const fn none(port: u16, protocol: Protocol) -> Self {
         Self { ip: Some(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port, protocol }
     }
 
     /// Whether the two keys conflict on one host.
     #[must_use]
-    pub fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         let anywhere = self.ip.is_none() || other.ip.is_none() || self.ip == other.ip;
         anywhere && (self.port, self.protocol) == (other.port, other.protocol)
     }
@@ -282,7 +280,7 @@ impl RouteTable {
     }
 
     /// All overlay routes in the order of their keys.
-    pub fn overlays(&self) -> impl Iterator<Item = &OverlayRoute> {
+    pub(crate) fn overlays(&self) -> impl Iterator<Item = &OverlayRoute> {
         self.overlay.values()
     }
 

@@ -12,18 +12,18 @@ use super::{BACKENDS_MAX, Backend, RouteError};
 use crate::base::id::{NetworkId, NodeId, TaskId};
 
 /// Maximum length of a DNS name (RFC 1035, section 3.1).
-pub const NAME_BYTES_MAX: usize = 253;
+pub(crate) const NAME_BYTES_MAX: usize = 253;
 
 /// A reserved name that lists a network's tasks without external connectivity. They cannot resolve
 /// external names.
 pub const ISOLATED_TASKS_NAME: &str = ".";
 
 /// Prefix for a network's own name, which by itself resolves to nothing: `.front`.
-pub const NETWORK_NAME_PREFIX: &str = ".";
+pub(crate) const NETWORK_NAME_PREFIX: &str = ".";
 
 /// Prefix for a task's address. The entry lists, in order, the DNS servers that the task uses
 /// instead of its node's: `..10.0.1.5`.
-pub const DNS_SERVERS_PREFIX: &str = "..";
+pub(crate) const DNS_SERVERS_PREFIX: &str = "..";
 
 /// An overlay route's identity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

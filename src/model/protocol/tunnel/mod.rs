@@ -34,7 +34,7 @@ pub const MESH_PORT: u16 = 7_948;
 pub const HEADER_BYTES: usize = 3;
 
 /// Maximum DATA payload per frame. With its header, it fills one TLS record.
-pub const DATA_BYTES: usize = 16_384 - HEADER_BYTES;
+pub(crate) const DATA_BYTES: usize = 16_384 - HEADER_BYTES;
 
 /// Maximum size of an OPEN body.
 const OPEN_BYTES_MAX: usize = 192;
