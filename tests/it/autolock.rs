@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use super::cluster::Cluster;
-use super::node::{CommandOutput, Node, SKEP, pause};
+use super::node::{CommandOutput, Node, SKEP, pause, run_checked};
 
 /// `skep unlock` with a line on standard input.
 fn unlock(node: &Node, key: &str) -> CommandOutput {
@@ -225,4 +225,21 @@ fn promoted_manager_locks_but_workers_do_not() {
     cluster.nodes[1].stop_daemon();
     cluster.nodes[1].start_daemon();
     assert_eq!(state(&cluster.nodes[1]), "active");
+}
+
+#[test]
+fn address_assigned_while_locked_is_published_after_unlock() {
+    let mut node = Node::start();
+    let key = extract_key(&node.ok(&["init", "--advertise-addr", "127.0.0.1", "--autolock"]));
+    let port = "target=80,published=8080,interface=late0";
+    node.ok(&["service", "create", "-d", "--name", "web", "-p", port, "skep/hello"]);
+    node.wait_running("web", 1);
+    node.stop_daemon();
+    node.start_daemon();
+    // No IPv6 link-local address may follow, since its arrival would refresh the addresses.
+    let script = "ip link add late0 type veth peer name late1 && \
+                  ip link set late0 addrgenmode none up && ip addr add 192.0.2.7/32 dev late0";
+    run_checked(node.command("sh").args(["-c", script]));
+    unlock_and_wait(&node, &key);
+    node.wait("the port opens on the new address", || node.get("192.0.2.7:8080"));
 }

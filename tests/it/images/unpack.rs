@@ -120,10 +120,8 @@ fn all_entry_types_and_attributes_are_preserved() {
     assert_eq!(meta("bin").mtime(), 1_600_000_000, "directory mtime must be preserved");
     assert_eq!(mode("tmp"), 0o1777);
     assert!(meta("null").file_type().is_char_device());
-    assert_eq!(
-        (nix::sys::stat::major(meta("null").rdev()), nix::sys::stat::minor(meta("null").rdev())),
-        (1, 3)
-    );
+    let null = meta("null").rdev();
+    assert_eq!((nix::sys::stat::major(null), nix::sys::stat::minor(null)), (1, 3));
     assert!(meta("loop").file_type().is_block_device());
     assert_eq!(nix::sys::stat::minor(meta("loop").rdev()), 300);
     assert!(meta("fifo").file_type().is_fifo());
@@ -131,10 +129,8 @@ fn all_entry_types_and_attributes_are_preserved() {
     let pax = fs::metadata(root.join(&deep).join("pax")).unwrap();
     assert_eq!((pax.mtime(), pax.mtime_nsec()), (1_500_000_000, 250_000_000));
     assert_eq!(fs::read_link(root.join("longlink")).unwrap().as_os_str().len(), 120);
-    assert_eq!(
-        (meta("absolute/implicit/file").uid(), meta("absolute/implicit/file").gid()),
-        (3_000_000, 3_000_001)
-    );
+    let file = meta("absolute/implicit/file");
+    assert_eq!((file.uid(), file.gid()), (3_000_000, 3_000_001));
     assert_eq!(mode("absolute/implicit"), 0o755);
     assert_eq!(fs::read(root.join("twice")).unwrap(), b"second");
     assert_eq!(fs::read(root.join("was-dir")).unwrap(), b"now a file");

@@ -145,6 +145,8 @@ fn only_authorized_members_can_open_streams() {
         lan.enter(0);
 
         let member = identity(&lan.authority, NodeId::new(1));
+        let no_task = || ControlFrame::Refused(RefusalReason::NoTask);
+        let not_on_network = || ControlFrame::Refused(RefusalReason::NotOnNetwork);
         let through = |port| StreamTarget::Port { port, protocol: Protocol::Tcp };
         let via_network = |network, address: [u8; 4]| StreamTarget::Network {
             network,
@@ -159,60 +161,34 @@ fn only_authorized_members_can_open_streams() {
             "a client certificate is required"
         );
         let mut client = TunnelClient::new(&member);
-        let mut open_stream = |to| {
-            client.open_stream(Open { task, target: to, client: None, destination: None }).unwrap()
-        };
-        assert_eq!(open_stream(through(81)), ControlFrame::Refused(RefusalReason::NoTask));
-        assert_eq!(open_stream(through(82)), ControlFrame::Refused(RefusalReason::NoTask));
-        assert_eq!(
-            open_stream(via_network(OTHER, [127, 0, 6, 1])),
-            ControlFrame::Refused(RefusalReason::NotOnNetwork)
-        );
-        assert_eq!(
-            open_stream(via_network(COMMON, [127, 0, 6, 1])),
-            ControlFrame::Refused(RefusalReason::NoTask)
-        );
-        assert_eq!(
-            open_stream(via_network(COMMON, [127, 0, 5, 2])),
-            ControlFrame::Refused(RefusalReason::NoTask)
-        );
+        let mut open_stream = |to| client.open_stream(Open { target: to, ..open }).unwrap();
+        assert_eq!(open_stream(through(81)), no_task());
+        assert_eq!(open_stream(through(82)), no_task());
+        assert_eq!(open_stream(via_network(OTHER, [127, 0, 6, 1])), not_on_network());
+        assert_eq!(open_stream(via_network(COMMON, [127, 0, 6, 1])), no_task());
+        assert_eq!(open_stream(via_network(COMMON, [127, 0, 5, 2])), no_task());
         assert_eq!(open_stream(via_network(COMMON, [127, 0, 5, 1])), ControlFrame::OpenOk);
         let to = via_network(COMMON, [127, 0, 5, 1]);
         let via_address = |address: [u8; 4]| Open {
-            task,
             target: to,
-            client: None,
             destination: Some(SocketAddr::from((address, server.port()))),
+            ..open
         };
         let mut client = TunnelClient::new(&member);
-        assert_eq!(
-            client.open_stream(via_address([127, 0, 5, 9])).unwrap(),
-            ControlFrame::Refused(RefusalReason::NoTask)
-        );
+        assert_eq!(client.open_stream(via_address([127, 0, 5, 9])).unwrap(), no_task());
         assert_eq!(client.open_stream(via_address([127, 0, 5, 1])).unwrap(), ControlFrame::OpenOk);
         let open = Open { task, target: through(80), client: None, destination: None };
         assert_eq!(TunnelClient::new(&member).open_stream(open).unwrap(), ControlFrame::OpenOk);
         // A node without tasks can reach only published ports.
         let mut idle = TunnelClient::new(&identity(&lan.authority, NodeId::new(7)));
-        let inside = Open {
-            task,
-            target: via_network(COMMON, [127, 0, 5, 1]),
-            client: None,
-            destination: None,
-        };
-        assert_eq!(
-            idle.open_stream(inside).unwrap(),
-            ControlFrame::Refused(RefusalReason::NotOnNetwork)
-        );
+        let inside = Open { target: to, ..open };
+        assert_eq!(idle.open_stream(inside).unwrap(), not_on_network());
         assert_eq!(idle.open_stream(open).unwrap(), ControlFrame::OpenOk);
 
         // A node that is missing from the routes: it was removed, and this node has no other notice
         // of that.
         let mut unlisted = TunnelClient::new(&identity(&lan.authority, NodeId::new(8)));
-        assert_eq!(
-            unlisted.open_stream(open).unwrap(),
-            ControlFrame::Refused(RefusalReason::NotOnNetwork)
-        );
+        assert_eq!(unlisted.open_stream(open).unwrap(), not_on_network());
 
         // A certificate with the same contents from another cluster's root is rejected.
         let foreign_ca = Authority::generate(ClusterId::new(1), Wall(5_000_000)).unwrap();
