@@ -37,7 +37,7 @@ impl World {
     pub(super) fn is_converged(&self) -> bool {
         self.clients_are_done()
             && self.managers_agree()
-            && self.machines.iter().all(|it| it.has_session())
+            && self.machines.iter().all(|it| it.has_session() && it.synced_since.is_some())
             && self.reference.store.services().all(|service| self.is_service_converged(service))
             && self.no_orphan_runs()
             && self.no_unhealthy_task_serves()
