@@ -311,7 +311,7 @@ fn load_sees_no_error_over_kills_and_an_upgrade() {
         node.kill_daemon();
         node.start_daemon();
     }
-    // Simulate an upgrade with a copy of the binary, which has a different build id.
+    // Simulate an upgrade with a copy of the binary. Its new mtime gives it a different build id.
     let upgraded = node.dir.join("skep-upgraded");
     run_checked(node.command("cp").arg(crate::node::SKEP).arg(&upgraded));
     node.stop_daemon();

@@ -21,7 +21,7 @@ use crate::host::pki::PkiError;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{Call, Caller, Hello, Message, Refusal, Side};
 
-/// The peer identity that a dial requires. Every call except logs needs a manager.
+/// The peer identity that a dial requires. Only logs, exec and image calls accept a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpectedPeer {
     /// This manager. Its last known address does not prove its identity.

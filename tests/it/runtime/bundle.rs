@@ -1,4 +1,8 @@
 //! Tests a container's environment, mounts, limits and privileges.
+//!
+//! `fixture.output` runs a container and returns its log. The image has the user `web` (33:34) and
+//! files under `/data`. Capability mask `a80425fb` is Docker's default, and `200000` is
+//! `CAP_SYS_ADMIN`. An exit code of 128 + N means that signal N killed the process.
 
 use skep::host::runtime::volume::Volumes;
 use skep::model::service::{Device, Labels, Mount, MountKind, Propagation, Ulimit};

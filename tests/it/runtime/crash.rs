@@ -12,7 +12,8 @@ use skep::host::runtime::{DiscoveredState, DiscoveredTask, Runtime, RuntimeConfi
 
 use super::{RuntimeFixture, task, wait_until};
 
-/// The environment variable that holds the helper's job.
+/// The environment variable that configures the helper. Its four lines are the data root, the exec
+/// root, the cgroup parent and the job (see [`helper`]).
 const HELPER_ENV: &str = "SKEP_IT_HELPER";
 
 /// Times a daemon is killed at a random moment.

@@ -1,4 +1,5 @@
-//! Processes that a user runs in a real container.
+//! Tests `exec` in a real container. Status 128 + N means that signal N killed the process.
+//! `web` is an unprivileged user of the test image.
 
 use skep::model::protocol::peer::ExecRequest;
 

@@ -1,4 +1,7 @@
 //! Checks that containers stop when the lease expires, with or without a daemon.
+//!
+//! The lease is a deadline on the boot clock (`None` is unlimited) that each container's shim
+//! process enforces. `fixture.runtime = None` simulates a stopped daemon. Exit code 137 is SIGKILL.
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,7 +30,7 @@ fn leased(fixture: &RuntimeFixture, grace: Span, script: &str) -> ContainerInput
 }
 
 /// Starts a container under an unlimited lease. Returns the `/proc` path of its first process once
-/// the script runs.
+/// the script has printed `begun`.
 fn launch_leased(fixture: &RuntimeFixture, grace: Span, script: &str) -> std::path::PathBuf {
     fixture.runtime().renew_lease(None).unwrap();
     let pid = fixture.launch(task(1), &leased(fixture, grace, script)).unwrap();

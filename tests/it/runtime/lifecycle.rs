@@ -1,4 +1,7 @@
 //! Tests the container lifecycle.
+//!
+//! Scripts print `ready` once their signal trap is set, and wait for the test to create `/go`.
+//! `fixture.runtime = None` simulates a stopped daemon. Exit code 137 is SIGKILL.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,8 @@
 //! Tests how container output is stored.
+//!
+//! The container's shim process writes Docker's json-file format and splits lines at 16 KiB. The
+//! full-disk test and its script synchronize through files in `/go`: the script creates `printed`,
+//! then waits for `on` (space is available again) and `end` (exit).
 
 use std::time::Duration;
 

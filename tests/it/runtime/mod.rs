@@ -1,4 +1,7 @@
 //! Tests containers with real runc, on a root file system built from busybox.
+//!
+//! A shim is the per-container process that calls runc, stores logs and records the exit. Setting
+//! `fixture.runtime = None` simulates a stopped daemon: shims and containers keep running.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -64,7 +67,7 @@ impl RuntimeFixture {
         }
     }
 
-    /// Returns the hung runc processes.
+    /// Returns the hung runc processes, found by the marker that [`write_runc_wrapper`] adds.
     fn hung_runcs(&self) -> Vec<(i32, String)> {
         let base = format!("hangs for {}", self.base.display());
         processes().into_iter().filter(|(_, args)| args.contains(&base)).collect()
@@ -218,7 +221,8 @@ impl Drop for RuntimeFixture {
 }
 
 /// Writes a runc wrapper that logs its arguments and, on request, delays for two seconds or hangs
-/// in a child process.
+/// in a child process. The files `slow-ARG` and `hang-ARG` in `base` request this for calls that
+/// have the argument `ARG`. The log is `runc-calls`.
 fn write_runc_wrapper(base: &Path) -> PathBuf {
     let path = base.join("bin/runc");
     let base = base.display();

@@ -12,6 +12,7 @@ use skep::model::service::{Confinement, ContainerOptions, Device, Mount, MountKi
 
 use super::{RuntimeFixture, TIMEOUT, processes, shim_pid, strings, task, wait_until};
 
+/// A script that reports the container's isolation settings. `$HOST` lists the host's namespaces.
 /// Prints `NAME=VALUE` lines. Major number 60 has no driver, so an allowed open fails with ENXIO.
 const OBSERVE: &str = r#"
     status() { sed -n "s/^$1:\t//p" /proc/self/status; }

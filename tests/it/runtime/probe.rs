@@ -1,4 +1,7 @@
 //! Tests health probes in real containers.
+//!
+//! The durations in `sleep 4241` to `sleep 4245` only identify processes in the host's process
+//! list. The file `slow-exec` makes the fixture's runc wrapper delay `runc exec` by two seconds.
 
 use std::time::Duration;
 

@@ -1,4 +1,9 @@
 //! Tests the shim's footprint, its protocol and recovery from its death.
+//!
+//! The shim is the per-container process that stores logs and writes the exit record. A directory
+//! named `exit.new` blocks the record's temporary file, so the write fails. Scripts wait for the
+//! test to create `/go`. `fixture.runtime = None` simulates a stopped daemon. Exit code 137 is
+//! SIGKILL, and 255 is reported when the shim was lost. Valid shim packets start with `SK`.
 
 use std::os::fd::AsRawFd;
 

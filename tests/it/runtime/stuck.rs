@@ -1,4 +1,8 @@
 //! Checks that hung shims and runc processes are dealt with and do not block other containers.
+//!
+//! A shim is the per-container process that calls runc. The fixture wraps runc in a script that
+//! logs to `runc-calls` and hangs on request. Exit code 137 is SIGKILL, and 255 is reported when
+//! the shim was lost.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -123,7 +127,8 @@ fn fill_backlog(path: &std::path::Path) -> Vec<std::os::fd::OwnedFd> {
     }
 }
 
-/// Sets the timeout that a prepared task's shim applies to `runc WORD`.
+/// Sets the timeout that a prepared task's shim applies to `runc SUBCOMMAND`, by replacing the
+/// default in `shim.args`, which holds the shim's NUL-separated arguments.
 fn limit_runc(fixture: &RuntimeFixture, n: u128, subcommand: &str, seconds: u32) {
     let path = fixture.config.exec_root.join(format!("tasks/{}/shim.args", task(n)));
     let text = std::fs::read_to_string(&path).unwrap();

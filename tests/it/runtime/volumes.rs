@@ -9,7 +9,8 @@ use skep::model::service::{Labels, Mount, MountKind};
 
 use super::{RuntimeFixture, task, wait_until};
 
-/// Runs `script` with the volume `vol` at `/data`.
+/// Returns inputs that run `script` with the volume `vol` at `/data`. `options` are those of
+/// Docker's local driver. An empty volume gets the image's `/data/file` ("from the image").
 fn with_volume(
     fixture: &RuntimeFixture,
     options: &[(&str, &str)],

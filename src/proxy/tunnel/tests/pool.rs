@@ -130,9 +130,10 @@ fn node_with_streams_is_redialled() {
     }
 }
 
-/// A stream may be idle for hours, as long as pings are answered.
+/// A stream may be idle for hours, as long as the peer responds. No ping is sent here, because the
+/// peer has no idle tunnel. Each `EPOLLIN` event stands in for a response and resets the timeout.
 #[test]
-fn idle_stream_survives_while_pings_are_answered() {
+fn idle_stream_survives_while_its_connection_is_readable() {
     let (client, server) = tunnel_pair();
     let (mut local, mut remote) = (Proxy::new(), Proxy::new());
     local.tunnels.peers.insert(NODES[1], busy_peer());
