@@ -649,6 +649,8 @@ impl EventLoop {
             return self.worker.push(worker::io::Input::SessionLost);
         }
         log::info!("this node leads the swarm");
+        // Forces a reload, because a follower does not apply the stored roots.
+        self.ca.unload();
         self.step_session(worker_session::Input::Reset);
         self.shared.set_session_rejection(None);
         self.refresh_address();

@@ -77,7 +77,7 @@ impl ClusterCa {
         self.rotation.deadline(now)
     }
 
-    /// Forgets the root key because this node is no longer a manager.
+    /// Forgets the trust and the root key until the next [`Self::reload`].
     pub(crate) fn unload(&mut self) {
         self.issuer = None;
     }
@@ -99,7 +99,11 @@ impl ClusterCa {
         if !manager.is_leader() && roots.as_ref().is_ok_and(is_outdated) {
             return Ok(false);
         }
-        if let Err(err) = roots.and_then(|roots| rpc.set_roots(roots)) {
+        // A follower receives the roots in its session. Its store may replay an older list after a
+        // restart, and without the leader's root it could never connect again.
+        if manager.is_leader()
+            && let Err(err) = roots.and_then(|roots| rpc.set_roots(roots))
+        {
             log::error!("cannot use the swarm's root certificates: {}", error_chain::format(&err));
         }
         let trust = rpc.endpoint().trust();

@@ -206,6 +206,7 @@ impl World {
             ready: vec![node],
         }));
         (it.daemon.has_registered, it.daemon.reconciled_index) = (true, 0);
+        it.daemon.trust = None;
         let joined = mio::Input::WorkerJoined { node, description, feature_level };
         it.daemon.manager_inputs.push_back(joined);
     }

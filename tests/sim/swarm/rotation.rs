@@ -57,7 +57,9 @@ impl World {
         if !is_leader && !digests(roots).contains(&credentials.certificate.root) {
             return;
         }
-        it.set_roots(roots);
+        if is_leader {
+            it.set_roots(roots);
+        }
         it.gossip_keys.clone_from(&record.trust().gossip_keys);
         it.daemon.trust = Some(record);
         self.step_dispatcher(machine, dio::Input::TrustChanged);
