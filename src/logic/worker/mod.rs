@@ -104,7 +104,7 @@ impl Worker {
         let networks = networks.map(|network| (network.id, Arc::new(network.clone()))).collect();
         let mut tasks = recovered
             .iter()
-            .map(|recovered| (recovered.task.id, TaskMachine::recovered(recovered, now.mono)))
+            .map(|recovered| (recovered.task.id, TaskMachine::recovered(recovered, now)))
             .collect();
         Self {
             session: Session::new(now.mono, config.single_manager),
@@ -180,7 +180,7 @@ impl Worker {
     /// assignments that include them.
     pub(crate) fn add_recovered(&mut self, now: Now, recovered: &[RecoveredTask]) {
         for recovered in recovered {
-            let state = || TaskMachine::recovered(recovered, now.mono);
+            let state = || TaskMachine::recovered(recovered, now);
             self.tasks.entry(recovered.task.id).or_insert_with(state);
         }
     }

@@ -218,7 +218,7 @@ impl TaskMachine {
     }
 
     /// Creates the state for a task recovered at startup.
-    pub(super) fn recovered(recovered_task: &RecoveredTask, now: Time) -> Self {
+    pub(super) fn recovered(recovered_task: &RecoveredTask, now: Now) -> Self {
         let mut state = Self::assigned(&Arc::new(recovered_task.task.clone()));
         state.assigned = false;
         state.reported_status = None;
@@ -230,16 +230,20 @@ impl TaskMachine {
         state.check.clone_from(&recovered_task.check);
         state.host = match &recovered_task.container {
             RecoveredContainer::None => HostState::Partial,
-            RecoveredContainer::Created => HostState::Created,
+            RecoveredContainer::Created => {
+                // The daemon may have died before it reported this, and an update waits for it.
+                state.set_state(TaskState::Ready, now.wall, "prepared", String::new());
+                HostState::Created
+            }
             RecoveredContainer::Running { pid } => {
                 state.pid = *pid;
                 state.lease_unconfirmed = state.is_leased();
-                state.resume_health_checks(now);
+                state.resume_health_checks(now.mono);
                 HostState::Running
             }
             RecoveredContainer::Exited(exit) => {
                 state.exited_by_reboot = recovered_task.rebooted;
-                state.kill_deadline = exit.lease_expired.then_some(now);
+                state.kill_deadline = exit.lease_expired.then_some(now.mono);
                 state.exit = Some(exit.clone());
                 HostState::Exited
             }
