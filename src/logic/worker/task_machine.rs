@@ -29,7 +29,8 @@ pub(crate) const RETRY_TIMEOUT: Span = Span::from_secs(30);
 pub(crate) const MESSAGE_RESTARTED: &str = "restarted after reboot";
 
 /// Error of a task that was stopped because its lease expired.
-pub(crate) const ERR_LEASE_EXPIRED: &str = "stopped: no manager was heard (on-disconnect=stop)";
+pub(crate) const ERR_LEASE_EXPIRED: &str =
+    "stopped: lost contact with the managers (on-disconnect=stop)";
 
 /// Error of a task whose shim died.
 const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the container (exit code unknown)";

@@ -81,13 +81,13 @@ fn run_member(dir: &Path, host: u8) {
     for line in std::io::stdin().lines() {
         match line.unwrap().split_once(' ') {
             Some(("set", value)) => gossip.set("bench", value).unwrap(),
-            Some(("heard", node)) => {
+            Some(("last-seen", node)) => {
                 let members = gossip.members();
                 let last_seen = members.iter().find(|peer| peer.node == node);
                 let last_seen = last_seen.and_then(|peer| peer.last_seen);
                 let since =
                     last_seen.map_or(0, |last_seen| clock.mono().since(last_seen).0 / 1_000);
-                println!("heard {since}");
+                println!("last-seen {since}");
             }
             Some(_) | None => {
                 let sent = gossip.counters().get(Counter::Sent);
@@ -265,7 +265,7 @@ fn run(dir: &Path, count: u8, rounds: u32, seconds: u64) {
             cluster
                 .wait("failure not detected", |it| it.all_see(|_, seen| !seen.contains_key(&name))),
         );
-        let since = cluster.request(1, &format!("heard {name}"), "heard ")[0] / 1_000.0;
+        let since = cluster.request(1, &format!("last-seen {name}"), "last-seen ")[0] / 1_000.0;
         stopped.push((died.elapsed().as_secs_f64() - since).max(0.0));
         cluster.start(victim);
         rejoined.push(cluster.wait("no rejoin", |it| it.all_see(|_, seen| seen.len() == others)));

@@ -59,7 +59,7 @@ fn task_survives_short_restart_and_stops_on_lease_expiry_before_replacement() {
     cluster.nodes[1].start_daemon();
     cluster.nodes[0].wait("the exit reason is reported", || {
         let table = cluster.nodes[0].ok(&["service", "ps", "--no-trunc", "one"]);
-        table.contains("stopped: no manager was heard").then_some(())
+        table.contains("stopped: lost contact with the managers").then_some(())
     });
 
     // With the node also partitioned, the process must exit before its replacement starts.

@@ -46,7 +46,7 @@ pub(super) fn message(message: &Message) -> String {
         }
         Body::VoteReply { pre, granted, maybe_truncated } => {
             let kind = if *pre { "pre-vote" } else { "vote" };
-            let suffix = if *maybe_truncated { " in doubt" } else { "" };
+            let suffix = if *maybe_truncated { " (log may be truncated)" } else { "" };
             format!("{kind} {}{suffix}", if *granted { "granted" } else { "refused" })
         }
         Body::Append { previous_index, previous_term, entries: all, commit } => {
@@ -69,7 +69,7 @@ pub(super) fn message(message: &Message) -> String {
         Body::Read { .. } => "read".to_owned(),
         Body::ReadReply { id: _, index } => format!("read reply {index}"),
         Body::TimeoutNow => "timeout now".to_owned(),
-        Body::StaleEpoch => format!("given up, epoch {}", message.epoch),
+        Body::StaleEpoch => format!("stale epoch, current {}", message.epoch),
     };
     format!("t{} {body}", message.term)
 }

@@ -38,7 +38,7 @@ macro_rules! scripts {
 }
 
 scripts! {
-    check_quorum, conflict, doubt, doubt_all, doubt_stale, doubt_tail, election, figure_8, force, left, lost, membership, pre_vote, read, refused,
+    check_quorum, conflict, truncated, truncated_all, truncated_stale, truncated_tail, election, figure_8, force, left, lost, membership, pre_vote, read, refused,
     restarted,
     snapshot, sole_voter, transfer,
 }

@@ -14,12 +14,12 @@
 //! all [T…]                     sends a complete assignment set (default: all tasks)
 //! removed T (no manager has it on this node) | fence [[EPOCH.]TERM.]INDEX (of the assignments that follow)
 //! adopt T                      the last report's chain becomes history, its newest is assigned
-//! lost                         | heard [alone]
-//! did T prepared|started|signalled|cleaned|removed|remembered|late
+//! lost                         | heartbeat [alone]
+//! did T prepared|started|signalled|cleaned|removed|persisted|late
 //! failed T text                | temporary T text | nostart T text (while it is prepared)
 //! exited T CODE [oom|lost|cut]  | applied N [PORT text]
 //! probed T CODE [text]|late|notrun
-//! told T PORT NODE | untold T   adds or removes a mesh record (the local node is 7)
+//! mesh T PORT NODE | unmesh T   adds or removes a mesh record (the local node is 7)
 //! links NAME=ADDRESS NAME=…     sets the host's interfaces
 //! advance SECONDS              | deadline | shims (how long they let leased tasks run)
 //! restart T=none|created|running|exited:CODE[:cut] [rebooted]   restarts from the records
@@ -355,7 +355,7 @@ impl Harness {
             "signalled" => Outcome::Signalled,
             "cleaned" => Outcome::Cleaned,
             "removed" => Outcome::Removed,
-            "remembered" => Outcome::Persisted,
+            "persisted" => Outcome::Persisted,
             "late" => Outcome::LeaseExpired,
             "unmounted" => Outcome::AwaitsMount {
                 point: "/usb".to_owned(),
@@ -558,7 +558,7 @@ impl Harness {
 #[test]
 fn an_address_is_released_only_after_the_predecessors_record_is_persisted() {
     let releases = [
-        ("exited a+1 1; did a+1 cleaned; did a+1 remembered", "a+1: address is free"),
+        ("exited a+1 1; did a+1 cleaned; did a+1 persisted", "a+1: address is free"),
         (
             "assign a+1 desired=remove; did a+1 signalled; exited a+1 0; did a+1 removed",
             "a+1 is gone",
@@ -566,15 +566,15 @@ fn an_address_is_released_only_after_the_predecessors_record_is_persisted() {
     ];
     // The write to the record of `a` hangs or fails, and then succeeds.
     let writes = [
-        ("adopt a", "did a remembered"),
-        ("adopt a; temporary a disk full", "advance 1; did a remembered"),
+        ("adopt a", "did a persisted"),
+        ("adopt a; temporary a disk full", "advance 1; did a persisted"),
         ("adopt a; temporary a disk full; removed a; advance 1", "did a removed"),
-        ("restart a=exited:1 a+1=running; all; adopt a", "did a cleaned; did a remembered"),
+        ("restart a=exited:1 a+1=running; all; adopt a", "did a cleaned; did a persisted"),
     ];
     for (end, release) in releases {
         for (setup, finish) in writes {
             let mut harness = Harness::with_reported_successor();
-            let before = harness.run_all(&format!("{setup}; did a+1 remembered; {end}"));
+            let before = harness.run_all(&format!("{setup}; did a+1 persisted; {end}"));
             assert!(!before.contains(release), "released too early ({setup}):\n{before}");
             let after = harness.run_all(finish);
             assert!(after.contains(release), "not released ({setup}):\n{before}{after}");
@@ -587,7 +587,7 @@ fn an_address_reassigned_to_a_wanted_task_does_not_block_a_removal() {
     let mut harness = Harness::new();
     harness.run_all("assign a net=9; did a prepared; did a started; exited a 1; did a cleaned");
     // The manager sent the removal before it received the release of the address.
-    harness.run_all("did a remembered; assign a net=9 desired=remove");
+    harness.run_all("did a persisted; assign a net=9 desired=remove");
     assert!(harness.run_all("assign b net=9").contains("b: prepare"));
     assert!(harness.run_all("did a removed").contains("a is gone"));
 }
