@@ -62,7 +62,7 @@ pub struct Network {
     pub internal: bool,
     /// Standalone containers may attach to it.
     pub attachable: bool,
-    /// Driver options as given. They have no effect, because what they request always applies.
+    /// Driver options as given. They have no effect: traffic between nodes is always encrypted.
     pub options: Labels,
 }
 
@@ -117,8 +117,8 @@ pub struct Subnet {
     pub prefix: u8,
 }
 
-/// A route with a prefix this short is assumed to be a VPN route, not a LAN. A LAN may lie within
-/// it.
+/// Routes with a prefix of at most this length are treated as VPN routes. A LAN may lie within such
+/// a route.
 pub(crate) const WIDE_PREFIX_MAX: u8 = 12;
 
 impl Subnet {

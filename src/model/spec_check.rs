@@ -35,7 +35,7 @@ const IPC_SYSCTLS: [&str; 4] = ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mq
 pub(crate) const REPLICAS_MAX: u64 = 100_000;
 
 /// Largest encoded specification. It must fit into one entry of the Raft log.
-pub(crate) const SPEC_BYTES_MAX: usize = 3 << 19;
+pub(crate) const SPEC_BYTES_MAX: usize = 1536 << 10;
 
 /// Maximum length of an interface name (`IFNAMSIZ` without the NUL).
 const INTERFACE_NAME_BYTES_MAX: usize = 15;
@@ -91,8 +91,8 @@ impl ServiceSpec {
         Ok(ValidSpec(self))
     }
 
-    /// Validates a specification from a client. The additional rules are newer than the first
-    /// release, whose specifications must still decode, so [`validate`](Self::validate) omits them.
+    /// Validates a specification from a client. Also applies the rules added after the first
+    /// release, which [`validate`](Self::validate) omits so that stored specifications still decode.
     ///
     /// # Errors
     /// Reports the first violated rule.

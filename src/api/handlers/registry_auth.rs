@@ -10,7 +10,7 @@ use crate::daemon::handle::{self, Command, CommandError, RequestError, View};
 use crate::model::engine::image::{AuthConfig, RegistryAuthResponse};
 use crate::model::engine::system::AuthResponse;
 use crate::model::image::reference::{Reference, registry_of};
-use crate::model::protocol::delivery::LEVEL as DELIVERY_LEVEL;
+use crate::model::protocol::delivery::LEVEL as REPLICATION_LEVEL;
 use crate::model::resource::Resource;
 use crate::model::security::registry_auth;
 use crate::model::security::registry_auth::{KIND, RegistryAuth};
@@ -28,9 +28,9 @@ pub(super) fn from_header(request: &ApiRequest<'_>) -> Result<Option<RegistryAut
 
 fn from_json(auth: AuthConfig) -> Option<RegistryAuth> {
     if !auth.registrytoken.is_empty() {
-        Some(RegistryAuth::Registry(auth.registrytoken))
+        Some(RegistryAuth::RegistryToken(auth.registrytoken))
     } else if !auth.identitytoken.is_empty() {
-        Some(RegistryAuth::Identity(auth.identitytoken))
+        Some(RegistryAuth::IdentityToken(auth.identitytoken))
     } else if auth.username.is_empty() {
         None
     } else {
@@ -78,7 +78,7 @@ pub(super) fn write_service(
     let image = reference(image)?;
     warnings.extend(store(engine, view, &image, credentials)?);
     let result = engine.command(write);
-    // After other failures the service may still be written.
+    // Roll back only if the write was definitely rejected. After any other error it may still commit.
     if matches!(&result, Err(RequestError::Refused(error)) if *error != CommandError::Unavailable)
         && let Err(error) = restore(engine, view, &image.name())
     {
@@ -118,19 +118,20 @@ pub(super) fn remove(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Re
     Ok(Reply::json(&response))
 }
 
-/// Stores credentials unless the cluster has equal ones. Returns warnings for the user.
+/// Stores credentials unless the cluster has equal ones. Below the feature level at which managers
+/// replicate credentials, caches them in this node's memory instead. Returns warnings for the user.
 fn store(
     engine: &dyn Engine,
     view: &View,
     image: &Reference,
     credentials: RegistryAuth,
 ) -> Result<Vec<String>, ApiError> {
-    if view.cluster.as_ref().is_none_or(|cluster| cluster.feature_level < DELIVERY_LEVEL) {
+    if view.cluster.as_ref().is_none_or(|cluster| cluster.feature_level < REPLICATION_LEVEL) {
         engine.images().cache_credentials(image, credentials);
         let warning = format!(
-            "the credentials for {} stay on this node, in memory: other nodes pull without any \
-             until the cluster reaches feature level {DELIVERY_LEVEL}; load the image there, or \
-             keep the service here by a constraint",
+            "the credentials for {} stay on this node, in memory: other nodes pull without \
+             credentials until the cluster reaches feature level {REPLICATION_LEVEL}; load the image \
+             there, or pin the service to this node with a constraint",
             image.familiar_name()
         );
         return Ok(Vec::from_iter((view.nodes.len() > 1).then_some(warning)));

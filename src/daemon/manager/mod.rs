@@ -100,10 +100,10 @@ impl LocalManager {
     /// Handles the next queued input. Returns `None` if there is none.
     pub(crate) fn step(&mut self, now: Now) -> Option<Vec<Output>> {
         let input = self.inputs.pop_front()?;
-        if matches!(input, Input::PersistRefused { .. }) {
+        if matches!(input, Input::PersistFailed { .. }) {
             // The manager is about to roll back its proposals, so discard their writes.
             self.writes.clear();
-            self.log.write(LogRequest::Resume);
+            self.log.send(LogRequest::Resume);
         }
         Some(self.run(|manager, out| manager.step(now, input, out)))
     }
@@ -131,7 +131,7 @@ impl LocalManager {
             self.log.set_feature_level(cluster.feature_level);
         }
         if !self.writes.is_empty() {
-            self.log.write(LogRequest::Batch(std::mem::take(&mut self.writes)));
+            self.log.send(LogRequest::Batch(std::mem::take(&mut self.writes)));
         }
     }
 
@@ -154,7 +154,7 @@ impl LocalManager {
             }
             Output::SaveSnapshot { snapshot } => {
                 self.flush();
-                self.log.write(LogRequest::Snapshot(snapshot));
+                self.log.send(LogRequest::Snapshot(snapshot));
             }
             other => return Some(other),
         }

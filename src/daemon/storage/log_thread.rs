@@ -4,7 +4,7 @@
 //! the thread wakes is written as one batch.
 //!
 //! **Invariant:** after a failed write, no batch is written until the event loop sends
-//! [`Write::Resume`]. Batches queued before then depend on entries that were not written, and the
+//! [`LogRequest::Resume`]. Batches queued before then depend on entries that were not written, and the
 //! manager will propose different entries with the same indexes, so an acknowledgement would be
 //! ambiguous.
 
@@ -61,9 +61,9 @@ impl From<LogEvent> for Input {
     fn from(event: LogEvent) -> Self {
         match event {
             LogEvent::Persisted { ticket } => Self::Persisted { ticket },
-            LogEvent::PersistFailed { ticket, reason } => Self::PersistRefused { ticket, reason },
+            LogEvent::PersistFailed { ticket, reason } => Self::PersistFailed { ticket, reason },
             LogEvent::SnapshotSaved { index } => Self::SnapshotSaved { index },
-            LogEvent::SnapshotFailed { index } => Self::SnapshotRefused { index },
+            LogEvent::SnapshotFailed { index } => Self::SnapshotFailed { index },
         }
     }
 }
@@ -80,25 +80,25 @@ pub(crate) struct Persist {
 /// The event loop's handle to the log thread. Dropping it lets the thread drain its queue and exit.
 #[derive(Debug)]
 pub(crate) struct LogThread {
-    writes: Option<Sender<LogRequest>>,
+    requests: Option<Sender<LogRequest>>,
     feature_level: u32,
     thread: Option<JoinHandle<()>>,
 }
 
 impl LogThread {
     pub(crate) fn start(wal: Wal, dir: PathBuf, events: Sink<LogEvent>) -> std::io::Result<Self> {
-        let (writes, queue) = channel();
+        let (requests, queue) = channel();
         let thread = Builder::new()
             .name("log".to_owned())
             .stack_size(256 << 10)
             .spawn(move || run(wal, &dir, &queue, &events))?;
-        Ok(Self { writes: Some(writes), feature_level: 0, thread: Some(thread) })
+        Ok(Self { requests: Some(requests), feature_level: 0, thread: Some(thread) })
     }
 
-    /// Queues a request. The result arrives as an [`LogEvent`].
-    pub(crate) fn write(&self, write: LogRequest) {
-        if let Some(writes) = &self.writes
-            && writes.send(write).is_err()
+    /// Queues a request. The result arrives as a [`LogEvent`].
+    pub(crate) fn send(&self, request: LogRequest) {
+        if let Some(requests) = &self.requests
+            && requests.send(request).is_err()
         {
             log::error!("the Raft log thread has exited; no further write can be acknowledged");
         }
@@ -107,13 +107,13 @@ impl LogThread {
     /// Sets the cluster's feature level for subsequent writes.
     pub(crate) fn set_feature_level(&mut self, level: u32) {
         if std::mem::replace(&mut self.feature_level, level) != level {
-            self.write(LogRequest::FeatureLevel(level));
+            self.send(LogRequest::FeatureLevel(level));
         }
     }
 
     /// Waits until everything queued is written.
     pub(crate) fn stop(mut self) {
-        self.writes = None;
+        self.requests = None;
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
@@ -151,8 +151,8 @@ pub(crate) fn open(dir: &Path, vault: &Vault) -> Result<(Wal, Recovered), Fatal>
 fn run(wal: Wal, dir: &Path, queue: &Receiver<LogRequest>, events: &Sink<LogEvent>) {
     let mut writer = Writer { wal, failed: false };
     let mut next = queue.recv().ok();
-    while let Some(write) = next.take() {
-        let results = match write {
+    while let Some(request) = next.take() {
+        let results = match request {
             LogRequest::Batch(mut batch) => {
                 loop {
                     match queue.try_recv() {
@@ -215,7 +215,7 @@ impl Writer {
         let mut group: Option<Group> = None;
         for Persist { ticket, write, urgent } in batch {
             match write {
-                raft::Write::Log { hard_state, entries, clears_truncation: healed } => {
+                raft::Write::Log { hard_state, entries, clears_truncation } => {
                     let mut records: Vec<LogRecord> =
                         hard_state.map(LogRecord::HardState).into_iter().collect();
                     for entry in &entries {
@@ -231,7 +231,7 @@ impl Writer {
                             }
                         }
                     }
-                    records.extend(healed.then_some(LogRecord::TruncationRepaired));
+                    records.extend(clears_truncation.then_some(LogRecord::TruncationRepaired));
                     let bytes = records.iter().map(LogRecord::size).sum::<usize>();
                     let full = |group: &mut Group| group.bytes + bytes > APPEND_BYTES_MAX;
                     if let Some(ready) = group.take_if(full)
@@ -279,6 +279,7 @@ impl Writer {
         self.report_result(first, last, written, events)
     }
 
+    /// Reports the result of the writes `first..=last`. Returns false if they failed.
     fn report_result(
         &mut self,
         first: Ticket,
@@ -301,6 +302,7 @@ impl Writer {
         }
     }
 
+    /// Persists a snapshot and compacts the log up to its index.
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), WalError> {
         let data = codec::to_snapshot(&snapshot.members, &snapshot.data).map_err(|error| {
             let bytes = snapshot.data.len();

@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn credential_cache_replaces_and_evicts() {
         let mut cache = CredentialCache::default();
-        let credentials = |n: usize| Credentials::Identity(n.to_string());
+        let credentials = |n: usize| Credentials::IdentityToken(n.to_string());
         cache.put("r/a", credentials(1));
         cache.put("r/b", credentials(2));
         cache.put("r/a", credentials(3));

@@ -128,7 +128,7 @@ impl<'a> Session<'a> {
             credentials,
             authorization: Mutex::new(None),
         };
-        if let Some(Credentials::Registry(token)) = credentials {
+        if let Some(Credentials::RegistryToken(token)) = credentials {
             session.authorization = Mutex::new(Some(format!("Bearer {token}")));
         }
         if !is_insecure && !may_need_bundled(config) {
@@ -323,7 +323,7 @@ impl<'a> Session<'a> {
         let service =
             service.map(|s| format!("service={}&", auth::percent_encode(s))).unwrap_or_default();
         let operation = "get a token from";
-        let response = if let Some(Credentials::Identity(token)) = self.credentials {
+        let response = if let Some(Credentials::IdentityToken(token)) = self.credentials {
             let form = format!(
                 "grant_type=refresh_token&{service}scope={scope}&client_id=skep&refresh_token={}",
                 auth::percent_encode(token)

@@ -18,7 +18,7 @@ const GROUP: u32 = 7;
 
 /// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_DELTABLE`, `NFT_MSG_NEWCHAIN` and `NFT_MSG_DELRULE`.
 const TABLE_REMOVED: u16 = 10 << 8 | 2;
-const CHAIN_SET: u16 = 10 << 8 | 3;
+const CHAIN_CHANGED: u16 = 10 << 8 | 3;
 const RULE_REMOVED: u16 = 10 << 8 | 8;
 
 /// Length of the headers of netlink and nfnetlink.
@@ -42,7 +42,8 @@ impl NftEvents {
         Ok(Self { raw })
     }
 
-    /// Blocks until the table `own_table` is removed, or another table has a chain set or a rule removed.
+    /// Blocks until the table `own_table` is removed, or until a chain of another table is created
+    /// or updated, or one of its rules is removed.
     /// Also returns if the kernel reports dropped messages. Messages that are already queued are
     /// coalesced into the same event.
     pub(crate) fn wait_changed(&self, own_table: &str) -> Result<()> {
@@ -70,7 +71,7 @@ fn is_relevant(message: &[u8], own_table: &str) -> bool {
     });
     match kind {
         Some(TABLE_REMOVED) => is_own,
-        Some(CHAIN_SET | RULE_REMOVED) => !is_own,
+        Some(CHAIN_CHANGED | RULE_REMOVED) => !is_own,
         _ => false,
     }
 }

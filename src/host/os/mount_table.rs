@@ -68,7 +68,7 @@ fn find_missing(path: &Path, listed: &[PathBuf], mounted: &[PathBuf]) -> Option<
 }
 
 /// Follows the symbolic links in an absolute path. Unlike `canonicalize`, it accepts components
-/// that do not exist, as they do not while their file system is missing.
+/// that do not exist, such as those on an unmounted file system.
 fn resolve(path: &Path) -> PathBuf {
     let (mut resolved, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0);
     loop {

@@ -45,7 +45,7 @@ impl Manager {
     }
 
     /// Nothing from `ticket` on was written.
-    pub(super) fn on_persist_refused(
+    pub(super) fn on_persist_failed(
         &mut self,
         now: Now,
         ticket: Ticket,
@@ -60,6 +60,6 @@ impl Manager {
         // attempt follows.
         let reserve_exhausted = self.urgent_ticket.take() == Some(ticket);
         self.disk_backoff = Some(DiskBackoff { until: now.mono + delay, delay, reserve_exhausted });
-        self.step_raft(now, raft::Input::PersistRefused { ticket }, out);
+        self.step_raft(now, raft::Input::PersistFailed { ticket }, out);
     }
 }

@@ -48,7 +48,7 @@ pub enum Input {
     Persisted { ticket: Ticket },
     /// The disk is full or broken. This write and all later ones emitted before this input were
     /// discarded.
-    PersistRefused {
+    PersistFailed {
         /// The first rejected write.
         ticket: Ticket,
         /// The disk's error message.
@@ -60,7 +60,7 @@ pub enum Input {
         index: u64,
     },
     /// A snapshot could not be saved: it is tried again when the log has grown further.
-    SnapshotRefused {
+    SnapshotFailed {
         /// Last index that it would have held.
         index: u64,
     },

@@ -227,12 +227,12 @@ impl Manager {
                 self.on_persisted(ticket);
                 self.step_raft(now, raft::Input::Persisted { ticket }, out);
             }
-            Input::PersistRefused { ticket, reason } => {
-                self.on_persist_refused(now, ticket, reason, out)
+            Input::PersistFailed { ticket, reason } => {
+                self.on_persist_failed(now, ticket, reason, out)
             }
             // The log is compacted only once the snapshot is durable.
             Input::SnapshotSaved { index } => self.raft.compact(index),
-            Input::SnapshotRefused { index: _ } => {}
+            Input::SnapshotFailed { index: _ } => {}
             Input::Stopping => {
                 let mut raft_outputs = Vec::new();
                 // The transfer fails if there is no other manager.

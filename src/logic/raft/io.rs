@@ -197,7 +197,7 @@ pub enum Input {
     /// Every write through this one is durable.
     Persisted { ticket: Ticket },
     /// This write and all later ones issued before this input did not and will not reach the log.
-    PersistRefused {
+    PersistFailed {
         /// The first one that was refused.
         ticket: Ticket,
     },
@@ -208,7 +208,7 @@ pub enum Input {
 /// An action for the caller to perform, in order.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Make this durable: one write, answered by [`Input::Persisted`] or [`Input::PersistRefused`].
+    /// Make this durable: one write, answered by [`Input::Persisted`] or [`Input::PersistFailed`].
     Persist { ticket: Ticket, write: Write },
     /// Send a message to a member.
     Send { to: NodeId, message: Message },

@@ -170,7 +170,7 @@ impl Raft {
             Input::Tick => self.tick(now, out),
             Input::Message { from, message } => self.receive(now, from, message, out),
             Input::Persisted { ticket } => self.handle_persisted(ticket, out),
-            Input::PersistRefused { ticket } => self.handle_persist_refused(now, ticket, out),
+            Input::PersistFailed { ticket } => self.handle_persist_failed(now, ticket, out),
             Input::Reachable { peer } => self.handle_reachable(peer, out),
         }
         self.flush(now, out);
@@ -301,13 +301,13 @@ impl Raft {
     /// Handles the failure of all writes from `ticket` on: truncates the log to what is durable or
     /// committed. A leader with other voters steps down. A sole voter continues in a new term,
     /// since entries of the old one may have been seen.
-    fn handle_persist_refused(&mut self, now: Time, ticket: Ticket, out: &mut Vec<Output>) {
+    fn handle_persist_failed(&mut self, now: Time, ticket: Ticket, out: &mut Vec<Output>) {
         if !self.writes.discard_from(ticket) {
             return;
         }
         self.retry_at = now + WRITE_RETRY_DELAY;
         self.write_due = false;
-        self.follower.on_persist_refused(ticket);
+        self.follower.on_persist_failed(ticket);
         self.truncate(self.writes.queued().max(self.commit));
         self.finish_epoch_change();
         match &self.role {

@@ -65,7 +65,7 @@ impl FollowerState {
     }
 
     /// Handles a failed write. The received data is kept and written when the leader retries.
-    pub(super) fn on_persist_refused(&mut self, ticket: Ticket) {
+    pub(super) fn on_persist_failed(&mut self, ticket: Ticket) {
         (self.vote_due, self.ack_due) = (false, false);
         if let Some(restoring) = &mut self.restoring {
             restoring.ticket = restoring.ticket.filter(|current| *current < ticket);

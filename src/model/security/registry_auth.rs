@@ -31,17 +31,17 @@ pub enum RegistryAuth {
         password: String,
     },
     /// A refresh token for the registry's token service.
-    Identity(String),
+    IdentityToken(String),
     /// A bearer token for the registry itself.
-    Registry(String),
+    RegistryToken(String),
 }
 
 impl fmt::Debug for RegistryAuth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self {
             Self::Basic { .. } => "Basic",
-            Self::Identity(_) => "Identity",
-            Self::Registry(_) => "Registry",
+            Self::IdentityToken(_) => "Identity",
+            Self::RegistryToken(_) => "Registry",
         };
         write!(f, "RegistryAuth::{kind}(…)")
     }
@@ -87,8 +87,8 @@ mod tests {
         let mut text = String::new();
         for record in [
             RegistryAuth::Basic { username: "ann".to_owned(), password: "pw1".to_owned() },
-            RegistryAuth::Identity("pw2".to_owned()),
-            RegistryAuth::Registry("pw3".to_owned()),
+            RegistryAuth::IdentityToken("pw2".to_owned()),
+            RegistryAuth::RegistryToken("pw3".to_owned()),
         ] {
             let bytes = record.encode().unwrap();
             text.extend(bytes.iter().map(|byte| format!("{byte:02x}")));

@@ -1,8 +1,8 @@
 //! Least-connections load balancing. Ties prefer local tasks, then go round robin. Tasks that
 //! failed recently come last.
 //!
-//! A single client thus avoids an extra hop, while many clients spread over all tasks wherever they
-//! connect. Always preferring local tasks would confine a node's clients to that node's tasks. A
+//! Preferring local tasks on a tie saves a hop under light load, while many clients still spread
+//! over all tasks. Always preferring local tasks would confine a node's clients to that node's tasks. A
 //! proxy counts only its own connections: those of its clients, and those that peers send to its
 //! tasks.
 //!

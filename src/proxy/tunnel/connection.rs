@@ -1,4 +1,5 @@
-//! A tunnel: one TLS connection between two proxies, carrying one stream at a time.
+//! A tunnel: one TLS connection between two proxies. It carries one stream (the traffic of one
+//! client connection) at a time.
 //!
 //! An idle tunnel holds no buffer. Each direction buffers at most one read, then stops reading to
 //! apply backpressure.
@@ -33,7 +34,7 @@ const BATCH_RECORDS: usize = 4;
 /// A stream yields to other events after this many bytes.
 const YIELD_BYTES: usize = 512 * 1024;
 
-/// Minimum cost of a datagram or read against that budget, since they may be empty.
+/// The minimum that a datagram or read counts against [`YIELD_BYTES`], since it may be empty.
 const STEP_COST_MIN: usize = YIELD_BYTES / 64;
 
 /// Maximum spare buffers kept for reuse.
@@ -48,7 +49,7 @@ pub(super) enum State {
     Handshaking,
     /// Free for a stream.
     Idle,
-    /// OPEN awaits its response.
+    /// An OPEN request was sent or received, and has no response yet.
     Opening,
     /// The stream is forwarding data.
     Open,
@@ -83,8 +84,10 @@ pub(super) struct Tunnel {
     pub(super) failed: bool,
     /// The tunnel has yielded and is queued to run again.
     pub(super) yielded: bool,
-    /// The peer has accepted this node, as shown by a received frame or the tunnel's age. The local
-    /// TLS handshake completes before the peer has checked this node.
+    /// The peer has accepted this node's certificate. In TLS 1.3 the client finishes its handshake
+    /// before the server has verified it, so this is only set once a control frame arrives or the
+    /// tunnel outlasts the idle timeout. If an outgoing tunnel closes unconfirmed, the pool treats
+    /// that as a failed connection attempt and backs off.
     pub(super) confirmed: bool,
     /// When the peer's certificate was last verified, in `Context::now` time.
     pub(super) verified_at: u64,
@@ -353,7 +356,8 @@ impl Tunnel {
                 IoSliceMut::new(space.get_mut(from..).unwrap_or_default())
             });
             let bytes = match readv(source, &mut slices) {
-                // An empty datagram from a task. Those from clients are dropped earlier.
+                // The local task sent an empty datagram, which is not an EOF. Empty datagrams from
+                // clients are dropped before they reach a tunnel.
                 Ok(0) if self.datagrams && !self.is_outgoing() => 0,
                 Ok(0) => {
                     pump.eof = true;
@@ -374,12 +378,17 @@ impl Tunnel {
                 let length = u16::try_from(bytes).unwrap_or(u16::MAX).to_le_bytes();
                 buffers.plain[HEADER_BYTES..HEADER_BYTES + LENGTH_BYTES].copy_from_slice(&length);
             } else if bytes < BATCH_RECORDS * DATA_BYTES {
+                // A short read normally means that the socket is empty. Keep reading after a
+                // hangup, to reach the EOF, and after TCP urgent data, because a read stops at the
+                // urgent mark even if more data follows.
                 pump.readable = pump.hung_up || pump.urgent;
             }
             // Send a pending FIN together with the last data.
             let should_peek = pump.readable && !self.datagrams && budget > 0;
             let peeked = if should_peek { pump.peek_eof(source) } else { Ok(()) };
-            // After a write has consumed the reset error, reads return a plain EOF.
+            // Send no FIN if the source is closed in both directions (`dead`), because its EOF may
+            // hide a reset: once a write has consumed the reset error, reads return a plain EOF. A
+            // FIN would make truncated data look complete to the peer.
             self.send_data(bytes + prefix, pump.eof && !pump.dead, buffers);
             if peeked.is_err() {
                 return Step::SourceFailed;
@@ -422,7 +431,8 @@ impl Tunnel {
             let Some(datagram) = rest.get(..length) else { break };
             *budget = budget.saturating_sub(length.max(STEP_COST_MIN));
             if datagram.is_empty() && self.is_outgoing() {
-                // The client's session would read it as EOF.
+                // Drop the empty datagram: the client's UDP session, which reads the other end of
+                // `sink`, would mistake a zero-length read for EOF.
                 self.data_offset += LENGTH_BYTES;
                 continue;
             }

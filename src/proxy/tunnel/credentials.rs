@@ -1,7 +1,7 @@
 //! This node's TLS credentials for tunnels, and the authentication of peers.
 //!
-//! The daemon sends the proxy its certificate, key and roots. The proxy never writes them to disk,
-//! and a successor receives them when it takes over.
+//! The daemon sends the proxy its certificate, key and root certificates. The proxy never writes
+//! them to disk. A new proxy process receives them when it takes over.
 
 use std::sync::Arc;
 
@@ -47,8 +47,9 @@ impl TunnelCredentials {
         (!peer.removed && !expired).then_some(peer.identity.node)
     }
 
-    /// If this node's own certificate looks expired, its clock is ahead or the managers have long
-    /// been down. The mesh must keep working then, so expired peers are accepted.
+    /// Whether to reject peers with expired certificates. If this node's own certificate looks
+    /// expired, its clock is ahead or the managers have been down too long to renew it. Tunnels
+    /// must keep working then, so this node accepts expired peers.
     fn enforces_expiry(&self) -> bool {
         let times = TimeSources {
             system: clock::wall(),

@@ -8,12 +8,14 @@ use std::net::IpAddr;
 
 use super::pool::OUTGOING_MAX;
 
-/// Streams are only counted per client from this load on, because each costs a system call.
-pub(super) const COUNTED_FROM: usize = OUTGOING_MAX / 8;
+/// The number of busy tunnels to a node at which the proxy starts to count streams per client.
+/// Below it, the proxy saves the system call that looks up the client's address.
+pub(super) const COUNT_THRESHOLD: usize = OUTGOING_MAX / 8;
 
-/// From this many busy streams on, clients are limited to [`SHARE`].
-const SCARCE_FROM: usize = OUTGOING_MAX / 4 * 3;
+/// The number of busy tunnels to a node at which each client is limited to [`SHARE`] streams.
+const LIMIT_THRESHOLD: usize = OUTGOING_MAX / 4 * 3;
 
+/// The streams that one client may have open once [`LIMIT_THRESHOLD`] is reached.
 const SHARE: usize = OUTGOING_MAX / 4;
 
 /// Counted streams to one node, by client address.
@@ -21,7 +23,7 @@ const SHARE: usize = OUTGOING_MAX / 4;
 pub(super) struct ClientShares(BTreeMap<IpAddr, usize>);
 
 impl ClientShares {
-    /// Counts a stream. `client` is `None` for a stream that was opened below [`COUNTED_FROM`].
+    /// Counts a stream. `client` is `None` if the stream was opened below [`COUNT_THRESHOLD`].
     pub(super) fn add(&mut self, client: Option<IpAddr>) {
         if let Some(client) = client {
             *self.0.entry(client).or_default() += 1;
@@ -42,7 +44,7 @@ impl ClientShares {
     /// Whether `client` may open another stream when `busy` streams are open in total.
     pub(super) fn permits(&self, client: Option<IpAddr>, busy: usize) -> bool {
         let count = client.and_then(|client| self.0.get(&client)).copied().unwrap_or(0);
-        busy < SCARCE_FROM || count < SHARE
+        busy < LIMIT_THRESHOLD || count < SHARE
     }
 }
 
@@ -55,10 +57,10 @@ mod tests {
         let [greedy, other] = [1, 2].map(|host| Some(IpAddr::from([10, 0, 0, host])));
         let mut shares = ClientShares::default();
         (0..SHARE).for_each(|_| shares.add(greedy));
-        assert!(shares.permits(greedy, SCARCE_FROM - 1));
-        assert!(!shares.permits(greedy, SCARCE_FROM));
+        assert!(shares.permits(greedy, LIMIT_THRESHOLD - 1));
+        assert!(!shares.permits(greedy, LIMIT_THRESHOLD));
         assert!(shares.permits(other, OUTGOING_MAX - 1) && shares.permits(None, OUTGOING_MAX - 1));
         shares.remove(greedy);
-        assert!(shares.permits(greedy, SCARCE_FROM));
+        assert!(shares.permits(greedy, LIMIT_THRESHOLD));
     }
 }

@@ -1,5 +1,5 @@
 //! The state machine of a tunnel: reads its socket and handles control frames. While a stream is
-//! open, the stream's flow drives the tunnel instead.
+//! open, the flow (forwarded connection) that owns the stream drives the tunnel instead.
 //!
 //! After a frame that queues a stream event, the tunnel pauses until the flow has handled that
 //! event, because the flow's reaction determines what the next frame means. It then resumes with
@@ -64,7 +64,8 @@ impl Tunnels {
         }
     }
 
-    /// Processes a tunnel's pending input and output. It has already used `reads` of its budget.
+    /// Processes a tunnel's pending input and output. `reads` is the number of reads that already
+    /// count against [`READS_MAX`].
     pub(super) fn run(&mut self, cx: &mut Context, key: Key, mut reads: usize) {
         while let Some(tunnel) = self.tunnels.get_mut(key) {
             if !self.events.is_empty() {
@@ -98,7 +99,8 @@ impl Tunnels {
                     tunnel.frames.clear();
                 }
                 if tunnel.state == State::Idle && !tunnel.failed && !tunnel.is_flushed() {
-                    // The peer is not reading responses. Stop, or they would pile up without limit.
+                    // The peer is not reading responses. Stop handling its requests, or the
+                    // responses would accumulate without limit.
                     return;
                 }
                 if let Some(frame) = tunnel.frames.pop_front() {

@@ -1,7 +1,7 @@
 //! Accepts tunnels, and tracks them during their TCP and TLS handshakes.
 //!
-//! Unauthenticated peers must not block anyone. Outgoing handshakes have their own queue, and at
-//! the limit a new incoming one evicts the oldest.
+//! Unauthenticated peers must not block other handshakes. Outgoing handshakes therefore have their
+//! own queue, and at [`INCOMING_HANDSHAKES_MAX`] a new incoming handshake evicts the oldest.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::proxy::net::socket;
 use crate::proxy::poller::{READ_WRITE, Tag};
 use crate::proxy::slab::{Key, Slab, TimerQueue, earliest};
 
-/// Timeout for both handshakes together.
+/// Timeout for the TCP and TLS handshakes together.
 const HANDSHAKE_TIMEOUT_US: u64 = 3_000_000;
 
 /// Maximum incoming handshakes in progress.
@@ -55,7 +55,8 @@ impl Handshakes {
         }
     }
 
-    /// Must be called exactly once for each tunnel, when its handshake succeeds or fails.
+    /// Cancels a tunnel's handshake timeout. Must be called exactly once for each tunnel, when its
+    /// handshake succeeds or fails.
     pub(super) fn finish(&mut self, tunnels: &mut Slab<Tunnel>, key: Key) {
         let Some(tunnel) = tunnels.get(key) else { return };
         if tunnel.is_outgoing() {
@@ -114,7 +115,8 @@ impl Tunnels {
             self.credentials.as_ref().and_then(|credentials| credentials.authenticate(&tunnel.tls));
         let Some(node) = node.filter(|node| tunnel.node.is_none_or(|expected| expected == *node))
         else {
-            // Anyone can repeat an incoming attempt, so it must not use up the limited log.
+            // Log incoming failures at debug level: any host can cause them repeatedly, and could
+            // otherwise flood the limited log.
             let level = if is_outgoing { log::Level::Warn } else { log::Level::Debug };
             log::log!(level, "tunnel: the peer is not a cluster member, or not the expected node");
             return self.close_tunnel(cx, key);
@@ -134,7 +136,8 @@ impl Tunnels {
             peer.connecting -= 1;
             peer.reconnect_at = None;
             self.add_to_pool(cx, key);
-            // Connection attempts are limited, so start the next one.
+            // The pool limits concurrent connection attempts, and this one has finished, so start
+            // the next.
             self.fill_pool(cx, node);
         } else {
             peer.incoming += 1;

@@ -1,9 +1,10 @@
 //! Authorizes the streams that other nodes request. This node decides from its own routes.
 //!
-//! Nodes that are not in the routes, such as removed ones, are refused. Any other node may reach
-//! the tasks behind ingress ports, as it could through the port itself. A task's network address is
-//! reachable only from nodes with a task on that network. The task must be local and accept new
-//! connections; by its own address it is reachable as long as it runs.
+//! This node refuses nodes that are not in its routes, such as removed ones. Any other node may
+//! reach the tasks behind ingress ports, as it could through the port itself. A task's network
+//! address is reachable only from nodes with a task on that network. The task must be local and
+//! accept new connections. If the client dialled the task's own address, the task only needs to be
+//! running.
 //!
 //! A peer's certificate is verified at the handshake, and again at the first OPEN after ten
 //! minutes.
@@ -16,7 +17,8 @@ use crate::proxy::context::Context;
 use crate::proxy::routing::{Picked, Target};
 use crate::proxy::slab::Key;
 
-/// Interval for verifying a peer's certificate again, since a tunnel may outlive it or its root.
+/// Interval for verifying a peer's certificate again, since a tunnel may outlive the certificate or
+/// its root certificate.
 pub(super) const VERIFY_INTERVAL_US: u64 = 600_000_000;
 
 impl Tunnels {
@@ -43,7 +45,8 @@ impl Tunnels {
         }
     }
 
-    /// Returns false if the peer's certificate is no longer valid.
+    /// Verifies the peer's certificate again if [`VERIFY_INTERVAL_US`] has passed. Returns false if
+    /// the certificate is no longer valid.
     fn verify_if_due(&mut self, cx: &Context, key: Key) -> bool {
         let Some(tunnel) = self.tunnels.get_mut(key) else { return false };
         if cx.now - tunnel.verified_at < VERIFY_INTERVAL_US {

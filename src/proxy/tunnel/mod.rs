@@ -2,7 +2,9 @@
 //! proxy of that task's node, over mutual TLS 1.3 on port 7947. [`crate::model::protocol::tunnel`]
 //! defines the protocol.
 //!
-//! A *tunnel* is one TLS connection. A *stream* is one client's connection inside a tunnel.
+//! A *tunnel* is one TLS connection. A *stream* is one client's connection inside a tunnel. A
+//! *flow* is the proxy's state for one forwarded connection; it owns the stream. A *draining* proxy
+//! is shutting down and only finishes its existing flows.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -54,7 +56,7 @@ use crate::proxy::slab::{Key, Slab, TimerQueue};
 /// Idle timeout of a tunnel. The last tunnel to a peer stays open.
 const IDLE_TIMEOUT_US: u64 = 60_000_000;
 
-/// Reads of a tunnel without an open stream before yielding to other events.
+/// How often a tunnel without an open stream is read before it yields to other events.
 const READS_MAX: usize = 8;
 
 /// All tunnels, their streams, and the state of the other nodes.
@@ -70,7 +72,7 @@ pub(super) struct Tunnels {
     /// Which nodes have a task on which network.
     network_members: BTreeSet<(NetworkId, NodeId)>,
     handshakes: Handshakes,
-    /// Tunnels without a stream.
+    /// The idle timeouts of the tunnels without a stream.
     idle_timers: TimerQueue,
     /// Tunnels that yielded to other events with work remaining.
     yielded: VecDeque<Key>,
@@ -96,7 +98,7 @@ struct Peer {
     idle: Vec<Key>,
     /// Streams that wait for a tunnel.
     queue: VecDeque<QueuedRequest>,
-    /// Waiting streams whose client has used its share. They are served last.
+    /// Waiting streams whose client has reached its [`fairness`] limit. They are served last.
     deferred: VecDeque<QueuedRequest>,
     /// The numbers of outgoing tunnels: in total, in their handshake, and with a stream.
     outgoing: usize,
@@ -227,7 +229,7 @@ impl Tunnels {
         }
     }
 
-    /// Pauses or resumes accepting.
+    /// Pauses or resumes accepting tunnels, as admission control requires.
     pub(super) fn update_interest(&self, cx: &Context) {
         if let Some(listener) = &self.listener
             && let Err(errno) =
@@ -280,8 +282,8 @@ impl Tunnels {
                 peer.incoming -= 1;
             }
             if awaited_response {
-                // The tunnel died in the pool, for example in a remote power cut. Older idle
-                // tunnels are dead too.
+                // The tunnel broke while it was idle, for example because the peer lost power. The
+                // older idle tunnels to that peer are then broken too.
                 self.close_idle(cx, node);
             }
             if tunnel.is_outgoing() && !tunnel.confirmed {

@@ -9,9 +9,9 @@
 //! turns out to be dead (a reset, or OPEN unacknowledged for 2 to 4 s), the proxy closes all idle
 //! tunnels to that node and gives the client a new one.
 //!
-//! The proxy pings a quiet node with open streams every 2 s, on an idle tunnel. Without a response
-//! it resets the streams after 10 s, or after 3 s if the routes no longer include the node. A
-//! draining proxy has no idle tunnel and relies on TCP keepalive.
+//! If a node with open streams sends nothing, the proxy pings it every 2 s over an idle tunnel.
+//! Without a response it resets the streams after 10 s, or after 3 s if the routes no longer
+//! include the node. A draining proxy has no idle tunnel and relies on TCP keepalive.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -40,7 +40,8 @@ const DEFERRED_SCAN_MAX: usize = 16;
 const BACKOFF_US_MIN: u64 = 250_000;
 const BACKOFF_US_MAX: u64 = 30_000_000;
 
-/// Interval of the health check for nodes with streams, and the quiet time before a ping.
+/// Interval of the health check for nodes with streams. The check pings a node that has sent
+/// nothing for this long.
 pub(super) const HEALTH_INTERVAL_US: u64 = 2_000_000;
 
 /// Timeout after which an unresponsive node's streams are reset.
@@ -215,9 +216,10 @@ impl Tunnels {
         }
     }
 
-    /// Pings quiet nodes and resets the streams of those that time out.
+    /// Pings nodes that have sent nothing recently, and resets the streams of those that time out.
     pub(super) fn check_health(&mut self, cx: &Context) {
-        // OPEN was not even acknowledged by TCP, for example because this node's address changed.
+        // Replace tunnels whose OPEN request has no TCP acknowledgement. This happens, for example,
+        // after this node's address has changed.
         self.replace_outgoing(cx, |tunnel| {
             tunnel.state == State::Opening
                 && cx.now - tunnel.opened_at > HEALTH_INTERVAL_US
@@ -227,7 +229,7 @@ impl Tunnels {
         for (node, peer) in self.peers.iter().filter(|(_, peer)| peer.busy > 0) {
             self.health_check_at = Some(cx.now + HEALTH_INTERVAL_US);
             if peer.idle.is_empty() && (cx.draining || peer.outgoing >= OUTGOING_MAX) {
-                // There is no idle tunnel to ping on, so rely on TCP keepalive.
+                // A ping needs an idle tunnel and none can be opened, so rely on TCP keepalive.
                 continue;
             }
             let quiet_us = cx.now.saturating_sub(peer.last_received_at);

@@ -1,5 +1,5 @@
-//! The interface through which flows use tunnels. A stream is one client's connection inside a
-//! tunnel.
+//! The interface through which flows use tunnels. A flow is the proxy's state for one forwarded
+//! connection. A stream is that connection's traffic inside a tunnel.
 //!
 //! A flow holds only a stream's key, which stays valid until the flow calls
 //! [`Tunnels::close_stream`], even if the stream is still waiting for a tunnel or has lost it.
@@ -18,7 +18,8 @@ use crate::proxy::net::pump::{Pump, Step};
 use crate::proxy::routing::{Picked, Target};
 use crate::proxy::slab::Key;
 
-/// The capacity that the empty event queue retains. The loss of a node queues an event per stream.
+/// The capacity that the event queue shrinks to when it is empty. The queue can grow large, because
+/// the loss of a node queues an event per stream.
 const RETAINED_EVENTS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -45,7 +46,7 @@ pub(crate) struct IncomingStream {
     pub(crate) datagrams: bool,
 }
 
-/// What happened to a stream. The owner must close it on any status but the first two.
+/// What happened to a stream. The owner must close it on any status but `Accepted` and `Ready`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamStatus {
     /// The remote task has accepted.
@@ -54,9 +55,9 @@ pub(crate) enum StreamStatus {
     Ready,
     /// The remote task or its node has refused.
     Refused,
-    /// The node is unreachable, or its routes differ from this node's. A later attempt may succeed,
-    /// because its proxy may be handing over to a successor, or one side is about to get new
-    /// routes.
+    /// The node is unreachable, or its routes differ from this node's. A later attempt may succeed:
+    /// the node's proxy may be handing over to a new process, or one side may be about to receive
+    /// new routes.
     Unavailable,
     /// The tunnel closed before the response, so the request may be repeated.
     Interrupted,
@@ -82,7 +83,7 @@ impl Tunnels {
         if peer.address.is_none() || self.credentials.is_none() {
             return None;
         }
-        let client = (peer.busy >= fairness::COUNTED_FROM).then(client_address).flatten();
+        let client = (peer.busy >= fairness::COUNT_THRESHOLD).then(client_address).flatten();
         let client = client.map(|client| client.ip().to_canonical());
         for queue in [&mut peer.queue, &mut peer.deferred] {
             if queue.len() > cx.admission.flows() {

@@ -352,7 +352,7 @@ fn pull_authenticates_with_tokens_and_passwords() {
     let wrong = attempt(Some(&basic("wrong"))).unwrap_err();
     assert!(wrong.to_string().contains("incorrect username or password"), "{wrong}");
     attempt(Some(&basic("secret"))).unwrap();
-    attempt(Some(&Credentials::Registry("tok".to_owned()))).unwrap();
+    attempt(Some(&Credentials::RegistryToken("tok".to_owned()))).unwrap();
     let tokens = mock.requests().iter().filter(|r| r.path.starts_with("/token")).count();
     assert_eq!(tokens, 3, "one token serves all requests of a pull");
 

@@ -92,7 +92,7 @@ impl World {
             NodeEvent::DiskDone => self.on_disk_done(node),
             NodeEvent::DiskRefused(ticket) => {
                 self.nodes[node].disk.resume();
-                self.step(node, Input::PersistRefused { ticket });
+                self.step(node, Input::PersistFailed { ticket });
             }
         }
     }

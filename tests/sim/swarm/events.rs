@@ -95,7 +95,7 @@ impl World {
             MachineEvent::DiskRefused(ticket) => {
                 self.machines[machine].disk.resume();
                 let reason = "no space left on device".to_owned();
-                self.step_manager(machine, mio::Input::PersistRefused { ticket, reason });
+                self.step_manager(machine, mio::Input::PersistFailed { ticket, reason });
                 return self.start_disk(machine);
             }
             MachineEvent::Action(task, action, record) => {

@@ -57,7 +57,7 @@ impl World {
                 if let Some(old) = old.filter(|_| self.rng.one_in(3)) {
                     return Command::RemoveResource { id: old.id };
                 }
-                let auth = registry_auth::RegistryAuth::Identity(self.requests.to_string());
+                let auth = registry_auth::RegistryAuth::IdentityToken(self.requests.to_string());
                 (registry_auth::KIND, name, auth.encode().unwrap())
             }
         };

@@ -212,7 +212,7 @@ impl World {
                     self.step_manager(machine, mio::Input::SnapshotSaved { index });
                 }
                 Completion::SaveRejected(index) => {
-                    self.step_manager(machine, mio::Input::SnapshotRefused { index });
+                    self.step_manager(machine, mio::Input::SnapshotFailed { index });
                 }
             }
         }

@@ -92,7 +92,7 @@ impl Harness {
             match output {
                 Output::Persist { ticket, .. } if self.disk_full => {
                     let reason = "no space left on device".to_owned();
-                    return self.step(Input::PersistRefused { ticket, reason });
+                    return self.step(Input::PersistFailed { ticket, reason });
                 }
                 Output::Persist { ticket, write, .. } => {
                     let Write::Log { hard_state, entries, .. } = write else {
@@ -295,7 +295,7 @@ fn workers_never_see_an_unpersisted_term() {
             let reason = "no space left on device".to_owned();
             let input = match round {
                 0 => Input::Persisted { ticket },
-                _ => Input::PersistRefused { ticket, reason },
+                _ => Input::PersistFailed { ticket, reason },
             };
             manager.step(now(Time(0)), input, &mut out);
         }

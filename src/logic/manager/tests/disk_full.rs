@@ -130,7 +130,7 @@ impl Harness {
     fn persist_refusal(&self, ticket: Ticket, urgent: bool) -> Option<Input> {
         let reason = "no space left on device".to_owned();
         let accepts = self.disk == Disk::Free || (urgent && self.disk == Disk::Full);
-        (!accepts).then_some(Input::PersistRefused { ticket, reason })
+        (!accepts).then_some(Input::PersistFailed { ticket, reason })
     }
 
     fn send_command(&mut self, request: u128, command: Command) {

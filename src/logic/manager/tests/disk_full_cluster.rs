@@ -46,7 +46,7 @@ impl TestCluster {
     }
 
     fn step(&mut self, index: usize, input: Input) {
-        if matches!(input, Input::PersistRefused { .. }) {
+        if matches!(input, Input::PersistFailed { .. }) {
             self.refused[index] = false;
         }
         let mut out = Vec::new();
@@ -62,7 +62,7 @@ impl TestCluster {
                 Output::Persist { ticket, urgent: false, .. } => {
                     let reason = "no space left on device".to_owned();
                     self.refused[index] = true;
-                    self.queue.push_back((index, Input::PersistRefused { ticket, reason }));
+                    self.queue.push_back((index, Input::PersistFailed { ticket, reason }));
                 }
                 Output::Send { to, message } => {
                     let to = self.managers.iter().position(|it| it.raft.id() == to);

@@ -117,7 +117,7 @@ impl Harness {
                     writeln!(self.text, "persist {}", entries.len()).unwrap();
                     let reason = "no space left on device".to_owned();
                     next = Some(if self.disk_full {
-                        Input::PersistRefused { ticket, reason }
+                        Input::PersistFailed { ticket, reason }
                     } else {
                         self.hard_state = hard_state.unwrap_or(self.hard_state);
                         if let Some(first) = entries.first() {

@@ -56,7 +56,7 @@ fn pair(text: &str) -> (u64, u64) {
 
 impl TestCluster {
     /// A cluster that has run these commands.
-    pub(super) fn after(commands: &[&str]) -> Self {
+    pub(super) fn from_commands(commands: &[&str]) -> Self {
         let mut cluster = Self { now: Time(1_000_000), ..Self::default() };
         for command in commands {
             cluster.run(command);
@@ -212,7 +212,7 @@ impl TestCluster {
                 let refused = member.pending_writes.front().map(|(ticket, _)| *ticket);
                 let ticket = refused.expect("a write under way");
                 member.pending_writes.clear();
-                self.step(id(at), Input::PersistRefused { ticket });
+                self.step(id(at), Input::PersistFailed { ticket });
             }
             "stop" => {
                 member.raft = None;

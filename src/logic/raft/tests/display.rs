@@ -125,7 +125,7 @@ pub(super) fn input(input: &Input) -> String {
             format!("from {}: {}", name(*from), self::message(message))
         }
         Input::Persisted { ticket } => format!("persisted #{}", ticket.0),
-        Input::PersistRefused { ticket } => format!("refused #{}", ticket.0),
+        Input::PersistFailed { ticket } => format!("refused #{}", ticket.0),
         Input::Reachable { peer } => format!("reachable {}", name(*peer)),
     }
 }

@@ -176,7 +176,7 @@ fn run(seed: u64, verbose: bool) {
                 let ticket =
                     member.pending_writes.pop_front().map_or(Ticket(9), |(ticket, _)| ticket);
                 member.pending_writes.clear();
-                Input::PersistRefused { ticket }
+                Input::PersistFailed { ticket }
             }
             3 => Input::Reachable { peer: id(1 + fuzzer.rng.below(5)) },
             4 => {
@@ -215,7 +215,7 @@ fn no_message_breaks_a_member() {
 
 #[test]
 fn obsolete_partial_snapshot_is_dropped() {
-    let mut cluster = TestCluster::after(&[
+    let mut cluster = TestCluster::from_commands(&[
         "members 1 2 3",
         "tick 1",
         "settle",

@@ -5,7 +5,7 @@ use super::cluster::TestCluster;
 /// Milliseconds until the next heartbeat, after running `commands` 1 ms after the previous one.
 fn next_after(commands: &[&str]) -> u64 {
     let mut cluster =
-        TestCluster::after(&["members 1 2 3", "tick 1", "settle", "tick 1", "advance 1"]);
+        TestCluster::from_commands(&["members 1 2 3", "tick 1", "settle", "tick 1", "advance 1"]);
     commands.iter().for_each(|command| cluster.run(command));
     let now = cluster.now.0;
     (cluster.raft(1).deadline().expect("a heartbeat deadline").0 - now) / 1_000

@@ -10,7 +10,7 @@ use crate::logic::raft::read::READS_MAX;
 
 /// Three members; 1 leads in term 2 with entries 1 and 2, all durable.
 pub(super) fn with_leader(more: &[&str]) -> TestCluster {
-    let mut cluster = TestCluster::after(&["members 1 2 3", "tick 1", "settle"]);
+    let mut cluster = TestCluster::from_commands(&["members 1 2 3", "tick 1", "settle"]);
     assert_eq!(cluster.leaders(), [1]);
     for command in more {
         cluster.text.clear();
@@ -21,7 +21,7 @@ pub(super) fn with_leader(more: &[&str]) -> TestCluster {
 
 /// Members 1, 2 and 3 with these logs after entry 1.
 fn with_logs(logs: [&str; 3]) -> TestCluster {
-    let mut cluster = TestCluster::after(&["members 1 2 3", "stop 1", "stop 2", "stop 3"]);
+    let mut cluster = TestCluster::from_commands(&["members 1 2 3", "stop 1", "stop 2", "stop 3"]);
     for (number, log) in (1..).zip(logs) {
         cluster.run(&format!("entries {number} {log}"));
         cluster.run(&format!("start {number}"));
@@ -63,8 +63,13 @@ fn paper_5_2_vote_is_sent_only_when_durable() {
 
 #[test]
 fn paper_5_2_a_candidate_needs_a_majority_and_its_own_durable_vote() {
-    let mut cluster =
-        TestCluster::after(&["members 1 2 3 4 5", "tick 1", "deliver", "deliver", "deliver"]);
+    let mut cluster = TestCluster::from_commands(&[
+        "members 1 2 3 4 5",
+        "tick 1",
+        "deliver",
+        "deliver",
+        "deliver",
+    ]);
     cluster.run("persist 2");
     cluster.run("persist 3");
     cluster.run("persist 4");
@@ -72,8 +77,13 @@ fn paper_5_2_a_candidate_needs_a_majority_and_its_own_durable_vote() {
     assert_eq!(cluster.leaders(), [] as [u64; 0], "its own vote is not durable");
     cluster.run("persist 1");
     assert_eq!(cluster.leaders(), [1]);
-    let mut cluster =
-        TestCluster::after(&["members 1 2 3 4 5", "tick 1", "deliver", "deliver", "deliver"]);
+    let mut cluster = TestCluster::from_commands(&[
+        "members 1 2 3 4 5",
+        "tick 1",
+        "deliver",
+        "deliver",
+        "deliver",
+    ]);
     for command in ["persist 1", "persist 2", "deliver"] {
         cluster.run(command);
     }
@@ -85,7 +95,8 @@ fn paper_5_2_a_candidate_needs_a_majority_and_its_own_durable_vote() {
 
 #[test]
 fn paper_5_2_a_candidate_follows_a_leader_of_its_term() {
-    let mut cluster = TestCluster::after(&["members 1 2 3", "tick 1", "deliver", "deliver"]);
+    let mut cluster =
+        TestCluster::from_commands(&["members 1 2 3", "tick 1", "deliver", "deliver"]);
     assert_eq!(cluster.raft(1).term(), 2);
     cluster.run("say 1 3 2 heartbeat 1");
     cluster.run("settle");
@@ -124,7 +135,7 @@ fn paper_5_3_a_leader_appends_only() {
 
 #[test]
 fn paper_5_2_election_timeouts_are_randomized() {
-    let mut cluster = TestCluster::after(&["members 1 2 3"]);
+    let mut cluster = TestCluster::from_commands(&["members 1 2 3"]);
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..20 {
         for number in 1..=3 {
@@ -288,7 +299,7 @@ fn candidate_campaigns_with_its_last_durable_index() {
 #[test]
 fn paper_8_a_leader_reads_only_after_an_entry_of_its_own_term() {
     let mut cluster =
-        TestCluster::after(&["members 1 2 3", "tick 1", "deliver", "deliver", "deliver"]);
+        TestCluster::from_commands(&["members 1 2 3", "tick 1", "deliver", "deliver", "deliver"]);
     for command in ["persist", "deliver", "read 1 5", "deliver", "deliver"] {
         cluster.run(command);
     }
@@ -332,7 +343,7 @@ fn thesis_4_1_one_change_at_a_time_and_from_the_entry_on() {
 #[test]
 fn thesis_4_1_corrected_no_change_before_an_entry_of_the_own_term_is_committed() {
     let mut cluster =
-        TestCluster::after(&["members 1 2 3", "tick 1", "deliver", "deliver", "deliver"]);
+        TestCluster::from_commands(&["members 1 2 3", "tick 1", "deliver", "deliver", "deliver"]);
     for command in ["persist", "deliver", "add 1 4"] {
         cluster.run(command);
     }
@@ -406,7 +417,7 @@ fn nothing_is_written_while_nothing_changes() {
         assert!(!cluster.text.contains("persist"), "{}", cluster.text);
     }
     let mut cluster =
-        TestCluster::after(&["fresh 1", "bootstrap 1", "settle", "stop 1", "start 1"]);
+        TestCluster::from_commands(&["fresh 1", "bootstrap 1", "settle", "stop 1", "start 1"]);
     assert_eq!(cluster.raft(1).deadline(), None, "a sole voter waits for nothing");
     assert!(cluster.member(1).pending_writes.is_empty(), "and writes nothing when it starts");
 }

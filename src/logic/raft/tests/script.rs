@@ -9,19 +9,19 @@ use expect_test::expect_file;
 use super::cluster::TestCluster;
 
 fn check(script: &str, file: &expect_test::ExpectFile) {
-    let mut cluster = TestCluster::after(&[]);
-    let mut all = String::new();
+    let mut cluster = TestCluster::from_commands(&[]);
+    let mut transcript = String::new();
     for line in script.lines() {
         if let Some(command) = line.strip_prefix("> ") {
             cluster.text.clear();
             cluster.run(command);
-            writeln!(all, "{line}").expect("a string");
-            all.push_str(&cluster.text);
+            writeln!(transcript, "{line}").expect("writing to a String cannot fail");
+            transcript.push_str(&cluster.text);
         } else if line.is_empty() || line.starts_with('#') {
-            writeln!(all, "{line}").expect("a string");
+            writeln!(transcript, "{line}").expect("writing to a String cannot fail");
         }
     }
-    file.assert_eq(&all);
+    file.assert_eq(&transcript);
 }
 
 macro_rules! scripts {
@@ -38,7 +38,7 @@ macro_rules! scripts {
 }
 
 scripts! {
-    check_quorum, conflict, truncated, truncated_all, truncated_stale, truncated_tail, election, figure_8, force, left, lost, membership, pre_vote, read, refused,
-    restarted,
-    snapshot, sole_voter, transfer,
+    check_quorum, conflict, election, figure_8, force_new_cluster, member_removed, membership,
+    message_lost, persist_failed, pre_vote, read, restarted, snapshot, sole_voter, transfer,
+    truncated, truncated_all, truncated_stale, truncated_tail,
 }

@@ -315,7 +315,7 @@ impl Simulation {
         };
         if member.raft.is_some() {
             member.pending_writes.retain(|(pending, _)| *pending < ticket);
-            self.step(at, Input::PersistRefused { ticket });
+            self.step(at, Input::PersistFailed { ticket });
         }
     }
 

@@ -6,7 +6,7 @@ use crate::logic::raft::io::Body;
 
 #[test]
 fn leader_with_stalled_disk_bounds_its_backlog() {
-    let mut cluster = TestCluster::after(&["members 1 2 3", "tick 1", "settle"]);
+    let mut cluster = TestCluster::from_commands(&["members 1 2 3", "tick 1", "settle"]);
     let propose = |cluster: &mut TestCluster| {
         cluster.text.clear();
         for command in ["bytes 1 1500000", "deliver", "persist 2", "persist 3", "deliver"] {
@@ -22,7 +22,7 @@ fn leader_with_stalled_disk_bounds_its_backlog() {
 
 #[test]
 fn bytes_in_flight_to_an_unresponsive_follower_are_bounded() {
-    let mut cluster = TestCluster::after(&["members 1 2 3", "tick 1", "settle"]);
+    let mut cluster = TestCluster::from_commands(&["members 1 2 3", "tick 1", "settle"]);
     for _ in 0..50 {
         for command in ["bytes 1 100000", "persist 1", "deliver 1>2", "persist 2", "deliver 2>1"] {
             cluster.run(command);

@@ -1,4 +1,5 @@
-//! Tests badly timed frames, backpressure and yielding on an established tunnel.
+//! Tests frames that arrive together or incomplete, backpressure, and yielding to other events on
+//! an established tunnel.
 
 use std::os::fd::AsFd;
 
@@ -132,6 +133,7 @@ fn peer_that_does_not_read_responses_gets_backpressure() {
     assert!(blocked, "responses are buffered without limit");
 }
 
+/// A FIN after a failed local socket would make truncated data look complete to the peer.
 #[test]
 fn failed_source_sends_no_fin() {
     for dead in [false, true] {

@@ -61,7 +61,8 @@ fn incoming_tunnels_are_limited_per_node() {
     assert!(!is_accepted(&identities, INCOMING_MAX));
 }
 
-/// The mesh must survive a year without managers, or a fast clock.
+/// Tunnels must keep working after a year without managers to renew certificates, and on a node
+/// whose clock is ahead.
 #[test]
 fn expiry_is_enforced_only_by_nodes_with_a_current_certificate() {
     let now = clock::wall();
@@ -90,7 +91,7 @@ fn tunnel_that_outlived_its_certificate_gets_no_stream() {
     }
 }
 
-/// Resumption skips certificate verification, which is slow on small boards.
+/// TLS session resumption skips certificate verification, which is slow on low-end hardware.
 #[test]
 fn second_handshake_resumes_the_session() {
     let [dialling, accepting] =

@@ -45,7 +45,7 @@ impl Proxy {
     fn with_identity(identity: &Identity) -> Self {
         let mut proxy = Self::new();
         assert!(proxy.tunnels.set_identity(&proxy.cx, identity.clone()));
-        // The buffers were freed, because the routes list no other node.
+        // `set_identity` freed the buffers, because the routes list no other node.
         proxy.tunnels.buffers.allocate();
         proxy
     }

@@ -1,4 +1,10 @@
-//! Tests the pool of outgoing tunnels against nodes that are quiet, refuse or shut down.
+//! Tests the pool of outgoing tunnels with peers that do not respond, reject this node or shut
+//! down.
+//!
+//! A *tunnel* is one TLS connection between two nodes' proxies. A *flow* is the proxy's state for
+//! one client connection. To reach a remote task, a flow opens a *stream*, which waits for an idle
+//! tunnel and then occupies it until the stream closes. A *draining* proxy is shutting down and
+//! only finishes its existing flows.
 
 use std::net::{Ipv4Addr, TcpListener};
 
@@ -67,8 +73,10 @@ impl Proxy {
     }
 }
 
+/// A draining proxy has no idle tunnel to send pings over, so it must not close a stream just
+/// because the peer has sent nothing.
 #[test]
-fn draining_proxy_keeps_quiet_streams() {
+fn draining_proxy_keeps_streams_open_past_the_peer_timeout() {
     for (draining, stays_open) in [(true, true), (false, false)] {
         let (client, _server) = tunnel_pair();
         let mut proxy = Proxy::new();
@@ -116,12 +124,13 @@ fn draining_proxy_can_still_open_a_tunnel() {
         proxy.event(key, EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT);
         read_once(&mut server);
     }
-    assert!(proxy.tunnel(key).is_some(), "the tunnel was read without buffers");
+    assert!(proxy.tunnel(key).is_some(), "the handshake failed: fill_pool must reallocate buffers");
 }
 
-/// Even without a route to a task on the node, the proxy needs a tunnel to ping it on.
+/// After a failed connection attempt, the proxy reconnects to a node with open streams even if the
+/// routes list no task there. Health check pings need a separate, idle tunnel.
 #[test]
-fn node_with_streams_is_redialled() {
+fn proxy_reconnects_to_a_node_with_open_streams() {
     for (busy, reconnects) in [(1, true), (0, false)] {
         let Proxy { cx, mut tunnels, .. } = Proxy::new();
         tunnels.peers.insert(NODES[1], Peer { busy, ..Peer::default() });
@@ -172,9 +181,10 @@ fn unresponsive_node_is_deprioritized_and_its_queue_pruned() {
     assert!(queued.max() <= Some(2), "closed streams are still queued");
 }
 
-/// In TLS 1.3 the client finishes its handshake before the server has verified it.
+/// In TLS 1.3 the client finishes its handshake before the server has verified it. A tunnel that
+/// closes before it is confirmed may therefore have been rejected, so the proxy must back off.
 #[test]
-fn rejected_node_backs_off() {
+fn proxy_backs_off_when_an_unconfirmed_tunnel_closes() {
     for (confirmed, reconnects_at_once) in [(false, false), (true, true)] {
         let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1]]);
         proxy.tunnels.peers.get_mut(&NODES[1]).unwrap().has_tasks = true;
@@ -189,7 +199,8 @@ fn rejected_node_backs_off() {
     }
 }
 
-/// This happens while the remote proxy hands over to its successor.
+/// A node is briefly unreachable while its proxy hands over to a new process, so a failed
+/// connection attempt must not close the client's flow.
 #[test]
 fn flow_keeps_waiting_for_an_unreachable_node() {
     let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1]]);
@@ -198,9 +209,9 @@ fn flow_keeps_waiting_for_an_unreachable_node() {
     assert_eq!(proxy.cx.admission.flows(), 1);
 }
 
-/// After the peer's power cut, a tunnel is only found dead when it is used.
+/// If the peer loses power, the proxy only detects the broken idle tunnels when it uses one.
 #[test]
-fn dead_pool_does_not_fail_the_client() {
+fn flow_waits_for_a_new_tunnel_when_idle_tunnels_are_broken() {
     let (mut proxy, _silent) = Proxy::with_remote_service(&[NODES[1]]);
     let (keys, remote_ends): (Vec<_>, Vec<_>) = (0..8).map(|_| proxy.add_idle_tunnel()).unzip();
     keys.into_iter().for_each(|key| proxy.tunnels.confirm(key));
