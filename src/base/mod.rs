@@ -1,5 +1,6 @@
 //! Leaf utilities with no I/O and no domain logic.
 
+pub mod api_access;
 pub mod base64;
 pub mod duration;
 pub mod error_chain;

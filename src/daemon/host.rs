@@ -77,6 +77,7 @@ impl Host {
         let runtime = Runtime::open(RuntimeConfig {
             data_root: data.path().to_owned(),
             exec_root: exec.path().to_owned(),
+            api_socket: options.socket().map_err(Fatal::message)?,
             cgroup_parent: cgroups.tasks.clone(),
             runc: PathBuf::from("runc"),
             exe: exe.clone(),

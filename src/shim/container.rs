@@ -11,6 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signalfd::SignalFd;
 use nix::unistd::Pid;
 
+use super::api_relay::{ApiRelay, Ready};
 use super::child::{self, ContainerStdio};
 use super::clients::Clients;
 use super::lease::{Lease, LeaseAction};
@@ -35,6 +36,7 @@ pub(super) struct Container {
     /// Held only to keep the lock.
     _lock: OwnedFd,
     lease: Option<Lease>,
+    api_relays: Vec<ApiRelay>,
     streams: Vec<Stream>,
     log: Log,
     phase: Phase,
@@ -89,6 +91,7 @@ impl Container {
         lock: OwnedFd,
     ) -> Result<Self, SetupError> {
         let lease = args.lease.take().map(Lease::open).transpose()?;
+        let api_relays = ApiRelay::open_all(&args.dir, &args.api_sockets)?;
         let mut streams = Vec::with_capacity(2);
         let (console, stdio) = if args.tty {
             let listener = child::bind_console(&args.dir);
@@ -117,6 +120,7 @@ impl Container {
             clients,
             _lock: lock,
             lease,
+            api_relays,
             streams,
             log,
             phase,
@@ -169,6 +173,8 @@ impl Container {
         let fds = std::iter::once(self.signals.as_fd()).chain(streams).chain(self.clients.fds());
         let fds = fds.chain(self.lease.as_ref().map(Lease::fd));
         let mut polls: Vec<PollFd<'_>> = fds.map(readable).collect();
+        let relay_start = polls.len();
+        polls.extend(self.api_relays.iter().flat_map(ApiRelay::poll_fds));
         let unsaved = self.phase == Phase::Exited && !self.record_saved;
         let timeout = match self.runc {
             _ if unsaved => PollTimeout::from(RECORD_RETRY_MS),
@@ -185,11 +191,13 @@ impl Container {
             Ok(_) => {}
             Err(_) => return,
         }
+        let relay_ready = Ready::new(polls.drain(relay_start..));
         let ready: Vec<bool> = polls
             .iter()
             .map(|poll| poll.revents().is_none_or(|events| !events.is_empty()))
             .collect();
         drop(polls);
+        self.api_relays.iter_mut().for_each(|relay| relay.handle(&relay_ready));
         let (mut index, log) = (0, &mut self.log);
         self.streams.retain_mut(|stream| {
             index += 1;

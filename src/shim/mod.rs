@@ -27,8 +27,10 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
+use crate::base::api_access::ApiAccess;
 use crate::base::id::TaskId;
 
+mod api_relay;
 mod child;
 mod clients;
 mod container;
@@ -66,6 +68,8 @@ struct Args {
     kill_cgroup: Option<PathBuf>,
     /// `None` if the container keeps running while its node is disconnected.
     lease: Option<lease::LeaseConfig>,
+    /// The API sockets that the container mounts, each with the daemon's socket behind it.
+    api_sockets: Vec<(ApiAccess, PathBuf)>,
     /// How long `runc create` and `runc start` may take.
     create_timeout: Duration,
     start_timeout: Duration,
@@ -277,6 +281,7 @@ fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, SetupError> {
         tty: find("tty").is_some_and(|value| value.as_bytes() == b"1"),
         open_stdin: find("stdin").is_some_and(|value| value.as_bytes() == b"1"),
         kill_cgroup: find("kill-cgroup").map(PathBuf::from),
+        api_sockets: api_relay::parse_args(&pairs),
         lease: find("lease").map(|file| parse_lease(file, &pairs)).transpose()?,
     })
 }

@@ -10,6 +10,7 @@
 )]
 
 mod api;
+mod api_socket;
 mod attached_update;
 mod autolock;
 mod budgets;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::cluster::{Cluster, stack_of};
 use super::services::mounts;
+use crate::base::api_access::ApiAccess;
 use crate::cli::CliError;
 use crate::cli::client::{Client, encode};
 use crate::compose::diagnostic::Diagnostics;
@@ -101,6 +102,7 @@ pub(super) fn check_bind_sources(stack: &Stack, cluster: &Cluster, diagnostics: 
     for service in &stack.services {
         let current = cluster.service(&service.spec.name).map_or(&[][..], |it| mounts(&it.spec));
         let binds = mounts(&service.spec).iter().filter(|it| it.r#type == "bind");
+        let binds = binds.filter(|it| ApiAccess::from_source(&it.source).is_none());
         for mount in binds.filter(|it| !it.source.contains("{{") && exists(it) == Some(false)) {
             let source = &mount.source;
             let replaced =
@@ -114,10 +116,7 @@ pub(super) fn check_bind_sources(stack: &Stack, cluster: &Cluster, diagnostics: 
                 );
                 service.origin.error(diagnostics, message);
             } else if !mount.bind_options.as_ref().is_some_and(|it| it.create_mountpoint) {
-                let remedy = match source.ends_with("/docker.sock") {
-                    true => "mount skep's socket /run/skep/skep.sock instead",
-                    false => "create it on the nodes that run the service",
-                };
+                let remedy = "create it on the nodes that run the service";
                 let message = format!("{source} does not exist on this node: {remedy}");
                 service.origin.warning(diagnostics, message);
             }

@@ -26,7 +26,8 @@ const LOCK: &str = "lock";
 
 /// The entries of a data root and of an exec root.
 const DATA_ROOT_ENTRIES: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
-const EXEC_ROOT_ENTRIES: [&str; 18] = [
+const EXEC_ROOT_ENTRIES: [&str; 19] = [
+    "api.link",
     "api.sock",
     "boot-id",
     "daemon.log",

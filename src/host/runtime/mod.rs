@@ -27,6 +27,7 @@ use smol::lock::Semaphore;
 use crate::base::id::TaskId;
 use crate::base::time::Wall;
 
+mod api_mounts;
 mod bundle;
 mod caps;
 pub mod cgroup;
@@ -85,6 +86,8 @@ pub struct RuntimeConfig {
     pub data_root: PathBuf,
     /// Need not survive a reboot.
     pub exec_root: PathBuf,
+    /// The socket on which the daemon serves the API, for tasks that mount it.
+    pub api_socket: PathBuf,
     /// Parent of the containers' cgroups, such as `/skep-1a2b`.
     pub cgroup_parent: String,
     /// The path of runc, or a name that is looked up on `PATH` once at startup.
@@ -244,6 +247,7 @@ impl Runtime {
             overlay::create_dir(&root.join("tasks"), 0o711)?;
         }
         discovery::clear_previous_boot(&config)?;
+        api_mounts::link_daemon_socket(&config)?;
         let mounter =
             Mounter { data_root: config.data_root.clone(), exec_root: config.exec_root.clone() };
         let volumes = Volumes::open(config.data_root.join("volumes"), mounter)?;

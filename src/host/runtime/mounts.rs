@@ -10,6 +10,7 @@ use nix::libc;
 use nix::sys::stat::{Mode, fchmod};
 use serde_json::{Value, json};
 
+use super::api_mounts::ApiMounts;
 use super::error::{IoContext, RuntimeError};
 use super::fs_timeout;
 use super::inputs::ContainerInputs;
@@ -28,7 +29,7 @@ pub(super) struct BindMount {
     pub(super) target: String,
     /// `bind` or `tmpfs`.
     kind: &'static str,
-    source: PathBuf,
+    pub(super) source: PathBuf,
     options: Vec<String>,
     propagation: Propagation,
 }
@@ -91,6 +92,7 @@ pub(super) fn user_mounts(
     inputs: &ContainerInputs,
     task: TaskId,
     volumes: &Volumes,
+    api: &ApiMounts<'_>,
     supports_rro: bool,
 ) -> Result<(Vec<BindMount>, Vec<VolumeCopyUp>), RuntimeError> {
     let (mut mounts, mut copy_ups) = (Vec::new(), Vec::new());
@@ -106,6 +108,12 @@ pub(super) fn user_mounts(
                 kind_name(&mount.kind),
                 format!("duplicate mount point: {target}"),
             ));
+        }
+        if let MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } = &mount.kind
+            && let Some(socket) = api.relay_socket(source)?
+        {
+            mounts.push(BindMount::bind(&socket, &target, mount.read_only));
+            continue;
         }
         mounts.push(user_mount(mount, target, task, volumes, &mut copy_ups, supports_rro)?);
     }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use super::api_mounts::ApiMounts;
 use super::bundle::{self, BundleInputs, HostFeatures};
 use super::cgroup::CgroupVersion;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
@@ -56,8 +57,9 @@ impl Runtime {
         }
         hit(Point::ContainerFolders);
         volume::write_list(&paths.volumes(), &volume_names(inputs, task))?;
+        let api = self.api_mounts(&paths);
         let (mut mounts, copy_ups) =
-            mounts::user_mounts(inputs, task, &self.volumes, self.has_recursive_read_only)?;
+            mounts::user_mounts(inputs, task, &self.volumes, &api, self.has_recursive_read_only)?;
         mounts.extend(super::files::write(&paths.files(), &inputs.files)?);
         hit(Point::ContainerVolumes);
         let root = paths.root();
@@ -78,6 +80,11 @@ impl Runtime {
         self.write_bundle(task, inputs, &paths, &dir, &mut mounts)?;
         hit(Point::ContainerBundled);
         Ok(())
+    }
+
+    fn api_mounts<'a>(&'a self, paths: &'a TaskPaths) -> ApiMounts<'a> {
+        let (api_socket, exec_root) = (&self.config.api_socket, &self.config.exec_root);
+        ApiMounts { api_socket, exec_root, task_dir: &paths.exec }
     }
 
     fn write_bundle(
@@ -111,6 +118,7 @@ impl Runtime {
                  (on a Raspberry Pi: add cgroup_enable=memory to cmdline.txt)"
             );
         }
+        let api_args = self.api_mounts(paths).shim_args(mounts);
         let config = bundle::config(&BundleInputs {
             inputs,
             host,
@@ -132,7 +140,7 @@ impl Runtime {
         std::fs::write(&path, inputs.stop_signal()).context("write", &path)?;
         self.record_grace(task, spec.stop_grace)?;
         let path = paths.shim_args();
-        let args = self.shim_args(&id, inputs, paths)?;
+        let args = [self.shim_args(&id, inputs, paths)?, api_args].concat();
         let encoded = args.iter().map(|arg| arg.as_bytes()).collect::<Vec<_>>().join(&0);
         std::fs::write(&path, encoded).context("write", &path)
     }
@@ -437,7 +445,8 @@ mod tests {
         inputs.container.mounts = vec![mount("named", "/named"), mount("", "/data/")];
         inputs.image.volumes = vec!["/of/image//".to_owned()];
         let task = TaskId::new(7);
-        mounts::user_mounts(&inputs, task, &volumes, true).unwrap();
+        let api = ApiMounts { api_socket: &root, exec_root: &root, task_dir: &root };
+        mounts::user_mounts(&inputs, task, &volumes, &api, true).unwrap();
         let mut names = volume_names(&inputs, task);
         names.sort();
         let created: Vec<String> = volumes.list().unwrap().into_iter().map(|v| v.name).collect();

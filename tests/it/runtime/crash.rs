@@ -81,6 +81,7 @@ fn helper_process() {
     let config = RuntimeConfig {
         data_root: lines[0].into(),
         exec_root: lines[1].into(),
+        api_socket: format!("{}/skep.sock", lines[1]).into(),
         cgroup_parent: lines[2].into(),
         runc: "runc".into(),
         exe: env!("CARGO_BIN_EXE_skep").into(),

@@ -49,6 +49,7 @@ impl RuntimeFixture {
         let config = RuntimeConfig {
             data_root: base.join("data"),
             exec_root: base.join("exec"),
+            api_socket: base.join("exec/skep.sock"),
             cgroup_parent: format!("/{name}"),
             runc: write_runc_wrapper(&base),
             exe: env!("CARGO_BIN_EXE_skep").into(),

@@ -1,0 +1,145 @@
+//! Decides which bind mounts lead to skep's API.
+//!
+//! Such a mount gets a socket in the task's exec directory, which the shim creates and relays to the
+//! daemon (`shim/api_relay`). The source path in the spec is never created on the host.
+
+use std::ffi::OsString;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
+
+use super::RuntimeConfig;
+use super::error::{IoContext, RuntimeError, ignore_not_found};
+use super::mounts::BindMount;
+use crate::base::api_access::ApiAccess;
+
+/// A symbolic link in the exec root to the daemon's socket. Shims connect through it, so that they
+/// find a daemon that was restarted with another `--host`.
+const API_LINK: &str = "api.link";
+
+/// The daemon's read-only socket in the exec root.
+const READ_ONLY_SOCKET: &str = "ro.sock";
+
+/// Symbolic links that are followed from a bind source. A longer chain is an ordinary bind mount.
+const LINKS_MAX: usize = 8;
+
+/// The links with which systemd and OpenRC start a Docker engine at boot.
+const DOCKER_BOOT_LINKS: [&str; 4] = [
+    "/etc/systemd/system/sockets.target.wants/docker.socket",
+    "/etc/systemd/system/multi-user.target.wants/docker.service",
+    "/etc/systemd/system/multi-user.target.wants/snap.docker.dockerd.service",
+    "/etc/runlevels/default/docker",
+];
+
+/// Points [`API_LINK`] to this daemon's socket.
+pub(super) fn link_daemon_socket(config: &RuntimeConfig) -> Result<(), RuntimeError> {
+    let link = config.exec_root.join(API_LINK);
+    if std::fs::read_link(&link).is_ok_and(|target| target == config.api_socket) {
+        return Ok(());
+    }
+    ignore_not_found(std::fs::remove_file(&link)).context("remove", &link)?;
+    std::os::unix::fs::symlink(&config.api_socket, &link).context("create", &link)
+}
+
+/// The API sockets of one task.
+#[derive(Debug)]
+pub(super) struct ApiMounts<'a> {
+    /// The socket on which the daemon serves the full API.
+    pub(super) api_socket: &'a Path,
+    pub(super) exec_root: &'a Path,
+    /// The task's exec directory.
+    pub(super) task_dir: &'a Path,
+}
+
+impl ApiMounts<'_> {
+    /// The shim's socket that replaces the bind source `source`, if that stands for skep's API.
+    pub(super) fn relay_socket(&self, source: &str) -> Result<Option<PathBuf>, RuntimeError> {
+        let access = match (self.own_socket(Path::new(source)), ApiAccess::from_source(source)) {
+            (Some(access), _) => Some(access),
+            (None, Some(ApiAccess::Full)) if is_owned_by_docker(source, self.api_socket)? => None,
+            (None, access) => access,
+        };
+        Ok(access.map(|access| self.task_dir.join(access.socket_name())))
+    }
+
+    /// The shim's arguments for the relay sockets among `mounts`.
+    pub(super) fn shim_args(&self, mounts: &[BindMount]) -> Vec<OsString> {
+        let is_mounted = |access: &ApiAccess| {
+            let socket = self.task_dir.join(access.socket_name());
+            mounts.iter().any(|mount| mount.source == socket)
+        };
+        let pair = |access: ApiAccess| {
+            let name = match access {
+                ApiAccess::Full => API_LINK,
+                ApiAccess::ReadOnly => READ_ONLY_SOCKET,
+            };
+            [access.socket_name().into(), self.exec_root.join(name).into()]
+        };
+        ApiAccess::ALL.into_iter().filter(is_mounted).flat_map(pair).collect()
+    }
+
+    /// Which of the daemon's sockets `source` names, directly or through symbolic links.
+    fn own_socket(&self, source: &Path) -> Option<ApiAccess> {
+        let read_only = self.exec_root.join(READ_ONLY_SOCKET);
+        let own = [(ApiAccess::Full, self.api_socket), (ApiAccess::ReadOnly, read_only.as_path())];
+        // Other sources may be on a file system that hangs, and are only accessed with a timeout.
+        let is_candidate = own.iter().any(|(access, socket)| {
+            source.file_name() == socket.file_name() || source.ends_with(access.socket_name())
+        });
+        let source = is_candidate.then(|| resolve(source))?;
+        own.iter().find(|(_, socket)| resolve(socket) == source).map(|(access, _)| *access)
+    }
+}
+
+/// Follows symbolic links. The final file may be missing, because the daemon restores its tasks
+/// before it creates its sockets.
+fn resolve(path: &Path) -> PathBuf {
+    let mut path = path.to_owned();
+    for _ in 0..LINKS_MAX {
+        let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { break };
+        let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+        match std::fs::read_link(dir.join(name)) {
+            Ok(target) => path = dir.join(target),
+            Err(_) => return dir.join(name),
+        }
+    }
+    path
+}
+
+/// Whether another engine listens at `source`. Fails if Docker is due to start, because the engine
+/// that a task controls must not depend on the order in which the node's services boot.
+fn is_owned_by_docker(source: &str, api_socket: &Path) -> Result<bool, RuntimeError> {
+    if is_listening(source).context("connect to", source)? {
+        return Ok(true);
+    }
+    let Some(link) = DOCKER_BOOT_LINKS.iter().find(|link| is_enabled(Path::new(link))) else {
+        return Ok(false);
+    };
+    let reason = format!(
+        "Docker is enabled on this node ({link}) but does not listen on {source}: start Docker, \
+         or, for skep's API, disable Docker or mount {}",
+        api_socket.display()
+    );
+    Err(RuntimeError::Mount { kind: "bind", reason })
+}
+
+fn is_listening(path: &str) -> nix::Result<bool> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let fd = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+    match connect(fd.as_raw_fd(), &UnixAddr::new(path)?) {
+        // EAGAIN: the listener's backlog is full.
+        Ok(()) | Err(Errno::EAGAIN) => Ok(true),
+        // ECONNREFUSED: a stale socket, a directory or a regular file.
+        Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ECONNREFUSED) => Ok(false),
+        Err(errno) => Err(errno),
+    }
+}
+
+/// Whether `link` leads to a service that is installed and not masked.
+fn is_enabled(link: &Path) -> bool {
+    let unit = Path::new("/etc/systemd/system").join(link.file_name().unwrap_or_default());
+    let is_masked = std::fs::read_link(unit).is_ok_and(|target| target == Path::new("/dev/null"));
+    link.exists() && !is_masked
+}
