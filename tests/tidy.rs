@@ -47,6 +47,7 @@ const DAEMON_LAYERS: &[&str] = &[
     "executor",
     "host",
     "storage",
+    "event_log",
     "requests",
     "node_info",
     "options",

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::errors::ApiError;
 use crate::base::id::{NodeId, TaskId};
+use crate::daemon::event_log::EventLog;
 use crate::daemon::executor::execs::ExecClient;
 use crate::daemon::executor::logs::LinesNext;
 use crate::daemon::exports::{DataplaneStats, ImageStore, InUse, Volume};
@@ -115,6 +116,9 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// If the proxy does not respond.
     fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError>;
+
+    /// The recent events of this node.
+    fn events(&self) -> &EventLog;
 
     /// The images of this node.
     fn images(&self) -> &ImageStore;
@@ -262,6 +266,10 @@ impl Engine for Handle {
 
     fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError> {
         Self::counters(self)
+    }
+
+    fn events(&self) -> &EventLog {
+        self.event_log()
     }
 
     fn images(&self) -> &ImageStore {

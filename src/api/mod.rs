@@ -128,6 +128,7 @@ impl ApiHandle {
     /// shutdown.
     pub fn stop(self) {
         self.api.stopping.store(true, Ordering::Release);
+        self.api.engine.events().wake();
         self.stop.close();
         if let Err(error) = std::fs::remove_file(&self.socket) {
             log::warn!("removing {}: {error}", self.socket.display());

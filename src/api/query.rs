@@ -75,6 +75,17 @@ pub(crate) fn decode(text: &str, plus: bool) -> Result<String, ApiError> {
     String::from_utf8(out).map_err(|_not_utf8| bad())
 }
 
+/// Parses Unix seconds with an optional fraction, or RFC 3339.
+#[must_use]
+pub(crate) fn parse_timestamp(text: &str) -> Option<jiff::Timestamp> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let nanos = format!("{fraction:0<9}");
+    match (whole.parse::<i64>(), nanos.get(..9).map(str::parse::<i32>)) {
+        (Ok(whole), Some(Ok(nanos))) => jiff::Timestamp::new(whole, nanos).ok(),
+        _ => text.parse().ok(),
+    }
+}
+
 /// List filters. Values of one filter are ORed; different filters are ANDed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filters {

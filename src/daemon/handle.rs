@@ -15,6 +15,7 @@ use async_channel::{Sender, TrySendError};
 pub use super::error::RequestError;
 use super::error::{BUSY, Responder};
 use super::event::Event;
+use super::event_log::EventLog;
 use super::executor::ExecutorEvent;
 use super::executor::execs::{self, ExecClient};
 use super::executor::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLogs};
@@ -356,6 +357,11 @@ impl Handle {
     #[must_use]
     pub(crate) fn images(&self) -> &ImageStore {
         &self.shared.host.images
+    }
+
+    #[must_use]
+    pub(crate) fn event_log(&self) -> &EventLog {
+        &self.shared.host.event_log
     }
 
     /// Returns the images used by this node's tasks. The image store checks again under its lock,

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::error::Fatal;
+use super::event_log::EventLog;
 use super::node_info::{self, HostInfo};
 use super::options::Options;
 use super::storage::identity::Identity;
@@ -40,6 +41,7 @@ pub(crate) struct Host {
     pub(crate) sealed: Arc<SealedCopies>,
     pub(crate) proxy_config: DataplaneConfig,
     pub(crate) clock: Clock,
+    pub(crate) event_log: Arc<EventLog>,
     /// Whether this process found an identity at startup or created one, and so owns the swarm
     /// state on disk.
     pub(crate) had_swarm: AtomicBool,
@@ -121,6 +123,7 @@ impl Host {
             data,
             proxy_config,
             clock: Clock::new(),
+            event_log: Arc::default(),
             _locks: locks,
         })
     }

@@ -16,12 +16,14 @@
 //! rpc                        connections to other nodes
 //! executor                   the worker: containers, health checks, the proxy
 //! host, storage              this host's components, and its state files
+//! event_log                  the recent events that API clients subscribe to
 //! requests, node_info, options, error, sink
 //! ```
 
 mod discovery;
 mod error;
 mod event;
+pub mod event_log;
 mod event_loop;
 pub mod executor;
 pub mod exports;

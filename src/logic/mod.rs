@@ -10,6 +10,7 @@
 //! * [`security`]: join admission, key and certificate rotation, and autolock.
 
 pub mod allocator;
+pub(crate) mod cluster_events;
 pub mod codec;
 pub mod dispatcher;
 pub mod failover;

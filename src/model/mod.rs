@@ -9,6 +9,7 @@ pub mod dispatcher;
 pub mod encoding;
 pub mod engine;
 pub mod entry;
+pub mod event;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod image;

@@ -70,6 +70,17 @@ pub enum Role {
     Manager,
 }
 
+impl Role {
+    /// The name in the Engine API.
+    #[must_use]
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Worker => "worker",
+            Self::Manager => "manager",
+        }
+    }
+}
+
 /// Whether tasks may run on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Availability {
@@ -82,6 +93,18 @@ pub enum Availability {
     Drain,
 }
 
+impl Availability {
+    /// The name in the Engine API.
+    #[must_use]
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Pause => "pause",
+            Self::Drain => "drain",
+        }
+    }
+}
+
 /// A node's liveness. Kept in the leader's memory and never written to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
@@ -91,6 +114,28 @@ pub enum NodeState {
     Ready,
     /// Considered down.
     Down,
+}
+
+impl NodeState {
+    /// The name in the Engine API.
+    #[must_use]
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Ready => "ready",
+            Self::Down => "down",
+        }
+    }
+
+    /// The Engine API's reachability of a manager in this state.
+    #[must_use]
+    pub(crate) const fn reachability(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Ready => "reachable",
+            Self::Down => "unreachable",
+        }
+    }
 }
 
 /// The properties that a node reports about itself.

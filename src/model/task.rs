@@ -63,6 +63,31 @@ pub struct Task {
 }
 
 impl Task {
+    /// `service.slot.taskid`, or `service.nodeid.taskid` for a global service.
+    #[must_use]
+    pub(crate) fn container_name(&self) -> String {
+        match (self.slot, self.node) {
+            (0, Some(node)) => format!("{}.{node}.{}", self.service_name, self.id),
+            (slot, _) => format!("{}.{slot}.{}", self.service_name, self.id),
+        }
+    }
+
+    /// The labels of its container: those of the spec, and swarm's own.
+    #[must_use]
+    pub(crate) fn container_labels(&self) -> Labels {
+        let swarm = [
+            ("node.id", self.node.map(|node| node.to_string()).unwrap_or_default()),
+            ("service.id", self.service.to_string()),
+            ("service.name", self.service_name.to_string()),
+            ("task", String::new()),
+            ("task.id", self.id.to_string()),
+            ("task.name", self.container_name()),
+        ];
+        let mut labels = self.spec.container.labels.clone();
+        labels.extend(swarm.map(|(key, value)| (format!("com.docker.swarm.{key}"), value)));
+        labels
+    }
+
     /// Whether the desired state allows the task to run (to completion, for a job).
     #[must_use]
     pub fn should_run(&self) -> bool {

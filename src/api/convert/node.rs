@@ -51,13 +51,8 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
         spec: json::NodeSpec {
             labels: node.spec.labels.clone(),
             name: String::new(),
-            role: role_name(node.spec.role).to_owned(),
-            availability: match node.spec.availability {
-                Availability::Active => "active",
-                Availability::Pause => "pause",
-                Availability::Drain => "drain",
-            }
-            .to_owned(),
+            role: node.spec.role.as_str().to_owned(),
+            availability: node.spec.availability.as_str().to_owned(),
         },
         description: json::NodeDescription {
             hostname: description.hostname.clone(),
@@ -81,12 +76,7 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
             tls_info,
         },
         status: json::NodeStatus {
-            state: match state {
-                NodeState::Unknown => "unknown",
-                NodeState::Ready => "ready",
-                NodeState::Down => "down",
-            }
-            .to_owned(),
+            state: state.as_str().to_owned(),
             message: String::new(),
             addr: node.address.clone(),
         },
@@ -95,9 +85,7 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
             reachability: match state {
                 // The manager is not a Raft voter yet, so it does not count towards quorum.
                 NodeState::Ready if !view.voters.contains(&node.id) => "unknown",
-                NodeState::Unknown => "unknown",
-                NodeState::Ready => "reachable",
-                NodeState::Down => "unreachable",
+                _ => state.reachability(),
             }
             .to_owned(),
             addr: addr.clone(),
@@ -113,13 +101,6 @@ fn plugins() -> Vec<json::PluginDescription> {
         name: (*name).to_owned(),
     })
     .collect()
-}
-
-const fn role_name(role: Role) -> &'static str {
-    match role {
-        Role::Worker => "worker",
-        Role::Manager => "manager",
-    }
 }
 
 /// Parses a role name.

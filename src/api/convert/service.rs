@@ -7,7 +7,7 @@ use crate::model::node::NodeState;
 use crate::model::protocol::route::Source;
 use crate::model::service::{
     EndpointMode, FailureAction, Mode, Port, Protocol, PublishMode, Service, ServiceSpec,
-    UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
+    UpdateConfig, UpdateOrder, UpdateStatus,
 };
 use crate::model::task::{Address, TaskState};
 
@@ -140,15 +140,7 @@ fn update_config(config: &UpdateConfig) -> json::UpdateConfig {
 
 fn update_status(status: &UpdateStatus) -> json::UpdateStatus {
     json::UpdateStatus {
-        state: match status.state {
-            UpdateState::Updating => "updating",
-            UpdateState::Paused => "paused",
-            UpdateState::Completed => "completed",
-            UpdateState::RollbackStarted => "rollback_started",
-            UpdateState::RollbackPaused => "rollback_paused",
-            UpdateState::RollbackCompleted => "rollback_completed",
-        }
-        .to_owned(),
+        state: status.state.as_str().to_owned(),
         started_at: status.started.map(|time| time.to_string()),
         completed_at: status.completed.map(|time| time.to_string()),
         message: status.message.clone(),

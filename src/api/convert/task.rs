@@ -10,10 +10,7 @@ use super::{container, network, node, service};
 /// `service.slot.taskid`, or `service.nodeid.taskid` for a global service.
 #[must_use]
 pub(crate) fn name(task: &Task) -> String {
-    match (task.slot, task.node) {
-        (0, Some(node)) => format!("{}.{node}.{}", task.service_name, task.id),
-        (slot, _) => format!("{}.{slot}.{}", task.service_name, task.id),
-    }
+    task.container_name()
 }
 
 #[must_use]

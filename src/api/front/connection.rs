@@ -85,6 +85,9 @@ pub(super) async fn serve(
                 shared.api.clients.register(id);
                 let result = proxy_request(&stream, &mut buffer, &head, id, shared).await;
                 shared.api.clients.unregister(id);
+                if head.unversioned_path() == "/events" {
+                    shared.api.engine.events().wake();
+                }
                 match result {
                     Ok(action) => action,
                     Err(error) => send_error(&stream, &error, shared).await,
@@ -454,7 +457,8 @@ fn try_read(mut stream: &UnixStream, buffer: &mut Vec<u8>, capacity: usize) -> i
 /// Returns when the client has fully closed the connection. A half-closed client is still waiting
 /// for its response.
 pub(super) async fn wait_for_disconnect(stream: &Async<UnixStream>) {
-    loop {
+    // A closed connection is readable, so an idle one needs no timer.
+    while stream.readable().await.is_ok() {
         Timer::after(DISCONNECT_POLL_INTERVAL).await;
         let mut fds = [PollFd::new(stream.as_fd(), PollFlags::empty())];
         match poll(&mut fds, PollTimeout::ZERO) {

@@ -1,7 +1,7 @@
 //! Filters for image list and prune. No I/O; the current time is an argument.
 
 use crate::api::errors::ApiError;
-use crate::api::query::Filters;
+use crate::api::query::{Filters, parse_timestamp};
 use crate::base::duration::parse_duration;
 use crate::daemon::exports::ImageRecord;
 
@@ -53,14 +53,8 @@ fn parse_time(text: &str, now: jiff::Timestamp) -> Result<jiff::Timestamp, ApiEr
     if let Some(then) = ago.and_then(|ago| now.checked_sub(ago).ok()) {
         return Ok(then);
     }
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let nanos = format!("{fraction:0<9}");
-    let seconds = match (whole.parse::<i64>(), nanos.get(..9).map(str::parse::<i32>)) {
-        (Ok(whole), Some(Ok(nanos))) => jiff::Timestamp::new(whole, nanos).ok(),
-        _ => None,
-    };
     let bad = || ApiError::invalid(format!("invalid filter 'until=[{text}]': not a valid time"));
-    seconds.or_else(|| text.parse().ok()).ok_or_else(bad)
+    parse_timestamp(text).ok_or_else(bad)
 }
 
 /// `reference=name`, `reference=name:tag`, with `*` for any text without a slash.

@@ -1,6 +1,7 @@
 //! Dispatches requests to handlers, with one module per resource.
 
 mod cluster_volume;
+mod events;
 mod exec;
 mod image;
 mod image_filter;
@@ -39,6 +40,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::Auth => registry_auth::login(engine, request),
         Route::RegistryAuthUpdate => registry_auth::update(engine, request),
         Route::RegistryAuthRemove => registry_auth::remove(engine, request),
+        Route::Events => events::stream(api, request),
         Route::Plugins => Ok(Reply::json::<[(); 0]>(&[])),
         Route::Swarm => swarm::inspect(engine),
         Route::SwarmInit => swarm::init(engine, request),

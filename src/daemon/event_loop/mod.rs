@@ -398,6 +398,7 @@ impl EventLoop {
         self.discovery.reconcile(now.mono, &self.identity, known, &self.rpc);
         let Some(manager) = &mut self.manager else { return };
         manager.flush();
+        self.host.event_log.publish(manager.poll_events(self.connection.session().node_states()));
         if let Some(sessions) = &mut self.sessions {
             sessions.log_changes(now.mono, manager.state());
         }

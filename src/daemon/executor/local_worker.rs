@@ -13,6 +13,7 @@ use crate::base::error_chain;
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::{Now, Span, Time};
 use crate::daemon::error::Fatal;
+use crate::daemon::event_log::EventLog;
 use crate::daemon::host::{Host, random_seed};
 use crate::daemon::sink::Sink;
 use crate::daemon::storage::mesh_cache::MeshCache;
@@ -38,6 +39,7 @@ pub(crate) struct LocalWorker {
     proxy: ProxyClient,
     mesh_cache: MeshCache,
     mesh_cache_due: Option<Time>,
+    event_log: Arc<EventLog>,
 }
 
 impl LocalWorker {
@@ -83,6 +85,7 @@ impl LocalWorker {
             proxy,
             mesh_cache,
             mesh_cache_due: None,
+            event_log: Arc::clone(&host.event_log),
         })
     }
 
@@ -152,7 +155,7 @@ impl LocalWorker {
         {
             self.worker.add_recovered(now, &self.actions.recover_from_assignments(assignments));
         }
-        self.worker.step(now, input, &mut outputs);
+        self.event_log.publish(self.worker.step_with_events(now, input, &mut outputs));
         for output in outputs {
             match output {
                 Output::RunAction { task, action, record } => {

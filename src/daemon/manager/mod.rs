@@ -5,7 +5,7 @@ pub(crate) mod init;
 pub(crate) mod proposals;
 pub(crate) mod quorum;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 
 use crate::base::error_chain;
@@ -17,13 +17,15 @@ use crate::daemon::sink::Sink;
 use crate::daemon::storage::identity::Identity;
 use crate::daemon::storage::log_thread::{self, LogEvent, LogRequest, LogThread, Persist};
 use crate::host::secrets::vault::Vault;
+use crate::logic::cluster_events::{ClusterEvents, Context};
 use crate::logic::manager::Manager;
 use crate::logic::manager::io::{Config, Input, Output};
 use crate::logic::raft::codec;
 use crate::logic::raft::io::Timing;
 use crate::model::address::advertised_or_source;
 use crate::model::cluster::{BootstrapOptions, FEATURE_LEVEL};
-use crate::model::node::NodeDescription;
+use crate::model::event::Event;
+use crate::model::node::{NodeDescription, NodeState};
 
 /// Worker status reports are batched for this long before they are appended to the Raft log.
 const REPORT_BATCH: Span = Span::from_millis(100);
@@ -41,6 +43,7 @@ pub(crate) struct LocalManager {
     log: LogThread,
     /// Collected until [`Self::flush`], so that one fsync covers a whole batch of events.
     writes: Vec<Persist>,
+    events: ClusterEvents,
 }
 
 impl LocalManager {
@@ -66,7 +69,8 @@ impl LocalManager {
             .map_err(|err| Fatal::new("cannot decode the Raft log", err))?;
         let log = LogThread::start(wal, host.data.raft(), events)
             .map_err(|err| Fatal::new("cannot start the log thread", err))?;
-        Ok(Self { manager, inputs: VecDeque::new(), log, writes: Vec::new() })
+        let events = ClusterEvents::new(identity.node);
+        Ok(Self { manager, inputs: VecDeque::new(), log, writes: Vec::new(), events })
     }
 
     pub(crate) const fn state(&self) -> &Manager {
@@ -123,6 +127,26 @@ impl LocalManager {
     /// Makes this manager the only voter of a new epoch, if it has the cluster's complete state.
     pub(crate) fn force_new_cluster(&mut self, now: Now) -> Vec<Output> {
         self.run(|manager, out| manager.force_new_cluster(now, out))
+    }
+
+    /// Returns the cluster's events since the previous call. A follower takes the node states from
+    /// `leader_states`.
+    pub(crate) fn poll_events(
+        &mut self,
+        leader_states: &BTreeMap<NodeId, NodeState>,
+    ) -> Vec<Event> {
+        let manager = &self.manager;
+        let node_state = |node| match leader_states.get(&node) {
+            Some(state) if !manager.is_leader() => *state,
+            _ => manager.node_state(node),
+        };
+        self.events.poll(Context {
+            store: manager.store(),
+            feed: manager.feed(),
+            last_index: manager.raft().last_index(),
+            leader: manager.raft().leader(),
+            node_state: &node_state,
+        })
     }
 
     /// Sends the collected writes to the log thread.

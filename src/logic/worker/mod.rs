@@ -34,6 +34,7 @@
 mod actions;
 mod adopt;
 mod chain;
+mod events;
 mod files;
 mod health;
 pub mod io;

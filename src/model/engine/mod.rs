@@ -6,6 +6,7 @@
 
 pub mod container_spec;
 mod decode;
+pub mod event;
 pub mod exec;
 pub mod extensions;
 pub mod image;

@@ -76,3 +76,18 @@ pub enum UpdateState {
     RollbackPaused,
     RollbackCompleted,
 }
+
+impl UpdateState {
+    /// The name in the Engine API.
+    #[must_use]
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Updating => "updating",
+            Self::Paused => "paused",
+            Self::Completed => "completed",
+            Self::RollbackStarted => "rollback_started",
+            Self::RollbackPaused => "rollback_paused",
+            Self::RollbackCompleted => "rollback_completed",
+        }
+    }
+}

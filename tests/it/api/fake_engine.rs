@@ -9,6 +9,7 @@ use skep::api::engine::{Engine, LogSource};
 use skep::api::errors::ApiError;
 use skep::base::id::{ClusterId, NodeId, RequestId, TaskId};
 use skep::base::time::{Now, Span, Time, Wall};
+use skep::daemon::event_log::EventLog;
 use skep::daemon::executor::execs::ExecClient;
 use skep::daemon::executor::logs::LinesNext;
 use skep::daemon::exports::{DataplaneStats, ImageStore, InUse, Volume};
@@ -33,6 +34,7 @@ pub(super) struct FakeEngine {
     state: Mutex<State>,
     host_info: HostInfo,
     images: ImageStore,
+    events: EventLog,
     volumes: Mutex<BTreeMap<String, Volume>>,
     /// The output of every task. `Some` is a line and `None` is a pause while following.
     log: Vec<Option<(bool, &'static str)>>,
@@ -82,6 +84,7 @@ impl FakeEngine {
             state: Mutex::new(state),
             host_info,
             images: ImageStore::open(&dir.join("images"), platform, registry).unwrap(),
+            events: EventLog::default(),
             volumes: Mutex::default(),
             log: Vec::new(),
         }
@@ -229,6 +232,10 @@ impl Engine for FakeEngine {
 
     fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError> {
         Ok(None)
+    }
+
+    fn events(&self) -> &EventLog {
+        &self.events
     }
 
     fn images(&self) -> &ImageStore {
