@@ -8,13 +8,14 @@ use super::errors::ApiError;
 use crate::base::id::{NodeId, TaskId};
 use crate::daemon::event_log::EventLog;
 use crate::daemon::executor::execs::ExecClient;
+use crate::daemon::executor::inspect::ContainerDetails;
 use crate::daemon::executor::logs::LinesNext;
-use crate::daemon::exports::{DataplaneStats, ImageStore, InUse, Volume};
-use crate::daemon::handle::NodeAddresses;
+use crate::daemon::exports::{Containers, DataplaneStats, ImageStore, InUse, Runtime, Volume};
 use crate::daemon::handle::{
     Command, Handle, HostInfo, InitRequest, JoinRequest, LockChange, LogStream, Reply,
     RequestError, SwarmState, Tokens, TrustChange, View,
 };
+use crate::daemon::handle::{NodeAddresses, PendingConnection};
 use crate::model::engine::Labels;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest};
@@ -173,8 +174,17 @@ pub trait Engine: Send + Sync {
     /// A worker's own address and the addresses of its managers.
     fn worker_addresses(&self) -> Result<NodeAddresses, RequestError>;
 
-    /// The tasks recorded on this node, without their status. Also works on a worker.
-    fn stored_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError>;
+    /// This node's containers. Needs no manager.
+    fn containers(&self) -> Result<Containers, RequestError>;
+
+    /// The details of a local task's container.
+    fn container_details(&self, task: &Task) -> ContainerDetails;
+
+    /// This node's container runtime.
+    fn runtime(&self) -> Result<&Runtime, ApiError>;
+
+    /// Connects to another node's API. Does not block.
+    fn connect(&self, node: NodeId) -> PendingConnection;
 }
 
 /// The logs of one node's tasks, line by line, the oldest first.
@@ -321,7 +331,19 @@ impl Engine for Handle {
         Self::node_addresses(self)
     }
 
-    fn stored_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError> {
-        Ok(Self::recorded_tasks(self)?)
+    fn containers(&self) -> Result<Containers, RequestError> {
+        Self::containers(self)
+    }
+
+    fn container_details(&self, task: &Task) -> ContainerDetails {
+        Self::container_details(self, task)
+    }
+
+    fn runtime(&self) -> Result<&Runtime, ApiError> {
+        Ok(Self::runtime(self))
+    }
+
+    fn connect(&self, node: NodeId) -> PendingConnection {
+        Self::connect(self, node)
     }
 }

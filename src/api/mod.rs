@@ -8,6 +8,7 @@
 //! **Threads.** One for the front end, tiny_http's own, and at most [`server::WORKERS_MAX`] handler
 //! threads.
 
+mod access;
 pub mod convert;
 mod detach_keys;
 pub mod engine;
@@ -33,6 +34,8 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 
+use crate::daemon::options::PEER_SOCKET;
+use access::Access;
 use engine::Engine;
 use execs::ExecRegistry;
 use failed_lookups::FailedLookups;
@@ -41,12 +44,16 @@ use front::{Clients, Limits};
 /// The group whose members may use the public socket, where it exists.
 pub(crate) const SOCKET_GROUP: &str = "skep";
 
+/// The socket that serves the read-only API, in the directory of the internal socket.
+pub(crate) const READ_ONLY_SOCKET: &str = "ro.sock";
+
 /// Socket paths and client limits.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The public socket.
     pub socket: PathBuf,
-    /// The socket between the front end and the upstream server, in a root-only directory.
+    /// The socket between the front end and the upstream server, in a root-only directory. The
+    /// sockets for read-only clients and for other nodes are created beside it.
     pub internal: PathBuf,
     pub limits: Limits,
 }
@@ -105,10 +112,16 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
 
     let listener = socket::listen_for_clients(&config.socket, SOCKET_GROUP)
         .map_err(|source| StartError::Listen { path: config.socket.clone(), source })?;
+    let mut listeners = vec![(listener, Access::Full)];
+    for (name, access) in [(READ_ONLY_SOCKET, Access::ReadOnly), (PEER_SOCKET, Access::Peer)] {
+        let path = config.internal.with_file_name(name);
+        let bound = socket::remove(&path).and_then(|()| socket::bind(&path, 0o600));
+        listeners.push((bound.map_err(|source| StartError::Listen { path, source })?, access));
+    }
     let (stop, stopped) = async_channel::bounded(1);
     let (thread_api, limits, path) = (Arc::clone(&api), config.limits, config.internal);
     let front = spawn_thread("api-front", move || {
-        if let Err(error) = front::run(listener, path, limits, thread_api, &stopped) {
+        if let Err(error) = front::run(listeners, path, limits, thread_api, &stopped) {
             log::error!("the API listener exited: {error}");
         }
     })?;

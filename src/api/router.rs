@@ -19,6 +19,8 @@ pub(crate) enum Route<'a> {
     Events,
     /// `/plugins`
     Plugins,
+    /// `GET /plugins/{name}/json`
+    Plugin(&'a str),
     /// `GET /swarm`
     Swarm,
     /// `/swarm/init`
@@ -69,8 +71,20 @@ pub(crate) enum Route<'a> {
     Task(&'a str),
     /// `/tasks/{id}/logs`
     TaskLogs(&'a str),
+    /// `GET /containers/json`
+    Containers,
     /// `GET /containers/{name}/json`
     Container(&'a str),
+    /// `GET /containers/{name}/logs`
+    ContainerLogs(&'a str),
+    /// `POST /containers/{name}/start`
+    ContainerStart(&'a str),
+    /// `POST /containers/{name}/stop`
+    ContainerStop(&'a str),
+    /// `POST /containers/{name}/restart`
+    ContainerRestart(&'a str),
+    /// `POST /containers/{name}/kill`
+    ContainerKill(&'a str),
     /// `POST /containers/{name}/exec`
     ExecCreate(&'a str),
     /// `GET /exec/{id}/json`
@@ -163,6 +177,7 @@ pub(crate) fn route<'a>(method: &str, path: &'a str) -> Route<'a> {
     let path = path.strip_prefix('/').unwrap_or(path);
     let (first, rest) = path.split_once('/').unwrap_or((path, ""));
     let found = match method {
+        _ if first == "containers" && rest.contains('/') => container(method, rest),
         "GET" | "HEAD" => get(method, first, rest),
         "POST" => post(first, rest),
         "DELETE" => delete(first, rest),
@@ -211,7 +226,8 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         }
         ("tasks", rest) => name_before(rest, "logs").map_or(Route::Task(rest), Route::TaskLogs),
         ("images", rest) => Route::Image(name_before(rest, "json")?),
-        ("containers", rest) => Route::Container(name_before(rest, "json")?),
+        ("plugins", rest) => Route::Plugin(name_before(rest, "json")?),
+        ("containers", "json") => Route::Containers,
         ("exec", rest) => Route::Exec(name_before(rest, "json")?),
         ("distribution", rest) => Route::Distribution(name_before(rest, "json")?),
         _ => return None,
@@ -251,8 +267,23 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         }
         ("services", rest) => Route::ServiceUpdate(name_before(rest, "update")?),
         ("nodes", rest) => Route::NodeUpdate(name_before(rest, "update")?),
-        ("containers", rest) => Route::ExecCreate(name_before(rest, "exec")?),
         ("exec", rest) => Route::ExecResize(name_before(rest, "resize")?),
+        _ => return None,
+    };
+    Some(route)
+}
+
+/// The routes of one container. `rest` is `NAME/ACTION`.
+fn container<'a>(method: &str, rest: &'a str) -> Option<Route<'a>> {
+    let (name, action) = rest.rsplit_once('/').filter(|(name, _)| !name.is_empty())?;
+    let route = match (method, action) {
+        ("GET", "json") => Route::Container(name),
+        ("GET", "logs") => Route::ContainerLogs(name),
+        ("POST", "exec") => Route::ExecCreate(name),
+        ("POST", "start") => Route::ContainerStart(name),
+        ("POST", "stop") => Route::ContainerStop(name),
+        ("POST", "restart") => Route::ContainerRestart(name),
+        ("POST", "kill") => Route::ContainerKill(name),
         _ => return None,
     };
     Some(route)
@@ -317,7 +348,9 @@ mod tests {
             ("DELETE", "/images/a/b", Route::ImageRemove("a/b")),
             ("GET", "/distribution/a/b/json", Route::Distribution("a/b")),
             ("POST", "/containers/x/attach", Route::Unimplemented),
-            ("GET", "/containers/json", Route::Unimplemented),
+            ("GET", "/containers/json", Route::Containers),
+            ("POST", "/containers//web.1/kill", Route::ContainerKill("/web.1")),
+            ("GET", "/containers/web.1/kill", Route::Unimplemented),
             ("GET", "/containers/web.1.x/json", Route::Container("web.1.x")),
             ("POST", "/containers/web.1/exec", Route::ExecCreate("web.1")),
             ("GET", "/exec/ab/json", Route::Exec("ab")),

@@ -7,6 +7,7 @@ pub mod args;
 pub mod client;
 pub mod commands;
 pub mod completion;
+mod container;
 pub mod context;
 pub mod credentials;
 pub mod error;
@@ -173,6 +174,8 @@ fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
         Command::Check(check) => host::check(&check, ctx, hooks),
         Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
         Command::Config(config) => payload::config(config.command, ctx),
+        Command::Container(container) => container::run(container.command, ctx),
+        Command::Inspect(inspect) => commands::inspect::any(&inspect, ctx),
         Command::Daemon(_) | Command::Demo(_) => Ok(()),
         Command::Exec(exec) => exec::run(&exec, ctx),
         Command::Image(image) => image::run(image.command, ctx),
@@ -263,9 +266,7 @@ fn explain(early_exit: &EarlyExit, columns: usize) -> (String, u8) {
             (format!("{reason}\n{suggestion}See '{} --help'.", help::full_command(context)), 125)
         }
         EarlyExit::InvalidUsage(reason) => (reason.clone(), 1),
-        EarlyExit::Unsupported(command) => {
-            (format!("skep: '{command}' is a Docker command that skep does not support yet"), 1)
-        }
+        EarlyExit::Unsupported(command) => (args::unsupported::command_error(command), 1),
         EarlyExit::WrongArgCount(context, reason) => {
             let (command, usage) = (help::full_command(context), help::usage(context));
             let description = context.info.description;

@@ -143,7 +143,8 @@ const USAGE_CASES: &[(&[&str], &str)] = &[
     (&["update", "--autolock"], "update --autolock true --"),
     (
         &["compose", "up", "-d"],
-        "skep: 'skep compose' is a Docker command that skep does not support yet",
+        "skep: 'skep compose' is a Docker command that skep does not support\n\
+         Use 'skep stack deploy -c FILE STACK' to run a Compose file.",
     ),
     (
         &["plugin", "--help"],

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use super::event::Event;
 use super::event_log::EventLog;
 use super::executor::ExecutorEvent;
 use super::executor::execs::{self, ExecClient};
+use super::executor::inspect::ContainerDetails;
 use super::executor::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLogs};
 use super::host::Host;
 pub use super::node_info::HostInfo;
@@ -33,6 +35,7 @@ use crate::host::images::{ImageStore, InUse};
 use crate::host::net::address;
 use crate::host::runtime::Runtime;
 pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View};
+use crate::logic::worker::Containers;
 use crate::logic::worker::io::RefusedPort;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest, ManagerAddress};
@@ -139,6 +142,9 @@ pub struct NodeAddresses {
     pub managers: Vec<ManagerAddress>,
 }
 
+/// Yields a socket that leads to another node's API, or the reason why there is none.
+pub type PendingConnection = async_channel::Receiver<Result<UnixStream, String>>;
+
 /// A stream of task logs from one node.
 #[derive(Debug)]
 pub(crate) enum LogStream {
@@ -186,6 +192,34 @@ impl Handle {
     /// [`RequestError::NotInSwarm`] or [`RequestError::Locked`].
     pub(crate) fn local_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
         self.send_request(|reply_tx| Request::LocalTasks { reply_tx })
+    }
+
+    /// This node's containers. Needs no manager.
+    ///
+    /// # Errors
+    /// If the daemon is busy or stopping.
+    pub(crate) fn containers(&self) -> Result<Containers, RequestError> {
+        if self.swarm() == SwarmState::Inactive {
+            return Ok(Containers::default());
+        }
+        self.send_request(|reply_tx| Request::Containers { reply_tx })
+    }
+
+    /// Reads the details of a local task's container.
+    #[must_use]
+    pub(crate) fn container_details(&self, task: &Task) -> ContainerDetails {
+        ContainerDetails::read(&self.shared.host, task)
+    }
+
+    /// Connects to another node's API. Never blocks. If the daemon is busy or stopping, the channel
+    /// closes without a result.
+    #[must_use]
+    pub(crate) fn connect(&self, node: NodeId) -> PendingConnection {
+        let (result_tx, result) = async_channel::bounded(1);
+        if let Ok(rpc) = self.rpc() {
+            rpc.connect_api(node, result_tx);
+        }
+        result
     }
 
     /// Whether this node is in a swarm.
@@ -371,12 +405,6 @@ impl Handle {
     /// If a task record cannot be read. No image may be removed in that case.
     pub(crate) fn images_in_use(&self) -> Result<InUse, RequestError> {
         records::images_in_use(&self.shared.host.data)
-            .map_err(|err| RequestError::Host(error_chain::format(&err)))
-    }
-
-    /// Reads this node's tasks from their records on disk.
-    pub(crate) fn recorded_tasks(&self) -> Result<Vec<Arc<Task>>, RequestError> {
-        records::tasks(&self.shared.host.data)
             .map_err(|err| RequestError::Host(error_chain::format(&err)))
     }
 

@@ -14,6 +14,9 @@ pub(crate) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 /// Default directory for runtime state, which must not survive a reboot.
 pub const EXEC_ROOT_DEFAULT: &str = "/run/skep";
 
+/// The socket in the exec root at which the API serves the requests that managers forward.
+pub(crate) const PEER_SOCKET: &str = "peer.sock";
+
 /// Maximum size of a node's generic resources; the node description must fit in one message.
 const GENERIC_BYTES_MAX: usize = 16 << 10;
 

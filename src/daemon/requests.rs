@@ -6,6 +6,7 @@ use super::error::{RequestError, Responder, reply};
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::manager::io::{Command, Reply};
+use crate::logic::worker::Containers;
 use crate::model::cluster::BootstrapOptions;
 use crate::model::node::{Availability, Role};
 use crate::model::security::unlock_key::UnlockKey;
@@ -23,6 +24,7 @@ pub(crate) const LEADERLESS_TIMEOUT: Span = Span::from_secs(6);
 pub(crate) enum Request {
     Command { command: Command, reply_tx: Responder<Reply> },
     LocalTasks { reply_tx: Responder<Vec<Arc<Task>>> },
+    Containers { reply_tx: Responder<Containers> },
     Init { request: InitRequest, reply_tx: Responder<NodeId> },
     Join { request: JoinRequest, reply_tx: Responder<Role> },
     Tokens { reply_tx: Responder<Tokens> },
@@ -45,6 +47,7 @@ impl Request {
             | Self::Leave { reply_tx, .. }
             | Self::HostShutdown { reply_tx } => reply(&reply_tx, Err(error)),
             Self::LocalTasks { reply_tx } => reply(&reply_tx, Err(error)),
+            Self::Containers { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Init { reply_tx, .. } => reply(&reply_tx, Err(error)),
             Self::Join { reply_tx, .. } => reply(&reply_tx, Err(error)),
             Self::Tokens { reply_tx } => reply(&reply_tx, Err(error)),
@@ -54,7 +57,8 @@ impl Request {
 
     /// Responds with Docker's error for a node that is in no swarm.
     pub(crate) fn fail_without_swarm(self) {
-        let needs_manager = !matches!(self, Self::LocalTasks { .. } | Self::Leave { .. });
+        let needs_manager =
+            !matches!(self, Self::LocalTasks { .. } | Self::Containers { .. } | Self::Leave { .. });
         self.fail(if needs_manager { RequestError::NoSwarm } else { RequestError::NotInSwarm });
     }
 }

@@ -52,7 +52,7 @@ fn on_disconnect(spec: &TaskSpec) -> &'static str {
     }
 }
 
-fn container(spec: &ContainerSpec) -> json::ContainerSpec {
+pub(super) fn container(spec: &ContainerSpec) -> json::ContainerSpec {
     json::ContainerSpec {
         image: spec.image.clone(),
         labels: spec.labels.clone(),
@@ -106,7 +106,7 @@ fn container(spec: &ContainerSpec) -> json::ContainerSpec {
     }
 }
 
-fn health(health: &Health) -> json::HealthConfig {
+pub(super) fn health(health: &Health) -> json::HealthConfig {
     json::HealthConfig {
         test: health.test.clone(),
         interval: health.interval.map_or(0, nanos),

@@ -4,6 +4,9 @@
 //! Docker's error message.
 
 pub mod container;
+pub(crate) mod container_inspect;
+pub(crate) mod container_labels;
+mod container_network;
 mod container_options;
 pub mod container_spec;
 pub mod extensions;

@@ -64,11 +64,10 @@ pub(crate) fn detailed(overlay: &Network, view: &View, verbose: bool) -> json::N
         || view.tasks.iter().filter_map(|task| Some((&**task, running_address(task, overlay.id)?)));
     let local_tasks = tasks().filter(|(task, _)| task.node == view.node);
     let containers = local_tasks.map(|(task, address)| {
-        let [a, b, c, d] = address.address.octets();
         let endpoint = json::EndpointResource {
             name: task::name(task),
             endpoint_id: task.id.to_string(),
-            mac_address: format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}"),
+            mac_address: mac_address(address),
             ipv4_address: format!("{}/{}", address.address, overlay.subnet.prefix),
             ipv6_address: String::new(),
         };
@@ -101,6 +100,12 @@ pub(crate) fn detailed(overlay: &Network, view: &View, verbose: bool) -> json::N
         services,
         ..network(overlay)
     }
+}
+
+/// The MAC address that Docker derives from an IP address.
+pub(super) fn mac_address(address: &Address) -> String {
+    let [a, b, c, d] = address.address.octets();
+    format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
 /// A running task's address on `network`.

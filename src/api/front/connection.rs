@@ -16,8 +16,12 @@ use smol::io::AsyncWriteExt;
 
 use super::body::BodyDecoder;
 use super::head::{self, Framing, RequestHead, ResponseHead};
+use super::upstream::{self, Destination};
 use super::{Shared, duplex};
-use crate::api::respond;
+use crate::api::access::Access;
+use crate::api::errors::ApiError;
+use crate::api::router::Route;
+use crate::api::{handlers, respond};
 
 /// Size of the copy buffer.
 pub(super) const COPY_BYTES: usize = 16 << 10;
@@ -53,6 +57,12 @@ impl ErrorResponse {
     }
 }
 
+impl From<ApiError> for ErrorResponse {
+    fn from(error: ApiError) -> Self {
+        Self::new(error.status, error.message)
+    }
+}
+
 /// Sends a 503 to a connection over the limit. Does not block: if the socket buffer is full, the
 /// client gets no response.
 pub(super) fn send_too_many_connections(stream: &Async<UnixStream>, limit: usize) -> bool {
@@ -71,6 +81,7 @@ pub(super) fn send_too_many_connections(stream: &Async<UnixStream>, limit: usize
 pub(super) async fn serve(
     stream: Async<UnixStream>,
     id: u64,
+    access: Access,
     idle_since: &Cell<Option<Instant>>,
     shared: &Shared,
 ) {
@@ -81,9 +92,10 @@ pub(super) async fn serve(
         idle_since.set(None);
         let action = match head {
             Ok(None) => NextAction::Close,
-            Ok(Some(head)) => {
+            Ok(Some(mut head)) => {
                 shared.api.clients.register(id);
-                let result = proxy_request(&stream, &mut buffer, &head, id, shared).await;
+                let result =
+                    handle_request(&stream, &mut buffer, &mut head, id, access, shared).await;
                 shared.api.clients.unregister(id);
                 if head.unversioned_path() == "/events" {
                     shared.api.engine.events().wake();
@@ -152,55 +164,68 @@ fn has_blank_line(buffer: &[u8], from: usize) -> bool {
     tail.windows(2).any(|two| two == b"\n\n") || tail.windows(4).any(|four| four == b"\r\n\r\n")
 }
 
-/// Proxies one request and its response.
-async fn proxy_request(
+/// Checks one request against the client's rights and the limits, and serves it.
+async fn handle_request(
     stream: &Async<UnixStream>,
     buffer: &mut Vec<u8>,
-    head: &RequestHead,
+    head: &mut RequestHead,
     id: u64,
+    access: Access,
     shared: &Shared,
 ) -> Result<NextAction, ErrorResponse> {
+    let destination = upstream::authorize(head, access, shared)?;
     let path = head.unversioned_path();
-    if let Some(exec) = duplex::exec_start_id(head) {
+    if let (Destination::Local, Some(exec)) = (&destination, duplex::exec_start_id(head)) {
+        access.check(&head.method, path, &Route::Exec(exec))?;
         return duplex::serve_exec(stream, buffer, head, exec, shared).await;
     }
     if head.upgrade && needs_duplex(path) {
-        return Err(ErrorResponse::new(501, format!("not implemented: {} {path}", head.method)));
+        return Err(handlers::unimplemented(&head.method, path).into());
     }
     let permit = if head.is_long_running() { Some(shared.try_acquire_stream()) } else { None };
     if matches!(permit, Some(None)) {
         return Err(ErrorResponse::new(503, too_many_streams(shared.limits.streams)));
     }
-    let is_image_load = path == "/images/load";
-    let limit = if is_image_load { shared.limits.load_bytes } else { shared.limits.body_bytes };
+    let limit = if head.is_upload() { shared.limits.load_bytes } else { shared.limits.body_bytes };
     if let Framing::Length(length) = head.framing
         && length > limit
     {
         return Err(too_large(limit));
     }
+    let upstream = upstream::connect(head, destination, shared).await?;
+    let body = BodyForwarder {
+        stream,
+        buffer,
+        upstream: &upstream,
+        shared,
+        limit,
+        is_upload: head.is_upload(),
+    };
+    proxy_request(body, head, id).await
+}
+
+/// Proxies one request and its response.
+async fn proxy_request(
+    mut body: BodyForwarder<'_>,
+    head: &RequestHead,
+    id: u64,
+) -> Result<NextAction, ErrorResponse> {
+    let BodyForwarder { stream, mut upstream, shared, .. } = body;
     // Send archives upstream chunked. Given a `Content-Length`, the upstream server would allocate
     // a buffer of that size to drain what the handler leaves unread.
     let framing = match head.framing {
-        Framing::Length(_) if is_image_load => Framing::Chunked,
+        Framing::Length(_) if body.is_upload => Framing::Chunked,
         other => other,
     };
-    let upstream = match Async::<UnixStream>::connect(&shared.upstream).await {
-        Ok(upstream) => upstream,
-        Err(error) => {
-            return Err(ErrorResponse::new(500, format!("cannot reach the API server: {error}")));
-        }
-    };
     let text = head.to_upstream(id, framing);
-    if let Err(error) = (&upstream).write_all(text.as_bytes()).await {
+    if let Err(error) = upstream.write_all(text.as_bytes()).await {
         return Err(ErrorResponse::new(500, format!("cannot forward the request: {error}")));
     }
 
     let progress = Progress::default();
     let write_timeout = shared.limits.write_timeout;
-    let mut response = pin!(forward_response(&upstream, stream, head, &progress, write_timeout));
+    let mut response = pin!(forward_response(upstream, stream, head, &progress, write_timeout));
     let body = async {
-        let mut body =
-            BodyForwarder { stream, buffer, upstream: &upstream, shared, limit, is_image_load };
         let result = body.forward(head.framing, framing).await;
         progress.body_done.set(result.is_ok());
         FirstCompleted::Body(result)
@@ -247,8 +272,8 @@ fn needs_duplex(path: &str) -> bool {
 
 pub(super) fn too_many_streams(limit: usize) -> String {
     format!(
-        "too many streams: {limit} followed logs, pulls and loads are in progress; stop one, \
-         or try again later"
+        "too many streams: {limit} followed logs, pulls and loads, or other long requests, are in \
+         progress; stop one, or try again later"
     )
 }
 
@@ -263,7 +288,7 @@ struct BodyForwarder<'a> {
     upstream: &'a Async<UnixStream>,
     shared: &'a Shared,
     limit: u64,
-    is_image_load: bool,
+    is_upload: bool,
 }
 
 impl BodyForwarder<'_> {
@@ -283,7 +308,7 @@ impl BodyForwarder<'_> {
                 // If the upstream server stopped reading, its response gives the reason.
                 return if done { Ok(()) } else { std::future::pending().await };
             }
-            if self.is_image_load {
+            if self.is_upload {
                 deadline = Instant::now() + self.shared.limits.body_timeout;
             }
             match timeout_at(deadline, read_more(self.stream, self.buffer, COPY_BYTES)).await {

@@ -17,7 +17,6 @@ use super::connection::{
 };
 use super::head::RequestHead;
 use crate::api::detach_keys::DetachKeys;
-use crate::api::errors::ApiError;
 use crate::api::execs::{StartedExec, Streams};
 use crate::api::respond::stream_head;
 use crate::api::version::split;
@@ -54,10 +53,10 @@ pub(super) async fn serve_exec(
     if permit.is_none() {
         return Err(ErrorResponse::new(503, too_many_streams(shared.limits.streams)));
     }
-    let (version, _) = split(&head.target).map_err(error_response)?;
+    let (version, _) = split(&head.target)?;
     let api = &shared.api;
     let StartedExec { channels, tty, stdin, streams, keys } =
-        api.execs.start_exec(id, api.engine.as_ref(), &start).map_err(error_response)?;
+        api.execs.start_exec(id, api.engine.as_ref(), &start)?;
     if start.detach {
         return start_detached(stream, id, channels, shared).await;
     }
@@ -135,10 +134,6 @@ enum InputEnd {
     Detached,
     /// End of input.
     Eof,
-}
-
-fn error_response(error: ApiError) -> ErrorResponse {
-    ErrorResponse::new(error.status, error.message)
 }
 
 /// Reads the request body, which must be small and arrive within the head timeout.

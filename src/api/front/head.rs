@@ -3,7 +3,7 @@
 //! **Invariant.** The output of [`RequestHead::to_upstream`] has exactly one framing, so the front
 //! end and the upstream server always agree on where a request ends.
 
-use crate::api::query::Query;
+use crate::api::query::{Query, decode};
 
 /// Maximum number of headers in one message.
 pub(super) const HEADERS_MAX: usize = 100;
@@ -194,16 +194,34 @@ impl RequestHead {
         }
     }
 
-    /// Whether the request is long-running: a pull, a load or followed logs.
+    /// Replaces the unversioned path, keeping the version and the query.
+    pub(super) fn set_path(&mut self, path: &str) {
+        let end = self.target.find('?').unwrap_or(self.target.len());
+        let start = end - self.unversioned_path().len();
+        self.target.replace_range(start..end, path);
+    }
+
+    /// Whether the request can last for long, such as a pull or a followed log.
     #[must_use]
     pub(super) fn is_long_running(&self) -> bool {
-        let path = self.unversioned_path();
+        // An invalid path or query is rejected immediately.
+        let path = decode(self.unversioned_path(), false).unwrap_or_default();
         let query = || Query::parse(self.target.split_once('?').map_or("", |(_, query)| query));
-        match path {
-            "/images/create" | "/images/load" => true,
-            // An invalid query is rejected immediately, so it is not long-running.
-            _ => path.ends_with("/logs") && query().is_ok_and(|query| query.flag("follow")),
+        match path.rsplit_once('/') {
+            Some(("/images", "create" | "load") | ("", "events")) => true,
+            Some((_, "logs")) => query().is_ok_and(|query| query.flag("follow")),
+            Some((rest, "stats" | "archive" | "stop" | "restart")) => {
+                rest.starts_with("/containers/")
+            }
+            _ => false,
         }
+    }
+
+    /// Whether the body is an archive, which has its own size limit and timeout.
+    #[must_use]
+    pub(super) fn is_upload(&self) -> bool {
+        let path = self.unversioned_path();
+        path == "/images/load" || self.method == "PUT" && path.ends_with("/archive")
     }
 
     /// Serializes the head for the upstream server, with `Connection: close`.

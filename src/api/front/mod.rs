@@ -1,4 +1,4 @@
-//! The HTTP front end: a reverse proxy that owns the public socket and shields tiny_http from
+//! The HTTP front end: a reverse proxy that owns the API's sockets and shields tiny_http from
 //! clients.
 //!
 //! It runs on one thread and never blocks on a client: each connection is an async task with
@@ -8,22 +8,26 @@
 //!
 //! **At the connection limit**, the connection that has been idle longest is evicted. If none has
 //! been idle for [`Limits::evict_after`], the new connection gets a 503. Long-running requests have
-//! their own, lower limit, [`Limits::streams`].
+//! their own, lower limit, [`Limits::streams`]. The last eighth of the connections is reserved for
+//! clients with full access.
 
 mod body;
 mod chunk;
 mod connection;
 mod duplex;
 mod head;
+mod upstream;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use async_io::{Async, Timer};
@@ -33,6 +37,7 @@ use smol::{LocalExecutor, Task};
 pub(crate) use head::CONNECTION_HEADER;
 
 use super::Api;
+use super::access::Access;
 
 /// Pause after `accept` failed, usually because descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -48,14 +53,14 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Limits {
     /// Maximum concurrent connections.
     pub connections: usize,
-    /// Maximum long-running requests (followed logs, pulls, loads), which leaves capacity for short
-    /// ones.
+    /// Maximum long-running requests (followed logs, events, pulls), which leaves capacity for short
+    /// ones. `docker stats` makes one per container.
     pub streams: usize,
     /// Bytes of a request's head.
     pub head_bytes: usize,
     /// Bytes of a request's body.
     pub body_bytes: u64,
-    /// Bytes of an image archive; the image store has a quota of its own.
+    /// Bytes of an archive; the image store has a quota of its own.
     pub load_bytes: u64,
     /// From the first byte of a head to its last.
     pub head_timeout: Duration,
@@ -72,8 +77,8 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            connections: 64,
-            streams: 32,
+            connections: 256,
+            streams: 192,
             head_bytes: 64 << 10,
             body_bytes: 4 << 20,
             load_bytes: 32 << 30,
@@ -153,18 +158,19 @@ struct ConnectionEntry {
     task: Task<()>,
 }
 
-/// Serves `listener` until `stop` is closed.
+/// Serves the listeners until `stop` is closed.
 ///
 /// # Errors
-/// If the listener cannot be registered with the reactor.
+/// If a listener cannot be registered with the reactor.
 pub(super) fn run(
-    listener: UnixListener,
+    listeners: Vec<(UnixListener, Access)>,
     upstream: PathBuf,
     limits: Limits,
     api: Arc<Api>,
     stop: &async_channel::Receiver<()>,
 ) -> io::Result<()> {
-    let listener = Async::new(listener)?;
+    let register = |(listener, access)| Ok((Async::new(listener)?, access));
+    let listeners: Vec<_> = listeners.into_iter().map(register).collect::<io::Result<_>>()?;
     let shared = Rc::new(Shared {
         limits,
         upstream,
@@ -174,7 +180,7 @@ pub(super) fn run(
         lingering: Cell::new(0),
     });
     let executor = LocalExecutor::new();
-    let work = smol::future::or(accept(&listener, &shared, &executor), async {
+    let work = smol::future::or(accept(&listeners, &shared, &executor), async {
         // Nothing is ever sent: this ends when the other side is dropped.
         while stop.recv().await.is_ok() {}
     });
@@ -196,16 +202,16 @@ async fn wait_for_idle(shared: &Shared) {
 }
 
 async fn accept<'a>(
-    listener: &Async<UnixListener>,
+    listeners: &[(Async<UnixListener>, Access)],
     shared: &Rc<Shared>,
     executor: &LocalExecutor<'a>,
 ) {
     let mut next = 0u64;
     loop {
-        match listener.accept().await {
-            Ok((stream, _address)) => {
+        match poll_fn(|cx| poll_accept(listeners, cx)).await {
+            Ok((stream, access)) => {
                 next += 1;
-                admit(stream, next, shared, executor);
+                admit(stream, next, access, shared, executor);
             }
             Err(error) => {
                 log::warn!("accepting an API connection: {error}");
@@ -215,13 +221,40 @@ async fn accept<'a>(
     }
 }
 
+/// Accepts a connection from the first listener that has one.
+fn poll_accept(
+    listeners: &[(Async<UnixListener>, Access)],
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<(Async<UnixStream>, Access)>> {
+    for (listener, access) in listeners {
+        loop {
+            match listener.get_ref().accept() {
+                Ok((stream, _)) => return Poll::Ready(Async::new(stream).map(|it| (it, *access))),
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
+                    return Poll::Ready(Err(error));
+                }
+                Err(_) if listener.poll_readable(cx)?.is_pending() => break,
+                Err(_) => {}
+            }
+        }
+    }
+    Poll::Pending
+}
+
 /// Spawns a task for a new connection, or rejects it.
-fn admit(stream: Async<UnixStream>, id: u64, shared: &Rc<Shared>, executor: &LocalExecutor<'_>) {
+fn admit(
+    stream: Async<UnixStream>,
+    id: u64,
+    access: Access,
+    shared: &Rc<Shared>,
+    executor: &LocalExecutor<'_>,
+) {
     match getsockopt(stream.get_ref(), PeerCredentials) {
         Ok(peer) => log::debug!("API connection {id}: pid {} uid {}", peer.pid(), peer.uid()),
         Err(error) => log::warn!("API connection {id}: cannot identify the client: {error}"),
     }
-    if shared.table.borrow().len() >= shared.limits.connections && !evict(shared) {
+    let reserved = if access == Access::Full { 0 } else { shared.limits.connections / 8 };
+    if shared.table.borrow().len() + reserved >= shared.limits.connections && !evict(shared) {
         log::warn!("API connection {id}: refused, {} are open", shared.limits.connections);
         reject(stream, shared, executor);
         return;
@@ -229,7 +262,7 @@ fn admit(stream: Async<UnixStream>, id: u64, shared: &Rc<Shared>, executor: &Loc
     let idle_since = Rc::new(Cell::new(Some(Instant::now())));
     let (task_idle_since, task_shared) = (Rc::clone(&idle_since), Rc::clone(shared));
     let task = executor.spawn(async move {
-        connection::serve(stream, id, &task_idle_since, &task_shared).await;
+        connection::serve(stream, id, access, &task_idle_since, &task_shared).await;
         let entry = task_shared.table.borrow_mut().remove(&id);
         if let Some(entry) = entry {
             entry.task.detach();

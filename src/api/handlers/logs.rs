@@ -1,4 +1,4 @@
-//! Streams the logs of a service or task in Docker's multiplexed format.
+//! Streams the logs of a service, task or container in Docker's multiplexed format.
 //!
 //! One thread serves each client. It holds one source per local task and one per remote node,
 //! always sends the oldest available line, and polls for new tasks when following. It exits when
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::{local, service, task};
+use super::{container, local, service, task};
 use crate::api::Api;
 use crate::api::engine::{Engine, LogSource};
 use crate::api::errors::ApiError;
@@ -64,6 +64,8 @@ struct Options {
 enum LogTarget {
     Services(BTreeSet<ServiceId>),
     Task(TaskId),
+    /// A task of this node, whose log needs no manager.
+    Container(Arc<Task>),
 }
 
 /// `GET /services/{id}/logs`.
@@ -117,6 +119,17 @@ pub(super) fn task_logs(
     let task = task::lookup_in(&tasks, name_or_id)?;
     let options = options(&request.query, task.spec.container.tty)?;
     Ok(stream(api, request, LogTarget::Task(task.id), options))
+}
+
+/// `GET /containers/{id}/logs`.
+pub(super) fn container_logs(
+    api: &Arc<Api>,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let task = container::find(api.engine.as_ref(), name_or_id)?.task;
+    let options = options(&request.query, task.spec.container.tty)?;
+    Ok(stream(api, request, LogTarget::Container(task), options))
 }
 
 fn options(query: &Query, tty: bool) -> Result<Options, ApiError> {
@@ -293,7 +306,14 @@ impl LogStream<'_> {
     /// Opens the logs of new tasks. Returns true if more tasks may appear.
     fn open_new_tasks(&mut self, first: bool) -> Result<bool, StreamError> {
         let failed = |error: RequestError| StreamError::Failed(error.into());
-        let (view, quorum) = match self.engine.view_if_quorum().map_err(failed)? {
+        let view = match &self.target {
+            LogTarget::Container(task) => {
+                let tasks = vec![Arc::clone(task)];
+                Some(Arc::new(View { node: task.node, tasks, ..View::default() }))
+            }
+            _ => self.engine.view_if_quorum().map_err(failed)?,
+        };
+        let (view, quorum) = match view {
             Some(view) => (view, true),
             None => (Arc::new(local::view(self.engine).map_err(failed)?), false),
         };
@@ -305,6 +325,7 @@ impl LogStream<'_> {
             .filter(|task| match &self.target {
                 LogTarget::Services(ids) => ids.contains(&task.service),
                 LogTarget::Task(id) => task.id == *id,
+                LogTarget::Container(_) => true,
             })
             .filter(|task| !self.task_details.contains_key(&task.id))
             // A task that has not started may have no log yet, which would read as EOF.
@@ -332,6 +353,7 @@ impl LogStream<'_> {
             }
         }
         Ok(match &self.target {
+            LogTarget::Container(_) => false,
             LogTarget::Services(_) if !quorum => true,
             LogTarget::Task(_) if !quorum => !self.unreachable.is_empty(),
             LogTarget::Services(ids) => {

@@ -1,6 +1,7 @@
 //! Dispatches requests to handlers, with one module per resource.
 
 mod cluster_volume;
+pub(super) mod container;
 mod events;
 mod exec;
 mod image;
@@ -42,6 +43,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::RegistryAuthRemove => registry_auth::remove(engine, request),
         Route::Events => events::stream(api, request),
         Route::Plugins => Ok(Reply::json::<[(); 0]>(&[])),
+        Route::Plugin(name) => Err(ApiError::not_found(format!("plugin \"{name}\" not found"))),
         Route::Swarm => swarm::inspect(engine),
         Route::SwarmInit => swarm::init(engine, request),
         Route::SwarmJoin => swarm::join(engine, request),
@@ -65,7 +67,13 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::Tasks => task::list(engine, request),
         Route::LocalTasks => local::list(engine),
         Route::Task(id) => task::inspect(engine, id),
-        Route::Container(name) => exec::container(engine, name),
+        Route::Containers => container::list::get(engine, request),
+        Route::Container(name) => container::inspect::get(engine, name),
+        Route::ContainerLogs(name) => logs::container_logs(api, name, request),
+        Route::ContainerStart(name) => container::lifecycle::start(api, name),
+        Route::ContainerStop(name) => container::lifecycle::stop(api, name, request),
+        Route::ContainerRestart(name) => container::lifecycle::restart(api, name, request),
+        Route::ContainerKill(name) => container::lifecycle::kill(api, name, request),
         Route::ExecCreate(name) => exec::create(api, name, request),
         Route::Exec(id) => exec::inspect(api, id),
         Route::ExecResize(id) => exec::resize(api, id, request),
@@ -97,6 +105,25 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ClusterVolumes => cluster_volume::list(engine, request),
         Route::VolumeRelease(name) => cluster_volume::release(engine, name),
         Route::NotFound => Err(ApiError::page_not_found()),
-        _ => Err(ApiError::unimplemented(&format!("{} {path}", request.method))),
+        _ => Err(unimplemented(&request.method, &path)),
     }
+}
+
+/// The error for a Docker route that skep lacks, with the alternative if there is one.
+pub(super) fn unimplemented(method: &str, path: &str) -> ApiError {
+    let remedy = match path {
+        "/containers/create" => {
+            ": skep has no standalone containers; use `service create` or `stack deploy`, with \
+             `--mode replicated-job` for a command that runs once"
+        }
+        "/build" | "/session" | "/grpc" | "/commit" => {
+            ": skep does not build images; build on another machine, then push the image to a \
+             registry or copy it with `save` and `load`"
+        }
+        _ if method == "DELETE" && path.starts_with("/containers/") => {
+            ": a container is removed with its task; use `service scale` or `service rm`"
+        }
+        _ => "",
+    };
+    ApiError::unimplemented(&format!("{method} {path}{remedy}"))
 }

@@ -131,13 +131,16 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
     Ok(Reply::json(&report))
 }
 
-/// The cluster view; `None` unless this node is an active manager.
+/// The cluster view on a manager. On a worker, its tasks and the networks that they are attached to.
 fn view(engine: &dyn Engine) -> Result<Option<std::sync::Arc<View>>, ApiError> {
     match engine.swarm() {
         SwarmState::Active { manager: true, .. } => Ok(Some(engine.view()?)),
-        SwarmState::Active { manager: false, .. } | SwarmState::Inactive | SwarmState::Locked => {
-            Ok(None)
+        SwarmState::Active { manager: false, .. } => {
+            let mut view = super::local::view(engine)?;
+            view.networks = engine.containers()?.networks;
+            Ok(Some(view.into()))
         }
+        SwarmState::Inactive | SwarmState::Locked => Ok(None),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::container;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
@@ -17,7 +18,6 @@ use crate::model::engine::system::{
     SwarmInfo, SystemVersion,
 };
 use crate::model::protocol::peer::ManagerAddress;
-use crate::model::task::{Task, TaskState};
 
 /// The default registry for image names without a host.
 const INDEX_SERVER: &str = "https://index.docker.io/v1/";
@@ -99,19 +99,17 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
     }
     info.images = engine.images().list().len() as u64;
     info.warnings = engine.warnings().iter().map(|it| format!("WARNING: {it}")).collect();
+    count_containers(&mut info, engine);
     match engine.swarm() {
         SwarmState::Active { node, manager: true, .. } => {
             info.id = node.to_string();
             match engine.view() {
                 Ok(view) => {
-                    let local_tasks = view.tasks.iter().filter(|task| task.node == Some(node));
-                    count_containers(&mut info, local_tasks.map(|task| task.status.state));
                     info.swarm = swarm(engine, &view);
                     info.warnings.extend_from_slice(&info.swarm.warnings);
                 }
                 // There may be no leader. Still report the local information.
                 Err(failure) => {
-                    count_local_containers(&mut info, engine);
                     info.swarm = local_swarm_info(engine, node)?;
                     (info.swarm.control_available, info.swarm.error) = (true, failure.to_string());
                 }
@@ -119,7 +117,6 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
         }
         SwarmState::Active { node, manager: false, .. } => {
             info.id = node.to_string();
-            count_local_containers(&mut info, engine);
             info.swarm = local_swarm_info(engine, node)?;
         }
         SwarmState::Inactive => info.swarm.local_node_state = "inactive".to_owned(),
@@ -190,31 +187,15 @@ fn base_info(host: &HostInfo) -> Info {
     }
 }
 
-/// Counts containers from the local task records, for when no manager view is available.
-fn count_local_containers(info: &mut Info, engine: &dyn Engine) {
-    match engine.stored_tasks() {
-        Ok(tasks) => count_containers(info, tasks.iter().map(|task| local_task_state(task))),
-        Err(error) => info.warnings.push(format!("WARNING: {}", error.message)),
-    }
-}
-
-/// A local record only shows whether the task has exited. Until then it counts as running.
-fn local_task_state(task: &Task) -> TaskState {
-    let state = task.status.state;
-    if state.is_terminal() { state } else { TaskState::Running }
-}
-
-/// Counts the containers of tasks in these states.
-fn count_containers(info: &mut Info, states: impl Iterator<Item = TaskState>) {
-    for state in states {
-        match state {
-            TaskState::Running | TaskState::Starting => info.containers_running += 1,
-            TaskState::Complete | TaskState::Shutdown | TaskState::Failed => {
-                info.containers_stopped += 1;
-            }
-            _ => continue,
+fn count_containers(info: &mut Info, engine: &dyn Engine) {
+    match container::list_local(engine) {
+        Ok(containers) => {
+            info.containers = containers.len() as u64;
+            info.containers_running =
+                containers.iter().filter(|it| it.pid.is_some()).count() as u64;
+            info.containers_stopped = info.containers - info.containers_running;
         }
-        info.containers += 1;
+        Err(error) => info.warnings.push(format!("WARNING: {}", error.message)),
     }
 }
 

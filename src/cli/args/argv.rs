@@ -57,7 +57,14 @@ pub struct CommandContext {
 }
 
 /// Command aliases: the group, the alias, and the path below that group that it expands to.
-pub(crate) const ALIASES: [(&str, &str, &[&str]); 23] = [
+pub(crate) const ALIASES: &[(&str, &str, &[&str])] = &[
+    ("", "ps", &["container", "ls"]),
+    ("", "logs", &["container", "logs"]),
+    ("", "kill", &["container", "kill"]),
+    ("", "restart", &["container", "restart"]),
+    ("", "stop", &["container", "stop"]),
+    ("container", "list", &["ls"]),
+    ("container", "ps", &["ls"]),
     ("", "images", &["image", "ls"]),
     ("", "rmi", &["image", "rm"]),
     ("config", "list", &["ls"]),
@@ -215,6 +222,8 @@ fn check_count(command: &CommandContext, synopsis: &str, count: usize) -> Result
 fn check_names(synopsis: &str, positionals: &[String]) -> Result<(), EarlyExit> {
     let kind = match synopsis.split(' ').next().unwrap_or("").trim_matches(['[', ']', '.']) {
         "SERVICE" | "SERVICE|TASK" => "service",
+        "CONTAINER" => "container",
+        "NAME|ID" => "object",
         "SECRET" => "secret",
         "CONFIG" => "config",
         "NODE" | "self|NODE" => "node",

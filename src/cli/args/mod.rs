@@ -5,6 +5,7 @@
 //! it is checked (`parse::check`).
 
 pub mod argv;
+pub mod container;
 pub mod create;
 pub mod exec;
 pub mod help;
@@ -45,12 +46,14 @@ pub enum Command {
     Check(host::Check),
     Completion(host::Completion),
     Config(payload::Config),
+    Container(container::Container),
     Daemon(system::Daemon),
     Demo(system::Demo),
     Exec(exec::Exec),
     Image(image::Image),
     Info(system::Info),
     Init(swarm::Init),
+    Inspect(container::InspectAny),
     Join(swarm::Join),
     JoinToken(swarm::JoinToken),
     Leave(swarm::Leave),

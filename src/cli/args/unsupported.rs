@@ -3,50 +3,21 @@
 
 /// Unsupported commands by command group. The top-level list also has names that would be shortcuts
 /// in skep, as `init` is.
-const UNSUPPORTED_COMMANDS: [(&str, &[&str]); 6] = [
+const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
     (
         "",
         &[
-            "attach",
-            "build",
-            "builder",
-            "buildx",
-            "commit",
-            "compose",
-            "container",
-            "context",
-            "cp",
-            "create",
-            "diff",
-            "events",
-            "export",
-            "history",
-            "import",
-            "inspect",
-            "kill",
-            "logs",
-            "manifest",
-            "pause",
-            "plugin",
-            "port",
-            "ps",
-            "push",
-            "rename",
-            "restart",
-            "rm",
-            "run",
-            "save",
-            "search",
-            "start",
-            "stats",
-            "stop",
-            "tag",
-            "top",
-            "trust",
-            "unpause",
-            "wait",
-            "demote",
-            "promote",
+            "attach", "build", "builder", "buildx", "commit", "compose", "context", "cp", "create",
+            "diff", "events", "export", "history", "import", "manifest", "pause", "plugin", "port",
+            "push", "rename", "rm", "run", "save", "search", "start", "stats", "tag", "top",
+            "trust", "unpause", "wait", "demote", "promote",
+        ],
+    ),
+    (
+        "container",
+        &[
+            "attach", "commit", "create", "diff", "export", "pause", "port", "rename", "rm", "run",
+            "start", "unpause", "update", "wait",
         ],
     ),
     ("network", &["connect", "disconnect"]),
@@ -76,6 +47,25 @@ pub(crate) fn is_unsupported_flag(path: &str, name: &str) -> bool {
     UNSUPPORTED_FLAGS
         .iter()
         .any(|(command, names)| path.ends_with(command) && names.contains(&name))
+}
+
+/// The error for an unsupported command, such as `skep run`, with the alternative if there is one.
+pub(crate) fn command_error(command: &str) -> String {
+    let reason = match command.strip_prefix("skep ").map(|it| it.trim_start_matches("container ")) {
+        Some("run" | "create") => {
+            "skep has no standalone containers. Use 'skep service create' or 'skep stack deploy', \
+             with '--mode replicated-job' for a command that runs once."
+        }
+        Some("build" | "buildx" | "builder" | "image build") => {
+            "skep does not build images. Build on another machine, then push the image to a \
+             registry or copy it with 'docker save' and 'skep image load'."
+        }
+        Some("compose") => "Use 'skep stack deploy -c FILE STACK' to run a Compose file.",
+        _ => {
+            return format!("skep: '{command}' is a Docker command that skep does not support yet");
+        }
+    };
+    format!("skep: '{command}' is a Docker command that skep does not support\n{reason}")
 }
 
 /// Whether Docker has this command in the group `path`, and this program does not.

@@ -4,6 +4,7 @@
 //! [`BODY_BYTES_MAX`] and [`RESPONSE_TIMEOUT_SECS`]; streams have no timeout.
 
 mod http;
+pub(crate) mod nodes;
 pub mod query;
 
 use std::fmt;
@@ -36,6 +37,8 @@ pub struct Client {
     path: PathBuf,
     /// The value of the `X-Registry-Auth` header.
     registry_auth: Option<String>,
+    /// The path prefix that forwards requests to another node; empty for the daemon's own node.
+    node_prefix: String,
 }
 
 impl fmt::Debug for Client {
@@ -79,9 +82,12 @@ impl Client {
     /// For a host in Docker's form, `unix:///run/skep/skep.sock`.
     pub(crate) fn new(host: &str) -> Result<Self, CliError> {
         match host.strip_prefix("unix://") {
-            Some(path) if path.starts_with('/') => {
-                Ok(Self { host: host.to_owned(), path: PathBuf::from(path), registry_auth: None })
-            }
+            Some(path) if path.starts_with('/') => Ok(Self {
+                host: host.to_owned(),
+                path: PathBuf::from(path),
+                registry_auth: None,
+                node_prefix: String::new(),
+            }),
             _ => Err(CliError::BadHost(host.to_owned())),
         }
     }
@@ -90,6 +96,12 @@ impl Client {
     #[must_use]
     pub(crate) fn with_registry_auth(&self, header: Option<&str>) -> Self {
         Self { registry_auth: header.map(str::to_owned), ..self.clone() }
+    }
+
+    /// A client whose requests the daemon, a manager, forwards to the node with this ID.
+    #[must_use]
+    pub(crate) fn on_node(&self, id: &str) -> Self {
+        Self { node_prefix: format!("/skep/nodes/{}", encode(id)), ..self.clone() }
     }
 
     /// Checks that the daemon responds.
@@ -105,14 +117,14 @@ impl Client {
 
     /// The JSON text at a path, as the daemon sent it.
     pub(crate) fn get_text(&self, path: &str) -> Result<String, CliError> {
-        self.send("GET", &versioned(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
+        self.send("GET", &self.target(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Posts JSON and returns the response text.
     pub(crate) fn post(&self, path: &str, body: &impl Serialize) -> Result<String, CliError> {
         let json = serde_json::to_vec(body).map_err(CliError::BadJson)?;
         let payload = Payload::Json(json);
-        self.send("POST", &versioned(path), payload, Some(RESPONSE_TIMEOUT_SECS))?.text()
+        self.send("POST", &self.target(path), payload, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Posts JSON and decodes the response.
@@ -126,12 +138,12 @@ impl Client {
 
     /// Posts an empty body and returns the response text.
     pub(crate) fn post_empty(&self, path: &str) -> Result<String, CliError> {
-        self.send("POST", &versioned(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
+        self.send("POST", &self.target(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Sends a `DELETE` and returns the response text.
     pub(crate) fn delete(&self, path: &str) -> Result<String, CliError> {
-        self.send("DELETE", &versioned(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
+        self.send("DELETE", &self.target(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
     /// Sends a request and returns the response for streaming.
@@ -141,7 +153,7 @@ impl Client {
         path: &str,
         payload: Payload<'_>,
     ) -> Result<Response, CliError> {
-        self.send(method, &versioned(path), payload, None)?.error_for_status()
+        self.send(method, &self.target(path), payload, None)?.error_for_status()
     }
 
     /// Posts JSON and hijacks the connection. Returns its write and read sides.
@@ -151,7 +163,7 @@ impl Client {
         body: &impl Serialize,
     ) -> Result<(UnixStream, Body<UnixStream>), CliError> {
         let json = serde_json::to_vec(body).map_err(CliError::BadJson)?;
-        let target = versioned(path);
+        let target = self.target(path);
         let socket = self.connect()?;
         let writer = socket
             .try_clone()
@@ -179,6 +191,10 @@ impl Client {
         http::exchange(socket, method, target, head, payload)
     }
 
+    fn target(&self, path: &str) -> String {
+        format!("/v{API_VERSION}{}{path}", self.node_prefix)
+    }
+
     fn connect(&self) -> Result<UnixStream, CliError> {
         UnixStream::connect(&self.path).map_err(|source| match source.kind() {
             io::ErrorKind::PermissionDenied => CliError::Permission { host: self.host.clone() },
@@ -188,10 +204,6 @@ impl Client {
             _ => CliError::Connection { request: format!("connect to {}", self.host), source },
         })
     }
-}
-
-fn versioned(path: &str) -> String {
-    format!("/v{API_VERSION}{path}")
 }
 
 impl Response {

@@ -3,6 +3,7 @@
 pub mod exec;
 pub mod host;
 pub mod image;
+pub(super) mod inspect;
 pub(crate) mod login;
 pub(crate) mod managers;
 pub mod manual;

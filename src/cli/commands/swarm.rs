@@ -31,35 +31,7 @@ pub(crate) fn default_host(command: &Command) -> Result<String, CliError> {
         Command::Join(join) | Command::Swarm(Swarm { command: SwarmCommand::Join(join) }) => {
             &join.exec_root
         }
-        Command::Ca(_)
-        | Command::Check(_)
-        | Command::Completion(_)
-        | Command::Daemon(_)
-        | Command::Demo(_)
-        | Command::Exec(_)
-        | Command::Image(_)
-        | Command::Info(_)
-        | Command::JoinToken(_)
-        | Command::Leave(_)
-        | Command::Load(_)
-        | Command::Config(_)
-        | Command::Login(_)
-        | Command::Logout(_)
-        | Command::Secret(_)
-        | Command::Network(_)
-        | Command::Node(_)
-        | Command::Pull(_)
-        | Command::Service(_)
-        | Command::Stack(_)
-        | Command::Swarm(_)
-        | Command::System(_)
-        | Command::Uninstall(_)
-        | Command::Unlock(_)
-        | Command::UnlockKey(_)
-        | Command::Update(_)
-        | Command::Upgrade(_)
-        | Command::Version(_)
-        | Command::Volume(_) => return Ok(DEFAULT_HOST.to_owned()),
+        _ => return Ok(DEFAULT_HOST.to_owned()),
     };
     match exec_root.as_deref() {
         None => Ok(DEFAULT_HOST.to_owned()),

@@ -3,6 +3,7 @@
 pub mod age;
 pub(crate) mod cause;
 pub mod format;
+pub(super) mod log_stream;
 pub mod pull_progress;
 pub mod table;
 pub mod template;

@@ -1,7 +1,7 @@
 //! `service logs`: prints the daemon's log frames, prefixing each line with its task and node.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::BufReader;
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -17,14 +17,10 @@ use crate::cli::commands::tasks::{LOCAL_PATH, NameResolver};
 use crate::cli::context::Context;
 use crate::cli::error::plain;
 use crate::cli::output::age;
+use crate::cli::output::log_stream::{copy_frames, copy_raw};
 use crate::model::engine::service::Service;
-use crate::model::engine::stream::{
-    DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, FRAME_HEADER, StdStream,
-};
+use crate::model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK};
 use crate::model::engine::task::{LocalTasks, Task};
-
-/// Maximum frame size.
-const FRAME_BYTES_MAX: u32 = 16 << 20;
 
 /// Part of Docker's error for a cluster without a quorum.
 const NO_LEADER: &str = "The swarm does not have a leader";
@@ -105,7 +101,7 @@ fn stream(
     if tty {
         return copy_raw(&mut body, ctx);
     }
-    copy_frames(&mut body, ctx, &mut prefixes)
+    copy_frames(&mut body, ctx, |line| prefixes.line(line))
 }
 
 /// The path, terminal flag and slot width of a local task or its service.
@@ -141,7 +137,7 @@ fn request_path(route: &str, args: &Logs) -> Result<String, CliError> {
     if let Some(since) = &args.since {
         url.push_str(&format!(
             "&since={}",
-            encode(&parse_since(since, age::now(), age::local_zone)?)
+            encode(&parse_time("since", since, age::now(), age::local_zone)?)
         ));
     }
     Ok(url)
@@ -149,7 +145,8 @@ fn request_path(route: &str, args: &Logs) -> Result<String, CliError> {
 
 /// Converts an RFC 3339 time, a date, a Unix time or a duration such as `42m` to Unix seconds. A
 /// time without a zone is local. `0` means the epoch, not a zero duration.
-fn parse_since(
+pub(in crate::cli) fn parse_time(
+    flag: &str,
     text: &str,
     now: u64,
     local_zone: impl FnOnce() -> TimeZone,
@@ -171,67 +168,13 @@ fn parse_since(
         return Ok(format_seconds(time.timestamp().as_nanosecond()));
     }
     Err(plain(format!(
-        "invalid value for \"since\": failed to parse value as time or duration: {text:?}"
+        "invalid value for \"{flag}\": failed to parse value as time or duration: {text:?}"
     )))
 }
 
 fn format_seconds(nanos: i128) -> String {
     let nanos = nanos.max(0);
     format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000)
-}
-
-fn copy_raw(body: &mut impl BufRead, ctx: &mut Context) -> Result<(), CliError> {
-    loop {
-        let bytes = body.fill_buf().map_err(connection_error)?;
-        let length = bytes.len();
-        if length == 0 {
-            return Ok(());
-        }
-        ctx.write_bytes(bytes)?;
-        ctx.flush()?;
-        body.consume(length);
-    }
-}
-
-fn connection_error(error: io::Error) -> CliError {
-    CliError::Connection { request: "read logs".to_owned(), source: error }
-}
-
-/// Prints each frame on the stream it came from.
-fn copy_frames(
-    body: &mut BufReader<impl Read>,
-    ctx: &mut Context,
-    prefixes: &mut Prefixes<'_>,
-) -> Result<(), CliError> {
-    loop {
-        if body.buffer().is_empty() {
-            ctx.flush()?;
-        }
-        if body.fill_buf().map_err(connection_error)?.is_empty() {
-            return Ok(());
-        }
-        let mut header = [0; FRAME_HEADER];
-        body.read_exact(&mut header).map_err(connection_error)?;
-        let (stream, length) =
-            StdStream::parse(header).map_err(|error| plain(error.to_string()))?;
-        if length > FRAME_BYTES_MAX {
-            return Err(plain(format!("a log frame of {length} bytes is too long")));
-        }
-        let mut payload = vec![0; length as usize];
-        body.read_exact(&mut payload).map_err(connection_error)?;
-        match stream {
-            StdStream::Stdin | StdStream::Stdout => ctx.write_bytes(&prefixes.line(&payload))?,
-            StdStream::Stderr => {
-                ctx.flush()?;
-                let line = prefixes.line(&payload);
-                io::stderr().write_all(&line).map_err(CliError::Output)?;
-            }
-            StdStream::SystemError => {
-                let text = String::from_utf8_lossy(&payload);
-                return Err(plain(format!("error from daemon in stream: {}", text.trim_end())));
-            }
-        }
-    }
 }
 
 /// Builds and caches each task's `web.1.TASKID@node | ` prefix.
@@ -356,9 +299,13 @@ mod tests {
             ("1234.5", "1234.5"),
             ("0", "0"),
         ] {
-            assert_eq!(parse_since(text, 10_000, || TimeZone::UTC).unwrap(), expected, "{text}");
+            assert_eq!(
+                parse_time("since", text, 10_000, || TimeZone::UTC).unwrap(),
+                expected,
+                "{text}"
+            );
         }
-        let error = parse_since("yesterday", 0, || TimeZone::UTC).unwrap_err().to_string();
+        let error = parse_time("since", "yesterday", 0, || TimeZone::UTC).unwrap_err().to_string();
         assert!(error.contains("\"yesterday\""), "{error}");
     }
 
@@ -371,7 +318,7 @@ mod tests {
             ("1970-01-02T01:00:00Z", "90000.000000000"),
             ("1970-01-02T01:00:00+01:00", "86400.000000000"),
         ] {
-            assert_eq!(parse_since(text, 0, east).unwrap(), expected, "{text}");
+            assert_eq!(parse_time("since", text, 0, east).unwrap(), expected, "{text}");
         }
     }
 

@@ -253,6 +253,9 @@ impl EventLoop {
         match request {
             Request::Command { command, reply_tx } => self.submit(Ok(Some(command)), reply_tx),
             Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(self.worker.state().tasks())),
+            Request::Containers { reply_tx } => {
+                reply(&reply_tx, Ok(self.worker.state().containers()))
+            }
             Request::Init { request, reply_tx } => match self.force_new_cluster(&request) {
                 Ok(epoch) => self.init = Some(PendingInit::new(reply_tx, epoch)),
                 Err(error) => reply(&reply_tx, Err(error)),

@@ -19,7 +19,7 @@ pub(crate) fn resolve_check(task: &Task, image: Option<&ImageRecord>) -> Option<
 }
 
 /// Converts an image's health check to the service's form. Zero means unset.
-fn from_image_healthcheck(image: &Healthcheck) -> Health {
+pub(super) fn from_image_healthcheck(image: &Healthcheck) -> Health {
     let time = |nanos: u64| Some(Span::from_nanos(nanos)).filter(|span| *span > Span::ZERO);
     Health {
         test: image.test.clone(),

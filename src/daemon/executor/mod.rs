@@ -3,6 +3,7 @@
 pub(super) mod actions;
 pub mod execs;
 mod health;
+pub mod inspect;
 mod lanes;
 pub(super) mod local_worker;
 pub mod logs;

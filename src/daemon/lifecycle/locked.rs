@@ -79,6 +79,9 @@ impl LockedNode<'_> {
                     break Exit::HostShutdown(reply_tx);
                 }
                 Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(worker.state().tasks())),
+                Request::Containers { reply_tx } => {
+                    reply(&reply_tx, Ok(worker.state().containers()))
+                }
                 Request::Leave { .. } => request.fail(RequestError::LockedLeave),
                 Request::Init { request: InitRequest { force_new_cluster: false, .. }, .. }
                 | Request::Join { .. } => request.fail(RequestError::AlreadySwarm),

@@ -11,6 +11,7 @@ use crate::daemon::executor::local_worker::LocalWorker;
 use crate::daemon::handle::Shared;
 use crate::daemon::host::{Host, random_seed};
 use crate::daemon::manager::LocalManager;
+use crate::daemon::options::PEER_SOCKET;
 use crate::daemon::rpc::{Rpc, RpcConfig};
 use crate::daemon::security::certificates;
 use crate::daemon::sink::Sink;
@@ -144,6 +145,7 @@ fn start_rpc(
         managers: config.managers.clone(),
         runtime: Arc::clone(&host.runtime),
         stale_images: host.stale_images(),
+        api_socket: host.proxy_config.exec_root.join(PEER_SOCKET),
     })
     .map_err(|err| Fatal::new(format!("cannot listen at {listen} for other nodes"), err))
 }

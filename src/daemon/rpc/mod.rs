@@ -29,6 +29,7 @@ mod watch;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
@@ -80,6 +81,7 @@ struct Shared {
     forwarder: Forwarder,
     runtime: Arc<Runtime>,
     stale_images: StaleImages,
+    api_socket: PathBuf,
     /// Total size of the reports queued for the event loop.
     reports: Arc<AtomicUsize>,
     /// Number of log streams being served.
@@ -107,6 +109,8 @@ pub(crate) struct RpcConfig {
     /// Serves other nodes' log and exec requests.
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) stale_images: StaleImages,
+    /// Serves the API requests that managers forward.
+    pub(crate) api_socket: PathBuf,
 }
 
 /// The event loop's handle to the RPC thread.
@@ -138,6 +142,7 @@ impl Rpc {
             managers,
             runtime,
             stale_images,
+            api_socket,
         } = config;
         let node = endpoint.node();
         let listener = Listener::bind(listen, endpoint.clone())?;
@@ -165,6 +170,7 @@ impl Rpc {
             writing: smol::lock::Mutex::new(()),
             runtime,
             stale_images,
+            api_socket,
             reports: Arc::default(),
             logs_served: AtomicUsize::new(0),
             execs_served: AtomicUsize::new(0),

@@ -3,7 +3,6 @@
 //! an owner. `node/worker` holds the fence of the newest leader seen.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -170,16 +169,6 @@ pub(crate) fn images_in_use(data: &DataRoot) -> Result<InUse, RecordsError> {
         }
     }
     Ok(used)
-}
-
-/// Reads this node's tasks from their records.
-pub(crate) fn tasks(data: &DataRoot) -> Result<Vec<Arc<Task>>, RecordsError> {
-    let tasks = task_ids(data).map_err(RecordsError::List)?.into_iter();
-    let read = |task| match TaskRecord::read(data, task) {
-        Ok(record) => Ok(record.map(|record| Arc::new(record.task))),
-        Err(source) => Err(RecordsError::Read { task, source }),
-    };
-    tasks.filter_map(|task| read(task).transpose()).collect()
 }
 
 /// Why the task records could not be read.

@@ -1,5 +1,6 @@
 //! Starts, signals and stops a created container through its shim.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::error::{IoContext, RuntimeError};
@@ -7,11 +8,12 @@ use super::orphan::{self, Orphan};
 use super::shim_client::{ShimClient, ShimResponse, is_final};
 use super::{Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths};
 use crate::base::id::TaskId;
-use crate::base::shim_wire::Request;
+use crate::base::shim_wire::{Request, State};
+use crate::base::time::Wall;
 use crate::host::os::failpoint::{Point, hit};
 
-/// Timeout for querying a shim's log counters.
-const LOG_COUNTS_TIMEOUT: Duration = Duration::from_millis(200);
+/// Timeout for querying a shim's state for display.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Runtime {
     /// Starts the container. Returns the host pid of its init process, or 0 if it has already
@@ -166,12 +168,29 @@ impl Runtime {
     pub fn log_counts(&self, task: TaskId) -> Option<(u64, u64)> {
         log_counts(&self.paths(task))
     }
+
+    /// When the container started. `None` if it has not, or if its shim does not respond promptly.
+    #[must_use]
+    pub(crate) fn started_at(&self, task: TaskId) -> Option<Wall> {
+        let recorded = || Some(self.exit_record(task).ok()??.started);
+        let live = query_state(&self.paths(task)).map(|state| Wall(state.started_us));
+        live.or_else(recorded).filter(|started| started.0 != 0)
+    }
+
+    /// The container's current log file.
+    #[must_use]
+    pub(crate) fn log_path(&self, task: TaskId) -> PathBuf {
+        self.paths(task).log()
+    }
 }
 
 /// As [`Runtime::log_counts`].
 pub(super) fn log_counts(paths: &TaskPaths) -> Option<(u64, u64)> {
+    query_state(paths).map(|state| (state.log_written, state.log_dropped))
+}
+
+fn query_state(paths: &TaskPaths) -> Option<State> {
     let client = ShimClient::connect(&paths.exec).ok()??;
     client.hello().ok()?;
-    let state = client.wait_state(LOG_COUNTS_TIMEOUT, |_| true).ok()??;
-    Some((state.log_written, state.log_dropped))
+    client.wait_state(QUERY_TIMEOUT, |_| true).ok()?
 }

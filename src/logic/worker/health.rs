@@ -21,11 +21,13 @@
 //! **Invariants:** a task has at most one probe in progress. No probe starts before the container
 //! runs or once it is stopping.
 
+use std::sync::Arc;
+
 use super::Worker;
 use super::io::{Probe, ProbeResult};
 use super::task_machine::{HostState, TaskMachine};
 use crate::base::id::TaskId;
-use crate::base::time::{Now, Span, Time};
+use crate::base::time::{Now, Span, Time, Wall};
 use crate::model::service;
 use crate::model::task::TaskState;
 
@@ -86,11 +88,29 @@ impl HealthCheck {
     }
 }
 
+/// Docker's health states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum HealthStatus {
+pub enum HealthStatus {
     Starting,
     Healthy,
     Unhealthy,
+}
+
+/// A container's health, as the API shows it.
+#[derive(Clone, Debug)]
+pub struct HealthReport {
+    pub status: HealthStatus,
+    /// Consecutive counted failures.
+    pub failures: u32,
+    pub last_probe: Option<Arc<ProbeRecord>>,
+}
+
+/// A probe that has ended.
+#[derive(Debug)]
+pub struct ProbeRecord {
+    pub started: Wall,
+    pub ended: Wall,
+    pub result: ProbeResult,
 }
 
 /// The health state of one container.
@@ -110,6 +130,7 @@ pub(super) struct Health {
     probe_started_at: Option<Time>,
     /// Why the last probe failed.
     last_failure: String,
+    last_probe: Option<Arc<ProbeRecord>>,
 }
 
 impl Health {
@@ -136,6 +157,7 @@ impl Health {
             next_probe_at,
             probe_started_at: None,
             last_failure: String::new(),
+            last_probe: None,
         }
     }
 
@@ -154,8 +176,14 @@ impl Health {
             && at < self.since + self.check.start_period
     }
 
-    fn record_result(&mut self, now: Time, result: &ProbeResult) {
+    fn record_result(&mut self, now: Now, result: &ProbeResult) {
         let Some(probe_started_at) = self.probe_started_at.take() else { return };
+        let Now { mono: now, wall: ended } = now;
+        if *result != ProbeResult::NotRun {
+            let started = Wall(ended.0.saturating_sub(now.since(probe_started_at).0));
+            self.last_probe =
+                Some(Arc::new(ProbeRecord { started, ended, result: result.clone() }));
+        }
         self.update_status(probe_started_at, result);
         let in_start_period = self.is_in_start_period(now);
         self.next_probe_at =
@@ -234,6 +262,14 @@ impl TaskMachine {
         self.health.as_ref().is_none_or(Health::is_healthy)
     }
 
+    pub(super) fn health_report(&self) -> Option<HealthReport> {
+        self.health.as_ref().map(|health| HealthReport {
+            status: if health.is_healthy() { HealthStatus::Healthy } else { health.state },
+            failures: health.failures,
+            last_probe: health.last_probe.clone(),
+        })
+    }
+
     pub(super) fn is_unhealthy(&self) -> bool {
         self.health.as_ref().is_some_and(|health| health.state == HealthStatus::Unhealthy)
     }
@@ -275,7 +311,7 @@ impl Worker {
         let Some(state) = self.tasks.get_mut(&id) else { return };
         let was_healthy = state.is_healthy();
         let Some(health) = &mut state.health else { return };
-        health.record_result(now.mono, result);
+        health.record_result(now, result);
         let is_running = state.host == HostState::Running && state.stopping.is_none();
         if is_running && !was_healthy && state.is_healthy() {
             state.mark_running(now);

@@ -1,6 +1,6 @@
-//! Engine API types for `exec`, and the container inspection that clients request before it.
+//! Engine API types for `exec`.
 
-use super::{Labels, engine};
+use super::engine;
 
 engine! {
     /// The request to create an exec instance.
@@ -58,31 +58,5 @@ engine! {
             privileged: bool = "privileged",
         }
         omit { user: String = "user" }
-    }
-
-    /// The supported subset of a container inspection.
-    ContainerInspect {
-        always {
-            id: String,
-            created: String,
-            path: String,
-            args: Vec<String>,
-            state: ContainerState,
-            image: String,
-            name: String,
-            config: ContainerConfig,
-        }
-    }
-
-    /// A container's state.
-    ContainerState {
-        always { status: String, running: bool, pid: i64, exit_code: i64 }
-    }
-
-    /// A container's configuration.
-    ContainerConfig {
-        always { user: String, tty: bool, open_stdin: bool, env: Vec<String>, image: String }
-        omit { working_dir: String }
-        always { labels: Labels }
     }
 }

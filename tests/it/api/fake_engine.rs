@@ -11,13 +11,16 @@ use skep::base::id::{ClusterId, NodeId, RequestId, TaskId};
 use skep::base::time::{Now, Span, Time, Wall};
 use skep::daemon::event_log::EventLog;
 use skep::daemon::executor::execs::ExecClient;
+use skep::daemon::executor::inspect::ContainerDetails;
 use skep::daemon::executor::logs::LinesNext;
-use skep::daemon::exports::{DataplaneStats, ImageStore, InUse, Volume};
-use skep::daemon::handle::NodeAddresses;
+use skep::daemon::exports::{
+    Container, Containers, DataplaneStats, ImageStore, InUse, Runtime, Volume,
+};
 use skep::daemon::handle::{
     Command, HostInfo, InitRequest, JoinRequest, LockChange, Reply, RequestError, SwarmState,
     Tokens, TrustChange, View,
 };
+use skep::daemon::handle::{NodeAddresses, PendingConnection};
 use skep::host::images::{Platform as ImagePlatform, RegistryConfig};
 use skep::logic::manager::Manager;
 use skep::logic::manager::io::{Assignments, Config, Input, Output, Report};
@@ -300,8 +303,22 @@ impl Engine for FakeEngine {
         Ok(NodeAddresses::default())
     }
 
-    fn stored_tasks(&self) -> Result<Vec<Arc<Task>>, ApiError> {
-        Ok(Vec::new())
+    fn containers(&self) -> Result<Containers, RequestError> {
+        let view = self.view().unwrap_or_default();
+        let containers = view.tasks.iter().cloned().map(Container::from_status).collect();
+        Ok(Containers { containers, networks: view.networks.clone() })
+    }
+
+    fn container_details(&self, task: &Task) -> ContainerDetails {
+        ContainerDetails::from_task(task)
+    }
+
+    fn runtime(&self) -> Result<&Runtime, ApiError> {
+        Err(ApiError { status: 500, message: "the fake engine runs no containers".to_owned() })
+    }
+
+    fn connect(&self, _node: NodeId) -> PendingConnection {
+        async_channel::bounded(1).1
     }
 }
 

@@ -320,7 +320,8 @@ fn half_closed_clients_are_served_and_closed_ones_released() {
 #[test]
 fn excess_connections_are_rejected_until_idle_ones_are_evicted() {
     // Long enough that all clients connect before the first can be evicted.
-    let limits = Limits { evict_after: Duration::from_secs(5), ..Limits::default() };
+    let limits =
+        Limits { connections: 64, evict_after: Duration::from_secs(5), ..Limits::default() };
     let server = Server::with_engine(limits, FakeEngine::new);
     let mut streams: Vec<_> = (0..200).map(|_| server.connect()).collect();
     let mut refused = 0;
@@ -418,14 +419,15 @@ fn volume_subpath_cannot_escape_the_volume() {
 #[test]
 fn stream_limit_leaves_capacity_for_other_requests() {
     let log = [Some((false, "one\n")), None, Some((false, "two\n"))];
-    let server = Server::with_engine(Limits::default(), |dir| FakeEngine::new(dir).with_log(&log));
+    let limits = Limits { streams: 32, ..Limits::default() };
+    let server = Server::with_engine(limits, |dir| FakeEngine::new(dir).with_log(&log));
     let body = "{\"Name\":\"web\",\"TaskTemplate\":{\"ContainerSpec\":{\"Image\":\"x\"}}}";
     let head = "POST /services/create HTTP/1.1\r\nContent-Type: application/json\r\n";
     let length = body.len();
     let create = format!("{head}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}");
     assert_eq!(status(&server.send_raw(create.as_bytes())), "201");
     let followers: Vec<_> = (0..80).filter_map(|_| follow_logs(&server)).collect();
-    assert_eq!(followers.len(), Limits::default().streams);
+    assert_eq!(followers.len(), 32);
     let response = server.send_raw(b"GET /services/web/logs?stdout=1&follow=1 HTTP/1.1\r\n\r\n");
     assert_eq!(status(&response), "503");
     assert!(response.contains("too many streams: 32 followed logs, pulls and loads"), "{response}");

@@ -4,6 +4,7 @@
 //! The backend is the real manager state machine with a fake worker ([`fake_engine`]), so no root or
 //! container runtime is needed. Only [`real_node`] runs against a real node.
 
+mod access;
 mod docker;
 mod fake_engine;
 mod http_server;

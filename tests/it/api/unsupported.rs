@@ -17,9 +17,8 @@ fn unsupported_features_return_501_with_their_name() {
     let server = Server::new();
     let send = |method: &str, path: &str, body: &str| send(&server, method, path, body);
     for call in [
-        "GET /containers/json",
         "POST /containers/create",
-        "POST /containers/x/start",
+        "POST /containers/x/pause",
         "DELETE /containers/x",
         "POST /build",
         "POST /commit",
@@ -27,7 +26,6 @@ fn unsupported_features_return_501_with_their_name() {
         "POST /grpc",
         "GET /system/df",
         "POST /networks/x/connect",
-        "GET /plugins/x/json",
         "POST /plugins/pull",
         "POST /images/x/push",
         "POST /images/x/tag",

@@ -4,9 +4,11 @@
 //! They run on the RPC thread and exchange their data directly with the API thread that waits for
 //! it. The event loop only supplies the other node's address.
 
+mod api;
 mod exec;
 mod images;
 mod logs;
+mod relay;
 mod volumes;
 
 use std::sync::Arc;
@@ -16,7 +18,9 @@ use super::thread::Tasks;
 use super::{RpcEvent, Shared};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
-use crate::host::peers::{AuthorizedCall, Connection, ConnectionError, ExpectedPeer, resolve};
+use crate::host::peers::{
+    AuthorizedCall, Connection, ConnectionError, DialError, ExpectedPeer, resolve,
+};
 use crate::model::protocol::peer::{Call, Refusal};
 
 /// Serves a call from the node `caller`.
@@ -32,6 +36,7 @@ pub(super) async fn serve(
         Call::Logs if is_manager => logs::serve(shared, accepted).await,
         Call::Images if is_manager => images::serve(&shared, accepted).await,
         Call::Exec if is_manager => exec::serve(shared, accepted, tasks).await,
+        Call::Api if is_manager => api::serve(&shared, accepted).await,
         _ => {
             accepted.refuse(Refusal::ManagerNeeded).await;
             Ok(())
@@ -48,6 +53,9 @@ async fn dial(shared: &Shared, node: NodeId, call: Call) -> Result<Connection, S
     for address in resolve(&address).await.map_err(|err| error_chain::format(&err))? {
         match Box::pin(shared.endpoint.dial(address, ExpectedPeer::Member(node), call)).await {
             Ok(dialled) => return Ok(dialled.connection),
+            Err(DialError::Refused { refusal: Refusal::NoSuchCall, .. }) => {
+                return Err("it runs an older release; upgrade it".to_owned());
+            }
             Err(err) => failure = error_chain::format(&err),
         }
     }

@@ -184,6 +184,16 @@ calls! {
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
+    /// A manager forwards an API request. The HTTP bytes travel as the data of an exec session, and
+    /// `Exited` ends the stream. Nodes below feature level 4 refuse the call.
+    Api {
+        number: 20,
+        access: Access::Manager,
+        requests: &[Kind::PEER_EXEC],
+        responses: &[Kind::PEER_EXEC],
+        exchange: Exchange::Stream,
+        origin: CallOrigin::User,
+    }
 }
 
 impl Call {

@@ -206,23 +206,56 @@ fn every_call_checks_the_callers_authorization() {
     let removed = Caller { removed: true, ..manager };
     let none = || Err(CertificateNeeded);
     let (denied, stale, revoked) = (|| Err(ManagerNeeded), || Err(Expired), || Err(Removed));
-    // Join, Renew, Raft, Session, Forward, Logs, Exec, Volumes, Images
+    // Join, Renew, Raft, Session, Forward, Logs, Exec, Volumes, Images, Api
     let table = [
-        (None, [Ok(()), none(), none(), none(), none(), none(), none(), none(), none()]),
+        (None, [Ok(()), none(), none(), none(), none(), none(), none(), none(), none(), none()]),
         (
             Some(worker),
-            [Ok(()), Ok(()), denied(), Ok(()), denied(), denied(), denied(), Ok(()), denied()],
+            [
+                Ok(()),
+                Ok(()),
+                denied(),
+                Ok(()),
+                denied(),
+                denied(),
+                denied(),
+                Ok(()),
+                denied(),
+                denied(),
+            ],
         ),
-        (Some(manager), [(); 9].map(Ok)),
-        (Some(expiry_unknown), [(); 9].map(Ok)),
+        (Some(manager), [(); 10].map(Ok)),
+        (Some(expiry_unknown), [(); 10].map(Ok)),
         (
             Some(expired),
-            [Ok(()), Ok(()), stale(), stale(), stale(), stale(), stale(), stale(), stale()],
+            [
+                Ok(()),
+                Ok(()),
+                stale(),
+                stale(),
+                stale(),
+                stale(),
+                stale(),
+                stale(),
+                stale(),
+                stale(),
+            ],
         ),
-        (Some(expired_manager), [(); 9].map(Ok)),
+        (Some(expired_manager), [(); 10].map(Ok)),
         (
             Some(demoted),
-            [Ok(()), Ok(()), denied(), Ok(()), denied(), denied(), denied(), Ok(()), denied()],
+            [
+                Ok(()),
+                Ok(()),
+                denied(),
+                Ok(()),
+                denied(),
+                denied(),
+                denied(),
+                Ok(()),
+                denied(),
+                denied(),
+            ],
         ),
         (
             Some(removed),
@@ -236,10 +269,12 @@ fn every_call_checks_the_callers_authorization() {
                 revoked(),
                 revoked(),
                 revoked(),
+                revoked(),
             ],
         ),
     ];
     for (caller, results) in table {
+        assert_eq!(results.len(), Call::ALL.len());
         for (call, result) in Call::ALL.into_iter().zip(results) {
             assert_eq!(call.authorize(caller.as_ref()), result, "{call:?} by {caller:?}");
         }

@@ -1,0 +1,109 @@
+//! Which routes the clients of each socket may use.
+
+use super::errors::ApiError;
+use super::router::Route;
+
+/// The rights of a socket's clients. Each level includes the previous ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Access {
+    /// Proxies and monitors. They get no credentials, no files and no control.
+    ReadOnly,
+    /// Requests that a manager forwards. They also control this node's containers.
+    Peer,
+    Full,
+}
+
+impl Access {
+    /// Fails with 403 if these clients may not use the route.
+    pub(crate) fn check(self, method: &str, path: &str, route: &Route<'_>) -> Result<(), ApiError> {
+        if self >= required(route) {
+            return Ok(());
+        }
+        let text = match self {
+            Self::ReadOnly => "on the read-only socket: mount /var/run/docker.sock for full access",
+            Self::Peer | Self::Full => "from another node: run the command on this node",
+        };
+        Err(ApiError::new(403, format!("{method} {path} is not allowed {text}")))
+    }
+}
+
+/// The match has no wildcard, so that every new route gets a decision.
+const fn required(route: &Route<'_>) -> Access {
+    match route {
+        Route::Ping
+        | Route::Version
+        | Route::Info
+        | Route::Metrics
+        | Route::Events
+        | Route::Plugins
+        | Route::Plugin(_)
+        | Route::Nodes
+        | Route::Node(_)
+        | Route::Services
+        | Route::Service(_)
+        | Route::ServiceLogs(_)
+        | Route::MergedLogs
+        | Route::Tasks
+        | Route::LocalTasks
+        | Route::Task(_)
+        | Route::TaskLogs(_)
+        | Route::Containers
+        | Route::Container(_)
+        | Route::ContainerLogs(_)
+        | Route::Networks
+        | Route::Network(_)
+        | Route::Images
+        | Route::Image(_)
+        | Route::Volumes
+        | Route::Volume(_)
+        | Route::ClusterVolumes
+        | Route::NotFound => Access::ReadOnly,
+
+        Route::ContainerStart(_)
+        | Route::ContainerStop(_)
+        | Route::ContainerRestart(_)
+        | Route::ContainerKill(_) => Access::Peer,
+
+        // `GET /swarm` has the join tokens, and `/distribution` uses the cluster's credentials.
+        Route::Swarm
+        | Route::SwarmUnlockKey
+        | Route::Distribution(_)
+        | Route::Payloads(_)
+        | Route::Payload(..)
+        | Route::Auth
+        | Route::SwarmInit
+        | Route::SwarmJoin
+        | Route::SwarmUpdate
+        | Route::SwarmLeave
+        | Route::SwarmUnlock
+        | Route::SwarmFinalizeUpgrade
+        | Route::Shutdown
+        | Route::NodeUpdate(_)
+        | Route::NodeRemove(_)
+        | Route::ServiceCreate
+        | Route::ServiceUpdate(_)
+        | Route::ServiceRemove(_)
+        | Route::ServiceCheck
+        | Route::ExecCreate(_)
+        | Route::Exec(_)
+        | Route::ExecResize(_)
+        | Route::NetworkCreate
+        | Route::NetworksPrune
+        | Route::NetworkRemove(_)
+        | Route::PayloadCreate(_)
+        | Route::PayloadUpdate(..)
+        | Route::PayloadRemove(..)
+        | Route::SecretCompare(_)
+        | Route::RegistryAuthUpdate
+        | Route::RegistryAuthRemove
+        | Route::ImagePull
+        | Route::ImageLoad
+        | Route::ImagesPrune
+        | Route::ImageRemove(_)
+        | Route::VolumeCreate
+        | Route::VolumesPrune
+        | Route::VolumeRemove(_)
+        | Route::VolumeRelease(_)
+        | Route::Unimplemented => Access::Full,
+    }
+}

@@ -1,0 +1,268 @@
+//! Converts a task's container to the Engine API's list entry and inspection.
+
+use std::sync::Arc;
+
+use super::{container_labels, container_network, int, task};
+use crate::base::duration::human_duration;
+use crate::base::time::Wall;
+use crate::daemon::executor::inspect::ContainerDetails;
+use crate::daemon::exports::{Container, HealthReport, HealthStatus, ProbeResult};
+use crate::model::engine::container as json;
+use crate::model::engine::image::GraphDriver;
+use crate::model::engine::{Empty, Labels};
+use crate::model::network::Network;
+use crate::model::service::{Confinement, ContainerSpec};
+use crate::model::task::Task;
+
+/// Go's zero time.
+const NEVER: &str = "0001-01-01T00:00:00Z";
+
+const STORAGE_DRIVER: &str = "overlay2";
+
+/// Docker's size of `/dev/shm`.
+const SHM_BYTES_DEFAULT: u64 = 64 << 20;
+
+/// `State.Status`.
+#[must_use]
+pub(crate) const fn status(container: &Container) -> &'static str {
+    match (container.pid, &container.exit) {
+        (Some(_), _) => "running",
+        (None, Some(_)) => "exited",
+        (None, None) => "created",
+    }
+}
+
+/// `State.Health.Status`, or `none`.
+#[must_use]
+pub(crate) fn health_status(health: Option<&HealthReport>) -> &'static str {
+    match health.map(|health| health.status) {
+        Some(HealthStatus::Starting) => "starting",
+        Some(HealthStatus::Healthy) => "healthy",
+        Some(HealthStatus::Unhealthy) => "unhealthy",
+        None => "none",
+    }
+}
+
+/// An entry of the container list.
+#[must_use]
+pub(crate) fn summary(
+    container: &Container,
+    details: &ContainerDetails,
+    networks: &[Arc<Network>],
+    now: Wall,
+) -> json::ContainerSummary {
+    let (task, spec) = (&container.task, &details.spec);
+    let settings = container_network::settings(container, &details.exposed_ports, networks);
+    let quote = |arg: &String| if arg.contains(' ') { format!("'{arg}'") } else { arg.clone() };
+    json::ContainerSummary {
+        id: task.id.to_string(),
+        names: vec![format!("/{}", task::name(task))],
+        image: spec.image.clone(),
+        image_id: image_id(details),
+        command: spec.command.iter().chain(&spec.args).map(quote).collect::<Vec<_>>().join(" "),
+        created: int(task.meta.created.0 / 1_000_000),
+        ports: container_network::summary_ports(settings.ports),
+        labels: labels(task, spec),
+        state: status(container).to_owned(),
+        status: status_text(container, details.started, now),
+        host_config: json::SummaryHostConfig {
+            network_mode: container_network::mode(task).to_owned(),
+        },
+        network_settings: json::SummaryNetworks { networks: settings.networks },
+        mounts: mount_points(details),
+    }
+}
+
+/// `Up 5 minutes (healthy)`, `Exited (1) 2 hours ago` or `Created`.
+fn status_text(container: &Container, started: Option<Wall>, now: Wall) -> String {
+    let since = |time: Wall| human_duration(now.0.saturating_sub(time.0) / 1_000_000);
+    match (container.pid, &container.exit) {
+        (Some(_), _) => {
+            let health = match health_status(container.health.as_ref()) {
+                "none" => String::new(),
+                "starting" => " (health: starting)".to_owned(),
+                health => format!(" ({health})"),
+            };
+            format!("Up {}{health}", since(started.unwrap_or(container.task.status.timestamp)))
+        }
+        (None, Some(exit)) => format!("Exited ({}) {} ago", exit.code, since(exit.at)),
+        (None, None) => "Created".to_owned(),
+    }
+}
+
+/// A container's inspection.
+#[must_use]
+pub(crate) fn inspect(
+    container: &Container,
+    details: &ContainerDetails,
+    networks: &[Arc<Network>],
+) -> json::ContainerInspect {
+    let (task, spec) = (&container.task, &details.spec);
+    let mut argv = spec.command.iter().chain(&spec.args).cloned();
+    let exposed = details.exposed_ports.iter().cloned();
+    let exposed = exposed.chain(container_network::bindings(task).into_keys());
+    json::ContainerInspect {
+        id: task.id.to_string(),
+        created: task.meta.created.to_string(),
+        path: argv.next().unwrap_or_default(),
+        args: argv.collect(),
+        state: state(container, details.started),
+        image: image_id(details),
+        log_path: details.log_path.display().to_string(),
+        name: format!("/{}", task::name(task)),
+        driver: STORAGE_DRIVER.to_owned(),
+        platform: "linux".to_owned(),
+        host_config: host_config(task, spec),
+        graph_driver: GraphDriver { name: STORAGE_DRIVER.to_owned(), data: Labels::new() },
+        mounts: mount_points(details),
+        config: json::ContainerConfig {
+            hostname: spec.hostname.clone(),
+            user: spec.user.clone(),
+            exposed_ports: exposed.map(|port| (port, Empty::default())).collect(),
+            tty: spec.tty,
+            open_stdin: spec.open_stdin,
+            env: spec.env.clone(),
+            cmd: spec.args.clone(),
+            healthcheck: spec.health.as_ref().map(super::container::health),
+            image: spec.image.clone(),
+            working_dir: spec.dir.clone(),
+            entrypoint: spec.command.clone(),
+            labels: labels(task, spec),
+            stop_signal: spec.stop_signal.clone(),
+            stop_timeout: spec.stop_grace.map(|grace| grace.as_std().as_secs()),
+            ..json::ContainerConfig::default()
+        },
+        network_settings: container_network::settings(container, &details.exposed_ports, networks),
+        ..json::ContainerInspect::default()
+    }
+}
+
+/// The image's ID, or its reference if the ID is unknown.
+fn image_id(details: &ContainerDetails) -> String {
+    details.image.map_or_else(|| details.spec.image.clone(), |id| id.to_string())
+}
+
+fn labels(task: &Task, spec: &ContainerSpec) -> Labels {
+    spec.labels.clone().into_iter().chain(container_labels::labels(task)).collect()
+}
+
+fn state(container: &Container, started: Option<Wall>) -> json::ContainerState {
+    let time = |time: Option<Wall>| time.map_or_else(|| NEVER.to_owned(), |time| time.to_string());
+    let exit = container.exit.as_ref();
+    json::ContainerState {
+        status: status(container).to_owned(),
+        running: container.pid.is_some(),
+        oom_killed: exit.is_some_and(|exit| exit.oom),
+        pid: container.pid.map_or(0, i64::from),
+        exit_code: exit.map_or(0, |exit| i64::from(exit.code)),
+        started_at: time(started),
+        finished_at: time(exit.map(|exit| exit.at)),
+        health: container.health.as_ref().map(health),
+        ..json::ContainerState::default()
+    }
+}
+
+/// The health with the most recent probe as its log.
+fn health(report: &HealthReport) -> json::Health {
+    let log = report.last_probe.iter().map(|probe| {
+        let (exit_code, output) = match &probe.result {
+            ProbeResult::Exited { code, output } => (*code, output.clone()),
+            ProbeResult::TimedOut | ProbeResult::NotRun => {
+                (-1, "Health check exceeded timeout".to_owned())
+            }
+        };
+        let (start, end) = (probe.started.to_string(), probe.ended.to_string());
+        json::HealthcheckResult { start, end, exit_code, output }
+    });
+    json::Health {
+        status: health_status(Some(report)).to_owned(),
+        failing_streak: report.failures,
+        log: log.collect(),
+    }
+}
+
+fn host_config(task: &Task, spec: &ContainerSpec) -> json::HostConfig {
+    let (resources, options) = (&task.spec.resources, &spec.options);
+    let converted = super::container::container(spec);
+    let dns = converted.dns_config.unwrap_or_default();
+    let log = task.spec.log.as_ref();
+    json::HostConfig {
+        log_config: json::LogConfig {
+            r#type: log.map_or("json-file", |log| &log.name).to_owned(),
+            config: log.map(|log| log.options.clone()).unwrap_or_default(),
+        },
+        network_mode: container_network::mode(task).to_owned(),
+        port_bindings: container_network::bindings(task),
+        restart_policy: json::ContainerRestartPolicy {
+            name: "no".to_owned(),
+            maximum_retry_count: 0,
+        },
+        cap_add: converted.capability_add,
+        cap_drop: converted.capability_drop,
+        dns: dns.nameservers,
+        dns_options: dns.options,
+        dns_search: dns.search,
+        extra_hosts: spec.hosts.iter().flat_map(|line| extra_hosts(line)).collect(),
+        group_add: converted.groups,
+        ipc_mode: if options.host_ipc { "host" } else { "private" }.to_owned(),
+        oom_score_adj: spec.oom_score_adj,
+        pid_mode: converted.pid_mode,
+        privileged: options.privileged,
+        readonly_rootfs: spec.read_only,
+        security_opt: security_opt(spec),
+        shm_size: if options.shm_bytes == 0 { SHM_BYTES_DEFAULT } else { options.shm_bytes },
+        runtime: "runc".to_owned(),
+        cpu_shares: options.cpu_shares,
+        memory: resources.limit_memory_bytes,
+        nano_cpus: resources.limit_nano_cpus,
+        devices: converted.devices,
+        device_cgroup_rules: converted.device_cgroup_rules,
+        pids_limit: Some(resources.limit_pids).filter(|limit| *limit > 0),
+        ulimits: converted.ulimits,
+        sysctls: converted.sysctls,
+        mounts: task.spec.container.mounts.iter().map(super::container::mount).collect(),
+        init: spec.init,
+        ..json::HostConfig::default()
+    }
+}
+
+/// Turns `IP name [alias…]` into one `name:IP` per name.
+fn extra_hosts(line: &str) -> impl Iterator<Item = String> {
+    let mut fields = line.split_whitespace();
+    let address = fields.next().unwrap_or_default();
+    fields.map(move |name| format!("{name}:{address}"))
+}
+
+fn security_opt(spec: &ContainerSpec) -> Vec<String> {
+    let unconfined = spec.options.unconfined.iter().map(|confinement| match confinement {
+        Confinement::Seccomp => "seccomp=unconfined",
+        Confinement::AppArmor => "apparmor=unconfined",
+        Confinement::SeLinux => "label=disable",
+        Confinement::SystemPaths => "systempaths=unconfined",
+    });
+    let no_new_privileges = spec.no_new_privileges.then_some("no-new-privileges");
+    unconfined.chain(no_new_privileges).map(str::to_owned).collect()
+}
+
+fn mount_points(details: &ContainerDetails) -> Vec<json::MountPoint> {
+    let mounts = details.spec.mounts.iter().map(super::container::mount);
+    let points = mounts.map(|mount| {
+        let mut point = json::MountPoint {
+            destination: mount.target,
+            rw: !mount.read_only,
+            ..json::MountPoint::default()
+        };
+        if mount.r#type == "volume" {
+            let path = details.volume_paths.get(&mount.source);
+            point.source = path.map(|path| path.display().to_string()).unwrap_or_default();
+            (point.name, point.driver) = (mount.source, "local".to_owned());
+        } else if mount.r#type == "bind" {
+            let propagation = mount.bind_options.map(|it| it.propagation);
+            let propagation = propagation.filter(|it| !it.is_empty());
+            point.propagation = propagation.unwrap_or_else(|| "rprivate".to_owned());
+            point.source = mount.source;
+        }
+        json::MountPoint { r#type: mount.r#type, ..point }
+    });
+    points.collect()
+}

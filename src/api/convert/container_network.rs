@@ -1,0 +1,113 @@
+//! Converts a container's networks and ports to Engine API JSON.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::network::mac_address;
+use super::service;
+use crate::daemon::exports::Container;
+use crate::model::engine::container::{
+    EndpointSettings, NetworkSettings, PortBinding, PortMap, SummaryPort,
+};
+use crate::model::network::{GWBRIDGE, HOST, Network};
+use crate::model::task::Task;
+
+/// `HostConfig.NetworkMode`.
+pub(super) fn mode(task: &Task) -> &'static str {
+    match task.spec.container.options.network {
+        _ if task.spec.uses_host_network() => "host",
+        Some(local) => local.name(),
+        None => "bridge",
+    }
+}
+
+/// The container's networks and ports. As in Docker, only a running container has addresses.
+pub(super) fn settings(
+    container: &Container,
+    exposed: &[String],
+    networks: &[Arc<Network>],
+) -> NetworkSettings {
+    let (task, is_running) = (&container.task, container.pid.is_some());
+    let mut networks = endpoints(task, networks);
+    if !is_running {
+        for endpoint in networks.values_mut() {
+            let network_id = std::mem::take(&mut endpoint.network_id);
+            *endpoint = EndpointSettings { network_id, ..EndpointSettings::default() };
+        }
+    }
+    let bridge = networks.get("bridge").cloned().unwrap_or_default();
+    let exposed = exposed.iter().map(|port| (port.clone(), None));
+    NetworkSettings {
+        ports: exposed.chain(bindings(task)).filter(|_| is_running).collect(),
+        gateway: bridge.gateway,
+        ip_address: bridge.ip_address,
+        ip_prefix_len: bridge.ip_prefix_len,
+        networks,
+    }
+}
+
+/// The task's attachments by network name. Docker hides the gateway bridge, and calls the network
+/// of a task without any other `bridge`.
+fn endpoints(task: &Task, networks: &[Arc<Network>]) -> BTreeMap<String, EndpointSettings> {
+    let local = |name: &str, network_id| {
+        [(name.to_owned(), EndpointSettings { network_id, ..EndpointSettings::default() })].into()
+    };
+    if task.spec.uses_host_network() {
+        return local("host", HOST.to_string());
+    }
+    if task.spec.has_no_network() {
+        return local("none", "none".to_owned());
+    }
+    let mut endpoints = BTreeMap::new();
+    for address in &task.addresses {
+        let Some(network) = networks.iter().find(|it| it.id == address.network) else { continue };
+        let attachment = task.spec.networks.iter().find(|it| it.network == network.id);
+        let endpoint = EndpointSettings {
+            aliases: attachment.map(|it| it.aliases.clone()).unwrap_or_default(),
+            mac_address: mac_address(address),
+            network_id: network.id.to_string(),
+            endpoint_id: task.id.to_string(),
+            gateway: network.gateway.to_string(),
+            ip_address: address.address.to_string(),
+            ip_prefix_len: network.subnet.prefix,
+            ..EndpointSettings::default()
+        };
+        endpoints.insert(network.name.clone(), endpoint);
+    }
+    if let Some(bridge) = endpoints.remove(GWBRIDGE).filter(|_| endpoints.is_empty()) {
+        let network_id = "bridge".to_owned();
+        endpoints.insert(network_id.clone(), EndpointSettings { network_id, ..bridge });
+    }
+    endpoints
+}
+
+/// The task's host-mode ports. Ingress ports belong to the service, not to a container.
+pub(super) fn bindings(task: &Task) -> PortMap {
+    let mut ports = PortMap::new();
+    for port in &task.status.ports {
+        let key = format!("{}/{}", port.target, service::port(port).protocol);
+        ports.entry(key).or_default().get_or_insert_default().push(PortBinding {
+            host_ip: port.host_ip.map_or_else(|| "0.0.0.0".to_owned(), |ip| ip.to_string()),
+            host_port: port.published.to_string(),
+        });
+    }
+    ports
+}
+
+/// Flattens the ports for the container list.
+pub(super) fn summary_ports(ports: PortMap) -> Vec<SummaryPort> {
+    let mut flat = Vec::new();
+    for (key, bindings) in ports {
+        let (number, protocol) = key.split_once('/').unwrap_or((&key, "tcp"));
+        let Ok(private_port) = number.parse() else { continue };
+        for binding in bindings.unwrap_or_else(|| vec![PortBinding::default()]) {
+            flat.push(SummaryPort {
+                ip: binding.host_ip,
+                private_port,
+                public_port: binding.host_port.parse().unwrap_or(0),
+                r#type: protocol.to_owned(),
+            });
+        }
+    }
+    flat
+}

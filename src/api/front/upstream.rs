@@ -1,0 +1,123 @@
+//! Authorizes a request and connects it to the API server of the node that it concerns.
+//!
+//! On a manager, `/skep/nodes/NODE/PATH` is `/PATH` on that node, and `/containers/NAME/…` goes to
+//! the container's node. A forwarded request is never forwarded again.
+
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use async_io::Async;
+
+use super::Shared;
+use super::head::RequestHead;
+use crate::api::access::Access;
+use crate::api::errors::ApiError;
+use crate::api::handlers::container;
+use crate::api::query::decode;
+use crate::api::router::{Route, route};
+use crate::api::version::split;
+use crate::base::id::NodeId;
+use crate::daemon::handle::{RequestError, SwarmState};
+
+/// Where an authorized request goes.
+pub(super) enum Destination {
+    Local,
+    Node(NodeId),
+    /// The node of the container with this name.
+    Container {
+        name: String,
+        action: String,
+        /// This node serves the request if that node cannot be reached.
+        has_fallback: bool,
+    },
+}
+
+/// Removes the node prefix from the request's path and checks the client's rights.
+pub(super) fn authorize(
+    head: &mut RequestHead,
+    access: Access,
+    shared: &Shared,
+) -> Result<Destination, ApiError> {
+    let node = if access == Access::Peer { None } else { take_node(head)? };
+    let path = head.target.split('?').next().unwrap_or("");
+    let path = match split(path).and_then(|(_, path)| decode(path, false)) {
+        // The API server reports this without closing the connection.
+        Err(_) if access == Access::Full => return Ok(Destination::Local),
+        path => path?,
+    };
+    let route = route(&head.method, &path);
+    access.check(&head.method, &path, &route)?;
+    if let Some(node) = node {
+        return match shared.api.engine.swarm() {
+            SwarmState::Active { node: local, .. } if local == node => Ok(Destination::Local),
+            SwarmState::Active { manager: true, .. } => Ok(Destination::Node(node)),
+            SwarmState::Active { .. } => Err(RequestError::NotManager.into()),
+            SwarmState::Locked => Err(RequestError::Locked.into()),
+            SwarmState::Inactive => Err(RequestError::NoSwarm.into()),
+        };
+    }
+    let container = path.strip_prefix("/containers/").and_then(|rest| rest.rsplit_once('/'));
+    Ok(match (route, container) {
+        // An exec instance lives on the node that the client is connected to.
+        (Route::Unimplemented | Route::NotFound | Route::ExecCreate(_), _) => Destination::Local,
+        (route, Some((name, action))) if access != Access::Peer => Destination::Container {
+            name: name.to_owned(),
+            action: action.to_owned(),
+            has_fallback: matches!(route, Route::Container(_)),
+        },
+        _ => Destination::Local,
+    })
+}
+
+fn take_node(head: &mut RequestHead) -> Result<Option<NodeId>, ApiError> {
+    let rest = head.unversioned_path().strip_prefix("/skep/nodes/");
+    let Some((id, path)) = rest.and_then(|rest| rest.split_once('/')) else { return Ok(None) };
+    let invalid = |_| ApiError::invalid(format!("invalid node ID \"{id}\": give the full ID"));
+    let node = id.parse().map_err(invalid)?;
+    head.set_path(&format!("/{path}"));
+    Ok(Some(node))
+}
+
+/// Connects to the destination's API server. Writes a container's full name into the path, so that
+/// its node finds the same container.
+pub(super) async fn connect(
+    head: &mut RequestHead,
+    destination: Destination,
+    shared: &Shared,
+) -> Result<Async<UnixStream>, ApiError> {
+    match destination {
+        Destination::Local => {}
+        Destination::Node(node) => return connect_to_node(node, shared).await,
+        Destination::Container { name, action, has_fallback } => {
+            let api = Arc::clone(&shared.api);
+            let located = smol::unblock(move || container::locate(api.engine.as_ref(), &name));
+            if let Some(location) = located.await? {
+                head.set_path(&format!("/containers/{}/{action}", location.name_or_id));
+                let (node, swarm) = (location.node, shared.api.engine.swarm());
+                if !matches!(swarm, SwarmState::Active { node: local, .. } if local == node) {
+                    let connected = if location.is_down {
+                        Err(unavailable(node, "it is down"))
+                    } else {
+                        connect_to_node(node, shared).await
+                    };
+                    if connected.is_ok() || !has_fallback {
+                        return connected;
+                    }
+                }
+            }
+        }
+    }
+    let connected = Async::<UnixStream>::connect(&shared.upstream).await;
+    connected.map_err(|error| ApiError::new(500, format!("cannot reach the API server: {error}")))
+}
+
+async fn connect_to_node(node: NodeId, shared: &Shared) -> Result<Async<UnixStream>, ApiError> {
+    let connected = shared.api.engine.connect(node).recv().await;
+    let connected = connected.unwrap_or_else(|_| Err("this daemon is busy or stopping".to_owned()));
+    let socket = connected.and_then(|socket| Async::new(socket).map_err(|it| it.to_string()));
+    socket.map_err(|reason| unavailable(node, &reason))
+}
+
+fn unavailable(node: NodeId, reason: &str) -> ApiError {
+    ApiError::new(503, format!("node {node} is not available: {reason}"))
+}

@@ -1,0 +1,68 @@
+//! `GET /containers/{id}/json`.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{Container, find_in, lookup, no_container, search_view};
+use crate::api::convert::{self, container_inspect};
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::respond::Reply;
+use crate::daemon::executor::inspect::ContainerDetails;
+use crate::daemon::exports::Containers;
+use crate::daemon::handle::View;
+use crate::model::engine::container::ContainerInspect;
+use crate::model::task::Task;
+
+/// A container together with the fields of its task.
+#[derive(Serialize)]
+struct WithTask {
+    #[serde(flatten)]
+    container: ContainerInspect,
+    #[serde(flatten)]
+    task: Value,
+}
+
+/// Inspects a container. If its node cannot be asked, the response is built from its task.
+///
+/// `docker inspect ID` tries containers before tasks, and both have the same ID. A lookup by ID
+/// therefore returns the fields of both, so that templates for either work.
+pub(in crate::api::handlers) fn get(
+    engine: &dyn Engine,
+    name_or_id: &str,
+) -> Result<Reply, ApiError> {
+    let Containers { containers, networks } = engine.containers()?;
+    let (container, details, view) = match find_in(containers, name_or_id) {
+        Ok(container) => {
+            let details = engine.container_details(&container.task);
+            (container, details, Arc::new(View { networks, ..View::default() }))
+        }
+        Err(error) if error.status == 404 => {
+            let view = search_view(engine, name_or_id)?;
+            let task = Arc::new(lookup(&view.tasks, name_or_id)?.clone());
+            let has_container = task.status.pid != 0 || task.status.exit_code.is_some();
+            if !has_container && is_id(&task, name_or_id) {
+                return Err(no_container(name_or_id));
+            }
+            let details = ContainerDetails::from_task(&task);
+            (Container::from_status(task), details, view)
+        }
+        Err(error) => return Err(error),
+    };
+    let inspection = container_inspect::inspect(&container, &details, &view.networks);
+    if !is_id(&container.task, name_or_id) {
+        return Ok(Reply::json(&inspection));
+    }
+    let mut task = serde_json::to_value(convert::task::task(&container.task, &view))
+        .map_err(|error| ApiError::new(500, format!("encoding the response: {error}")))?;
+    // Docker's CLI evaluates a task's template on the raw JSON, where a missing key is an error.
+    task["Slot"] = container.task.slot.into();
+    task["Status"]["Err"] = container.task.status.err.as_str().into();
+    Ok(Reply::json(&WithTask { container: inspection, task }))
+}
+
+fn is_id(task: &Task, name_or_id: &str) -> bool {
+    task.id.to_string().starts_with(name_or_id)
+}

@@ -1,0 +1,141 @@
+//! Stops, kills and restarts containers.
+//!
+//! To the orchestrator these are ordinary exits: it replaces the task according to the service's
+//! restart policy. A task never starts a second time.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::{find, find_running, list_local, not_running};
+use crate::api::Api;
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::api::respond::Reply;
+use crate::base::id::TaskId;
+use crate::base::time::Span;
+use crate::daemon::exports::parse_signal;
+use crate::model::service::RestartCondition;
+use crate::model::task::{Task, TaskState};
+
+/// Docker's default time between the stop signal and SIGKILL.
+const STOP_GRACE: Duration = Duration::from_secs(10);
+
+/// How long to wait for the exit after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Interval of the checks for an exit.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// `POST /containers/{id}/start`. Only a container that already runs needs no start.
+pub(in crate::api::handlers) fn start(api: &Api, name_or_id: &str) -> Result<Reply, ApiError> {
+    let container = find(api.engine.as_ref(), name_or_id)?;
+    if container.pid.is_some() {
+        return Ok(Reply::empty(304));
+    }
+    Err(needs_update(&container.task, "only the orchestrator starts the container of a task"))
+}
+
+/// `POST /containers/{id}/stop`.
+pub(in crate::api::handlers) fn stop(
+    api: &Api,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let container = find(api.engine.as_ref(), name_or_id)?;
+    if container.pid.is_none() {
+        return Ok(Reply::empty(304));
+    }
+    stop_gracefully(api, &container.task, request)
+}
+
+/// `POST /containers/{id}/restart`: stops the container, provided that its task will be replaced.
+pub(in crate::api::handlers) fn restart(
+    api: &Api,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let container = find(api.engine.as_ref(), name_or_id)?;
+    let (task, policy) = (&container.task, &container.task.spec.restart);
+    if container.pid.is_none() {
+        return Err(needs_update(task, "the container is not running"));
+    }
+    let always_replaced = policy.condition == RestartCondition::Any && policy.max_attempts == 0;
+    if !always_replaced || task.desired != TaskState::Running {
+        return Err(needs_update(task, "the restart policy might not replace the stopped task"));
+    }
+    stop_gracefully(api, task, request)
+}
+
+/// `POST /containers/{id}/kill`. Waits for the exit only after SIGKILL, as Docker does.
+pub(in crate::api::handlers) fn kill(
+    api: &Api,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let signal = signal(request)?.filter(|signal| *signal != nix::libc::SIGKILL);
+    let task = find_running(api.engine.as_ref(), name_or_id)?.task;
+    match signal {
+        Some(signal) if api.engine.runtime()?.signal(task.id, signal)? => Ok(Reply::empty(204)),
+        Some(_) => Err(not_running(&task)),
+        None => kill_and_wait(api, task.id),
+    }
+}
+
+fn stop_gracefully(api: &Api, task: &Task, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let grace = match request.query.text("t") {
+        "" => Some(task.spec.container.stop_grace.map_or(STOP_GRACE, Span::as_std)),
+        text => {
+            let invalid =
+                |_| ApiError::invalid(format!("invalid timeout \"{text}\": give seconds"));
+            // A negative timeout means no limit.
+            u64::try_from(text.parse::<i32>().map_err(invalid)?).ok().map(Duration::from_secs)
+        }
+    };
+    let runtime = api.engine.runtime()?;
+    match signal(request)? {
+        Some(signal) => runtime.signal(task.id, signal)?,
+        None => runtime.stop(task.id)?,
+    };
+    let disconnected = api.clients.disconnected(request.connection);
+    let started = Instant::now();
+    // With a timeout, the stop completes even if the client disconnects.
+    let give_up = || match grace {
+        Some(grace) => started.elapsed() >= grace,
+        None => disconnected.load(Ordering::Acquire),
+    };
+    if wait_for_exit(api, task.id, give_up)? || grace.is_none() {
+        return Ok(Reply::empty(204));
+    }
+    kill_and_wait(api, task.id)
+}
+
+fn kill_and_wait(api: &Api, task: TaskId) -> Result<Reply, ApiError> {
+    api.engine.runtime()?.kill(task)?;
+    let started = Instant::now();
+    if wait_for_exit(api, task, || started.elapsed() >= KILL_TIMEOUT)? {
+        return Ok(Reply::empty(204));
+    }
+    let text = format!("container {task} did not exit after SIGKILL: it may be blocked on a mount");
+    Err(ApiError::new(500, text))
+}
+
+/// Waits until the worker has seen the exit. Returns false if `give_up` returns true first.
+fn wait_for_exit(api: &Api, task: TaskId, give_up: impl Fn() -> bool) -> Result<bool, ApiError> {
+    while list_local(api.engine.as_ref())?.iter().any(|it| it.task.id == task && it.pid.is_some()) {
+        if give_up() {
+            return Ok(false);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(true)
+}
+
+fn signal(request: &ApiRequest<'_>) -> Result<Option<i32>, ApiError> {
+    let text = Some(request.query.text("signal")).filter(|text| !text.is_empty());
+    text.map(parse_signal).transpose().map_err(|error| ApiError::invalid(error.to_string()))
+}
+
+fn needs_update(task: &Task, reason: &str) -> ApiError {
+    let service = &task.service_name;
+    ApiError::new(409, format!("{reason}: use `service update --force {service}` instead"))
+}

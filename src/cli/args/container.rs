@@ -1,0 +1,151 @@
+//! `container …` and `inspect`.
+
+use argh::{ArgsInfo, FromArgs};
+
+use crate::cli::parse::value::{self, Filter};
+
+/// Manage the containers of tasks on any node
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "container")]
+pub struct Container {
+    #[argh(subcommand)]
+    /// the command
+    pub command: ContainerCommand,
+}
+
+/// Subcommands of `container`.
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand)]
+#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
+pub enum ContainerCommand {
+    Inspect(Inspect),
+    Kill(Kill),
+    Logs(Logs),
+    Ls(Ls),
+    Restart(Restart),
+    Stop(Stop),
+}
+
+/// Display detailed information on objects of any type
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "inspect", note = "NAME|ID [NAME|ID...]")]
+pub struct InspectAny {
+    /// format output using a Go template, or "json"
+    #[argh(option, arg_name = "string", short = 'f')]
+    pub format: Option<String>,
+    /// only inspect objects of this type, such as "container" or "task"
+    #[argh(option, arg_name = "string", long = "type")]
+    pub kind: Option<String>,
+    /// the objects
+    #[argh(positional)]
+    pub names: Vec<String>,
+}
+
+/// Display detailed information on one or more containers
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "inspect", note = "CONTAINER [CONTAINER...]")]
+pub struct Inspect {
+    /// format output using a Go template, or "json"
+    #[argh(option, arg_name = "string", short = 'f')]
+    pub format: Option<String>,
+    /// the containers
+    #[argh(positional)]
+    pub containers: Vec<String>,
+}
+
+/// Send a signal to one or more running containers
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "kill", note = "CONTAINER [CONTAINER...]")]
+pub struct Kill {
+    /// signal to send to the container (default "KILL")
+    #[argh(option, arg_name = "string", short = 's')]
+    pub signal: Option<String>,
+    /// the containers
+    #[argh(positional)]
+    pub containers: Vec<String>,
+}
+
+/// Fetch the logs of a container
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "logs", note = "CONTAINER")]
+pub struct Logs {
+    /// show extra details provided to logs
+    #[argh(switch)]
+    pub details: bool,
+    /// follow log output
+    #[argh(switch, short = 'f')]
+    pub follow: bool,
+    /// show logs since timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m" for 42
+    /// minutes)
+    #[argh(option, arg_name = "string")]
+    pub since: Option<String>,
+    /// number of lines to show from the end of the logs (default "all")
+    #[argh(option, arg_name = "string", short = 'n')]
+    pub tail: Option<String>,
+    /// show timestamps
+    #[argh(switch, short = 't')]
+    pub timestamps: bool,
+    /// show logs before a timestamp or relative time
+    #[argh(option, arg_name = "string")]
+    pub until: Option<String>,
+    /// the container
+    #[argh(positional)]
+    pub container: String,
+}
+
+/// List containers
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "ls")]
+pub struct Ls {
+    /// show all containers (default shows just running)
+    #[argh(switch, short = 'a')]
+    pub all: bool,
+    /// filter output based on conditions provided; "node=NAME" selects a node
+    #[argh(option, arg_name = "filter", from_str_fn(value::filter), short = 'f')]
+    pub filter: Vec<Filter>,
+    /// format output: "table", "table TEMPLATE", "json" or a Go template
+    #[argh(option, arg_name = "string")]
+    pub format: Option<String>,
+    /// show the n last created containers (includes all states)
+    #[argh(option, arg_name = "int", short = 'n')]
+    pub last: Option<i64>,
+    /// show the latest created container (includes all states)
+    #[argh(switch, short = 'l')]
+    pub latest: bool,
+    /// do not truncate output
+    #[argh(switch)]
+    pub no_trunc: bool,
+    /// only display container IDs
+    #[argh(switch, short = 'q')]
+    pub quiet: bool,
+}
+
+/// Stop one or more containers, so that new tasks replace them
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "restart", note = "CONTAINER [CONTAINER...]")]
+pub struct Restart {
+    /// signal to send to the container
+    #[argh(option, arg_name = "string", short = 's')]
+    pub signal: Option<String>,
+    /// seconds to wait before killing the container; -1 waits without a limit
+    #[argh(option, arg_name = "string", short = 't')]
+    pub timeout: Option<String>,
+    /// the containers
+    #[argh(positional)]
+    pub containers: Vec<String>,
+}
+
+/// Stop one or more running containers
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "stop", note = "CONTAINER [CONTAINER...]")]
+pub struct Stop {
+    /// signal to send to the container
+    #[argh(option, arg_name = "string", short = 's')]
+    pub signal: Option<String>,
+    /// seconds to wait before killing the container; -1 waits without a limit
+    #[argh(option, arg_name = "string", short = 't')]
+    pub timeout: Option<String>,
+    /// the containers
+    #[argh(positional)]
+    pub containers: Vec<String>,
+}

@@ -1,0 +1,70 @@
+//! Sends a request to every node, through the manager that the client is connected to.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use super::Client;
+use crate::cli::CliError;
+use crate::cli::context::error_line;
+use crate::model::engine::node::Node;
+use crate::model::engine::system::Info;
+
+/// Maximum number of concurrent requests. The others wait.
+const REQUESTS_MAX: usize = 16;
+
+/// A client for one node.
+#[derive(Debug)]
+pub(crate) struct NodeClient {
+    /// Empty outside a swarm.
+    pub(crate) id: String,
+    pub(crate) hostname: String,
+    pub(crate) client: Client,
+}
+
+/// The nodes that are not down, sorted by name. On a worker or without a quorum, only the daemon's
+/// own node. Prints a warning about nodes that a manager has to leave out.
+pub(crate) fn reachable(client: &Client) -> Result<Vec<NodeClient>, CliError> {
+    let Info { name: hostname, swarm, .. } = client.get("/info")?;
+    if !swarm.error.is_empty() {
+        error_line("skep: warning: the swarm has no leader, so other nodes are missing")?;
+    }
+    if !swarm.control_available || !swarm.error.is_empty() {
+        return Ok(vec![NodeClient { id: swarm.node_id, hostname, client: client.clone() }]);
+    }
+    let mut nodes = Vec::new();
+    for node in client.get::<Vec<Node>>("/nodes")? {
+        let hostname = node.description.hostname;
+        if node.status.state == "down" {
+            error_line(&format!("skep: warning: node {hostname} is down and is left out"))?;
+        } else {
+            nodes.push(NodeClient { client: client.on_node(&node.id), id: node.id, hostname });
+        }
+    }
+    nodes.sort_by(|a, b| a.hostname.cmp(&b.hostname));
+    Ok(nodes)
+}
+
+/// Runs `request` for all nodes concurrently. The results are in the order of `nodes`.
+pub(crate) fn each<T: Send>(
+    nodes: &[NodeClient],
+    request: impl Fn(&Client) -> Result<T, CliError> + Sync,
+) -> Vec<Result<T, CliError>> {
+    let (next, results) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let work = || {
+        loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(node) = nodes.get(index) else { return };
+            let result = request(&node.client);
+            results.lock().unwrap_or_else(PoisonError::into_inner).push((index, result));
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 1..nodes.len().min(REQUESTS_MAX) {
+            scope.spawn(work);
+        }
+        work();
+    });
+    let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
+}

@@ -1,0 +1,85 @@
+//! `inspect`: finds objects by name or ID, whatever their type.
+
+use crate::cli::CliError;
+use crate::cli::args::container::InspectAny;
+use crate::cli::client::{Client, encode};
+use crate::cli::context::Context;
+use crate::cli::error::plain;
+use crate::cli::output::format;
+
+/// A type of object.
+struct ObjectType {
+    /// The value of `--type`.
+    name: &'static str,
+    /// The parts of the request path before and after the object's name.
+    path: (&'static str, &'static str),
+    /// The struct that templates see; empty for plain JSON.
+    template: &'static str,
+}
+
+/// All types, in the order in which Docker tries them.
+const TYPES: [ObjectType; 9] = [
+    ObjectType { name: "container", path: ("/containers/", "/json"), template: "" },
+    ObjectType { name: "image", path: ("/images/", "/json"), template: "ImageInspect" },
+    ObjectType { name: "network", path: ("/networks/", ""), template: "NetworkResource" },
+    ObjectType { name: "volume", path: ("/volumes/", ""), template: "Volume" },
+    ObjectType {
+        name: "service",
+        path: ("/services/", "?insertDefaults=true"),
+        template: "Service",
+    },
+    ObjectType { name: "task", path: ("/tasks/", ""), template: "" },
+    ObjectType { name: "node", path: ("/nodes/", ""), template: "Node" },
+    ObjectType { name: "secret", path: ("/secrets/", ""), template: "Payload" },
+    ObjectType { name: "config", path: ("/configs/", ""), template: "Payload" },
+];
+
+/// Part of the daemon's error for a cluster object on a worker or outside a swarm.
+const NOT_MANAGER: &str = "not a swarm manager";
+
+/// Prints the objects as one JSON array, or each through a template.
+pub(in crate::cli) fn any(args: &InspectAny, ctx: &mut Context) -> Result<(), CliError> {
+    let is_selected = |it: &&ObjectType| args.kind.as_ref().is_none_or(|kind| kind == it.name);
+    let types: Vec<&ObjectType> = TYPES.iter().filter(is_selected).collect();
+    let kind = args.kind.as_deref().unwrap_or("object");
+    if types.is_empty() {
+        let names = TYPES.map(|it| it.name).join(", ");
+        return Err(plain(format!("unknown type {kind:?}: use one of {names}")));
+    }
+    let template = args.format.as_deref().filter(|template| !template.is_empty());
+    let (mut found, mut errors) = (Vec::new(), Vec::new());
+    for name in &args.names {
+        match find(&ctx.client, &types, name) {
+            Ok(Some((it, json))) if template.is_some() => {
+                ctx.print(&format::inspect(it.template, &[json], template)?)?;
+            }
+            Ok(Some((_, json))) => found.push(json),
+            Ok(None) => errors.push(format!("Error: No such {kind}: {name}")),
+            Err(error @ CliError::Daemon { .. }) => errors.push(error.to_string()),
+            Err(error) => return Err(error),
+        }
+    }
+    if template.is_none() {
+        ctx.print(&format::inspect("", &found, None)?)?;
+    }
+    format::report_errors(ctx, &errors)
+}
+
+/// Returns the JSON of the first of `types` that has an object with this name.
+fn find<'a>(
+    client: &Client,
+    types: &[&'a ObjectType],
+    name: &str,
+) -> Result<Option<(&'a ObjectType, String)>, CliError> {
+    for it in types {
+        match client.get_text(&format!("{}{}{}", it.path.0, encode(name), it.path.1)) {
+            Ok(json) => return Ok(Some((it, json.trim().to_owned()))),
+            Err(error) if error.is_not_found() => {}
+            // A name such as `Web` is valid for other types, but not for an image.
+            Err(CliError::Daemon { status: 400, .. }) if types.len() > 1 && it.name == "image" => {}
+            Err(error) if types.len() > 1 && error.to_string().contains(NOT_MANAGER) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}

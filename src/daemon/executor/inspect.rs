@@ -1,0 +1,108 @@
+//! Collects what `inspect` shows of a container beyond the worker's state.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use super::health::from_image_healthcheck;
+use crate::base::id::TaskId;
+use crate::base::time::Wall;
+use crate::daemon::host::Host;
+use crate::daemon::storage::records::TaskRecord;
+use crate::host::images::ImageConfig;
+use crate::host::runtime::volume::Volumes;
+use crate::host::runtime::{ContainerInputs, ImageView};
+use crate::logic::template;
+use crate::model::image::digest::Digest;
+use crate::model::service::{ContainerSpec, Labels, Mount, MountKind};
+use crate::model::task::Task;
+
+/// The details of a container that only its node knows. A value that cannot be read is left out.
+#[derive(Clone, Debug, Default)]
+pub struct ContainerDetails {
+    /// The spec with templates expanded, the image's defaults applied and all volumes named.
+    pub spec: ContainerSpec,
+    pub image: Option<Digest>,
+    /// The image's ports, such as `80/tcp`.
+    pub exposed_ports: Vec<String>,
+    /// The directory of each mounted volume, by name.
+    pub volume_paths: BTreeMap<String, PathBuf>,
+    pub started: Option<Wall>,
+    pub log_path: PathBuf,
+}
+
+impl ContainerDetails {
+    /// The details that the task alone provides.
+    #[must_use]
+    pub fn from_task(task: &Task) -> Self {
+        Self { spec: task.spec.container.clone(), ..Self::default() }
+    }
+
+    /// Reads the task's record and asks its shim, so this may block briefly.
+    pub(crate) fn read(host: &Host, task: &Task) -> Self {
+        let image = TaskRecord::read(&host.data, task.id).ok().flatten().map(|it| it.image);
+        let record = image.and_then(|id| host.images.resolve(&id.to_string()).ok());
+        let config = record.map(|record| record.config).unwrap_or_default();
+        let description = &host.info.description;
+        let context = task.node.map(|node| template::Context { task, node, description });
+        let mut spec = template::expand_container(&task.spec.container, context.as_ref())
+            .unwrap_or_else(|_| task.spec.container.clone());
+        if spec.hostname.is_empty() && task.spec.uses_host_network() {
+            spec.hostname.clone_from(&description.hostname);
+        }
+        let exposed_ports = config.exposed_ports.clone();
+        let spec = apply_image(task.id, spec, config);
+        let volume_path = |mount: &Mount| {
+            let MountKind::Volume { name, .. } = &mount.kind else { return None };
+            Some((name.clone(), host.runtime.volumes().get(name)?.mountpoint))
+        };
+        Self {
+            volume_paths: spec.mounts.iter().filter_map(volume_path).collect(),
+            spec,
+            image,
+            exposed_ports,
+            started: host.runtime.started_at(task.id),
+            log_path: host.runtime.log_path(task.id),
+        }
+    }
+}
+
+/// Applies the image's defaults as the runtime does when it creates the container.
+fn apply_image(task: TaskId, container: ContainerSpec, config: ImageConfig) -> ContainerSpec {
+    let ImageConfig { user, env, entrypoint, cmd, working_dir: workdir, stop_signal, .. } = config;
+    let image =
+        ImageView { user, env, entrypoint, cmd, workdir, stop_signal, ..ImageView::default() };
+    let inputs = ContainerInputs { container, image, ..ContainerInputs::default() };
+    let (hostname, mut argv) = (inputs.hostname(task), inputs.argv());
+    let entrypoint = match inputs.container.command.len() {
+        0 => inputs.image.entrypoint.len(),
+        length => length,
+    };
+    let mut spec = ContainerSpec {
+        args: argv.split_off(entrypoint),
+        command: argv,
+        env: inputs.env(&hostname),
+        hostname,
+        user: inputs.user().to_owned(),
+        dir: inputs.workdir().to_owned(),
+        stop_signal: inputs.stop_signal().to_owned(),
+        ..inputs.container
+    };
+    spec.labels = config.labels.into_iter().chain(spec.labels).collect();
+    spec.health = spec.health.or(config.healthcheck.as_ref().map(from_image_healthcheck));
+    for target in config.volumes {
+        let is_same = |it: &Mount| it.target.trim_end_matches('/') == target.trim_end_matches('/');
+        if !spec.mounts.iter().any(is_same) {
+            let (name, subpath) = (String::new(), String::new());
+            let kind = MountKind::Volume { name, labels: Labels::new(), no_copy: false, subpath };
+            spec.mounts.push(Mount::new(target, false, kind));
+        }
+    }
+    for mount in &mut spec.mounts {
+        if let MountKind::Volume { name, .. } = &mut mount.kind
+            && name.is_empty()
+        {
+            *name = Volumes::anonymous_name(task, &mount.target);
+        }
+    }
+    spec
+}

@@ -1,0 +1,240 @@
+//! Carries a two-way stream over a connection between nodes, for exec and for forwarded API requests.
+//!
+//! The data uses credit-based flow control: each end sends at most [`EXEC_UNACKED_CHUNKS_MAX`]
+//! unacknowledged chunks. The connection therefore never stalls when a user or process stops
+//! reading, and keepalives still get through.
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_channel::{Receiver, Sender};
+use async_io::Timer;
+use smol::future::or;
+
+use crate::host::peers::{self, Connection, ConnectionError, with_timeout};
+use crate::model::protocol::peer::{EXEC_UNACKED_CHUNKS_MAX, ExecMessage, Message};
+
+/// Keepalive interval. Shorter than the peer's idle timeout.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long to wait for the peer to receive the final message.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The sources of outgoing messages.
+pub(super) struct Outgoing {
+    /// Stream messages, in order.
+    pub(super) messages: Receiver<ExecMessage>,
+    /// Control messages, which bypass flow control. Only on the user's end, where closing it means
+    /// that the user disconnected.
+    pub(super) control_messages: Option<Receiver<ExecMessage>>,
+}
+
+/// The destinations of incoming messages.
+pub(super) struct Incoming<'a> {
+    pub(super) data: Sender<ExecMessage>,
+    pub(super) control_messages: Option<Sender<ExecMessage>>,
+    /// Called when the user detaches.
+    pub(super) on_detach: &'a dyn Fn(),
+}
+
+/// The send window, in chunks.
+struct Credit {
+    left: AtomicUsize,
+    wakeup: (Sender<()>, Receiver<()>),
+}
+
+impl Credit {
+    fn new() -> Self {
+        Self { left: AtomicUsize::new(EXEC_UNACKED_CHUNKS_MAX), wakeup: async_channel::bounded(1) }
+    }
+
+    fn grant(&self) {
+        self.left.fetch_add(1, Ordering::AcqRel);
+        if self.wakeup.0.try_send(()).is_err() {
+            log::trace!("the sender is already notified");
+        }
+    }
+
+    async fn take(&self) {
+        while self.left.load(Ordering::Acquire) == 0 {
+            if self.wakeup.1.recv().await.is_err() {
+                return;
+            }
+        }
+        self.left.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// Relays messages until the final one is sent, the user disconnects or the connection fails.
+pub(super) async fn relay(
+    connection: Connection,
+    sources: Outgoing,
+    destinations: Incoming<'_>,
+) -> Result<(), ConnectionError> {
+    let Connection { mut sender, mut receiver } = connection;
+    let credit = Credit::new();
+    let (send_tx, messages) = async_channel::bounded(1);
+    // Flow control bounds this queue. Overflowing it is a protocol violation.
+    let (received_tx, received_rx) = async_channel::bounded(EXEC_UNACKED_CHUNKS_MAX + 2);
+    let (error, is_complete) = (Cell::new(None), Cell::new(false));
+    let receiving = async {
+        let received =
+            receive_loop(&mut receiver, &destinations, &credit, &received_tx, &is_complete);
+        error.set(Some(received.await));
+        // Deliver the queued messages before reporting the error.
+        received_tx.close();
+        std::future::pending().await
+    };
+    let mut incoming = pin!(or(deliver(&received_rx, &destinations, &send_tx), receiving));
+    let outgoing = async {
+        queue_outgoing(&sources, &credit, &send_tx).await;
+        send_tx.close();
+        std::future::pending().await
+    };
+    let sending = async { Ended::Outgoing(or(send_loop(&mut sender, &messages), outgoing).await) };
+    let ended = or(async { Ended::Incoming((&mut incoming).await) }, sending).await;
+    match ended {
+        Ended::Incoming(true) => Ok(()),
+        Ended::Incoming(false) => Err(error.take().unwrap_or(ConnectionError::Closed)),
+        // The peer closes after its final message, but a slow reader must still get the queued ones.
+        Ended::Outgoing(_) if is_complete.get() => {
+            send_tx.close();
+            incoming.await;
+            Ok(())
+        }
+        Ended::Outgoing(Err(err)) => Err(err),
+        Ended::Outgoing(Ok(())) => {
+            sender.close().await;
+            // Closing with unread data would reset the connection and discard the final message.
+            with_timeout(CLOSE_TIMEOUT, incoming).await;
+            Ok(())
+        }
+    }
+}
+
+enum Ended {
+    /// The incoming side ended. True if the final message arrived.
+    Incoming(bool),
+    /// The outgoing side finished or failed.
+    Outgoing(Result<(), ConnectionError>),
+}
+
+/// Dispatches incoming messages until the connection fails. Sets `is_complete` at the final one.
+async fn receive_loop(
+    receiver: &mut peers::Receiver,
+    destinations: &Incoming<'_>,
+    credit: &Credit,
+    received_tx: &Sender<ExecMessage>,
+    is_complete: &Cell<bool>,
+) -> ConnectionError {
+    loop {
+        match receiver.receive().await {
+            Ok(Message::Exec(ExecMessage::Keepalive)) => {}
+            Ok(Message::Exec(ExecMessage::Ack)) => credit.grant(),
+            Ok(Message::Exec(message @ (ExecMessage::Resize(_) | ExecMessage::Detach))) => {
+                if message == ExecMessage::Detach {
+                    (destinations.on_detach)();
+                }
+                if destinations
+                    .control_messages
+                    .as_ref()
+                    .is_some_and(|it| it.try_send(message).is_err())
+                {
+                    log::debug!("dropped an exec control message");
+                }
+            }
+            Ok(other) => {
+                let kind = other.kind();
+                let Message::Exec(message) = other else {
+                    return ConnectionError::Unexpected(kind);
+                };
+                is_complete.set(is_complete.get() || is_final(&message));
+                if received_tx.try_send(message).is_err() {
+                    return ConnectionError::Unexpected(kind);
+                }
+            }
+            Err(error) => return error,
+        }
+    }
+}
+
+/// Delivers incoming messages and acknowledges each chunk. Returns true after the final message.
+async fn deliver(
+    received_rx: &Receiver<ExecMessage>,
+    destinations: &Incoming<'_>,
+    send_tx: &Sender<ExecMessage>,
+) -> bool {
+    while let Ok(message) = received_rx.recv().await {
+        let is_last = is_final(&message);
+        let is_data = is_data(&message);
+        // The send fails if the process has exited, which is not an error.
+        let delivered = destinations.data.send(message).await.is_ok();
+        if is_last {
+            return true;
+        }
+        if is_data && send_tx.send(ExecMessage::Ack).await.is_err() {
+            log::trace!(
+                "cannot acknowledge a chunk (delivered: {delivered}): the connection is closing"
+            );
+        }
+    }
+    false
+}
+
+const fn is_final(message: &ExecMessage) -> bool {
+    matches!(message, ExecMessage::Exited(_) | ExecMessage::Failed(_))
+}
+
+const fn is_data(message: &ExecMessage) -> bool {
+    matches!(message, ExecMessage::Data(_) | ExecMessage::Stderr(_))
+}
+
+/// Queues outgoing messages until there are no more or the user disconnects.
+async fn queue_outgoing(sources: &Outgoing, credit: &Credit, send_tx: &Sender<ExecMessage>) {
+    let queue = async |message| {
+        if send_tx.send(message).await.is_err() {
+            log::trace!("the connection of a process has ended");
+        }
+    };
+    let control_messages = async {
+        let Some(control_messages) = &sources.control_messages else {
+            return std::future::pending().await;
+        };
+        while let Ok(message) = control_messages.recv().await {
+            queue(message).await;
+        }
+    };
+    let messages = async {
+        while let Ok(message) = sources.messages.recv().await {
+            if is_data(&message) {
+                credit.take().await;
+            }
+            queue(message).await;
+        }
+        if sources.control_messages.is_some() {
+            // Standard input is closed, but the user is still connected.
+            queue(ExecMessage::StdinClosed).await;
+            std::future::pending().await
+        }
+    };
+    or(control_messages, messages).await;
+}
+
+/// Sends queued messages and keepalives.
+async fn send_loop(
+    sender: &mut peers::Sender,
+    messages: &Receiver<ExecMessage>,
+) -> Result<(), ConnectionError> {
+    loop {
+        let keepalive = async {
+            Timer::after(KEEPALIVE_INTERVAL).await;
+            Ok(ExecMessage::Keepalive)
+        };
+        match or(messages.recv(), keepalive).await {
+            Ok(message) => sender.send(&Message::Exec(message)).await?,
+            Err(async_channel::RecvError) => return Ok(()),
+        }
+    }
+}

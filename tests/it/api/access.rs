@@ -1,0 +1,59 @@
+//! Tests the routes that the read-only socket and the socket for other nodes allow.
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+
+use super::Server;
+use super::http_server::status;
+
+fn send(server: &Server, socket: &str, request: &str) -> String {
+    let mut stream = UnixStream::connect(server.dir.join(socket)).unwrap();
+    let head = format!("{request} HTTP/1.1\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
+    stream.write_all(head.as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[test]
+fn restricted_sockets_allow_only_their_routes() {
+    let server = Server::new();
+    let info = send(&server, "ro.sock", "GET /info");
+    let node = &info.split_once("\"NodeID\":\"").unwrap().1[..25];
+    // The request, and its status on the read-only socket and from another node.
+    for (request, read_only, peer) in [
+        ("HEAD /_ping", "200", "200"),
+        ("GET /v1.44/containers/json", "200", "200"),
+        ("GET /services", "200", "200"),
+        ("GET /containers/x/logs?stdout=1", "404", "404"),
+        ("POST /containers/x/kill", "403", "404"),
+        ("GET /swarm", "403", "403"),
+        ("GET /v1.24/%73warm", "403", "403"),
+        ("GET /swarm/unlockkey", "403", "403"),
+        ("GET /secrets", "403", "403"),
+        ("GET /configs/x", "403", "403"),
+        ("GET /distribution/x/json", "403", "403"),
+        ("POST /services/create", "403", "403"),
+        ("DELETE /volumes/x", "403", "403"),
+        ("POST /swarm/leave?force=1", "403", "403"),
+        ("POST /containers/x/exec", "403", "403"),
+        ("POST /exec/x/start", "403", "403"),
+        ("POST /v1.44/exec/x/start", "403", "403"),
+        ("POST /v1./exec/x/start", "403", "403"),
+        ("POST /v1.1/exec/x/start", "400", "400"),
+        ("GET /skep/nodes/NODE/containers/json", "200", "404"),
+        ("GET /v1.44/skep/nodes/NODE/swarm", "403", "404"),
+        ("POST /skep/nodes/NODE/exec/x/start", "403", "404"),
+    ] {
+        let request = request.replace("NODE", node);
+        for (socket, expected) in [("ro.sock", read_only), ("peer.sock", peer)] {
+            let response = send(&server, socket, &request);
+            assert_eq!(status(&response), expected, "{request} on {socket}: {response}");
+        }
+    }
+    assert_eq!(
+        status(&send(&server, "skep.sock", "GET /swarm")),
+        "200",
+        "the node is still in its swarm"
+    );
+}
