@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use skep::api::metrics;
 use skep::base::error_chain;
 use skep::cli::{self, CheckResult, Hooks, StartOptions};
 use skep::daemon::handle::Handle;
@@ -114,7 +115,8 @@ fn print_and_exit(text: &str) -> ExitCode {
 }
 
 fn run_daemon(args: Vec<String>) -> ExitCode {
-    skep::daemon::run(&args, start_api)
+    let start_metrics = |listener, handle| metrics::listener::start(listener, Box::new(handle));
+    skep::daemon::run(&args, start_api, start_metrics)
 }
 
 fn start_daemon(options: &StartOptions) -> Result<(), String> {

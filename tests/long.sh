@@ -83,6 +83,7 @@ stage_bench() {
   TIME_BUDGETS=1 cargo test --quiet --release --test it -- --nocapture after_a_reboot
   tests/bench/create.sh
   tests/bench/footprint.sh
+  tests/bench/observe.sh
   tests/bench/proxy.sh
   tests/bench/mesh.sh
   tests/bench/chapter.sh

@@ -49,6 +49,7 @@ const DAEMON_LAYERS: &[&str] = &[
     "storage",
     "event_log",
     "requests",
+    "status",
     "node_info",
     "options",
     "exports",

@@ -50,6 +50,9 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::Containers
         | Route::Container(_)
         | Route::ContainerLogs(_)
+        | Route::ContainerStats(_)
+        | Route::ContainerTop(_)
+        | Route::Usage
         | Route::Networks
         | Route::Network(_)
         | Route::Images

@@ -15,7 +15,7 @@ use crate::daemon::handle::{
     Command, Handle, HostInfo, InitRequest, JoinRequest, LockChange, LogStream, Reply,
     RequestError, SwarmState, Tokens, TrustChange, View,
 };
-use crate::daemon::handle::{NodeAddresses, PendingConnection};
+use crate::daemon::handle::{NodeAddresses, NodeStatus, PendingConnection};
 use crate::model::engine::Labels;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest};
@@ -111,6 +111,12 @@ pub trait Engine: Send + Sync {
 
     /// Current warnings about this node.
     fn warnings(&self) -> Vec<String>;
+
+    /// The local state of this node's worker and manager, for metrics.
+    ///
+    /// # Errors
+    /// If this node is in no swarm, or the event loop does not respond promptly.
+    fn status(&self) -> Result<NodeStatus, RequestError>;
 
     /// The counters of this node's proxy; `None` if no proxy is needed.
     ///
@@ -272,6 +278,10 @@ impl Engine for Handle {
 
     fn warnings(&self) -> Vec<String> {
         Self::warnings(self)
+    }
+
+    fn status(&self) -> Result<NodeStatus, RequestError> {
+        Self::status(self)
     }
 
     fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError> {

@@ -18,6 +18,7 @@ mod failed_lookups;
 pub mod front;
 mod handlers;
 pub mod lookup;
+pub mod metrics;
 pub mod query;
 mod random_name;
 pub mod request;

@@ -44,6 +44,12 @@ impl Query {
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
 
+    /// As [`flag`](Self::flag), but `default` if the parameter is missing.
+    #[must_use]
+    pub(crate) fn flag_or(&self, name: &str, default: bool) -> bool {
+        if self.pairs.iter().any(|(n, _)| n == name) { self.flag(name) } else { default }
+    }
+
     /// Parses the `filters` parameter, accepting only the names in `allowed`.
     ///
     /// # Errors

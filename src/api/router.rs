@@ -85,6 +85,12 @@ pub(crate) enum Route<'a> {
     ContainerRestart(&'a str),
     /// `POST /containers/{name}/kill`
     ContainerKill(&'a str),
+    /// `GET /containers/{name}/stats`
+    ContainerStats(&'a str),
+    /// `GET /containers/{name}/top`
+    ContainerTop(&'a str),
+    /// `GET /skep/usage`, which Docker does not have
+    Usage,
     /// `POST /containers/{name}/exec`
     ExecCreate(&'a str),
     /// `GET /exec/{id}/json`
@@ -210,6 +216,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("tasks", "") => Route::Tasks,
         ("skep", "logs") => Route::MergedLogs,
         ("skep", "tasks") => Route::LocalTasks,
+        ("skep", "usage") => Route::Usage,
         ("networks", "") => Route::Networks,
         ("volumes", "") => Route::Volumes,
         ("skep", "volumes") => Route::ClusterVolumes,
@@ -279,6 +286,8 @@ fn container<'a>(method: &str, rest: &'a str) -> Option<Route<'a>> {
     let route = match (method, action) {
         ("GET", "json") => Route::Container(name),
         ("GET", "logs") => Route::ContainerLogs(name),
+        ("GET", "stats") => Route::ContainerStats(name),
+        ("GET", "top") => Route::ContainerTop(name),
         ("POST", "exec") => Route::ExecCreate(name),
         ("POST", "start") => Route::ContainerStart(name),
         ("POST", "stop") => Route::ContainerStop(name),

@@ -96,13 +96,20 @@ impl Add for Span {
     }
 }
 
+impl Wall {
+    /// Year, month and day in UTC.
+    #[must_use]
+    pub(crate) const fn date(self) -> (u64, u64, u64) {
+        civil_from_days(self.0 / 1_000_000 / 86_400)
+    }
+}
+
 impl fmt::Display for Wall {
     /// RFC 3339 in UTC, as Go writes it and the Engine API shows it: without zeros at the end of the
     /// fraction. `{:#}` keeps all six digits, for columns.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (secs, micros) = (self.0 / 1_000_000, self.0 % 1_000_000);
-        let (days, rest) = (secs / 86_400, secs % 86_400);
-        let (year, month, day) = civil_from_days(days);
+        let ((year, month, day), rest) = (self.date(), secs % 86_400);
         let (h, m, s) = (rest / 3_600, rest / 60 % 60, rest % 60);
         write!(f, "{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}")?;
         let (mut digits, mut width) = (micros, 6);

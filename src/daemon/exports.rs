@@ -5,10 +5,13 @@ pub use crate::host::images::{
     Distribution, ErrorKind, ImageError, ImageRecord, ImageStore, InUse, Platform, PullEvent,
     Removed,
 };
+pub(crate) use crate::host::os::clock::wall as wall_clock;
 pub(crate) use crate::host::runtime::check_task_spec;
 pub(crate) use crate::host::runtime::signals::parse as parse_signal;
 pub use crate::host::runtime::volume::Volume;
 pub use crate::host::runtime::{Runtime, RuntimeError};
+pub(crate) use crate::host::usage::node::usage as node_usage;
+pub(crate) use crate::host::usage::{ContainerReader, process::Process};
 pub(crate) use crate::logic::manager::preview;
 pub use crate::logic::volume_usage;
 pub use crate::logic::worker::io::ProbeResult;

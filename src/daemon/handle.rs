@@ -26,13 +26,15 @@ pub use super::node_info::HostInfo;
 use super::requests::{COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT, Request};
 pub use super::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
 use super::rpc::RpcClient;
+pub use super::status::{ManagerStatus, NodeStatus};
 use super::storage::identity::Identity;
 use super::storage::{node_files, records};
 use crate::base::error_chain;
 use crate::base::id::{ClusterId, NodeId, TaskId};
-use crate::host::dataplane::{Dataplane, DataplaneStats};
+use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneStats};
 use crate::host::images::{ImageStore, InUse};
 use crate::host::net::address;
+use crate::host::pki::Credentials;
 use crate::host::runtime::Runtime;
 pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View};
 use crate::logic::worker::Containers;
@@ -48,6 +50,9 @@ const LEAVE_TIMEOUT_SECS: u64 = 240;
 
 /// Timeout for host shutdown.
 const SHUTDOWN_TIMEOUT_SECS: u64 = 60;
+
+/// Timeout for each source of metrics. Together they stay below Prometheus's default of 10 s.
+const METRICS_TIMEOUT_SECS: u64 = 2;
 
 /// The API's handle to the daemon. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -379,12 +384,27 @@ impl Handle {
         self.shared.host.net.warnings().into_iter().chain(ports).chain(refusal).collect()
     }
 
+    /// Returns the local state of this node's worker and manager. Needs no quorum.
+    ///
+    /// # Errors
+    /// [`RequestError::NoSwarm`], [`RequestError::Timeout`], or [`RequestError::Host`] if the
+    /// certificate cannot be read.
+    pub(crate) fn status(&self) -> Result<NodeStatus, RequestError> {
+        let request = |reply_tx| Request::Status { reply_tx };
+        let status = self.send_request_with_timeout(METRICS_TIMEOUT_SECS, request)?;
+        let credentials = Credentials::read_summary(self.shared.host.data.path())
+            .map_err(|err| RequestError::Host(error_chain::format(&err)))?;
+        let certificate_expiry = credentials.map(|it| it.verified.validity.not_after);
+        Ok(NodeStatus { certificate_expiry, ..status })
+    }
+
     /// Returns the proxy's counters, or `None` if no proxy is needed.
     ///
     /// # Errors
     /// If the proxy does not respond.
     pub(crate) fn counters(&self) -> Result<Option<DataplaneStats>, RequestError> {
-        Dataplane::read_stats(self.shared.host.proxy_config.clone())
+        let timeout = Duration::from_secs(METRICS_TIMEOUT_SECS);
+        Dataplane::read_stats(DataplaneConfig { timeout, ..self.shared.host.proxy_config.clone() })
             .map_err(|err| RequestError::Host(error_chain::format(&err)))
     }
 

@@ -17,7 +17,7 @@
 //! executor                   the worker: containers, health checks, the proxy
 //! host, storage              this host's components, and its state files
 //! event_log                  the recent events that API clients subscribe to
-//! requests, node_info, options, error, sink
+//! requests, status, node_info, options, error, sink
 //! ```
 
 mod discovery;
@@ -38,8 +38,11 @@ mod rpc;
 mod security;
 mod sessions;
 mod sink;
+mod status;
 mod storage;
 
+use std::io;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -63,12 +66,15 @@ const EVENTS_MAX: usize = 4_096;
 /// stops it. Supplied by `main` because the daemon does not depend on the API.
 pub type StartApi = fn(Handle, &Path, &Path) -> Result<StopApi, Fatal>;
 
+/// Serves metrics on a listener until the process exits. Supplied by `main`, like [`StartApi`].
+pub type StartMetrics = fn(TcpListener, Handle) -> io::Result<()>;
+
 /// Stops the API.
 pub type StopApi = Box<dyn FnOnce()>;
 
 /// Runs the daemon in the foreground until it is stopped.
 #[must_use]
-pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
+pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) -> ExitCode {
     let options = match Options::parse(args) {
         Ok(options) => options,
         Err((text, code)) => {
@@ -85,7 +91,7 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
     // container's files.
     umask(Mode::from_bits_truncate(0o022));
     os::log::init();
-    match serve(&options, start_api) {
+    match serve(&options, start_api, start_metrics) {
         Ok(()) => ExitCode::SUCCESS,
         Err(fatal) => {
             log::error!("{}", error_chain::format(&fatal));
@@ -94,12 +100,13 @@ pub fn run(args: &[String], start_api: StartApi) -> ExitCode {
     }
 }
 
-fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
+fn serve(options: &Options, start_api: StartApi, start_metrics: StartMetrics) -> Result<(), Fatal> {
     if let Err(err) = os::process::raise_nofile_limit() {
         log::warn!("cannot raise the limit of open files: {err}");
     }
     lifecycle::signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
     let host = Arc::new(Host::open(options)?);
+    let mut metrics_listener = bind_metrics(options)?;
     let (sender, events) = async_channel::bounded(EVENTS_MAX);
     lifecycle::signals::watch(sender.clone())
         .map_err(|err| Fatal::new("cannot wait for signals", err))?;
@@ -115,6 +122,10 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
     let mut start = || -> Result<(), Fatal> {
         if api.is_none() {
             let handle = Handle::new(Arc::clone(&shared));
+            if let Some(listener) = metrics_listener.take() {
+                start_metrics(listener, handle.clone())
+                    .map_err(|err| Fatal::new("cannot serve metrics", err))?;
+            }
             api = Some(start_api(handle, &socket, &options.exec_root.join("api.sock"))?);
             install::upgrade::clean_up_interrupted();
             install::notify::ready();
@@ -135,6 +146,17 @@ fn serve(options: &Options, start_api: StartApi) -> Result<(), Fatal> {
     }
     log::info!("stopped; containers and published ports keep running");
     Ok(())
+}
+
+/// Binds the metrics address early, so that a wrong one is reported before any task starts.
+fn bind_metrics(options: &Options) -> Result<Option<TcpListener>, Fatal> {
+    let Some(address) = options.metrics_address().map_err(Fatal::message)? else { return Ok(None) };
+    let listener = TcpListener::bind(address).map_err(|err| {
+        let remedy = "set --metrics-addr to an address of this host and a free port";
+        Fatal::new(format!("cannot listen for metrics on {address} ({remedy})"), err)
+    })?;
+    log::info!("serving metrics on http://{address}/metrics");
+    Ok(Some(listener))
 }
 
 /// Updates the daemon's systemd unit in the background, since an older release may have installed

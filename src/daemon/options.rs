@@ -1,5 +1,6 @@
 //! Command-line options of `skep daemon`.
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use argh::{ArgsInfo, FromArgs};
@@ -16,6 +17,9 @@ pub const EXEC_ROOT_DEFAULT: &str = "/run/skep";
 
 /// The socket in the exec root at which the API serves the requests that managers forward.
 pub(crate) const PEER_SOCKET: &str = "peer.sock";
+
+/// The default of `--metrics-addr`. A systemd drop-in can set it without repeating `ExecStart=`.
+const METRICS_ADDR_VARIABLE: &str = "SKEP_METRICS_ADDR";
 
 /// Maximum size of a node's generic resources; the node description must fit in one message.
 const GENERIC_BYTES_MAX: usize = 16 << 10;
@@ -46,6 +50,9 @@ pub struct Options {
     /// label KEY=VALUE of this node's engine; may be repeated
     #[argh(option)]
     pub label: Vec<String>,
+    /// address HOST:PORT on which to serve Prometheus metrics (default $SKEP_METRICS_ADDR, or none)
+    #[argh(option)]
+    pub metrics_addr: Option<String>,
     /// resource KIND=COUNT or KIND=NAME that services can reserve here; may be repeated
     #[argh(option)]
     pub node_generic_resource: Vec<String>,
@@ -101,6 +108,7 @@ impl Options {
                 ));
             }
         }
+        self.metrics_address()?;
         self.generic_resources().map_err(|text| format!("--node-generic-resource: {text}"))?;
         if self.node_generic_resource.iter().map(String::len).sum::<usize>() > GENERIC_BYTES_MAX {
             return Err(format!("--node-generic-resource: more than {GENERIC_BYTES_MAX} bytes"));
@@ -122,6 +130,26 @@ impl Options {
     /// Returns a user-facing message if an entry is not `KIND=VALUE`.
     pub(crate) fn generic_resources(&self) -> Result<Vec<Generic>, String> {
         Generic::parse(&self.node_generic_resource)
+    }
+
+    /// The address of the metrics listener, if the user asked for one.
+    ///
+    /// # Errors
+    /// Returns a user-facing message if the address is invalid.
+    pub(crate) fn metrics_address(&self) -> Result<Option<SocketAddr>, String> {
+        let (source, text) = match &self.metrics_addr {
+            Some(text) => ("--metrics-addr", text.clone()),
+            None => match std::env::var_os(METRICS_ADDR_VARIABLE).filter(|it| !it.is_empty()) {
+                Some(text) => (METRICS_ADDR_VARIABLE, text.to_string_lossy().into_owned()),
+                None => return Ok(None),
+            },
+        };
+        parse_listen_address(&text).map(Some).ok_or_else(|| {
+            format!(
+                "{source} {text:?}: write an IP address of this host and a port from 1 to 65535, \
+                 such as 127.0.0.1:9323 or 0.0.0.0:9323"
+            )
+        })
     }
 
     /// Path of the API's socket.
@@ -175,6 +203,17 @@ fn check_flags(arguments: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
+/// `IPv4:PORT`, `[IPv6]:PORT`, `localhost:PORT`, or `:PORT` for all IPv4 addresses. Other names
+/// are refused, because the daemon must start without DNS.
+fn parse_listen_address(text: &str) -> Option<SocketAddr> {
+    let address = match text.rsplit_once(':')? {
+        ("", port) => (Ipv4Addr::UNSPECIFIED, port.parse().ok()?).into(),
+        ("localhost", port) => (Ipv4Addr::LOCALHOST, port.parse().ok()?).into(),
+        _ => text.parse::<SocketAddr>().ok()?,
+    };
+    (address.port() != 0).then_some(address)
+}
+
 /// `HOST`, `HOST:PORT` or `[IPv6]:PORT`.
 fn is_host_and_port(text: &str) -> bool {
     let (host, port) = match text.rsplit_once(':') {
@@ -222,6 +261,20 @@ mod tests {
         ] {
             let text = format!("{text}\nSee 'skep daemon --help'.");
             assert_eq!(parse(bad).expect_err(bad), (text, 125), "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_metrics_address_is_an_ip_address_and_a_port() {
+        for (text, expected) in
+            [(":9323", "0.0.0.0:9323"), ("localhost:1", "127.0.0.1:1"), ("[::]:9323", "[::]:9323")]
+        {
+            let options = parse(&format!("--metrics-addr {text}")).expect(text);
+            assert_eq!(options.metrics_address(), Ok(expected.parse().ok()));
+        }
+        for bad in ["9323", "10.0.0.1", "pi:9323", ":0", ":65536", "http://127.0.0.1:9323", "::1"] {
+            let (text, _) = parse(&format!("--metrics-addr {bad}")).expect_err(bad);
+            assert!(text.starts_with(&format!("--metrics-addr \"{bad}\": write an IP")), "{text}");
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::error::{RequestError, Responder, reply};
+use super::status::NodeStatus;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::manager::io::{Command, Reply};
@@ -25,6 +26,7 @@ pub(crate) enum Request {
     Command { command: Command, reply_tx: Responder<Reply> },
     LocalTasks { reply_tx: Responder<Vec<Arc<Task>>> },
     Containers { reply_tx: Responder<Containers> },
+    Status { reply_tx: Responder<NodeStatus> },
     Init { request: InitRequest, reply_tx: Responder<NodeId> },
     Join { request: JoinRequest, reply_tx: Responder<Role> },
     Tokens { reply_tx: Responder<Tokens> },
@@ -48,6 +50,7 @@ impl Request {
             | Self::HostShutdown { reply_tx } => reply(&reply_tx, Err(error)),
             Self::LocalTasks { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Containers { reply_tx } => reply(&reply_tx, Err(error)),
+            Self::Status { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Init { reply_tx, .. } => reply(&reply_tx, Err(error)),
             Self::Join { reply_tx, .. } => reply(&reply_tx, Err(error)),
             Self::Tokens { reply_tx } => reply(&reply_tx, Err(error)),

@@ -12,3 +12,4 @@ pub mod peers;
 pub mod pki;
 pub mod runtime;
 pub mod secrets;
+pub mod usage;

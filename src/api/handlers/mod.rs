@@ -8,7 +8,6 @@ mod image;
 mod image_filter;
 mod local;
 mod logs;
-mod metrics;
 mod network;
 mod node;
 mod payload;
@@ -16,9 +15,12 @@ mod registry_auth;
 mod service;
 mod service_check;
 mod service_image;
+mod stats;
 mod swarm;
 mod system;
 mod task;
+mod top;
+pub(super) mod usage;
 mod volume;
 
 use std::sync::Arc;
@@ -37,7 +39,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::Ping => Ok(system::ping(engine, request)),
         Route::Version => Ok(system::version(engine)),
         Route::Info => system::info(engine),
-        Route::Metrics => metrics::get(engine),
+        Route::Metrics => Ok(super::metrics::get(engine)),
         Route::Auth => registry_auth::login(engine, request),
         Route::RegistryAuthUpdate => registry_auth::update(engine, request),
         Route::RegistryAuthRemove => registry_auth::remove(engine, request),
@@ -74,6 +76,9 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ContainerStop(name) => container::lifecycle::stop(api, name, request),
         Route::ContainerRestart(name) => container::lifecycle::restart(api, name, request),
         Route::ContainerKill(name) => container::lifecycle::kill(api, name, request),
+        Route::ContainerStats(name) => stats::get(api, name, request),
+        Route::ContainerTop(name) => top::get(engine, name, request),
+        Route::Usage => usage::get(engine, request),
         Route::ExecCreate(name) => exec::create(api, name, request),
         Route::Exec(id) => exec::inspect(api, id),
         Route::ExecResize(id) => exec::resize(api, id, request),

@@ -62,7 +62,9 @@ pub(crate) const ALIASES: &[(&str, &str, &[&str])] = &[
     ("", "logs", &["container", "logs"]),
     ("", "kill", &["container", "kill"]),
     ("", "restart", &["container", "restart"]),
+    ("", "stats", &["container", "stats"]),
     ("", "stop", &["container", "stop"]),
+    ("", "top", &["container", "top"]),
     ("container", "list", &["ls"]),
     ("container", "ps", &["ls"]),
     ("", "images", &["image", "ls"]),
@@ -123,7 +125,7 @@ pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocatio
         return Ok(Invocation { path, args: out });
     }
     let mut flags = Flags::default();
-    let stop_at_positional = synopsis.contains("COMMAND");
+    let stop_at_positional = synopsis.contains("COMMAND") || synopsis.contains("PS_OPTION");
     let (mut positionals, after) = flags.parse(&command, rest, stop_at_positional)?;
     positionals.extend_from_slice(after);
     if let Err(reason) = check_count(&command, synopsis, positionals.len()) {

@@ -23,7 +23,9 @@ pub enum ContainerCommand {
     Logs(Logs),
     Ls(Ls),
     Restart(Restart),
+    Stats(super::usage::Stats),
     Stop(Stop),
+    Top(super::usage::Top),
 }
 
 /// Display detailed information on objects of any type

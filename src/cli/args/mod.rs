@@ -21,6 +21,7 @@ pub mod swarm;
 pub mod system;
 pub mod unsupported;
 pub mod update;
+pub mod usage;
 pub mod volume;
 
 use argh::{ArgsInfo, FromArgs};

@@ -9,8 +9,8 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
         &[
             "attach", "build", "builder", "buildx", "commit", "compose", "context", "cp", "create",
             "diff", "events", "export", "history", "import", "manifest", "pause", "plugin", "port",
-            "push", "rename", "rm", "run", "save", "search", "start", "stats", "tag", "top",
-            "trust", "unpause", "wait", "demote", "promote",
+            "push", "rename", "rm", "run", "save", "search", "start", "tag", "trust", "unpause",
+            "wait", "demote", "promote",
         ],
     ),
     (
@@ -28,7 +28,8 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
 ];
 
 /// Unsupported flags, keyed by a suffix of the command path.
-const UNSUPPORTED_FLAGS: [(&str, &[&str]); 5] = [
+const UNSUPPORTED_FLAGS: [(&str, &[&str]); 6] = [
+    ("stats", &["all"]),
     (
         "init",
         &["data-path-addr", "data-path-port", "external-ca", "max-snapshots", "snapshot-interval"],

@@ -33,6 +33,7 @@ pub(crate) static PAGES: &[Page] = &[
     page!("secrets"),
     page!("storage"),
     page!("networking"),
+    page!("monitoring"),
     page!("security"),
     page!("troubleshooting"),
     page!("docker"),

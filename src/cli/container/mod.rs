@@ -1,6 +1,8 @@
 //! `container …`. The daemon forwards a request for a container to the container's node.
 
 mod ls;
+mod stats;
+mod top;
 
 use std::io::BufReader;
 
@@ -23,6 +25,8 @@ pub(super) fn run(command: ContainerCommand, ctx: &mut Context) -> Result<(), Cl
         ContainerCommand::Restart(Restart { signal, timeout, containers }) => {
             post_each(&containers, &format!("restart?{}", query(signal, timeout)), ctx)
         }
+        ContainerCommand::Stats(args) => stats::run(&args, ctx),
+        ContainerCommand::Top(args) => top::run(&args, ctx),
         ContainerCommand::Stop(Stop { signal, timeout, containers }) => {
             post_each(&containers, &format!("stop?{}", query(signal, timeout)), ctx)
         }

@@ -32,6 +32,7 @@ use crate::daemon::security::autolock::{self, KeyStore};
 use crate::daemon::sessions::leader::{Effect, LeaderSessions};
 use crate::daemon::sessions::worker::WorkerConnection;
 use crate::daemon::sink::Sink;
+use crate::daemon::status::{ManagerStatus, NodeStatus};
 use crate::daemon::storage::identity::{self, Identity};
 use crate::daemon::storage::log_thread::LogEvent;
 use crate::host::net::address;
@@ -255,6 +256,11 @@ impl EventLoop {
             Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(self.worker.state().tasks())),
             Request::Containers { reply_tx } => {
                 reply(&reply_tx, Ok(self.worker.state().containers()))
+            }
+            Request::Status { reply_tx } => {
+                let states = self.connection.session().node_states();
+                let manager = self.manager().map(|manager| ManagerStatus::new(manager, states));
+                reply(&reply_tx, Ok(NodeStatus::new(self.worker.state(), manager)));
             }
             Request::Init { request, reply_tx } => match self.force_new_cluster(&request) {
                 Ok(epoch) => self.init = Some(PendingInit::new(reply_tx, epoch)),

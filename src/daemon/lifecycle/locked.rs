@@ -19,6 +19,7 @@ use crate::daemon::executor::local_worker::LocalWorker;
 use crate::daemon::handle::Shared;
 use crate::daemon::host::Host;
 use crate::daemon::requests::{InitRequest, Request};
+use crate::daemon::status::NodeStatus;
 use crate::daemon::storage::identity::Identity;
 use crate::host::secrets::vault::Locked;
 use crate::model::security::unlock_key::UnlockKey;
@@ -81,6 +82,9 @@ impl LockedNode<'_> {
                 Request::LocalTasks { reply_tx } => reply(&reply_tx, Ok(worker.state().tasks())),
                 Request::Containers { reply_tx } => {
                     reply(&reply_tx, Ok(worker.state().containers()))
+                }
+                Request::Status { reply_tx } => {
+                    reply(&reply_tx, Ok(NodeStatus::new(worker.state(), None)));
                 }
                 Request::Leave { .. } => request.fail(RequestError::LockedLeave),
                 Request::Init { request: InitRequest { force_new_cluster: false, .. }, .. }

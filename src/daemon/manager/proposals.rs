@@ -290,9 +290,7 @@ fn with_leader_states(view: Arc<View>, cx: Context<'_>) -> Arc<View> {
         return view;
     }
     let mut view = view.as_ref().clone();
-    for (node, state) in &mut view.nodes {
-        *state = cx.connection.session().node_states().get(&node.id).copied().unwrap_or(*state);
-    }
+    view.set_node_states(cx.connection.session().node_states());
     Arc::new(view)
 }
 

@@ -66,7 +66,8 @@ impl Clock {
     }
 }
 
-fn since_boot() -> Duration {
+/// Time since boot, including suspend.
+pub(crate) fn since_boot() -> Duration {
     // Available since Linux 2.6.39.
     clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
 }

@@ -115,6 +115,34 @@ impl Cgroups {
         self.hierarchy_of("memory").map(|root| self.cgroup_dir(root, id).join(name))
     }
 
+    /// The path of a container's cgroup file, such as `memory.stat`. `None` if the v1 controller
+    /// that the name starts with is not mounted.
+    #[must_use]
+    pub(crate) fn file(&self, id: &str, name: &str) -> Option<PathBuf> {
+        let root = match self.version {
+            CgroupVersion::V2 => Path::new(ROOT),
+            CgroupVersion::V1 | CgroupVersion::Hybrid => {
+                self.hierarchy_of(name.split_once('.')?.0)?
+            }
+        };
+        Some(self.cgroup_dir(root, id).join(name))
+    }
+
+    /// The sorted PIDs of a container's processes, including those in child cgroups.
+    #[must_use]
+    pub(crate) fn pids(&self, id: &str) -> Vec<i32> {
+        let mut pids = Vec::new();
+        if let Some(directory) = self.process_cgroup_dir(id)
+            && let Err(error) = collect_pids(&directory, DEPTH_MAX, &mut pids)
+        {
+            // A cgroup that is removed during the walk fails with ENODEV.
+            log::debug!("cannot list the processes of {}: {error}", directory.display());
+        }
+        pids.sort_unstable();
+        pids.dedup();
+        pids
+    }
+
     /// A cgroup directory that contains all processes of a container. runc cannot work without the
     /// device hierarchy of version 1.
     #[must_use]

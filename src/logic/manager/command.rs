@@ -344,7 +344,8 @@ impl Manager {
         })
     }
 
-    pub(super) fn view(&self) -> View {
+    /// The committed state as this manager has it, without confirming that it is current.
+    pub(crate) fn view(&self) -> View {
         let store = &self.committed;
         let state = |id| self.node_state(id);
         View {

@@ -357,6 +357,15 @@ pub struct View {
     pub volumes: BTreeMap<String, VolumeRecord>,
 }
 
+impl View {
+    /// Overwrites the states of the nodes that `states` lists.
+    pub(crate) fn set_node_states(&mut self, states: &BTreeMap<NodeId, NodeState>) {
+        for (node, state) in &mut self.nodes {
+            *state = states.get(&node.id).copied().unwrap_or(*state);
+        }
+    }
+}
+
 /// Swarm's error text for a cluster without a leader.
 const NOT_LEADER: &str = "rpc error: code = Unknown desc = The swarm does not have a leader. It's \
     possible that too few managers are online. Make sure more than half of the managers are online.";

@@ -40,6 +40,7 @@ mod files;
 mod health;
 pub mod io;
 mod next_step;
+mod restarts;
 mod routes;
 mod session;
 mod task_machine;
@@ -54,6 +55,7 @@ use self::actions::PinnedAddresses;
 use self::chain::RestartChain;
 use self::files::FileCache;
 use self::io::{Config, Input, Output, RecoveredTask, RefusedPort};
+use self::restarts::RestartCounts;
 use self::routes::Routes;
 use self::session::Session;
 use self::task_machine::{ActionKind, Desired, HostState, Stopping, TaskMachine};
@@ -94,6 +96,7 @@ pub struct Worker {
     /// The table is not sent before this time or the first assignments.
     table_hold_until: Option<Time>,
     report: Report,
+    restarts: RestartCounts,
 }
 
 impl Worker {
@@ -121,6 +124,7 @@ impl Worker {
             files: FileCache::new(std::mem::take(&mut config.sealed)),
             table_hold_until: has_previous_table.then(|| now.mono + ROUTE_TABLE_HOLD),
             report: Report::default(),
+            restarts: RestartCounts::default(),
             config,
         }
     }
@@ -169,6 +173,7 @@ impl Worker {
             self.issue_actions(now, out);
         }
         self.issue_probes(now, out);
+        self.restarts.update(&mut self.tasks);
         self.send_report(out);
     }
 
@@ -212,6 +217,12 @@ impl Worker {
     #[must_use]
     pub const fn fence(&self) -> Fence {
         self.fence
+    }
+
+    /// For each service, how many of its tasks ended here and were due for a replacement.
+    #[must_use]
+    pub fn restart_counts(&self) -> BTreeMap<String, u64> {
+        self.restarts.by_service(&self.tasks)
     }
 
     /// This node's tasks with their current status, including those that no manager knows yet.

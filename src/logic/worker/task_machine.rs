@@ -132,6 +132,8 @@ pub(super) struct TaskMachine {
     pub(super) recorded_addresses: Vec<Address>,
     /// When this daemon last saw the task start.
     pub(super) started_at: Option<Time>,
+    /// The task ended and its restart policy asks for a replacement. Cleared once it is counted.
+    pub(super) has_uncounted_restart: bool,
     /// When this daemon saw the task terminate.
     pub(super) ended_at: Option<Time>,
     pub(super) status: TaskStatus,
@@ -190,6 +192,7 @@ impl TaskMachine {
             previously_persisted: None,
             recorded_addresses: Vec::new(),
             started_at: None,
+            has_uncounted_restart: false,
             ended_at: None,
             status: task.status.clone(),
             reported_status: Some(task.status.clone()),
@@ -388,6 +391,7 @@ impl TaskMachine {
         self.status.err = err;
         if state.is_terminal() {
             self.status.pid = 0;
+            self.has_uncounted_restart = state != TaskState::Shutdown && self.task.may_start(state);
         }
         true
     }

@@ -16,10 +16,12 @@ pub mod node;
 pub mod payload;
 mod security_opt;
 pub mod service;
+pub mod stats;
 pub mod stream;
 pub mod swarm;
 pub mod system;
 pub mod task;
+pub mod usage;
 pub mod volume;
 
 use std::collections::BTreeMap;

@@ -233,6 +233,10 @@ impl Engine for FakeEngine {
         Vec::new()
     }
 
+    fn status(&self) -> Result<skep::daemon::handle::NodeStatus, RequestError> {
+        Err(RequestError::Timeout)
+    }
+
     fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError> {
         Ok(None)
     }

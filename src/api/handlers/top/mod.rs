@@ -1,0 +1,33 @@
+//! `GET /containers/{name}/top`: a container's processes, formatted like the output of `ps`.
+//!
+//! Docker passes `ps_args` to the host's `ps`. A small host may not have one, so this module
+//! implements the common options itself.
+
+mod columns;
+mod ps_args;
+
+use super::{container, usage};
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::api::respond::Reply;
+use crate::daemon::exports::{ContainerReader, wall_clock};
+use crate::model::engine::stats::Top;
+
+/// `GET /containers/{name}/top`.
+pub(super) fn get(
+    engine: &dyn Engine,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let columns = ps_args::parse(request.query.text("ps_args")).map_err(ApiError::invalid)?;
+    let container = container::find_running(engine, name)?;
+    let pid = container.pid.unwrap_or_default();
+    let processes = ContainerReader::new(engine.runtime()?, container.task.id, pid).processes();
+    let host = columns::Host { now: wall_clock(), memory: usage::node(engine).node.memory_total };
+    let row = |process| columns.iter().map(|column| column.cell(process, &host)).collect();
+    Ok(Reply::json(&Top {
+        processes: processes.iter().map(row).collect(),
+        titles: columns.iter().map(|column| column.title.clone()).collect(),
+    }))
+}

@@ -1,0 +1,62 @@
+//! The metrics that only managers report: Raft, nodes and services.
+
+use super::text::Exposition;
+use crate::api::convert;
+use crate::daemon::handle::{ManagerStatus, View};
+use crate::model::node::{Availability, NodeState, Role};
+
+pub(super) fn write(out: &mut Exposition, manager: &ManagerStatus) {
+    let view = &manager.view;
+    out.single("raft_term", "The current Raft term.", manager.term);
+    out.single("raft_commit_index", "Index of the last committed entry.", manager.commit_index);
+    out.single("raft_applied_index", "Index of the last applied entry.", view.index);
+    out.single("raft_voters", "Managers that vote.", view.voters.len());
+    out.single(
+        "raft_is_leader",
+        "Whether this manager is the leader.",
+        u8::from(manager.is_leader),
+    );
+    let has_leader = view.leader.is_some();
+    out.single("raft_has_leader", "Whether this manager knows a leader.", u8::from(has_leader));
+    // Without a leader nobody updates node and task states, and old values would hide an outage.
+    if has_leader {
+        write_nodes(out, view);
+        write_services(out, view);
+    }
+}
+
+/// Writes every combination of labels, so that no series appears or disappears.
+fn write_nodes(out: &mut Exposition, view: &View) {
+    let mut family = out.family("nodes", "Nodes in the swarm.");
+    for state in [NodeState::Ready, NodeState::Down, NodeState::Unknown] {
+        for role in [Role::Manager, Role::Worker] {
+            for availability in [Availability::Active, Availability::Pause, Availability::Drain] {
+                let nodes = view.nodes.iter().filter(|(node, node_state)| {
+                    (*node_state, node.spec.role, node.spec.availability)
+                        == (state, role, availability)
+                });
+                let labels = [
+                    ("state", state.as_str()),
+                    ("role", role.as_str()),
+                    ("availability", availability.as_str()),
+                ];
+                family.sample(&labels, nodes.count());
+            }
+        }
+    }
+}
+
+fn write_services(out: &mut Exposition, view: &View) {
+    let status = |service| convert::service::status(service, view);
+    let services: Vec<_> =
+        view.services.iter().map(|it| (it.spec.name.to_string(), status(it))).collect();
+    let mut desired = out.family("service_replicas_desired", "Tasks that a service should run.");
+    for (name, status) in &services {
+        desired.sample(&[("service", name)], status.desired_tasks);
+    }
+    let help = "Running tasks of a service, on nodes that are not down.";
+    let mut running = out.family("service_replicas_running", help);
+    for (name, status) in &services {
+        running.sample(&[("service", name)], status.running_tasks);
+    }
+}

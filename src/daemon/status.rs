@@ -1,0 +1,50 @@
+//! A snapshot of this node's worker and manager, for metrics.
+//!
+//! The event loop builds it from local state, so it needs neither a quorum nor a round trip to the
+//! leader. A follower's snapshot may therefore lag behind the leader.
+
+use std::collections::BTreeMap;
+
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::logic::manager::Manager;
+use crate::logic::manager::io::View;
+use crate::logic::worker::Worker;
+use crate::model::node::NodeState;
+
+/// The state of a node that is in a swarm.
+#[derive(Clone, Debug, Default)]
+pub struct NodeStatus {
+    /// For each service, how many of its tasks on this node ended and were due for a replacement.
+    pub restarts: BTreeMap<String, u64>,
+    /// `None` on a worker and on a locked manager.
+    pub manager: Option<ManagerStatus>,
+    /// Read from disk by the caller, because a locked manager has not loaded its credentials.
+    pub certificate_expiry: Option<Wall>,
+}
+
+/// A manager's Raft state and its local copy of the cluster state.
+#[derive(Clone, Debug, Default)]
+pub struct ManagerStatus {
+    pub term: u64,
+    pub commit_index: u64,
+    pub is_leader: bool,
+    pub view: View,
+}
+
+impl NodeStatus {
+    pub(super) fn new(worker: &Worker, manager: Option<ManagerStatus>) -> Self {
+        Self { restarts: worker.restart_counts(), manager, certificate_expiry: None }
+    }
+}
+
+impl ManagerStatus {
+    /// `leader_states` are the node states last sent by the leader, which a follower does not track.
+    pub(super) fn new(manager: &Manager, leader_states: &BTreeMap<NodeId, NodeState>) -> Self {
+        let (raft, mut view) = (manager.raft(), manager.view());
+        if !manager.is_leader() {
+            view.set_node_states(leader_states);
+        }
+        Self { term: raft.term(), commit_index: raft.commit(), is_leader: raft.is_leader(), view }
+    }
+}

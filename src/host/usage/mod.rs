@@ -1,0 +1,13 @@
+//! Reads the resource usage of the node and its containers from cgroups, `/proc` and `/sys`.
+//!
+//! Nothing is cached or sampled in the background. A counter that the kernel does not provide reads
+//! as zero, because controllers are optional and a container can exit between two reads.
+
+mod cgroup;
+mod container;
+mod kernel_file;
+mod network;
+pub mod node;
+pub mod process;
+
+pub(crate) use container::ContainerReader;
