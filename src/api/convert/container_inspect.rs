@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{container_labels, container_network, int, task};
+use super::{container_network, int, task};
 use crate::base::duration::human_duration;
 use crate::base::time::Wall;
 use crate::daemon::executor::inspect::ContainerDetails;
@@ -106,7 +106,7 @@ pub(crate) fn inspect(
         created: task.meta.created.to_string(),
         path: argv.next().unwrap_or_default(),
         args: argv.collect(),
-        state: state(container, details.started),
+        state: state(container, details),
         image: image_id(details),
         log_path: details.log_path.display().to_string(),
         name: format!("/{}", task::name(task)),
@@ -143,19 +143,19 @@ fn image_id(details: &ContainerDetails) -> String {
 }
 
 fn labels(task: &Task, spec: &ContainerSpec) -> Labels {
-    spec.labels.clone().into_iter().chain(container_labels::labels(task)).collect()
+    spec.labels.clone().into_iter().chain(task.container_labels()).collect()
 }
 
-fn state(container: &Container, started: Option<Wall>) -> json::ContainerState {
+fn state(container: &Container, details: &ContainerDetails) -> json::ContainerState {
     let time = |time: Option<Wall>| time.map_or_else(|| NEVER.to_owned(), |time| time.to_string());
     let exit = container.exit.as_ref();
     json::ContainerState {
         status: status(container).to_owned(),
         running: container.pid.is_some(),
-        oom_killed: exit.is_some_and(|exit| exit.oom),
+        oom_killed: details.oom_killed,
         pid: container.pid.map_or(0, i64::from),
         exit_code: exit.map_or(0, |exit| i64::from(exit.code)),
-        started_at: time(started),
+        started_at: time(details.started),
         finished_at: time(exit.map(|exit| exit.at)),
         health: container.health.as_ref().map(health),
         ..json::ContainerState::default()

@@ -5,7 +5,6 @@
 
 pub mod container;
 pub(crate) mod container_inspect;
-pub(crate) mod container_labels;
 mod container_network;
 mod container_options;
 pub mod container_spec;

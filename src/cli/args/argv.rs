@@ -92,6 +92,12 @@ pub(crate) const ALIASES: &[(&str, &str, &[&str])] = &[
     ("", "networks", &["network", "ls"]),
 ];
 
+/// The top-level aliases of container commands, such as `ps`.
+pub(crate) fn container_shortcuts() -> impl Iterator<Item = &'static str> {
+    let shortcuts = ALIASES.iter().filter(|(_, _, target)| target.starts_with(&["container"]));
+    shortcuts.map(|(_, name, _)| *name)
+}
+
 /// Rewrites `args`, which exclude the program name.
 pub fn normalise(tree: CommandInfoWithArgs, args: &[String]) -> Result<Invocation, EarlyExit> {
     let mut command = CommandContext { path: String::new(), info: tree };

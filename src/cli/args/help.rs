@@ -30,8 +30,8 @@ pub(crate) fn render(context: &CommandContext, columns: usize) -> String {
     }
     if context.path.is_empty() {
         out.push_str("\nContainer shortcuts:\n");
-        let shortcuts = argv::ALIASES.iter().filter(|(.., target)| target[0] == "container");
-        let names: Vec<&str> = shortcuts.map(|(_, name, _)| *name).collect();
+        let mut names: Vec<&str> = argv::container_shortcuts().collect();
+        names.sort_unstable();
         push(&mut out, format_args!("  {}\n", names.join(", ")));
         out.push_str("\nManual topics:\n");
         let name_width = PAGES.iter().map(|page| page.topic.len()).max().unwrap_or(0);

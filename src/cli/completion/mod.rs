@@ -115,6 +115,7 @@ impl<'a> Position<'a> {
         if self.path.is_empty() && self.is_help {
             candidates.extend(manual::PAGES.iter().map(|page| (page.topic, page.title())));
         } else if self.path.is_empty() {
+            candidates.extend(argv::container_shortcuts().map(|name| (name, "")));
             candidates.push(("help", "Print help for a command or topic"));
         }
         if let Some(choices) = argv::synopsis(self.command).strip_prefix('(')
@@ -144,6 +145,7 @@ mod tests {
     fn completes_commands_flags_and_choices() {
         for (line, expected) in [
             ("ser", "service"),
+            ("ps", "ps"),
             ("-H unix:///a service cr", "create"),
             ("--host=unix:///a service cr", "create"),
             ("help trouble", "troubleshooting"),

@@ -27,6 +27,7 @@ pub struct ContainerDetails {
     /// The directory of each mounted volume, by name.
     pub volume_paths: BTreeMap<String, PathBuf>,
     pub started: Option<Wall>,
+    pub oom_killed: bool,
     pub log_path: PathBuf,
 }
 
@@ -61,6 +62,10 @@ impl ContainerDetails {
             image,
             exposed_ports,
             started: host.runtime.started_at(task.id),
+            oom_killed: host
+                .runtime
+                .exit_record(task.id)
+                .is_ok_and(|it| it.is_some_and(|it| it.oom)),
             log_path: host.runtime.log_path(task.id),
         }
     }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::Worker;
 use super::health::HealthReport;
-use super::io::Exit;
 use super::task_machine::{HostState, TaskMachine};
+use crate::base::time::Wall;
 use crate::model::network::Network;
-use crate::model::task::{Task, TaskState};
+use crate::model::task::{Task, TaskState, TaskStatus};
 
 /// The containers of one node.
 #[derive(Clone, Debug, Default)]
@@ -24,24 +24,35 @@ pub struct Container {
     pub task: Arc<Task>,
     /// The host's id of its first process, while it runs.
     pub pid: Option<u32>,
-    pub exit: Option<Exit>,
+    pub exit: Option<ContainerExit>,
     /// `None` if it has no health check.
     pub health: Option<HealthReport>,
+}
+
+/// How and when a container exited.
+#[derive(Clone, Copy, Debug)]
+pub struct ContainerExit {
+    pub code: i32,
+    pub at: Wall,
+}
+
+impl ContainerExit {
+    /// The code of a failed task that has none, for example because its shim died.
+    const UNKNOWN_CODE: i32 = 255;
+
+    /// `None` if the task has not terminated, or has done so without a container.
+    fn from_status(status: &TaskStatus) -> Option<Self> {
+        let unknown = (status.state == TaskState::Failed).then_some(Self::UNKNOWN_CODE);
+        Some(Self { code: status.exit_code.or(unknown)?, at: status.timestamp })
+    }
 }
 
 impl Container {
     /// What a task's status reveals about its container, when its node cannot be asked.
     #[must_use]
     pub fn from_status(task: Arc<Task>) -> Self {
-        let status = &task.status;
-        let exit = status.state.is_terminal().then(|| Exit {
-            code: status.exit_code.unwrap_or(0),
-            oom: false,
-            shim_lost: false,
-            lease_expired: false,
-            at: status.timestamp,
-        });
-        let is_running = status.state >= TaskState::Starting && exit.is_none();
+        let (status, exit) = (&task.status, ContainerExit::from_status(&task.status));
+        let is_running = matches!(status.state, TaskState::Starting | TaskState::Running);
         Self { pid: is_running.then_some(status.pid), exit, health: None, task }
     }
 }
@@ -61,8 +72,11 @@ fn container(state: &TaskMachine) -> Option<Container> {
     let (pid, exit) = match state.host {
         HostState::Running => (Some(state.pid), None),
         HostState::Created => (None, None),
-        HostState::Empty | HostState::Partial | HostState::Exited | HostState::Cleaned => {
-            (None, Some(state.exit.clone()?))
+        HostState::Exited => {
+            (None, state.exit.as_ref().map(|exit| ContainerExit { code: exit.code, at: exit.at }))
+        }
+        HostState::Empty | HostState::Partial | HostState::Cleaned => {
+            (None, Some(ContainerExit::from_status(&state.status)?))
         }
     };
     let task = Arc::new(Task { status: state.status.clone(), ..state.task.as_ref().clone() });

@@ -68,7 +68,7 @@ use crate::model::protocol::delivery::Contents;
 use crate::model::task::TaskState;
 
 pub(crate) use self::chain::CHAIN_MAX;
-pub use self::containers::{Container, Containers};
+pub use self::containers::{Container, ContainerExit, Containers};
 pub use self::health::{HealthCheck, HealthReport, HealthStatus, ProbeRecord};
 pub(crate) use self::routes::{DYNAMIC_PORT_ATTEMPTS_MAX, EPHEMERAL_PORTS};
 pub use self::session::shim_grace;

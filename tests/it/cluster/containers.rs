@@ -119,7 +119,7 @@ fn containers_are_listed_and_inspected_on_every_node() {
         assert_eq!(manager.ok(&["ps", "-q", "-f", other]), "", "{other}");
     }
     assert!(manager.fails(&["ps", "-f", "status=up"]).err.contains("invalid filter 'status=up'"));
-    assert!(docker.fails(&["run", "busybox:test"]).contains("use `service create`"));
+    assert!(docker.run(&["run", "busybox:test"]).err.contains("use `service create`"));
 
     // Without the worker's daemon, a manager still knows the task's state.
     cluster.nodes[1].stop_daemon();
