@@ -26,8 +26,11 @@ pub(crate) enum CliError {
     )]
     Permission { host: String },
     /// The host has an unsupported form.
-    #[error("unable to parse docker host `{0}`: only unix:///PATH is supported")]
+    #[error("unable to parse docker host `{0}`: use unix:///PATH or ssh://[USER@]HOST[:PORT]")]
     BadHost(String),
+    /// An `ssh://` host is malformed.
+    #[error("invalid host ssh://[USER@]HOST[:PORT][/SOCKET]: {0}")]
+    BadSshHost(&'static str),
     /// The connection broke while a request was under way.
     #[error("error during connect: {request}: {source}")]
     Connection {

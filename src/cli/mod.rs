@@ -12,6 +12,7 @@ pub mod context;
 pub mod credentials;
 pub mod error;
 pub(crate) mod input;
+mod local_only;
 pub mod output;
 pub mod parse;
 pub mod service;
@@ -26,6 +27,7 @@ use argh::{ArgsInfo, FromArgs};
 use self::args::argv::EarlyExit;
 use crate::cli::args::argv;
 use crate::cli::args::help;
+use crate::cli::commands::dial_stdio;
 use crate::cli::commands::exec;
 use crate::cli::commands::host;
 use crate::cli::commands::image;
@@ -131,14 +133,17 @@ pub fn run(args: Vec<String>, hooks: Hooks) -> ExitCode {
         Ok(skep) => skep,
         Err(exit) => return fail(&CliError::Plain(exit.output.trim_end().to_owned())),
     };
+    let host_option = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
+    if let Err(error) = local_only::check(&skep.command, host_option.as_deref()) {
+        return fail(&error);
+    }
     if let Command::Daemon(daemon) = skep.command {
-        let host_option = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
         return (hooks.run_daemon)(daemon_args(daemon.args, host_option));
     }
     if let Command::Demo(demo) = skep.command {
         return (hooks.run_demo)(demo.name.as_deref().unwrap_or(DEMO_NAME), demo.clean);
     }
-    match execute(skep, &hooks) {
+    match execute(skep.command, host_option, &hooks) {
         Ok(()) => ExitCode::SUCCESS,
         Err(CliError::Status(status)) => ExitCode::from(status),
         Err(error) => fail(&error),
@@ -157,16 +162,26 @@ fn daemon_args(args: Vec<String>, host_option: Option<String>) -> Vec<String> {
     }
 }
 
-fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
-    join_file::expand(&mut skep.command)?;
-    let host_option = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
+fn execute(
+    mut command: Command,
+    host_option: Option<String>,
+    hooks: &Hooks,
+) -> Result<(), CliError> {
+    join_file::expand(&mut command)?;
     let host = match host_option.filter(|host| !host.is_empty()) {
         Some(host) => host,
-        None => swarm::default_host(&skep.command)?,
+        None => swarm::default_host(&command)?,
     };
     let mut context = Context::new(&host)?;
-    let ctx = &mut context;
-    let result = match skep.command {
+    let result = dispatch(command, &mut context, hooks);
+    // What a failed command printed is shown before its error.
+    let flushed = context.flush();
+    context.client.close();
+    result.and(flushed)
+}
+
+fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+    match command {
         Command::Ca(ca)
         | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Ca(ca) }) => {
             swarm::ca(&ca, ctx)
@@ -186,6 +201,9 @@ fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
         Command::System(args::system::System {
             command: args::system::SystemCommand::Shutdown(shutdown),
         }) => system::shutdown(&shutdown, ctx, hooks),
+        Command::System(args::system::System {
+            command: args::system::SystemCommand::DialStdio(_),
+        }) => dial_stdio::run(ctx),
         Command::Init(init)
         | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Init(init) }) => {
             swarm::init(init, ctx, hooks)
@@ -227,10 +245,7 @@ fn execute(mut skep: Skep, hooks: &Hooks) -> Result<(), CliError> {
         Command::Upgrade(upgrade) => host::upgrade(&upgrade, ctx, hooks),
         Command::Version(version) => system::version(&version, ctx),
         Command::Volume(volume) => volume::run(volume.command, ctx),
-    };
-    // What a failed command printed is shown before its error.
-    let flushed = context.flush();
-    result.and(flushed)
+    }
 }
 
 /// Prints help or a usage error in Docker's layout and returns Docker's exit code.

@@ -21,6 +21,7 @@ mod cluster;
 mod crash_recovery;
 mod daemon_info;
 mod demo;
+mod dial_stdio;
 mod disk;
 mod edge_cases;
 mod flags;

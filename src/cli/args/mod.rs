@@ -29,7 +29,8 @@ use argh::{ArgsInfo, FromArgs};
 /// Docker swarm mode in one small static binary
 #[derive(Debug, FromArgs, ArgsInfo)]
 pub struct Skep {
-    /// daemon socket to connect to (default "unix:///run/skep/skep.sock")
+    /// daemon to connect to, unix:///PATH or ssh://[USER@]HOST[:PORT] (default
+    /// "unix:///run/skep/skep.sock")
     #[argh(option, arg_name = "string", short = 'H')]
     pub host: Option<String>,
     #[argh(subcommand)]

@@ -37,9 +37,15 @@ pub struct System {
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum SystemCommand {
+    DialStdio(DialStdio),
     Info(Info),
     Shutdown(Shutdown),
 }
+
+/// Connect standard input and output to the daemon's socket (used by ssh:// hosts)
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "dial-stdio")]
+pub struct DialStdio {}
 
 /// Stop this node's containers and reschedule their tasks before the host shuts down
 #[derive(Debug, FromArgs, ArgsInfo)]

@@ -24,7 +24,7 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
     ("node", &["remove"]),
     ("image", &["build", "history", "import", "push", "save", "tag"]),
     ("volume", &["update"]),
-    ("system", &["df", "dial-stdio", "events", "prune"]),
+    ("system", &["df", "events", "prune"]),
 ];
 
 /// Unsupported flags, keyed by a suffix of the command path.

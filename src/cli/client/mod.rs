@@ -1,4 +1,5 @@
-//! A small blocking HTTP/1.1 client over the daemon's unix socket: one connection per request.
+//! A small blocking HTTP/1.1 client over the daemon's unix socket or ssh: one connection per
+//! request.
 //!
 //! Not a general client: no redirects, keep-alive or TLS. Buffered responses are bounded by
 //! [`BODY_BYTES_MAX`] and [`RESPONSE_TIMEOUT_SECS`]; streams have no timeout.
@@ -6,11 +7,14 @@
 mod http;
 pub(crate) mod nodes;
 pub mod query;
+mod ssh;
+mod ssh_target;
 
 use std::fmt;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -18,11 +22,16 @@ use serde::de::DeserializeOwned;
 use ureq_proto::http::Request;
 
 pub use self::http::Body;
+use self::ssh::Ssh;
+use self::ssh_target::SshTarget;
 use super::error::CliError;
 use crate::model::engine::ErrorBody;
 
 /// The Engine API version that the client requests.
 pub(crate) const API_VERSION: &str = "1.51";
+
+/// The prefix of a host on another machine.
+pub(crate) const SSH_SCHEME: &str = "ssh://";
 
 /// Maximum size of a buffered response body.
 const BODY_BYTES_MAX: u64 = 64 << 20;
@@ -34,11 +43,31 @@ const RESPONSE_TIMEOUT_SECS: u64 = 300;
 #[derive(Clone)]
 pub struct Client {
     host: String,
-    path: PathBuf,
+    transport: Transport,
     /// The value of the `X-Registry-Auth` header.
     registry_auth: Option<String>,
     /// The path prefix that forwards requests to another node; empty for the daemon's own node.
     node_prefix: String,
+}
+
+/// How a client reaches its daemon.
+#[derive(Clone)]
+enum Transport {
+    Unix(PathBuf),
+    Ssh(Arc<Ssh>),
+}
+
+impl Transport {
+    fn parse(host: &str) -> Result<Self, CliError> {
+        match (host.strip_prefix("unix://"), host.strip_prefix(SSH_SCHEME)) {
+            (Some(path), _) if path.starts_with('/') => Ok(Self::Unix(PathBuf::from(path))),
+            (_, Some(text)) => {
+                let target = SshTarget::parse(text).map_err(CliError::BadSshHost)?;
+                Ok(Self::Ssh(Arc::new(Ssh::new(host, target))))
+            }
+            _ => Err(CliError::BadHost(host.to_owned())),
+        }
+    }
 }
 
 impl fmt::Debug for Client {
@@ -79,16 +108,25 @@ impl fmt::Debug for Payload<'_> {
 }
 
 impl Client {
-    /// For a host in Docker's form, `unix:///run/skep/skep.sock`.
+    /// For a host in Docker's form, `unix:///run/skep/skep.sock` or `ssh://pi@node`.
     pub(crate) fn new(host: &str) -> Result<Self, CliError> {
-        match host.strip_prefix("unix://") {
-            Some(path) if path.starts_with('/') => Ok(Self {
-                host: host.to_owned(),
-                path: PathBuf::from(path),
-                registry_auth: None,
-                node_prefix: String::new(),
-            }),
-            _ => Err(CliError::BadHost(host.to_owned())),
+        Ok(Self {
+            host: host.to_owned(),
+            transport: Transport::parse(host)?,
+            registry_auth: None,
+            node_prefix: String::new(),
+        })
+    }
+
+    /// Whether the daemon runs on another machine, with other files than this one.
+    pub(crate) const fn is_remote(&self) -> bool {
+        matches!(self.transport, Transport::Ssh(_))
+    }
+
+    /// Closes the ssh connections that this client and its clones share.
+    pub(crate) fn close(&self) {
+        if let Transport::Ssh(ssh) = &self.transport {
+            ssh.close();
         }
     }
 
@@ -195,8 +233,13 @@ impl Client {
         format!("/v{API_VERSION}{}{path}", self.node_prefix)
     }
 
-    fn connect(&self) -> Result<UnixStream, CliError> {
-        UnixStream::connect(&self.path).map_err(|source| match source.kind() {
+    /// Opens a raw connection to the daemon.
+    pub(crate) fn connect(&self) -> Result<UnixStream, CliError> {
+        let path = match &self.transport {
+            Transport::Unix(path) => path,
+            Transport::Ssh(ssh) => return ssh.connect(),
+        };
+        UnixStream::connect(path).map_err(|source| match source.kind() {
             io::ErrorKind::PermissionDenied => CliError::Permission { host: self.host.clone() },
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
                 CliError::NotRunning { host: self.host.clone() }

@@ -35,6 +35,7 @@ pub(crate) static PAGES: &[Page] = &[
     page!("storage"),
     page!("networking"),
     page!("monitoring"),
+    page!("api-access"),
     page!("security"),
     page!("troubleshooting"),
     page!("docker"),

@@ -1,5 +1,6 @@
 //! The commands, one module for each Docker command group. `service` and `stack` are one level up.
 
+pub(crate) mod dial_stdio;
 pub mod exec;
 pub mod host;
 pub mod image;

@@ -44,7 +44,11 @@ impl Plan {
         let mut diagnostics = Diagnostics::default();
         let networks = resources::plan_networks(&stack, &cluster, &mut diagnostics);
         resources::check_external_volumes(&ctx.client, &stack, &cluster, &mut diagnostics)?;
-        resources::check_bind_sources(&stack, &cluster, &mut diagnostics);
+        if ctx.client.is_remote() {
+            resources::reject_relative_binds(&stack, &mut diagnostics);
+        } else {
+            resources::check_bind_sources(&stack, &cluster, &mut diagnostics);
+        }
         let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
         let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
         let in_file: BTreeSet<String> =

@@ -95,6 +95,20 @@ fn compare(network: &Network, existing: &NetworkResource, diagnostics: &mut Diag
     }
 }
 
+/// Over ssh, a relative bind names a file of the client. The node would mount an empty directory.
+pub(super) fn reject_relative_binds(stack: &Stack, diagnostics: &mut Diagnostics) {
+    for service in &stack.services {
+        for path in &service.local_paths {
+            let message = format!(
+                "{} is on this machine, and the swarm is reached over ssh: use a config, a volume \
+                 or an absolute path on the node, or deploy on the node",
+                path.display()
+            );
+            service.origin.error(diagnostics, message);
+        }
+    }
+}
+
 /// Reports bind sources that this node lacks, if no node will create them or if the new directory
 /// would replace one with data, as when a stack is deployed from another copy of its files.
 pub(super) fn check_bind_sources(stack: &Stack, cluster: &Cluster, diagnostics: &mut Diagnostics) {

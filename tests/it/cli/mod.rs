@@ -126,7 +126,7 @@ fn missing_daemon_error_has_a_hint() {
     check(
         &["--host=tcp://10.0.0.1:2375", "service", "ls"],
         &expect![[r#"
-            [stderr] unable to parse docker host `tcp://10.0.0.1:2375`: only unix:///PATH is supported
+            [stderr] unable to parse docker host `tcp://10.0.0.1:2375`: use unix:///PATH or ssh://[USER@]HOST[:PORT]
             [rc=1]
         "#]],
     );
