@@ -35,6 +35,7 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 
+use crate::base::api_access::READ_ONLY_SOCKET;
 use crate::daemon::options::PEER_SOCKET;
 use access::Access;
 use engine::Engine;
@@ -44,9 +45,6 @@ use front::{Clients, Limits};
 
 /// The group whose members may use the public socket, where it exists.
 pub(crate) const SOCKET_GROUP: &str = "skep";
-
-/// The socket that serves the read-only API, in the directory of the internal socket.
-pub(crate) const READ_ONLY_SOCKET: &str = "ro.sock";
 
 /// Socket paths and client limits.
 #[derive(Clone, Debug)]

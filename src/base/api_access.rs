@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+/// The socket in the exec root on which the daemon serves the read-only API.
+pub(crate) const READ_ONLY_SOCKET: &str = "ro.sock";
+
 /// What a mounted API socket permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ApiAccess {

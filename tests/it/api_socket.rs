@@ -7,7 +7,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::node::{CommandOutput, Node, SKEP, WAIT_TIMEOUT, quoted_skep};
@@ -35,7 +35,8 @@ impl PrivateNode {
         BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
         assert_eq!(line, "ready\n");
         node.program = node.dir.join("enter");
-        let enter = format!("exec nsenter -t {} --mount {} \"$@\"", holder.id(), quoted_skep());
+        let enter =
+            format!("exec nsenter -t {} --mount {} \"$@\" $FLAGS", holder.id(), quoted_skep());
         fs::write(&node.program, format!("#!/bin/sh\n{enter}\n")).unwrap();
         fs::set_permissions(&node.program, fs::Permissions::from_mode(0o755)).unwrap();
         node.start_daemon();
@@ -93,7 +94,7 @@ fn bind(source: &str, target: &str) -> String {
     format!("type=bind,src={source},dst={target}")
 }
 
-fn send_ping(socket: &PathBuf) -> UnixStream {
+fn send_ping(socket: impl AsRef<Path>) -> UnixStream {
     let mut stream = UnixStream::connect(socket).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(b"GET /_ping HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
@@ -111,10 +112,15 @@ fn mounted_sockets_outlive_the_daemon() {
     let mut host = PrivateNode::start();
     let docker = format!("{},ro,bind-create-src", bind(DOCKER_SOCKET, DOCKER_SOCKET));
     let own = bind(host.node.socket().to_str().unwrap(), "/own.sock");
-    host.create("client", &[&docker, &own]);
+    let read_only = bind("/var/run/docker-readonly.sock", "/ro.sock");
+    host.create("client", &[&docker, &own, &read_only]);
     let task = host.task("client");
     host.assert_reaches_skep("client", &[]);
     assert!(!host.path("/run/docker.sock").exists(), "the source is never created");
+
+    host.assert_reaches_skep("client", &["-H", "unix:///ro.sock"]);
+    let refused = host.skep_in("client", &["-H", "unix:///ro.sock", "service", "rm", "client"]);
+    assert!(refused.code == 1 && refused.err.contains("read-only socket"), "{refused:?}");
 
     // `cat` exits only if the half-close reaches it, and its output exceeds the socket buffers.
     let input = "0123456789abcde\n".repeat(1 << 16);
@@ -122,13 +128,25 @@ fn mounted_sockets_outlive_the_daemon() {
     let output = host.node.skep_with_input(&nested, input.as_bytes());
     assert!(output.out == input, "{} bytes, {}", output.out.len(), output.err);
 
-    let sockets = [DOCKER_SOCKET, "/own.sock"].map(|path| host.container_path("client", path));
+    let sockets =
+        [DOCKER_SOCKET, "/own.sock", "/ro.sock"].map(|path| host.container_path("client", path));
     for stop in [Node::kill_daemon, |node: &mut Node| _ = node.stop_daemon()] {
         stop(&mut host.node);
         let waiting = sockets.each_ref().map(send_ping);
         host.node.start_daemon();
         waiting.into_iter().for_each(assert_pong);
     }
+    host.node.kill_daemon();
+    let flags = format!("--host unix://{}/moved.sock", host.node.dir.display());
+    host.node.spawn_daemon(&[("FLAGS", &flags)]);
+    assert_pong(send_ping(&sockets[0]));
+    host.node.kill_daemon();
+    host.node.start_daemon();
+
+    let held: Vec<_> = (0..200).map(|_| UnixStream::connect(&sockets[0]).unwrap()).collect();
+    let response = std::io::read_to_string(UnixStream::connect(&sockets[0]).unwrap()).unwrap();
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains("200 open"), "{response}");
+    drop(held);
     assert_eq!(host.task("client"), task);
     host.assert_reaches_skep("client", &["-H", "unix:///own.sock"]);
 }

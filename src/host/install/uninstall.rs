@@ -26,7 +26,7 @@ const LOCK: &str = "lock";
 
 /// The entries of a data root and of an exec root.
 const DATA_ROOT_ENTRIES: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
-const EXEC_ROOT_ENTRIES: [&str; 19] = [
+const EXEC_ROOT_ENTRIES: [&str; 21] = [
     "api.link",
     "api.sock",
     "boot-id",
@@ -36,10 +36,12 @@ const EXEC_ROOT_ENTRIES: [&str; 19] = [
     "lock",
     "net",
     "netns",
+    "peer.sock",
     "proxy.lock",
     "proxy.log",
     "proxy.log.1",
     "proxy.sock",
+    "ro.sock",
     "runc",
     "secrets",
     "services",

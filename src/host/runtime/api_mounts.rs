@@ -13,14 +13,11 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, soc
 use super::RuntimeConfig;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::mounts::BindMount;
-use crate::base::api_access::ApiAccess;
+use crate::base::api_access::{ApiAccess, READ_ONLY_SOCKET};
 
 /// A symbolic link in the exec root to the daemon's socket. Shims connect through it, so that they
 /// find a daemon that was restarted with another `--host`.
 const API_LINK: &str = "api.link";
-
-/// The daemon's read-only socket in the exec root.
-const READ_ONLY_SOCKET: &str = "ro.sock";
 
 /// Symbolic links that are followed from a bind source. A longer chain is an ordinary bind mount.
 const LINKS_MAX: usize = 8;
