@@ -21,6 +21,7 @@ macro_rules! io_shell {
 
 io_shell! {
     api,
+    archive,
     #[allow(clippy::print_stdout, clippy::print_stderr, reason = "the CLI prints its output")]
     cli,
     daemon,

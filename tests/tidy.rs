@@ -23,14 +23,15 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("model", &["base"]),
     ("compose", &["base", "model"]),
     ("logic", &["base", "model"]),
-    ("host", &["base", "model"]),
+    ("archive", &["base"]),
+    ("host", &["base", "model", "archive"]),
     ("proxy", &["base", "model", "logic", "host"]),
     ("shim", &["base"]),
     ("hello", &["base"]),
     ("daemon", &["base", "model", "logic", "host"]),
     ("demo", &["base", "host"]),
-    ("api", &["base", "model", "daemon"]),
-    ("cli", &["base", "model", "compose"]),
+    ("api", &["base", "model", "archive", "daemon"]),
+    ("cli", &["base", "model", "compose", "archive"]),
 ];
 
 /// The modules of `daemon`. Each may use only those after it, so they form no import cycle.

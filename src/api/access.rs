@@ -62,7 +62,9 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::ClusterVolumes
         | Route::NotFound => Access::ReadOnly,
 
-        Route::ContainerStart(_)
+        Route::ArchiveGet(_)
+        | Route::ArchivePut(_)
+        | Route::ContainerStart(_)
         | Route::ContainerStop(_)
         | Route::ContainerRestart(_)
         | Route::ContainerKill(_) => Access::Peer,

@@ -23,7 +23,9 @@ pub enum Reply {
     Stream {
         /// `Content-Type`.
         content_type: &'static str,
-        /// Writes the body. An error means that the client disconnected.
+        /// Headers besides the common ones.
+        headers: Vec<(&'static str, String)>,
+        /// Writes the body. After an error, the client sees it as truncated.
         write: WriteBody,
     },
 }
@@ -70,7 +72,7 @@ impl Reply {
     pub(crate) fn json_lines(
         write: impl FnOnce(&mut StreamWriter) -> io::Result<()> + Send + 'static,
     ) -> Self {
-        Self::Stream { content_type: JSON, write: Box::new(write) }
+        Self::Stream { content_type: JSON, headers: Vec::new(), write: Box::new(write) }
     }
 }
 
@@ -146,9 +148,13 @@ impl StreamWriter {
     pub(crate) fn start(
         mut inner: Box<dyn Write + Send>,
         content_type: &str,
+        headers: &[(&str, String)],
         chunked: bool,
     ) -> io::Result<Self> {
         let mut head = stream_head(200, content_type);
+        for (name, value) in headers {
+            head.extend([name, ": ", value.as_str(), "\r\n"]);
+        }
         if chunked {
             head.push_str("Transfer-Encoding: chunked\r\n");
         }

@@ -91,6 +91,10 @@ pub(crate) enum Route<'a> {
     ContainerTop(&'a str),
     /// `GET /skep/usage`, which Docker does not have
     Usage,
+    /// `GET` or `HEAD /containers/{name}/archive`
+    ArchiveGet(&'a str),
+    /// `PUT /containers/{name}/archive`
+    ArchivePut(&'a str),
     /// `POST /containers/{name}/exec`
     ExecCreate(&'a str),
     /// `GET /exec/{id}/json`
@@ -288,6 +292,8 @@ fn container<'a>(method: &str, rest: &'a str) -> Option<Route<'a>> {
         ("GET", "logs") => Route::ContainerLogs(name),
         ("GET", "stats") => Route::ContainerStats(name),
         ("GET", "top") => Route::ContainerTop(name),
+        ("GET" | "HEAD", "archive") => Route::ArchiveGet(name),
+        ("PUT", "archive") => Route::ArchivePut(name),
         ("POST", "exec") => Route::ExecCreate(name),
         ("POST", "start") => Route::ContainerStart(name),
         ("POST", "stop") => Route::ContainerStop(name),

@@ -188,8 +188,9 @@ fn send(request: Request, reply: Reply, chunked: bool) -> io::Result<()> {
             }
             request.respond(response)
         }
-        Reply::Stream { content_type, write } => {
-            let mut writer = StreamWriter::start(request.into_writer(), content_type, chunked)?;
+        Reply::Stream { content_type, headers, write } => {
+            let out = request.into_writer();
+            let mut writer = StreamWriter::start(out, content_type, &headers, chunked)?;
             write(&mut writer)?;
             writer.finish()
         }

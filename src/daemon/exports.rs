@@ -7,6 +7,7 @@ pub use crate::host::images::{
 };
 pub(crate) use crate::host::os::clock::wall as wall_clock;
 pub(crate) use crate::host::runtime::check_task_spec;
+pub(crate) use crate::host::runtime::container_fs::{ContainerFs, ReadOnly};
 pub(crate) use crate::host::runtime::signals::parse as parse_signal;
 pub use crate::host::runtime::volume::Volume;
 pub use crate::host::runtime::{Runtime, RuntimeError};

@@ -10,6 +10,7 @@
 )]
 
 mod api;
+mod archive;
 mod api_socket;
 mod attached_update;
 mod autolock;

@@ -187,6 +187,7 @@ fn stream(api: &Arc<Api>, request: &ApiRequest<'_>, target: LogTarget, options: 
     let (api, disconnected) = (Arc::clone(api), api.clients.disconnected(request.connection));
     Reply::Stream {
         content_type,
+        headers: Vec::new(),
         write: Box::new(move |out| {
             let mut logs = LogStream {
                 engine: api.engine.as_ref(),

@@ -1,5 +1,6 @@
 //! Dispatches requests to handlers, with one module per resource.
 
+mod archive;
 mod cluster_volume;
 pub(super) mod container;
 mod events;
@@ -79,6 +80,8 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ContainerStats(name) => stats::get(api, name, request),
         Route::ContainerTop(name) => top::get(engine, name, request),
         Route::Usage => usage::get(engine, request),
+        Route::ArchiveGet(name) => archive::get(engine, name, request),
+        Route::ArchivePut(name) => archive::put(engine, name, request),
         Route::ExecCreate(name) => exec::create(api, name, request),
         Route::Exec(id) => exec::inspect(api, id),
         Route::ExecResize(id) => exec::resize(api, id, request),

@@ -59,6 +59,7 @@ pub struct CommandContext {
 /// Command aliases: the group, the alias, and the path below that group that it expands to.
 pub(crate) const ALIASES: &[(&str, &str, &[&str])] = &[
     ("", "ps", &["container", "ls"]),
+    ("", "cp", &["container", "cp"]),
     ("", "logs", &["container", "logs"]),
     ("", "kill", &["container", "kill"]),
     ("", "restart", &["container", "restart"]),

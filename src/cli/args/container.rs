@@ -18,6 +18,7 @@ pub struct Container {
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum ContainerCommand {
+    Cp(super::cp::Cp),
     Inspect(Inspect),
     Kill(Kill),
     Logs(Logs),

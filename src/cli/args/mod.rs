@@ -6,6 +6,7 @@
 
 pub mod argv;
 pub mod container;
+pub mod cp;
 pub mod create;
 pub mod exec;
 pub mod help;

@@ -7,7 +7,7 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
     (
         "",
         &[
-            "attach", "build", "builder", "buildx", "commit", "compose", "context", "cp", "create",
+            "attach", "build", "builder", "buildx", "commit", "compose", "context", "create",
             "diff", "events", "export", "history", "import", "manifest", "pause", "plugin", "port",
             "push", "rename", "rm", "run", "save", "search", "start", "tag", "trust", "unpause",
             "wait", "demote", "promote",

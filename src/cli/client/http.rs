@@ -8,6 +8,7 @@ use ureq_proto::BodyMode;
 use ureq_proto::client::state::{RecvBody, RecvResponse};
 use ureq_proto::client::{Call, RecvResponseResult, SendRequestResult};
 use ureq_proto::http::request::Builder;
+use ureq_proto::http::response::Parts;
 
 use super::{Payload, Response};
 use crate::cli::CliError;
@@ -45,7 +46,9 @@ pub(super) fn exchange(
     }?;
     // The daemon may reject a request before it has read the whole body.
     match (receive(socket, &request, call), written) {
-        (Ok((status, body)), _) => Ok(Response { status, body, request }),
+        (Ok((head, body)), _) => {
+            Ok(Response { status: head.status.as_u16(), headers: head.headers, body, request })
+        }
         (Err(_), Err(source)) => Err(CliError::Connection { request, source }),
         (Err(error), Ok(())) => Err(error),
     }
@@ -94,25 +97,25 @@ fn send(
     Ok((call.ok_or_else(|| invalid("the request is incomplete".to_owned()))?, written))
 }
 
-/// Reads the response head. Returns the status and the unread body.
+/// Reads the response head. Returns it with the unread body.
 fn receive<R: Read>(
     reader: R,
     request: &str,
     mut call: Call<RecvResponse>,
-) -> Result<(u16, Body<R>), CliError> {
+) -> Result<(Parts, Body<R>), CliError> {
     let bad_response = |reason: &str| CliError::BadResponse {
         request: request.to_owned(),
         reason: reason.to_owned(),
     };
     let connection_error = |source| CliError::Connection { request: request.to_owned(), source };
     let mut body = Body { reader, input: Vec::new(), framing: Framing::UntilClose };
-    let status = loop {
+    let head = loop {
         let (consumed, head) = call.try_response(&body.input, false).map_err(|error| {
             bad_response(error.to_string().trim_start_matches("http parse fail: "))
         })?;
         body.input.drain(..consumed);
         match head {
-            Some(head) => break head.status().as_u16(),
+            Some(head) => break head.into_parts().0,
             // Skip an interim response, such as `100 Continue`.
             None if consumed > 0 => {}
             None if body.input.len() > HEAD_BYTES_MAX => {
@@ -130,10 +133,10 @@ fn receive<R: Read>(
             _ => Framing::Delimited(Box::new(call)),
         },
         // After `101 Switching Protocols` the connection carries raw bytes.
-        _ if status == 101 => Framing::UntilClose,
+        _ if head.status == 101 => Framing::UntilClose,
         _ => Framing::Empty,
     };
-    Ok((status, body))
+    Ok((head, body))
 }
 
 /// A response body. Each read returns as soon as any data has arrived.

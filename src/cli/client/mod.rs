@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use ureq_proto::http::Request;
+use ureq_proto::http::{HeaderMap, Request};
 
 pub use self::http::Body;
 use self::ssh::Ssh;
@@ -93,6 +93,7 @@ pub enum Payload<'a> {
 #[derive(Debug)]
 pub struct Response {
     pub status: u16,
+    pub headers: HeaderMap,
     pub body: Body<UnixStream>,
     request: String,
 }

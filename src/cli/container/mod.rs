@@ -1,5 +1,6 @@
 //! `container …`. The daemon forwards a request for a container to the container's node.
 
+mod cp;
 mod ls;
 mod stats;
 mod top;
@@ -16,6 +17,7 @@ use crate::model::engine::container::ContainerInspect;
 
 pub(super) fn run(command: ContainerCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
+        ContainerCommand::Cp(args) => cp::run(&args, ctx),
         ContainerCommand::Inspect(args) => inspect(&args, ctx),
         ContainerCommand::Kill(args) => {
             post_each(&args.containers, &format!("kill?{}", query(args.signal, None)), ctx)

@@ -13,6 +13,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct UploadProgress<R, W> {
     reader: R,
     screen: W,
+    label: &'static str,
     sent: u64,
     /// Total size, if known.
     total: Option<u64>,
@@ -23,15 +24,26 @@ pub(crate) struct UploadProgress<R, W> {
 impl<R: Read, W: Write> UploadProgress<R, W> {
     /// An upload that finishes within one redraw interval draws nothing.
     pub(crate) fn new(reader: R, screen: W, total: Option<u64>) -> Self {
-        Self { reader, screen, sent: 0, total, last_draw: Instant::now(), is_drawn: false }
+        let (label, last_draw) = ("Sending", Instant::now());
+        Self { reader, screen, label, sent: 0, total, last_draw, is_drawn: false }
+    }
+
+    /// Replaces the word before the byte count.
+    pub(crate) fn labelled(self, label: &'static str) -> Self {
+        Self { label, ..self }
+    }
+
+    /// The bytes read so far.
+    pub(crate) const fn transferred(&self) -> u64 {
+        self.sent
     }
 
     fn draw(&mut self) -> io::Result<()> {
         self.is_drawn = true;
-        let sent = human_size(self.sent);
+        let (label, sent) = (self.label, human_size(self.sent));
         match self.total.filter(|total| *total >= self.sent) {
-            Some(total) => write!(self.screen, "\r\x1b[2KSending {sent}/{}", human_size(total))?,
-            None => write!(self.screen, "\r\x1b[2KSending {sent}")?,
+            Some(total) => write!(self.screen, "\r\x1b[2K{label} {sent}/{}", human_size(total))?,
+            None => write!(self.screen, "\r\x1b[2K{label} {sent}")?,
         }
         self.screen.flush()
     }

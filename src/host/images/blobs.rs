@@ -9,10 +9,9 @@ use log::warn;
 use ring::digest::{Context, SHA256};
 
 use super::decode::{HashingReader, digest_of, finish};
-use super::error::{ImageError, Result};
+use super::error::{ImageError, Result, read_failed};
 use super::limits::SpaceGuard;
 use super::store::{Inner, TempPath};
-use super::tar_stream::read_failed;
 use crate::model::image::digest::Digest;
 
 /// Bytes copied at a time.

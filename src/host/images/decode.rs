@@ -1,92 +1,10 @@
-//! Decompression and hashing of streams. The compression is detected from magic bytes, never from
-//! the manifest's media type.
+//! SHA-256 digests of streams and byte strings.
 
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{self, Read};
 
-use flate2::read::MultiGzDecoder;
 use ring::digest::{Context, SHA256};
-use zstd_safe::{DCtx, DParameter, InBuffer, OutBuffer};
 
 use crate::model::image::digest::Digest;
-
-/// The largest window a zstd stream may ask for: 32 MiB.
-const ZSTD_WINDOW_LOG_MAX: u32 = 25;
-
-const MAGIC_BYTES: usize = 6;
-const BUFFER_BYTES: usize = 32 * 1024;
-
-/// Decompresses a gzip or zstd stream; passes an uncompressed one through.
-pub(super) fn decompress<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut magic = Vec::with_capacity(MAGIC_BYTES);
-    stream.by_ref().take(MAGIC_BYTES as u64).read_to_end(&mut magic)?;
-    let unsupported = |name: &str| {
-        let text = format!("{name} compression is not supported: use gzip, zstd or none");
-        Err(io::Error::new(io::ErrorKind::InvalidData, text))
-    };
-    if magic.starts_with(b"\xfd7zXZ\0") {
-        return unsupported("xz");
-    }
-    if magic.starts_with(b"BZh") {
-        return unsupported("bzip2");
-    }
-    let is_gzip = magic.starts_with(b"\x1f\x8b");
-    let is_zstd = magic.starts_with(b"\x28\xb5\x2f\xfd");
-    let rewound = Cursor::new(magic).chain(stream);
-    if is_gzip {
-        let buffered = BufReader::with_capacity(BUFFER_BYTES, rewound);
-        return Ok(Box::new(MultiGzDecoder::new(buffered)));
-    }
-    if is_zstd {
-        return Ok(Box::new(Zstd::new(BufReader::with_capacity(BUFFER_BYTES, rewound))?));
-    }
-    Ok(Box::new(rewound))
-}
-
-/// A zstd decoder that handles concatenated frames (RFC 8878).
-struct Zstd<R> {
-    source: R,
-    context: DCtx<'static>,
-    /// The decoder is at a frame boundary.
-    at_frame_boundary: bool,
-}
-
-impl<R: BufRead> Zstd<R> {
-    fn new(source: R) -> io::Result<Self> {
-        let mut context = DCtx::create();
-        context.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG_MAX)).map_err(zstd_error)?;
-        Ok(Self { source, context, at_frame_boundary: true })
-    }
-}
-
-impl<R: BufRead> Read for Zstd<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut output = OutBuffer::around(buffer);
-        while output.pos() < output.capacity() {
-            let bytes = self.source.fill_buf()?;
-            if bytes.is_empty() && self.at_frame_boundary {
-                break;
-            }
-            let mut input = InBuffer::around(bytes);
-            let remaining =
-                self.context.decompress_stream(&mut output, &mut input).map_err(zstd_error)?;
-            let (consumed, at_eof) = (input.pos(), bytes.is_empty());
-            self.source.consume(consumed);
-            self.at_frame_boundary = remaining == 0;
-            if output.pos() > 0 {
-                break;
-            }
-            if at_eof {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-        }
-        Ok(output.pos())
-    }
-}
-
-fn zstd_error(code: usize) -> io::Error {
-    let text = format!("the zstd stream cannot be read: {}", zstd_safe::get_error_name(code));
-    io::Error::new(io::ErrorKind::InvalidData, text)
-}
 
 /// A reader that hashes and counts the bytes read through it.
 pub(super) struct HashingReader<R> {
@@ -131,41 +49,7 @@ pub(super) fn finish(context: Context) -> Digest {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
     use super::*;
-
-    fn read(bytes: &[u8]) -> io::Result<Vec<u8>> {
-        let mut out = Vec::new();
-        decompress(bytes)?.read_to_end(&mut out)?;
-        Ok(out)
-    }
-
-    fn gzip(bytes: &[u8]) -> Vec<u8> {
-        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        encoder.write_all(bytes).unwrap();
-        encoder.finish().unwrap()
-    }
-
-    #[test]
-    fn compression_is_detected_from_magic_bytes() {
-        let text = b"the quick brown fox".repeat(1_000);
-        assert_eq!(read(&text).unwrap(), text);
-        assert_eq!(read(&gzip(&text)).unwrap(), text);
-        let twice = [gzip(&text), gzip(b"more")].concat();
-        assert_eq!(read(&twice).unwrap(), [&text[..], b"more"].concat());
-        let mut compressed = Vec::with_capacity(zstd_safe::compress_bound(text.len()));
-        zstd_safe::compress(&mut compressed, &text, 3).unwrap();
-        assert_eq!(read(&compressed).unwrap(), text);
-        assert_eq!(read(&compressed.repeat(3)).unwrap(), text.repeat(3), "concatenated frames");
-        assert!(
-            read(&compressed[..compressed.len() - 1]).is_err(),
-            "a truncated zstd stream is an error"
-        );
-        assert_eq!(read(b"").unwrap(), b"");
-        assert!(read(b"\xfd7zXZ\0rest").unwrap_err().to_string().contains("xz"));
-        assert!(read(&gzip(&text)[..50]).is_err(), "a truncated gzip stream is an error");
-    }
 
     #[test]
     fn digests_are_sha256() {

@@ -6,6 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::archive::ArchiveError;
 use crate::base::error_chain;
 use crate::host::disk::state_file::StateFileError;
 use crate::model::image::digest::Digest;
@@ -209,6 +210,29 @@ impl From<StateFileError> for ImageError {
             other => Self::State(other),
         }
     }
+}
+
+impl From<ArchiveError> for ImageError {
+    fn from(error: ArchiveError) -> Self {
+        match error {
+            ArchiveError::Invalid { location, reason } => Self::Archive { location, reason },
+            ArchiveError::HeaderLimit(limit) => {
+                Self::Limit { what: "an extended tar header".to_owned(), limit, unit: "bytes" }
+            }
+            // The stream reports its own limit errors wrapped in an I/O error.
+            ArchiveError::Read(source) => source
+                .downcast()
+                .unwrap_or_else(|source| Self::Input { what: "the archive".to_owned(), source }),
+            ArchiveError::Refused { .. } | ArchiveError::File { .. } => {
+                Self::archive(b"", error.full_text())
+            }
+        }
+    }
+}
+
+/// Converts an error of an archive's stream, such as corrupt compression or a closed connection.
+pub(super) fn read_failed(source: io::Error) -> ImageError {
+    ArchiveError::from_stream(source).into()
 }
 
 impl ImageError {

@@ -12,12 +12,12 @@ use serde::Deserialize;
 
 use super::blobs::{BlobWriter, Staged};
 use super::decode;
-use super::error::{ImageError, Result};
+use super::error::{ImageError, Result, read_failed};
 use super::manifest::{self, Descriptor, Document, Manifest};
 use super::pull::{PullEvent, check_configuration};
 use super::store::{Claim, ImageStore, Inner, Pins};
-use super::tar_stream::{Kind, TarStream, read_failed};
 use super::unpack::PATH_BYTES_MAX;
+use crate::archive::{Kind, TarStream, decompress};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 
@@ -140,7 +140,7 @@ impl Inner {
     /// Reads the whole archive into `tmp`.
     fn stage(&self, source: impl Read) -> Result<Archive> {
         let limits = self.limits();
-        let decompressed = decode::decompress(source).map_err(read_failed)?;
+        let decompressed = decompress(source).map_err(read_failed)?;
         let mut tar = TarStream::new(decompressed);
         let mut archive = Archive::default();
         let (mut entries, mut bytes, mut names) = (0, 0, 0);

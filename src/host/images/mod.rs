@@ -35,7 +35,6 @@ mod record;
 mod recover;
 mod registry;
 mod store;
-mod tar_stream;
 #[cfg(test)]
 mod tests;
 mod throughput;

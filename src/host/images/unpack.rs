@@ -20,11 +20,11 @@ use nix::sys::stat::{
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, fchownat, linkat, symlinkat, unlinkat, write};
 
-use super::decode::{self, HashingReader};
-use super::error::{ImageError, Result};
+use super::decode::HashingReader;
+use super::error::{ImageError, Result, read_failed};
 use super::limits::{LimitedReader, Limits, SpaceGuard};
-use super::tar_stream::{Entry, Kind, TarStream, read_failed};
 use super::xattr;
+use crate::archive::{Entry, Kind, TarStream, decompress, is_portable_xattr};
 use crate::host::os::tree::remove_tree;
 use crate::model::image::digest::Digest;
 
@@ -54,7 +54,7 @@ pub(super) struct Unpacked {
 
 /// Unpacks the layer that `source` holds (gzip, zstd or plain) into the empty directory `root`.
 pub(super) fn unpack(source: impl Read, root: &Path, limits: &Limits) -> Result<Unpacked> {
-    let plain = decode::decompress(source).map_err(read_failed)?;
+    let plain = decompress(source).map_err(read_failed)?;
     let limited = LimitedReader::new(plain, limits.layer_bytes_max);
     let mut tar = TarStream::new(HashingReader::new(limited));
     let mut layer = LayerWriter::new(root, limits)?;
@@ -393,7 +393,7 @@ impl LayerWriter {
         fchown(fd, owner, group).map_err(|e| self.io(entry, e))?;
         fchmod(fd, Mode::from_bits_truncate(entry.mode)).map_err(|e| self.io(entry, e))?;
         for (name, value) in &entry.xattrs {
-            if !xattr::is_allowed(name) {
+            if !is_portable_xattr(name) {
                 continue;
             }
             match xattr::set(fd, name, value) {

@@ -1,20 +1,10 @@
-//! Extended attributes: the allowlist for layer archives, and an `fsetxattr` wrapper, which nix
-//! lacks.
+//! An `fsetxattr` wrapper, which nix lacks.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::errno::Errno;
 use nix::libc;
-
-/// Allows capabilities, user attributes and ACLs. Rejects `trusted.*` and overlayfs attributes,
-/// which would let a layer redirect lookups into other layers.
-pub(super) fn is_allowed(name: &[u8]) -> bool {
-    name == b"security.capability"
-        || name == b"system.posix_acl_access"
-        || name == b"system.posix_acl_default"
-        || (name.starts_with(b"user.") && !name.starts_with(b"user.overlay."))
-}
 
 /// Sets one attribute of an open file or directory.
 pub(super) fn set(fd: &OwnedFd, name: &[u8], value: &[u8]) -> nix::Result<()> {

@@ -31,6 +31,7 @@ mod api_mounts;
 mod bundle;
 mod caps;
 pub mod cgroup;
+pub(crate) mod container_fs;
 mod copyup;
 pub mod devices;
 mod discovery;

@@ -31,6 +31,11 @@ impl RootDir {
         Ok(Self { fd, path: path.to_owned() })
     }
 
+    /// Wraps the root of a container's mount namespace.
+    pub(super) fn new(fd: OwnedFd) -> Self {
+        Self { fd, path: PathBuf::from("/") }
+    }
+
     /// Opens `path` as the container would, with no way out of the root.
     pub(super) fn open_at(&self, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
         let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS;

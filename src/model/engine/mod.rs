@@ -4,6 +4,7 @@
 //! missing or `null` field gets its default, unknown fields are ignored and keys match
 //! case-insensitively. Durations are nanoseconds and times are RFC 3339, as in Docker.
 
+pub mod archive;
 pub mod container;
 pub mod container_spec;
 mod decode;

@@ -7,17 +7,17 @@
 
 use std::io::{self, Read};
 
-use super::error::{ImageError, Result};
+use super::error::{ArchiveError, Result};
 
 /// Maximum total size of the extended headers (PAX, GNU long names) before one entry, including
 /// their header blocks. Their content is buffered until the entry arrives.
 const EXTENDED_BYTES_MAX: u64 = 1 << 20;
 
-const BLOCK: usize = 512;
+pub(super) const BLOCK: usize = 512;
 
 /// The type of a tar entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Regular,
     HardLink,
     Symlink,
@@ -29,17 +29,17 @@ pub(super) enum Kind {
 
 /// One entry's header, extensions applied.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
-    pub(super) kind: Kind,
-    pub(super) path: Vec<u8>,
-    pub(super) link: Vec<u8>,
-    pub(super) mode: u32,
-    pub(super) uid: u32,
-    pub(super) gid: u32,
-    pub(super) size: u64,
-    pub(super) mtime: (i64, u32),
-    pub(super) device: (u32, u32),
-    pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+pub(crate) struct Entry {
+    pub(crate) kind: Kind,
+    pub(crate) path: Vec<u8>,
+    pub(crate) link: Vec<u8>,
+    pub(crate) mode: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) size: u64,
+    pub(crate) mtime: (i64, u32),
+    pub(crate) device: (u32, u32),
+    pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// Values from the extended headers that precede an entry.
@@ -55,27 +55,27 @@ struct ExtendedHeaders {
 }
 
 /// The stream; reading from it reads the current entry's data.
-pub(super) struct TarStream<R> {
+pub(crate) struct TarStream<R> {
     inner: R,
     remaining: u64,
     padding: u64,
 }
 
 impl<R: Read> TarStream<R> {
-    pub(super) fn new(inner: R) -> Self {
+    pub(crate) fn new(inner: R) -> Self {
         Self { inner, remaining: 0, padding: 0 }
     }
 
     /// Returns the next entry, or `None` at the end of the archive. Skips unread data of the
     /// previous entry.
-    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>> {
+    pub(crate) fn next_entry(&mut self) -> Result<Option<Entry>> {
         let mut extended = ExtendedHeaders::default();
         let mut budget = EXTENDED_BYTES_MAX;
         loop {
             self.skip()?;
             let Some(block) = self.header_block()? else { return Ok(None) };
             let name = header_path(&block);
-            let invalid = |reason: &str| ImageError::archive(&name, reason);
+            let invalid = |reason: &str| ArchiveError::invalid(&name, reason);
             let size = parse_number(&block[124..136])
                 .ok_or_else(|| invalid("its size is not a number"))?;
             match block[156] {
@@ -95,7 +95,7 @@ impl<R: Read> TarStream<R> {
                 b'S' => return Err(invalid("sparse files are not supported")),
                 flag => {
                     let entry = parse_entry(flag, &block, name.clone(), size, extended)
-                        .map_err(|reason| ImageError::archive(&name, reason))?;
+                        .map_err(|reason| ArchiveError::invalid(&name, reason))?;
                     self.set_data(entry.size, &entry.path)?;
                     return Ok(Some(entry));
                 }
@@ -104,15 +104,16 @@ impl<R: Read> TarStream<R> {
     }
 
     /// Reads the rest of the stream, padding included, and gives the inner reader back.
-    pub(super) fn drain(mut self) -> Result<R> {
+    pub(crate) fn drain(mut self) -> Result<R> {
         self.remaining = 0;
-        io::copy(&mut self.inner, &mut io::sink()).map_err(read_failed)?;
+        io::copy(&mut self.inner, &mut io::sink()).map_err(ArchiveError::from_stream)?;
         Ok(self.inner)
     }
 
     fn set_data(&mut self, size: u64, name: &[u8]) -> Result<()> {
         let padded = size.checked_next_multiple_of(BLOCK as u64);
-        let padded = padded.ok_or_else(|| ImageError::archive(name, "its size is out of range"))?;
+        let padded =
+            padded.ok_or_else(|| ArchiveError::invalid(name, "its size is out of range"))?;
         self.remaining = size;
         self.padding = padded - size;
         Ok(())
@@ -123,10 +124,10 @@ impl<R: Read> TarStream<R> {
         let (remaining, padding) = (self.remaining, self.padding);
         (self.remaining, self.padding) = (0, 0);
         let mut discard = |bytes| io::copy(&mut self.inner.by_ref().take(bytes), &mut io::sink());
-        if discard(remaining).map_err(read_failed)? != remaining {
-            return Err(ImageError::archive(b"", "it ends in the middle of an entry"));
+        if discard(remaining).map_err(ArchiveError::from_stream)? != remaining {
+            return Err(ArchiveError::invalid(b"", "it ends in the middle of an entry"));
         }
-        discard(padding).map(drop).map_err(read_failed)
+        discard(padding).map(drop).map_err(ArchiveError::from_stream)
     }
 
     /// Reads the next header. Returns `None` at a zero block or at EOF.
@@ -136,17 +137,19 @@ impl<R: Read> TarStream<R> {
         while filled < BLOCK {
             match self.inner.read(&mut block[filled..]) {
                 Ok(0) if filled == 0 => return Ok(None),
-                Ok(0) => return Err(ImageError::archive(b"", "it ends in the middle of a header")),
+                Ok(0) => {
+                    return Err(ArchiveError::invalid(b"", "it ends in the middle of a header"));
+                }
                 Ok(count) => filled += count,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                Err(e) => return Err(read_failed(e)),
+                Err(e) => return Err(ArchiveError::from_stream(e)),
             }
         }
         if block.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
         if !is_checksum_valid(&block) {
-            return Err(ImageError::archive(
+            return Err(ArchiveError::invalid(
                 b"",
                 "a header's checksum is wrong: not a tar archive",
             ));
@@ -157,18 +160,14 @@ impl<R: Read> TarStream<R> {
     /// Reads an extended header's data and subtracts its size from the entry's budget `budget`.
     fn extended_data(&mut self, size: u64, name: &[u8], budget: &mut u64) -> Result<Vec<u8>> {
         let Some(remaining) = budget.checked_sub(size.saturating_add(BLOCK as u64)) else {
-            return Err(ImageError::Limit {
-                what: "an extended tar header".to_owned(),
-                limit: EXTENDED_BYTES_MAX,
-                unit: "bytes",
-            });
+            return Err(ArchiveError::HeaderLimit(EXTENDED_BYTES_MAX));
         };
         *budget = remaining;
         self.set_data(size, name)?;
         let mut data = Vec::new();
-        self.read_to_end(&mut data).map_err(read_failed)?;
+        self.read_to_end(&mut data).map_err(ArchiveError::from_stream)?;
         if data.len() as u64 != size {
-            return Err(ImageError::archive(name, "it ends in the middle of a header"));
+            return Err(ArchiveError::invalid(name, "it ends in the middle of a header"));
         }
         Ok(data)
     }
@@ -183,20 +182,11 @@ impl<R: Read> Read for TarStream<R> {
         }
         let count = self.inner.read(&mut buffer[..max_len])?;
         if count == 0 {
-            let truncated = ImageError::archive(b"", "it ends in the middle of an entry");
+            let truncated = ArchiveError::invalid(b"", "it ends in the middle of an entry");
             return Err(io::Error::other(truncated));
         }
         self.remaining -= count as u64;
         Ok(count)
-    }
-}
-
-/// Converts an error of the underlying stream, such as corrupt compression or a closed connection.
-pub(super) fn read_failed(source: io::Error) -> ImageError {
-    // The stream reports its own limit errors wrapped in an I/O error.
-    match source.downcast::<ImageError>() {
-        Ok(inner) => inner,
-        Err(source) => ImageError::Input { what: "the archive".to_owned(), source },
     }
 }
 
@@ -385,7 +375,7 @@ mod tests {
         let mut tar = TarStream::new(bytes);
         let mut entries = Vec::new();
         while let Some(entry) = tar.next_entry()? {
-            io::copy(&mut tar, &mut io::sink()).map_err(read_failed)?;
+            io::copy(&mut tar, &mut io::sink()).map_err(ArchiveError::from_stream)?;
             entries.push(entry);
         }
         Ok(entries)

@@ -1,0 +1,354 @@
+//! Extracts a tar stream into a directory of a [`Tree`].
+//!
+//! Each file is written under a temporary name and then renamed, so an interrupted stream never
+//! leaves a partial file or damages an existing one. The entries before the failure stay extracted.
+//!
+//! A mount point is never replaced. The kernel would allow that from another mount namespace, and
+//! would detach the mount.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+
+use rustix::fs::{
+    self, AtFlags, CWD, FileType, Mode, OFlags, Timespec, Timestamps, XattrFlags, makedev,
+};
+use rustix::io::Errno;
+
+use super::error::{ArchiveError, Result};
+use super::reader::{Entry, Kind, TarStream};
+use super::tree::{self, DEPTH_MAX, Tree, descriptor_path, is_portable_xattr};
+
+const COPY_BYTES: usize = 64 << 10;
+
+/// Who owns the extracted files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// The user and group in the archive.
+    Archive,
+    /// This user and group.
+    Fixed(u32, u32),
+    /// The calling process. Set-ID bits, capabilities and devices are left out, because they would
+    /// grant its privileges to the archive's author.
+    Caller,
+}
+
+/// Requires every path to start with the component `from`, and replaces that with `to`. An empty
+/// name stands for no component.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Rename<'a> {
+    pub from: &'a [u8],
+    pub to: &'a [u8],
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExtractOptions<'a> {
+    /// The existing destination directory, relative to the tree.
+    pub directory: &'a [u8],
+    pub rename: Rename<'a>,
+    pub owner: Owner,
+    /// Whether a directory may replace a file, and a file a directory with its content.
+    pub may_change_type: bool,
+}
+
+/// Extracts the uncompressed archive `source` and reads it to its end. Returns the number of
+/// devices that [`Owner::Caller`] left out.
+pub(crate) fn extract(source: impl Read, tree: &Tree, options: ExtractOptions<'_>) -> Result<u64> {
+    let random = getrandom::u64().map_err(|e| ArchiveError::file("write to", b".", e))?;
+    let mut extractor = Extractor {
+        tree,
+        options,
+        temporary_name: format!(".skep-{random:016x}").into_bytes(),
+        directories: Vec::new(),
+        buffer: vec![0; COPY_BYTES],
+    };
+    let (mut tar, mut skipped_devices) = (TarStream::new(source), 0);
+    while let Some(entry) = tar.next_entry()? {
+        let is_device = matches!(entry.kind, Kind::CharDevice | Kind::BlockDevice);
+        if is_device && options.owner == Owner::Caller {
+            skipped_devices += 1;
+        } else {
+            extractor.extract(&entry, &mut tar)?;
+        }
+    }
+    extractor.finish_directories(b"")?;
+    tar.drain()?;
+    Ok(skipped_devices)
+}
+
+struct Extractor<'a> {
+    tree: &'a Tree,
+    options: ExtractOptions<'a>,
+    temporary_name: Vec<u8>,
+    /// The extracted directories that contain the current entry, innermost last.
+    directories: Vec<OpenDirectory>,
+    buffer: Vec<u8>,
+}
+
+/// A directory that gets its mode and time after its content is written.
+struct OpenDirectory {
+    file: File,
+    /// Ends with a slash.
+    path: Vec<u8>,
+    mode: u32,
+    mtime: (i64, u32),
+}
+
+impl<'a> Extractor<'a> {
+    fn extract(&mut self, entry: &Entry, data: &mut impl Read) -> Result<()> {
+        if entry.uid == u32::MAX || entry.gid == u32::MAX {
+            return Err(ArchiveError::invalid(&entry.path, "its owner is out of range"));
+        }
+        let parts = self.components(&entry.path, entry)?;
+        let Some((name, parents)) = parts.split_last() else {
+            // As in Docker, the destination keeps its own owner and mode.
+            return match entry.kind {
+                Kind::Directory => Ok(()),
+                _ => Err(ArchiveError::invalid(&entry.path, "the root is not a directory")),
+            };
+        };
+        let path = parts.join(&b'/');
+        let link = match entry.kind {
+            Kind::HardLink => self.components(&entry.link, entry)?,
+            _ => Vec::new(),
+        };
+        self.finish_directories(&path)?;
+        let extracted = self.create_parents(parents).and_then(|parent| match entry.kind {
+            Kind::Directory => self.create_directory(&parent, name, &path, entry),
+            _ => self.replace_file(&parent, name, entry, &link, data),
+        });
+        extracted.map_err(|error| match error.downcast() {
+            Ok(stream_error) => stream_error,
+            Err(error) if error.raw_os_error() == Some(Errno::LOOP.raw_os_error()) => {
+                let reason = "its path leads through a symbolic link that cannot be followed";
+                ArchiveError::refused("extract", &path, reason)
+            }
+            Err(error) => ArchiveError::file("extract", &path, error),
+        })
+    }
+
+    /// Splits a path of the archive into components relative to the destination.
+    fn components<'p>(&self, path: &'p [u8], entry: &Entry) -> Result<Vec<&'p [u8]>>
+    where
+        'a: 'p,
+    {
+        let Rename { from, to } = self.options.rename;
+        let parts = path.split(|byte| *byte == b'/').filter(|part| !matches!(*part, b"" | b"."));
+        let mut parts: Vec<_> = parts.take(DEPTH_MAX + 2).collect();
+        if parts.len() > DEPTH_MAX + 1 {
+            let reason = format!("directories are nested more than {DEPTH_MAX} levels deep");
+            return Err(ArchiveError::invalid(&entry.path, reason));
+        }
+        if parts.contains(&b"..".as_slice()) || (!from.is_empty() && parts.first() != Some(&from)) {
+            return Err(ArchiveError::invalid(&entry.path, "its path leaves the destination"));
+        }
+        parts.splice(..usize::from(!from.is_empty()), (!to.is_empty()).then_some(to));
+        Ok(parts)
+    }
+
+    fn open_directory(&self, parts: &[&[u8]]) -> io::Result<File> {
+        self.tree.open_directory(&[&[self.options.directory], parts].concat())
+    }
+
+    /// Opens a directory below the destination. Missing components are created with mode 0755.
+    fn create_parents(&self, parts: &[&[u8]]) -> io::Result<File> {
+        match (self.open_directory(parts), parts.split_last()) {
+            (Err(error), Some((name, parents))) if error.kind() == io::ErrorKind::NotFound => {
+                let (parent, mode) = (self.create_parents(parents)?, Mode::from_raw_mode(0o755));
+                fs::mkdirat(&parent, *name, mode)?;
+                let created = tree::open_child(&parent, name)?;
+                if let Owner::Fixed(uid, gid) = self.options.owner {
+                    set_owner(&created, uid, gid)?;
+                }
+                fs::chmod(descriptor_path(&created), mode)?;
+                self.open_directory(parts)
+            }
+            (opened, _) => opened,
+        }
+    }
+
+    fn create_directory(
+        &mut self,
+        parent: &File,
+        name: &[u8],
+        path: &[u8],
+        entry: &Entry,
+    ) -> io::Result<()> {
+        match is_directory(parent, name)? {
+            Some(true) => {}
+            Some(false) if !self.options.may_change_type => {
+                return Err(conflict("cannot overwrite a non-directory with a directory"));
+            }
+            Some(false) | None => {
+                remove(parent, name, 0)?;
+                fs::mkdirat(parent, name, Mode::RWXU)?;
+            }
+        }
+        let file = tree::open_child(parent, name)?;
+        if tree::is_kernel_file_system(&file)? {
+            return Ok(());
+        }
+        self.set_owner_and_xattrs(&file, entry)?;
+        let path = [path, b"/"].concat();
+        self.directories.push(OpenDirectory { file, path, mode: entry.mode, mtime: entry.mtime });
+        Ok(())
+    }
+
+    /// Sets the mode and time of the open directories that do not contain `path`.
+    fn finish_directories(&mut self, path: &[u8]) -> Result<()> {
+        while let Some(done) = self.directories.pop_if(|open| !path.starts_with(&open.path)) {
+            fs::chmod(descriptor_path(&done.file), Mode::from_raw_mode(done.mode))
+                .and_then(|()| set_mtime(&done.file, done.mtime))
+                .map_err(|error| ArchiveError::file("extract", &done.path, error))?;
+        }
+        Ok(())
+    }
+
+    /// Extracts any entry other than a directory. `link` is the target of a hard link.
+    fn replace_file(
+        &mut self,
+        parent: &File,
+        name: &[u8],
+        entry: &Entry,
+        link: &[&[u8]],
+        data: &mut impl Read,
+    ) -> io::Result<()> {
+        let replaces_directory = is_directory(parent, name)? == Some(true);
+        if replaces_directory && !self.options.may_change_type {
+            return Err(conflict("cannot overwrite a directory with a non-directory"));
+        }
+        open_for_removal(parent, name)?;
+        let replaced = self.create_temporary(parent, entry, link, data).and_then(|()| {
+            if replaces_directory {
+                remove(parent, name, 0)?;
+            }
+            Ok(fs::renameat(parent, &self.temporary_name[..], parent, name)?)
+        });
+        // A rename between two links to the same file leaves both names.
+        if replaced.is_err() || entry.kind == Kind::HardLink {
+            return replaced.and(remove(parent, &self.temporary_name, 0));
+        }
+        replaced
+    }
+
+    fn create_temporary(
+        &mut self,
+        parent: &File,
+        entry: &Entry,
+        link: &[&[u8]],
+        data: &mut impl Read,
+    ) -> io::Result<()> {
+        let (name, private) = (&self.temporary_name[..], Mode::RUSR | Mode::WUSR);
+        let device = makedev(entry.device.0, entry.device.1);
+        let create_node = |kind| fs::mknodat(parent, name, kind, private, device);
+        let mut written = None;
+        match entry.kind {
+            Kind::HardLink => {
+                let (target, parents) = link.split_last().ok_or(Errno::NOENT)?;
+                let directory = self.open_directory(parents)?;
+                return Ok(fs::linkat(directory, *target, parent, name, AtFlags::empty())?);
+            }
+            Kind::Regular => {
+                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+                let file = written.insert(File::from(fs::openat(parent, name, flags, private)?));
+                copy(data, file, &mut self.buffer)?;
+            }
+            Kind::Symlink => fs::symlinkat(&entry.link[..], parent, name)?,
+            Kind::CharDevice => create_node(FileType::CharacterDevice)?,
+            Kind::BlockDevice => create_node(FileType::BlockDevice)?,
+            Kind::Fifo => create_node(FileType::Fifo)?,
+            Kind::Directory => return Err(Errno::ISDIR.into()),
+        }
+        let file = written.map_or_else(|| tree::open_child(parent, name), Ok)?;
+        self.set_owner_and_xattrs(&file, entry)?;
+        if entry.kind != Kind::Symlink {
+            let allowed = if self.options.owner == Owner::Caller { 0o1777 } else { 0o7777 };
+            fs::chmod(descriptor_path(&file), Mode::from_raw_mode(entry.mode & allowed))?;
+        }
+        Ok(set_mtime(&file, entry.mtime)?)
+    }
+
+    /// Sets the owner first, because that clears capabilities and set-ID bits.
+    fn set_owner_and_xattrs(&self, file: &File, entry: &Entry) -> io::Result<()> {
+        match self.options.owner {
+            Owner::Archive => set_owner(file, entry.uid, entry.gid)?,
+            Owner::Fixed(uid, gid) => set_owner(file, uid, gid)?,
+            Owner::Caller => {}
+        }
+        if !matches!(entry.kind, Kind::Regular | Kind::Directory) {
+            return Ok(());
+        }
+        for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_portable_xattr(name)) {
+            let is_capability = name.starts_with(b"security.");
+            if is_capability && self.options.owner == Owner::Caller {
+                continue;
+            }
+            match fs::setxattr(descriptor_path(file), &name[..], value, XattrFlags::empty()) {
+                // User attributes and ACLs are optional, but capabilities are required.
+                Err(Errno::NOTSUP) if !is_capability => {}
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Copies an entry's data. A failed read is wrapped, so that it is not blamed on the file.
+fn copy(data: &mut impl Read, file: &mut File, buffer: &mut [u8]) -> io::Result<()> {
+    loop {
+        match data.read(buffer) {
+            Ok(0) => return Ok(()),
+            Ok(count) => file.write_all(&buffer[..count])?,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(io::Error::other(ArchiveError::from_stream(error))),
+        }
+    }
+}
+
+fn conflict(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::AlreadyExists, reason)
+}
+
+/// `None` if the name does not exist.
+fn is_directory(parent: &File, name: &[u8]) -> io::Result<Option<bool>> {
+    match fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT) => Ok(None),
+        stat => Ok(Some(FileType::from_raw_mode(stat?.st_mode) == FileType::Directory)),
+    }
+}
+
+/// Opens a file that is about to be removed, if it exists. Fails for a mount point.
+fn open_for_removal(parent: &File, name: &[u8]) -> io::Result<Option<File>> {
+    match tree::open_child_on_same_mount(parent, name) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            Err(conflict("cannot replace a mount point"))
+        }
+        opened => opened.map(Some),
+    }
+}
+
+/// Removes a file or a directory tree, if it exists.
+fn remove(parent: &File, name: &[u8], depth: usize) -> io::Result<()> {
+    let Some(file) = open_for_removal(parent, name)? else { return Ok(()) };
+    if !file.metadata()?.is_dir() {
+        return Ok(fs::unlinkat(parent, name, AtFlags::empty())?);
+    }
+    if depth >= DEPTH_MAX {
+        return Err(conflict("the directory to replace is nested too deeply"));
+    }
+    for child in std::fs::read_dir(descriptor_path(&file))? {
+        remove(&file, child?.file_name().as_bytes(), depth + 1)?;
+    }
+    Ok(fs::unlinkat(parent, name, AtFlags::REMOVEDIR)?)
+}
+
+fn set_owner(file: &File, uid: u32, gid: u32) -> io::Result<()> {
+    std::os::unix::fs::chown(descriptor_path(file), Some(uid), Some(gid))
+}
+
+fn set_mtime(file: &File, (seconds, nanos): (i64, u32)) -> rustix::io::Result<()> {
+    let time = Timespec { tv_sec: seconds, tv_nsec: nanos.into() };
+    let times = Timestamps { last_access: time, last_modification: time };
+    fs::utimensat(CWD, descriptor_path(file), &times, AtFlags::empty())
+}

@@ -1,0 +1,232 @@
+//! Creates a tar stream from a file or a directory tree.
+//!
+//! The packer never follows a symbolic link and opens only regular files and directories, so a FIFO
+//! or a device cannot block it. It omits sockets, the content of kernel file systems, and files
+//! that are deleted while it runs. A file that grows is archived with its initial size.
+
+use std::collections::HashMap;
+use std::fs::{File, Metadata, ReadDir};
+use std::io::{self, Cursor, Read, Take};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+
+use rustix::fs::{getxattr, listxattr, major, minor};
+use rustix::io::Errno;
+
+use super::error::{ArchiveError, Result};
+use super::header;
+use super::reader::{Entry, Kind};
+use super::tree::{self, DEPTH_MAX, descriptor_path, is_portable_xattr};
+
+/// Memory for the paths of files with several links. Beyond it, further links become copies.
+const LINKS_BYTES_MAX: usize = 16 << 20;
+
+/// Memory charged for each such file, in addition to its path.
+const LINK_BYTES: usize = 64;
+
+/// The kernel's limit for both a list of attribute names and an attribute value.
+const XATTR_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum size of all attributes of one file. A file with more is an error.
+const XATTRS_BYTES_MAX: usize = 512 << 10;
+
+/// A tar stream. A failed read wraps an [`ArchiveError`].
+#[derive(Debug)]
+pub(crate) struct Packer {
+    /// Header or padding bytes that precede `content`.
+    pending: Cursor<Vec<u8>>,
+    content: Option<Content>,
+    /// The directories that are being listed, innermost last.
+    directories: Vec<Directory>,
+    /// The first path of each file with several links, by device and inode.
+    links: HashMap<(u64, u64), Vec<u8>>,
+    links_bytes: usize,
+    is_finished: bool,
+}
+
+#[derive(Debug)]
+struct Content {
+    file: Take<File>,
+    path: Vec<u8>,
+    size: u64,
+}
+
+#[derive(Debug)]
+struct Directory {
+    file: File,
+    /// Ends with a slash.
+    path: Vec<u8>,
+    names: ReadDir,
+}
+
+impl Packer {
+    /// Archives `file`, which may be an `O_PATH` descriptor, under `name`.
+    pub(crate) fn new(file: File, name: &[u8]) -> Result<Self> {
+        let mut packer = Self {
+            pending: Cursor::default(),
+            content: None,
+            directories: Vec::new(),
+            links: HashMap::new(),
+            links_bytes: 0,
+            is_finished: false,
+        };
+        if !packer.add(file, name).map_err(|error| ArchiveError::file("archive", name, error))? {
+            return Err(ArchiveError::refused("archive", name, "it is a socket"));
+        }
+        Ok(packer)
+    }
+
+    /// Queues the next entry, or the end of the archive.
+    fn advance(&mut self) -> Result<()> {
+        while let Some(directory) = self.directories.last_mut() {
+            let Some(listed) = directory.names.next() else {
+                self.directories.pop();
+                continue;
+            };
+            let listed = listed.map_err(|e| ArchiveError::file("list", &directory.path, e))?;
+            let name = listed.file_name();
+            let path = [&directory.path, name.as_bytes()].concat();
+            let added = match tree::open_child(&directory.file, name.as_bytes()) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                opened => opened.and_then(|file| self.add(file, &path)),
+            };
+            if added.map_err(|error| ArchiveError::file("archive", &path, error))? {
+                return Ok(());
+            }
+        }
+        self.pending = Cursor::new(header::trailer());
+        self.is_finished = true;
+        Ok(())
+    }
+
+    /// Queues the entry for `file`. Returns false if tar cannot represent its type.
+    fn add(&mut self, file: File, path: &[u8]) -> io::Result<bool> {
+        let metadata = file.metadata()?;
+        let Some(mut entry) = entry_of(&metadata, path) else { return Ok(false) };
+        if let Some(first) = self.earlier_link(&metadata, path) {
+            (entry.kind, entry.link) = (Kind::HardLink, first);
+        }
+        match entry.kind {
+            Kind::Symlink => entry.link = nix::fcntl::readlinkat(&file, "")?.into_vec(),
+            Kind::Regular | Kind::Directory if tree::is_kernel_file_system(&file)? => {}
+            Kind::Regular => {
+                (entry.size, entry.xattrs) = (metadata.len(), read_xattrs(&file)?);
+                // Without O_NONBLOCK, a lease on the file would block the open.
+                let mut options = File::options();
+                options.read(true).custom_flags(nix::libc::O_NONBLOCK);
+                let file = options.open(descriptor_path(&file))?.take(entry.size);
+                self.content = Some(Content { file, path: path.to_vec(), size: entry.size });
+            }
+            Kind::Directory if self.directories.len() >= DEPTH_MAX => {
+                let reason = format!("directories are nested more than {DEPTH_MAX} levels deep");
+                return Err(io::Error::other(reason));
+            }
+            Kind::Directory => {
+                entry.xattrs = read_xattrs(&file)?;
+                let names = std::fs::read_dir(descriptor_path(&file))?;
+                self.directories.push(Directory { file, path: entry.path.clone(), names });
+            }
+            Kind::HardLink | Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => {}
+        }
+        self.pending = Cursor::new(header::encode(&entry));
+        Ok(true)
+    }
+
+    /// The path under which this file is already in the archive. Records `path` if there is none.
+    fn earlier_link(&mut self, metadata: &Metadata, path: &[u8]) -> Option<Vec<u8>> {
+        if metadata.is_dir() || metadata.nlink() < 2 {
+            return None;
+        }
+        let inode = (metadata.dev(), metadata.ino());
+        let first = self.links.get(&inode).cloned();
+        if first.is_none() && self.links_bytes < LINKS_BYTES_MAX {
+            self.links_bytes += path.len() + LINK_BYTES;
+            self.links.insert(inode, path.to_vec());
+        }
+        first
+    }
+
+    fn fill(&mut self, buffer: &mut [u8]) -> Result<usize> {
+        loop {
+            let count = self.pending.read(buffer).map_err(ArchiveError::Read)?;
+            if count > 0 || buffer.is_empty() || self.is_finished {
+                return Ok(count);
+            }
+            let Some(Content { file, path, size }) = &mut self.content else {
+                self.advance()?;
+                continue;
+            };
+            match file.read(buffer) {
+                Ok(0) if file.limit() > 0 => {
+                    let reason = "it was truncated during the copy; try again";
+                    return Err(ArchiveError::refused("archive", path, reason));
+                }
+                Ok(0) => {
+                    self.pending = Cursor::new(header::padding(*size));
+                    self.content = None;
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                read => return read.map_err(|error| ArchiveError::file("read", path, error)),
+            }
+        }
+    }
+}
+
+impl Read for Packer {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fill(buffer).map_err(io::Error::other)
+    }
+}
+
+/// The entry without its size, link target and attributes. `None` for a socket.
+fn entry_of(metadata: &Metadata, path: &[u8]) -> Option<Entry> {
+    let kind = match metadata.file_type() {
+        kind if kind.is_file() => Kind::Regular,
+        kind if kind.is_dir() => Kind::Directory,
+        kind if kind.is_symlink() => Kind::Symlink,
+        kind if kind.is_char_device() => Kind::CharDevice,
+        kind if kind.is_block_device() => Kind::BlockDevice,
+        kind if kind.is_fifo() => Kind::Fifo,
+        _ => return None,
+    };
+    Some(Entry {
+        kind,
+        path: if kind == Kind::Directory { [path, b"/"].concat() } else { path.to_vec() },
+        link: Vec::new(),
+        mode: metadata.mode() & 0o7777,
+        uid: metadata.uid(),
+        gid: metadata.gid(),
+        size: 0,
+        mtime: (metadata.mtime(), u32::try_from(metadata.mtime_nsec()).unwrap_or_default()),
+        device: (major(metadata.rdev()), minor(metadata.rdev())),
+        xattrs: Vec::new(),
+    })
+}
+
+fn read_xattrs(file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let path = descriptor_path(file);
+    // Most files have no attributes, so try a tiny buffer before allocating.
+    if matches!(listxattr(&path, &mut [0u8; 1][..]), Ok(0) | Err(Errno::NOTSUP)) {
+        return Ok(Vec::new());
+    }
+    let (mut names, mut value) = (vec![0u8; XATTR_BYTES_MAX], vec![0u8; XATTR_BYTES_MAX]);
+    let length = listxattr(&path, &mut names[..])?;
+    let (mut xattrs, mut bytes) = (Vec::new(), 0);
+    for name in names[..length].split(|byte| *byte == 0) {
+        // A PAX key ends at the first equals sign.
+        if !is_portable_xattr(name) || name.contains(&b'=') {
+            continue;
+        }
+        let length = match getxattr(&path, name, &mut value[..]) {
+            Err(Errno::NODATA) => continue,
+            read => read?,
+        };
+        bytes += name.len() + length;
+        if bytes > XATTRS_BYTES_MAX {
+            let reason = format!("its extended attributes exceed {XATTRS_BYTES_MAX} bytes");
+            return Err(io::Error::other(reason));
+        }
+        xattrs.push((name.to_vec(), value[..length].to_vec()));
+    }
+    Ok(xattrs)
+}

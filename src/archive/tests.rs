@@ -1,0 +1,120 @@
+//! Tests packing and extraction on real directories.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+
+use super::*;
+
+/// A temporary directory with an empty subdirectory `root`.
+struct Scratch(PathBuf);
+
+impl Scratch {
+    fn new(name: &str) -> Self {
+        let path = std::env::temp_dir().join(format!("skep-archive-{name}-{}", std::process::id()));
+        fs::create_dir_all(path.join("root")).unwrap();
+        Self(path)
+    }
+
+    fn extract(&self, tar: &[u8], symlinks: Symlinks, from: &str) -> Result<u64, String> {
+        let tree = Tree::new(File::open(self.0.join("root")).unwrap(), symlinks);
+        let rename = Rename { from: from.as_bytes(), to: from.as_bytes() };
+        let options =
+            ExtractOptions { directory: b".", rename, owner: Owner::Caller, may_change_type: true };
+        extract(tar, &tree, options).map_err(|error| error.full_text())
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        fs::remove_dir_all(&self.0).unwrap();
+    }
+}
+
+fn entry(kind: Kind, path: &str, link: &str) -> Entry {
+    let (path, link) = (path.into(), link.into());
+    let (mtime, device, xattrs) = ((0, 0), (0, 0), Vec::new());
+    Entry { kind, path, link, mode: 0o755, uid: 0, gid: 0, size: 0, mtime, device, xattrs }
+}
+
+fn tar(entries: &[(Kind, &str, &str)]) -> Vec<u8> {
+    entries
+        .iter()
+        .flat_map(|(kind, path, link)| header::encode(&entry(*kind, path, link)))
+        .collect()
+}
+
+#[test]
+fn headers_keep_values_that_ustar_cannot_hold() {
+    // The lengths cross the points where a PAX record's length gains a digit.
+    for length in (1..130).chain(970..1000) {
+        let written = Entry {
+            uid: 3_000_000_000,
+            size: 9 << 30,
+            mtime: (500 - i64::try_from(length).unwrap(), 250),
+            xattrs: vec![(b"user.a".to_vec(), vec![b'\n'; length])],
+            ..entry(Kind::Regular, &"p".repeat(length), &"l".repeat(length))
+        };
+        let read = TarStream::new(&header::encode(&written)[..]).next_entry().unwrap().unwrap();
+        assert_eq!(format!("{read:?}"), format!("{written:?}"));
+    }
+}
+
+#[test]
+fn no_entry_writes_outside_the_destination() {
+    use Kind::{Directory, HardLink, Regular, Symlink};
+    let scratch = Scratch::new("escape");
+    let outside = scratch.0.to_str().unwrap();
+    fs::write(scratch.0.join("file"), "outside").unwrap();
+    fs::write(scratch.0.join("root/sibling"), "sibling").unwrap();
+    let directory = (Directory, "d", "");
+    for (entries, expected) in [
+        (vec![(Regular, "d/../../file", "")], "leaves the destination"),
+        (vec![(Regular, "sibling", "")], "leaves the destination"),
+        (vec![directory, (HardLink, "d/h", "sibling")], "leaves the destination"),
+        (vec![directory, (Symlink, "d/s", outside), (Regular, "d/s/file", "")], "symbolic link"),
+        (vec![directory, (Symlink, "d/s", ".."), (Regular, "d/s/sibling", "")], "symbolic link"),
+        (
+            vec![directory, (Symlink, "d/s", "../.."), (HardLink, "d/h", "d/s/file")],
+            "symbolic link",
+        ),
+    ] {
+        let error = scratch.extract(&tar(&entries), Symlinks::Refuse, "d").unwrap_err();
+        assert!(error.contains(expected), "{entries:?}: {error}");
+    }
+    let entries = [(Symlink, "up", "../../.."), (Regular, "up/file", "")];
+    scratch.extract(&tar(&entries), Symlinks::InRoot, "").unwrap();
+    assert!(scratch.0.join("root/file").is_file(), "the link resolves to the root");
+    symlink(scratch.0.join("file"), scratch.0.join("root/link")).unwrap();
+    scratch.extract(&tar(&[(Regular, "link", "")]), Symlinks::Refuse, "").unwrap();
+    assert_eq!(fs::read_to_string(scratch.0.join("file")).unwrap(), "outside");
+    assert_eq!(fs::read_to_string(scratch.0.join("root/sibling")).unwrap(), "sibling");
+}
+
+#[test]
+fn a_truncated_stream_leaves_the_existing_file() {
+    let scratch = Scratch::new("truncated");
+    fs::write(scratch.0.join("root/f"), "old").unwrap();
+    let mut bytes = header::encode(&Entry { size: 100, ..entry(Kind::Regular, "f", "") });
+    bytes.extend(b"new");
+    let error = scratch.extract(&bytes, Symlinks::Refuse, "").unwrap_err();
+    assert_eq!(error, "invalid tar archive: it ends in the middle of an entry");
+    assert_eq!(fs::read_to_string(scratch.0.join("root/f")).unwrap(), "old");
+    assert_eq!(fs::read_dir(scratch.0.join("root")).unwrap().count(), 1);
+}
+
+#[test]
+fn packing_fails_if_a_file_shrinks_or_the_tree_is_too_deep() {
+    let scratch = Scratch::new("pack");
+    let pack = |name: &str| Packer::new(File::open(scratch.0.join(name)).unwrap(), b"x").unwrap();
+    let error_of = |mut packer: Packer| {
+        ArchiveError::from_stream(packer.read_to_end(&mut Vec::new()).unwrap_err()).full_text()
+    };
+    fs::write(scratch.0.join("f"), "content").unwrap();
+    let packer = pack("f");
+    fs::write(scratch.0.join("f"), "").unwrap();
+    assert!(error_of(packer).contains("truncated during the copy"));
+    fs::create_dir_all(scratch.0.join("root").join("d/".repeat(tree::DEPTH_MAX))).unwrap();
+    assert!(error_of(pack("root")).contains("nested more than 256 levels"));
+}

@@ -1,0 +1,98 @@
+//! Opens the file system of a running container, with its volumes and tmpfs mounts.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::statvfs::{FsFlags, fstatvfs};
+use serde_json::Value;
+
+use super::Runtime;
+use super::error::{IoContext, RuntimeError};
+use super::orphan::Orphan;
+use super::rootdir::RootDir;
+use crate::archive::{Symlinks, Tree};
+use crate::base::id::TaskId;
+
+/// The files of a container as its processes see them.
+#[derive(Debug)]
+pub(crate) struct ContainerFs {
+    pub tree: Tree,
+    root: RootDir,
+    root_device: u64,
+    bundle_config: PathBuf,
+    /// Keeps the mounts attached if the container exits. Otherwise a write to a volume would land
+    /// in the directory below its mount point.
+    _namespace: File,
+}
+
+/// The read-only mount that holds a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadOnly {
+    Root,
+    Mount,
+}
+
+impl Runtime {
+    /// Opens a container's file system. Returns `None` if the container is not running.
+    pub(crate) fn container_fs(&self, task: TaskId) -> Result<Option<ContainerFs>, RuntimeError> {
+        let Some(process) = Orphan::find(&self.config, task) else { return Ok(None) };
+        let path = PathBuf::from(format!("/proc/{}/ns/mnt", process.pid));
+        let namespace = File::open(&path);
+        // The process may have exited since the first check, and its ID may have been reused.
+        if Orphan::find(&self.config, task).is_none() {
+            return Ok(None);
+        }
+        let namespace = namespace.context("open", &path)?;
+        let root = open_root(&namespace).context("enter", &path)?;
+        Ok(Some(ContainerFs {
+            root_device: root.metadata().context("inspect the root of", &path)?.dev(),
+            root: RootDir::new(root.try_clone().context("open the root of", &path)?.into()),
+            tree: Tree::new(root, Symlinks::InRoot),
+            bundle_config: self.paths(task).exec.join("bundle/config.json"),
+            _namespace: namespace,
+        }))
+    }
+}
+
+/// Opens the root of a mount namespace from a temporary thread. `/proc/PID/root` would be wrong for
+/// a process that has called `chroot`.
+fn open_root(namespace: &File) -> io::Result<File> {
+    std::thread::scope(|scope| {
+        let thread =
+            std::thread::Builder::new().stack_size(64 * 1024).spawn_scoped(scope, || {
+                unshare(CloneFlags::CLONE_FS)?;
+                setns(namespace, CloneFlags::CLONE_NEWNS)?;
+                File::open("/")
+            })?;
+        thread.join().unwrap_or_else(|_panic| Err(io::Error::other("the thread panicked")))
+    })
+}
+
+impl ContainerFs {
+    /// Resolves all symbolic links in `path`. Missing components are kept as written.
+    pub(crate) fn resolve(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
+        self.root.resolve(path)
+    }
+
+    /// `None` if the mount that holds `file` is writable.
+    pub(crate) fn read_only(&self, file: &File) -> io::Result<Option<ReadOnly>> {
+        let is_root = file.metadata()?.dev() == self.root_device;
+        let is_read_only = fstatvfs(file)?.flags().contains(FsFlags::ST_RDONLY);
+        Ok(is_read_only.then_some(if is_root { ReadOnly::Root } else { ReadOnly::Mount }))
+    }
+
+    /// The user and group that the container was started with.
+    pub(crate) fn user(&self) -> Result<(u32, u32), RuntimeError> {
+        let path = &self.bundle_config;
+        let text = std::fs::read(path).context("read", path)?;
+        let parsed = serde_json::from_slice(&text).and_then(|mut config: Value| {
+            let mut id =
+                |name: &str| serde_json::from_value(config["process"]["user"][name].take());
+            Ok((id("uid")?, id("gid")?))
+        });
+        parsed.map_err(io::Error::from).context("read", path)
+    }
+}
