@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::errors::ApiError;
 use super::version::API_VERSION;
-use crate::model::engine::ErrorBody;
+use crate::model::engine::{ErrorBody, Warnings};
 
 /// A handler's response.
 pub enum Reply {
@@ -65,6 +65,12 @@ impl Reply {
     #[must_use]
     pub(crate) const fn empty(status: u16) -> Self {
         Self::Buffered { status, content_type: "", headers: Vec::new(), body: Vec::new() }
+    }
+
+    /// 200 with the warnings, or without a body if there are none.
+    #[must_use]
+    pub(crate) fn warnings(warnings: Vec<String>) -> Self {
+        if warnings.is_empty() { Self::empty(200) } else { Self::json(&Warnings { warnings }) }
     }
 
     /// A stream of JSON values, one per line.

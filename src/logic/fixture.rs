@@ -32,6 +32,7 @@ pub(crate) fn spec(name: &str, image: &str, replicas: u64) -> ServiceSpec {
     ServiceSpec {
         name: Name::new(name).unwrap(),
         labels: Labels::new(),
+        as_written: Default::default(),
         task: TaskSpec {
             container: ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() },
             resources: Resources::default(),
@@ -108,6 +109,7 @@ pub(crate) fn cluster(task_history_limit: i64) -> Cluster {
         epoch: 1,
         feature_level: 1,
         rebalance: false,
+        as_written: Default::default(),
     }
 }
 

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::as_written::AsWritten;
+use super::encoding::schema::Advisory;
 use super::network::Subnet;
 use super::node::Availability;
 use super::object::Meta;
@@ -9,7 +11,7 @@ use super::service::Labels;
 use crate::base::id::ClusterId;
 
 /// The highest feature level that this release supports ([`super::encoding::schema`]).
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// The cluster as the store holds it; there is exactly one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +37,9 @@ pub struct Cluster {
     /// Whether running tasks may be moved to even out the load when nodes join or change. Swarm
     /// never does this.
     pub rebalance: bool,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
 }
 
 /// The user-editable cluster settings.
@@ -45,17 +50,21 @@ pub struct ClusterSpec {
     pub task_history_limit: i64,
     /// Whether running tasks may be moved when nodes join or change.
     pub rebalance: bool,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
 }
 
 impl Cluster {
     /// The user-editable settings.
     #[must_use]
     pub fn spec(&self) -> ClusterSpec {
-        let Self { labels, task_history_limit, rebalance, .. } = self;
+        let Self { labels, task_history_limit, rebalance, as_written, .. } = self;
         ClusterSpec {
             labels: labels.clone(),
             task_history_limit: *task_history_limit,
             rebalance: *rebalance,
+            as_written: as_written.clone(),
         }
     }
 }

@@ -177,6 +177,7 @@ fn service_spec(mode: Mode) -> ServiceSpec {
         update: Some(update),
         rollback: Some(UpdateConfig::default()),
         endpoint: EndpointSpec { mode: EndpointMode::Dnsrr, ports: vec![port(PublishMode::Host)] },
+        as_written: Default::default(),
     }
 }
 
@@ -201,6 +202,7 @@ fn cluster() -> Cluster {
         epoch: 2,
         feature_level: 3,
         rebalance: true,
+        as_written: Default::default(),
     }
 }
 
@@ -212,6 +214,7 @@ pub(crate) fn node() -> Node {
             labels: labels("node"),
             role: Role::Manager,
             availability: Availability::Drain,
+            name: String::new(),
         },
         description: NodeDescription {
             hostname: "pi".to_owned(),
@@ -243,6 +246,7 @@ pub(crate) fn network() -> Network {
         internal: true,
         attachable: true,
         options: labels("driver"),
+        as_written: Default::default(),
     }
 }
 
@@ -304,6 +308,7 @@ fn secret() -> Secret {
         labels: labels("secret"),
         data: b"secret".to_vec(),
         templating: true,
+        as_written: Default::default(),
     }
 }
 
@@ -315,6 +320,7 @@ fn config() -> Config {
         labels: labels("config"),
         data: b"config".to_vec(),
         templating: true,
+        as_written: Default::default(),
     }
 }
 

@@ -4,6 +4,7 @@
 //! version, length) record. Released formats are frozen, and [`encoding::schema`] extends them.
 
 pub mod address;
+pub mod as_written;
 pub mod cluster;
 pub mod dispatcher;
 pub mod encoding;

@@ -6,6 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::as_written::AsWritten;
+use super::encoding::schema::Advisory;
 use super::object::Meta;
 use super::service::Labels;
 use crate::base::id::NetworkId;
@@ -40,6 +42,9 @@ pub struct NetworkSpec {
     pub attachable: bool,
     /// Driver options.
     pub options: Labels,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
 }
 
 /// A network as the store holds it.
@@ -64,6 +69,9 @@ pub struct Network {
     pub attachable: bool,
     /// Driver options as given. They have no effect: traffic between nodes is always encrypted.
     pub options: Labels,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
 }
 
 /// What tasks can reach through a network.
@@ -104,6 +112,7 @@ impl Network {
             internal: false,
             attachable: false,
             options: Labels::new(),
+            as_written: AsWritten::default(),
         }
     }
 }

@@ -58,6 +58,9 @@ pub struct NodeSpec {
     pub role: Role,
     /// Whether tasks may run there.
     pub availability: Availability,
+    /// A name for clients. Commands and constraints use the host name.
+    #[serde(with = "Advisory::<4>")]
+    pub name: String,
 }
 
 /// Manager or worker.

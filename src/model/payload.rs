@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::as_written::AsWritten;
+use super::encoding::schema::Advisory;
 use super::object::Meta;
 use super::service::Labels;
 use crate::base::id::{ConfigId, SecretId};
@@ -88,6 +90,9 @@ pub struct Secret {
     pub data: Vec<u8>,
     /// The data is a template (driver `golang`).
     pub templating: bool,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
 }
 
 impl fmt::Debug for Secret {
@@ -113,6 +118,9 @@ pub struct Config {
     pub data: Vec<u8>,
     /// The data is a template (driver `golang`).
     pub templating: bool,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
 }
 
 impl fmt::Debug for Config {

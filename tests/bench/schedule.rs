@@ -86,6 +86,7 @@ impl Harness {
         let spec = ServiceSpec {
             name: Name::new(&format!("service-{id}")).unwrap(),
             labels: Labels::new(),
+            as_written: Default::default(),
             task: TaskSpec {
                 container,
                 resources,

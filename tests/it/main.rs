@@ -38,6 +38,7 @@ mod nginx;
 mod node;
 mod proxy;
 mod published_ports;
+mod readback;
 mod released_data;
 mod runtime;
 mod service;

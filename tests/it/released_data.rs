@@ -11,23 +11,9 @@ use skep::host::install::stored_level;
 use skep::model::cluster::FEATURE_LEVEL;
 
 use crate::node::{Node, run_checked};
+use crate::readback::{assert_contains, update};
 
 const ARCHIVE: &str = "tests/data/released/data-root-0.1.0.tar.gz";
-
-/// Checks that `actual` has every field of `recorded`. Later releases may add fields.
-fn assert_contains(actual: &Value, recorded: &Value, path: &str) {
-    match (actual, recorded) {
-        (Value::Object(_), Value::Object(fields)) => {
-            for (key, value) in fields {
-                assert_contains(&actual[key], value, &format!("{path}.{key}"));
-            }
-        }
-        (Value::Array(actual), Value::Array(items)) if actual.len() == items.len() => {
-            actual.iter().zip(items).for_each(|(actual, item)| assert_contains(actual, item, path));
-        }
-        _ => assert_eq!(actual, recorded, "{path}"),
-    }
-}
 
 fn assert_intact(node: &Node) {
     node.wait("the page from the volume", || {
@@ -38,9 +24,31 @@ fn assert_intact(node: &Node) {
     assert_eq!(recorded.len(), 6);
     // The cluster stores no heartbeat period, and 0.1.0 reported a default that it did not use.
     recorded["/swarm"]["Spec"]["Dispatcher"]["HeartbeatPeriod"] = 400_000_000.into();
+    // 0.1.0 did not report the address on the ingress network.
+    let ingress = serde_json::json!({"NetworkID": node.api("/networks/ingress")["Id"]});
+    recorded["/services/web"]["Endpoint"]["VirtualIPs"].as_array_mut().unwrap().insert(0, ingress);
+    // Later releases may add fields.
     for (path, response) in &recorded {
         assert_contains(&node.api(path), response, path);
     }
+}
+
+/// Writes the spec of `web` back, also with a setting that has no effect.
+fn assert_write_back_replaces_no_task(node: &Node) {
+    let tasks = || {
+        let tasks = node.api("/tasks");
+        let all = tasks.as_array().unwrap().iter();
+        all.map(|it| (it["ID"].clone(), it["DesiredState"].clone())).collect::<Vec<_>>()
+    };
+    node.wait_running("web", 1);
+    let before = tasks();
+    update(node, "/services/web", |_| {});
+    update(node, "/services/web", |spec| {
+        spec["TaskTemplate"]["LogDriver"]["Name"] = "journald".into();
+    });
+    let service = node.api("/services/web");
+    assert_eq!((tasks(), &service["UpdateStatus"]), (before, &Value::Null));
+    assert_eq!(service["Spec"]["TaskTemplate"]["LogDriver"]["Name"], "journald");
 }
 
 #[test]
@@ -60,6 +68,10 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     let create = [&create[..], &["--mount", &mount, "busybox", "sleep", "1000"]].concat();
     let error = node.fails(&create).err;
     assert!(error.contains("run 'skep upgrade --finalize'"), "{error}");
+    let plain = "service create -d --name plain --replicas 0 --log-driver journald skep/hello";
+    let output = node.skep(&plain.split(' ').collect::<Vec<_>>());
+    assert!(output.code == 0 && output.err.contains("below feature level 4"), "{output:?}");
+    assert_eq!(node.api("/services/plain")["Spec"]["TaskTemplate"]["LogDriver"], Value::Null);
     node.ok(&["upgrade", "--finalize"]);
     node.wait("the recorded level", || {
         (stored_level::required(&node.data_root()) == FEATURE_LEVEL).then_some(())
@@ -76,6 +88,7 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     for field in ["/ID", "/Spec", "/Status/ContainerStatus/PID"] {
         assert_eq!(restored.pointer(field).unwrap(), task.pointer(field).unwrap());
     }
+    assert_write_back_replaces_no_task(&node);
 }
 
 #[test]

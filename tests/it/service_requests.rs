@@ -122,7 +122,7 @@ fn extensions_follow_their_port_and_can_be_removed_explicitly() {
         "service update -d --device-rm /dev/cam --on-disconnect keep --publish-rm 80 \
          --publish-rm 81 --publish-add 8092:81 a",
     ));
-    assert_eq!([task_extensions(&node, "a"), ports(&node, "a")], ["", "8092"]);
+    assert_eq!([task_extensions(&node, "a"), ports(&node, "a")], ["keep", "8092"]);
 }
 
 /// Docker CLI 29 sends this parameter with every update.

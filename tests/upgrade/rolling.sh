@@ -123,12 +123,14 @@ generate_load() {
 state() {
   local n pid
   for n in "${managers[@]}"; do
-    # The released binary reports a default heartbeat period that it does not use.
-    api_of "$n" /swarm | jq -S '{ID, Spec, JoinTokens, TLSInfo} | del(.Spec.Dispatcher.HeartbeatPeriod)'
+    # The released binary reports a default heartbeat period that it does not use. It omits empty
+    # sections of the swarm's spec, and a service's address on the ingress network.
+    api_of "$n" /swarm | jq -S '{ID, Spec, JoinTokens, TLSInfo} | del(.Spec.Dispatcher.HeartbeatPeriod) |
+      .Spec.TaskDefaults //= {} | .Spec.EncryptionConfig //= {AutoLockManagers: false}'
     api_of "$n" /nodes | jq -S 'map({ID, Spec})'
     api_of "$n" /networks/back | jq -S 'del(.Containers)'
     api_of "$n" /services/web | jq -S .
-    api_of "$n" /services/front | jq -S .
+    api_of "$n" /services/front | jq -S '.Endpoint.VirtualIPs |= .[-1:]'
     api_of "$n" /services/db | jq -S .
     application_tasks "$n" | jq -S '{ID, Spec, NodeID, DesiredState, NetworksAttachments, State: .Status.State}'
   done
@@ -213,7 +215,13 @@ enable_new_features() {
   assert_refused "upgrade skep on manager pi$last" on 1 upgrade --finalize
   switch_to "$NEW" "$last"
   assert_refused "run 'skep upgrade --finalize'" create "$last" "${service[@]}"
+  prints "not stored below feature level" create "$last" --name early --replicas 0 --log-driver journald nginx:local ||
+    die "no warning about a setting that is not stored"
   on "$last" upgrade --finalize
+  # A setting without effect does not keep tasks away from the old worker.
+  create "$last" --name journal --mode global --log-driver journald nginx:local >/dev/null
+  wait_for "a stored log driver on all nodes" is_running journal ${#nodes[@]}
+  prints journald on 1 service inspect journal || die "the log driver was not stored"
   create "$last" "${service[@]}" >/dev/null
   wait_for "the new setting on the managers" is_running new ${#managers[@]}
   wait_for "the old worker to be named" prints "upgrade skep on pi$worker" on 1 service ps --no-trunc new

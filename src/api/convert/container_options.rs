@@ -12,13 +12,14 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
     if privileges.credential_spec.is_some() {
         return Err(ApiError::unimplemented("credential specs"));
     }
-    if privileges.se_linux_context.as_ref().is_some_and(|it| !it.disable) {
+    let se_linux = privileges.se_linux_context.unwrap_or_default();
+    if !se_linux.disable && se_linux != json::SeLinuxContext::default() {
         return Err(ApiError::unimplemented("SELinux labels"));
     }
     let unconfined = [
         (Confinement::Seccomp, is_disabled(privileges.seccomp, "seccomp", "unconfined")?),
         (Confinement::AppArmor, is_disabled(privileges.app_armor, "AppArmor", "disabled")?),
-        (Confinement::SeLinux, privileges.se_linux_context.is_some()),
+        (Confinement::SeLinux, se_linux.disable),
         (Confinement::SystemPaths, privileges.system_paths_unconfined),
     ];
     Ok(ContainerOptions {
@@ -64,9 +65,9 @@ pub(super) fn take_local_network(
     };
     let name = local.name();
     match std::mem::take(networks).as_slice() {
-        [only] if only.aliases.is_empty() && only.driver_opts.is_empty() => Ok(Some(local)),
+        [only] if only.aliases.is_empty() => Ok(Some(local)),
         [_] => Err(invalid(format!(
-            "network {name} has no aliases or driver options: remove them or use an overlay network"
+            "network {name} has no aliases: remove them or use an overlay network"
         ))),
         _ => Err(invalid(format!(
             "network {name} cannot be combined with other networks: remove it or the others"

@@ -3,7 +3,7 @@
 //! An update replaces the whole spec, and Docker's clients send back only the fields they know. So
 //! an extension that is absent from the request keeps its value, and an empty one is removed.
 
-use crate::api::version::ApiVersion;
+use crate::api::version::{API_VERSION, ApiVersion};
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::extensions::{ContainerExtensions, PortExtensions, ServiceExtensions};
 use crate::model::engine::service::{self as json, PortConfig};
@@ -33,7 +33,8 @@ pub(crate) fn preserve(
     current: &ServiceSpec,
     version: ApiVersion,
 ) {
-    let (new, old) = (&mut request.task_template, super::container::task_spec(&current.task));
+    let current = super::service::spec(current, API_VERSION);
+    let (new, old) = (&mut request.task_template, current.task_template);
     if sent.task_template.on_disconnect.is_none() {
         new.on_disconnect = old.on_disconnect;
     }
@@ -42,7 +43,7 @@ pub(crate) fn preserve(
         preserve_container(new, &sent.task_template.container_spec, old);
     }
     if let Some(endpoint) = &mut request.endpoint_spec {
-        let old = current.endpoint.ports.iter().map(super::service::port).collect();
+        let old = current.endpoint_spec.unwrap_or_default().ports;
         preserve_ports(&mut endpoint.ports, &sent.endpoint_spec.ports, old);
     }
 }

@@ -3,6 +3,7 @@
 //! Conversion to JSON cannot fail. Client input is parsed into validated types, or rejected with
 //! Docker's error message.
 
+pub mod as_written;
 pub mod container;
 pub(crate) mod container_inspect;
 mod container_network;
@@ -14,7 +15,9 @@ pub mod network;
 pub mod node;
 pub mod payload;
 pub mod service;
+pub mod service_request;
 pub mod service_spec;
+pub mod swarm;
 pub mod task;
 
 use crate::base::time::Span;

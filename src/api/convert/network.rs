@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::task;
+use super::{as_written, task};
 use crate::base::id::NetworkId;
 use crate::daemon::handle::View;
 use crate::model::engine::{Driver, Labels, Version};
@@ -36,7 +36,7 @@ pub(crate) fn network(network: &Network) -> json::NetworkResource {
         ipam: json::Ipam {
             driver: "default".to_owned(),
             config: vec![ipam(network)],
-            ..json::Ipam::default()
+            ..as_written::restore(json::Ipam::default(), &network.as_written)
         },
         internal: network.internal,
         attachable: network.attachable,

@@ -1,36 +1,19 @@
-//! Converts nodes and the cluster to Engine API JSON.
+//! Converts nodes to Engine API JSON.
 
 use crate::api::errors::ApiError;
 use crate::base::base64;
 use crate::daemon::handle::{Tokens, View};
-use crate::model::cluster::Cluster;
-use crate::model::dispatcher::Dispatcher;
 use crate::model::engine::Version;
 use crate::model::engine::node as json;
-use crate::model::engine::swarm::{
-    CaConfig, DispatcherConfig, OrchestrationConfig, RaftConfig, Swarm, SwarmSpec, TlsInfo,
-};
+use crate::model::engine::swarm::TlsInfo;
 use crate::model::engine::task::{
     DiscreteGenericResource, GenericResource, NamedGenericResource, Platform, Resources,
 };
 use crate::model::node::{Availability, Node, NodeState, Role};
-use crate::model::protocol::tunnel;
 use crate::model::resource::Generic;
 use crate::model::security::pem;
 
 use super::int;
-
-/// Docker's Raft defaults. They are only reported to clients and configure nothing.
-pub(crate) const RAFT: RaftConfig = RaftConfig {
-    keep_old_snapshots: Some(0),
-    snapshot_interval: 10_000,
-    log_entries_for_slow_followers: 500,
-    election_tick: 10,
-    heartbeat_tick: 1,
-};
-
-/// Port of the tunnel over which nodes forward connections to each other.
-pub(in crate::api) const DATA_PATH_PORT: u32 = tunnel::PORT as u32;
 
 /// Supported log drivers, sorted by name.
 pub(crate) const LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
@@ -50,7 +33,7 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
         updated_at: node.meta.updated.to_string(),
         spec: json::NodeSpec {
             labels: node.spec.labels.clone(),
-            name: String::new(),
+            name: node.spec.name.clone(),
             role: node.spec.role.as_str().to_owned(),
             availability: node.spec.availability.as_str().to_owned(),
         },
@@ -169,38 +152,6 @@ pub(crate) fn tls_info(tokens: &Tokens) -> TlsInfo {
         trust_root: pem::certificate(&tokens.root),
         cert_issuer_subject: base64::encode(&tokens.root_subject),
         cert_issuer_public_key: base64::encode(&tokens.root_public_key),
-    }
-}
-
-/// Converts the stored cluster object. CA details and autolock settings are left unset.
-#[must_use]
-pub(crate) fn swarm(cluster: &Cluster, dispatcher: Dispatcher) -> Swarm {
-    Swarm {
-        id: cluster.id.to_string(),
-        version: Version { index: cluster.meta.version },
-        feature_level: cluster.feature_level,
-        created_at: cluster.meta.created.to_string(),
-        updated_at: cluster.meta.updated.to_string(),
-        spec: SwarmSpec {
-            labels: cluster.labels.clone(),
-            name: cluster.name.clone(),
-            orchestration: OrchestrationConfig {
-                task_history_retention_limit: Some(cluster.task_history_limit),
-                rebalance: cluster.rebalance.then_some(true),
-            },
-            raft: RAFT,
-            dispatcher: DispatcherConfig { heartbeat_period: int(dispatcher.heartbeat.as_nanos()) },
-            ca_config: CaConfig { node_cert_expiry: 7_776_000_000_000_000, ..CaConfig::default() },
-            ..SwarmSpec::default()
-        },
-        default_addr_pool: cluster
-            .pools
-            .iter()
-            .map(|pool| format!("{}/{}", pool.base, pool.prefix))
-            .collect(),
-        subnet_size: u32::from(cluster.subnet_prefix),
-        data_path_port: DATA_PATH_PORT,
-        ..Swarm::default()
     }
 }
 

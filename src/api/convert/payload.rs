@@ -7,6 +7,7 @@ use crate::api::errors::ApiError;
 use crate::base::base64;
 use crate::base::id::{ConfigId, SecretId};
 use crate::daemon::handle::Payload;
+use crate::model::engine::Driver;
 use crate::model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
 use crate::model::engine::payload::PayloadSpec;
 use crate::model::payload::{FileRef, PayloadKind};
@@ -36,7 +37,21 @@ pub(crate) fn parse(kind: PayloadKind, spec: PayloadSpec) -> Result<Payload, Api
     };
     let not_base64 = || ApiError::invalid(format!("invalid JSON: the {kind}'s Data is not base64"));
     let data = base64::decode(&spec.data).ok_or_else(not_base64)?;
-    Ok(Payload { name: spec.name, labels: spec.labels, data, templating })
+    Ok(Payload {
+        name: spec.name,
+        labels: spec.labels,
+        data,
+        templating,
+        as_written: Default::default(),
+    })
+}
+
+/// The drivers of a spec, without its other fields. Their options have no effect.
+#[must_use]
+pub(crate) fn drivers_with_options(spec: &PayloadSpec) -> PayloadSpec {
+    let with_options = |driver: &Option<Driver>| driver.clone().filter(|it| !it.options.is_empty());
+    let (driver, templating) = (with_options(&spec.driver), with_options(&spec.templating));
+    PayloadSpec { driver, templating, ..PayloadSpec::default() }
 }
 
 /// A reference to a secret, for the client.

@@ -1,5 +1,8 @@
 //! Converts services to Engine API JSON.
 
+use std::net::IpAddr;
+
+use crate::api::version::ApiVersion;
 use crate::daemon::handle::View;
 use crate::model::engine::service as json;
 use crate::model::engine::{Empty, Version};
@@ -11,23 +14,29 @@ use crate::model::service::{
 };
 use crate::model::task::{Address, TaskState};
 
-use super::{container, nanos, network};
+use super::{as_written, container, nanos, network};
+
+/// The API version that removed `Networks` from the top of a spec.
+const TOP_NETWORKS_REMOVED: ApiVersion = ApiVersion(44);
 
 /// Converts a service, without task counts.
 #[must_use]
-pub(crate) fn service(service: &Service, view: &View) -> json::Service {
+pub(crate) fn service(service: &Service, view: &View, version: ApiVersion) -> json::Service {
     json::Service {
         id: service.id.to_string(),
         version: Version { index: service.meta.version },
         created_at: service.meta.created.to_string(),
         updated_at: service.meta.updated.to_string(),
-        spec: spec(&service.spec),
+        spec: spec(&service.spec, version),
         endpoint: json::Endpoint {
             spec: endpoint(&service.spec),
             ports: service.ports.iter().map(port).collect(),
-            virtual_ips: service.vips.iter().map(|vip| virtual_ip(vip, view)).collect(),
+            virtual_ips: ingress_vip(service, view)
+                .into_iter()
+                .chain(service.vips.iter().map(|vip| virtual_ip(vip, view)))
+                .collect(),
         },
-        previous_spec: service.previous_spec.as_deref().map(spec),
+        previous_spec: service.previous_spec.as_deref().map(|previous| spec(previous, version)),
         update_status: service.update_status.as_ref().map(update_status),
         service_status: None,
         job_status: service.job.map(|job| json::JobStatus {
@@ -37,12 +46,36 @@ pub(crate) fn service(service: &Service, view: &View) -> json::Service {
     }
 }
 
+/// The address at which clients reach a service's ingress ports. The ingress network has no virtual
+/// IPs, because every node listens on these ports, so this is the address of this node.
+fn ingress_vip(service: &Service, view: &View) -> Option<json::VirtualIp> {
+    let is_published = service.ports.iter().any(|port| port.mode == PublishMode::Ingress);
+    let ingress = view.networks.iter().find(|network| is_published && network.ingress)?;
+    let (node, _) = view.nodes.iter().find(|(node, _)| Some(node.id) == view.node)?;
+    let prefix = if node.address.parse::<IpAddr>().ok()?.is_ipv4() { 32 } else { 128 };
+    let addr = format!("{}/{prefix}", node.address);
+    Some(json::VirtualIp { network_id: ingress.id.to_string(), addr })
+}
+
 fn virtual_ip(vip: &Address, view: &View) -> json::VirtualIp {
     json::VirtualIp { network_id: vip.network.to_string(), addr: network::cidr(vip, view) }
 }
 
+/// A spec as its client wrote it, with defaults filled in.
 #[must_use]
-pub(crate) fn spec(spec: &ServiceSpec) -> json::ServiceSpec {
+pub(crate) fn spec(spec: &ServiceSpec, version: ApiVersion) -> json::ServiceSpec {
+    let mut json = as_written::restore(normalised_spec(spec), &spec.as_written);
+    if version >= TOP_NETWORKS_REMOVED {
+        let networks = std::mem::take(&mut json.networks);
+        if json.task_template.networks.is_empty() {
+            json.task_template.networks = networks;
+        }
+    }
+    json
+}
+
+/// A spec with the values that are in effect.
+pub(super) fn normalised_spec(spec: &ServiceSpec) -> json::ServiceSpec {
     json::ServiceSpec {
         name: spec.name.to_string(),
         labels: spec.labels.clone(),
@@ -134,7 +167,7 @@ fn update_config(config: &UpdateConfig) -> json::UpdateConfig {
             FailureAction::Rollback => "rollback",
         }
         .to_owned(),
-        monitor: nanos(config.monitor),
+        monitor: Some(nanos(config.monitor)),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Parses and validates the service spec that a client sends.
 //!
-//! Docker features that skep does not support are rejected, never ignored: a task must not run with
-//! less than the user requested.
+//! An unsupported feature is rejected if a task would run with less than the user requested. A
+//! harmless one is left out here; [`super::service_request`] records it and warns.
 
 use std::sync::Arc;
 
@@ -46,6 +46,7 @@ pub(crate) fn parse(
         update: spec.update_config.map(|config| update(&config, "update")).transpose()?,
         rollback: spec.rollback_config.map(|config| update(&config, "rollback")).transpose()?,
         endpoint: endpoint(spec.endpoint_spec.unwrap_or_default())?,
+        as_written: Default::default(),
     };
     parsed.validate_request().map_err(|bad| invalid(bad.to_string()))
 }
@@ -91,11 +92,7 @@ fn task(mut spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<Task
             .restart_policy
             .map_or_else(|| Ok(RestartPolicy::default()), |p| restart(&p))?,
         placement: placement(spec.placement.unwrap_or_default())?,
-        log: spec
-            .log_driver
-            .filter(|driver| !driver.name.is_empty())
-            .map(log_driver)
-            .transpose()?,
+        log: spec.log_driver.and_then(log_driver),
         networks: spec
             .networks
             .into_iter()
@@ -106,21 +103,16 @@ fn task(mut spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<Task
     })
 }
 
-fn log_driver(driver: Driver) -> Result<LogDriver, ApiError> {
+/// `None` selects the default driver.
+fn log_driver(driver: Driver) -> Option<LogDriver> {
     let Driver { name, options } = driver;
-    if !LOG_DRIVERS.contains(&name.as_str()) {
-        return Err(ApiError::unimplemented(&format!("the log driver {name}")));
-    }
-    Ok(LogDriver { name, options })
+    LOG_DRIVERS.contains(&name.as_str()).then_some(LogDriver { name, options })
 }
 
 fn attachment(
     config: task_json::NetworkAttachmentConfig,
     networks: &[Arc<Network>],
 ) -> Result<NetworkAttachment, ApiError> {
-    if !config.driver_opts.is_empty() {
-        return Err(ApiError::unimplemented("driver options of networks"));
-    }
     if is_host(&config.target) {
         return Ok(NetworkAttachment { network: HOST, aliases: Vec::new() });
     }
@@ -177,7 +169,7 @@ fn update(config: &json::UpdateConfig, kind: &str) -> Result<UpdateConfig, ApiEr
         reason = "the ratio is between 0 and 1"
     )]
     let max_failure_ppm = (ratio * 1e6).round() as u32;
-    let monitor = parse_span(config.monitor, &format!("TaskSpec: {kind}-monitor"))?;
+    let monitor = parse_span(config.monitor.unwrap_or(0), &format!("TaskSpec: {kind}-monitor"))?;
     Ok(UpdateConfig {
         parallelism: config.parallelism,
         delay: parse_span(config.delay, &format!("TaskSpec: {kind}-delay"))?,
@@ -268,7 +260,10 @@ fn resources(input: task_json::ResourceRequirements) -> Result<Resources, ApiErr
     let mut reserve_generic = Vec::new();
     for resource in reservations.generic_resources {
         let Some(discrete) = resource.discrete_resource_spec else {
-            return Err(ApiError::unimplemented("generic resources with names"));
+            if resource.named_resource_spec.is_some() {
+                continue;
+            }
+            return Err(invalid("a generic resource needs a DiscreteResourceSpec"));
         };
         let number = parse_non_negative(discrete.value, "generic resource value")?;
         reserve_generic.push((discrete.kind, number));
@@ -367,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_log_driver_is_rejected() {
+    fn unsupported_log_driver_becomes_the_default_one() {
         let parse_driver = |name: &str| {
             let spec = task_json::TaskSpec {
                 container_spec: Some(Default::default()),
@@ -380,9 +375,7 @@ mod tests {
             assert_eq!(parse_driver(name).unwrap().log.unwrap().name, *name);
         }
         assert!(parse_driver("").unwrap().log.is_none());
-        let error = parse_driver("journald").unwrap_err();
-        let expected = "not implemented: the log driver journald";
-        assert_eq!((error.status, error.message.as_str()), (501, expected));
+        assert!(parse_driver("journald").unwrap().log.is_none());
     }
 
     #[test]

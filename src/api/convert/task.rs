@@ -1,8 +1,10 @@
 //! Converts tasks to Engine API JSON.
 
+use crate::api::version::API_VERSION;
 use crate::daemon::handle::View;
 use crate::model::engine::Version;
 use crate::model::engine::task as json;
+use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
 
 use super::{container, network, node, service};
@@ -11,6 +13,16 @@ use super::{container, network, node, service};
 #[must_use]
 pub(crate) fn name(task: &Task) -> String {
     task.container_name()
+}
+
+/// The task's spec, in its written form while it is the service's current one.
+fn template(task: &Task, service: Option<&Service>) -> json::TaskSpec {
+    match service.map(|service| &service.spec) {
+        Some(spec) if !spec.as_written.is_empty() && spec.task == task.spec => {
+            service::spec(spec, API_VERSION).task_template
+        }
+        Some(_) | None => container::task_spec(&task.spec),
+    }
 }
 
 #[must_use]
@@ -24,7 +36,7 @@ pub(crate) fn task(task: &Task, view: &View) -> json::Task {
         version: Version { index: task.meta.version },
         created_at: task.meta.created.to_string(),
         updated_at: task.meta.updated.to_string(),
-        spec: container::task_spec(&task.spec),
+        spec: template(task, service.map(AsRef::as_ref)),
         service_id: task.service.to_string(),
         slot: task.slot,
         node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),

@@ -1,5 +1,6 @@
 //! Network endpoints: list, inspect, create, remove, prune.
 
+use crate::api::convert::as_written;
 use crate::api::convert::network::{DRIVER, detailed, is_host, network};
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
@@ -70,12 +71,18 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
              manager node.",
         ));
     }
-    let spec = parse_spec(body)?;
-    let name = &spec.name;
-    if engine.view()?.networks.iter().any(|network| network.name == *name) {
+    let options = body.ipam.as_ref().map(|ipam| ipam.options.clone()).unwrap_or_default();
+    let mut spec = parse_spec(body)?;
+    let (name, view) = (&spec.name, engine.view()?);
+    if view.networks.iter().any(|network| network.name == *name) {
         return Err(ApiError::new(409, format!("network with name {name} already exists")));
     }
-    let warning = ignored_options_warning(&spec);
+    let ipam_warning = (!options.is_empty()).then(|| "IPAM options have no effect".to_owned());
+    let mut warnings = as_written::with_level_warning(&view, Vec::from_iter(ipam_warning));
+    warnings.extend(ignored_options_warning(&spec));
+    let warning = warnings.join("; ");
+    let written = json::Ipam { options, ..json::Ipam::default() };
+    spec.as_written = as_written::record(&view, &written, &json::Ipam::default());
     match engine.command(Command::CreateNetwork(Box::new(spec)))? {
         Done::Created { id } => {
             let response = json::NetworkCreated { id: id.to_string(), warning };
@@ -87,12 +94,12 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
     }
 }
 
-/// A warning that lists the options that have no effect; empty if there are none.
-fn ignored_options_warning(spec: &NetworkSpec) -> String {
+/// A warning that lists the options that have no effect.
+fn ignored_options_warning(spec: &NetworkSpec) -> Option<String> {
     let ignored = spec.options.keys().filter(|option| *option != "encrypted");
     match &*ignored.map(String::as_str).collect::<Vec<_>>().join(", ") {
-        "" => String::new(),
-        ignored => format!("these options are stored but have no effect: {ignored}"),
+        "" => None,
+        ignored => Some(format!("these options are stored but have no effect: {ignored}")),
     }
 }
 
@@ -193,7 +200,7 @@ fn check_kind(body: &json::NetworkCreate) -> Result<(), ApiError> {
 
 fn parse_spec(body: json::NetworkCreate) -> Result<NetworkSpec, ApiError> {
     let ipam = body.ipam.unwrap_or_default();
-    if !matches!(ipam.driver.as_str(), "" | "default") || !ipam.options.is_empty() {
+    if !matches!(ipam.driver.as_str(), "" | "default") {
         return Err(ApiError::unimplemented("non-default IPAM drivers"));
     }
     let pool = match <[_; 1]>::try_from(ipam.config) {
@@ -233,6 +240,7 @@ fn parse_spec(body: json::NetworkCreate) -> Result<NetworkSpec, ApiError> {
         internal: body.internal,
         attachable: body.attachable,
         options: body.options,
+        as_written: Default::default(),
     })
 }
 

@@ -64,7 +64,13 @@ pub(super) fn update(
     let body: json::NodeSpec = request.json()?;
     let view = engine.view()?;
     let node = lookup(&view, name_or_id)?;
+    let mut warnings = Vec::new();
+    if !body.name.is_empty() && body.name != node.spec.name {
+        let text = "a node's name has no effect: commands and constraints use its host name";
+        warnings = convert::as_written::with_level_warning(&view, vec![text.to_owned()]);
+    }
     let spec = NodeSpec {
+        name: body.name,
         labels: body.labels,
         role: convert::node::role(&body.role)?,
         availability: convert::node::availability(&body.availability)?,
@@ -72,15 +78,12 @@ pub(super) fn update(
     let starts_drain =
         spec.availability == Availability::Drain && node.spec.availability != Availability::Drain;
     engine.command(Command::UpdateNode { id: node.id, version, spec })?;
-    if !starts_drain {
-        return Ok(Reply::empty(200));
+    if starts_drain {
+        let host = &node.description.hostname;
+        let remedy = format!("It resumes after 'skep node update --availability active {host}'");
+        warnings.extend(volume_warnings(&view, node, &remedy));
     }
-    let host = &node.description.hostname;
-    Ok(reply_with_volume_warnings(
-        &view,
-        node,
-        &format!("It resumes after 'skep node update --availability active {host}'"),
-    ))
+    Ok(Reply::warnings(warnings))
 }
 
 /// `DELETE /nodes/{id}`.
@@ -92,15 +95,12 @@ pub(super) fn remove(
     let view = engine.view()?;
     let node = lookup_among_all(&view, name_or_id)?;
     engine.command(Command::RemoveNode { id: node.id, force: request.query.flag("force") })?;
-    Ok(reply_with_volume_warnings(
-        &view,
-        node,
-        "To keep the data, first copy it to another node (see 'skep help storage')",
-    ))
+    let remedy = "To keep the data, first copy it to another node (see 'skep help storage')";
+    Ok(Reply::warnings(volume_warnings(&view, node, remedy)))
 }
 
-/// A success with one warning for each service that cannot run without the node.
-fn reply_with_volume_warnings(view: &View, node: &Node, remedy: &str) -> Reply {
+/// One warning for each service that cannot run without the node.
+fn volume_warnings(view: &View, node: &Node, remedy: &str) -> Vec<String> {
     let host = &node.description.hostname;
     let warning = |(service, volume): (String, String)| {
         format!(
@@ -108,13 +108,7 @@ fn reply_with_volume_warnings(view: &View, node: &Node, remedy: &str) -> Reply {
              'skep volume release {volume}' lets the service start elsewhere without that data."
         )
     };
-    let warnings: Vec<_> =
-        volume_usage::pinned_to(view, node.id).into_iter().map(warning).collect();
-    if warnings.is_empty() {
-        Reply::empty(200)
-    } else {
-        Reply::json(&json::NodeWarnings { warnings })
-    }
+    volume_usage::pinned_to(view, node.id).into_iter().map(warning).collect()
 }
 
 /// Resolves `name_or_id` to a node. A host that rejoins leaves a Down node with the same name, so a name

@@ -2,7 +2,8 @@
 //!
 //! **Invariant:** no response contains a secret's data.
 
-use crate::api::convert::payload::{TEMPLATE_DRIVER, parse};
+use crate::api::convert::as_written;
+use crate::api::convert::payload::{TEMPLATE_DRIVER, drivers_with_options, parse};
 use crate::api::convert::service_spec::invalid;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
@@ -12,6 +13,7 @@ use crate::api::respond::Reply;
 use crate::base::base64;
 use crate::base::id::{ConfigId, Id, SecretId};
 use crate::daemon::handle::{self, Command, View};
+use crate::model::as_written::AsWritten;
 use crate::model::engine::payload::{self as json, PayloadComparison};
 use crate::model::engine::{Created, Driver, Labels, Version};
 use crate::model::object::Meta;
@@ -28,6 +30,7 @@ struct PayloadRef<'a> {
     labels: &'a Labels,
     data: &'a [u8],
     templating: bool,
+    as_written: &'a AsWritten,
 }
 
 /// `GET /secrets` and `GET /configs`.
@@ -62,7 +65,16 @@ pub(super) fn create(
     kind: PayloadKind,
     request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let new = Box::new(parse(kind, request.confidential_json()?)?);
+    let spec: json::PayloadSpec = request.confidential_json()?;
+    let (drivers, none) = (drivers_with_options(&spec), json::PayloadSpec::default());
+    let mut new = Box::new(parse(kind, spec)?);
+    let mut warnings = Vec::new();
+    if drivers != none {
+        let view = engine.view()?;
+        new.as_written = as_written::record(&view, &drivers, &none);
+        let warning = format!("the driver options of a {kind} have no effect");
+        warnings = as_written::with_level_warning(&view, vec![warning]);
+    }
     // The manager checks this too, but a follower cannot forward a request of any size.
     kind.check_size(new.data.len()).map_err(invalid)?;
     let command = match kind {
@@ -72,7 +84,7 @@ pub(super) fn create(
     let handle::Reply::Created { id } = engine.command(command)? else {
         return Err(ApiError::new(500, format!("the manager did not return the {kind}'s ID")));
     };
-    Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings: Vec::new() }))
+    Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))
 }
 
 /// `POST /secrets/{id}/update` and `POST /configs/{id}/update`. The request may omit the data.
@@ -139,6 +151,7 @@ fn all(view: &View, kind: PayloadKind) -> Vec<PayloadRef<'_>> {
                 labels: &it.labels,
                 data: &it.data,
                 templating: it.templating,
+                as_written: &it.as_written,
             }))
         };
     }
@@ -160,6 +173,7 @@ fn lookup<'a>(view: &'a View, kind: PayloadKind, key: &str) -> Result<PayloadRef
 
 fn to_json(kind: PayloadKind, it: PayloadRef<'_>) -> json::Payload {
     let templating = || Driver { name: TEMPLATE_DRIVER.to_owned(), ..Driver::default() };
+    let written = as_written::restore(json::PayloadSpec::default(), it.as_written);
     json::Payload {
         id: it.id.to_string(),
         version: Version { index: it.meta.version },
@@ -172,8 +186,8 @@ fn to_json(kind: PayloadKind, it: PayloadRef<'_>) -> json::Payload {
                 PayloadKind::Secret => String::new(),
                 PayloadKind::Config => base64::encode(it.data),
             },
-            driver: None,
-            templating: it.templating.then(templating),
+            driver: written.driver,
+            templating: written.templating.or_else(|| it.templating.then(templating)),
         },
     }
 }

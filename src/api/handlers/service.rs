@@ -31,7 +31,7 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
     });
     let services: Vec<_> = services
         .map(|service| {
-            let mut json = convert::service::service(service, &view);
+            let mut json = convert::service::service(service, &view, request.version);
             if with_status {
                 json.service_status = Some(convert::service::status(service, &view));
             }
@@ -48,7 +48,7 @@ pub(super) fn inspect(
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let mut json = convert::service::service(lookup(&view, name_or_id)?, &view);
+    let mut json = convert::service::service(lookup(&view, name_or_id)?, &view, request.version);
     if request.query.flag("insertDefaults") {
         convert::service::insert_defaults(&mut json.spec);
     }
@@ -67,7 +67,7 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     }
     let mut warnings =
         service_image::resolve(api, request, &view, None, &mut requested_spec.task_template)?;
-    let spec = convert::service_spec::parse(requested_spec, &view.networks)?;
+    let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?;
     warnings.extend(start_first_warning(spec.as_spec()));
     warnings.extend(ambiguous_copy_warning(&view, spec.as_spec()));
     let image = spec.as_spec().task.container.image.clone();
@@ -118,7 +118,7 @@ pub(super) fn update(
         }
         let template = &mut requested_spec.task_template;
         warnings = service_image::resolve(api, request, &view, Some(service), template)?;
-        Some(Box::new(convert::service_spec::parse(requested_spec, &view.networks)?))
+        Some(Box::new(convert::service_request::parse(requested_spec, &view, &mut warnings)?))
     };
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(start_first_warning));

@@ -21,7 +21,7 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     let current = view.services.iter().find(|it| it.spec.name.as_str() == requested_spec.name);
     let (current, template) = (current.map(AsRef::as_ref), &mut requested_spec.task_template);
     let mut warnings = service_image::resolve(api, http_request, &view, current, template)?;
-    let spec = convert::service_spec::parse(requested_spec, &view.networks)?.into_spec();
+    let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?.into_spec();
     check_task_spec(&spec.task).map_err(|error| ApiError::invalid(error.to_string()))?;
     let nodes = preview(&view, &spec).map_err(RequestError::Refused)?;
     warnings.extend(start_first_warning(&spec));
@@ -34,7 +34,8 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
         warnings.extend(unmounted_volumes_warning(api, http_request, container)?);
     }
     let nodes = nodes.iter().map(ToString::to_string).collect();
-    Ok(Reply::json(&ServiceCheck { spec: convert::service::spec(&spec), nodes, warnings }))
+    let spec = convert::service::spec(&spec, http_request.version);
+    Ok(Reply::json(&ServiceCheck { spec, nodes, warnings }))
 }
 
 /// Docker Compose carries an image's anonymous volumes over to the next container, but every task

@@ -25,7 +25,7 @@ pub(super) fn inspect(engine: &dyn Engine) -> Result<Reply, ApiError> {
     let view = engine.view()?;
     let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
     let tokens = engine.tokens()?;
-    let base = convert::node::swarm(cluster, view.dispatcher);
+    let base = convert::swarm::swarm(cluster, view.dispatcher);
     let swarm = with_trust(base, &tokens, engine.unlock_key()?.is_some());
     let join_tokens = json::JoinTokens { worker: tokens.worker, manager: tokens.manager };
     Ok(Reply::json(&json::Swarm { join_tokens: Some(join_tokens), ..swarm }))
@@ -33,8 +33,8 @@ pub(super) fn inspect(engine: &dyn Engine) -> Result<Reply, ApiError> {
 
 /// Adds the CA details and the autolock setting to `swarm`.
 pub(super) fn with_trust(mut swarm: json::Swarm, tokens: &Tokens, autolock: bool) -> json::Swarm {
-    let lifetime = tokens.validity.as_nanos();
-    swarm.spec.ca_config.node_cert_expiry = i64::try_from(lifetime).unwrap_or(i64::MAX);
+    let expiry = &mut swarm.spec.ca_config.node_cert_expiry;
+    *expiry = convert::swarm::written_duration(*expiry, Span::ZERO, tokens.validity);
     swarm.tls_info = convert::node::tls_info(tokens);
     swarm.root_rotation_in_progress = tokens.rotating;
     swarm.spec.encryption_config.auto_lock_managers = autolock;
@@ -84,8 +84,12 @@ pub(super) fn update(
     let dispatcher = dispatcher(&body, view.dispatcher)?;
     let current = engine.tokens()?.validity;
     let lifetime = parse_cert_lifetime(&body.ca_config)?.filter(|lifetime| *lifetime != current);
-    let new_root = body.ca_config.force_rotate > 0;
+    // Clients send the stored counter back with every update, and change it to request a rotation.
+    let rotations = convert::swarm::written_spec(cluster).ca_config.force_rotate;
+    let new_root = ![0, rotations].contains(&body.ca_config.force_rotate);
+    let warnings = convert::as_written::with_level_warning(&view, body.warnings());
     let mut spec = cluster.spec();
+    spec.as_written = convert::swarm::record(&view, cluster, &body);
     spec.labels = body.labels;
     if let Some(limit) = body.orchestration.task_history_retention_limit {
         spec.task_history_limit = limit;
@@ -111,7 +115,7 @@ pub(super) fn update(
     // Barrier: after a read and one more round trip, this manager has applied the change too.
     engine.view()?;
     engine.unlock_key()?;
-    Ok(Reply::empty(200))
+    Ok(Reply::warnings(warnings))
 }
 
 /// Applies a CA or token change, retrying if a root rotation step wins the race.
@@ -168,17 +172,14 @@ pub(super) fn unlock(
     Ok(Reply::empty(200))
 }
 
-/// Rejects unsupported settings that would otherwise be silently ignored.
+/// Rejects the unsupported settings that affect security.
 fn reject_unsupported(body: &json::SwarmSpec) -> Result<(), ApiError> {
-    if body.raft != json::RaftConfig::default() && body.raft != convert::node::RAFT {
-        return Err(ApiError::unimplemented("changing Raft settings"));
-    }
     let ca = &body.ca_config;
-    if !ca.external_cas.is_empty() || !ca.signing_ca_key.is_empty() {
+    if !ca.external_cas.is_empty()
+        || !ca.signing_ca_key.is_empty()
+        || !ca.signing_ca_cert.is_empty()
+    {
         return Err(ApiError::unimplemented("external certificate authorities"));
-    }
-    if body.task_defaults.log_driver.is_some() {
-        return Err(ApiError::unimplemented("a default log driver for tasks"));
     }
     Ok(())
 }
@@ -237,13 +238,31 @@ pub(super) fn init(
     if let Some(command) = dispatcher {
         engine.command(command)?;
     }
-    if !body.spec.labels.is_empty() {
-        let view = engine.view()?;
-        let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
-        let spec = Box::new(ClusterSpec { labels: body.spec.labels, ..cluster.spec() });
-        engine.command(Command::UpdateCluster { version: cluster.meta.version, spec })?;
-    }
+    store_initial_spec(engine, body.spec)?;
     Ok(Reply::json(&node.to_string()))
+}
+
+/// Stores the labels and the written values, which bootstrapping does not cover.
+fn store_initial_spec(engine: &dyn Engine, request: json::SwarmSpec) -> Result<(), ApiError> {
+    if request == json::SwarmSpec::default() {
+        return Ok(());
+    }
+    let view = engine.view()?;
+    let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
+    // The response is only the node's ID, so it cannot carry the warnings.
+    for warning in convert::as_written::with_level_warning(&view, request.warnings()) {
+        log::warn!("{warning}");
+    }
+    let as_written = convert::swarm::record(&view, cluster, &request);
+    let mut spec = ClusterSpec { as_written, ..cluster.spec() };
+    if !request.labels.is_empty() {
+        spec.labels = request.labels;
+    }
+    if spec != cluster.spec() {
+        let (version, spec) = (cluster.meta.version, Box::new(spec));
+        engine.command(Command::UpdateCluster { version, spec })?;
+    }
+    Ok(())
 }
 
 /// Rejects a custom data path: task traffic always uses the advertised addresses and one fixed
@@ -253,7 +272,7 @@ fn check_data_path(address: &str, advertised: &str, port: u32) -> Result<(), Api
         return Err(ApiError::unimplemented("a data path address other than --advertise-addr"));
     }
     match port {
-        0 | convert::node::DATA_PATH_PORT => Ok(()),
+        0 | convert::swarm::DATA_PATH_PORT => Ok(()),
         _ => Err(ApiError::unimplemented("a custom data path port")),
     }
 }

@@ -214,7 +214,7 @@ fn local_swarm_info(engine: &dyn Engine, node: NodeId) -> Result<SwarmInfo, ApiE
 
 fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
     let cluster = view.cluster.as_ref().map(|cluster| {
-        let swarm_json = convert::node::swarm(cluster, view.dispatcher);
+        let swarm_json = convert::swarm::swarm(cluster, view.dispatcher);
         let trust = engine.tokens().and_then(|tokens| Ok((tokens, engine.unlock_key()?)));
         match trust {
             Ok((tokens, key)) => super::swarm::with_trust(swarm_json, &tokens, key.is_some()),

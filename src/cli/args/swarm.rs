@@ -66,9 +66,15 @@ pub struct Init {
     /// listen address (format: "<ip|interface>[:port]") (default 0.0.0.0:2377)
     #[argh(option, arg_name = "node-addr")]
     pub listen_addr: Option<String>,
+    /// number of additional Raft snapshots to retain (stored, but has no effect)
+    #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
+    pub max_snapshots: Option<u64>,
     /// rebalance running tasks when nodes join or change
     #[argh(switch)]
     pub rebalance: bool,
+    /// number of log entries between Raft snapshots (stored, but has no effect)
+    #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
+    pub snapshot_interval: Option<u64>,
     /// task history retention limit (default 5)
     #[argh(option, arg_name = "int", from_str_fn(crate::cli::parse::value::int))]
     pub task_history_limit: Option<i64>,
@@ -180,9 +186,15 @@ pub struct Update {
     /// after three missed heartbeats
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub dispatcher_heartbeat: Option<i64>,
+    /// number of additional Raft snapshots to retain (stored, but has no effect)
+    #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
+    pub max_snapshots: Option<u64>,
     /// rebalance running tasks when nodes join or change (true|false)
     #[argh(option, arg_name = "bool", from_str_fn(crate::cli::parse::value::boolean))]
     pub rebalance: Option<bool>,
+    /// number of log entries between Raft snapshots (stored, but has no effect)
+    #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
+    pub snapshot_interval: Option<u64>,
     /// task history retention limit (default 5)
     #[argh(option, arg_name = "int", from_str_fn(crate::cli::parse::value::int))]
     pub task_history_limit: Option<i64>,

@@ -30,13 +30,10 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
 /// Unsupported flags, keyed by a suffix of the command path.
 const UNSUPPORTED_FLAGS: [(&str, &[&str]); 6] = [
     ("stats", &["all"]),
-    (
-        "init",
-        &["data-path-addr", "data-path-port", "external-ca", "max-snapshots", "snapshot-interval"],
-    ),
+    ("init", &["data-path-addr", "data-path-port", "external-ca"]),
     ("join", &["data-path-addr"]),
     ("ca", &["ca-cert", "ca-key", "external-ca"]),
-    ("update", &["external-ca", "max-snapshots", "snapshot-interval"]),
+    ("update", &["external-ca"]),
     (
         "network create",
         &["aux-address", "config-from", "config-only", "ipam-driver", "ipv6", "scope"],

@@ -14,7 +14,8 @@ use crate::cli::output::age;
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::table::natural_cmp;
-use crate::model::engine::node::{Node, NodeSpec, NodeWarnings};
+use crate::model::engine::Warnings;
+use crate::model::engine::node::{Node, NodeSpec};
 use crate::model::engine::swarm::TlsInfo;
 use crate::model::engine::system::{Info, SwarmInfo};
 use crate::model::engine::task::{LocalTasks, Task};
@@ -69,8 +70,8 @@ fn update_spec(
 }
 
 /// Prints the warnings in the response to an update or a removal, which is empty without any.
-fn print_warnings(response: &str) -> Result<(), CliError> {
-    let response: NodeWarnings = serde_json::from_str(response).unwrap_or_default();
+pub(super) fn print_warnings(response: &str) -> Result<(), CliError> {
+    let response: Warnings = serde_json::from_str(response).unwrap_or_default();
     response.warnings.iter().try_for_each(|warning| error_line(warning))
 }
 

@@ -13,8 +13,8 @@ use crate::cli::parse::value;
 use crate::cli::{DEFAULT_HOST, Hooks, StartOptions};
 use crate::model::engine::node::Node;
 use crate::model::engine::swarm::{
-    CaConfig, DispatcherConfig, InitRequest, JoinRequest, OrchestrationConfig, Swarm as SwarmJson,
-    SwarmSpec,
+    CaConfig, DispatcherConfig, InitRequest, JoinRequest, OrchestrationConfig, RaftConfig,
+    Swarm as SwarmJson, SwarmSpec,
 };
 use crate::model::engine::system::Info;
 
@@ -54,7 +54,7 @@ pub(crate) fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
     ensure_daemon(ctx, hooks, args.data_root.as_ref(), args.exec_root.as_ref(), check)?;
     let pools = args.default_addr_pool.iter().map(|text| value::pools(text));
     let default_addr_pool = pools.collect::<Result<Vec<_>, _>>().map_err(plain)?.concat();
-    let history = args.task_history_limit;
+    let spec = initial_spec(&args);
     let has_explicit_address = args.advertise_addr.is_some() || args.listen_addr.is_some();
     let mask_length = args.default_addr_pool_mask_length.unwrap_or_default();
     let mask_length = u32::try_from(mask_length).map_err(|_overflow| {
@@ -68,20 +68,7 @@ pub(crate) fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         availability: args.availability.unwrap_or_default(),
         default_addr_pool,
         subnet_size: mask_length,
-        spec: SwarmSpec {
-            orchestration: OrchestrationConfig {
-                task_history_retention_limit: history,
-                rebalance: args.rebalance.then_some(true),
-            },
-            dispatcher: DispatcherConfig {
-                heartbeat_period: args.dispatcher_heartbeat.unwrap_or_default(),
-            },
-            ca_config: CaConfig {
-                node_cert_expiry: args.cert_expiry.unwrap_or_default(),
-                ..CaConfig::default()
-            },
-            ..SwarmSpec::default()
-        },
+        spec,
         ..InitRequest::default()
     };
     let response = ctx.client.post_json("/swarm/init", &request);
@@ -91,6 +78,7 @@ pub(crate) fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         }
         error => error,
     })?;
+    request.spec.warnings().iter().try_for_each(|warning| ctx.print_error(warning))?;
     ctx.print_line(&format!("Swarm initialized: current node ({id}) is now a manager."))?;
     let line = join_command(ctx, "worker")?;
     if !has_explicit_address && line.as_ref().is_some_and(|line| line.contains(" 127.0.0.1:")) {
@@ -112,6 +100,28 @@ pub(crate) fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         "\nTo run a first service, published on port 80 of this host:\n\n    \
          skep service create --name website --publish 80:80 skep/hello\n\n",
     )
+}
+
+fn initial_spec(args: &Init) -> SwarmSpec {
+    SwarmSpec {
+        orchestration: OrchestrationConfig {
+            task_history_retention_limit: args.task_history_limit,
+            rebalance: args.rebalance.then_some(true),
+        },
+        raft: RaftConfig {
+            keep_old_snapshots: args.max_snapshots,
+            snapshot_interval: args.snapshot_interval.unwrap_or_default(),
+            ..RaftConfig::default()
+        },
+        dispatcher: DispatcherConfig {
+            heartbeat_period: args.dispatcher_heartbeat.unwrap_or_default(),
+        },
+        ca_config: CaConfig {
+            node_cert_expiry: args.cert_expiry.unwrap_or_default(),
+            ..CaConfig::default()
+        },
+        ..SwarmSpec::default()
+    }
 }
 
 fn check_availability(availability: Option<&str>) -> Result<(), CliError> {

@@ -241,7 +241,7 @@ fn cluster(out: &mut String, swarm: &SwarmInfo, cluster: &Swarm) -> fmt::Result 
     writeln!(out, "   Heartbeat Tick: {}", spec.raft.heartbeat_tick)?;
     writeln!(out, "   Election Tick: {}\n  Dispatcher:", spec.raft.election_tick)?;
     let heartbeat = spec.dispatcher.heartbeat_period;
-    let period = Span::from_nanos(heartbeat.unsigned_abs());
+    let period = Span::from_nanos(heartbeat.unsigned_abs()).max(Dispatcher::default().heartbeat);
     let [stop_routing_after, replace_after] =
         [Dispatcher::default(), Dispatcher { heartbeat: period }].map(|it| {
             format_duration(i64::try_from(it.replace_after().as_nanos()).unwrap_or(i64::MAX))

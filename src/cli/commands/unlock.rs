@@ -64,11 +64,22 @@ pub(crate) fn print_key(ctx: &mut Context) -> Result<(), CliError> {
 
 /// Changes the cluster's settings; without any it prints the help, as Docker does.
 pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
-    let Update { autolock, cert_expiry, dispatcher_heartbeat, rebalance, task_history_limit } =
-        args;
+    let Update {
+        autolock,
+        cert_expiry,
+        dispatcher_heartbeat,
+        max_snapshots,
+        rebalance,
+        snapshot_interval,
+        task_history_limit,
+    } = args;
     let numbers = [cert_expiry, dispatcher_heartbeat, task_history_limit];
     let switches = [autolock, rebalance];
-    if numbers.iter().all(|it| it.is_none()) && switches.iter().all(|it| it.is_none()) {
+    let has_raft_flags = max_snapshots.is_some() || snapshot_interval.is_some();
+    if !has_raft_flags
+        && numbers.iter().all(|it| it.is_none())
+        && switches.iter().all(|it| it.is_none())
+    {
         let context = CommandContext { path: "update".to_owned(), info: Update::get_args_info() };
         return ctx.print(&help::render(&context, columns()));
     }
@@ -84,10 +95,13 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     if task_history_limit.is_some() {
         spec.orchestration.task_history_retention_limit = *task_history_limit;
     }
+    spec.raft.keep_old_snapshots = max_snapshots.or(spec.raft.keep_old_snapshots);
+    spec.raft.snapshot_interval = snapshot_interval.unwrap_or(spec.raft.snapshot_interval);
     spec.orchestration.rebalance = rebalance.or(spec.orchestration.rebalance);
     spec.encryption_config.auto_lock_managers = autolock.unwrap_or(locked_before);
     let locked = spec.encryption_config.auto_lock_managers;
-    ctx.client.post(&format!("/swarm/update?version={}", swarm.version.index), &swarm.spec)?;
+    let path = format!("/swarm/update?version={}", swarm.version.index);
+    super::node::print_warnings(&ctx.client.post(&path, &swarm.spec)?)?;
     ctx.print_line("Swarm updated.")?;
     if locked && !locked_before {
         ctx.print_line("")?;

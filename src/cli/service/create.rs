@@ -274,7 +274,7 @@ fn update_config(args: &Create) -> Option<UpdateConfig> {
         parallelism: args.update_parallelism.unwrap_or(1),
         delay: args.update_delay.unwrap_or_default(),
         failure_action: args.update_failure_action.clone().unwrap_or_default(),
-        monitor: args.update_monitor.unwrap_or_default(),
+        monitor: args.update_monitor,
         max_failure_ratio: args.update_max_failure_ratio.unwrap_or_default(),
         order: args.update_order.clone().unwrap_or_default(),
     })
@@ -291,7 +291,7 @@ fn rollback_config(args: &Create) -> Option<UpdateConfig> {
         parallelism: args.rollback_parallelism.unwrap_or(1),
         delay: args.rollback_delay.unwrap_or_default(),
         failure_action: args.rollback_failure_action.clone().unwrap_or_default(),
-        monitor: args.rollback_monitor.unwrap_or_default(),
+        monitor: args.rollback_monitor,
         max_failure_ratio: args.rollback_max_failure_ratio.unwrap_or_default(),
         order: args.rollback_order.clone().unwrap_or_default(),
     })

@@ -32,8 +32,13 @@ pub(crate) fn update(spec: &mut ContainerSpec, args: &Update) -> Result<(), CliE
     let (remove, add) = (&args.device_cgroup_rule_rm, &args.device_cgroup_rule_add);
     lists::values(&mut spec.device_cgroup_rules, remove, add);
     spec.shm_size = args.shm_size.unwrap_or(spec.shm_size);
-    spec.pid_mode = args.pid.as_ref().unwrap_or(&spec.pid_mode).clone();
-    spec.ipc_mode = args.ipc.as_ref().unwrap_or(&spec.ipc_mode).clone();
+    for (mode, flag) in [(&mut spec.pid_mode, &args.pid), (&mut spec.ipc_mode, &args.ipc)] {
+        match flag.as_deref() {
+            Some("private") => mode.clear(),
+            Some(value) => value.clone_into(mode),
+            None => {}
+        }
+    }
     spec.cpu_shares = args.cpu_shares.unwrap_or(spec.cpu_shares);
     spec.mounts.retain(|it| it.r#type != "tmpfs" || !args.tmpfs_rm.contains(&it.target));
     lists::mounts(&mut spec.mounts, &[], &args.tmpfs_add);

@@ -160,8 +160,8 @@ fn write_update_config(
         writeln!(out, " Delay:\t\t{}", format_duration(config.delay))?;
     }
     writeln!(out, " On failure:\t{}", config.failure_action)?;
-    if config.monitor > 0 {
-        writeln!(out, " Monitoring Period: {}", format_duration(config.monitor))?;
+    if let Some(monitor) = config.monitor.filter(|nanos| *nanos > 0) {
+        writeln!(out, " Monitoring Period: {}", format_duration(monitor))?;
     }
     writeln!(out, " Max failure ratio: {}\n {order} {}", config.max_failure_ratio, config.order)
 }

@@ -284,7 +284,7 @@ fn update_config(config: &mut Option<UpdateConfig>, args: &Update) {
         let config = config.get_or_insert_with(default_update_config);
         set(&mut config.parallelism, &args.update_parallelism);
         set(&mut config.delay, &args.update_delay);
-        set(&mut config.monitor, &args.update_monitor);
+        config.monitor = args.update_monitor.or(config.monitor);
         set(&mut config.failure_action, &args.update_failure_action);
         set(&mut config.max_failure_ratio, &args.update_max_failure_ratio);
         set(&mut config.order, &args.update_order);
@@ -302,7 +302,7 @@ fn rollback_config(config: &mut Option<UpdateConfig>, args: &Update) {
         let config = config.get_or_insert_with(default_update_config);
         set(&mut config.parallelism, &args.rollback_parallelism);
         set(&mut config.delay, &args.rollback_delay);
-        set(&mut config.monitor, &args.rollback_monitor);
+        config.monitor = args.rollback_monitor.or(config.monitor);
         set(&mut config.failure_action, &args.rollback_failure_action);
         set(&mut config.max_failure_ratio, &args.rollback_max_failure_ratio);
         set(&mut config.order, &args.rollback_order);

@@ -193,7 +193,9 @@ impl Planner<'_> {
         let path = format!("/skep/services/check{}", lookup.parameter('?'));
         let mut check: ServiceCheck = client.post_json(&path, &request)?;
         if request.task_template.networks != spec.task_template.networks {
-            check.spec.task_template.networks.clone_from(&spec.task_template.networks);
+            let networks = &spec.task_template.networks;
+            check.spec.task_template.networks.clone_from(networks);
+            check.warnings.extend(networks.iter().find_map(|network| network.warning()));
         }
         Ok(check)
     }

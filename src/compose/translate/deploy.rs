@@ -90,7 +90,7 @@ pub(super) fn update_config(config: &Field<'_>, is_job: bool) -> Option<UpdateCo
         parallelism: config.number("parallelism").unwrap_or(1),
         delay: config.duration("delay").unwrap_or_default(),
         failure_action: action.unwrap_or_default().to_owned(),
-        monitor: config.duration("monitor").unwrap_or_default(),
+        monitor: config.duration("monitor"),
         max_failure_ratio: config.number("max_failure_ratio").unwrap_or_default(),
         order: order.unwrap_or_default().to_owned(),
     })

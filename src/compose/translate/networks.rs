@@ -77,7 +77,8 @@ pub(super) fn attachments(
             aliases.clear();
         }
         let aliases = aliases.into_iter().collect();
-        attachments.push(NetworkAttachmentConfig { target, aliases, ..Default::default() });
+        let driver_opts = settings.text_map("driver_opts");
+        attachments.push(NetworkAttachmentConfig { target, aliases, driver_opts });
     }
     attachments
 }

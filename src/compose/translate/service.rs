@@ -66,7 +66,7 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
             resources: Some(deploy::resources(field)),
             restart_policy: Some(restart_policy),
             placement: Some(deploy::placement(field)),
-            log_driver: field.get("logging").and_then(|logging| log_driver(&logging)),
+            log_driver: field.get("logging").map(|logging| log_driver(&logging)),
             on_disconnect: on_disconnect.unwrap_or_default().to_owned(),
             ..TaskSpec::default()
         },
@@ -118,13 +118,11 @@ fn resolve_image(policy: &Field<'_>) -> Option<ResolveImage> {
     }
 }
 
-fn log_driver(logging: &Field<'_>) -> Option<Driver> {
+fn log_driver(logging: &Field<'_>) -> Driver {
     let name = logging.text("driver").unwrap_or_else(|| LOG_DRIVERS[0].to_owned());
     if !LOG_DRIVERS.contains(&name.as_str()) {
-        logging.ignore(&format!(
-            "skep has no log driver {name:?}, and keeps the logs for 'skep stack logs' instead"
-        ));
-        return None;
+        // The daemon stores the driver, and warns that it has no effect.
+        return Driver { name, options: logging.text_map("options") };
     }
     let mut driver = Driver { name, ..Driver::default() };
     for (key, option) in logging.get("options").map(|it| it.entries()).unwrap_or_default() {
@@ -134,5 +132,5 @@ fn log_driver(logging: &Field<'_>) -> Option<Driver> {
             option.ignore("only max-size and max-file have an effect");
         }
     }
-    Some(driver)
+    driver
 }

@@ -139,6 +139,11 @@ fn scheduling_keys() {
                 json!(["node.platform.arch==arm64"]),
             ),
             ("x-skep: {on_disconnect: stop}", "OnDisconnect", json!("stop")),
+            (
+                "logging: {driver: loki, options: {url: a}}",
+                "LogDriver",
+                json!({"Name": "loki", "Options": {"url": "a"}}),
+            ),
             ("logging: {options: {max-size: 1m}}", "LogDriver/Options", json!({"max-size": "1m"})),
         ],
     );
@@ -291,10 +296,6 @@ fn keys_without_an_effect_get_a_warning() {
         false,
         &[
             ("build: .", "2: services.web.build: ignored: skep does not build"),
-            (
-                "logging: {driver: loki, options: {url: a}}",
-                "2: services.web.logging: ignored: skep has no log",
-            ),
             ("logging: {options: {tag: a}}", "2: services.web.logging.options.tag: ignored"),
             ("cpuset: '0'", "2: services.web.cpuset: ignored"),
             ("network_mode: host, ports: [80]", "2: services.web.ports: ignored"),

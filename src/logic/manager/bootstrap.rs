@@ -79,11 +79,13 @@ impl Manager {
             epoch: 1,
             feature_level: self.config.feature_level,
             rebalance: self.bootstrap_options.rebalance,
+            as_written: Default::default(),
         };
         let spec = NodeSpec {
             labels: Labels::new(),
             role: Role::Manager,
             availability: self.bootstrap_options.availability,
+            name: String::new(),
         };
         let advertise = &self.config.advertise;
         let address = advertise.rsplit_once(':').map_or(advertise.as_str(), |(host, _)| host);
@@ -119,8 +121,9 @@ impl Manager {
             return Err(CommandError::OutOfSequence);
         }
         let id = ObjectId::Cluster(old.id);
-        let ClusterSpec { labels, task_history_limit, rebalance } = spec;
-        let cluster = Cluster { labels, task_history_limit, rebalance, ..old.as_ref().clone() };
+        let ClusterSpec { labels, task_history_limit, rebalance, as_written } = spec;
+        let cluster =
+            Cluster { labels, task_history_limit, rebalance, as_written, ..old.as_ref().clone() };
         self.put(
             now,
             request,

@@ -16,6 +16,7 @@ use crate::base::id::{
 use crate::logic::mesh;
 use crate::logic::raft::io as raft;
 use crate::logic::raft::io::{Snapshot, Ticket, Write};
+use crate::model::as_written::AsWritten;
 use crate::model::cluster::{Cluster, ClusterSpec};
 use crate::model::dispatcher::Dispatcher;
 use crate::model::encoding::schema::{Advisory, Since};
@@ -308,6 +309,9 @@ pub struct Payload {
     pub data: Vec<u8>,
     /// Whether `data` is a template.
     pub templating: bool,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
 }
 
 impl std::fmt::Debug for Payload {

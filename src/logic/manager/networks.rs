@@ -53,6 +53,7 @@ impl Manager {
             internal: spec.internal,
             attachable: spec.attachable,
             options: spec.options,
+            as_written: spec.as_written,
             ..defaults
         };
         let absent = Precondition::Absent(ObjectId::Network(id));

@@ -24,8 +24,9 @@ impl Manager {
             return Err(already_exists("secret", &new.name));
         }
         let id = SecretId::new(self.rng.next_u128());
-        let Payload { name, labels, data, templating } = new;
-        let secret = Secret { id, meta: Meta::default(), name, labels, data, templating };
+        let Payload { name, labels, data, templating, as_written } = new;
+        let secret =
+            Secret { id, meta: Meta::default(), name, labels, data, templating, as_written };
         self.put(
             now,
             request,
@@ -45,8 +46,9 @@ impl Manager {
             return Err(already_exists("config", &new.name));
         }
         let id = ConfigId::new(self.rng.next_u128());
-        let Payload { name, labels, data, templating } = new;
-        let config = Config { id, meta: Meta::default(), name, labels, data, templating };
+        let Payload { name, labels, data, templating, as_written } = new;
+        let config =
+            Config { id, meta: Meta::default(), name, labels, data, templating, as_written };
         self.put(
             now,
             request,

@@ -136,7 +136,15 @@ mod tests {
     fn put_config(id: u128, bytes: usize) -> Change {
         let (meta, name, labels, templating) = Default::default();
         let (id, data) = (ConfigId::new(id), vec![0; bytes]);
-        Change::Put(Object::Config(Box::new(Config { id, meta, name, labels, data, templating })))
+        Change::Put(Object::Config(Box::new(Config {
+            id,
+            meta,
+            name,
+            labels,
+            data,
+            templating,
+            as_written: Default::default(),
+        })))
     }
 
     #[test]

@@ -97,6 +97,7 @@ impl From<Cluster> for now::Cluster {
             epoch: old.epoch,
             feature_level: old.feature_level,
             rebalance: false,
+            as_written: Default::default(),
         }
     }
 }
@@ -206,6 +207,7 @@ impl From<ServiceSpec> for now::ServiceSpec {
             update: old.update,
             rollback: old.rollback,
             endpoint: old.endpoint.into(),
+            as_written: Default::default(),
         }
     }
 }

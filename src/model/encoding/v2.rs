@@ -230,6 +230,7 @@ impl From<ServiceSpec> for now::ServiceSpec {
             update: old.update,
             rollback: old.rollback,
             endpoint: old.endpoint.into(),
+            as_written: Default::default(),
         }
     }
 }

@@ -118,6 +118,11 @@ fn short<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> 
     serializer.serialize_f64(*number)
 }
 
+/// Serializes an empty list as Go does a nil slice.
+fn null_if_empty<S: Serializer>(items: &[String], serializer: S) -> Result<S::Ok, S::Error> {
+    if items.is_empty() { serializer.serialize_none() } else { serializer.collect_seq(items) }
+}
+
 /// Whether a field of an `omit` group is left out.
 fn unset<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -138,6 +143,11 @@ engine! {
     Created {
         always { id: String = "ID" }
         omit { warnings: Vec<String> }
+    }
+
+    /// The response to a change of a node or the swarm, if it has warnings. Docker sends no body.
+    Warnings {
+        always { warnings: Vec<String> }
     }
 
     /// A log, volume or network driver and its options.

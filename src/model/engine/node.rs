@@ -5,11 +5,6 @@ use super::task::{Platform, Resources};
 use super::{Labels, Version, engine};
 
 engine! {
-    /// The response to an update or a removal of a node, if it has warnings. Docker sends no body.
-    NodeWarnings {
-        always { warnings: Vec<String> }
-    }
-
     /// A node of the cluster.
     Node {
         always {

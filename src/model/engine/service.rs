@@ -63,7 +63,7 @@ engine! {
     /// How tasks are replaced, for updates and rollbacks.
     UpdateConfig {
         always { parallelism: u64 }
-        omit { delay: i64, failure_action: String, monitor: i64 }
+        omit { delay: i64, failure_action: String, monitor: Option<i64> }
         always {
             #[serde(serialize_with = "super::short")]
             max_failure_ratio: f64,
@@ -140,6 +140,9 @@ engine! {
 
     /// The response to a service update.
     ServiceUpdateResponse {
-        omit { warnings: Vec<String> }
+        always {
+            #[serde(serialize_with = "super::null_if_empty")]
+            warnings: Vec<String>,
+        }
     }
 }

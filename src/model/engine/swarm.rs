@@ -1,6 +1,8 @@
 //! The cluster as the Engine API shows it.
 
 use super::{Driver, Labels, Version, engine};
+use crate::base::time::Span;
+use crate::model::dispatcher::HEARTBEAT_MIN;
 
 engine! {
     /// `GET /swarm`, and without the tokens `Swarm.Cluster` of `/info`.
@@ -47,9 +49,8 @@ engine! {
             raft: RaftConfig,
             dispatcher: DispatcherConfig,
             ca_config: CaConfig = "CAConfig",
-            task_defaults: TaskDefaults,
-            encryption_config: EncryptionConfig,
         }
+        always { task_defaults: TaskDefaults, encryption_config: EncryptionConfig }
     }
 
     /// Task history and rebalancing settings.
@@ -127,5 +128,60 @@ engine! {
     JoinRequest {
         always { listen_addr: String, advertise_addr: String, join_token: String }
         omit { data_path_addr: String, remote_addrs: Vec<String>, availability: String }
+    }
+}
+
+impl RaftConfig {
+    /// Docker's defaults. Raft settings are only reported to clients and configure nothing.
+    pub(crate) const DEFAULT: Self = Self {
+        keep_old_snapshots: Some(0),
+        snapshot_interval: 10_000,
+        log_entries_for_slow_followers: 500,
+        election_tick: 10,
+        heartbeat_tick: 1,
+    };
+
+    /// These settings with the default in place of each unset one.
+    #[must_use]
+    pub(crate) fn or_defaults(&self) -> Self {
+        fn or<T: Default + PartialEq>(value: T, default: T) -> T {
+            if value == T::default() { default } else { value }
+        }
+        let default = Self::DEFAULT;
+        Self {
+            keep_old_snapshots: or(self.keep_old_snapshots, default.keep_old_snapshots),
+            snapshot_interval: or(self.snapshot_interval, default.snapshot_interval),
+            log_entries_for_slow_followers: or(
+                self.log_entries_for_slow_followers,
+                default.log_entries_for_slow_followers,
+            ),
+            election_tick: or(self.election_tick, default.election_tick),
+            heartbeat_tick: or(self.heartbeat_tick, default.heartbeat_tick),
+        }
+    }
+}
+
+impl SwarmSpec {
+    /// A warning for each setting that has no effect.
+    #[must_use]
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.raft.or_defaults() != RaftConfig::DEFAULT {
+            let text = "Raft settings have no effect: skep compacts its log and times its \
+                        elections automatically";
+            warnings.push(text.to_owned());
+        }
+        if self.task_defaults.log_driver.as_ref().is_some_and(|it| *it != Driver::default()) {
+            let text = "the default log driver has no effect: set the driver of each service";
+            warnings.push(text.to_owned());
+        }
+        let heartbeat = u64::try_from(self.dispatcher.heartbeat_period).unwrap_or(0);
+        if heartbeat != 0 && Span::from_nanos(heartbeat) < HEARTBEAT_MIN {
+            let millis = HEARTBEAT_MIN.as_nanos() / 1_000_000;
+            warnings.push(format!(
+                "a heartbeat period below {millis}ms has no effect: nodes use {millis}ms"
+            ));
+        }
+        warnings
     }
 }

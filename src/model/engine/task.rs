@@ -156,6 +156,15 @@ engine! {
     }
 }
 
+impl NetworkAttachmentConfig {
+    /// A warning if the attachment has driver options.
+    #[must_use]
+    pub(crate) fn warning(&self) -> Option<String> {
+        (!self.driver_opts.is_empty())
+            .then(|| "the driver options of a service's network have no effect".to_owned())
+    }
+}
+
 impl Platform {
     /// The placement constraint for an image's platform. As in Docker, `arm` matches any
     /// architecture, because its variants cannot be compared.

@@ -7,7 +7,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::encoding::schema::Since;
+use super::as_written::AsWritten;
+use super::encoding::schema::{Advisory, Since};
 use super::name::Name;
 use super::network::HOST;
 use super::object::Meta;
@@ -76,6 +77,9 @@ pub struct ServiceSpec {
     /// How a rollback proceeds; swarm's defaults when absent.
     pub rollback: Option<UpdateConfig>,
     pub endpoint: EndpointSpec,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
 }
 
 impl ServiceSpec {

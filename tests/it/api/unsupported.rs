@@ -51,11 +51,6 @@ fn unsupported_features_return_501_with_their_name() {
             container(r#""Mounts":[{"Type":"image","Source":"a","Target":"/a"}]"#),
             "mounts of type image",
         ),
-        (
-            r#"{"Name":"x","TaskTemplate":{"ContainerSpec":{"Image":"x"},"LogDriver":{"Name":"journald"}}}"#
-                .to_owned(),
-            "the log driver journald",
-        ),
     ] {
         let response = send("POST", "/services/create", &body);
         assert_eq!(status(&response), "501", "{body}: {response}");

@@ -74,7 +74,7 @@ fn the_heartbeat_period_delays_replacement() {
     ]);
     manager.ok(&["update", "--dispatcher-heartbeat", "100ms"]);
     assert_info([
-        "Heartbeat Period: 400ms",
+        "Heartbeat Period: 100ms",
         "Stop Routing After: 1.2s",
         "Replace Tasks After: 1.2s",
     ]);

@@ -46,7 +46,13 @@ impl World {
     pub(super) fn files_command(&mut self) -> Command {
         let name = format!("p{}", self.rng.below(4));
         let data = name.clone().into_bytes();
-        let payload = Box::new(Payload { name, labels: [].into(), data, templating: false });
+        let payload = Box::new(Payload {
+            name,
+            labels: [].into(),
+            data,
+            templating: false,
+            as_written: Default::default(),
+        });
         let (kind, name, payload) = match self.rng.below(7) {
             0..=2 => return Command::CreateSecret(payload),
             3 => return Command::CreateConfig(payload),

@@ -326,6 +326,7 @@ impl World {
             name,
             labels: BTreeMap::new(),
             templating: false,
+            as_written: Default::default(),
         });
         if self.rng.one_in(2) {
             Command::CreateSecret(payload)
@@ -419,6 +420,7 @@ fn spec(name: &str, image: &str, mode: Mode, port: u16) -> ServiceSpec {
     ServiceSpec {
         name: Name::new(name).unwrap(),
         labels: BTreeMap::new(),
+        as_written: Default::default(),
         task: TaskSpec {
             container: ContainerSpec {
                 image: image.to_owned(),

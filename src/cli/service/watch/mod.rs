@@ -124,7 +124,7 @@ impl Watch {
         let (running, desired) = self.count_tasks(snapshot);
         let all_running = desired.is_some_and(|desired| running >= desired);
         let monitor =
-            snapshot.service.spec.update_config.as_ref().map_or(0, |config| config.monitor);
+            snapshot.service.spec.update_config.as_ref().and_then(|it| it.monitor).unwrap_or(0);
         let stable = match u64::try_from(monitor / 1_000_000) {
             Ok(0) | Err(_) => STABLE_MILLIS,
             Ok(millis) => millis,

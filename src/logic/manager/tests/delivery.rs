@@ -69,7 +69,15 @@ fn task(id: u128, node: NodeId, image: &str, secrets: &[u128]) -> Task {
 fn secret(id: u128, bytes: usize) -> Object {
     let (id, name, data) = (SecretId::new(id), format!("s{id}"), vec![b'x'; bytes]);
     let (meta, labels) = Default::default();
-    Object::Secret(Box::new(Secret { id, meta, name, labels, data, templating: false }))
+    Object::Secret(Box::new(Secret {
+        id,
+        meta,
+        name,
+        labels,
+        data,
+        templating: false,
+        as_written: Default::default(),
+    }))
 }
 
 fn resource(id: u128, kind: &str, name: &str, payload: &[u8]) -> Object {
@@ -133,7 +141,8 @@ fn credentials_and_autolock_are_pushed_when_they_change() {
 fn references_must_exist_and_fit_into_memory() {
     let (id, name, data) = (ConfigId::new(1), "c1".to_owned(), vec![b'x'; 1_000_000]);
     let (meta, labels) = Default::default();
-    let config = Config { id, meta, name, labels, data, templating: false };
+    let config =
+        Config { id, meta, name, labels, data, templating: false, as_written: Default::default() };
     assert!(format!("{config:?}").len() < 100, "Debug omits the data");
     let store = fixture::store(vec![secret(1, 1), Object::Config(config.into())]);
     let check = |secrets: &[u128], configs: Vec<u128>| {

@@ -330,7 +330,13 @@ fn secrets_need_level_3_in_the_cluster_and_on_the_worker() {
     let mut harness = Harness::raised();
     harness.add_worker(2);
     let (name, labels, data) = ("s1".to_owned(), Default::default(), b"data".to_vec());
-    let payload = crate::logic::manager::io::Payload { name, labels, data, templating: false };
+    let payload = crate::logic::manager::io::Payload {
+        name,
+        labels,
+        data,
+        templating: false,
+        as_written: Default::default(),
+    };
     harness.execute(Command::CreateSecret(Box::new(payload))).unwrap();
     let secret = harness.manager.store().secret_named("s1").unwrap().id;
     let mut spec = fixture::spec("web", "nginx", 1);

@@ -19,6 +19,7 @@ use crate::logic::manager::io::{
 };
 use crate::logic::manager::wire;
 use crate::logic::manager::wire::{CommandResponse, ForwardedCommand};
+use crate::model::as_written::AsWritten;
 use crate::model::cluster::{ClusterSpec, FEATURE_LEVEL};
 use crate::model::encoding::wire::WireError;
 use crate::model::fixture as sample;
@@ -81,8 +82,19 @@ fn commands() -> Vec<Command> {
     let Network { labels, subnet, range, gateway, options, .. } = sample::network();
     let (kind, name, data) = (|| "kind".to_owned(), || "name".to_owned(), || b"data".to_vec());
     let (labels, version) = (|| labels.clone(), 300);
-    let payload = Payload { name: name(), labels: labels(), data: data(), templating: true };
-    let cluster = ClusterSpec { labels: labels(), task_history_limit: -1, rebalance: true };
+    let payload = Payload {
+        name: name(),
+        labels: labels(),
+        data: data(),
+        templating: true,
+        as_written: Default::default(),
+    };
+    let cluster = ClusterSpec {
+        labels: labels(),
+        task_history_limit: -1,
+        rebalance: true,
+        as_written: Default::default(),
+    };
     let network = NetworkSpec {
         name: name(),
         labels: labels(),
@@ -93,6 +105,7 @@ fn commands() -> Vec<Command> {
         internal: true,
         attachable: false,
         options,
+        as_written: Default::default(),
     };
     let description = Box::new(description);
     vec![
@@ -281,6 +294,56 @@ fn level_3_delivery() {
     golden.add("report", &request, wire::encode_report, wire::decode_report);
     expect_file!["../../../../tests/data/wire/delivery-level-3.txt"].assert_eq(&golden.text);
     assert_eq!(wire::encode_assignments(&response, 2), wire::encode_assignments(&plain, 2));
+}
+
+/// Sets the level 4 field of a command. Returns `None` if the command has none.
+fn with_written_values(mut command: Command) -> Option<Command> {
+    match &mut command {
+        Command::CreateService { spec } => {
+            let mut changed = spec.as_spec().clone();
+            changed.as_written = written_values();
+            **spec = changed.validate().unwrap();
+        }
+        Command::UpdateNode { spec, .. } => spec.name = "name".to_owned(),
+        Command::UpdateCluster { spec, .. } => spec.as_written = written_values(),
+        Command::CreateNetwork(spec) => spec.as_written = written_values(),
+        Command::CreateSecret(spec) => spec.as_written = written_values(),
+        _ => return None,
+    }
+    Some(command)
+}
+
+fn written_values() -> AsWritten {
+    AsWritten(r#"{"Name":"a"}"#.to_owned())
+}
+
+#[test]
+fn level_4_messages() {
+    let mut golden = Golden::new(4);
+    let encode = |command, level| {
+        wire::encode_command(&ForwardedCommand { request: RequestId::new(11), command }, level)
+    };
+    for plain in commands() {
+        let Some(command) = with_written_values(plain.clone()) else { continue };
+        assert_eq!(encode(command.clone(), 3), encode(plain, 3), "an older leader gets the rest");
+        golden.add_command(command);
+    }
+    let mut objects = sample::objects();
+    for object in &mut objects {
+        match object {
+            Object::Cluster(it) => it.as_written = written_values(),
+            Object::Node(it) => it.spec.name = "name".to_owned(),
+            Object::Network(it) => it.as_written = written_values(),
+            Object::Service(it) => it.spec.as_written = written_values(),
+            Object::Secret(it) => it.as_written = written_values(),
+            Object::Config(it) => it.as_written = written_values(),
+            _ => {}
+        }
+    }
+    let (entry, plain) = (sample::entry(objects), sample::entry(sample::objects()));
+    assert_eq!(codec::encode_entry(&entry, 3), codec::encode_entry(&plain, 3));
+    golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
+    expect_file!["../../../../tests/data/wire/messages-level-4.txt"].assert_eq(&golden.text);
 }
 
 #[test]

@@ -76,11 +76,27 @@ fn arb_other_object() -> impl Strategy<Value = Object> {
             2 => Object::Network(Box::new(fixture::network(id, &name, 24))),
             3 => {
                 let id = SecretId::new(id);
-                Object::Secret(Box::new(Secret { id, meta, name, labels, data, templating }))
+                Object::Secret(Box::new(Secret {
+                    id,
+                    meta,
+                    name,
+                    labels,
+                    data,
+                    templating,
+                    as_written: Default::default(),
+                }))
             }
             4 => {
                 let id = ConfigId::new(id);
-                Object::Config(Box::new(Config { id, meta, name, labels, data, templating }))
+                Object::Config(Box::new(Config {
+                    id,
+                    meta,
+                    name,
+                    labels,
+                    data,
+                    templating,
+                    as_written: Default::default(),
+                }))
             }
             _ => {
                 let (id, kind, payload) = (ResourceId::new(id), format!("k{}", n % 2), data);

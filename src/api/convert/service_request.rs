@@ -1,0 +1,113 @@
+//! Turns a client's service spec into the stored one, with its written values and its warnings.
+
+use serde_json::Value;
+
+use super::node::LOG_DRIVERS;
+use super::service_spec::{self, invalid};
+use super::{as_written, service};
+use crate::api::errors::ApiError;
+use crate::daemon::handle::View;
+use crate::model::engine::Driver;
+use crate::model::engine::container_spec::{ContainerSpec, Mount};
+use crate::model::engine::service::ServiceSpec;
+use crate::model::engine::task::NetworkAttachmentConfig;
+use crate::model::spec_check::ValidSpec;
+
+/// The options of the supported log drivers that have an effect.
+const LOG_OPTIONS: [&str; 2] = ["max-file", "max-size"];
+
+/// Parses and validates a spec, and adds a warning for each of its settings that has no effect.
+///
+/// # Errors
+/// With Docker's message for the first invalid field.
+pub(crate) fn parse(
+    mut written: ServiceSpec,
+    view: &View,
+    warnings: &mut Vec<String>,
+) -> Result<ValidSpec, ApiError> {
+    let mut spec = service_spec::parse(written.clone(), &view.networks)?.into_spec();
+    let normalised = service::normalised_spec(&spec);
+    let is_legacy = written.task_template.networks.is_empty() && !written.networks.is_empty();
+    let networks =
+        if is_legacy { &mut written.networks } else { &mut written.task_template.networks };
+    // As in Docker, a network's name reads back as its ID.
+    for (network, resolved) in networks.iter_mut().zip(&normalised.task_template.networks) {
+        network.target.clone_from(&resolved.target);
+    }
+    let mut ineffective =
+        Vec::from_iter(networks.iter().find_map(NetworkAttachmentConfig::warning));
+    ineffective.extend(task_warnings(&written));
+    warnings.extend(as_written::with_level_warning(view, ineffective));
+    // A supported driver is always stored, even with options that have no effect.
+    warnings.extend(written.task_template.log_driver.as_ref().and_then(log_options_warning));
+
+    let mut written = as_written::to_value(&written);
+    if is_legacy {
+        written["TaskTemplate"]["Networks"] = Value::Null;
+    }
+    spec.as_written = as_written::record(view, &written, &normalised);
+    // The size limit covers the written values too.
+    spec.validate().map_err(|bad| invalid(bad.to_string()))
+}
+
+fn task_warnings(spec: &ServiceSpec) -> Vec<String> {
+    let task = &spec.task_template;
+    let mut warnings = Vec::from_iter(task.log_driver.as_ref().and_then(log_driver_warning));
+    let reservations = task.resources.iter().flat_map(|it| &it.reservations);
+    let mut generic = reservations.flat_map(|it| &it.generic_resources);
+    if let Some(named) = generic.find_map(|it| it.named_resource_spec.as_ref()) {
+        warnings.push(format!(
+            "reserving the generic resource {:?} by name has no effect: reserve a number of units",
+            named.kind
+        ));
+    }
+    warnings.extend(task.container_spec.iter().flat_map(container_warnings));
+    warnings
+}
+
+fn log_driver_warning(driver: &Driver) -> Option<String> {
+    match driver.name.as_str() {
+        "" if driver.options.is_empty() => None,
+        "" => Some("log options have no effect without a log driver: use json-file".to_owned()),
+        name if LOG_DRIVERS.contains(&name) => None,
+        name => Some(format!(
+            "the log driver {name:?} has no effect: logs stay on the task's node, as with json-file"
+        )),
+    }
+}
+
+fn log_options_warning(driver: &Driver) -> Option<String> {
+    let names = driver.options.keys().map(String::as_str);
+    let ignored: Vec<_> = names.filter(|name| !LOG_OPTIONS.contains(name)).collect();
+    (LOG_DRIVERS.contains(&driver.name.as_str()) && !ignored.is_empty()).then(|| {
+        format!("only the log options max-size and max-file have an effect, not {ignored:?}")
+    })
+}
+
+fn container_warnings(container: &ContainerSpec) -> Vec<String> {
+    let mut warnings: Vec<_> = container.mounts.iter().filter_map(mount_warning).collect();
+    let mut profiles =
+        container.privileges.iter().flat_map(|it| it.seccomp.iter().chain(&it.app_armor));
+    if profiles.any(|it| !it.profile.is_empty()) {
+        warnings.push("a security Profile has no effect unless its Mode is \"custom\"".to_owned());
+    }
+    warnings
+}
+
+fn mount_warning(mount: &Mount) -> Option<String> {
+    fn is_set<T: Default + PartialEq>(options: Option<&T>) -> bool {
+        options.is_some_and(|options| *options != T::default())
+    }
+    let kind = if mount.r#type.is_empty() { "volume" } else { &mount.r#type };
+    let fields = [
+        ("Consistency", !matches!(mount.consistency.as_str(), "" | "default" | "consistent")),
+        ("BindOptions", kind != "bind" && is_set(mount.bind_options.as_ref())),
+        ("VolumeOptions", kind != "volume" && is_set(mount.volume_options.as_ref())),
+        ("TmpfsOptions", kind != "tmpfs" && is_set(mount.tmpfs_options.as_ref())),
+    ];
+    let ignored: Vec<_> = fields.into_iter().filter_map(|(name, is)| is.then_some(name)).collect();
+    (!ignored.is_empty()).then(|| {
+        let (target, ignored) = (&mount.target, ignored.join(", "));
+        format!("these settings of the {kind} mount {target:?} have no effect: {ignored}")
+    })
+}
