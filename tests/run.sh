@@ -8,9 +8,9 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-all=(format build layout units shell lints simulation integration serial systemd leftovers)
+all=(format build layout units shell javascript lints simulation integration serial systemd leftovers)
 # These need only CPU. They run at the lowest priority while the integration tests wait on timers.
-background=(shell lints simulation)
+background=(shell javascript lints simulation)
 out=target/gate
 # The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.
 timed_runner=(env RUSTC_BOOTSTRAP=1 timeout --foreground --verbose 30m)
@@ -53,6 +53,11 @@ stage_shell() {
   find .ci cross src systemd tests -type f \( -name '*.sh' -o -path .ci/run \) |
     grep -vxFf .config/shellcheck-exempt.txt | xargs -d '\n' shellcheck --external-sources
   find tests -name '*.py' -exec pyflakes3 {} +
+}
+
+stage_javascript() {
+  "$NODE_MODULES/.bin/biome" ci --error-on-warnings --config-path .config/biome.json src/cli/dashboard tests/dashboard
+  "$NODE_MODULES/.bin/tsc" --project .config/tsconfig.json
 }
 
 stage_lints() { gate_cargo clippy --all-targets -- -D warnings; }
@@ -137,6 +142,7 @@ need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busyb
   pyflakes3:pyflakes3
 need_rust
 need_docker_client
+need_node_modules
 
 mapfile -t serial < <(grep '^[a-z]' tests/it/serial.txt)
 rm -rf "$out"

@@ -10,6 +10,7 @@ pub mod completion;
 mod container;
 pub mod context;
 pub mod credentials;
+mod dashboard;
 pub mod error;
 pub(crate) mod input;
 mod local_only;
@@ -192,6 +193,7 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Container(container) => container::run(container.command, ctx),
         Command::Inspect(inspect) => commands::inspect::any(&inspect, ctx),
         Command::Daemon(_) | Command::Demo(_) => Ok(()),
+        Command::Dashboard(args) => dashboard::run(&args, ctx),
         Command::Exec(exec) => exec::run(&exec, ctx),
         Command::Image(image) => image::run(image.command, ctx),
         Command::Info(info)

@@ -5,6 +5,7 @@
 #   need_rust                         a Rust toolchain of the version that Cargo.toml asks for
 #   need_docker_client                Debian's docker client, unpacked below target/, never installed
 #   need_docker_proxy                 the same for docker-proxy
+#   need_node_modules                 the npm packages of tests/dashboard/package-lock.json, below target/
 #   give_back                         what was built belongs to who called sudo: their own builds go on there
 
 say() { printf '%s\n' "$*" >&2; }
@@ -124,4 +125,17 @@ need_docker_proxy() {
   unpack_docker docker.io
   DOCKER_PROXY=$(find "$folder" -name docker-proxy -type f | head -n 1)
   [ -n "$DOCKER_PROXY" ] || die "docker.io holds no docker-proxy"
+}
+
+# Sets NODE_MODULES. Installs again when the lock file has changed.
+need_node_modules() {
+  local folder=$top/target/tools/npm manifests=$top/tests/dashboard
+  export NODE_MODULES=$folder/node_modules
+  need_packages node:nodejs npm:npm
+  cmp -s "$manifests/package-lock.json" "$folder/installed.json" && return
+  say "installing the npm packages of tests/dashboard"
+  mkdir -p "$folder"
+  cp "$manifests/package.json" "$manifests/package-lock.json" "$folder"
+  (cd "$folder" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error >&2) || die "npm ci failed"
+  cp "$manifests/package-lock.json" "$folder/installed.json"
 }

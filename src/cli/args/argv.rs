@@ -151,9 +151,9 @@ fn resolve_help(command: CommandContext, positionals: &[String]) -> EarlyExit {
     let arg = positionals.first().filter(|_| command.path.is_empty());
     let page = arg.and_then(|arg| manual::PAGES.iter().find(|page| page.topic == arg));
     match (positionals.iter().try_fold(command, |command, name| descend(command, name)), page) {
+        // A topic may have the name of a command, whose own help remains available with `--help`.
+        (_, Some(page)) if positionals.len() == 1 => EarlyExit::Topic(page),
         (Ok(command), _) => EarlyExit::Help(Box::new(command)),
-        // A topic may have the name of a command that only Docker has, such as `compose`.
-        (Err(_), Some(page)) if positionals.len() == 1 => EarlyExit::Topic(page),
         (Err(EarlyExit::UnknownCommand(top, arg, _)), Some(_)) if top.path.is_empty() => {
             EarlyExit::InvalidUsage(format!("\"skep help {arg}\" accepts no arguments."))
         }

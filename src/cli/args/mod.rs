@@ -8,6 +8,7 @@ pub mod argv;
 pub mod container;
 pub mod cp;
 pub mod create;
+pub mod dashboard;
 pub mod exec;
 pub mod help;
 pub mod host;
@@ -51,6 +52,7 @@ pub enum Command {
     Config(payload::Config),
     Container(container::Container),
     Daemon(system::Daemon),
+    Dashboard(dashboard::Dashboard),
     Demo(system::Demo),
     Exec(exec::Exec),
     Image(image::Image),

@@ -157,6 +157,11 @@ enum Framing {
 }
 
 impl<R: Read> Body<R> {
+    /// The connection.
+    pub(super) fn get_ref(&self) -> &R {
+        &self.reader
+    }
+
     /// Appends one read to `input` and returns its length.
     fn fill(&mut self) -> io::Result<usize> {
         let mut buffer = [0; 8 << 10];

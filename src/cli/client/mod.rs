@@ -159,6 +159,32 @@ impl Client {
         self.send("GET", &self.target(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
+    /// Like [`Self::get`], but fails once the daemon has been silent for `timeout_secs`.
+    pub(crate) fn get_within<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        timeout_secs: u64,
+    ) -> Result<T, CliError> {
+        let text =
+            self.send("GET", &self.target(path), Payload::None, Some(timeout_secs))?.text()?;
+        serde_json::from_str(&text).map_err(CliError::BadJson)
+    }
+
+    /// Gets an endless response. A read of it fails with `WouldBlock` after `idle` without data,
+    /// and may then be repeated.
+    pub(crate) fn follow(
+        &self,
+        path: &str,
+        head_timeout_secs: u64,
+        idle: Duration,
+    ) -> Result<impl Read + use<>, CliError> {
+        let response =
+            self.send("GET", &self.target(path), Payload::None, Some(head_timeout_secs))?;
+        let Response { body, request, .. } = response.error_for_status()?;
+        let result = body.get_ref().set_read_timeout(Some(idle));
+        result.map(|()| body).map_err(|source| CliError::Connection { request, source })
+    }
+
     /// Posts JSON and returns the response text.
     pub(crate) fn post(&self, path: &str, body: &impl Serialize) -> Result<String, CliError> {
         let json = serde_json::to_vec(body).map_err(CliError::BadJson)?;

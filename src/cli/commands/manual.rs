@@ -23,7 +23,7 @@ macro_rules! page {
     };
 }
 
-/// All pages, in reading order. A command takes precedence over a topic of the same name.
+/// All pages, in reading order. A topic takes precedence over a command of the same name.
 pub(crate) static PAGES: &[Page] = &[
     page!("install"),
     page!("clusters"),
@@ -35,6 +35,7 @@ pub(crate) static PAGES: &[Page] = &[
     page!("storage"),
     page!("networking"),
     page!("monitoring"),
+    page!("dashboard"),
     page!("api-access"),
     page!("security"),
     page!("troubleshooting"),

@@ -2,6 +2,7 @@
 //!
 //! [`docker`] compares it with the Docker CLI on a real node.
 
+mod dashboard;
 mod diagnostics;
 mod docker;
 mod login;

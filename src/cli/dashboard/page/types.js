@@ -1,0 +1,90 @@
+// The messages that the server sends. Times are Unix milliseconds and sizes are bytes.
+
+/**
+ * @typedef {object} NodeSummary
+ * @property {string} id
+ * @property {string} name
+ * @property {string} role `leader`, `manager` or `worker`
+ * @property {string} reachability Empty on workers.
+ * @property {string} availability
+ * @property {string} state
+ * @property {string} message
+ * @property {string} address
+ * @property {string} architecture
+ * @property {string} version
+ */
+
+/**
+ * @typedef {object} ServiceSummary
+ * @property {string} id
+ * @property {string} name
+ * @property {string} stack
+ * @property {string} image
+ * @property {string} mode
+ * @property {number} running
+ * @property {number} desired
+ * @property {number} completed
+ * @property {string[]} ports
+ * @property {{state: string, message: string, time: number | null, updated: number} | null} update
+ */
+
+/**
+ * @typedef {object} TaskSummary
+ * @property {string} id
+ * @property {string} service
+ * @property {number} slot Zero in a global service.
+ * @property {string} node
+ * @property {string} image
+ * @property {string} state
+ * @property {string} desired
+ * @property {string} error
+ * @property {number | null} time When the state last changed.
+ * @property {number | null} retryAt When the restart delay ends.
+ */
+
+/**
+ * @typedef {object} TaskUsage
+ * @property {number | null} cpu Percent of one core.
+ * @property {number} memory
+ */
+
+/**
+ * @typedef {object} NodeUsage
+ * @property {number} time
+ * @property {number} cpus
+ * @property {number | null} cpu Percent of all cores.
+ * @property {number} memoryUsed
+ * @property {number} memoryTotal
+ * @property {number} diskUsed
+ * @property {number} diskTotal
+ * @property {number | null} celsius
+ * @property {Record<string, TaskUsage>} tasks
+ */
+
+/**
+ * @typedef {object} ClusterEvent
+ * @property {number} sequence
+ * @property {number} time
+ * @property {string} type
+ * @property {string} action
+ * @property {string} id
+ * @property {Record<string, string | undefined>} attributes
+ */
+
+/** @typedef {{condition: string, message: string}} Outage */
+
+/**
+ * The state stream's sections. Each message replaces some of them.
+ * @typedef {object} State
+ * @property {NodeSummary[]} [nodes]
+ * @property {{services: ServiceSummary[], tasks: TaskSummary[]}} [workload] Newest task first.
+ * @property {Record<string, NodeUsage>} [usage] By node ID.
+ * @property {ClusterEvent[]} [events] Newest first.
+ * @property {Outage | null} [nodesError]
+ * @property {Outage | null} [workloadError]
+ */
+
+/** @typedef {{time: number | null, task: string, stderr: boolean, text: string}} LogLine */
+/** @typedef {LogLine | {end: true} | {error: string}} LogMessage */
+
+export {};

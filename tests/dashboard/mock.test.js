@@ -1,0 +1,148 @@
+// The page with 50 nodes and 500 tasks. The tests share one page and run in order.
+
+import assert from "node:assert/strict";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { after, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { launchBrowser, MARKUP, openPage, screenshots, see, startDashboard, timeOfDownCard, until } from "./browser.js";
+import { Mock } from "./mock.js";
+
+const folder = mkdtempSync(`${tmpdir()}/skepdashboard.`);
+const mock = new Mock(`${folder}/api.sock`);
+let browser, dashboard, page;
+
+const texts = (selector) => page.locator(selector).allTextContents();
+const focusedText = () => page.evaluate(() => document.activeElement.textContent);
+
+before(async () => {
+  await mock.start();
+  dashboard = await startDashboard(mock.socket);
+  browser = await launchBrowser();
+  page = await openPage(browser, dashboard.url);
+});
+
+after(async () => {
+  await Promise.all([browser?.close(), dashboard?.stop(), mock.stop()]);
+  rmSync(folder, { recursive: true });
+});
+
+test("shows usage and update progress, with problems first", async () => {
+  await see(page, ".node", /pi40Low disk.*64 °CCPU40%.*Memory75%.*Disk95%/);
+  assert.deepEqual(await texts(".problem .name"), ["ci_mail", "pi40"]);
+  assert.deepEqual((await texts(".node .name")).slice(0, 4), ["pi40", "pi1", `pi2${MARKUP}`, "pi3"]);
+  assert.equal((await texts(".service .name"))[0], "ci_mail");
+  await see(page, ".problem", `ci_mail.10 is pending: no suitable node (${MARKUP})`);
+  await see(page, ".service", /ci_api.*20% CPU240 MiB4\/10 updatedUpdating/);
+  await see(page, ".tile", "499 of 500");
+  await screenshots(page, "mock");
+});
+
+test("a refresh keeps the scroll position, the focus and the selection", async () => {
+  await page.getByRole("button", { name: "Show all 50 nodes" }).click();
+  assert.equal(await page.locator(".node").count(), 50);
+  const name = page.locator(".node .name", { hasText: "pi30" });
+  await name.focus();
+  await name.evaluate((element) => getSelection().selectAllChildren(element));
+  const row = page.locator(".service", { hasText: "media_db" });
+  await row.evaluate((element) => element.scrollIntoView({ block: "center" }));
+  const position = (await row.boundingBox()).y;
+  // This moves the selected card to the front and adds a problem above it.
+  mock.setNodeState(29, "disconnected");
+  await see(page, ".node:first-child", "pi30");
+  assert.ok(Math.abs((await row.boundingBox()).y - position) <= 1);
+  assert.equal(await focusedText(), "pi30");
+  assert.equal(await page.evaluate(() => getSelection().toString()), "pi30");
+  mock.setNodeState(29, "ready");
+  await see(page, ".node:first-child", "pi40");
+  assert.deepEqual((await texts(".node .name")).slice(29, 32), ["pi29", "pi30", "pi31"]);
+  assert.equal(await focusedText(), "pi30");
+});
+
+test("a lost node shows within a second while its usage request hangs", async (t) => {
+  mock.hanging.add("node44");
+  await until("a hanging request", () => mock.hangingRequests > 0);
+  const [shown, marked] = [timeOfDownCard(page), Date.now()];
+  mock.setNodeState(44, "down");
+  const delay = (await shown) - marked;
+  t.diagnostic(`shown after ${delay} ms`);
+  assert.ok(delay < 1000, `${delay} ms`);
+  await see(page, ".node:first-child", /pi45Down.*lost/);
+  await see(page, ".event", "pi45 is down");
+});
+
+test("the keyboard filters, opens and closes", async () => {
+  await page.keyboard.press("/");
+  await page.keyboard.type("SHOP_web");
+  assert.deepEqual(await texts(".service .name"), ["shop_web"]);
+  assert.equal(await page.locator(".node").count(), 10);
+  assert.equal(await page.locator(".chip").count(), 10);
+  for (let presses = 0; (await focusedText()) !== "shop_web"; presses += 1) {
+    assert.ok(presses < 20, "Tab does not reach the service");
+    await page.keyboard.press("Tab");
+  }
+  await page.keyboard.press("Enter");
+  await see(page, "#panel-title", "shop_web");
+  await page.keyboard.press("Escape");
+  await page.waitForURL(dashboard.url);
+  assert.equal(await focusedText(), "shop_web");
+  await page.fill("#filter", "");
+  await until("the log stream to close", () => mock.logStreams.size === 0);
+});
+
+test("the log is text, is bounded, and pauses when scrolled up", async () => {
+  await page.getByRole("link", { name: "shop_web", exact: true }).click();
+  await until("the log stream", () => mock.logStreams.size === 1);
+  mock.log([...Array.from({ length: 5000 }, (_, line) => `line ${line}`), `\u001b[31m${MARKUP}`]);
+  await see(page, "#log-lines div", `shop_web.1@pi1 ${MARKUP}`);
+  assert.equal(await page.locator("#log-lines div").count(), 2000);
+  await page.locator("#log-lines").evaluate((element) => element.scrollTo(0, 500));
+  await see(page, "#log-resume");
+  mock.log(["during the pause"]);
+  await sleep(500);
+  assert.equal(await page.locator("#log-lines").evaluate((element) => element.scrollTop), 500);
+  await page.click("#log-resume");
+  await see(page, "#log-lines div", "during the pause");
+  await page.fill("#log-filter", "line 499");
+  assert.equal(await page.locator("#log-lines div:visible").count(), 12);
+  await page.goBack();
+  await until("the log stream to close", () => mock.logStreams.size === 0);
+});
+
+test("reports an unreachable daemon and recovers", async () => {
+  await mock.stop();
+  await see(page, "#alert", /The daemon is unreachable.*last known state/s);
+  await screenshots(page, "unreachable");
+  await mock.start();
+  await page.locator("#alert .banner").waitFor({ state: "detached" });
+});
+
+test("a hidden page causes no requests", async () => {
+  const setHidden = (value) =>
+    page.evaluate((value) => {
+      Object.defineProperty(document, "hidden", { value, configurable: true });
+      document.dispatchEvent(new Event("visibilitychange"));
+    }, value);
+  await until("the event stream", () => mock.eventStreams.size === 1);
+  await setHidden(true);
+  await until("the event stream to close", () => mock.eventStreams.size === 0);
+  await sleep(1000);
+  const requests = mock.requests;
+  await sleep(4000);
+  assert.equal(mock.requests, requests);
+  mock.setNodeState(44, "ready");
+  await setHidden(false);
+  await see(page, ".tile", "50 of 50");
+});
+
+test("reports a stopped dashboard, and an expired URL", async () => {
+  await dashboard.stop();
+  await see(page, "#alert", "The dashboard is not responding");
+  dashboard = await startDashboard(mock.socket, new URL(dashboard.url).host);
+  await see(page, "#alert", "This URL has expired");
+});
+
+test("no text became markup, and the page had no errors", async () => {
+  assert.equal(await page.locator("#injected").count(), 0);
+  assert.deepEqual(page.errors, []);
+});
