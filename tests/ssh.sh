@@ -142,6 +142,26 @@ check_many_nodes() {
   expect "ps logs in once" 1 $(($(logins) - before))
 }
 
+has_usage_of_all_nodes() {
+  { curl -s --max-time 10 "$(<"$ssh_dir/url")state" || :; } | jq -se "any(.usage | length == $nodes)"
+}
+
+check_dashboard() {
+  local pid before
+  before=$(logins)
+  "$SKEP" -H "$url" dashboard >"$ssh_dir/url" &
+  pid=$!
+  wait_for "the dashboard's URL" test -s "$ssh_dir/url"
+  wait_for "the usage of all nodes" has_usage_of_all_nodes
+  expect "the dashboard streams logs" started "$(
+    curl -s --max-time 5 "$(<"$ssh_dir/url")logs/services/$(on 1 service ls -q)" | jq -r .text
+  )"
+  kill "$pid"
+  expect "the dashboard logs in once" 1 $(($(logins) - before))
+  # A killed command leaves its connection open for a minute.
+  find "$XDG_RUNTIME_DIR" -type s -exec ssh -q -S {} -O exit 127.0.0.1 \;
+}
+
 check_restricted_key() {
   local forced='restrict,command="skep -H unix:///run/skep/ro.sock system dial-stdio"'
   echo "$forced $(cat "$ssh_dir/user-key.pub")" >"$ssh_dir/authorized-keys"
@@ -152,6 +172,7 @@ check_restricted_key() {
 }
 
 check_errors() {
+  expect_error "Connection refused" "$SKEP" -H ssh://root@127.0.0.1:2223 dashboard
   expect_error "Connection refused" "$SKEP" -H ssh://root@127.0.0.1:2223 node ls
   expect_error "Permission denied" "$SKEP" -H ssh://no-such-user@127.0.0.1:2222 node ls
   expect_error "at unix:///run/none.sock" "$SKEP" -H "$url/run/none.sock" node ls
@@ -184,6 +205,7 @@ docker load -q <"$ssh_dir/busybox.tar"
 check_exec docker "$DOCKER_CLIENT"
 
 check_many_nodes
+check_dashboard
 check_restricted_key
 check_errors
 say "passed"
