@@ -13,7 +13,7 @@ cd "$top"
 if [ "${1:-}" != --in-namespace ]; then
   need_root "$0"
   need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static \
-    ssh:openssh-client sshd:openssh-server script:bsdutils
+    ssh:openssh-client sshd:openssh-server script:bsdutils pgrep:procps
   [ -n "${DOCKER_CLIENT:-}" ] || need_docker_client
   if [ -z "${SKEP:-}" ]; then
     need_rust
@@ -131,6 +131,21 @@ check_exec() {
   expect "$1: exec has a terminal" "31 97" "${output%$'\r'}"
 }
 
+# Whether this many relays run on the node.
+has_relays() { [ "$(pgrep -c --ns $$ --nslist net -fx 'skep system dial-stdio')" = "$1" ]; }
+
+check_killed_client() {
+  "$SKEP" -H "$url" service logs --follow demo_app >"$ssh_dir/logs" &
+  local client=$!
+  wait_for "the log stream" grep -q started "$ssh_dir/logs"
+  wait_for "the stream's relay" has_relays 1
+  kill -KILL $client
+  wait $client 2>/dev/null || :
+  wait_for "the relay of a killed client to exit" has_relays 0
+  # The connection would expire after a minute.
+  ssh -S "$(find "$XDG_RUNTIME_DIR" -type s)" -O exit 127.0.0.1
+}
+
 check_many_nodes() {
   local n before output token
   token=$(remote join-token -q worker)
@@ -204,6 +219,7 @@ expect "Docker's client lists services" demo_app "$(docker service ls --format '
 docker load -q <"$ssh_dir/busybox.tar"
 check_exec docker "$DOCKER_CLIENT"
 
+check_killed_client
 check_many_nodes
 check_dashboard
 check_restricted_key

@@ -8,6 +8,7 @@ mod http;
 pub(crate) mod nodes;
 pub mod query;
 mod ssh;
+mod ssh_session;
 mod ssh_target;
 
 use std::fmt;

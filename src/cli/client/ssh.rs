@@ -5,17 +5,16 @@
 //! sshd limits the sessions per connection, so a command with many concurrent streams opens
 //! further connections.
 
-use std::io::{self, BufRead, BufReader, Read};
-use std::os::fd::OwnedFd;
+use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::ssh_session;
 use super::ssh_target::SshTarget;
-use crate::cli::context::error_line;
 use crate::cli::error::{CliError, plain};
 
 /// Concurrent sessions per connection; a further one waits. sshd's `MaxSessions` defaults to 10.
@@ -29,9 +28,6 @@ const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Connections per command; a session that needs a further one fails.
 const CONNECTIONS_MAX: usize = 16;
-
-/// Longer lines of ssh's standard error are split.
-const LINE_BYTES_MAX: u64 = 4 << 10;
 
 /// The options of every ssh process. `ControlPersist` ends the connection of a killed command. The
 /// last two cancel settings that users make for interactive logins.
@@ -74,8 +70,11 @@ impl Ssh {
 
     /// Opens a connection to the daemon.
     pub(super) fn connect(&self) -> Result<UnixStream, CliError> {
-        let control = self.reserve_session();
-        let session = control.and_then(|control| self.spawn_session(control).map_err(spawn_error));
+        let session = self.reserve_session().and_then(|control| {
+            let mut ssh = self.command(&control, &[]);
+            ssh.arg(self.target.remote_command());
+            ssh_session::spawn(ssh, control).map_err(spawn_error)
+        });
         session.map_err(|reason| {
             plain(format!("Cannot connect to the skep daemon at {}: {reason}", self.url))
         })
@@ -142,20 +141,6 @@ impl Ssh {
         Err(reason.to_owned())
     }
 
-    fn spawn_session(&self, control: Arc<PathBuf>) -> io::Result<UnixStream> {
-        let (ours, theirs) = UnixStream::pair()?;
-        let theirs = OwnedFd::from(theirs);
-        let mut ssh = self.command(&control, &[]);
-        // ssh makes its streams non-blocking, so it must not share this process's standard error.
-        ssh.stdin(theirs.try_clone()?).stdout(theirs).stderr(Stdio::piped());
-        let child = ssh.arg(self.target.remote_command()).spawn()?;
-        std::thread::Builder::new().name("ssh".to_owned()).spawn(move || {
-            supervise(child);
-            drop(control);
-        })?;
-        Ok(ours)
-    }
-
     fn command(&self, control: &Path, flags: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-S", &control.to_string_lossy().replace('%', "%%")]).args(flags);
@@ -168,23 +153,6 @@ fn spawn_error(error: io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => "there is no 'ssh' on the PATH: install OpenSSH".to_owned(),
         _ => format!("cannot run ssh: {error}"),
-    }
-}
-
-/// Prints a session's error messages and waits for its exit.
-fn supervise(mut child: Child) {
-    if let Some(mut errors) = child.stderr.take().map(BufReader::new) {
-        let mut line = Vec::new();
-        while errors.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|n| n > 0)
-        {
-            if error_line(String::from_utf8_lossy(&line).trim_end()).is_err() {
-                break;
-            }
-            line.clear();
-        }
-    }
-    if child.wait().is_err() {
-        // The request reports the failure.
     }
 }
 
