@@ -98,6 +98,7 @@ stage_bench() {
   tests/bench/schedule.sh
   tests/bench/swarm.sh
   tests/bench/update.sh
+  tests/bench/probe.sh
 }
 
 # Twenty minutes of starting and stopping containers.

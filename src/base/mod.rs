@@ -8,6 +8,7 @@ pub mod escape;
 pub mod exec_protocol;
 pub mod id;
 pub mod nearest;
+pub mod probe_protocol;
 pub mod rng;
 pub mod shim_wire;
 pub mod text_file;

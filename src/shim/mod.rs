@@ -39,6 +39,7 @@ pub mod init;
 mod lease;
 mod leftovers;
 mod log;
+mod probe;
 mod reap;
 mod record;
 
@@ -92,6 +93,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
     if args.next_if(|arg| arg == "exec").is_some() {
         return exec::run(args);
+    }
+    if args.next_if(|arg| arg == "probe").is_some() {
+        return probe::run(args);
     }
     match set_up(args) {
         Ok(None) => ExitCode::SUCCESS,

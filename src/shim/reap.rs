@@ -53,6 +53,14 @@ pub(super) fn reap_one() -> Option<(Pid, ChildExit)> {
     }
 }
 
+/// Waits for a child to exit and reaps it. The pid -1 selects any child.
+pub(super) fn wait(child: Pid) -> nix::Result<ChildExit> {
+    let mut status = 0;
+    // SAFETY: waitpid writes one integer, to a place that outlives the call.
+    Errno::result(unsafe { libc::waitpid(child.as_raw(), &raw mut status, 0) })?;
+    ChildExit::from_wait_status(status).ok_or(Errno::EINVAL)
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::ExitStatusExt;

@@ -22,6 +22,17 @@ skep service create --quiet --detach --name web --publish 80:80 skep/hello || fa
 within 120 runs web || failed "no image was unpacked and run"
 echo "an image is unpacked and runs"
 
+skep stack deploy --detach --compose-file - probed >/dev/null <<'YAML' || failed "stack deploy"
+services:
+  web:
+    image: skep/hello
+    healthcheck: {test: [CMD, /skep, --version], interval: 1s}
+YAML
+within 120 runs probed_web || failed "no health probe succeeded"
+! grep 'with runc exec' /tmp/first.log || failed "the health probe fell back to runc exec"
+skep stack rm probed >/dev/null || failed "stack rm"
+echo "a health probe runs without runc"
+
 kill -9 $daemon
 skep daemon >/tmp/again.log 2>&1 &
 within 60 runs web || failed "the log was not recovered after a kill"

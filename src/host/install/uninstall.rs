@@ -26,7 +26,7 @@ const LOCK: &str = "lock";
 
 /// The entries of a data root and of an exec root.
 const DATA_ROOT_ENTRIES: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
-const EXEC_ROOT_ENTRIES: [&str; 21] = [
+const EXEC_ROOT_ENTRIES: [&str; 22] = [
     "api.link",
     "api.sock",
     "boot-id",
@@ -43,6 +43,7 @@ const EXEC_ROOT_ENTRIES: [&str; 21] = [
     "proxy.sock",
     "ro.sock",
     "runc",
+    "seccomp",
     "secrets",
     "services",
     "skep.sock",

@@ -105,6 +105,13 @@ pub(super) fn bounding(
     Ok(names.into_iter().filter(is_available).map(|name| format!("CAP_{name}")).collect())
 }
 
+/// Converts capability names to the kernel's bit mask.
+pub(super) fn mask(names: &[String]) -> Result<u64, RuntimeError> {
+    let (_, names) = parse_names(names)?;
+    let bits = ALL.iter().enumerate().filter(|(_, name)| names.contains(name));
+    Ok(bits.map(|(bit, _)| 1 << bit).sum())
+}
+
 /// Returns whether `ALL` is present, and the other names in canonical form.
 fn parse_names(inputs: &[String]) -> Result<(bool, Vec<&'static str>), RuntimeError> {
     let mut all = false;

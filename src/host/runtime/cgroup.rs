@@ -166,6 +166,18 @@ impl Cgroups {
         Ok(())
     }
 
+    /// Whether a container was frozen externally.
+    pub(crate) fn is_frozen(&self, id: &str) -> bool {
+        let (root, (name, thawed, _)) = match self.version {
+            CgroupVersion::V2 => (Some(Path::new(ROOT)), FREEZERS[1]),
+            CgroupVersion::V1 | CgroupVersion::Hybrid => {
+                (self.hierarchy_of("freezer"), FREEZERS[0])
+            }
+        };
+        root.and_then(|root| fs::read_to_string(self.cgroup_dir(root, id).join(name)).ok())
+            .is_some_and(|state| state.trim() != thawed)
+    }
+
     /// Kills all processes in a container's cgroup.
     pub(crate) fn kill(&self, id: &str) -> Result<(), RuntimeError> {
         self.thaw(id)?;
@@ -196,6 +208,37 @@ impl Cgroups {
         Ok(())
     }
 
+    /// Creates a child cgroup in only one hierarchy, which is enough to find its processes. Returns
+    /// the files through which a single-threaded process joins that child, and the container's own
+    /// cgroup in every other hierarchy.
+    pub(crate) fn create_tracking_child(
+        &self,
+        id: &str,
+        name: &str,
+    ) -> Result<Vec<PathBuf>, RuntimeError> {
+        let tracking_dir = self
+            .process_cgroup_dir(id)
+            .ok_or_else(|| RuntimeError::Spec("the devices cgroup is not mounted".to_owned()))?;
+        let child = tracking_dir.join(name);
+        match fs::create_dir(&child) {
+            Err(err) if err.kind() == io::ErrorKind::AlreadyExists => {}
+            result => result.context("create the cgroup", &child)?,
+        }
+        let directories = self.hierarchies.iter().map(|(root, _)| self.cgroup_dir(root, id));
+        let files = directories.filter_map(|directory| {
+            let directory = if directory == tracking_dir { child.clone() } else { directory };
+            // Only v1 has `tasks`. It moves one thread, which avoids a system-wide lock.
+            let names = ["tasks", "cgroup.procs"];
+            names.into_iter().map(|name| directory.join(name)).find(|file| file.is_file())
+        });
+        Ok(files.collect())
+    }
+
+    /// Removes a tracking child with one system call. Returns false if it still has processes.
+    pub(crate) fn remove_if_empty(&self, id: &str) -> bool {
+        self.process_cgroup_dir(id).is_some_and(|directory| fs::remove_dir(directory).is_ok())
+    }
+
     /// Kills remaining processes and removes the container's cgroup from every hierarchy.
     pub(crate) fn remove(&self, id: &str) -> Result<(), RuntimeError> {
         self.thaw(id)?;
@@ -203,7 +246,7 @@ impl Cgroups {
             let directory = self.cgroup_dir(root, id);
             if directory.exists() {
                 kill_all(&directory)?;
-                remove_tree(&directory, DEPTH_MAX).context("remove the cgroup", &directory)?;
+                remove_after_exit(&directory).context("remove the cgroup", &directory)?;
             }
         }
         Ok(())
@@ -307,6 +350,20 @@ fn collect_pids(directory: &Path, depth: usize, out: &mut Vec<i32>) -> io::Resul
         }
     }
     Ok(())
+}
+
+/// Removes a cgroup whose processes were killed. In v2 it stays busy until the last thread has
+/// exited, which can be after `cgroup.procs` has become empty.
+fn remove_after_exit(directory: &Path) -> io::Result<()> {
+    for round in 1..KILL_ROUNDS_MAX {
+        match remove_tree(directory, DEPTH_MAX) {
+            Err(err) if err.kind() == io::ErrorKind::ResourceBusy => {
+                nix::poll::poll(&mut [], u16::try_from(round).unwrap_or(u16::MAX))?;
+            }
+            result => return result,
+        }
+    }
+    remove_tree(directory, DEPTH_MAX)
 }
 
 fn remove_tree(directory: &Path, depth: usize) -> io::Result<()> {

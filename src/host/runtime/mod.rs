@@ -163,6 +163,7 @@ pub struct Runtime {
     lease: lease::Lease,
     /// Limits how many health checks start concurrently.
     health_check_permits: Semaphore,
+    seccomp_filters: probe::FilterCache,
     events: Receiver<ExitEvent>,
 }
 
@@ -256,7 +257,7 @@ impl Runtime {
             std::fs::read_to_string("/proc/self/status").context("read", "/proc/self/status")?;
         let lease = lease::Lease::open(&config.exec_root)?;
         let (watcher, events) = Watcher::start(config.clone())?;
-        Ok(Self {
+        let runtime = Self {
             config,
             runc,
             cgroups,
@@ -268,8 +269,11 @@ impl Runtime {
             watcher,
             lease,
             health_check_permits: Semaphore::new(probe::STARTS_MAX),
+            seccomp_filters: probe::FilterCache::default(),
             events,
-        })
+        };
+        runtime.remove_scratch_container();
+        Ok(runtime)
     }
 
     /// The version string that runc reports.

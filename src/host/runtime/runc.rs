@@ -1,5 +1,5 @@
 //! Checks runc's version and runs the runc commands that the daemon issues itself. The shim runs
-//! `create` and `start`.
+//! `create` and `start` for tasks.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::PermissionsExt;
@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use super::error::RuntimeError;
+use nix::unistd::Pid;
+
+use super::error::{IoContext, RuntimeError};
 use super::prepare::PATH;
 use crate::host::os::child::{self, ChildError};
 
@@ -131,6 +133,22 @@ impl Runc {
     /// The container's state according to runc's files.
     pub(super) fn state(&self, id: &str) -> RuncState {
         read_state(&self.root, id)
+    }
+
+    /// Creates a container without a shim, and returns the process that waits for its start.
+    pub(super) fn create(&self, id: &str, bundle: &Path) -> Result<Pid, RuntimeError> {
+        let pid_file = bundle.join("pid");
+        let mut command = Command::new(&self.path);
+        command.env_clear().env("PATH", PATH).arg("--root").arg(&self.root);
+        command.args(["create", "--bundle"]).arg(bundle).arg("--pid-file").arg(&pid_file).arg(id);
+        let output = run(&mut command, "runc create", self.timeout)?;
+        if !output.status.success() {
+            let text = String::from_utf8_lossy(&output.stderr);
+            return Err(RuntimeError::Runc(format!("runc create failed: {}", text.trim())));
+        }
+        let text = std::fs::read_to_string(&pid_file).context("read", &pid_file)?;
+        let pid = text.trim().parse().map_err(std::io::Error::other);
+        pid.map(Pid::from_raw).context("read", &pid_file)
     }
 
     /// Force-deletes a container. Succeeds if it does not exist.

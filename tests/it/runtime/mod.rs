@@ -23,6 +23,7 @@ mod lifecycle;
 mod logs;
 mod options;
 mod probe;
+mod probe_isolation;
 mod shim;
 mod stuck;
 mod volumes;

@@ -1,6 +1,6 @@
 //! Tests health probes in real containers.
 //!
-//! The durations in `sleep 4241` to `sleep 4245` only identify processes in the host's process
+//! The durations in `sleep 4241` to `sleep 4246` only identify processes in the host's process
 //! list. The file `slow-exec` makes the fixture's runc wrapper delay `runc exec` by two seconds.
 
 use std::time::Duration;
@@ -40,10 +40,15 @@ fn probe_uses_the_containers_user_env_and_workdir() {
     assert_eq!(result, ProbeResult::Exited { code: 3, output });
     let result = fixture.runtime().run_health_check(task(1), &strings(&["true"]), TIMEOUT).unwrap();
     assert_eq!(result, ProbeResult::Exited { code: 0, output: String::new() });
-    let result =
-        fixture.runtime().run_health_check(task(1), &strings(&["/nope", "-x"]), TIMEOUT).unwrap();
-    let ProbeResult::Exited { code, output } = result else { panic!("{result:?}") };
-    assert!(code != 0 && output.contains("/nope"), "{code}: {output}");
+    for (program, reason) in [
+        ("/nope", "No such file or directory"),
+        ("nope", "executable file not found in $PATH"),
+        ("/data/file", "Permission denied"),
+    ] {
+        let result = fixture.runtime().run_health_check(task(1), &strings(&[program]), TIMEOUT);
+        let output = format!("exec {program:?} failed: {reason}\n");
+        assert_eq!(result.unwrap(), ProbeResult::Exited { code: 255, output });
+    }
     assert_eq!(cgroups(&fixture, 1), Vec::<String>::new());
 }
 
@@ -73,13 +78,32 @@ fn timed_out_probe_is_killed_with_its_children() {
 }
 
 #[test]
-fn runc_startup_does_not_count_toward_the_timeout() {
-    let fixture = RuntimeFixture::new();
+fn probe_falls_back_to_runc_whose_startup_does_not_count_toward_the_timeout() {
+    let mut fixture = RuntimeFixture::new();
     fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    let check = |fixture: &RuntimeFixture, runc_execs: usize| {
+        let argv = strings(&["sh", "-c", "(sleep 4246 >/dev/null 2>&1 &); echo ok"]);
+        let result =
+            fixture.runtime().run_health_check(task(1), &argv, Duration::from_millis(1_500));
+        assert_eq!(result.unwrap(), ProbeResult::Exited { code: 0, output: "ok\n".to_owned() });
+        let calls = std::fs::read_to_string(fixture.base.join("runc-calls")).unwrap();
+        assert_eq!(calls.matches(" exec ").count(), runc_execs, "{calls}");
+        assert_eq!(cgroups(fixture, 1), Vec::<String>::new());
+    };
+    check(&fixture, 0);
+
+    // The bundle has a setting that the shim does not apply.
+    let path = fixture.config.exec_root.join(format!("tasks/{}/bundle/config.json", task(1)));
+    let bundle = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(&path, bundle.replace(r#""uid":0"#, r#""uid":0,"umask":63"#)).unwrap();
+    check(&fixture, 1);
+    std::fs::write(&path, bundle).unwrap();
+
+    // The binary on disk is of a release without the probe's shim.
+    fixture.config.exe = "/bin/false".into();
+    fixture.reopen();
     std::fs::write(fixture.base.join("slow-exec"), "").unwrap();
-    let limit = Duration::from_millis(1_500);
-    let result = fixture.runtime().run_health_check(task(1), &strings(&["true"]), limit).unwrap();
-    assert_eq!(result, ProbeResult::Exited { code: 0, output: String::new() });
+    check(&fixture, 2);
 }
 
 #[test]

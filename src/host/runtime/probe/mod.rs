@@ -1,5 +1,8 @@
-//! Runs one health check through `runc exec`, with the container's user, environment and working
+//! Runs one health check with the container's user, privileges, limits, environment and working
 //! directory.
+//!
+//! `skep shim probe` enters the container (`direct.rs`), for a fraction of the CPU time of runc. If
+//! it cannot reproduce the container's settings, the check runs through `runc exec`.
 //!
 //! The check runs in a `probe` cgroup below the container's, so that all its processes can be
 //! killed on timeout, on completion, and at daemon startup (the previous daemon may have died
@@ -7,15 +10,17 @@
 //!
 //! Invariant: at most one check per container runs at a time.
 
+mod direct;
+mod filter;
+mod request;
 mod run;
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use smol::lock::SemaphoreGuard;
-
-use self::run::{RunOutcome, Timeouts};
+pub(super) use self::filter::FilterCache;
+use self::run::{RunOutcome, StartSignal, Timeouts};
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::shim_client::is_final;
 use super::{Runtime, SHIM_TIMEOUT};
@@ -26,7 +31,7 @@ use crate::base::shim_wire::Phase;
 /// releases its permit once its process runs.
 pub(super) const STARTS_MAX: usize = 6;
 
-/// How long runc may take to start a process, as Docker.
+/// How long the start of a process may take, as in Docker.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Name of the cgroup below a container's.
@@ -35,7 +40,7 @@ const CGROUP: &str = "probe";
 /// Output is truncated to this many bytes, as in Docker.
 const OUTPUT_BYTES_MAX: usize = 4_096;
 
-/// Exit code used if runc could not run the process or was killed by a signal.
+/// Exit code used if the shim or runc was killed by a signal.
 const NO_STATUS: i32 = 255;
 
 /// Docker's exit code for a process that did not start.
@@ -75,10 +80,23 @@ impl Runtime {
         // The container may exit while this waits for a permit. Check afterwards, so that nothing
         // is created in a container that is being removed.
         let permit = self.health_check_permits.acquire_blocking();
-        if !self.is_running(task)? {
-            return Ok(ProbeResult::ContainerExited);
-        }
-        let result = self.exec_health_check(task, argv, timeout, permit);
+        let Some(pid) = self.running_pid(task)? else { return Ok(ProbeResult::ContainerExited) };
+        let timeouts = Timeouts { start: START_TIMEOUT, process: timeout };
+        let run = self.probe_directly(task, pid, argv, timeouts, permit);
+        let is_cleared = run.is_ok() && self.cgroups.remove_if_empty(&format!("{task}/{CGROUP}"));
+        let run = match run {
+            Err(reason) if self.is_running(task)? => {
+                self.log_fallback(task, &reason);
+                self.probe_with_runc(task, argv, timeouts)
+            }
+            run => run,
+        };
+        let cleared = if is_cleared { Ok(()) } else { self.kill_health_checks(task) };
+        let result = run.and_then(|run| match run {
+            RunOutcome::Exited { .. } => cleared.map(|()| to_probe_result(run)),
+            // A process stuck on a dead mount cannot be killed. The timeout still counts.
+            RunOutcome::TimedOut | RunOutcome::NotStarted => Ok(to_probe_result(run)),
+        });
         // A check killed by the container's exit is not a health result.
         let is_healthy = matches!(result, Ok(ProbeResult::Exited { code: 0, .. }));
         if !is_healthy && !self.is_running(task)? {
@@ -87,13 +105,24 @@ impl Runtime {
         result
     }
 
-    fn exec_health_check(
+    /// Logs why a check uses runc, as a warning only the first time for each container.
+    fn log_fallback(&self, task: TaskId, reason: &RuntimeError) {
+        let marker = self.paths(task).exec.join("probe-fallback");
+        let is_first = std::fs::File::create_new(marker).is_ok();
+        log::log!(
+            if is_first { log::Level::Warn } else { log::Level::Debug },
+            "task {task}: running the health check with runc exec, which takes more CPU time: {}",
+            reason.full_text()
+        );
+    }
+
+    fn probe_with_runc(
         &self,
         task: TaskId,
         argv: &[String],
-        timeout: Duration,
-        permit: SemaphoreGuard<'_>,
-    ) -> Result<ProbeResult, RuntimeError> {
+        timeouts: Timeouts,
+    ) -> Result<RunOutcome, RuntimeError> {
+        let permit = self.health_check_permits.acquire_blocking();
         let id = task.to_string();
         let pid_file = self.recreate_probe_dir(task)?.join("pid");
         self.cgroups.create_child(&id, CGROUP)?;
@@ -101,17 +130,11 @@ impl Runtime {
         command.arg("--root").arg(&self.runc.root);
         // With its log discarded, runc prints errors to stderr as plain text.
         command.args(["--log", "/dev/null", "exec", "--cgroup", CGROUP, "--pid-file"]);
-        command.arg(&pid_file).arg(&id).args(argv);
-        let limits = Timeouts { start: START_TIMEOUT, process: timeout };
-        let run = run::run(&mut command, &pid_file, limits, OUTPUT_BYTES_MAX, permit);
-        let cleared = self.kill_health_checks(task);
-        let run =
-            run.map_err(|source| RuntimeError::NoRunc { path: self.runc.path.clone(), source })?;
-        // A process stuck on a dead mount cannot be killed. The timeout still counts.
-        if matches!(run, RunOutcome::Exited { .. }) {
-            cleared?;
-        }
-        Ok(to_probe_result(run))
+        command.arg(&pid_file).arg(&id).args(argv).stdin(Stdio::null());
+        let signal = StartSignal::PidFile(&pid_file);
+        run::spawn(&mut command)
+            .and_then(|runc| run::wait(runc, signal, timeouts, OUTPUT_BYTES_MAX, permit))
+            .map_err(|source| RuntimeError::NoRunc { path: self.runc.path.clone(), source })
     }
 
     /// Creates an empty directory for runc's pid file, because runc does not overwrite leftovers.
@@ -134,19 +157,24 @@ impl Runtime {
     /// Whether the container is running and not exiting. The kernel kills the other processes
     /// before init, and the shim learns of the exit last.
     pub(super) fn is_running(&self, task: TaskId) -> Result<bool, RuntimeError> {
-        let Some(client) = self.connect(&self.paths(task))? else { return Ok(false) };
+        Ok(self.running_pid(task)?.is_some())
+    }
+
+    /// The pid of the container's first process, if the container is running and not exiting.
+    fn running_pid(&self, task: TaskId) -> Result<Option<u32>, RuntimeError> {
+        let Some(client) = self.connect(&self.paths(task))? else { return Ok(None) };
         client.hello()?;
         let state = client.wait_state(SHIM_TIMEOUT, |_| true)?;
         let state = state.filter(|state| !is_final(state) && state.phase == Phase::Running);
-        Ok(state.is_some_and(|state| !is_exiting(state.pid)))
+        Ok(state.map(|state| state.pid).filter(|pid| !is_exiting(*pid)))
     }
 }
 
-/// Converts a run to a health check result. A slow runc start counts as a failure only once it
+/// Converts a run to a health check result. A slow start counts as a failure only once it
 /// times out.
 fn to_probe_result(run: RunOutcome) -> ProbeResult {
     match run {
-        RunOutcome::Exited { status, mut output } => {
+        RunOutcome::Exited { status, mut output, .. } => {
             output.truncate(OUTPUT_BYTES_MAX);
             let code = status.code().unwrap_or(NO_STATUS);
             ProbeResult::Exited { code, output: String::from_utf8_lossy(&output).into_owned() }

@@ -1,11 +1,12 @@
-//! One run of `runc exec`, with a limit for runc and another for the process that it starts.
+//! Supervises the program that starts a probe, which is `skep shim probe` or `runc exec`.
 //!
-//! A busy host can take seconds to start the process, which must not count against the container.
-//! The process's timeout starts when runc writes the pid file.
+//! A busy host can take seconds to start the probe's process, which must not count against the
+//! container. The start therefore has its own timeout, and the probe's timeout begins after it.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -13,7 +14,9 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::socket::{MsgFlags, recv};
 
+use crate::base::probe_protocol::STARTED;
 use crate::host::os::child;
 use crate::host::os::process;
 
@@ -29,42 +32,69 @@ pub(super) struct Timeouts {
     pub(super) process: Duration,
 }
 
+/// How the program reports that the probe's process runs.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum StartSignal<'a> {
+    /// runc creates this file.
+    PidFile(&'a Path),
+    /// The shim sends [`STARTED`] on this socket.
+    Socket(&'a UnixStream),
+}
+
+impl StartSignal<'_> {
+    fn has_arrived(self) -> bool {
+        match self {
+            Self::PidFile(path) => path.exists(),
+            Self::Socket(socket) => {
+                let mut byte = [0];
+                recv(socket.as_raw_fd(), &mut byte, MsgFlags::MSG_DONTWAIT) == Ok(1)
+                    && byte == [STARTED]
+            }
+        }
+    }
+}
+
 /// The outcome of a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RunOutcome {
-    /// runc exited, because the process exited or could not be started.
+    /// The program exited, because the process exited or could not be started.
     Exited {
+        /// Whether the start signal arrived.
+        started: bool,
         status: ExitStatus,
         /// The first bytes of each stream, standard output first.
         output: Vec<u8>,
     },
     /// The process took too long.
     TimedOut,
-    /// runc timed out before starting the process.
+    /// The program timed out before starting the process.
     NotStarted,
 }
 
-/// Runs `command` until it exits, or kills its process group on timeout. Holds the permit `permit`
-/// until `pid_file` exists.
-pub(super) fn run<T>(
-    command: &mut Command,
-    pid_file: &Path,
+/// Starts the program in its own process group, with pipes for its output.
+pub(super) fn spawn(command: &mut Command) -> io::Result<Child> {
+    command.process_group(0).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
+}
+
+/// Waits until the program exits, or kills its process group on timeout. Holds `permit` until the
+/// start signal arrives.
+pub(super) fn wait<T>(
+    mut program: Child,
+    signal: StartSignal<'_>,
     timeouts: Timeouts,
     bytes_max: usize,
     permit: T,
 ) -> io::Result<RunOutcome> {
-    command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut runc = command.spawn()?;
-    let run = supervise(&mut runc, pid_file, timeouts, bytes_max, permit);
+    let run = supervise(&mut program, signal, timeouts, bytes_max, permit);
     if !matches!(run, Ok(RunOutcome::Exited { .. })) {
-        child::kill_group(&mut runc);
+        child::kill_group(&mut program);
     }
     run
 }
 
 fn supervise<T>(
     child: &mut Child,
-    pid_file: &Path,
+    signal: StartSignal<'_>,
     timeouts: Timeouts,
     bytes_max: usize,
     permit: T,
@@ -79,26 +109,28 @@ fn supervise<T>(
         let status = child.try_wait()?;
         out.read_chunk(bytes_max)?;
         err.read_chunk(bytes_max)?;
-        if let Some(status) = status {
-            return Ok(RunOutcome::Exited { status, output: [out.bytes, err.bytes].concat() });
-        }
-        if permit.is_some() && pid_file.exists() {
+        if permit.is_some() && signal.has_arrived() {
             permit = None;
             deadline = Instant::now() + timeouts.process;
         }
+        let started = permit.is_none();
+        if let Some(status) = status {
+            let output = [out.bytes, err.bytes].concat();
+            return Ok(RunOutcome::Exited { started, status, output });
+        }
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
-            return Ok(if permit.is_some() {
-                RunOutcome::NotStarted
-            } else {
-                RunOutcome::TimedOut
-            });
+            return Ok(if started { RunOutcome::TimedOut } else { RunOutcome::NotStarted });
         }
-        let must_poll = permit.is_some() || pidfd.is_none();
+        let socket = match signal {
+            StartSignal::Socket(socket) if !started => Some(socket.as_fd()),
+            StartSignal::Socket(_) | StartSignal::PidFile(_) => None,
+        };
+        let must_poll = (!started && socket.is_none()) || pidfd.is_none();
         // Round up to avoid spinning during the last millisecond.
         let pause = if must_poll { POLL_INTERVAL } else { remaining + Duration::from_millis(1) };
         let pipes = [&out.pipe, &err.pipe].into_iter().flatten().map(AsFd::as_fd);
-        let all = pidfd.iter().map(AsFd::as_fd).chain(pipes);
+        let all = pidfd.iter().map(AsFd::as_fd).chain(pipes).chain(socket);
         let mut polls: Vec<PollFd<'_>> = all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         match poll(&mut polls, PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX)) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => {}
@@ -161,7 +193,8 @@ mod tests {
         let mut command = Command::new("sh");
         command.args(["-c", script]).arg(&file);
         let guard = permit.lock().unwrap();
-        let run = run(&mut command, &file, Timeouts { start, process }, 8, guard).unwrap();
+        let (child, signal) = (spawn(&mut command).unwrap(), StartSignal::PidFile(&file));
+        let run = wait(child, signal, Timeouts { start, process }, 8, guard).unwrap();
         if file.exists() {
             std::fs::remove_file(file).unwrap();
         }
@@ -173,7 +206,7 @@ mod tests {
         let permit = Mutex::new(());
         let slow = "sleep 1; echo > $0; echo out; echo err >&2; exit 3";
         let run = script("slow", slow, LONG, Duration::from_millis(900), &permit);
-        let RunOutcome::Exited { status, output } = run else { panic!("{run:?}") };
+        let RunOutcome::Exited { started: true, status, output } = run else { panic!("{run:?}") };
         assert_eq!((status.code(), &output[..]), (Some(3), &b"out\nerr\n"[..]));
         let late = script("late", "echo > $0; sleep 1000", LONG, SHORT, &permit);
         assert_eq!(late, RunOutcome::TimedOut);
