@@ -284,7 +284,7 @@ fn entering_process_exposes_nothing_of_the_host() {
         let inner_pid = status.lines().find(|line| line.starts_with("NSpid")).unwrap();
         let inner_pid = inner_pid.split_whitespace().last().unwrap();
         let script = format!(
-            "cd /proc/{inner_pid} && for f in exe mem environ fd/1 root/bin/sh; do head -c1 $f; done"
+            "cd /proc/{inner_pid} && for f in exe mem environ fd/0 root/bin/sh; do head -c1 $f; done"
         );
         let output = runc_exec(&fixture, 1, &script);
         assert_eq!(output.matches("Permission denied").count(), 5, "{output}");
