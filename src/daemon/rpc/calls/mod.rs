@@ -56,6 +56,13 @@ async fn dial(shared: &Shared, node: NodeId, call: Call) -> Result<Connection, S
             Err(DialError::Refused { refusal: Refusal::NoSuchCall, .. }) => {
                 return Err("it runs an older release; upgrade it".to_owned());
             }
+            // The errors' own texts are meant for a call to a manager.
+            Err(DialError::ConnectTimeout { .. }) => {
+                failure = format!("{address} does not respond")
+            }
+            Err(DialError::Connect { source, .. }) => {
+                failure = format!("cannot connect to {address}: {source}");
+            }
             Err(err) => failure = error_chain::format(&err),
         }
     }
