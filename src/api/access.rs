@@ -14,6 +14,15 @@ pub(crate) enum Access {
 }
 
 impl Access {
+    /// The part of a limit that these clients may use. The rest is reserved for higher levels.
+    pub(crate) const fn share_of(self, limit: usize) -> usize {
+        match self {
+            Self::ReadOnly => limit - limit / 4,
+            Self::Peer => limit - limit / 8,
+            Self::Full => limit,
+        }
+    }
+
     /// Fails with 403 if these clients may not use the route.
     pub(crate) fn check(self, method: &str, path: &str, route: &Route<'_>) -> Result<(), ApiError> {
         if self >= required(route) {

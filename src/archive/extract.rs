@@ -190,8 +190,14 @@ impl<'a> Extractor<'a> {
         }
         self.set_owner_and_xattrs(&file, entry)?;
         let path = [path, b"/"].concat();
-        self.directories.push(OpenDirectory { file, path, mode: entry.mode, mtime: entry.mtime });
+        let mode = self.mode(entry);
+        self.directories.push(OpenDirectory { file, path, mode, mtime: entry.mtime });
         Ok(())
+    }
+
+    /// The entry's mode, without the set-ID bits if the caller becomes its owner.
+    fn mode(&self, entry: &Entry) -> u32 {
+        entry.mode & if self.options.owner == Owner::Caller { 0o1777 } else { 0o7777 }
     }
 
     /// Sets the mode and time of the open directories that do not contain `path`.
@@ -262,8 +268,7 @@ impl<'a> Extractor<'a> {
         let file = written.map_or_else(|| tree::open_child(parent, name), Ok)?;
         self.set_owner_and_xattrs(&file, entry)?;
         if entry.kind != Kind::Symlink {
-            let allowed = if self.options.owner == Owner::Caller { 0o1777 } else { 0o7777 };
-            fs::chmod(descriptor_path(&file), Mode::from_raw_mode(entry.mode & allowed))?;
+            fs::chmod(descriptor_path(&file), Mode::from_raw_mode(self.mode(entry)))?;
         }
         Ok(set_mtime(&file, entry.mtime)?)
     }
@@ -293,7 +298,7 @@ impl<'a> Extractor<'a> {
     }
 }
 
-/// Copies an entry's data. A failed read is wrapped, so that it is not blamed on the file.
+/// Copies an entry's data. A failed read is wrapped, so that it is not reported as a file error.
 fn copy(data: &mut impl Read, file: &mut File, buffer: &mut [u8]) -> io::Result<()> {
     loop {
         match data.read(buffer) {

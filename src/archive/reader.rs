@@ -103,7 +103,7 @@ impl<R: Read> TarStream<R> {
         }
     }
 
-    /// Reads the rest of the stream, padding included, and gives the inner reader back.
+    /// Reads the rest of the stream, padding included, and returns the inner reader.
     pub(crate) fn drain(mut self) -> Result<R> {
         self.remaining = 0;
         io::copy(&mut self.inner, &mut io::sink()).map_err(ArchiveError::from_stream)?;
@@ -157,7 +157,7 @@ impl<R: Read> TarStream<R> {
         Ok(Some(block))
     }
 
-    /// Reads an extended header's data and subtracts its size from the entry's budget `budget`.
+    /// Reads an extended header's data and subtracts its size from `budget`.
     fn extended_data(&mut self, size: u64, name: &[u8], budget: &mut u64) -> Result<Vec<u8>> {
         let Some(remaining) = budget.checked_sub(size.saturating_add(BLOCK as u64)) else {
             return Err(ArchiveError::HeaderLimit(EXTENDED_BYTES_MAX));

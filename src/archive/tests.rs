@@ -93,6 +93,17 @@ fn no_entry_writes_outside_the_destination() {
 }
 
 #[test]
+fn the_caller_gets_no_set_id_bits() {
+    let scratch = Scratch::new("set-id");
+    for (kind, name) in [(Kind::Regular, "f"), (Kind::Directory, "d")] {
+        let bytes = header::encode(&Entry { mode: 0o6755, ..entry(kind, name, "") });
+        scratch.extract(&bytes, Symlinks::Refuse, "").unwrap();
+        let metadata = fs::metadata(scratch.0.join("root").join(name)).unwrap();
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&metadata) & 0o7777, 0o755, "{name}");
+    }
+}
+
+#[test]
 fn a_truncated_stream_leaves_the_existing_file() {
     let scratch = Scratch::new("truncated");
     fs::write(scratch.0.join("root/f"), "old").unwrap();

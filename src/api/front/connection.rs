@@ -182,10 +182,7 @@ async fn handle_request(
     if head.upgrade && needs_duplex(path) {
         return Err(handlers::unimplemented(&head.method, path).into());
     }
-    let permit = if head.is_long_running() { Some(shared.try_acquire_stream()) } else { None };
-    if matches!(permit, Some(None)) {
-        return Err(ErrorResponse::new(503, too_many_streams(shared.limits.streams)));
-    }
+    let _permit = head.is_long_running().then(|| shared.acquire_stream(access)).transpose()?;
     let limit = if head.is_upload() { shared.limits.load_bytes } else { shared.limits.body_bytes };
     if let Framing::Length(length) = head.framing
         && length > limit
@@ -268,13 +265,6 @@ struct Progress {
 /// Whether the endpoint needs a bidirectional stream.
 fn needs_duplex(path: &str) -> bool {
     path.ends_with("/attach") || path == "/session" || path == "/grpc"
-}
-
-pub(super) fn too_many_streams(limit: usize) -> String {
-    format!(
-        "too many streams: {limit} followed logs, pulls and loads, or other long requests, are in \
-         progress; stop one, or try again later"
-    )
 }
 
 pub(super) fn too_large(limit: u64) -> ErrorResponse {
@@ -377,52 +367,19 @@ async fn forward_response(
     progress.response_started.set(true);
     let keep_alive = request.keep_alive && head.framing.is_some() && progress.body_done.get();
     write(stream, head.to_client(keep_alive).as_bytes(), write_timeout).await?;
-    let mut end = BodyEndDetector::new(head.framing);
+    // The body is forwarded unchanged, and decoded only to find its end.
+    let (mut decoder, mut payload) = (head.framing.map(BodyDecoder::new), Vec::new());
     loop {
-        end.feed(&buffer);
         write(stream, &buffer, write_timeout).await?;
-        buffer.clear();
-        if end.is_complete() {
+        let decoded = decoder.as_mut().map(|decoder| decoder.decode(&mut buffer, &mut payload));
+        if decoded.transpose().map_err(|_malformed| broken())? == Some(true) {
             return Ok(true);
         }
-        match read_more(upstream, &mut buffer, COPY_BYTES).await {
-            Ok(1..) => {}
-            Ok(0) | Err(_) => return Ok(end.is_complete_at_eof()),
+        buffer.clear();
+        payload.clear();
+        if !matches!(read_more(upstream, &mut buffer, COPY_BYTES).await, Ok(1..)) {
+            return Ok(false);
         }
-    }
-}
-
-/// Detects the end of a response body while it is forwarded.
-struct BodyEndDetector {
-    framing: Option<Framing>,
-    total: u64,
-    tail: Vec<u8>,
-}
-
-impl BodyEndDetector {
-    const LAST_CHUNK: &'static [u8] = b"0\r\n\r\n";
-
-    const fn new(framing: Option<Framing>) -> Self {
-        Self { framing, total: 0, tail: Vec::new() }
-    }
-
-    fn feed(&mut self, bytes: &[u8]) {
-        self.total += bytes.len() as u64;
-        self.tail.extend(&bytes[bytes.len().saturating_sub(Self::LAST_CHUNK.len())..]);
-        let excess = self.tail.len().saturating_sub(Self::LAST_CHUNK.len());
-        self.tail.drain(..excess);
-    }
-
-    fn is_complete(&self) -> bool {
-        match self.framing {
-            Some(Framing::None) => true,
-            Some(Framing::Length(length)) => self.total >= length,
-            Some(Framing::Chunked) | None => false,
-        }
-    }
-
-    fn is_complete_at_eof(&self) -> bool {
-        self.framing == Some(Framing::Chunked) && self.tail == Self::LAST_CHUNK
     }
 }
 

@@ -12,10 +12,10 @@ use smol::future::or;
 use super::Shared;
 use super::body::BodyDecoder;
 use super::connection::{
-    COPY_BYTES, ErrorResponse, NextAction, read_more, timeout_at, too_many_streams,
-    wait_for_disconnect, write,
+    COPY_BYTES, ErrorResponse, NextAction, read_more, timeout_at, wait_for_disconnect, write,
 };
 use super::head::RequestHead;
+use crate::api::access::Access;
 use crate::api::detach_keys::DetachKeys;
 use crate::api::execs::{StartedExec, Streams};
 use crate::api::respond::stream_head;
@@ -49,10 +49,7 @@ pub(super) async fn serve_exec(
     shared: &Shared,
 ) -> Result<NextAction, ErrorResponse> {
     let start = body(stream, buffer, head, shared).await?;
-    let permit = shared.try_acquire_stream();
-    if permit.is_none() {
-        return Err(ErrorResponse::new(503, too_many_streams(shared.limits.streams)));
-    }
+    let _permit = shared.acquire_stream(Access::Full)?;
     let (version, _) = split(&head.target)?;
     let api = &shared.api;
     let StartedExec { channels, tty, stdin, streams, keys } =

@@ -8,8 +8,8 @@
 //!
 //! **At the connection limit**, the connection that has been idle longest is evicted. If none has
 //! been idle for [`Limits::evict_after`], the new connection gets a 503. Long-running requests have
-//! their own, lower limit, [`Limits::streams`]. The last eighth of the connections is reserved for
-//! clients with full access.
+//! their own, lower limit, [`Limits::streams`]. Restricted clients get only a share of both limits, and
+//! cannot evict clients with more rights.
 
 mod body;
 mod chunk;
@@ -38,6 +38,7 @@ pub(crate) use head::CONNECTION_HEADER;
 
 use super::Api;
 use super::access::Access;
+use super::errors::ApiError;
 
 /// Pause after `accept` failed, usually because descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -140,18 +141,24 @@ impl Drop for Permit<'_> {
 }
 
 impl Shared {
-    /// Acquires one of the [`Limits::streams`] permits; `None` if all are taken.
-    fn try_acquire_stream(&self) -> Option<Permit<'_>> {
-        if self.streams.get() >= self.limits.streams {
-            return None;
+    /// Acquires one of the [`Limits::streams`] permits; fails if the client's share is taken.
+    fn acquire_stream(&self, access: Access) -> Result<Permit<'_>, ApiError> {
+        let streams = self.streams.get();
+        if streams >= access.share_of(self.limits.streams) {
+            let text = format!(
+                "too many streams: {streams} followed logs, pulls and loads, or other long \
+                 requests, are in progress; stop one, or try again later"
+            );
+            return Err(ApiError::new(503, text));
         }
-        self.streams.set(self.streams.get() + 1);
-        Some(Permit(&self.streams))
+        self.streams.set(streams + 1);
+        Ok(Permit(&self.streams))
     }
 }
 
 /// One connection.
 struct ConnectionEntry {
+    access: Access,
     /// When the connection became idle; `None` during a request.
     idle_since: Rc<Cell<Option<Instant>>>,
     /// Dropping it ends the connection.
@@ -253,9 +260,9 @@ fn admit(
         Ok(peer) => log::debug!("API connection {id}: pid {} uid {}", peer.pid(), peer.uid()),
         Err(error) => log::warn!("API connection {id}: cannot identify the client: {error}"),
     }
-    let reserved = if access == Access::Full { 0 } else { shared.limits.connections / 8 };
-    if shared.table.borrow().len() + reserved >= shared.limits.connections && !evict(shared) {
-        log::warn!("API connection {id}: refused, {} are open", shared.limits.connections);
+    let limit = access.share_of(shared.limits.connections);
+    if shared.table.borrow().len() >= limit && !evict(shared, access) {
+        log::warn!("API connection {id}: refused, {limit} are open");
         reject(stream, shared, executor);
         return;
     }
@@ -268,7 +275,7 @@ fn admit(
             entry.task.detach();
         }
     });
-    shared.table.borrow_mut().insert(id, ConnectionEntry { idle_since, task });
+    shared.table.borrow_mut().insert(id, ConnectionEntry { access, idle_since, task });
 }
 
 /// Rejects a connection over the limit with a 503.
@@ -286,12 +293,14 @@ fn reject(stream: Async<UnixStream>, shared: &Rc<Shared>, executor: &LocalExecut
     executor.spawn(work).detach();
 }
 
-/// Closes the longest-idle connection, if it has been idle for at least `evict_after`.
-fn evict(shared: &Shared) -> bool {
+/// Closes the longest-idle connection with at most these rights, if it has been idle for at least
+/// `evict_after`.
+fn evict(shared: &Shared, access: Access) -> bool {
     let oldest = shared
         .table
         .borrow()
         .iter()
+        .filter(|(_, entry)| entry.access <= access)
         .filter_map(|(id, entry)| Some((entry.idle_since.get()?, *id)))
         .min()
         .filter(|(since, _)| since.elapsed() >= shared.limits.evict_after);

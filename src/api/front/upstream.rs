@@ -47,6 +47,10 @@ pub(super) fn authorize(
     };
     let route = route(&head.method, &path);
     access.check(&head.method, &path, &route)?;
+    // A newer node may know the route, and would serve it with a manager's rights.
+    if access == Access::ReadOnly && route == Route::NotFound {
+        return Ok(Destination::Local);
+    }
     if let Some(node) = node {
         return match shared.api.engine.swarm() {
             SwarmState::Active { node: local, .. } if local == node => Ok(Destination::Local),

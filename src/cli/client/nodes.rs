@@ -45,7 +45,7 @@ pub(crate) fn reachable(client: &Client) -> Result<Vec<NodeClient>, CliError> {
 }
 
 /// Runs `request` for all nodes concurrently. The results are in the order of `nodes`.
-pub(crate) fn each<T: Send>(
+pub(crate) fn request_all<T: Send>(
     nodes: &[NodeClient],
     request: impl Fn(&Client) -> Result<T, CliError> + Sync,
 ) -> Vec<Result<T, CliError>> {

@@ -71,6 +71,7 @@ fn find<'a>(
     types: &[&'a ObjectType],
     name: &str,
 ) -> Result<Option<(&'a ObjectType, String)>, CliError> {
+    let mut unavailable = None;
     for it in types {
         match client.get_text(&format!("{}{}{}", it.path.0, encode(name), it.path.1)) {
             Ok(json) => return Ok(Some((it, json.trim().to_owned()))),
@@ -78,8 +79,14 @@ fn find<'a>(
             // A name such as `Web` is valid for other types, but not for an image.
             Err(CliError::Daemon { status: 400, .. }) if types.len() > 1 && it.name == "image" => {}
             Err(error) if types.len() > 1 && error.to_string().contains(NOT_MANAGER) => {}
+            // Without a quorum, local images and volumes can still be found.
+            Err(error @ CliError::Daemon { status: 503, .. }) if it.name == "container" => {
+                unavailable = Some(error);
+            }
+            Err(CliError::Daemon { status: 503, .. })
+                if it.name == "network" && unavailable.is_some() => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(None)
+    unavailable.map_or(Ok(None), Err)
 }

@@ -41,7 +41,7 @@ pub(super) fn run(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let limit = last.or(args.latest.then_some(1));
     let path = format!("/containers/json?all={}&limit={}", args.all, limit.unwrap_or(0));
     let path = filters.append_to(&path)?;
-    let results = nodes::each(&nodes, |client| client.get::<Vec<ContainerSummary>>(&path));
+    let results = nodes::request_all(&nodes, |client| client.get::<Vec<ContainerSummary>>(&path));
     let (mut containers, mut errors) = (Vec::new(), Vec::new());
     for (node, result) in nodes.iter().zip(results) {
         match result {

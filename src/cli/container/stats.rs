@@ -106,7 +106,7 @@ fn running_container_id(client: &Client, name: &str) -> Result<String, CliError>
 /// Samples the `selected` containers, or all if it is empty.
 fn poll(nodes: &[NodeClient], selected: &BTreeSet<String>) -> Round {
     let mut round = Round::default();
-    let results = nodes::each(nodes, |client| client.get::<Usage>("/skep/usage"));
+    let results = nodes::request_all(nodes, |client| client.get::<Usage>("/skep/usage"));
     for (node, result) in nodes.iter().zip(results) {
         match result {
             Ok(Usage { uptime_nanos, containers, .. }) => {

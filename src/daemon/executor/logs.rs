@@ -89,8 +89,8 @@ impl LocalLogs {
         let oldest = lines.min_by_key(|open| open.peeked.as_ref().map(|line| line.time_ns));
         let line = oldest.and_then(|open| open.peeked.take().map(|line| (open.task, line)));
         Ok(line.map_or(LinesNext::Idle, |(task, line)| {
-            let LogLine { is_stderr, time_ns, text: error_text } = line;
-            LinesNext::Line(TaskLine { task, is_stderr, time_ns, text: error_text })
+            let LogLine { is_stderr, time_ns, text } = line;
+            LinesNext::Line(TaskLine { task, is_stderr, time_ns, text })
         }))
     }
 

@@ -1,6 +1,7 @@
 //! Starts, signals and stops a created container through its shim.
 
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::error::{IoContext, RuntimeError};
@@ -25,7 +26,7 @@ impl Runtime {
         self.start_before(task, None).map(Option::unwrap_or_default)
     }
 
-    /// Like `start`, but returns `None` and leaves the container unstarted if the deadline `deadline` has
+    /// Like `start`, but returns `None` and leaves the container unstarted if `deadline` has
     /// passed.
     ///
     /// # Errors
@@ -189,7 +190,11 @@ pub(super) fn log_counts(paths: &TaskPaths) -> Option<(u64, u64)> {
     query_state(paths).map(|state| (state.log_written, state.log_dropped))
 }
 
+/// Queries run one at a time. A shim accepts only a few clients, and concurrent API requests must not
+/// take the connections that starting, stopping and health checks need.
 fn query_state(paths: &TaskPaths) -> Option<State> {
+    static QUERY: Mutex<()> = Mutex::new(());
+    let _guard = QUERY.lock().unwrap_or_else(PoisonError::into_inner);
     let client = ShimClient::connect(&paths.exec).ok()??;
     client.hello().ok()?;
     client.wait_state(QUERY_TIMEOUT, |_| true).ok()?

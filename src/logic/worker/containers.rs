@@ -48,7 +48,7 @@ impl ContainerExit {
 }
 
 impl Container {
-    /// What a task's status reveals about its container, when its node cannot be asked.
+    /// What a task's status reveals about its container, when its node is unreachable.
     #[must_use]
     pub fn from_status(task: Arc<Task>) -> Self {
         let (status, exit) = (&task.status, ContainerExit::from_status(&task.status));

@@ -3,7 +3,10 @@
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 
+use skep::api::front::Limits;
+
 use super::Server;
+use super::fake_engine::FakeEngine;
 use super::http_server::status;
 
 fn send(server: &Server, socket: &str, request: &str) -> String {
@@ -27,6 +30,7 @@ fn restricted_sockets_allow_only_their_routes() {
         ("GET /services", "200", "200"),
         ("GET /containers/x/logs?stdout=1", "404", "404"),
         ("POST /containers/x/kill", "403", "404"),
+        ("GET /containers/x/archive?path=/", "403", "404"),
         ("GET /swarm", "403", "403"),
         ("GET /v1.24/%73warm", "403", "403"),
         ("GET /swarm/unlockkey", "403", "403"),
@@ -43,6 +47,7 @@ fn restricted_sockets_allow_only_their_routes() {
         ("POST /v1.1/exec/x/start", "400", "400"),
         ("GET /skep/nodes/NODE/containers/json", "200", "404"),
         ("GET /v1.44/skep/nodes/NODE/swarm", "403", "404"),
+        ("POST /skep/nodes/0000000000000000000000001/skep/new", "404", "404"),
         ("POST /skep/nodes/NODE/exec/x/start", "403", "404"),
     ] {
         let request = request.replace("NODE", node);
@@ -56,4 +61,19 @@ fn restricted_sockets_allow_only_their_routes() {
         "200",
         "the node is still in its swarm"
     );
+}
+
+#[test]
+fn read_only_clients_cannot_take_all_streams() {
+    let server = Server::with_engine(Limits { streams: 8, ..Limits::default() }, FakeEngine::new);
+    let subscribe = |socket: &str| {
+        let mut stream = UnixStream::connect(server.dir.join(socket)).unwrap();
+        stream.write_all(b"GET /events HTTP/1.1\r\n\r\n").unwrap();
+        let mut head = [0; 12];
+        stream.read_exact(&mut head).unwrap();
+        head.ends_with(b"200").then_some(stream)
+    };
+    let admitted = |socket| (0..9).filter_map(|_| subscribe(socket)).collect::<Vec<_>>();
+    let streams = ["ro.sock", "peer.sock", "skep.sock"].map(admitted);
+    assert_eq!(streams.each_ref().map(Vec::len), [6, 1, 1]);
 }

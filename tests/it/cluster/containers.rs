@@ -119,6 +119,30 @@ fn containers_are_listed_and_inspected_on_every_node() {
         assert_eq!(manager.ok(&["ps", "-q", "-f", other]), "", "{other}");
     }
     assert!(manager.fails(&["ps", "-f", "status=up"]).err.contains("invalid filter 'status=up'"));
+    // More concurrent requests than a shim accepts clients.
+    std::thread::scope(|scope| {
+        for _ in 0..24 {
+            scope.spawn(|| {
+                for _ in 0..20 {
+                    check_inspection(&worker.api(&format!("/containers/{name}/json")), &id);
+                }
+            });
+        }
+    });
+    // A service's name is not an ID prefix.
+    let prefix = &id[..3];
+    manager.ok(&[
+        "service",
+        "create",
+        "-d",
+        "--name",
+        prefix,
+        "--constraint",
+        "node.id==x",
+        "skep/hello",
+    ]);
+    manager.wait("the service has a task", || manager.tasks(prefix, "pending").pop());
+    assert!(manager.fails(&["stop", prefix]).err.contains("No such container"));
     assert!(docker.run(&["run", "busybox:test"]).err.contains("use `service create`"));
 
     // Without the worker's daemon, a manager still knows the task's state.

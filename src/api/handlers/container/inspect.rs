@@ -25,7 +25,7 @@ struct WithTask {
     task: Value,
 }
 
-/// Inspects a container. If its node cannot be asked, the response is built from its task.
+/// Inspects a container. If its node is unreachable, the response is built from its task.
 ///
 /// `docker inspect ID` tries containers before tasks, and both have the same ID. A lookup by ID
 /// therefore returns the fields of both, so that templates for either work.

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::{find, find_running, list_local, not_running};
+use super::{Container, find, find_running, list_local, not_running};
 use crate::api::Api;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
@@ -23,10 +23,11 @@ const STOP_GRACE: Duration = Duration::from_secs(10);
 /// How long to wait for the exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval of the checks for an exit.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The interval of the checks for an exit doubles from the first of these to the second.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
-/// `POST /containers/{id}/start`. Only a container that already runs needs no start.
+/// `POST /containers/{id}/start`. Returns 304 for a running container, otherwise 409.
 pub(in crate::api::handlers) fn start(api: &Api, name_or_id: &str) -> Result<Reply, ApiError> {
     let container = find(api.engine.as_ref(), name_or_id)?;
     if container.pid.is_some() {
@@ -103,7 +104,7 @@ fn stop_gracefully(api: &Api, task: &Task, request: &ApiRequest<'_>) -> Result<R
         Some(grace) => started.elapsed() >= grace,
         None => disconnected.load(Ordering::Acquire),
     };
-    if wait_for_exit(api, task.id, give_up)? || grace.is_none() {
+    if wait_for_exit(api, task.id, give_up) || grace.is_none() {
         return Ok(Reply::empty(204));
     }
     kill_and_wait(api, task.id)
@@ -112,7 +113,7 @@ fn stop_gracefully(api: &Api, task: &Task, request: &ApiRequest<'_>) -> Result<R
 fn kill_and_wait(api: &Api, task: TaskId) -> Result<Reply, ApiError> {
     api.engine.runtime()?.kill(task)?;
     let started = Instant::now();
-    if wait_for_exit(api, task, || started.elapsed() >= KILL_TIMEOUT)? {
+    if wait_for_exit(api, task, || started.elapsed() >= KILL_TIMEOUT) {
         return Ok(Reply::empty(204));
     }
     let text = format!("container {task} did not exit after SIGKILL: it may be blocked on a mount");
@@ -120,14 +121,18 @@ fn kill_and_wait(api: &Api, task: TaskId) -> Result<Reply, ApiError> {
 }
 
 /// Waits until the worker has seen the exit. Returns false if `give_up` returns true first.
-fn wait_for_exit(api: &Api, task: TaskId, give_up: impl Fn() -> bool) -> Result<bool, ApiError> {
-    while list_local(api.engine.as_ref())?.iter().any(|it| it.task.id == task && it.pid.is_some()) {
+fn wait_for_exit(api: &Api, task: TaskId, give_up: impl Fn() -> bool) -> bool {
+    let is_running = |it: &Container| it.task.id == task && it.pid.is_some();
+    let mut interval = POLL_INTERVAL_MIN;
+    // A busy daemon must not cancel the SIGKILL that follows, so an error counts as running.
+    while list_local(api.engine.as_ref()).map_or(true, |all| all.iter().any(is_running)) {
         if give_up() {
-            return Ok(false);
+            return false;
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(interval);
+        interval = (interval * 2).min(POLL_INTERVAL_MAX);
     }
-    Ok(true)
+    true
 }
 
 fn signal(request: &ApiRequest<'_>) -> Result<Option<i32>, ApiError> {

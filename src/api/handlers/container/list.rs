@@ -36,21 +36,21 @@ pub(in crate::api::handlers) fn get(
     };
     let all = request.query.flag("all") || limit.is_some() || !filters.values("status").is_empty();
     let Containers { mut containers, networks } = engine.containers()?;
-    let age = |it: &Container| (it.task.meta.created, it.task.id);
-    let age_of = |filter: &str| {
+    let created = |it: &Container| (it.task.meta.created, it.task.id);
+    let created_of = |filter: &str| {
         let name = filters.values(filter).last();
-        name.map(|name| find_in(containers.clone(), name).map(|it| age(&it))).transpose()
+        name.map(|name| find_in(containers.clone(), name).map(|it| created(&it))).transpose()
     };
-    let (before, since) = (age_of("before")?, age_of("since")?);
+    let (before, since) = (created_of("before")?, created_of("since")?);
     let is_task = filters.boolean("is-task")?.unwrap_or(true);
     containers.retain(|it| {
         is_task
             && (all || it.pid.is_some())
-            && before.is_none_or(|before| age(it) < before)
-            && since.is_none_or(|since| age(it) > since)
+            && before.is_none_or(|before| created(it) < before)
+            && since.is_none_or(|since| created(it) > since)
             && matches_state(&filters, it)
     });
-    containers.sort_by_key(|it| std::cmp::Reverse(age(it)));
+    containers.sort_by_key(|it| std::cmp::Reverse(created(it)));
     let image_id = |name: &String| engine.images().resolve(name).ok().map(|it| it.id.to_string());
     let ancestors: Vec<String> = filters.values("ancestor").iter().filter_map(image_id).collect();
     let now = Wall(u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0));

@@ -107,6 +107,10 @@ pub(super) fn lookup<'a>(tasks: &'a [Arc<Task>], name_or_id: &str) -> Result<&'a
     });
     match in_slot.max_by_key(|task| (task.status.state, task.meta.created.0)) {
         Some(task) => Ok(task),
+        // `stop db` must not stop an unrelated container whose ID starts with the service's name.
+        None if tasks.iter().any(|task| task.service_name.as_str() == name_or_id) => {
+            Err(no_container(name_or_id))
+        }
         None => task::lookup_in(tasks, name_or_id).map_err(|error| match error.status {
             404 => no_container(name_or_id),
             _ => error,

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::{O_DIRECTORY, O_NOFOLLOW, O_PATH};
 
-use self::paths::{Existing, Source, place, requires_directory, split_container};
+use self::paths::{Existing, Source, requires_directory, resolve_destination, split_container};
 use crate::archive::{self, ArchiveError, ExtractOptions, Owner, Packer, Rename, Symlinks, Tree};
 use crate::base::base64;
 use crate::base::units::human_size;
@@ -76,7 +76,7 @@ fn download(
     let (name, archive_name) = (ContainerPath::new(path).name, ContainerPath::new(&requested).name);
     let source = Source { name: &name, is_directory: path_stat(&response)?.is_directory() };
     let (destination, existing) = local_destination(Path::new(&args.destination))?;
-    let (directory, new_name) = place(source, &destination, existing)?;
+    let (directory, new_name) = resolve_destination(source, &destination, existing)?;
     let tree = Tree::new(open_local(directory, O_DIRECTORY)?, Symlinks::Refuse);
     let options = ExtractOptions {
         directory: b".",
@@ -136,7 +136,7 @@ fn upload(
         let name = args.source.trim_end_matches('/').rsplit('/').next().filter(|it| *it != "..");
         let source = Source { name: name.unwrap_or("."), is_directory: metadata.is_dir() };
         let (destination, existing) = remote.destination(path)?;
-        let (directory, name) = place(source, Path::new(&destination), existing)?;
+        let (directory, name) = resolve_destination(source, Path::new(&destination), existing)?;
         let packer = Packer::new(file, name.as_bytes()).map_err(|e| plain(e.full_text()))?;
         (Box::new(packer), directory.to_string_lossy().into_owned())
     } else if io::stdin().is_terminal() {

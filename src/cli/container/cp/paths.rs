@@ -33,7 +33,7 @@ pub(super) struct Source<'a> {
 }
 
 /// Returns the directory to extract into, and the name of the copy in it.
-pub(super) fn place<'a>(
+pub(super) fn resolve_destination<'a>(
     source: Source<'a>,
     destination: &'a Path,
     existing: Existing,
@@ -79,7 +79,11 @@ mod tests {
             (".", true, "a", Directory, "a ."),
             (".", true, "/new", Nothing, "/ new"),
         ] {
-            let placed = place(Source { name, is_directory }, Path::new(destination), existing);
+            let placed = resolve_destination(
+                Source { name, is_directory },
+                Path::new(destination),
+                existing,
+            );
             let placed = placed.map(|(dir, name)| format!("{} {}", dir.display(), name.display()));
             assert_eq!(placed.unwrap_or_else(|error| error.to_string()), expected);
         }

@@ -1,4 +1,4 @@
-//! The calls that users cause. Each module has both ends of one call: a `serve` function, and a
+//! RPCs for user requests. Each module has both ends of one call: a `serve` function, and a
 //! method of [`RpcClient`](super::RpcClient).
 //!
 //! They run on the RPC thread and exchange their data directly with the API thread that waits for

@@ -19,8 +19,12 @@ use crate::model::protocol::peer::{EXEC_UNACKED_CHUNKS_MAX, ExecMessage, Message
 /// Keepalive interval. Shorter than the peer's idle timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long to wait for the peer to receive the final message.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the peer to close after the final message. On a slow link, a whole window of
+/// data may still be on its way.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The same after the user of an exec has disconnected, when no data is left to deliver.
+const HANGUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sources of outgoing messages.
 pub(super) struct Outgoing {
@@ -108,7 +112,8 @@ pub(super) async fn relay(
         Ended::Outgoing(Ok(())) => {
             sender.close().await;
             // Closing with unread data would reset the connection and discard the final message.
-            with_timeout(CLOSE_TIMEOUT, incoming).await;
+            let is_user = sources.control_messages.is_some();
+            with_timeout(if is_user { HANGUP_TIMEOUT } else { CLOSE_TIMEOUT }, incoming).await;
             Ok(())
         }
     }
@@ -195,7 +200,7 @@ const fn is_data(message: &ExecMessage) -> bool {
 async fn queue_outgoing(sources: &Outgoing, credit: &Credit, send_tx: &Sender<ExecMessage>) {
     let queue = async |message| {
         if send_tx.send(message).await.is_err() {
-            log::trace!("the connection of a process has ended");
+            log::trace!("the relay connection is closed");
         }
     };
     let control_messages = async {

@@ -185,7 +185,7 @@ calls! {
         origin: CallOrigin::User,
     }
     /// A manager forwards an API request. The HTTP bytes travel as the data of an exec session, and
-    /// `Exited` ends the stream. Nodes below feature level 4 refuse the call.
+    /// `Exited` ends the stream. Releases before 0.4.0 refuse the call.
     Api {
         number: 20,
         access: Access::Manager,
