@@ -37,6 +37,7 @@ impl Access {
 }
 
 /// The match has no wildcard, so that every new route gets a decision.
+#[expect(clippy::too_many_lines, reason = "one line per route")]
 const fn required(route: &Route<'_>) -> Access {
     match route {
         Route::Ping

@@ -86,16 +86,7 @@ impl Host {
         })
         .map_err(|err| Fatal::new("cannot use runc", err))?;
         let info = node_info::read(options, runtime.runc_version());
-        let images = ImageStore::open(
-            &data.images(),
-            platform(&info.description.platform),
-            RegistryConfig {
-                insecure: options.insecure_registry.clone(),
-                ca_files: options.registry_ca.iter().cloned().collect(),
-                ..RegistryConfig::default()
-            },
-        )
-        .map_err(|err| Fatal::new("cannot open the image store", err))?;
+        let images = open_images(options, &data, &info)?;
         let net = Net::open(NetConfig {
             data_root: data.path().to_owned(),
             exec_root: exec.path().to_owned(),
@@ -146,6 +137,16 @@ impl Host {
     pub(crate) fn stale_images(&self) -> StaleImages {
         StaleImages { data: self.data.clone(), images: Arc::clone(&self.images) }
     }
+}
+
+fn open_images(options: &Options, data: &DataRoot, info: &HostInfo) -> Result<ImageStore, Fatal> {
+    let registry = RegistryConfig {
+        insecure: options.insecure_registry.clone(),
+        ca_files: options.registry_ca.iter().cloned().collect(),
+        ..RegistryConfig::default()
+    };
+    ImageStore::open(&data.images(), platform(&info.description.platform), registry)
+        .map_err(|err| Fatal::new("cannot open the image store", err))
 }
 
 /// A seed for a state machine's random number generator.

@@ -33,6 +33,7 @@ use super::respond::Reply;
 use super::router::{Route, route};
 
 /// Handles one request.
+#[expect(clippy::too_many_lines, reason = "one line per route")]
 pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let path = request.path.clone();
     let engine = api.engine.as_ref();

@@ -249,22 +249,3 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
         cluster,
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::fixture as sample;
-
-    #[test]
-    fn worker_counts_containers_from_local_records() {
-        let mut task = sample::task();
-        let states = [TaskState::Assigned, TaskState::Running, TaskState::Failed].map(|state| {
-            task.status.state = state;
-            local_task_state(&task)
-        });
-        let mut info = Info::default();
-        count_containers(&mut info, states.into_iter());
-        let counted = (info.containers, info.containers_running, info.containers_stopped);
-        assert_eq!(counted, (3, 2, 1));
-    }
-}

@@ -63,7 +63,8 @@ impl Lifecycle<'_> {
                 }
                 Outcome::Unlocked(event_loop) => {
                     (self.start_api)()?;
-                    let (Node { worker, manager, rpc }, exit) = event_loop.run(self.events).await;
+                    let (Node { worker, manager, rpc }, exit) =
+                        Box::pin(event_loop.run(self.events)).await;
                     let stop_threads = || {
                         rpc.stop();
                         manager.into_iter().for_each(LocalManager::stop);

@@ -170,6 +170,8 @@ fn a_stopped_container_is_replaced_and_keeps_its_exit_code() {
     assert!(docker.fails(&["start", &first]).contains("service update --force web"));
 
     let second = running_task(manager, &first);
+    let counts = "{{.Containers}} {{.ContainersRunning}} {{.ContainersStopped}}";
+    assert_eq!(cluster.nodes[1].ok(&["info", "-f", counts]), "2 1 1");
     assert_eq!(manager.ok(&["restart", "-s", "USR1", "-t", "0", "web.1"]), "web.1");
     assert_eq!(state(&second), "exited 137");
     let third = running_task(manager, &second);
