@@ -24,6 +24,10 @@ inside() {
   systemctl is-active -q skep && systemctl is-enabled -q skep || die "the unit is not active and enabled"
   skep service create -q --name web --publish 80:80 skep/hello >/dev/null || die "service create"
   curl -sf --retry 100 --retry-delay 1 --retry-all-errors http://127.0.0.1/ >/dev/null || die "no answer"
+  mkdir -p /etc/systemd/system/skep.service.d
+  printf '[Service]\nEnvironment=SKEP_METRICS_ADDR=127.0.0.1:9323\n' >/etc/systemd/system/skep.service.d/metrics.conf
+  systemctl daemon-reload
+  systemctl restart skep
   before=$(container) daemon=$(main_pid)
 
   { cat /usr/local/bin/skep && echo; } >/tmp/new
@@ -31,6 +35,7 @@ inside() {
   [ "$(main_pid)" != "$daemon" ] || die "the daemon was not started again"
   cmp /tmp/new /usr/local/bin/skep || die "the program was not replaced"
   goes_on "$before" "an upgrade"
+  curl -sf http://127.0.0.1:9323/metrics >/dev/null || die "the metrics listener did not survive the upgrade"
 
   printf '#!/bin/sh\n[ "$1" = --version ] && echo skep version 9 && exit\n[ "$1" = --feature-level ] && echo 9 && exit\nexit 1\n' >/tmp/bad
   said=$(skep upgrade /tmp/bad 2>&1) && die "a program that does not start was taken: $said"
@@ -76,6 +81,7 @@ open(sys.argv[1], "w").write(text + line + "%08x\n" % zlib.crc32(text.encode()))
   ! systemctl restart skep-tasks 2>/dev/null || die "the unit of the containers can be restarted by hand"
   goes_on "$before" "what restarts services after an update"
 
+  rm -r /etc/systemd/system/skep.service.d
   skep uninstall --force || die "skep uninstall"
   said=$(find /usr/local/bin /run /etc/systemd /var/lib/skep -mindepth 1 -path '*skep*')
   [ -z "$said" ] || die "this is left: $said"
