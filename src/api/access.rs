@@ -45,6 +45,7 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::Info
         | Route::Metrics
         | Route::Events
+        | Route::DiskUsage
         | Route::Plugins
         | Route::Plugin(_)
         | Route::Nodes
@@ -114,6 +115,8 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::ImagePull
         | Route::ImageLoad
         | Route::ImagesPrune
+        | Route::ContainersPrune
+        | Route::BuildPrune
         | Route::ImageRemove(_)
         | Route::VolumeCreate
         | Route::VolumesPrune

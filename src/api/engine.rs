@@ -125,7 +125,7 @@ pub trait Engine: Send + Sync {
     fn proxy_stats(&self) -> Result<Option<DataplaneStats>, RequestError>;
 
     /// The recent events of this node.
-    fn events(&self) -> &EventLog;
+    fn events(&self) -> &Arc<EventLog>;
 
     /// The images of this node.
     fn images(&self) -> &ImageStore;
@@ -288,7 +288,7 @@ impl Engine for Handle {
         Self::counters(self)
     }
 
-    fn events(&self) -> &EventLog {
+    fn events(&self) -> &Arc<EventLog> {
         self.event_log()
     }
 

@@ -2,7 +2,7 @@
 //! Docker, they are kept until the daemon exits.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_channel::{Receiver, Sender, TryRecvError, WeakSender};
 
@@ -10,8 +10,10 @@ use super::detach_keys::DetachKeys;
 use super::engine::Engine;
 use super::errors::ApiError;
 use crate::base::id::NodeId;
+use crate::daemon::event_log::EventLog;
 use crate::daemon::executor::execs::ExecClient;
 use crate::model::engine::exec as json;
+use crate::model::event::Event;
 use crate::model::protocol::peer::{ExecFailure, ExecMessage, ExecRequest, WindowSize};
 
 /// Maximum number of exec instances. At the limit, the oldest one that is not running is evicted;
@@ -19,9 +21,10 @@ use crate::model::protocol::peer::{ExecFailure, ExecMessage, ExecRequest, Window
 const EXECS_MAX: usize = 256;
 
 /// All exec instances, oldest first.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ExecRegistry {
     lock: Mutex<VecDeque<Exec>>,
+    event_log: Arc<EventLog>,
 }
 
 #[derive(Debug)]
@@ -32,6 +35,8 @@ pub(crate) struct Exec {
     streams: Streams,
     detach_keys: String,
     state: ExecState,
+    /// Its events, apart from their actions.
+    event: Event,
 }
 
 /// The output streams that the client attached to.
@@ -79,16 +84,21 @@ fn not_found(id: &str) -> ApiError {
 }
 
 impl ExecRegistry {
+    pub(crate) fn new(event_log: Arc<EventLog>) -> Self {
+        Self { lock: Mutex::default(), event_log }
+    }
+
     fn lock(&self) -> MutexGuard<'_, VecDeque<Exec>> {
         self.lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers an exec to run on `node` and returns its ID.
+    /// Registers an exec to run on `node` and returns its ID. `event` describes its container.
     pub(crate) fn add(
         &self,
         node: NodeId,
         request: ExecRequest,
         options: &json::ExecCreate,
+        event: Event,
     ) -> Result<String, ApiError> {
         DetachKeys::parse(&options.detach_keys)?;
         let mut bytes = [0; 32];
@@ -104,14 +114,17 @@ impl ExecRegistry {
             let full = || ApiError::new(503, format!("too many running execs (max {EXECS_MAX})"));
             execs.remove(idle.ok_or_else(full)?);
         }
-        execs.push_back(Exec {
+        let exec = Exec {
             id: id.clone(),
             node,
             request,
             streams: Streams { stdout: options.attach_stdout, stderr: options.attach_stderr },
             detach_keys: options.detach_keys.clone(),
             state: ExecState::Created,
-        });
+            event: event.with("execID", &id),
+        };
+        self.event_log.publish([exec.command_event("exec_create")]);
+        execs.push_back(exec);
         Ok(id)
     }
 
@@ -137,6 +150,7 @@ impl ExecRegistry {
         request.stdin &= !start.detach;
         request.window = window(&start.console_size).or(request.window);
         let (tty, stdin) = (request.tty, request.stdin);
+        self.event_log.publish([exec.command_event("exec_start")]);
         let channels = engine.exec(exec.node, request);
         exec.state = ExecState::Attached { control: channels.control.downgrade() };
         let keys = DetachKeys::parse(&exec.detach_keys)?;
@@ -146,6 +160,10 @@ impl ExecRegistry {
     /// Records that an exec exited, or that its state was lost.
     pub(crate) fn set_exited(&self, id: &str, status: Option<i32>) {
         self.set_state(id, ExecState::Exited(status));
+        let exec = self.lock().iter().find(|exec| exec.id == id).map(|exec| exec.event.clone());
+        self.event_log.publish(exec.zip(status).map(|(event, code)| {
+            Event { action: "exec_die".to_owned(), ..event }.with("exitCode", &code)
+        }));
     }
 
     /// Records that an exec continues detached.
@@ -210,6 +228,13 @@ impl ExecRegistry {
 }
 
 impl Exec {
+    /// An event that names the program. Unlike Docker's, it omits the arguments, which often
+    /// contain passwords.
+    fn command_event(&self, verb: &str) -> Event {
+        let program = self.request.argv.first().map_or("", String::as_str);
+        Event { action: format!("{verb}: {program}"), ..self.event.clone() }
+    }
+
     /// Updates the state if the process has exited.
     fn refresh_state(&mut self) {
         let status = match &self.state {
@@ -243,6 +268,7 @@ fn poll_exit(output: &Receiver<ExecMessage>) -> Option<Option<i32>> {
 mod tests {
     use super::*;
     use crate::base::id::TaskId;
+    use crate::model::event::{Kind, Scope};
 
     /// Returns `(running, exit code)` as inspect reports them for `state`.
     fn inspect_state(state: ExecState) -> (bool, Option<i32>) {
@@ -258,8 +284,9 @@ mod tests {
             stdin: false,
             detached: false,
         };
-        let execs = ExecRegistry::default();
-        let id = execs.add(NodeId::new(1), request, &json::ExecCreate::default()).unwrap();
+        let execs = ExecRegistry::new(Arc::default());
+        let event = Event::new(Kind::Container, Scope::Local, "", &request.task);
+        let id = execs.add(NodeId::new(1), request, &json::ExecCreate::default(), event).unwrap();
         execs.set_state(&id, state);
         let response = execs.inspect(&id).unwrap();
         (response.running, response.exit_code)

@@ -96,9 +96,9 @@ pub struct ApiHandle {
 /// If a socket cannot be bound or a thread cannot be spawned.
 pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, StartError> {
     let api = Arc::new(Api {
+        execs: ExecRegistry::new(Arc::clone(engine.events())),
         engine,
         clients: Clients::default(),
-        execs: ExecRegistry::default(),
         failed_lookups: FailedLookups::default(),
         stopping: AtomicBool::new(false),
         server: Mutex::default(),

@@ -37,6 +37,11 @@ impl Query {
         self.pairs.iter().find(|(n, _)| n == name).map_or("", |(_, value)| value)
     }
 
+    /// Every value of a repeated parameter.
+    pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.pairs.iter().filter(move |(n, _)| n == name).map(|(_, value)| value.as_str())
+    }
+
     /// Docker's booleans: every value except empty, `0`, `no`, `false` and `none` is true.
     #[must_use]
     pub(crate) fn flag(&self, name: &str) -> bool {

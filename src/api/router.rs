@@ -17,6 +17,12 @@ pub(crate) enum Route<'a> {
     Auth,
     /// `/events`
     Events,
+    /// `/system/df`
+    DiskUsage,
+    /// `/containers/prune`
+    ContainersPrune,
+    /// `/build/prune`
+    BuildPrune,
     /// `/plugins`
     Plugins,
     /// `GET /plugins/{name}/json`
@@ -212,6 +218,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("info", "") => Route::Info,
         ("metrics", "") => Route::Metrics,
         ("events", "") => Route::Events,
+        ("system", "df") => Route::DiskUsage,
         ("plugins", "") => Route::Plugins,
         ("swarm", "") => Route::Swarm,
         ("swarm", "unlockkey") => Route::SwarmUnlockKey,
@@ -260,6 +267,8 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("services", "create") => Route::ServiceCreate,
         ("images", "create") => Route::ImagePull,
         ("images", "load") => Route::ImageLoad,
+        ("build", "prune") => Route::BuildPrune,
+        ("containers", "prune") => Route::ContainersPrune,
         ("images", "prune") => Route::ImagesPrune,
         ("networks", "create") => Route::NetworkCreate,
         ("networks", "prune") => Route::NetworksPrune,

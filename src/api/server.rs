@@ -21,7 +21,7 @@ use super::respond::{Reply, StreamWriter, common_headers};
 use super::{Api, handlers};
 
 /// Maximum number of handler threads.
-pub(crate) const WORKERS_MAX: usize = 256;
+pub const WORKERS_MAX: usize = 256;
 
 /// Idle threads beyond this number exit.
 const SPARE_WORKERS: usize = 2;

@@ -28,7 +28,6 @@ use argh::{ArgsInfo, FromArgs};
 use self::args::argv::EarlyExit;
 use crate::cli::args::argv;
 use crate::cli::args::help;
-use crate::cli::commands::dial_stdio;
 use crate::cli::commands::exec;
 use crate::cli::commands::host;
 use crate::cli::commands::image;
@@ -194,18 +193,11 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Inspect(inspect) => commands::inspect::any(&inspect, ctx),
         Command::Daemon(_) | Command::Demo(_) => Ok(()),
         Command::Dashboard(args) => dashboard::run(&args, ctx),
+        Command::Events(events) => commands::events::run(&events, ctx),
         Command::Exec(exec) => exec::run(&exec, ctx),
         Command::Image(image) => image::run(image.command, ctx),
-        Command::Info(info)
-        | Command::System(args::system::System {
-            command: args::system::SystemCommand::Info(info),
-        }) => system::info(&info, ctx),
-        Command::System(args::system::System {
-            command: args::system::SystemCommand::Shutdown(shutdown),
-        }) => system::shutdown(&shutdown, ctx, hooks),
-        Command::System(args::system::System {
-            command: args::system::SystemCommand::DialStdio(_),
-        }) => dial_stdio::run(ctx),
+        Command::Info(info) => system::info(&info, ctx),
+        Command::System(args) => system::run(args.command, ctx, hooks),
         Command::Init(init)
         | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Init(init) }) => {
             swarm::init(init, ctx, hooks)

@@ -414,7 +414,7 @@ impl Handle {
     }
 
     #[must_use]
-    pub(crate) fn event_log(&self) -> &EventLog {
+    pub(crate) fn event_log(&self) -> &Arc<EventLog> {
         &self.shared.host.event_log
     }
 

@@ -55,6 +55,8 @@ pub(crate) fn summary(
     let settings = container_network::settings(container, &details.exposed_ports, networks);
     let quote = |arg: &String| if arg.contains(' ') { format!("'{arg}'") } else { arg.clone() };
     json::ContainerSummary {
+        size_rw: 0,
+        size_root_fs: 0,
         id: task.id.to_string(),
         names: vec![format!("/{}", task::name(task))],
         image: spec.image.clone(),

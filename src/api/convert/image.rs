@@ -23,6 +23,7 @@ pub(crate) fn summary(image: &ImageRecord) -> json::ImageSummary {
         shared_size: -1,
         labels: image.config.labels.clone(),
         containers: -1,
+        virtual_size: 0,
     }
 }
 

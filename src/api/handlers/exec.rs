@@ -8,6 +8,7 @@ use crate::api::execs::window;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::model::engine::exec as json;
+use crate::model::event::{Event, Scope};
 use crate::model::protocol::peer::ExecRequest;
 
 /// `POST /containers/{name}/exec`.
@@ -37,7 +38,8 @@ pub(super) fn create(
         stdin: options.attach_stdin,
         detached: false,
     };
-    let id = api.execs.add(node, exec_request, &options)?;
+    let scope = if view.node == Some(node) { Scope::Local } else { Scope::Remote };
+    let id = api.execs.add(node, exec_request, &options, Event::container(scope, "", task))?;
     Ok(Reply::json_with(201, &json::ExecCreated { id }))
 }
 

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::image_filter::{CreatedRange, matches_reference};
+use super::image_filter::{CreatedRange, created, matches_reference};
+use super::prune::{self, PruneFilter};
 use super::registry_auth;
 use crate::api::Api;
 use crate::api::convert;
@@ -11,9 +12,10 @@ use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
-use crate::daemon::exports::{ImageRecord, InUse, Platform, PullEvent};
+use crate::daemon::exports::{ImageRecord, InUse, LoadedName, Platform, PullEvent, Removed};
 use crate::model::engine::image::ImagesPruneReport;
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
+use crate::model::event::{Event, Kind, Scope};
 use crate::model::image::reference::Reference;
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
@@ -54,29 +56,44 @@ pub(super) fn remove(
     name: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let in_use = used_images(engine);
+    let (in_use, before) = (used_images(engine), engine.images().list());
     let removed = engine.images().remove(name, request.query.flag("force"), &in_use)?;
+    publish_removals(engine, &before, &removed);
     Ok(Reply::json(&removed.iter().map(convert::image::removed).collect::<Vec<_>>()))
 }
 
 /// `POST /images/prune`. Removes only untagged images unless `dangling=false`.
 pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let filters = request.query.filters(&PRUNE_FILTERS)?;
-    let find = |name: &str| Ok(engine.images().resolve(name)?.created);
-    let created_range = CreatedRange::parse(&filters, jiff::Timestamp::now(), find)?;
+    let filter = PruneFilter::parse(&filters, jiff::Timestamp::now())?;
     let all = filters.boolean("dangling")? == Some(false);
-    let is_excluded = |image: &ImageRecord| {
-        !created_range.contains(&image.created)
-            || !filters.labels("label", &image.config.labels)
-            || (!filters.values("label!").is_empty()
-                && filters.labels("label!", &image.config.labels))
-    };
-    let in_use = used_images(engine);
+    let is_excluded = |it: &ImageRecord| !filter.selects(&it.config.labels, created(&it.created));
+    let (in_use, before) = (used_images(engine), engine.images().list());
     let report = engine.images().prune(all, &is_excluded, &in_use)?;
+    publish_removals(engine, &before, &report.removed);
+    prune::publish(engine, Kind::Image, report.bytes);
     Ok(Reply::json(&ImagesPruneReport {
         images_deleted: report.removed.iter().map(convert::image::removed).collect(),
         space_reclaimed: report.bytes,
     }))
+}
+
+fn event(action: &str, id: &impl ToString, name: &impl ToString) -> Event {
+    Event::new(Kind::Image, Scope::Local, action, id).with("name", name)
+}
+
+/// Publishes the removals of names and images, but not of layers. `before` has the earlier images.
+fn publish_removals(engine: &dyn Engine, before: &[ImageRecord], removed: &[Removed]) {
+    let events = removed.iter().filter_map(|step| match step {
+        Removed::Untagged(name) => {
+            let image = before.iter().find(|image| image.repo_tags.contains(name))?;
+            Some(event("untag", &image.id, name))
+        }
+        Removed::Deleted(id) => {
+            before.iter().any(|it| it.id == *id).then(|| event("delete", id, id))
+        }
+    });
+    engine.events().publish(events);
 }
 
 /// Returns the callback that the image store calls under its lock to get the images in use. On
@@ -126,7 +143,11 @@ pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, Ap
             &mut on_event,
         );
         match result {
-            Ok(_image) => lines.finish(),
+            Ok(_image) => {
+                let tagged = reference.clone().with_default_tag();
+                api.engine.events().publish([event("pull", &tagged, &reference.familiar_name())]);
+                lines.finish()
+            }
             Err(error) => lines.fail(&ApiError::from(error)),
         }
     }))
@@ -142,6 +163,14 @@ pub(super) fn load(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<
             events.push(event);
         }
     })?;
+    for name in &loaded {
+        engine.events().publish(match name {
+            LoadedName::Tag(tag) => {
+                engine.images().resolve(tag).ok().map(|it| event("load", &it.id, tag))
+            }
+            LoadedName::Id(id) => Some(event("load", id, id)),
+        });
+    }
     Ok(Reply::json_lines(move |out| {
         for event in &events {
             out.line(&convert::image::progress(event))?;

@@ -1,4 +1,6 @@
-//! Filters for image list and prune. No I/O; the current time is an argument.
+//! Filters of the image list. The current time is an argument.
+
+use jiff::tz::TimeZone;
 
 use crate::api::errors::ApiError;
 use crate::api::query::{Filters, parse_timestamp};
@@ -43,18 +45,26 @@ impl CreatedRange {
 }
 
 /// Parses an image's creation time; the Unix epoch if it is invalid.
-fn created(image: &str) -> jiff::Timestamp {
+pub(super) fn created(image: &str) -> jiff::Timestamp {
     image.parse().unwrap_or(jiff::Timestamp::UNIX_EPOCH)
 }
 
-/// Parses a duration before now (`24h`), Unix seconds with an optional fraction, or RFC 3339.
-fn parse_time(text: &str, now: jiff::Timestamp) -> Result<jiff::Timestamp, ApiError> {
-    let ago = parse_duration(text).ok().map(jiff::SignedDuration::from_nanos);
+/// Parses a duration before now (`24h`), Unix seconds with an optional fraction, RFC 3339, or a date
+/// with an optional time in this node's time zone. `0` means the epoch, not a zero duration.
+pub(super) fn parse_time(text: &str, now: jiff::Timestamp) -> Result<jiff::Timestamp, ApiError> {
+    let ago =
+        parse_duration(text).ok().filter(|_| text != "0").map(jiff::SignedDuration::from_nanos);
     if let Some(then) = ago.and_then(|ago| now.checked_sub(ago).ok()) {
         return Ok(then);
     }
     let bad = || ApiError::invalid(format!("invalid filter 'until=[{text}]': not a valid time"));
-    parse_timestamp(text).ok_or_else(bad)
+    parse_timestamp(text).or_else(|| parse_local_time(text)).ok_or_else(bad)
+}
+
+fn parse_local_time(text: &str) -> Option<jiff::Timestamp> {
+    let time: jiff::civil::DateTime = text.parse().ok()?;
+    let rules = std::fs::read("/etc/localtime").unwrap_or_default();
+    TimeZone::tzif("", &rules).unwrap_or(TimeZone::UTC).to_timestamp(time).ok()
 }
 
 /// `reference=name`, `reference=name:tag`, with `*` for any text without a slash.

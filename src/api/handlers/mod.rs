@@ -3,6 +3,7 @@
 mod archive;
 mod cluster_volume;
 pub(super) mod container;
+mod disk_usage;
 mod events;
 mod exec;
 mod image;
@@ -12,6 +13,7 @@ mod logs;
 mod network;
 mod node;
 mod payload;
+mod prune;
 mod registry_auth;
 mod service;
 mod service_check;
@@ -45,6 +47,9 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::Auth => registry_auth::login(engine, request),
         Route::RegistryAuthUpdate => registry_auth::update(engine, request),
         Route::RegistryAuthRemove => registry_auth::remove(engine, request),
+        Route::DiskUsage => disk_usage::get(engine, request),
+        Route::ContainersPrune => prune::containers(engine, request),
+        Route::BuildPrune => Ok(prune::build_cache()),
         Route::Events => events::stream(api, request),
         Route::Plugins => Ok(Reply::json::<[(); 0]>(&[])),
         Route::Plugin(name) => Err(ApiError::not_found(format!("plugin \"{name}\" not found"))),

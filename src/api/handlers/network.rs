@@ -1,5 +1,6 @@
 //! Network endpoints: list, inspect, create, remove, prune.
 
+use super::prune::{self, PruneFilter};
 use crate::api::convert::as_written;
 use crate::api::convert::network::{DRIVER, detailed, is_host, network};
 use crate::api::engine::Engine;
@@ -9,10 +10,10 @@ use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::handle::{Command, Reply as Done, SwarmState, View};
 use crate::model::engine::network as json;
+use crate::model::event::Kind;
 use crate::model::network::{HOST, Network, NetworkSpec, PREDEFINED, Subnet, SubnetError};
 
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
-const PRUNE_FILTERS: [&str; 3] = ["label", "label!", "until"];
 
 /// Docker's built-in networks.
 const BUILTIN: [&str; 3] = ["bridge", "host", "none"];
@@ -115,17 +116,18 @@ pub(super) fn remove(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, Api
     Ok(Reply::empty(204))
 }
 
-/// `POST /networks/prune`: removes the networks that no service or task uses.
+/// `POST /networks/prune`: removes the networks that no service or task uses. All of them belong to
+/// the cluster, so only a manager removes any.
 pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    let filters = request.query.filters(&PRUNE_FILTERS)?;
-    if !filters.values("until").is_empty() {
-        return Err(ApiError::unimplemented("pruning networks by their age"));
-    }
-    let view = engine.view()?;
+    let filters = request.query.filters(&prune::FILTERS)?;
+    let filter = PruneFilter::parse(&filters, jiff::Timestamp::now())?;
+    let view = match engine.swarm() {
+        SwarmState::Inactive | SwarmState::Active { manager: false, .. } => Default::default(),
+        SwarmState::Locked | SwarmState::Active { manager: true, .. } => engine.view()?,
+    };
     let mut report = json::NetworksPruneReport::default();
     for network in &view.networks {
-        let is_excluded = !filters.labels("label", &network.labels)
-            || (!filters.values("label!").is_empty() && filters.labels("label!", &network.labels));
+        let is_excluded = !filter.selects(&network.labels, prune::timestamp(network.meta.created));
         let is_user_defined = !network.ingress && !PREDEFINED.contains(&network.name.as_str());
         if is_excluded || !is_user_defined || is_used(&view, &network.id.to_string()) {
             continue;
@@ -135,6 +137,7 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
             Err(error) => log::debug!("cannot prune network {}: {error}", network.name),
         }
     }
+    prune::publish(engine, Kind::Network, 0);
     Ok(Reply::json(&report))
 }
 
@@ -160,9 +163,11 @@ fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Network, ApiError>
     find("network", name_or_id, candidates)
 }
 
-/// Whether a service references the network or an active task is attached to it.
+/// Whether a service references the network, or would after a rollback, or an active task is
+/// attached to it.
 fn is_used(view: &View, id: &str) -> bool {
-    let referenced = view.services.iter().flat_map(|service| &service.spec.task.networks);
+    let specs = view.services.iter().flat_map(|it| [Some(&it.spec), it.previous_spec.as_deref()]);
+    let referenced = specs.flatten().flat_map(|spec| &spec.task.networks);
     let active = view.tasks.iter().filter(|task| task.is_active());
     referenced
         .map(|attachment| attachment.network)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::prune::{self, PruneFilter};
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
@@ -9,6 +10,7 @@ use crate::api::respond::Reply;
 use crate::daemon::exports::{Volume, volume_usage};
 use crate::daemon::handle::{RequestError, SwarmState};
 use crate::model::engine::volume as json;
+use crate::model::event::{Event, Kind, Scope};
 use crate::model::volume::is_anonymous;
 
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
@@ -62,7 +64,9 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
         )));
     }
     let name = if body.name.is_empty() { random_name()? } else { body.name };
+    let is_new = find_volume(engine, &name).is_err();
     let created = engine.volume_create(&name, &body.labels, &body.driver_opts)?;
+    engine.events().publish(is_new.then(|| event("create", &name)));
     Ok(Reply::json_with(201, &volume(created)))
 }
 
@@ -73,7 +77,7 @@ pub(super) fn remove(
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     match find_volume(engine, name) {
-        Ok(_) => _ = engine.volume_remove(name)?,
+        Ok(_) => _ = destroy(engine, name)?,
         Err(_) if request.query.flag("force") => {}
         Err(error) => return Err(error),
     }
@@ -85,12 +89,12 @@ pub(super) fn remove(
 pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let filters = request.query.filters(&PRUNE_FILTERS)?;
     let all = filters.boolean("all")?.unwrap_or(request.version.0 < 42);
+    let filter = PruneFilter::parse(&filters, jiff::Timestamp::now())?;
     let unused = engine.unused_volumes()?;
     let mut candidates = BTreeSet::new();
     for volume in engine.volumes()? {
-        let is_excluded = !filters.labels("label", &volume.labels)
-            || (!filters.values("label!").is_empty() && filters.labels("label!", &volume.labels));
-        if !is_excluded && unused.contains(&volume.name) && (all || is_anonymous(&volume.name)) {
+        let is_selected = filter.selects(&volume.labels, prune::timestamp(volume.created));
+        if is_selected && unused.contains(&volume.name) && (all || is_anonymous(&volume.name)) {
             candidates.insert(volume.name);
         }
     }
@@ -103,7 +107,7 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
     })?;
     let mut report = json::VolumesPruneReport::default();
     for name in candidates {
-        match engine.volume_remove(&name) {
+        match destroy(engine, &name) {
             Ok(bytes) => {
                 report.space_reclaimed += bytes;
                 report.volumes_deleted.push(name);
@@ -111,11 +115,23 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
             Err(error) => log::debug!("cannot prune volume {name}: {error}"),
         }
     }
+    prune::publish(engine, Kind::Volume, report.space_reclaimed);
     Ok(Reply::json(&report))
 }
 
+/// Removes a volume and returns the number of bytes freed.
+fn destroy(engine: &dyn Engine, name: &str) -> Result<u64, ApiError> {
+    let bytes = engine.volume_remove(name)?;
+    engine.events().publish([event("destroy", name)]);
+    Ok(bytes)
+}
+
+fn event(action: &str, name: &str) -> Event {
+    Event::new(Kind::Volume, Scope::Local, action, name).with("driver", DRIVER)
+}
+
 /// Those of this node's volumes that no service refers to.
-fn unreferenced(
+pub(super) fn unreferenced(
     engine: &dyn Engine,
     names: BTreeSet<String>,
 ) -> Result<BTreeSet<String>, RequestError> {
@@ -146,7 +162,7 @@ fn find_volume(engine: &dyn Engine, name: &str) -> Result<Volume, ApiError> {
         .ok_or_else(|| ApiError::not_found(format!("get {name}: no such volume")))
 }
 
-fn volume(volume: Volume) -> json::Volume {
+pub(super) fn volume(volume: Volume) -> json::Volume {
     json::Volume {
         name: volume.name,
         driver: DRIVER.to_owned(),

@@ -54,6 +54,7 @@ pub enum Command {
     Daemon(system::Daemon),
     Dashboard(dashboard::Dashboard),
     Demo(system::Demo),
+    Events(system::Events),
     Exec(exec::Exec),
     Image(image::Image),
     Info(system::Info),

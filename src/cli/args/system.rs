@@ -1,6 +1,8 @@
-//! `info`, `version`, `system` and `daemon`.
+//! `events`, `info`, `version`, `system` and `daemon`.
 
 use argh::{ArgsInfo, FromArgs};
+
+use crate::cli::parse::value::{self, Filter};
 
 /// Start the daemon in the foreground
 #[derive(Debug, FromArgs, ArgsInfo)]
@@ -37,8 +39,11 @@ pub struct System {
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum SystemCommand {
+    Df(Df),
     DialStdio(DialStdio),
+    Events(Events),
     Info(Info),
+    Prune(Prune),
     Shutdown(Shutdown),
 }
 
@@ -46,6 +51,54 @@ pub enum SystemCommand {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "dial-stdio")]
 pub struct DialStdio {}
+
+/// Show this node's disk usage
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "df")]
+pub struct Df {
+    /// format output: "table", "table TEMPLATE", "json" or a Go template
+    #[argh(option, arg_name = "string")]
+    pub format: Option<String>,
+    /// show each image, container and volume
+    #[argh(switch, short = 'v')]
+    pub verbose: bool,
+}
+
+/// Show events as they happen; on a manager, those of the whole cluster
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "events")]
+pub struct Events {
+    /// provide filter values (e.g. "type=service", "event=die")
+    #[argh(option, arg_name = "filter", from_str_fn(value::filter), short = 'f')]
+    pub filter: Vec<Filter>,
+    /// format output using a Go template, or "json"
+    #[argh(option, arg_name = "string")]
+    pub format: Option<String>,
+    /// also show earlier events since a timestamp or a relative time (e.g. "10m")
+    #[argh(option, arg_name = "string")]
+    pub since: Option<String>,
+    /// stop at a timestamp or a relative time (e.g. "0s" for now)
+    #[argh(option, arg_name = "string")]
+    pub until: Option<String>,
+}
+
+/// Remove unused data
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "prune")]
+pub struct Prune {
+    /// remove all unused images, not just dangling ones
+    #[argh(switch, short = 'a')]
+    pub all: bool,
+    /// provide filter values (e.g. "label=<key>=<value>", "until=24h")
+    #[argh(option, arg_name = "filter", from_str_fn(value::filter))]
+    pub filter: Vec<Filter>,
+    /// do not prompt for confirmation
+    #[argh(switch, short = 'f')]
+    pub force: bool,
+    /// also remove unused anonymous volumes
+    #[argh(switch)]
+    pub volumes: bool,
+}
 
 /// Stop this node's containers and reschedule their tasks before the host shuts down
 #[derive(Debug, FromArgs, ArgsInfo)]

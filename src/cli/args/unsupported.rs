@@ -8,9 +8,9 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
         "",
         &[
             "attach", "build", "builder", "buildx", "commit", "compose", "context", "create",
-            "diff", "events", "export", "history", "import", "manifest", "pause", "plugin", "port",
-            "push", "rename", "rm", "run", "save", "search", "start", "tag", "trust", "unpause",
-            "wait", "demote", "promote",
+            "diff", "export", "history", "import", "manifest", "pause", "plugin", "port", "push",
+            "rename", "rm", "run", "save", "search", "start", "tag", "trust", "unpause", "wait",
+            "demote", "promote",
         ],
     ),
     (
@@ -24,7 +24,6 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
     ("node", &["remove"]),
     ("image", &["build", "history", "import", "push", "save", "tag"]),
     ("volume", &["update"]),
-    ("system", &["df", "events", "prune"]),
 ];
 
 /// Unsupported flags, keyed by a suffix of the command path.

@@ -123,7 +123,12 @@ fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// One line per tag; an image without one has `<none>`.
-fn image_rows(image: &ImageSummary, no_trunc: bool, digests: bool, now: u64) -> Vec<Row> {
+pub(super) fn image_rows(
+    image: &ImageSummary,
+    no_trunc: bool,
+    digests: bool,
+    now: u64,
+) -> Vec<Row> {
     let id = image.id.as_str();
     let id = if no_trunc { id.to_owned() } else { short_id(id.trim_start_matches("sha256:")) };
     let created = u64::try_from(image.created).unwrap_or(0);
@@ -214,8 +219,18 @@ fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
     if !args.force && !confirm(ctx, &format!("WARNING! This will remove {description}"))? {
         return Ok(());
     }
-    let dangling = if args.all { "false" } else { "true" };
-    let path = Filters::new(&args.filter).with("dangling", dangling).append_to("/images/prune")?;
+    let bytes = prune_matching(Filters::new(&args.filter), args.all, ctx)?;
+    ctx.print_line(&format!("Total reclaimed space: {}", human_size(bytes)))
+}
+
+/// Prunes images, lists them and returns the bytes freed.
+pub(super) fn prune_matching(
+    filters: Filters,
+    all: bool,
+    ctx: &mut Context,
+) -> Result<u64, CliError> {
+    let dangling = if all { "false" } else { "true" };
+    let path = filters.with("dangling", dangling).append_to("/images/prune")?;
     let report: ImagesPruneReport =
         serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
     if !report.images_deleted.is_empty() {
@@ -230,5 +245,5 @@ fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
         }
         ctx.print_line("")?;
     }
-    ctx.print_line(&format!("Total reclaimed space: {}", human_size(report.space_reclaimed)))
+    Ok(report.space_reclaimed)
 }

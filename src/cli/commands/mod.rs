@@ -1,6 +1,8 @@
 //! The commands, one module for each Docker command group. `service` and `stack` are one level up.
 
 pub(crate) mod dial_stdio;
+pub(crate) mod disk_usage;
+pub(crate) mod events;
 pub mod exec;
 pub mod host;
 pub mod image;
@@ -11,6 +13,7 @@ pub mod manual;
 pub mod network;
 pub mod node;
 pub mod payload;
+pub(crate) mod prune;
 pub mod swarm;
 pub mod system;
 pub mod tasks;

@@ -135,7 +135,12 @@ fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
     if !args.force && !confirm(ctx, warning)? {
         return Ok(());
     }
-    let path = Filters::new(&args.filter).append_to("/networks/prune")?;
+    prune_matching(&Filters::new(&args.filter), ctx)
+}
+
+/// Prunes networks and lists them.
+pub(super) fn prune_matching(filters: &Filters, ctx: &mut Context) -> Result<(), CliError> {
+    let path = filters.append_to("/networks/prune")?;
     let report: NetworksPruneReport =
         serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
     if report.networks_deleted.is_empty() {

@@ -1,14 +1,15 @@
-//! `version` and `info`.
+//! `version`, `info` and the `system` subcommands.
 
 use std::fmt::{self, Write};
 
 use serde_json::{Value, json};
 
+use super::{dial_stdio, disk_usage, events, prune};
 use crate::base::duration::{format_duration, human_duration};
 use crate::base::time::Span;
 use crate::base::units::bytes_size;
 use crate::cli::Hooks;
-use crate::cli::args::system::{Info as InfoArgs, Shutdown, Version};
+use crate::cli::args::system::{Info as InfoArgs, Shutdown, SystemCommand, Version};
 use crate::cli::client::API_VERSION;
 use crate::cli::context::{Context, Rendered};
 use crate::cli::error::CliError;
@@ -16,6 +17,21 @@ use crate::cli::output::template::Template;
 use crate::model::dispatcher::Dispatcher;
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::{Info, SwarmInfo, SystemVersion};
+
+pub(crate) fn run(
+    command: SystemCommand,
+    ctx: &mut Context,
+    hooks: &Hooks,
+) -> Result<(), CliError> {
+    match command {
+        SystemCommand::Df(args) => disk_usage::run(&args, ctx),
+        SystemCommand::DialStdio(_) => dial_stdio::run(ctx),
+        SystemCommand::Events(args) => events::run(&args, ctx),
+        SystemCommand::Info(args) => info(&args, ctx),
+        SystemCommand::Prune(args) => prune::run(&args, ctx),
+        SystemCommand::Shutdown(args) => shutdown(&args, ctx, hooks),
+    }
+}
 
 /// Prints the versions of this program and of the daemon.
 pub(crate) fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError> {
@@ -47,7 +63,7 @@ pub(crate) fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError>
 
 /// Moves this node's tasks to other nodes and stops them before the host shuts down. With
 /// `--if-stopping`, a daemon that is not running is not an error.
-pub(crate) fn shutdown(args: &Shutdown, ctx: &Context, hooks: &Hooks) -> Result<(), CliError> {
+fn shutdown(args: &Shutdown, ctx: &Context, hooks: &Hooks) -> Result<(), CliError> {
     if args.if_stopping && !(hooks.is_stopping)() {
         return Ok(());
     }

@@ -159,6 +159,12 @@ fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
     if args.all {
         filters = filters.with("all", "true");
     }
+    let bytes = prune_matching(&filters, ctx)?;
+    ctx.print_line(&format!("Total reclaimed space: {}", human_size(bytes)))
+}
+
+/// Prunes volumes, lists them and returns the bytes freed.
+pub(super) fn prune_matching(filters: &Filters, ctx: &mut Context) -> Result<u64, CliError> {
     let path = filters.append_to("/volumes/prune")?;
     let report: VolumesPruneReport =
         serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
@@ -169,7 +175,7 @@ fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
         }
         ctx.print_line("")?;
     }
-    ctx.print_line(&format!("Total reclaimed space: {}", human_size(report.space_reclaimed)))
+    Ok(report.space_reclaimed)
 }
 
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {

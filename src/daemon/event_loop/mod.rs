@@ -390,9 +390,15 @@ impl EventLoop {
             self.send_to_manager(manager::io::Input::Load { node, tenths });
         }
         loop {
-            if let Some(outputs) = self.manager.as_mut().and_then(|manager| manager.step(now)) {
+            while let Some(outputs) = self.manager.as_mut().and_then(|manager| manager.step(now)) {
                 self.route_manager_outputs(outputs);
-            } else if self.worker.has_inputs() {
+            }
+            // Before the worker steps, so that a change of a service precedes its container events.
+            if let Some(manager) = &mut self.manager {
+                let states = self.connection.session().node_states();
+                self.host.event_log.publish(manager.poll_events(states));
+            }
+            if self.worker.has_inputs() {
                 self.worker.step(now).into_iter().for_each(|report| self.send_report(report));
             } else {
                 self.reconcile(now);
@@ -407,7 +413,6 @@ impl EventLoop {
         self.discovery.reconcile(now.mono, &self.identity, known, &self.rpc);
         let Some(manager) = &mut self.manager else { return };
         manager.flush();
-        self.host.event_log.publish(manager.poll_events(self.connection.session().node_states()));
         if let Some(sessions) = &mut self.sessions {
             sessions.log_changes(now.mono, manager.state());
         }

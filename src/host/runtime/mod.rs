@@ -35,6 +35,7 @@ pub(crate) mod container_fs;
 mod copyup;
 pub mod devices;
 mod discovery;
+mod disk_usage;
 mod error;
 pub mod exec;
 mod files;
@@ -207,6 +208,11 @@ impl TaskPaths {
     /// The stop grace period in microseconds; no file for the default.
     fn stop_grace(&self) -> PathBuf {
         self.exec.join("stop-grace")
+    }
+
+    /// The writable layer of the container's root file system.
+    fn upper(&self) -> PathBuf {
+        self.data.join("upper")
     }
 
     fn exit_record(&self) -> PathBuf {

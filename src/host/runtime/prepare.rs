@@ -65,7 +65,7 @@ impl Runtime {
         let root = paths.root();
         mount_root(
             &inputs.image.lowerdirs,
-            &paths.data.join("upper"),
+            &paths.upper(),
             &paths.data.join("work"),
             &paths.exec.join("links"),
             &root,

@@ -94,7 +94,7 @@ impl Runtime {
 
     /// This node's tasks and their volumes. An unreadable list is an error, because that task might
     /// use any volume.
-    fn volume_users(&self) -> Result<Vec<VolumeUser>, RuntimeError> {
+    pub(super) fn volume_users(&self) -> Result<Vec<VolumeUser>, RuntimeError> {
         let tasks = self.tasks()?.into_iter();
         tasks.map(|task| Ok((task, volume::read_list(&self.paths(task).volumes())?))).collect()
     }

@@ -28,6 +28,7 @@ engine! {
             network_settings: SummaryNetworks,
             mounts: Vec<MountPoint>,
         }
+        omit { size_rw: i64, size_root_fs: i64 }
     }
 
     /// A port in the container list.

@@ -19,6 +19,7 @@ engine! {
             labels: Labels,
             containers: i64,
         }
+        omit { virtual_size: i64 }
     }
 
     /// `GET /images/{name}/json`.

@@ -37,7 +37,7 @@ pub(super) struct FakeEngine {
     state: Mutex<State>,
     host_info: HostInfo,
     images: ImageStore,
-    events: EventLog,
+    events: Arc<EventLog>,
     volumes: Mutex<BTreeMap<String, Volume>>,
     /// The output of every task. `Some` is a line and `None` is a pause while following.
     log: Vec<Option<(bool, &'static str)>>,
@@ -87,7 +87,7 @@ impl FakeEngine {
             state: Mutex::new(state),
             host_info,
             images: ImageStore::open(&dir.join("images"), platform, registry).unwrap(),
-            events: EventLog::default(),
+            events: Arc::default(),
             volumes: Mutex::default(),
             log: Vec::new(),
         }
@@ -241,7 +241,7 @@ impl Engine for FakeEngine {
         Ok(None)
     }
 
-    fn events(&self) -> &EventLog {
+    fn events(&self) -> &Arc<EventLog> {
         &self.events
     }
 

@@ -24,7 +24,6 @@ fn unsupported_features_return_501_with_their_name() {
         "POST /commit",
         "POST /session",
         "POST /grpc",
-        "GET /system/df",
         "POST /networks/x/connect",
         "POST /plugins/pull",
         "POST /images/x/push",

@@ -14,6 +14,7 @@ use crate::api::respond::Reply;
 use crate::base::id::TaskId;
 use crate::base::time::Span;
 use crate::daemon::exports::parse_signal;
+use crate::model::event::{Event, Scope};
 use crate::model::service::RestartCondition;
 use crate::model::task::{Task, TaskState};
 
@@ -76,10 +77,20 @@ pub(in crate::api::handlers) fn kill(
     let signal = signal(request)?.filter(|signal| *signal != nix::libc::SIGKILL);
     let task = find_running(api.engine.as_ref(), name_or_id)?.task;
     match signal {
-        Some(signal) if api.engine.runtime()?.signal(task.id, signal)? => Ok(Reply::empty(204)),
+        Some(signal) if send_signal(api, &task, signal)? => Ok(Reply::empty(204)),
         Some(_) => Err(not_running(&task)),
-        None => kill_and_wait(api, task.id),
+        None => kill_and_wait(api, &task),
     }
+}
+
+/// Returns false if the container has already exited.
+fn send_signal(api: &Api, task: &Task, signal: i32) -> Result<bool, ApiError> {
+    api.engine.events().publish([event("kill", task).with("signal", &signal)]);
+    Ok(api.engine.runtime()?.signal(task.id, signal)?)
+}
+
+fn event(action: &str, task: &Task) -> Event {
+    Event::container(Scope::Local, action, task)
 }
 
 fn stop_gracefully(api: &Api, task: &Task, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
@@ -92,10 +103,12 @@ fn stop_gracefully(api: &Api, task: &Task, request: &ApiRequest<'_>) -> Result<R
             u64::try_from(text.parse::<i32>().map_err(invalid)?).ok().map(Duration::from_secs)
         }
     };
-    let runtime = api.engine.runtime()?;
     match signal(request)? {
-        Some(signal) => runtime.signal(task.id, signal)?,
-        None => runtime.stop(task.id)?,
+        Some(signal) => send_signal(api, task, signal)?,
+        None => {
+            api.engine.events().publish([event("kill", task)]);
+            api.engine.runtime()?.stop(task.id)?
+        }
     };
     let disconnected = api.clients.disconnected(request.connection);
     let started = Instant::now();
@@ -104,13 +117,18 @@ fn stop_gracefully(api: &Api, task: &Task, request: &ApiRequest<'_>) -> Result<R
         Some(grace) => started.elapsed() >= grace,
         None => disconnected.load(Ordering::Acquire),
     };
-    if wait_for_exit(api, task.id, give_up) || grace.is_none() {
-        return Ok(Reply::empty(204));
+    match (wait_for_exit(api, task.id, give_up), grace) {
+        (true, _) => {}
+        (false, None) => return Ok(Reply::empty(204)),
+        (false, Some(_)) => _ = kill_and_wait(api, task)?,
     }
-    kill_and_wait(api, task.id)
+    api.engine.events().publish([event("stop", task)]);
+    Ok(Reply::empty(204))
 }
 
-fn kill_and_wait(api: &Api, task: TaskId) -> Result<Reply, ApiError> {
+fn kill_and_wait(api: &Api, task: &Task) -> Result<Reply, ApiError> {
+    api.engine.events().publish([event("kill", task).with("signal", &nix::libc::SIGKILL)]);
+    let task = task.id;
     api.engine.runtime()?.kill(task)?;
     let started = Instant::now();
     if wait_for_exit(api, task, || started.elapsed() >= KILL_TIMEOUT) {

@@ -2,6 +2,7 @@
 
 use super::{Container, find_in};
 use crate::api::convert::container_inspect::{health_status, status, summary};
+use crate::api::convert::int;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::query::Filters;
@@ -53,12 +54,44 @@ pub(in crate::api::handlers) fn get(
     containers.sort_by_key(|it| std::cmp::Reverse(created(it)));
     let image_id = |name: &String| engine.images().resolve(name).ok().map(|it| it.id.to_string());
     let ancestors: Vec<String> = filters.values("ancestor").iter().filter_map(image_id).collect();
-    let now = Wall(u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0));
+    let now = now();
     let summaries = containers
         .iter()
         .map(|it| summary(it, &engine.container_details(&it.task), &networks, now))
         .filter(|it| matches_summary(&filters, &ancestors, it));
-    Ok(Reply::json(&summaries.take(limit.unwrap_or(usize::MAX)).collect::<Vec<_>>()))
+    let mut summaries: Vec<_> = summaries.take(limit.unwrap_or(usize::MAX)).collect();
+    if request.query.flag("size") {
+        add_sizes(engine, &mut summaries)?;
+    }
+    Ok(Reply::json(&summaries))
+}
+
+/// All containers, without their sizes.
+pub(in crate::api::handlers) fn all(
+    engine: &dyn Engine,
+) -> Result<Vec<ContainerSummary>, ApiError> {
+    let (Containers { containers, networks }, now) = (engine.containers()?, now());
+    let to_summary =
+        |it: &Container| summary(it, &engine.container_details(&it.task), &networks, now);
+    Ok(containers.iter().map(to_summary).collect())
+}
+
+/// Measures the writable layer of each container.
+pub(in crate::api::handlers) fn add_sizes(
+    engine: &dyn Engine,
+    summaries: &mut [ContainerSummary],
+) -> Result<(), ApiError> {
+    for it in summaries {
+        let Ok(task) = it.id.parse() else { continue };
+        let written = engine.runtime()?.writable_layer_bytes(task);
+        let image = engine.images().resolve(&it.image_id).map_or(0, |image| image.size);
+        (it.size_rw, it.size_root_fs) = (int(written), int(written.saturating_add(image)));
+    }
+    Ok(())
+}
+
+fn now() -> Wall {
+    Wall(u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0))
 }
 
 /// Rejects filter values that could never match.

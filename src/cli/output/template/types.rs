@@ -123,6 +123,8 @@ ServiceInfo VIP Ports:[]text LocalLBIndex:number Tasks:[]TaskInfo
 TaskInfo Name EndpointID EndpointIP Info:{}text
 Volume Name Driver Mountpoint Labels:{}text Scope Options:{}text CreatedAt UsageData:*UsageData Status:{}text
 Volume ClusterVolume:*Empty
+EventMessage Status ID From Type Action Actor:EventActor Scope Time:number TimeNano:number
+EventActor ID Attributes:{}text
 UsageData Size:number RefCount:number
 ImageInspect Config:ImageConfig Variant OsVersion Container ContainerConfig:*Empty VirtualSize:number
 ImageInspect GraphDriver:GraphDriver RootFS:RootFs Metadata:ImageMetadata Descriptor:*Empty Manifests:[]Empty

@@ -12,7 +12,7 @@ mod fill;
 mod index;
 mod mounter;
 mod options;
-mod size;
+pub(super) mod size;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Measures the files of a volume.
+//! Measures the files of a volume or of a writable layer.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// The total length of the files below `root`, as Docker counts it: without directories, and each
 /// hard-linked file once. Follows no symbolic link, and skips what it cannot read.
-pub(super) fn total_bytes(root: &Path) -> u64 {
+pub(in crate::host::runtime) fn total_bytes(root: &Path) -> u64 {
     let (mut bytes, mut linked, mut pending) = (0u64, BTreeSet::new(), Vec::new());
     pending.extend(fs::symlink_metadata(root).is_ok_and(|it| it.is_dir()).then(|| root.to_owned()));
     while let Some(directory) = pending.pop() {

@@ -1,0 +1,92 @@
+//! `events`: prints the daemon's events as they happen. A manager includes the tasks of all nodes.
+
+use std::io::{BufRead, BufReader};
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
+use crate::base::escape;
+use crate::cli::args::system::Events;
+use crate::cli::client::query::Filters;
+use crate::cli::client::{Payload, encode};
+use crate::cli::context::{Context, Rendered};
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::age;
+use crate::cli::output::template::Template;
+use crate::cli::service::logs::parse_time;
+use crate::model::engine::event::EventMessage;
+
+pub(crate) fn run(args: &Events, ctx: &mut Context) -> Result<(), CliError> {
+    let format = args.format.as_deref().filter(|format| !format.is_empty());
+    let format = format.map(|format| if format == "json" { "{{json .}}" } else { format });
+    let template = format.map(Template::parse).transpose()?;
+    let mut path = "/events?cluster=1".to_owned();
+    for (flag, text) in [("since", &args.since), ("until", &args.until)] {
+        if let Some(text) = text.as_deref().filter(|text| !text.is_empty()) {
+            let time = parse_time(flag, text, age::now(), age::local_zone)?;
+            path.push_str(&format!("&{flag}={}", encode(&time)));
+        }
+    }
+    let path = Filters::new(&args.filter).append_to(&path)?;
+    let response = ctx.client.stream("GET", &path, Payload::None)?;
+    let zone = age::local_zone();
+    for line in BufReader::new(response.body).lines() {
+        let line = line.map_err(|error| {
+            plain(format!(
+                "the event stream was interrupted ({error}): the daemon died, or the events were \
+                 read too slowly\nUse --since to see those that the daemon still has."
+            ))
+        })?;
+        match &template {
+            Some(template) => {
+                let event = serde_json::from_str(&line).map_err(CliError::BadJson)?;
+                ctx.print(&Rendered(template.execute(event, "EventMessage")? + "\n"))?;
+            }
+            None => {
+                let event = serde_json::from_str(&line).map_err(CliError::BadJson)?;
+                ctx.print_line(&default_line(&event, &zone))?;
+            }
+        }
+        ctx.flush()?;
+    }
+    Ok(())
+}
+
+/// `TIME TYPE ACTION ID (KEY=VALUE, …)`.
+fn default_line(event: &EventMessage, zone: &TimeZone) -> String {
+    let time = Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or_default();
+    let time = match zone.to_offset(time) {
+        offset if offset.is_zero() => format!("{time:.9}"),
+        offset => format!("{:.9}", time.display_with_offset(offset)),
+    };
+    let mut line = format!("{time} {} {} {}", event.kind, event.action, event.actor.id);
+    let attributes = event.actor.attributes.iter().map(|(key, value)| format!("{key}={value}"));
+    let attributes: Vec<String> = attributes.collect();
+    if !attributes.is_empty() {
+        line.push_str(&format!(" ({})", attributes.join(", ")));
+    }
+    escape::single_line(&line).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_line_has_dockers_layout_and_stays_one_line() {
+        let mut event: EventMessage = serde_json::from_str(
+            r#"{"Type":"service","Action":"create","timeNano":1500000000,
+                "Actor":{"ID":"s1","Attributes":{"name":"web","a":"x\ny\u001b"}}}"#,
+        )
+        .unwrap();
+        assert_eq!(
+            default_line(&event, &TimeZone::UTC),
+            r"1970-01-01T00:00:01.500000000Z service create s1 (a=x\ny\u001b, name=web)"
+        );
+        event.actor.attributes.clear();
+        assert_eq!(
+            default_line(&event, &TimeZone::fixed(jiff::tz::offset(2))),
+            "1970-01-01T02:00:01.500000000+02:00 service create s1"
+        );
+    }
+}

@@ -1,0 +1,48 @@
+//! Measures the writable layers of containers and the volumes, and frees the layers of containers
+//! that have exited.
+
+use super::Runtime;
+use super::error::{IoContext, RuntimeError};
+use super::volume::size::total_bytes;
+use super::volume::{Volume, is_user};
+use crate::base::id::TaskId;
+use crate::host::os::tree::remove_tree;
+
+/// A volume's size and users.
+#[derive(Clone, Debug)]
+pub(crate) struct VolumeUsage {
+    pub(crate) volume: Volume,
+    /// `None` for a volume that mounts another file system, which is not measured.
+    pub(crate) bytes: Option<u64>,
+    pub(crate) tasks: u64,
+}
+
+impl Runtime {
+    /// The size of the files that the container has created or changed.
+    pub(crate) fn writable_layer_bytes(&self, task: TaskId) -> u64 {
+        total_bytes(&self.paths(task).upper())
+    }
+
+    /// Deletes the writable layer of a task that has terminated, and returns its size. Does nothing
+    /// until the task has been cleaned, because the layer may be mounted until then.
+    pub(crate) fn remove_writable_layer(&self, task: TaskId) -> Result<u64, RuntimeError> {
+        let paths = self.paths(task);
+        if paths.exec.try_exists().context("stat", &paths.exec)? {
+            return Ok(0);
+        }
+        let upper = paths.upper();
+        let bytes = total_bytes(&upper);
+        remove_tree(&upper).context("remove", &upper).map(|()| bytes)
+    }
+
+    /// Measures every volume.
+    pub(crate) fn volume_usage(&self) -> Result<Vec<VolumeUsage>, RuntimeError> {
+        let users = self.volume_users()?;
+        let measure = |volume: Volume| VolumeUsage {
+            bytes: volume.options.is_empty().then(|| total_bytes(&volume.mountpoint)),
+            tasks: users.iter().filter(|user| is_user(user, &volume.name)).count() as u64,
+            volume,
+        };
+        Ok(self.volumes.list()?.into_iter().map(measure).collect())
+    }
+}
