@@ -67,6 +67,9 @@ stage_ssh() { tests/ssh.sh; }
 # The dashboard in headless Chromium: on a mock of 50 nodes and 500 tasks, and on three real nodes.
 stage_dashboard() { tests/dashboard.sh; }
 
+# Docker's CLI in three versions, the Python SDK, Prometheus, Traefik and Ansible, on three nodes.
+stage_clients() { tests/clients/run.sh; }
+
 # Rolling upgrades from the released commit, and rollbacks to it. Run this after any change of a format.
 stage_upgrade() { tests/upgrade/rolling.sh; }
 
