@@ -254,11 +254,7 @@ impl<'a> Extractor<'a> {
                 let directory = self.open_directory(parents)?;
                 return Ok(fs::linkat(directory, *target, parent, name, AtFlags::empty())?);
             }
-            Kind::Regular => {
-                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-                let file = written.insert(File::from(fs::openat(parent, name, flags, private)?));
-                copy(data, file, &mut self.buffer)?;
-            }
+            Kind::Regular => written = Some(write_file(parent, name, data, &mut self.buffer)?),
             Kind::Symlink => fs::symlinkat(&entry.link[..], parent, name)?,
             Kind::CharDevice => create_node(FileType::CharacterDevice)?,
             Kind::BlockDevice => create_node(FileType::BlockDevice)?,
@@ -296,6 +292,28 @@ impl<'a> Extractor<'a> {
         }
         Ok(())
     }
+}
+
+/// Creates a regular file. If the file system supports it, the file has no name until it is
+/// complete, so that a killed process leaves nothing behind.
+fn write_file(
+    parent: &File,
+    name: &[u8],
+    data: &mut impl Read,
+    buffer: &mut [u8],
+) -> io::Result<File> {
+    let open = |name: &[u8], flags| {
+        let flags = flags | OFlags::WRONLY | OFlags::CLOEXEC;
+        fs::openat(parent, name, flags, Mode::RUSR | Mode::WUSR).map(File::from)
+    };
+    let unnamed = open(b".", OFlags::TMPFILE);
+    let is_unnamed = unnamed.is_ok();
+    let mut file = unnamed.or_else(|_unsupported| open(name, OFlags::CREATE | OFlags::EXCL))?;
+    copy(data, &mut file, buffer)?;
+    if is_unnamed {
+        fs::linkat(CWD, descriptor_path(&file), parent, name, AtFlags::SYMLINK_FOLLOW)?;
+    }
+    Ok(file)
 }
 
 /// Copies an entry's data. A failed read is wrapped, so that it is not reported as a file error.
