@@ -367,7 +367,9 @@ fn remove(parent: &File, name: &[u8], depth: usize) -> io::Result<()> {
 }
 
 fn set_owner(file: &File, uid: u32, gid: u32) -> io::Result<()> {
-    std::os::unix::fs::chown(descriptor_path(file), Some(uid), Some(gid))
+    std::os::unix::fs::chown(descriptor_path(file), Some(uid), Some(gid)).map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot change its owner to {uid}:{gid}: {error}"))
+    })
 }
 
 fn set_mtime(file: &File, (seconds, nanos): (i64, u32)) -> rustix::io::Result<()> {

@@ -10,7 +10,7 @@ use argh::{ArgsInfo, FromArgs};
     note = "CONTAINER:SRC_PATH|SRC_PATH|- DEST_PATH|CONTAINER:DEST_PATH|-"
 )]
 pub struct Cp {
-    /// from a container, keep the owners; to a container, give the files to its user
+    /// from a container, keep the owners (needs root); to a container, give the files to its user
     #[argh(switch, short = 'a')]
     pub archive: bool,
     /// always follow a symbolic link in SRC_PATH
