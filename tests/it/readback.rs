@@ -126,6 +126,29 @@ fn service_specs_read_back_at_every_api_version() {
 }
 
 #[test]
+fn another_way_to_write_a_spec_is_no_change() {
+    let node = Node::swarm();
+    let spec = |label: &str, propagation: &str| {
+        let options = json!({"Propagation": propagation});
+        let mount = json!({"Type": "bind", "Source": "/a", "Target": "/a", "BindOptions": options});
+        json!({
+            "Name": "a", "Labels": {"v": label}, "Mode": {"Replicated": {"Replicas": 0}},
+            "TaskTemplate": {"ContainerSpec": {"Image": "skep/hello", "Mounts": [mount]}},
+        })
+    };
+    request(&node, "POST /services/create", &spec("1", ""));
+    let mut checked = Vec::new();
+    for written in [spec("2", ""), spec("2", "rprivate")] {
+        update(&node, "/services/a", |it| it.clone_from(&written));
+        assert_eq!(get(&node, "/services/a")["PreviousSpec"]["Labels"]["v"], "1");
+        checked.push(request(&node, "POST /skep/services/check", &written));
+    }
+    assert_ne!(checked[0]["Spec"], checked[1]["Spec"]);
+    assert_eq!(checked[0]["NormalisedContainer"]["Image"], "skep/hello");
+    assert_eq!(checked[0]["NormalisedContainer"], checked[1]["NormalisedContainer"]);
+}
+
+#[test]
 fn networks_at_the_top_of_a_spec_are_shown_there_below_api_1_44() {
     let node = Node::swarm();
     let id = node.ok(&["network", "create", "back"]);
@@ -179,6 +202,10 @@ fn swarm_and_node_specs_read_back_at_every_api_version() {
     let last = get(&node, "/swarm");
     let is_rotated = last["RootRotationInProgress"] == true || last["TLSInfo"] != first["TLSInfo"];
     assert!(!is_rotated, "an unchanged ForceRotate must not rotate the CA");
+    update(&node, "/swarm", |it| it["CAConfig"]["ForceRotate"] = json!(8));
+    let rotated = get(&node, "/swarm");
+    assert_eq!(rotated["Spec"]["CAConfig"]["ForceRotate"], 8);
+    assert_ne!(rotated["TLSInfo"], first["TLSInfo"]);
 
     let output = node.skep(&["update", "--snapshot-interval", "9", "--max-snapshots", "0"]);
     assert!(output.err.contains("Raft settings have no effect"), "{output:?}");

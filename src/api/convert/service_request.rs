@@ -105,7 +105,8 @@ fn mount_warning(mount: &Mount) -> Option<String> {
         ("VolumeOptions", kind != "volume" && is_set(mount.volume_options.as_ref())),
         ("TmpfsOptions", kind != "tmpfs" && is_set(mount.tmpfs_options.as_ref())),
     ];
-    let ignored: Vec<_> = fields.into_iter().filter_map(|(name, is)| is.then_some(name)).collect();
+    let ignored: Vec<_> =
+        fields.into_iter().filter_map(|(name, is_ignored)| is_ignored.then_some(name)).collect();
     (!ignored.is_empty()).then(|| {
         let (target, ignored) = (&mount.target, ignored.join(", "));
         format!("these settings of the {kind} mount {target:?} have no effect: {ignored}")

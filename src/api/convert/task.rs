@@ -1,6 +1,10 @@
 //! Converts tasks to Engine API JSON.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use crate::api::version::API_VERSION;
+use crate::base::id::ServiceId;
 use crate::daemon::handle::View;
 use crate::model::engine::Version;
 use crate::model::engine::task as json;
@@ -15,11 +19,15 @@ pub(crate) fn name(task: &Task) -> String {
     task.container_name()
 }
 
+/// The written task templates that were already restored, which is slow.
+type Templates = BTreeMap<ServiceId, json::TaskSpec>;
+
 /// The task's spec, in its written form while it is the service's current one.
-fn template(task: &Task, service: Option<&Service>) -> json::TaskSpec {
+fn template(task: &Task, service: Option<&Service>, templates: &mut Templates) -> json::TaskSpec {
     match service.map(|service| &service.spec) {
         Some(spec) if !spec.as_written.is_empty() && spec.task == task.spec => {
-            service::spec(spec, API_VERSION).task_template
+            let restore = || service::spec(spec, API_VERSION).task_template;
+            templates.entry(task.service).or_insert_with(restore).clone()
         }
         Some(_) | None => container::task_spec(&task.spec),
     }
@@ -27,6 +35,19 @@ fn template(task: &Task, service: Option<&Service>) -> json::TaskSpec {
 
 #[must_use]
 pub(crate) fn task(task: &Task, view: &View) -> json::Task {
+    convert(task, view, &mut Templates::new())
+}
+
+#[must_use]
+pub(crate) fn tasks<'a>(
+    tasks: impl Iterator<Item = &'a Arc<Task>>,
+    view: &View,
+) -> Vec<json::Task> {
+    let mut templates = Templates::new();
+    tasks.map(|task| convert(task, view, &mut templates)).collect()
+}
+
+fn convert(task: &Task, view: &View, templates: &mut Templates) -> json::Task {
     let status = &task.status;
     let started = status.pid != 0 || status.exit_code.is_some();
     let service = view.services.iter().find(|service| service.id == task.service);
@@ -36,7 +57,7 @@ pub(crate) fn task(task: &Task, view: &View) -> json::Task {
         version: Version { index: task.meta.version },
         created_at: task.meta.created.to_string(),
         updated_at: task.meta.updated.to_string(),
-        spec: template(task, service.map(AsRef::as_ref)),
+        spec: template(task, service.map(AsRef::as_ref), templates),
         service_id: task.service.to_string(),
         slot: task.slot,
         node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),

@@ -22,7 +22,7 @@ pub(super) fn list(engine: &dyn Engine) -> Result<Reply, ApiError> {
     Ok(Reply::json(&LocalTasks {
         hostname: engine.host_info().description.hostname.clone(),
         services: view.tasks.iter().map(service).collect(),
-        tasks: view.tasks.iter().map(|task| convert::task::task(task, &view)).collect(),
+        tasks: convert::task::tasks(view.tasks.iter(), &view),
     }))
 }
 

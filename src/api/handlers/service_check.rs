@@ -34,8 +34,9 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
         warnings.extend(unmounted_volumes_warning(api, http_request, container)?);
     }
     let nodes = nodes.iter().map(ToString::to_string).collect();
+    let normalised_container = convert::container::task_spec(&spec.task).container_spec;
     let spec = convert::service::spec(&spec, http_request.version);
-    Ok(Reply::json(&ServiceCheck { spec, nodes, warnings }))
+    Ok(Reply::json(&ServiceCheck { spec, nodes, warnings, normalised_container }))
 }
 
 /// Docker Compose carries an image's anonymous volumes over to the next container, but every task

@@ -77,7 +77,7 @@ pub(super) fn update(
         }
     }
     let rotate = http_request.query.flag("rotateManagerUnlockKey");
-    let body: json::SwarmSpec = http_request.json()?;
+    let mut body: json::SwarmSpec = http_request.json()?;
     let view = engine.view()?;
     let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
     reject_unsupported(&body)?;
@@ -86,7 +86,8 @@ pub(super) fn update(
     let lifetime = parse_cert_lifetime(&body.ca_config)?.filter(|lifetime| *lifetime != current);
     // Clients send the stored counter back with every update, and change it to request a rotation.
     let rotations = convert::swarm::written_spec(cluster).ca_config.force_rotate;
-    let new_root = ![0, rotations].contains(&body.ca_config.force_rotate);
+    let requested = std::mem::replace(&mut body.ca_config.force_rotate, rotations);
+    let new_root = ![0, rotations].contains(&requested);
     let warnings = convert::as_written::with_level_warning(&view, body.warnings());
     let mut spec = cluster.spec();
     spec.as_written = convert::swarm::record(&view, cluster, &body);
@@ -107,6 +108,9 @@ pub(super) fn update(
     if lifetime.is_some() || new_root {
         change_trust(engine, &TrustChange::Certificates { validity: lifetime, new_root })?;
     }
+    if new_root {
+        store_rotations(engine, requested)?;
+    }
     engine.change_lock(match (rotate, body.encryption_config.auto_lock_managers) {
         (true, _) => LockChange::Rotate,
         (false, true) => LockChange::On,
@@ -116,6 +120,19 @@ pub(super) fn update(
     engine.view()?;
     engine.unlock_key()?;
     Ok(Reply::warnings(warnings))
+}
+
+/// Stores `ForceRotate`. This follows the start of the rotation, so that a client that repeats a
+/// failed request still gets its rotation.
+fn store_rotations(engine: &dyn Engine, rotations: u64) -> Result<(), ApiError> {
+    let view = engine.view()?;
+    let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
+    let (mut written, mut spec) = (convert::swarm::written_spec(cluster), cluster.spec());
+    written.ca_config.force_rotate = rotations;
+    spec.as_written = convert::swarm::record(&view, cluster, &written);
+    engine
+        .command(Command::UpdateCluster { version: cluster.meta.version, spec: Box::new(spec) })?;
+    Ok(())
 }
 
 /// Applies a CA or token change, retrying if a root rotation step wins the race.

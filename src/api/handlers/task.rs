@@ -49,8 +49,7 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
             && filters
                 .any("desired-state", |state| state.eq_ignore_ascii_case(task.desired.as_str()))
     });
-    let tasks: Vec<_> = tasks.map(|task| convert::task::task(task, &view)).collect();
-    Ok(Reply::json(&tasks))
+    Ok(Reply::json(&convert::task::tasks(tasks, &view)))
 }
 
 const STATES: [TaskState; 14] = [

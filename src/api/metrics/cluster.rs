@@ -18,7 +18,7 @@ pub(super) fn write(out: &mut Exposition, manager: &ManagerStatus) {
     );
     let has_leader = view.leader.is_some();
     out.single("raft_has_leader", "Whether this manager knows a leader.", u8::from(has_leader));
-    // Without a leader nobody updates node and task states, and old values would hide an outage.
+    // Without a leader, node and task states are not updated, and old values would hide an outage.
     if has_leader {
         write_nodes(out, view);
         write_services(out, view);

@@ -1,6 +1,6 @@
 //! Admits only requests that have a known `Host` header and the token.
 //!
-//! The token is the first segment of every path. A cookie would not do, because browsers send it to
+//! The token is the first segment of every path. A cookie is unsuitable, because browsers send it to
 //! every port of the host. The `Host` check stops DNS rebinding, in which a web site points its own
 //! name at this server.
 

@@ -126,10 +126,8 @@ impl Plan {
 /// Restarts services for reasons other than their own spec: a failed rollout, or a changed
 /// dependency with `restart: true`.
 fn add_restarts(services: &mut [ServicePlan], snapshot: &Snapshot) {
-    let checksums: BTreeMap<String, u32> = services
-        .iter()
-        .map(|it| (it.name().to_owned(), checksum(it.desired.spec.clone())))
-        .collect();
+    let checksums: BTreeMap<String, u32> =
+        services.iter().map(|it| (it.name().to_owned(), it.checksum)).collect();
     for service in services {
         let watched = service.desired.depends_on.iter().filter(|it| it.restart);
         let sum =
@@ -146,23 +144,15 @@ fn add_restarts(services: &mut [ServicePlan], snapshot: &Snapshot) {
             previous.zip(label.as_ref()).is_some_and(|(previous, now)| previous != now);
         if !service.needs_write() {
             let is_paused = current.update_status.as_ref().is_some_and(|it| it.state == "paused");
-            let has_failed_for_good = progress::has_failed_for_good(current, snapshot);
-            service.retry = is_paused || has_failed_for_good;
-            restart = has_failed_for_good && !is_paused;
+            let has_failed_permanently = progress::has_failed_permanently(current, snapshot);
+            service.retry = is_paused || has_failed_permanently;
+            restart = has_failed_permanently && !is_paused;
         }
         let template = &mut service.desired.spec.task_template;
         if restart && *template == current.spec.task_template {
             template.force_update = template.force_update.wrapping_add(1);
         }
     }
-}
-
-/// Covers the container without IDs, which are not known before its first deploy.
-fn checksum(mut spec: ServiceSpec) -> u32 {
-    let container = container(&mut spec);
-    container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
-    container.configs.iter_mut().for_each(|it| it.config_id.clear());
-    crc32fast::hash(&serde_json::to_vec(container).unwrap_or_default())
 }
 
 /// The IDs of the secrets and configs in any current or previous spec after the deploy.

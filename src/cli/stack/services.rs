@@ -14,6 +14,7 @@ use crate::cli::credentials::registry_auth;
 use crate::cli::service::image::{self, Lookup};
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{ResolveImage, Service as Wanted};
+use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::container_spec::{ContainerSpec, Mount};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
@@ -35,6 +36,8 @@ pub(super) struct ServicePlan {
     pub port_predecessors: BTreeSet<String>,
     /// The spec is written even if it is unchanged, because its last rollout failed.
     pub retry: bool,
+    /// Changes when its container does. Dependents with `restart: true` store it.
+    pub checksum: u32,
 }
 
 impl ServicePlan {
@@ -145,8 +148,18 @@ impl Planner<'_> {
             }
         }
         desired.spec = check.spec;
+        // A daemon that predates this field responds with a normalised spec.
+        let normalised = check.normalised_container;
+        let checksum = checksum(normalised.unwrap_or_else(|| container(&mut desired.spec).clone()));
         let eligible_nodes = check.nodes;
-        Ok(Some(ServicePlan { desired, current, eligible_nodes, registry_auth, ..<_>::default() }))
+        Ok(Some(ServicePlan {
+            desired,
+            current,
+            eligible_nodes,
+            registry_auth,
+            checksum,
+            ..<_>::default()
+        }))
     }
 
     fn pin_image(
@@ -199,4 +212,11 @@ impl Planner<'_> {
         }
         Ok(check)
     }
+}
+
+/// Covers the container without IDs, which are not known before its first deploy.
+fn checksum(mut container: ContainerSpec) -> u32 {
+    container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
+    container.configs.iter_mut().for_each(|it| it.config_id.clear());
+    crc32fast::hash(&serde_json::to_vec(&container).unwrap_or_default())
 }

@@ -180,7 +180,9 @@ fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
     }
     let env = parts.inputs.env(parts.hostname);
     if let Some(invalid) = argv.iter().chain(&env).find(|value| value.contains('\0')) {
-        return Err(RuntimeError::Spec(format!("a NUL byte in {invalid:?}")));
+        // The value of a variable may be a password.
+        let name = invalid.split(['=', '\0']).next().unwrap_or_default();
+        return Err(RuntimeError::Spec(format!("a NUL byte in the argument or variable {name:?}")));
     }
     let user = &parts.user;
     // Include the primary group in the supplementary groups. Otherwise a program that changes its

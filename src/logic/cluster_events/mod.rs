@@ -32,7 +32,8 @@ pub(crate) struct Context<'a> {
     pub node_state: &'a dyn Fn(NodeId) -> NodeState,
 }
 
-/// The state that the events so far describe.
+/// The cluster state at the last poll. It is kept without a subscriber too, because `since` replays
+/// earlier events. The objects are shared with the store.
 #[derive(Debug)]
 pub(crate) struct ClusterEvents {
     local: NodeId,
@@ -212,7 +213,7 @@ fn service_update(mut event: Event, old: &Service, new: &Service) -> Event {
 
 /// Appends `start` and `die` for the container of a task on another node. The task was in the state
 /// `before`. A worker does not report the exit of a task that is being removed, so the removal
-/// stands for it.
+/// produces the `die` event.
 fn remote_container_events(task: &Task, before: TaskState, removed: bool, events: &mut Vec<Event>) {
     let (state, exit_code) = (task.status.state, task.status.exit_code);
     let starts = before < TaskState::Running

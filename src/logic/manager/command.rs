@@ -205,9 +205,10 @@ impl Manager {
         if is_new_job_run || spec.differs_for_tasks(&service.spec) || ports != service.ports {
             service.spec_version = self.raft.last_index() + 1;
         }
-        // An update with an identical spec must not overwrite the rollback target.
-        if spec != service.spec || service.previous_spec.is_none() {
-            service.previous_spec = Some(Box::new(std::mem::replace(&mut service.spec, spec)));
+        // An update that changes at most how the spec is written keeps the rollback target.
+        let replaced = std::mem::replace(&mut service.spec, spec);
+        if !replaced.has_same_effect(&service.spec) || service.previous_spec.is_none() {
+            service.previous_spec = Some(Box::new(replaced));
         }
         service.ports = ports;
         service.job = jobs::next_run(service.spec.mode, service.job, now.wall);

@@ -136,6 +136,10 @@ engine! {
             nodes: Vec<String>,
             warnings: Vec<String>,
         }
+        omit {
+            /// Its container, independent of how it was written.
+            normalised_container: Option<super::container_spec::ContainerSpec>,
+        }
     }
 
     /// The response to a service update.

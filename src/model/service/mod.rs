@@ -83,6 +83,12 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
+    /// Whether the specs differ at most in how they were written.
+    #[must_use]
+    pub(crate) fn has_same_effect(&self, other: &Self) -> bool {
+        *self == Self { as_written: self.as_written.clone(), ..other.clone() }
+    }
+
     /// Whether the specs differ in a way that affects tasks. An update then replaces the tasks that
     /// are outdated ([`super::task::Task::is_outdated`]) or violate their placement.
     #[must_use]

@@ -42,14 +42,14 @@ const SETUP_FAILED: u8 = 1;
 /// Why the probe did not run.
 #[derive(Debug)]
 enum Failure {
-    /// A step on the way into the container failed.
+    /// Entering the container failed.
     Setup(String),
     /// The container has no such program or working directory. This is the probe's result.
     Start(String),
 }
 
 /// Converts an error to a [`Failure::Setup`].
-fn cannot<E: std::fmt::Display>(operation: &str) -> impl Fn(E) -> Failure {
+fn setup_error<E: std::fmt::Display>(operation: &str) -> impl Fn(E) -> Failure {
     move |err| Failure::Setup(format!("cannot {operation}: {err}"))
 }
 
@@ -74,27 +74,29 @@ pub(super) fn run(mut args: impl Iterator<Item = OsString>) -> ExitCode {
 /// Receives the request, forks the process that enters the container, and waits for the probe.
 fn supervise() -> Result<u8, Failure> {
     // The kernel has named the process after the descriptor from which it was executed.
-    nix::sys::prctl::set_name(c"skep").map_err(cannot("set the process name"))?;
-    super::close_inherited().map_err(cannot("close inherited descriptors"))?;
-    let mut control = take_control_socket().map_err(cannot("replace standard input"))?;
-    let fds = super::child::receive_fds(&control).map_err(cannot("receive the descriptors"))?;
+    nix::sys::prctl::set_name(c"skep").map_err(setup_error("set the process name"))?;
+    super::close_inherited().map_err(setup_error("close inherited descriptors"))?;
+    let mut control = take_control_socket().map_err(setup_error("replace standard input"))?;
+    let fds =
+        super::child::receive_fds(&control).map_err(setup_error("receive the descriptors"))?;
     let Ok([container, exe_mount]) = <[OwnedFd; 2]>::try_from(fds) else {
         return Err(Failure::Setup("the daemon did not send two descriptors".to_owned()));
     };
-    forbid_execution(exe_mount).map_err(cannot("set noexec on the mount of the skep binary"))?;
+    forbid_execution(exe_mount)
+        .map_err(setup_error("set noexec on the mount of the skep binary"))?;
     let mut bytes = Vec::new();
-    control.read_to_end(&mut bytes).map_err(cannot("receive the request"))?;
-    let request = postcard::from_bytes(&bytes).map_err(cannot("decode the request"))?;
-    nix::sys::prctl::set_dumpable(false).map_err(cannot("clear the dumpable flag"))?;
+    control.read_to_end(&mut bytes).map_err(setup_error("receive the request"))?;
+    let request = postcard::from_bytes(&bytes).map_err(setup_error("decode the request"))?;
+    nix::sys::prctl::set_dumpable(false).map_err(setup_error("clear the dumpable flag"))?;
     // SAFETY: the process is single-threaded, so the child can continue normally.
-    let child = match unsafe { nix::unistd::fork() }.map_err(cannot("fork"))? {
+    let child = match unsafe { nix::unistd::fork() }.map_err(setup_error("fork"))? {
         ForkResult::Parent { child } => child,
         ForkResult::Child => {
             drop(control);
             return enter_and_fork(&request, container).map(|()| 0);
         }
     };
-    let entered = reap::wait(child).map_err(cannot("wait for the child"))?;
+    let entered = reap::wait(child).map_err(setup_error("wait for the child"))?;
     match entered {
         ChildExit::Exited(0 | START_FAILED) => {}
         // The child has printed the reason.
@@ -104,12 +106,12 @@ fn supervise() -> Result<u8, Failure> {
         }
     }
     if control.write_all(&[STARTED]).is_err() {
-        // The daemon has exited. Its successor kills the probe.
+        // The daemon has exited. The next daemon kills the probe.
     }
     if entered == ChildExit::Exited(START_FAILED) {
         return Ok(START_FAILED);
     }
-    reap::wait(Pid::from_raw(-1)).map(ChildExit::code).map_err(cannot("wait for the probe"))
+    reap::wait(Pid::from_raw(-1)).map(ChildExit::code).map_err(setup_error("wait for the probe"))
 }
 
 /// Moves the control socket away from standard input, which becomes an empty pipe. The host's
@@ -140,14 +142,14 @@ fn forbid_execution(mount: OwnedFd) -> nix::Result<()> {
 
 /// Enters the container, drops privileges and forks the probe.
 fn enter_and_fork(request: &ProbeRequest, container: OwnedFd) -> Result<(), Failure> {
-    reset_inherited_state(request).map_err(cannot("prepare the process"))?;
+    reset_inherited_state(request).map_err(setup_error("prepare the process"))?;
     std::fs::write("/proc/self/oom_score_adj", request.oom_score_adj.to_string())
-        .map_err(cannot("set oom_score_adj"))?;
+        .map_err(setup_error("set oom_score_adj"))?;
     for file in &request.cgroup_files {
-        std::fs::write(file, "0").map_err(cannot(&format!("write {}", file.display())))?;
+        std::fs::write(file, "0").map_err(setup_error(&format!("write {}", file.display())))?;
     }
     setns(container, CloneFlags::from_bits_retain(request.namespaces))
-        .map_err(cannot("join the container's namespaces"))?;
+        .map_err(setup_error("join the container's namespaces"))?;
     change_directory(&request.cwd)?;
     let env = program::environment(&request.env, request.uid);
     privileges::restrict(request)?;
@@ -157,7 +159,7 @@ fn enter_and_fork(request: &ProbeRequest, container: OwnedFd) -> Result<(), Fail
     // SAFETY: without a new stack the call acts as fork, and the process is single-threaded. The
     // other arguments are zero, so their order, which depends on the architecture, is irrelevant.
     let pid = unsafe { libc::syscall(libc::SYS_clone, flags, 0usize, 0usize, 0usize, 0usize) };
-    if Errno::result(pid).map_err(cannot("fork in the container"))? != 0 {
+    if Errno::result(pid).map_err(setup_error("fork in the container"))? != 0 {
         return Ok(());
     }
     let Err(message) = program::execute(&request.argv, &env);
@@ -183,7 +185,13 @@ fn change_directory(cwd: &Path) -> Result<(), Failure> {
     let failure = |reason: &str| {
         Failure::Start(format!("cannot change to the working directory {cwd:?}: {reason}"))
     };
-    nix::unistd::chdir(cwd).map_err(|errno| failure(errno.desc()))?;
+    nix::unistd::chdir(cwd).map_err(|errno| match errno {
+        // Only the container's user may enter it, as on NFS with root_squash. runc handles that.
+        Errno::EACCES | Errno::EPERM => {
+            setup_error("change to the working directory as root")(errno)
+        }
+        errno => failure(errno.desc()),
+    })?;
     match nix::unistd::getcwd() {
         Ok(path) if path.is_absolute() => Ok(()),
         Ok(_) | Err(_) => Err(failure("it is outside the container's root")),

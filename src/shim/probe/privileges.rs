@@ -8,7 +8,7 @@ use nix::sys::prctl;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
 
-use super::{Failure, cannot};
+use super::{Failure, setup_error};
 use crate::base::probe_protocol::{CapabilityMasks, ProbeRequest, Rlimit};
 
 /// `_LINUX_CAPABILITY_VERSION_3`, which has 64-bit sets.
@@ -18,19 +18,20 @@ const KEYCTL_JOIN_SESSION_KEYRING: libc::c_int = 1;
 
 /// Applies the request's restrictions. Each step needs a capability that a later one removes.
 pub(super) fn restrict(request: &ProbeRequest) -> Result<(), Failure> {
-    join_keyring(&request.keyring).map_err(cannot("join the container's session keyring"))?;
+    join_keyring(&request.keyring).map_err(setup_error("join the container's session keyring"))?;
     for limit in &request.rlimits {
-        set_rlimit(limit).map_err(cannot(&format!("set {}", limit.name)))?;
+        set_rlimit(limit).map_err(setup_error(&format!("set {}", limit.name)))?;
     }
     if request.no_new_privileges {
-        prctl::set_no_new_privs().map_err(cannot("set no_new_privs"))?;
+        prctl::set_no_new_privs().map_err(setup_error("set no_new_privs"))?;
     }
     if let Some(filter) = &request.seccomp_filter {
-        load_filter(filter).map_err(cannot("load the seccomp filter"))?;
+        load_filter(filter).map_err(setup_error("load the seccomp filter"))?;
     }
-    limit_bounding_set(request.capabilities.bounding).map_err(cannot("limit the bounding set"))?;
-    change_user(request).map_err(cannot("change the user"))?;
-    set_capabilities(request.capabilities).map_err(cannot("set the capabilities"))
+    limit_bounding_set(request.capabilities.bounding)
+        .map_err(setup_error("limit the bounding set"))?;
+    change_user(request).map_err(setup_error("change the user"))?;
+    set_capabilities(request.capabilities).map_err(setup_error("set the capabilities"))
 }
 
 /// Leaves the daemon's session keyring for the one that runc created for the container.

@@ -100,7 +100,7 @@ fn has_failed(task: &Task) -> bool {
 }
 
 /// Whether every slot of the service has ended, and at least one with a failure.
-pub(super) fn has_failed_for_good(service: &Service, snapshot: &Snapshot) -> bool {
+pub(super) fn has_failed_permanently(service: &Service, snapshot: &Snapshot) -> bool {
     let slots = snapshot.slots(service);
     let latest = || slots.values().filter_map(|tasks| tasks.last().copied());
     latest().all(has_ended) && latest().any(has_failed)
