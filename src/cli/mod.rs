@@ -1,7 +1,7 @@
 //! The CLI: parses arguments, calls the daemon over its socket and prints Docker-compatible output.
 //!
-//! It only uses the Engine API and keeps no state of its own. It runs on one thread, plus one for
-//! `exec`. Operations beyond that, such as starting or running a daemon, are injected as [`Hooks`].
+//! It only uses the Engine API and keeps no state of its own. Other operations, such as starting or
+//! running a daemon, are injected as [`Hooks`].
 
 pub mod args;
 pub mod client;

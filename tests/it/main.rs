@@ -10,8 +10,8 @@
 )]
 
 mod api;
-mod archive;
 mod api_socket;
+mod archive;
 mod attached_update;
 mod autolock;
 mod budgets;

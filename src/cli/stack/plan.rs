@@ -6,7 +6,7 @@ use super::cluster::{Cluster, stack_of};
 use super::payloads::PayloadPlan;
 use super::progress::{self, Snapshot};
 use super::remove::Removal;
-use super::services::{Planner, ServicePlan, container, image_of};
+use super::services::{Planner, ServicePlan, image_of};
 use super::{data_checks, load, order, placement, resources};
 use crate::cli::CliError;
 use crate::cli::args::stack::Deploy;

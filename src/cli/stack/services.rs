@@ -14,7 +14,6 @@ use crate::cli::credentials::registry_auth;
 use crate::cli::service::image::{self, Lookup};
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{ResolveImage, Service as Wanted};
-use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::container_spec::{ContainerSpec, Mount};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
