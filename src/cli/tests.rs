@@ -143,8 +143,7 @@ const USAGE_CASES: &[(&[&str], &str)] = &[
     (&["update", "--autolock"], "update --autolock true --"),
     (
         &["compose", "up", "-d"],
-        "skep: 'skep compose' is a Docker command that skep does not support\n\
-         Use 'skep stack deploy -c FILE STACK' to run a Compose file.",
+        "skep: 'skep compose' is a Docker command that skep does not support",
     ),
     (
         &["plugin", "--help"],

@@ -69,6 +69,25 @@ fn check_inspection(container: &Value, id: &str) {
     assert!(container["State"]["Pid"].as_i64().unwrap() > 0, "{container}");
 }
 
+fn check_filters(manager: &Node, node_id: &str, id: &str) {
+    for (matching, other) in [
+        ("name=^/web.1", "name=db"),
+        ("label=tier=a", "label=tier=b"),
+        ("health=healthy", "health=none"),
+        ("status=running", "status=exited"),
+        ("ancestor=busybox:test", "ancestor=nginx"),
+        ("network=front", "network=back"),
+        ("volume=/data", "volume=other"),
+        ("publish=8000-8080", "publish=8080/udp"),
+        ("expose=80", "expose=8080"),
+        (&format!("node={node_id}"), "node=self"),
+    ] {
+        assert_eq!(manager.ok(&["ps", "-q", "-f", matching]), id[..12], "{matching}");
+        assert_eq!(manager.ok(&["ps", "-q", "-f", other]), "", "{other}");
+    }
+    assert!(manager.fails(&["ps", "-f", "status=up"]).err.contains("invalid filter 'status=up'"));
+}
+
 #[test]
 fn containers_are_listed_and_inspected_on_every_node() {
     let (mut cluster, id) = start();
@@ -103,22 +122,7 @@ fn containers_are_listed_and_inspected_on_every_node() {
         "",
         "Docker's list is that of one node"
     );
-    for (matching, other) in [
-        ("name=^/web.1", "name=db"),
-        ("label=tier=a", "label=tier=b"),
-        ("health=healthy", "health=none"),
-        ("status=running", "status=exited"),
-        ("ancestor=busybox:test", "ancestor=nginx"),
-        ("network=front", "network=back"),
-        ("volume=/data", "volume=other"),
-        ("publish=8000-8080", "publish=8080/udp"),
-        ("expose=80", "expose=8080"),
-        (&format!("node={node_id}"), "node=self"),
-    ] {
-        assert_eq!(manager.ok(&["ps", "-q", "-f", matching]), id[..12], "{matching}");
-        assert_eq!(manager.ok(&["ps", "-q", "-f", other]), "", "{other}");
-    }
-    assert!(manager.fails(&["ps", "-f", "status=up"]).err.contains("invalid filter 'status=up'"));
+    check_filters(manager, &node_id, &id);
     // More concurrent requests than a shim accepts clients.
     std::thread::scope(|scope| {
         for _ in 0..24 {

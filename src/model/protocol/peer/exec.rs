@@ -54,9 +54,9 @@ pub enum ExecMessage {
     /// The process started.
     Started,
     /// A chunk of standard input or standard output; at most [`EXEC_BYTES_MAX`].
-    Data(Vec<u8>),
+    Data(#[serde(with = "bytes")] Vec<u8>),
     /// A chunk of standard error.
-    Stderr(Vec<u8>),
+    Stderr(#[serde(with = "bytes")] Vec<u8>),
     /// Acknowledges one chunk.
     Ack,
     /// Standard input was closed.
@@ -71,6 +71,19 @@ pub enum ExecMessage {
     Failed(ExecFailure),
     /// A keepalive.
     Keepalive,
+}
+
+/// Copies a chunk as a whole instead of byte by byte. The encoding is the same.
+mod bytes {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        <&[u8]>::deserialize(from).map(<[u8]>::to_vec)
+    }
 }
 
 /// Why a process could not be run. `Display` is for the user.

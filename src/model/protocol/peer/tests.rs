@@ -204,79 +204,22 @@ fn every_call_checks_the_callers_authorization() {
     let demoted = Caller { demoted: true, ..manager };
     let expiry_unknown = Caller { validity: ExpiryStatus::Unknown, ..manager };
     let removed = Caller { removed: true, ..manager };
-    let none = || Err(CertificateNeeded);
-    let (denied, stale, revoked) = (|| Err(ManagerNeeded), || Err(Expired), || Err(Removed));
-    // Join, Renew, Raft, Session, Forward, Logs, Exec, Volumes, Images, Api
-    let table = [
-        (None, [Ok(()), none(), none(), none(), none(), none(), none(), none(), none(), none()]),
-        (
-            Some(worker),
-            [
-                Ok(()),
-                Ok(()),
-                denied(),
-                Ok(()),
-                denied(),
-                denied(),
-                denied(),
-                Ok(()),
-                denied(),
-                denied(),
-            ],
-        ),
-        (Some(manager), [(); 10].map(Ok)),
-        (Some(expiry_unknown), [(); 10].map(Ok)),
-        (
-            Some(expired),
-            [
-                Ok(()),
-                Ok(()),
-                stale(),
-                stale(),
-                stale(),
-                stale(),
-                stale(),
-                stale(),
-                stale(),
-                stale(),
-            ],
-        ),
-        (Some(expired_manager), [(); 10].map(Ok)),
-        (
-            Some(demoted),
-            [
-                Ok(()),
-                Ok(()),
-                denied(),
-                Ok(()),
-                denied(),
-                denied(),
-                denied(),
-                Ok(()),
-                denied(),
-                denied(),
-            ],
-        ),
-        (
-            Some(removed),
-            [
-                Ok(()),
-                revoked(),
-                revoked(),
-                revoked(),
-                revoked(),
-                revoked(),
-                revoked(),
-                revoked(),
-                revoked(),
-                revoked(),
-            ],
-        ),
+    // The caller, the calls that it may make, and the refusal of all others.
+    let member = [Call::Join, Call::Renew, Call::Session, Call::Volumes];
+    let table: [(_, &[Call], _); 8] = [
+        (None, &[Call::Join], Some(CertificateNeeded)),
+        (Some(worker), &member, Some(ManagerNeeded)),
+        (Some(manager), &Call::ALL, None),
+        (Some(expiry_unknown), &Call::ALL, None),
+        (Some(expired), &[Call::Join, Call::Renew], Some(Expired)),
+        (Some(expired_manager), &Call::ALL, None),
+        (Some(demoted), &member, Some(ManagerNeeded)),
+        (Some(removed), &[Call::Join], Some(Removed)),
     ];
-    for (caller, results) in table {
-        assert_eq!(results.len(), Call::ALL.len());
-        for (call, result) in Call::ALL.into_iter().zip(results) {
-            assert_eq!(call.authorize(caller.as_ref()), result, "{call:?} by {caller:?}");
+    for (caller, allowed, refusal) in table {
+        for call in Call::ALL {
+            let expected = refusal.clone().filter(|_| !allowed.contains(&call));
+            assert_eq!(call.authorize(caller.as_ref()).err(), expected, "{call:?} by {caller:?}");
         }
     }
 }
