@@ -35,7 +35,7 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 
-use crate::base::api_access::READ_ONLY_SOCKET;
+use crate::base::api_access::{READ_ONLY_SOCKET, TASK_SOCKET};
 use crate::daemon::options::PEER_SOCKET;
 use access::Access;
 use engine::Engine;
@@ -52,7 +52,7 @@ pub struct Config {
     /// The public socket.
     pub socket: PathBuf,
     /// The socket between the front end and the upstream server, in a root-only directory. The
-    /// sockets for read-only clients and for other nodes are created beside it.
+    /// sockets for tasks, other nodes and read-only clients are created beside it.
     pub internal: PathBuf,
     pub limits: Limits,
 }
@@ -112,7 +112,11 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
     let listener = socket::listen_for_clients(&config.socket, SOCKET_GROUP)
         .map_err(|source| StartError::Listen { path: config.socket.clone(), source })?;
     let mut listeners = vec![(listener, Access::Full)];
-    for (name, access) in [(READ_ONLY_SOCKET, Access::ReadOnly), (PEER_SOCKET, Access::Peer)] {
+    for (name, access) in [
+        (TASK_SOCKET, Access::Full),
+        (PEER_SOCKET, Access::Peer),
+        (READ_ONLY_SOCKET, Access::ReadOnly),
+    ] {
         let path = config.internal.with_file_name(name);
         let bound = socket::remove(&path).and_then(|()| socket::bind(&path, 0o600));
         listeners.push((bound.map_err(|source| StartError::Listen { path, source })?, access));

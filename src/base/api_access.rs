@@ -5,6 +5,10 @@ use std::path::Path;
 /// The socket in the exec root on which the daemon serves the read-only API.
 pub(crate) const READ_ONLY_SOCKET: &str = "ro.sock";
 
+/// The socket in the exec root on which the daemon serves the full API to shims. Unlike the public
+/// socket, it does not move with `--host`.
+pub(crate) const TASK_SOCKET: &str = "task.sock";
+
 /// What a mounted API socket permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ApiAccess {

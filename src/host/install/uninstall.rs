@@ -27,7 +27,6 @@ const LOCK: &str = "lock";
 /// The entries of a data root and of an exec root.
 const DATA_ROOT_ENTRIES: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
 const EXEC_ROOT_ENTRIES: [&str; 22] = [
-    "api.link",
     "api.sock",
     "boot-id",
     "daemon.log",
@@ -47,6 +46,7 @@ const EXEC_ROOT_ENTRIES: [&str; 22] = [
     "secrets",
     "services",
     "skep.sock",
+    "task.sock",
     "tasks",
     "volumes",
 ];

@@ -10,14 +10,9 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
 
-use super::RuntimeConfig;
-use super::error::{IoContext, RuntimeError, ignore_not_found};
+use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
-use crate::base::api_access::{ApiAccess, READ_ONLY_SOCKET};
-
-/// A symbolic link in the exec root to the daemon's socket. Shims connect through it, so that they
-/// find a daemon that was restarted with another `--host`.
-const API_LINK: &str = "api.link";
+use crate::base::api_access::{ApiAccess, READ_ONLY_SOCKET, TASK_SOCKET};
 
 /// Symbolic links that are followed from a bind source. A longer chain is an ordinary bind mount.
 const LINKS_MAX: usize = 8;
@@ -29,16 +24,6 @@ const DOCKER_BOOT_LINKS: [&str; 4] = [
     "/etc/systemd/system/multi-user.target.wants/snap.docker.dockerd.service",
     "/etc/runlevels/default/docker",
 ];
-
-/// Points [`API_LINK`] to this daemon's socket.
-pub(super) fn link_daemon_socket(config: &RuntimeConfig) -> Result<(), RuntimeError> {
-    let link = config.exec_root.join(API_LINK);
-    if std::fs::read_link(&link).is_ok_and(|target| target == config.api_socket) {
-        return Ok(());
-    }
-    ignore_not_found(std::fs::remove_file(&link)).context("remove", &link)?;
-    std::os::unix::fs::symlink(&config.api_socket, &link).context("create", &link)
-}
 
 /// The API sockets of one task.
 #[derive(Debug)]
@@ -69,7 +54,7 @@ impl ApiMounts<'_> {
         };
         let pair = |access: ApiAccess| {
             let name = match access {
-                ApiAccess::Full => API_LINK,
+                ApiAccess::Full => TASK_SOCKET,
                 ApiAccess::ReadOnly => READ_ONLY_SOCKET,
             };
             [access.socket_name().into(), self.exec_root.join(name).into()]

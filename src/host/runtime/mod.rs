@@ -255,7 +255,6 @@ impl Runtime {
             overlay::create_dir(&root.join("tasks"), 0o711)?;
         }
         discovery::clear_previous_boot(&config)?;
-        api_mounts::link_daemon_socket(&config)?;
         let mounter =
             Mounter { data_root: config.data_root.clone(), exec_root: config.exec_root.clone() };
         let volumes = Volumes::open(config.data_root.join("volumes"), mounter)?;

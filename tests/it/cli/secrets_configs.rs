@@ -97,7 +97,15 @@ fn both_clients_manage_secrets_and_configs_alike() {
         .split("\n\n$ ")
         .zip(theirs.split("\n\n$ "))
     {
-        assert_eq!(ours, theirs);
+        // Docker's CLI sends a service's secrets in random order, and they read back that way.
+        let parts = |text: &str| {
+            let mut parts: Vec<_> = text.split(['\n', ';']).map(str::to_owned).collect();
+            if text.starts_with("service inspect") {
+                parts.sort();
+            }
+            parts
+        };
+        assert_eq!(parts(ours), parts(theirs));
     }
 }
 

@@ -305,6 +305,8 @@ fn daemon_crash_kills_only_attached_processes() {
     terminal.wait_for("here");
     terminal.send_keys("\u{10}\u{11}");
     assert_eq!(terminal.wait_exit_code(), 1);
+    // The detach reaches the shim asynchronously, on the thread that also starts this exec.
+    node.ok(&["exec", "idle.1", "true"]);
     node.kill_daemon();
     assert!(!attached.wait().expect("skep").success());
     node.start_daemon();
