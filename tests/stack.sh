@@ -178,6 +178,19 @@ before=$(api_of 1 /services; running_tasks app db nginx redis)
 deploy
 [ "$before" = "$(api_of 1 /services; running_tasks app db nginx redis)" ] || die "an unchanged file changed the stack"
 
+say "== inspect and restart the database from the manager"
+db=$(on 1 ps -q -f name=shop_db -f health=healthy)
+[[ $(on 1 inspect -f '{{(index .State.Health.Log 0).Output}}' "$db") = *"accepting connections"* ]] ||
+  die "the health log lacks the output of pg_isready"
+[[ $(on 1 top "$db") = *"postgres: checkpointer"* ]] || die "top does not show the server's processes"
+[[ $(on 1 stats --no-stream --format '{{.MemUsage}}' "$db") =~ ^[0-9.]+MiB ]] || die "stats shows no memory"
+[ "$(on 1 cp "$db:/data/pg/PG_VERSION" - | tar -xO)" = "$version" ] || die "cp does not read the volume"
+on 1 restart "$db"
+[[ $(on 1 logs "$db" 2>&1) = *"database system is shut down"* ]] || die "the database did not stop cleanly"
+check_visits
+[ "$(on 1 events --since 1 --until 0s -f "container=$db" -f event=die --format '{{.Action}}')" = die ] ||
+  die "the restart has no event"
+
 say "== rotate the secret"
 users=$(running_tasks app db) others=$(running_tasks nginx redis)
 echo "$second_password" >db_password.txt
