@@ -28,6 +28,7 @@ pub(crate) static PAGES: &[Page] = &[
     page!("install"),
     page!("clusters"),
     page!("services"),
+    page!("images"),
     page!("containers"),
     page!("compose"),
     page!("stacks"),
