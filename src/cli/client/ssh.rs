@@ -56,7 +56,7 @@ pub(super) struct Ssh {
 #[derive(Debug, Default)]
 struct State {
     /// The control socket of each connection. Each session holds a clone, so the reference count
-    /// tells how many there are.
+    /// is the number of sessions.
     connections: Vec<Arc<PathBuf>>,
     /// Why the first login failed. It is not repeated, since it may prompt for a password.
     login_error: Option<String>,
@@ -119,7 +119,7 @@ impl Ssh {
         login.map(|()| control)
     }
 
-    /// Opens the shared connection with an empty session, whose exit status tells what is wrong.
+    /// Opens the shared connection with an empty session, whose exit status identifies a failure.
     fn log_in(&self, control: &Path) -> Result<(), String> {
         let mut ssh = self.command(control, &[]);
         ssh.arg(self.target.remote_command()).stdin(Stdio::null()).stdout(Stdio::piped());
