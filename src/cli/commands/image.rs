@@ -14,8 +14,8 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::output::pull_progress;
-use crate::cli::output::upload_progress::UploadProgress;
 use crate::model::engine::image::{ImageDelete, ImageSummary, ImagesPruneReport};
 
 const HEADINGS: [(&str, &str); 7] = [
@@ -92,7 +92,7 @@ pub(crate) fn load(args: &Load, ctx: &mut Context) -> Result<(), CliError> {
     };
     let quiet = args.quiet || !ctx.is_terminal;
     if !quiet {
-        reader = Box::new(UploadProgress::new(reader, io::stdout(), total.map(|file| file.len())));
+        reader = Box::new(ProgressBar::new("Sending", total.map(|file| file.len())).reader(reader));
     }
     let path = format!("/images/load?quiet={}", u8::from(quiet));
     let response =

@@ -4,7 +4,7 @@ pub mod age;
 pub(crate) mod cause;
 pub mod format;
 pub(super) mod log_stream;
+pub(crate) mod progress_bar;
 pub mod pull_progress;
 pub mod table;
 pub mod template;
-pub(crate) mod upload_progress;

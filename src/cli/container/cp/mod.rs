@@ -20,7 +20,7 @@ use crate::cli::args::cp::Cp;
 use crate::cli::client::{Client, Payload, Response, encode};
 use crate::cli::context::{Context, error_line};
 use crate::cli::error::{CliError, plain};
-use crate::cli::output::upload_progress::UploadProgress;
+use crate::cli::output::progress_bar::ProgressBar;
 use crate::model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat};
 
 /// Symbolic links followed at a local destination before it counts as a loop.
@@ -87,7 +87,7 @@ fn download(
         owner: if args.archive { Owner::Archive } else { Owner::Caller },
         may_change_type: false,
     };
-    let mut body = with_progress(response.body, shows_progress).labelled("Receiving");
+    let mut body = ProgressBar::new("Receiving", None).quiet(!shows_progress).reader(response.body);
     let skipped = archive::extract(&mut body, &tree, options).map_err(download_error)?;
     if skipped > 0 {
         error_line(&format!("WARNING: skipped {skipped} device files; copy them as root with -a"))?;
@@ -144,7 +144,7 @@ fn upload(
     } else {
         (Box::new(io::stdin().lock()), path.to_owned())
     };
-    let mut reader = with_progress(archive, shows_progress);
+    let mut reader = ProgressBar::new("Sending", None).quiet(!shows_progress).reader(archive);
     let options = format!("&noOverwriteDirNonDir=true&copyUIDGID={}", args.archive);
     let payload = Payload::Tar { reader: &mut reader, source_name: &args.source };
     match remote.send("PUT", &directory, &options, payload) {
@@ -153,12 +153,6 @@ fn upload(
         }
         sent => sent.map(|_| reader.transferred()),
     }
-}
-
-fn with_progress<R: Read>(reader: R, is_shown: bool) -> UploadProgress<R, Box<dyn io::Write>> {
-    let screen: Box<dyn io::Write> =
-        if is_shown { Box::new(io::stdout()) } else { Box::new(io::sink()) };
-    UploadProgress::new(reader, screen, None)
 }
 
 /// `.` names the content of a directory, so it is not a path component.
