@@ -103,8 +103,8 @@ impl ImageStore {
         let image = state.images.get(&id)?;
         let names = state.references(&id).into_iter();
         let same_repository = names.filter(|name| name.name() == reference.name());
-        let digest = same_repository.filter_map(|name| name.digest()).next()?;
-        // The index is not stored, only the manifest chosen from it.
+        let mut digests = same_repository.filter_map(|name| name.digest());
+        let digest = digests.find(|digest| !state.roots.is_loaded(digest))?;
         let is_index = image.manifest != Some(digest);
         let size = self.inner.blob_path(&digest).metadata().map_or(0, |meta| meta.len());
         let media_type = if is_index { manifest::INDEX_TYPE } else { manifest::MANIFEST_TYPE };

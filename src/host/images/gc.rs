@@ -1,6 +1,6 @@
 //! Image removal, and garbage collection of unreferenced blobs and layers.
 //!
-//! Everything that a record references or that is pinned is retained. The images in use are queried
+//! Everything that a record or a root references or that is pinned is retained. The images in use are queried
 //! under the lock, after the leases are read. Container creation takes a lease, writes its
 //! directory and then drops the lease, so one of the two checks always sees it.
 
@@ -218,7 +218,8 @@ impl Inner {
             names.remove(&reference.canonical());
         }
         self.save_names(state, names)?;
-        removed.extend(references.iter().map(|r| Removed::Untagged(r.to_string())));
+        let listed = references.iter().filter(|name| !state.roots.is_hidden(name));
+        removed.extend(listed.map(|name| Removed::Untagged(name.to_string())));
         Ok(())
     }
 
@@ -232,6 +233,7 @@ impl Inner {
         fs::remove_file(&path).map_err(|e| ImageError::io("remove", &path, e))?;
         failpoint::hit(Point::ImageRecordRemoved);
         state.images.remove(&id);
+        state.roots.by_digest.retain(|_, root| root.id != id);
         record::sync_directory(&self.root.join("records"))?;
         removed.push(Removed::Deleted(id));
         Ok(())
@@ -250,6 +252,7 @@ impl Inner {
     fn take_orphans(&self, state: &State) -> Result<Orphans> {
         let mut needed: BTreeSet<Digest> = state.pins.keys().copied().collect();
         state.images.values().for_each(|image| needed.extend(digests_of(image)));
+        needed.extend(state.roots.blobs());
         let mut orphans = Orphans::default();
         for (digest, path, bytes) in self.list_blobs()? {
             if !needed.contains(&digest) {

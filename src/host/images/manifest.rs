@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::error::{ImageError, Result};
 use super::limits::Limits;
@@ -48,19 +48,54 @@ pub(super) struct Descriptor {
     pub(super) annotations: BTreeMap<String, String>,
 }
 
+impl Descriptor {
+    pub(super) fn new(media_type: &str, digest: Digest, size: u64) -> Self {
+        let media_type = media_type.to_owned();
+        Self { media_type, digest, size, platform: None, annotations: BTreeMap::new() }
+    }
+
+    fn to_json(&self) -> Value {
+        let digest = self.digest.to_string();
+        let mut value =
+            json!({ "mediaType": self.media_type, "digest": digest, "size": self.size });
+        if let Some(Platform { os, architecture, variant }) = &self.platform {
+            value["platform"] = json!({ "os": os, "architecture": architecture });
+            if !variant.is_empty() {
+                value["platform"]["variant"] = json!(variant);
+            }
+        }
+        if !self.annotations.is_empty() {
+            value["annotations"] = json!(self.annotations);
+        }
+        value
+    }
+}
+
 impl Manifest {
-    /// Serializes this as an OCI manifest.
+    /// The configuration, then the layers.
+    pub(super) fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
+        std::iter::once(&self.config).chain(&self.layers)
+    }
+
+    /// Serializes this as an OCI manifest. The output must not change between releases: its digest
+    /// identifies an image that was loaded without a manifest.
     pub(super) fn to_json(&self) -> Vec<u8> {
-        let descriptor_json = |d: &Descriptor| json!({ "mediaType": d.media_type, "digest": d.digest.to_string(), "size": d.size });
-        let layers: Vec<_> = self.layers.iter().map(descriptor_json).collect();
+        let layers: Vec<_> = self.layers.iter().map(Descriptor::to_json).collect();
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": MANIFEST_TYPE,
-            "config": descriptor_json(&self.config),
+            "config": self.config.to_json(),
             "layers": layers,
         });
         manifest.to_string().into_bytes()
     }
+}
+
+/// Serializes an OCI index.
+pub(super) fn index_json(entries: &[Descriptor]) -> Vec<u8> {
+    let manifests: Vec<_> = entries.iter().map(Descriptor::to_json).collect();
+    let index = json!({ "schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": manifests });
+    index.to_string().into_bytes()
 }
 
 /// A parsed manifest or index.

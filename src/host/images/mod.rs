@@ -6,12 +6,12 @@
 //!
 //! - `blobs/sha256/<hex>`: manifests, configurations and compressed layers as received;
 //! - `layers/<diff id>/fs`: unpacked layers, each next to a small state file `layer`;
-//! - `records/<image id>` and `names` (with its previous version `names.prev`): state files;
+//! - `records/<image id>`, `names` and `roots` (with previous versions `*.prev`): state files;
 //! - `tmp/`: files being created or removed; emptied at startup.
 //!
 //! **Invariant:** everything outside `tmp` is complete and durable, because it is synced before it
-//! is renamed into place. **Invariant:** anything reachable from a record, or pinned by a running
-//! pull or load, is never removed. Only `gc` removes.
+//! is renamed into place. **Invariant:** anything reachable from a record or a root, or pinned by
+//! a running operation, is never removed. Only `gc` removes.
 //!
 //! Threads: every call blocks the calling thread, and a pull spawns at most three more. One lock
 //! guards names, records, leases and pins. It is never held while downloading or unpacking.
@@ -25,7 +25,9 @@ mod download;
 mod error;
 mod gc;
 mod hello;
+mod inventory;
 mod layers;
+mod layout;
 mod limits;
 mod load;
 mod manifest;
@@ -34,11 +36,14 @@ mod pull;
 mod record;
 mod recover;
 mod registry;
+mod roots;
+mod staging;
 mod store;
 #[cfg(test)]
 mod tests;
 mod throughput;
 mod unpack;
+mod variants;
 mod xattr;
 
 pub(crate) use agent::certificates;
@@ -46,6 +51,7 @@ pub use auth::Credentials;
 pub use distribution::Distribution;
 pub use error::{ErrorKind, ImageError, Result};
 pub use gc::{InUse, PruneReport, Removed};
+pub use inventory::Holding;
 pub use limits::Limits;
 pub use load::LoadedName;
 pub use platform::Platform;

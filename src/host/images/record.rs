@@ -104,6 +104,32 @@ pub(super) struct StoredNames {
     pub(super) names: BTreeMap<String, Digest>,
 }
 
+/// `roots`: the root digests of the images, and which of them each canonical tag refers to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoredRoots {
+    pub(super) roots: BTreeMap<Digest, StoredRoot>,
+    pub(super) tags: BTreeMap<String, Digest>,
+}
+
+/// One entry of `roots`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoredRoot {
+    /// The record that this node uses for the root.
+    pub(super) id: Digest,
+    pub(super) origin: Origin,
+}
+
+/// Where an image came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Origin {
+    /// A registry, directly or through another node.
+    Registry,
+    /// An archive that was loaded on this node.
+    Archive,
+    /// An archive that was loaded on another node, or on this one after a pull.
+    Peer,
+}
+
 /// `layers/<diff id>/layer`: an unpacked layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredLayer {
@@ -123,6 +149,10 @@ impl Stored for StoredImage {
 
 impl Stored for StoredNames {
     const KIND: Kind = Kind::IMAGE_NAMES;
+}
+
+impl Stored for StoredRoots {
+    const KIND: Kind = Kind::IMAGE_ROOTS;
 }
 
 impl Stored for StoredLayer {
@@ -213,5 +243,12 @@ mod tests {
         expect_file!["../../../tests/data/wire/image-names-1.hex"].assert_eq(&hex(&names));
         let layer = StoredLayer { diff_id: Digest([2; 32]), bytes: 300 };
         expect_file!["../../../tests/data/wire/image-layer-1.hex"].assert_eq(&hex(&layer));
+        let root = |n, origin| (Digest([n; 32]), StoredRoot { id: Digest([7; 32]), origin });
+        let roots = StoredRoots {
+            roots: [root(1, Origin::Registry), root(2, Origin::Archive), root(3, Origin::Peer)]
+                .into(),
+            tags: [("docker.io/library/a:b".to_owned(), Digest([2; 32]))].into(),
+        };
+        expect_file!["../../../tests/data/wire/image-roots-1.hex"].assert_eq(&hex(&roots));
     }
 }

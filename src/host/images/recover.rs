@@ -12,7 +12,7 @@ use super::decode::digest_of;
 use super::error::{ImageError, Result};
 use super::manifest::{self, Document};
 use super::record::{self, LayerRecord, StoredImage, StoredNames};
-use super::store::{Inner, ignore_missing, not_found};
+use super::store::{Inner, State, ignore_missing, not_found};
 use crate::model::image::digest::Digest;
 
 impl Inner {
@@ -68,12 +68,17 @@ impl Inner {
         let blob_of = |index: usize| Some(found.as_ref()?.1.layers.get(index)?.digest);
         let mut layers = Vec::new();
         for (index, diff_id) in configuration.diff_ids.iter().enumerate() {
-            let layer = self.layer(diff_id)?.ok_or_else(|| not_found(&diff_id.to_string()))?;
-            layers.push(LayerRecord {
-                diff_id: *diff_id,
-                blob: blob_of(index),
-                bytes: layer.bytes,
-            });
+            let blob = blob_of(index);
+            let bytes = match self.layer(diff_id)? {
+                Some(layer) => layer.bytes,
+                // An image for another platform is not unpacked.
+                None => {
+                    let file = blob.and_then(|blob| fs::File::open(self.blob_path(&blob)).ok());
+                    let file = file.ok_or_else(|| not_found(&diff_id.to_string()))?;
+                    self.measure_layer(*diff_id, file)?
+                }
+            };
+            layers.push(LayerRecord { diff_id: *diff_id, blob, bytes });
         }
         Ok(StoredImage {
             id,
@@ -131,17 +136,23 @@ impl Inner {
                 BTreeMap::new()
             }
         };
+        names.retain(|_, id| images.contains_key(id));
+        Ok(names)
+    }
+
+    /// Drops the names of images that a previous binary pulled and this one cannot run, so that the
+    /// next task pulls the right platform. Loaded images keep theirs, for the other nodes.
+    pub(super) fn drop_blocked_names(&self, state: &mut State) {
+        let State { names, images, roots, .. } = state;
         names.retain(|name, id| {
             let Some(image) = images.get(id) else { return false };
-            // A previous binary pulled this image. Dropping the name makes the next task pull it
-            // for the right platform.
-            let is_blocked = self.platform.blocks(&image.platform);
+            let is_blocked = self.platform.blocks(&image.platform)
+                && !roots.by_digest.values().any(|root| root.id == *id && root.is_loaded());
             if is_blocked {
                 warn!("{name} is stored only for {}, which this binary cannot run", image.platform);
             }
             !is_blocked
         });
-        Ok(names)
     }
 }
 

@@ -17,8 +17,9 @@ use super::hello::HelloImage;
 use super::layers::top_first;
 use super::limits::Limits;
 use super::platform::Platform;
-use super::record::{self, ImageRecord, LayerRecord, StoredImage, StoredNames};
+use super::record::{self, ImageRecord, LayerRecord, Origin, StoredImage, StoredNames, StoredRoot};
 use super::registry::RegistryConfig;
+use super::roots::Roots;
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::host::os::tree::remove_tree;
@@ -53,6 +54,7 @@ pub(super) struct Inner {
 pub(super) struct State {
     pub(super) names: BTreeMap<String, Digest>,
     pub(super) images: BTreeMap<Digest, Arc<StoredImage>>,
+    pub(super) roots: Roots,
     pub(super) leases: BTreeMap<Digest, u32>,
     /// Blobs and layers that a running pull or load depends on.
     pub(super) pins: BTreeMap<Digest, u32>,
@@ -107,10 +109,13 @@ impl ImageStore {
         });
         let images = inner.read_records()?;
         let names = inner.read_names(&images)?;
+        let roots = inner.read_roots(&images, &names);
         {
             let mut state = inner.lock();
+            state.roots = roots;
             state.images = images;
             state.names = names;
+            inner.drop_blocked_names(&mut state);
         }
         let store = Self { inner };
         store.inner.collect_orphans()?;
@@ -126,9 +131,17 @@ impl ImageStore {
     }
 
     /// Like `resolve`, but rejects ID prefixes: a task's image must be the same at all times and on
-    /// all nodes.
+    /// all nodes. A reference with a digest finds the image with that root under any name.
     pub fn resolve_for_task(&self, name: &str) -> Result<ImageRecord> {
-        self.lookup(name, |state, name| state.find_exact(name).ok_or_else(|| not_found(name)))
+        let root = Reference::parse(name).ok().and_then(|reference| reference.digest());
+        self.lookup(name, |state, name| {
+            let by_root = |root: Digest| state.find_root(&root, &self.inner.platform);
+            let id = match root {
+                Some(root) if state.roots.is_loaded(&root) => by_root(root),
+                _ => state.find_exact(name).or_else(|| by_root(root?)),
+            };
+            id.ok_or_else(|| not_found(name))
+        })
     }
 
     fn lookup(
@@ -206,6 +219,11 @@ impl ImageStore {
         let name_to_add = reference.clone().with_default_tag().canonical();
         let mut state = self.inner.lock();
         let id = state.find(name)?;
+        if let Some(root) = state.root_of(name, id) {
+            let mut roots = state.roots.clone();
+            roots.by_tag.insert(name_to_add.clone(), root);
+            self.inner.save_roots(&mut state, roots)?;
+        }
         let mut names = state.names.clone();
         names.insert(name_to_add, id);
         self.inner.save_names(&mut state, names)
@@ -269,7 +287,7 @@ impl State {
             config: image.config.clone(),
             layers: image.layers.clone(),
         };
-        for reference in self.references(id) {
+        for reference in self.references(id).iter().filter(|name| !self.roots.is_hidden(name)) {
             if reference.digest().is_some() {
                 record.repo_digests.push(reference.to_string());
             } else {
@@ -305,18 +323,48 @@ impl Inner {
         TempPath(self.root.join("tmp").join(format!("{what}-{number}")))
     }
 
-    /// Publishes an image and points `names` at it.
+    /// Publishes an image and points `new_names` at it. A name with a digest gives the root of a
+    /// pulled image. The root document must already be stored.
     pub(super) fn commit(&self, image: StoredImage, new_names: &[String]) -> Result<ImageRecord> {
+        let root = new_names.iter().find_map(|name| Reference::parse(name).ok()?.digest());
+        self.commit_with_root(image, root.map(|root| (root, Origin::Registry)), new_names)
+    }
+
+    /// Like `commit`, with the given root and origin.
+    pub(super) fn commit_with_root(
+        &self,
+        image: StoredImage,
+        root: Option<(Digest, Origin)>,
+        new_names: &[String],
+    ) -> Result<ImageRecord> {
         let id = image.id;
         let mut state = self.lock();
+        let previous = state.roots.clone();
+        if let Some((digest, origin)) = root {
+            self.add_root(&mut state, digest, StoredRoot { id, origin }, new_names)?;
+        }
+        let written = self.write_image(&mut state, image, new_names);
+        if written.is_err() {
+            state.roots = previous;
+        }
+        written?;
+        state.record(&id).ok_or_else(|| not_found(&id.to_string()))
+    }
+
+    fn write_image(
+        &self,
+        state: &mut State,
+        image: StoredImage,
+        new_names: &[String],
+    ) -> Result<()> {
+        let id = image.id;
         if state.images.get(&id).is_none_or(|stored| **stored != image) {
             record::write(&self.root.join("records").join(id.hex()), &image)?;
             state.images.insert(id, Arc::new(image));
         }
         let mut names = state.names.clone();
         names.extend(new_names.iter().map(|name| (name.clone(), id)));
-        self.save_names(&mut state, names)?;
-        state.record(&id).ok_or_else(|| not_found(&id.to_string()))
+        self.save_names(state, names)
     }
 
     /// Renames a synced file or directory into place and makes that durable.

@@ -74,6 +74,8 @@ impl Kind {
     pub(crate) const IMAGE_NAMES: Self = Self(80);
     /// An unpacked layer.
     pub const IMAGE_LAYER: Self = Self(81);
+    /// The root digests of the images, and their origins.
+    pub(crate) const IMAGE_ROOTS: Self = Self(85);
     /// An encrypted secret, config or registry credential of this node's tasks.
     pub(crate) const SEALED_COPY: Self = Self(90);
     /// The key of those copies.

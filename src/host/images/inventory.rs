@@ -1,0 +1,90 @@
+//! What this node can serve to other nodes. Neither call reads or hashes a blob: the receiver
+//! verifies what it gets.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+use super::error::{ImageError, Result};
+use super::platform::Platform;
+use super::store::{ImageStore, not_found};
+use super::variants::Variant;
+use crate::model::image::digest::Digest;
+
+/// An image whose root document is stored on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holding {
+    /// The digest of the index, or of the manifest if there is no index.
+    pub digest: Digest,
+    /// The ID of the local record.
+    pub id: Digest,
+    /// Sorted canonical tags.
+    pub tags: Vec<String>,
+    /// The platforms whose documents and layers are all stored.
+    pub platforms: Vec<Platform>,
+    /// The disk space that one platform needs, for blobs and unpacked layers.
+    pub bytes: u64,
+    /// No registry is known to have the image: a user loaded it here or on the node it came from.
+    pub loaded: bool,
+}
+
+impl ImageStore {
+    /// One entry per stored root document, sorted by digest.
+    #[must_use]
+    pub fn inventory(&self) -> Vec<Holding> {
+        let mut found = self.holdings_without_platforms();
+        for (holding, variants) in &mut found {
+            let complete = variants.iter().filter(|variant| self.inner.is_complete(variant));
+            holding.platforms = complete.map(|variant| variant.platform.clone()).collect();
+        }
+        found.into_iter().map(|(holding, _)| holding).collect()
+    }
+
+    /// The part of the inventory that needs the lock.
+    fn holdings_without_platforms(&self) -> Vec<(Holding, Arc<[Variant]>)> {
+        let state = self.inner.lock();
+        let mut tags: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
+        for (tag, id) in &state.names {
+            if let Some(root) = state.roots.of_tag(tag, *id) {
+                tags.entry(root).or_default().push(tag.clone());
+            }
+        }
+        let holdings = state.roots.by_digest.iter().filter_map(|(digest, root)| {
+            let packed = root.variants.iter().map(|variant| variant.bytes).max()?;
+            let layers = &state.images.get(&root.id)?.layers;
+            let holding = Holding {
+                digest: *digest,
+                id: root.id,
+                tags: tags.remove(digest).unwrap_or_default(),
+                platforms: Vec::new(),
+                bytes: layers.iter().fold(packed, |sum, layer| sum.saturating_add(layer.bytes)),
+                loaded: root.is_loaded(),
+            };
+            Some((holding, root.variants.clone()))
+        });
+        holdings.collect()
+    }
+
+    /// Opens the document `root`, or a manifest, configuration or layer that it references.
+    ///
+    /// # Errors
+    /// The blob does not belong to that image, or is not stored.
+    pub fn open_blob(&self, root: &Digest, blob: &Digest) -> Result<File> {
+        let references = |variant: &Variant| variant.digests().any(|digest| digest == *blob);
+        let state = self.inner.lock();
+        let found = state.roots.by_digest.get(root);
+        let is_reachable =
+            found.is_some_and(|it| root == blob || it.variants.iter().any(references));
+        drop(state);
+        let missing = || not_found(&format!("blob {blob} of {root}"));
+        if !is_reachable {
+            return Err(missing());
+        }
+        let path = self.inner.blob_path(blob);
+        File::open(&path).map_err(|e| match e.kind() {
+            io::ErrorKind::NotFound => missing(),
+            _ => ImageError::io("open", &path, e),
+        })
+    }
+}
