@@ -56,6 +56,7 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::MergedLogs
         | Route::Tasks
         | Route::LocalTasks
+        | Route::Pulls
         | Route::Task(_)
         | Route::TaskLogs(_)
         | Route::Containers

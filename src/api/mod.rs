@@ -19,6 +19,7 @@ pub mod front;
 mod handlers;
 pub mod lookup;
 pub mod metrics;
+mod pull_progress;
 pub mod query;
 mod random_name;
 pub mod request;
@@ -42,6 +43,7 @@ use engine::Engine;
 use execs::ExecRegistry;
 use failed_lookups::FailedLookups;
 use front::{Clients, Limits};
+use pull_progress::PullProgress;
 
 /// The group whose members may use the public socket, where it exists.
 pub(crate) const SOCKET_GROUP: &str = "skep";
@@ -63,6 +65,7 @@ pub(crate) struct Api {
     pub(crate) clients: Clients,
     pub(crate) execs: ExecRegistry,
     pub(crate) failed_lookups: FailedLookups,
+    pub(crate) pull_progress: PullProgress,
     pub(crate) stopping: AtomicBool,
     server: Mutex<Weak<server::Server>>,
 }
@@ -100,6 +103,7 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
         engine,
         clients: Clients::default(),
         failed_lookups: FailedLookups::default(),
+        pull_progress: PullProgress::default(),
         stopping: AtomicBool::new(false),
         server: Mutex::default(),
     });

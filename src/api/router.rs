@@ -73,6 +73,8 @@ pub(crate) enum Route<'a> {
     Tasks,
     /// `GET /skep/tasks`, which Docker does not have
     LocalTasks,
+    /// `GET /skep/pulls`, which Docker does not have
+    Pulls,
     /// `GET /tasks/{id}`
     Task(&'a str),
     /// `/tasks/{id}/logs`
@@ -227,6 +229,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("tasks", "") => Route::Tasks,
         ("skep", "logs") => Route::MergedLogs,
         ("skep", "tasks") => Route::LocalTasks,
+        ("skep", "pulls") => Route::Pulls,
         ("skep", "usage") => Route::Usage,
         ("networks", "") => Route::Networks,
         ("volumes", "") => Route::Volumes,

@@ -11,6 +11,9 @@ use super::service::{Labels, Port, RestartCondition, Service, TaskSpec};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Wall};
 
+/// The status message of a preparing task whose node lacks its image.
+pub(crate) const MESSAGE_PULLING: &str = "pulling the image";
+
 /// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
 /// measured on its monotonic clock.
 pub const LEASE: Span = Span::from_secs(5);

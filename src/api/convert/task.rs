@@ -75,6 +75,7 @@ fn convert(task: &Task, view: &View, templates: &mut Templates) -> json::Task {
             port_status: json::PortStatus {
                 ports: status.ports.iter().map(service::port).collect(),
             },
+            pull: None,
         },
         networks_attachments: task
             .addresses

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::api::Api;
 use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
@@ -12,17 +13,20 @@ use crate::model::engine::task::LocalTasks;
 use crate::model::task::Task;
 
 /// `GET /skep/tasks`.
-pub(super) fn list(engine: &dyn Engine) -> Result<Reply, ApiError> {
+pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {
+    let engine = api.engine.as_ref();
     let view = match engine.swarm() {
         // The list shows which tasks wait for the unlock.
         SwarmState::Locked => View { tasks: engine.local_tasks()?, ..View::default() },
         SwarmState::Active { .. } | SwarmState::Inactive => view(engine)?,
     };
     let service = |task: &Arc<Task>| (task.service.to_string(), task.service_name.to_string());
+    let mut tasks = convert::task::tasks(view.tasks.iter(), &view);
+    api.pull_progress.annotate(engine, &view, &mut tasks);
     Ok(Reply::json(&LocalTasks {
         hostname: engine.host_info().description.hostname.clone(),
         services: view.tasks.iter().map(service).collect(),
-        tasks: convert::task::tasks(view.tasks.iter(), &view),
+        tasks,
     }))
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{node, service};
+use crate::api::Api;
 use crate::api::convert;
-use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::api::query::Filters;
@@ -20,9 +20,9 @@ const FILTERS: [&str; 8] =
     ["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
 
 /// `GET /tasks`.
-pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+pub(super) fn list(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let filters = request.query.filters(&FILTERS)?;
-    let view = engine.view()?;
+    let view = api.engine.view()?;
     let services = resolve_ids(&filters, "service", |name_or_id| {
         service::lookup(&view, name_or_id).map(|service| service.id)
     })?;
@@ -49,7 +49,9 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
             && filters
                 .any("desired-state", |state| state.eq_ignore_ascii_case(task.desired.as_str()))
     });
-    Ok(Reply::json(&convert::task::tasks(tasks, &view)))
+    let mut tasks = convert::task::tasks(tasks, &view);
+    api.pull_progress.annotate(api.engine.as_ref(), &view, &mut tasks);
+    Ok(Reply::json(&tasks))
 }
 
 const STATES: [TaskState; 14] = [
@@ -79,10 +81,11 @@ fn resolve_ids<T>(
 }
 
 /// `GET /tasks/{id}`.
-pub(super) fn inspect(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, ApiError> {
-    let view = engine.view()?;
-    let task = lookup(&view, name_or_id)?;
-    Ok(Reply::json(&convert::task::task(task, &view)))
+pub(super) fn inspect(api: &Api, name_or_id: &str) -> Result<Reply, ApiError> {
+    let view = api.engine.view()?;
+    let mut task = convert::task::task(lookup(&view, name_or_id)?, &view);
+    api.pull_progress.annotate(api.engine.as_ref(), &view, std::slice::from_mut(&mut task));
+    Ok(Reply::json(&task))
 }
 
 /// Resolves a task by ID, name or ID prefix.

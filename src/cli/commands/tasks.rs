@@ -10,6 +10,7 @@ use crate::cli::output::{age, cause};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::{LocalTasks, Task};
+use crate::model::task::MESSAGE_PULLING;
 
 /// The route that lists the tasks of the daemon's own node.
 pub(crate) const LOCAL_PATH: &str = "/skep/tasks";
@@ -145,8 +146,14 @@ fn has_ended(task: &Task) -> bool {
     matches!(state, "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned")
 }
 
-/// ` (next try in 6 s)` while the task waits for its restart delay.
-fn retry_suffix(task: &Task, now: i64) -> String {
+/// What the task waits for: ` (downloading 12MB/50MB)` or ` (next try in 6 s)`.
+fn state_suffix(task: &Task, now: i64) -> String {
+    if let Some(pull) = &task.status.pull {
+        return format!(" ({pull})");
+    }
+    if task.status.is_pulling() && task.status.err.is_empty() {
+        return format!(" ({MESSAGE_PULLING})");
+    }
     match age::parse_micros(&task.not_before).map(|due| due.saturating_sub(now)) {
         Some(remaining @ 1..) => {
             format!(" (next try in {} s)", remaining.unsigned_abs().div_ceil(1_000_000))
@@ -180,7 +187,7 @@ fn task_row(
         ("DesiredState", capitalize(&task.desired_state)),
         (
             "CurrentState",
-            format!("{} {age}{}", capitalize(&task.status.state), retry_suffix(task, now)),
+            format!("{} {age}{}", capitalize(&task.status.state), state_suffix(task, now)),
         ),
         ("Error", error),
         ("Ports", ports(&task.status.port_status.ports)),

@@ -128,6 +128,7 @@ fn task(task: &Task) -> Value {
         "desired": task.desired_state,
         "error": error(&task.status.err),
         "time": millis(&task.status.timestamp),
+        "pull": task.status.pull.as_ref().map(ToString::to_string),
         "retryAt": millis(&task.not_before),
     })
 }

@@ -7,4 +7,5 @@ pub(super) mod log_stream;
 pub(crate) mod progress_bar;
 pub mod pull_progress;
 pub mod table;
+pub(crate) mod task_pull;
 pub mod template;

@@ -13,6 +13,7 @@ use crate::cli::client::query::ellipsis;
 use crate::cli::client::{encode, retry_on_conflict};
 use crate::cli::context::{Context, columns};
 use crate::cli::error::plain;
+use crate::cli::output::task_pull;
 use crate::cli::service::progress::Screen;
 use crate::cli::service::{self, update};
 use crate::compose::stack::Condition;
@@ -204,7 +205,9 @@ impl<'a> Rollout<'a> {
                 (None, true) => "converged: ",
                 (None, false) => "",
             };
-            ellipsis(&format!("{name}: {outcome}{}", progress.summary), width)
+            let pull = progress.pull.as_ref().map(|pull| task_pull::format(pull, ctx.is_terminal));
+            let pull = pull.map(|text| format!(": {text}")).unwrap_or_default();
+            ellipsis(&format!("{name}: {outcome}{}{pull}", progress.summary), width)
         };
         let lines: Vec<String> = self.progress.iter().map(line).collect();
         self.screen.draw(ctx, &lines)

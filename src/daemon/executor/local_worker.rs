@@ -115,6 +115,7 @@ impl LocalWorker {
             }
             ExecutorEvent::ImageMissing { image, task, work } => {
                 self.actions.wait_for_image(image, task, work);
+                self.push(Input::Pulling { task });
             }
             ExecutorEvent::PullFinished { image, pulled } => {
                 self.inputs.extend(self.actions.pull_finished(&image, &pulled));

@@ -135,12 +135,13 @@ impl ImageStore {
         reference: &Reference,
         delivered: Option<Credentials>,
         cancelled: &AtomicBool,
+        progress: &mut dyn FnMut(super::PullEvent),
     ) -> Result<ImageRecord> {
         let credentials = delivered.or_else(|| {
             let cache = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
             cache.get(&reference.name()).cloned()
         });
-        self.pull_for(None, reference, credentials.as_ref(), cancelled, &mut |_| {})
+        self.pull_for(None, reference, credentials.as_ref(), cancelled, progress)
     }
 
     /// Checks credentials against a registry, for `POST /auth`.

@@ -16,6 +16,7 @@
 //! Threads: every call blocks the calling thread, and a pull spawns at most three more. One lock
 //! guards names, records, leases and pins. It is never held while downloading or unpacking.
 
+mod active_pulls;
 mod agent;
 mod auth;
 mod blobs;

@@ -11,6 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use log::warn;
 
+use super::active_pulls::ActivePulls;
 use super::auth::CredentialCache;
 use super::error::{ImageError, Result};
 use super::hello::HelloImage;
@@ -42,6 +43,7 @@ pub(super) struct Inner {
     pub(super) root: PathBuf,
     pub(super) platform: Platform,
     pub(super) registry: RegistryConfig,
+    pub(super) active_pulls: Mutex<ActivePulls>,
     pub(super) hello: Mutex<Option<HelloImage>>,
     pub(super) credentials: Mutex<CredentialCache>,
     state: Mutex<State>,
@@ -101,6 +103,7 @@ impl ImageStore {
             root: root.to_owned(),
             platform: platform.with_oci_names(),
             registry,
+            active_pulls: Mutex::default(),
             hello: Mutex::new(None),
             credentials: Mutex::default(),
             state: Mutex::new(State::default()),

@@ -52,6 +52,8 @@ pub enum Input {
     },
     /// An action finished.
     ActionFinished { task: TaskId, outcome: Outcome },
+    /// A task's preparation waits for its image to be pulled.
+    Pulling { task: TaskId },
     /// The file system that a task waits for after [`Outcome::AwaitsMount`] has been mounted.
     Mounted { task: TaskId },
     /// A probe finished or was skipped.

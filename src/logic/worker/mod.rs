@@ -143,6 +143,11 @@ impl Worker {
                 return self.publish_lease(out);
             }
             Input::ActionFinished { task, outcome } => self.handle_outcome(now, task, outcome),
+            Input::Pulling { task } => {
+                if let Some(state) = self.tasks.get_mut(&task) {
+                    state.on_pulling();
+                }
+            }
             Input::Mounted { task } => {
                 if let Some(state) = self.tasks.get_mut(&task) {
                     state.awaits_mount = false;

@@ -12,7 +12,7 @@ use super::health::{Health, HealthCheck};
 use super::io::{Exit, RecoveredContainer, RecoveredTask};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::model::service::{OnDisconnect, RestartCondition};
-use crate::model::task::{Address, Task, TaskState, TaskStatus};
+use crate::model::task::{Address, MESSAGE_PULLING, Task, TaskState, TaskStatus};
 
 /// Initial delay before retrying a failed action; doubles up to [`RETRY_MAX`].
 pub(crate) const RETRY_MIN: Span = Span::from_secs(1);
@@ -400,6 +400,13 @@ impl TaskMachine {
     pub(super) fn set_err(&mut self, state: TaskState, at: Wall, message: &str, err: String) {
         if self.status.state < state || self.status.err != err {
             self.set_state(state, at, message, err);
+        }
+    }
+
+    /// Tells the managers that this node can report the progress of a pull for the task.
+    pub(super) fn on_pulling(&mut self) {
+        if self.status.state == TaskState::Preparing {
+            MESSAGE_PULLING.clone_into(&mut self.status.message);
         }
     }
 

@@ -4,6 +4,8 @@ use super::container_spec::ContainerSpec;
 use super::network::Network;
 use super::service::PortConfig;
 use super::{Driver, Labels, Version, engine};
+use crate::base::units::human_size_3;
+use crate::model::task::MESSAGE_PULLING;
 
 engine! {
     /// `GET /skep/tasks`: the tasks of the daemon's own node. Docker does not have it.
@@ -42,6 +44,21 @@ engine! {
         always { timestamp: String, state: String }
         omit { message: String, err: String, container_status: Option<ContainerStatus> }
         always { port_status: PortStatus }
+        omit {
+            /// The pull that the task waits for. Docker does not have this field.
+            pull: Option<PullStatus>,
+        }
+    }
+
+    /// The progress of an image pull. `GET /skep/pulls` maps image names to these.
+    PullStatus {
+        always {
+            /// For example `downloading`, `extracting` or `waiting for pi2 to pull the image`.
+            phase: String,
+            /// Compressed bytes. The total is 0 until the layers are known.
+            current: u64,
+            total: u64,
+        }
     }
 
     /// The container of a task.
@@ -153,6 +170,24 @@ engine! {
     /// An architecture and operating system.
     Platform {
         omit { architecture: String, os: String = "OS" }
+    }
+}
+
+impl TaskStatus {
+    /// Whether the task waits for its node to pull the image.
+    pub(crate) fn is_pulling(&self) -> bool {
+        self.state == "preparing" && self.message.starts_with(MESSAGE_PULLING)
+    }
+}
+
+impl std::fmt::Display for PullStatus {
+    /// `downloading 12MB/50MB`.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.phase)?;
+        match self.total {
+            0 => Ok(()),
+            total => write!(f, " {}/{}", human_size_3(self.current), human_size_3(total)),
+        }
     }
 }
 

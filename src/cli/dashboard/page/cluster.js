@@ -140,6 +140,7 @@ function taskHealth(task, isWanted) {
   if (ENDED.includes(task.state)) return health("idle", label, task.error);
   if (!isWanted) return task.state === "running" ? health("busy", "Stopping") : health("idle", "Cancelled");
   if (task.state === "running") return health("ok", label, task.error);
+  if (task.pull) return health("busy", "Pulling", capitalize(task.pull));
   if (task.error) return health("warn", label, task.error);
   const delay = Math.ceil(((task.retryAt ?? 0) - Date.now()) / 1000);
   return delay > 0 ? health("warn", "Waiting", `next try in ${delay} s`) : health("busy", label);

@@ -39,6 +39,7 @@
  * @property {string} desired
  * @property {string} error
  * @property {number | null} time When the state last changed.
+ * @property {string | null} pull The progress of the image pull that the task waits for.
  * @property {number | null} retryAt When the restart delay ends.
  */
 

@@ -34,10 +34,11 @@ impl Watch {
             for (index, ((_, node), task)) in slots.iter().enumerate() {
                 let name =
                     if job.is_some() { format!("{}/{desired}", index + 1) } else { short_id(node) };
-                self.task_lines.push(match is_complete(task) {
-                    true => (name, task.status.state.clone(), Some(STATES.len() - 1)),
-                    false => task_line(name, Some(task), snapshot),
-                });
+                let mut line = task_line(name, Some(task), snapshot);
+                if is_complete(task) {
+                    (line.text, line.state) = (task.status.state.clone(), Some(STATES.len() - 1));
+                }
+                self.task_lines.push(line);
             }
         }
         (completed >= desired).then(|| {

@@ -10,10 +10,10 @@ use self::task_errors::{TaskErrors, describe};
 use crate::base::escape;
 use crate::cli::client::query::{ellipsis, short_id};
 use crate::cli::output::age::parse_micros;
-use crate::cli::output::cause;
+use crate::cli::output::{cause, task_pull};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
+use crate::model::engine::task::{PullStatus, Task};
 
 /// Per-task lines are shown only for services with at most this many tasks.
 const TASK_LINES_MAX: u64 = 20;
@@ -61,6 +61,18 @@ pub(crate) enum WaitOutcome {
     Failed(String),
 }
 
+/// The progress line of one task.
+#[derive(Clone, Debug, Default)]
+struct TaskLine {
+    name: String,
+    /// The task's state or error.
+    text: String,
+    /// The index of the state in [`STATES`]; `None` if the text is an error or blank.
+    state: Option<usize>,
+    /// Replaces the text on a terminal.
+    pull: Option<PullStatus>,
+}
+
 /// Tracks a service's progress across polls.
 #[derive(Clone, Debug, Default)]
 pub struct Watch {
@@ -75,7 +87,9 @@ pub struct Watch {
     /// Whether the job has completed.
     complete: bool,
     verify_line: Option<String>,
-    task_lines: Vec<(String, String, Option<usize>)>,
+    task_lines: Vec<TaskLine>,
+    /// The sum of the image pulls that tasks wait for.
+    pull: Option<PullStatus>,
     is_rolling_back: bool,
     name: String,
     task_errors: TaskErrors,
@@ -95,6 +109,7 @@ impl Watch {
     /// Processes one poll result. `now` is in milliseconds.
     pub(crate) fn step(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
         self.errors = self.task_errors.take_due(now, snapshot);
+        self.pull = task_pull::combined(&snapshot.tasks);
         let mode = &snapshot.service.spec.mode;
         if mode.replicated_job.is_some() || mode.global_job.is_some() {
             return self.step_job(snapshot);
@@ -187,7 +202,7 @@ impl Watch {
     pub(crate) fn take_messages(&mut self, quiet: bool) -> Vec<String> {
         let mut messages = std::mem::take(&mut self.errors);
         let shows_errors =
-            self.task_lines.iter().any(|(_, text, state)| state.is_none() && text != " ");
+            self.task_lines.iter().any(|line| line.state.is_none() && line.text != " ");
         messages.retain(|error| (quiet || !shows_errors) && !self.outcome_messages.contains(error));
         messages.append(&mut self.outcome_messages);
         messages
@@ -241,7 +256,14 @@ impl Watch {
         lines.extend(self.rollback.clone());
         lines.push(self.overall_line.clone());
         lines.extend(self.active_line.clone());
-        for (name, text, state) in &self.task_lines {
+        if let Some(pull) = self.pull.as_ref().filter(|_| !terminal || self.task_lines.is_empty()) {
+            lines.push(format!("image: {}", task_pull::format(pull, terminal)));
+        }
+        for TaskLine { name, text, state, pull } in &self.task_lines {
+            if let Some(pull) = pull.as_ref().filter(|_| terminal) {
+                lines.push(format!("{name}: {}", task_pull::format(pull, true)));
+                continue;
+            }
             match state {
                 None if terminal || !text.is_empty() => lines.push(format!("{name}: {text}")),
                 Some(state) if terminal && columns >= BAR_COLUMNS => {
@@ -309,12 +331,11 @@ fn state_rank(task: &Task) -> Option<usize> {
 }
 
 /// Renders a task's line. A task that is not running yet shows its predecessor's error.
-fn task_line(
-    name: String,
-    task: Option<&Task>,
-    snapshot: &ServiceSnapshot,
-) -> (String, String, Option<usize>) {
-    let Some(task) = task else { return (name, " ".to_owned(), None) };
+fn task_line(name: String, task: Option<&Task>, snapshot: &ServiceSnapshot) -> TaskLine {
+    let Some(task) = task else {
+        return TaskLine { name, text: " ".to_owned(), ..TaskLine::default() };
+    };
+    let pull = task.status.pull.clone();
     let running = task.status.state == "running";
     let error = if running { task.status.err.as_str() } else { latest_error(task, snapshot) };
     if !error.is_empty() {
@@ -322,9 +343,9 @@ fn task_line(
         if text.chars().count() > ERROR_CHARS_MAX {
             text = text.chars().take(ERROR_CHARS_MAX - 3).collect::<String>() + "...";
         }
-        return (name, text, None);
+        return TaskLine { name, text, state: None, pull };
     }
-    (name, task.status.state.clone(), state_rank(task))
+    TaskLine { name, text: task.status.state.clone(), state: state_rank(task), pull }
 }
 
 fn latest_error<'a>(task: &'a Task, snapshot: &'a ServiceSnapshot) -> &'a str {

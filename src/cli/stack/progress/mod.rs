@@ -8,10 +8,10 @@ use crate::cli::CliError;
 use crate::cli::client::Client;
 use crate::cli::client::query::Filters;
 use crate::cli::output::age::parse_micros;
-use crate::cli::output::cause;
+use crate::cli::output::{cause, task_pull};
 use crate::compose::stack::Condition;
 use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
+use crate::model::engine::task::{PullStatus, Task};
 
 /// A service fails if one of its slots needs more tasks than this during a deploy.
 const ATTEMPTS_MAX: usize = 3;
@@ -126,6 +126,8 @@ pub(super) struct Progress {
     pub failure: Option<String>,
     /// The text of the service's progress line.
     pub summary: String,
+    /// The sum of the image pulls that its tasks wait for.
+    pub pull: Option<PullStatus>,
 }
 
 impl Progress {
@@ -173,6 +175,7 @@ impl Progress {
             (false, 0) => format!("{running}/{desired} running"),
             (false, _) => format!("{running}/{desired} running, {done} exited"),
         };
+        self.pull = task_pull::combined(latest.iter().copied());
         let waiting = slots.values().find(|it| it.last().is_some_and(|it| !is_settled(it)));
         if let Some(tasks) = waiting.filter(|_| !self.ready) {
             let failed = tasks.iter().rfind(|task| !task.status.err.is_empty());

@@ -376,7 +376,9 @@ impl ActionRunner {
                 let auth =
                     auth.map_err(|err| StepError::host(format!("unreadable credentials: {err}")))?;
                 let has_credentials = auth.is_some();
-                let image = self.images.pull_for_task(&image_ref, auth, cancelled);
+                let tracker = self.images.track_pull(name);
+                let progress = &mut |event| tracker.record(event);
+                let image = self.images.pull_for_task(&image_ref, auth, cancelled, progress);
                 let image = image
                     .map_err(|error| StepError::pulling(error, &image_ref, has_credentials))?;
                 Ok(Arc::new(self.images.lease(image.id)?))
