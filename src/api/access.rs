@@ -76,6 +76,7 @@ const fn required(route: &Route<'_>) -> Access {
 
         Route::ArchiveGet(_)
         | Route::ArchivePut(_)
+        | Route::VolumeTransfer
         | Route::ContainerStart(_)
         | Route::ContainerStop(_)
         | Route::ContainerRestart(_)

@@ -28,6 +28,7 @@ pub mod router;
 pub mod server;
 mod socket;
 pub mod version;
+pub mod volume_transfer;
 
 use std::io;
 use std::path::PathBuf;

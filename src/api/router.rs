@@ -163,6 +163,8 @@ pub(crate) enum Route<'a> {
     ClusterVolumes,
     /// `/skep/volumes/{name}/release`, which Docker does not have
     VolumeRelease(&'a str),
+    /// `POST /skep/volume-transfer`, which managers use to move a volume
+    VolumeTransfer,
     /// A Docker endpoint that skep does not implement.
     Unimplemented,
     /// An unknown path.
@@ -266,6 +268,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("swarm", "finalize-upgrade") => Route::SwarmFinalizeUpgrade,
         ("swarm", "unlock") => Route::SwarmUnlock,
         ("skep", "shutdown") => Route::Shutdown,
+        ("skep", "volume-transfer") => Route::VolumeTransfer,
         ("skep", "services/check") => Route::ServiceCheck,
         ("services", "create") => Route::ServiceCreate,
         ("images", "create") => Route::ImagePull,

@@ -23,3 +23,4 @@ pub(crate) use extract::{ExtractOptions, Owner, Rename, extract};
 pub(crate) use pack::Packer;
 pub(crate) use reader::{Entry, Kind, TarStream};
 pub(crate) use tree::{Symlinks, Tree, is_portable_xattr};
+pub(crate) use tree::{descriptor_path, open_child_on_same_mount};

@@ -63,7 +63,7 @@ pub(super) fn open_child(directory: &File, name: &[u8]) -> io::Result<File> {
 }
 
 /// Like [`open_child`], but fails with `CrossesDevices` if the name is a mount point.
-pub(super) fn open_child_on_same_mount(directory: &File, name: &[u8]) -> io::Result<File> {
+pub(crate) fn open_child_on_same_mount(directory: &File, name: &[u8]) -> io::Result<File> {
     open_path(directory, name, ResolveFlag::RESOLVE_NO_XDEV)
 }
 
@@ -80,7 +80,7 @@ fn open_path(directory: &File, path: &[u8], resolve: ResolveFlag) -> io::Result<
 }
 
 /// A path that leads to exactly this file, for system calls that reject `O_PATH` descriptors.
-pub(super) fn descriptor_path(file: &impl AsFd) -> PathBuf {
+pub(crate) fn descriptor_path(file: &impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 

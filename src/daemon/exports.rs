@@ -11,6 +11,7 @@ pub(crate) use crate::host::runtime::container_fs::{ContainerFs, ReadOnly};
 pub(crate) use crate::host::runtime::signals::parse as parse_signal;
 pub use crate::host::runtime::volume::Volume;
 pub use crate::host::runtime::{Runtime, RuntimeError};
+pub(crate) use crate::host::transfer;
 pub(crate) use crate::host::usage::node::usage as node_usage;
 pub(crate) use crate::host::usage::{ContainerReader, process::Process};
 pub(crate) use crate::logic::manager::preview;

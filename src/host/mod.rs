@@ -12,4 +12,5 @@ pub mod peers;
 pub mod pki;
 pub mod runtime;
 pub mod secrets;
+pub(crate) mod transfer;
 pub mod usage;

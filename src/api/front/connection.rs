@@ -17,7 +17,7 @@ use smol::io::AsyncWriteExt;
 use super::body::BodyDecoder;
 use super::head::{self, Framing, RequestHead, ResponseHead};
 use super::upstream::{self, Destination};
-use super::{Shared, duplex};
+use super::{Shared, duplex, transfer};
 use crate::api::access::Access;
 use crate::api::errors::ApiError;
 use crate::api::router::Route;
@@ -178,6 +178,9 @@ async fn handle_request(
     if let (Destination::Local, Some(exec)) = (&destination, duplex::exec_start_id(head)) {
         access.check(&head.method, path, &Route::Exec(exec))?;
         return duplex::serve_exec(stream, buffer, head, exec, shared).await;
+    }
+    if matches!(destination, Destination::Local) && transfer::is_transfer(head) {
+        return transfer::serve(stream, access, shared).await;
     }
     if head.upgrade && needs_duplex(path) {
         return Err(handlers::unimplemented(&head.method, path).into());

@@ -16,6 +16,7 @@ mod chunk;
 mod connection;
 mod duplex;
 mod head;
+mod transfer;
 mod upstream;
 
 use std::cell::{Cell, RefCell};

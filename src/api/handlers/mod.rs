@@ -119,6 +119,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::VolumesPrune => volume::prune(engine, request),
         Route::ClusterVolumes => cluster_volume::list(engine, request),
         Route::VolumeRelease(name) => cluster_volume::release(engine, name),
+        Route::VolumeTransfer => Err(ApiError::invalid("this route needs a connection upgrade")),
         Route::NotFound => Err(ApiError::page_not_found()),
         _ => Err(unimplemented(&request.method, &path)),
     }

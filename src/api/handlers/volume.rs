@@ -70,7 +70,8 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
     Ok(Reply::json_with(201, &volume(created)))
 }
 
-/// `DELETE /volumes/{name}`. With `force`, a missing volume is not an error.
+/// `DELETE /volumes/{name}`. With `force`, a missing volume is not an error, and a staging copy that
+/// a move has left behind is removed.
 pub(super) fn remove(
     engine: &dyn Engine,
     name: &str,
@@ -78,7 +79,11 @@ pub(super) fn remove(
 ) -> Result<Reply, ApiError> {
     match find_volume(engine, name) {
         Ok(_) => _ = destroy(engine, name)?,
-        Err(_) if request.query.flag("force") => {}
+        Err(_) if request.query.flag("force") => {
+            if let Ok(runtime) = engine.runtime() {
+                runtime.volumes().remove_staging_copy(name)?;
+            }
+        }
         Err(error) => return Err(error),
     }
     Ok(Reply::empty(204))

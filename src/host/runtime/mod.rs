@@ -59,6 +59,7 @@ mod shim_client;
 pub mod signals;
 mod user;
 pub mod volume;
+mod volume_transfer;
 mod watch;
 
 pub(crate) use self::prepare::check_task_spec;

@@ -56,7 +56,9 @@ impl Runtime {
             ignore_not_found(std::fs::remove_file(&stale)).context("remove", &stale)?;
         }
         hit(Point::ContainerFolders);
-        volume::write_list(&paths.volumes(), &volume_names(inputs, task))?;
+        let volumes = volume_names(inputs, task);
+        volume::write_list(&paths.volumes(), &volumes)?;
+        self.volumes.check_transfers(task, &volumes)?;
         let api = self.api_mounts(&paths);
         let (mut mounts, copy_ups) =
             mounts::user_mounts(inputs, task, &self.volumes, &api, self.has_recursive_read_only)?;

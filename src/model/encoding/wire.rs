@@ -56,6 +56,8 @@ impl Kind {
     pub(crate) const VOLUME: Self = Self(69);
     /// The driver options of one volume.
     pub(crate) const VOLUME_OPTIONS: Self = Self(82);
+    /// The latest move of one volume from or to this node.
+    pub(crate) const VOLUME_TRANSFER: Self = Self(97);
     /// Names of the volumes that a task uses.
     pub(crate) const TASK_VOLUMES: Self = Self(74);
     /// The worker's fence and address book.

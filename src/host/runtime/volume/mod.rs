@@ -2,7 +2,7 @@
 //! options is a mount instead; see `options` and `mounter`.
 //!
 //! A volume is created by an atomic rename. One lock serializes creation and removal. `fill`
-//! populates a volume from an image.
+//! populates a volume from an image, and `transfer` moves it between nodes.
 //!
 //! Removal renames the volume to `.-NUMBER` before deleting its content. At startup the daemon
 //! deletes such leftovers, and partially created `.NAME` directories.
@@ -13,10 +13,11 @@ mod index;
 mod mounter;
 mod options;
 pub(super) mod size;
+mod transfer;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::index::Index;
 pub(super) use self::mounter::Mounter;
 pub(crate) use self::options::has_options;
+pub(super) use self::transfer::Tasks;
+use self::transfer::{TRANSFERS_DIR, Transfers};
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::mounts::normalize_target;
 use super::overlay::create_dir;
@@ -64,6 +67,7 @@ pub struct Volumes {
     trash_counter: AtomicU64,
     index: Index,
     mounter: Mounter,
+    transfers: Arc<Transfers>,
 }
 
 /// One volume.
@@ -142,6 +146,7 @@ impl Volumes {
     pub(super) fn open(root: PathBuf, mounter: Mounter) -> Result<Self, RuntimeError> {
         create_dir(&root, 0o711)?;
         let volumes = Self {
+            transfers: Arc::new(Transfers::open(root.join(TRANSFERS_DIR))),
             root,
             lock: Mutex::new(()),
             trash_counter: AtomicU64::new(0),
@@ -149,6 +154,7 @@ impl Volumes {
             mounter,
         };
         volumes.clear_leftovers()?;
+        volumes.recover_transfers();
         volumes.index.load(
             volumes.list()?.into_iter().map(|volume| (volume.name, is_node_local(&volume.options))),
         );

@@ -1,0 +1,101 @@
+//! Relays a pass between the source and the target, with one thread for each direction.
+
+use std::io::{BufWriter, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+use super::link::{Failure, close};
+use crate::base::id::NodeId;
+use crate::daemon::exports::transfer::{FrameReader, Message, PassError, write_frame};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// A node and the connection to it.
+type Link<'a> = (NodeId, &'a UnixStream);
+
+#[derive(Default)]
+struct Progress {
+    done: AtomicU64,
+    total: AtomicU64,
+}
+
+/// Relays until both nodes report success, one fails, or `report` returns false.
+pub(super) fn run(
+    source: Link<'_>,
+    target: Link<'_>,
+    report: &mut dyn FnMut(u64, u64) -> bool,
+) -> Result<(), Failure> {
+    let progress = &Progress::default();
+    let (results_tx, results) = sync_channel(2);
+    let mut wait = || {
+        let mut running = 2;
+        while running > 0 {
+            match results.recv_timeout(PROGRESS_INTERVAL) {
+                Ok(Ok(())) => running -= 1,
+                Ok(Err(failure)) => return Err(failure),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return Err(Failure::Cancelled),
+            }
+            let total = progress.total.load(Ordering::Relaxed);
+            let done = if running == 0 { total } else { progress.done.load(Ordering::Relaxed) };
+            // The volume may have grown since it was measured.
+            if !report(done, total.max(done)) && running > 0 {
+                return Err(Failure::Cancelled);
+            }
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let started =
+            [(source, target), (target, source)].into_iter().try_for_each(|(from, to)| {
+                let results_tx = results_tx.clone();
+                let work = move || results_tx.send(forward(from, to.1, progress)).is_ok();
+                let thread = std::thread::Builder::new().name("transfer".to_owned());
+                let spawned = thread.spawn_scoped(scope, work).map(drop);
+                spawned.map_err(|error| Failure::Node(from.0, PassError::Connection(error)))
+            });
+        let result = started.and_then(|()| wait());
+        close(source.1);
+        close(target.1);
+        result
+    })
+}
+
+/// Forwards a node's messages up to its last one. A failed write is not reported here: the thread
+/// that reads from that node learns the reason.
+fn forward(
+    (node, mut from): Link<'_>,
+    to: &UnixStream,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let mut reader = FrameReader::new(&mut from);
+    let mut output = BufWriter::with_capacity(BUFFER_BYTES, to);
+    loop {
+        let message = match reader.read() {
+            last @ (Ok(Message::Busy(_) | Message::Failed(_) | Message::Request(_)) | Err(_)) => {
+                // Flushing could block on a node that is waiting for its disk.
+                drop(output.into_parts());
+                return Err(Failure::from_response(node, last));
+            }
+            Ok(message) => message,
+        };
+        match &message {
+            Message::Offer(it) => progress.total.store(it.usage.content_bytes, Ordering::Relaxed),
+            Message::Progress(done) => progress.done.store(*done, Ordering::Relaxed),
+            _ => {}
+        }
+        let is_done = message == Message::Done;
+        let written = write_frame(&mut output, &message, reader.data())
+            .and_then(|()| if is_done || reader.is_drained() { output.flush() } else { Ok(()) });
+        if let Err(error) = written {
+            log::trace!("cannot relay a message of node {node}: {error}");
+        }
+        if is_done {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! A node's part in moving a volume. `source` sends and removes it, and `target` stages and
+//! publishes it. A manager decides when; see `api::volume_transfer`.
+//!
+//! ```text
+//! volumes/_transfers/NAME/state      the ID and phase of the volume's latest move
+//!                         volume/    the staging copy, which one rename turns into volumes/NAME
+//!                         links/     scratch space of a pass
+//! ```
+//!
+//! `_transfers` is not a valid volume name, so no listing shows it.
+//!
+//! **Fencing.** Once the final pass starts, the source refuses the tasks that it knew at that time,
+//! because a power cut could restore a stale record of them. Only the leader can assign another
+//! task, and it does so only if the move has failed. Such a task may start, so a lost abort request
+//! cannot block the volume, and the source then refuses to remove the volume. The target delays
+//! every task while it holds a verified copy that is not yet published.
+
+mod source;
+mod state;
+mod target;
+#[cfg(test)]
+mod tests;
+
+use std::os::unix::net::UnixStream;
+
+pub(super) use self::state::Transfers;
+use self::state::{Phase, State};
+use super::{Volumes, check_name};
+use crate::base::id::{ClusterId, TaskId};
+use crate::host::runtime::error::RuntimeError;
+use crate::host::transfer::{Channel, Message, Operation, PassError, Request};
+
+/// The directory in `volumes` with the states and staging copies.
+pub(super) const TRANSFERS_DIR: &str = "_transfers";
+
+/// What a transfer needs to know about this node's tasks.
+pub(in crate::host::runtime) trait Tasks {
+    fn all(&self) -> Result<Vec<TaskId>, RuntimeError>;
+
+    /// A task whose container has the volume mounted and has not exited.
+    fn running_with(&self, volume: &str) -> Result<Option<TaskId>, RuntimeError>;
+}
+
+impl From<RuntimeError> for PassError {
+    fn from(error: RuntimeError) -> Self {
+        Self::Failed(error.full_text())
+    }
+}
+
+/// One request of a manager.
+struct Session<'a> {
+    volumes: &'a Volumes,
+    tasks: &'a dyn Tasks,
+    cluster: ClusterId,
+    id: u64,
+    name: &'a str,
+}
+
+impl Volumes {
+    /// Serves one request of a manager. Returns the request if it succeeded.
+    pub(in crate::host::runtime) fn serve_transfer(
+        &self,
+        socket: &UnixStream,
+        cluster: ClusterId,
+        tasks: &dyn Tasks,
+    ) -> Option<Request> {
+        let (mut input, mut output) = (socket, socket);
+        let mut channel = Channel::new(&mut input, &mut output);
+        let result = channel.receive().and_then(|message| {
+            let Message::Request(request) = message else {
+                return Err(PassError::protocol("no request"));
+            };
+            check_name(&request.volume)?;
+            let turn = self.transfers.take_turn(cluster, &request, socket)?;
+            Session { volumes: self, tasks, cluster, id: request.id, name: &request.volume }
+                .run(request.operation, &mut channel)?;
+            drop(turn);
+            Ok(request)
+        });
+        let response = match &result {
+            Ok(_) => Message::Done,
+            Err(PassError::Failed(reason)) => Message::Failed(reason.clone()),
+            Err(error) => Message::Busy(error.to_string()),
+        };
+        if let Err(error) = channel.send(&response).and_then(|()| channel.flush()) {
+            log::debug!("cannot respond to a volume transfer request: {error}");
+        }
+        result.inspect_err(|error| log::info!("a volume transfer request failed: {error}")).ok()
+    }
+
+    /// Fails if a move forbids that `task` uses one of these volumes now.
+    pub(in crate::host::runtime) fn check_transfers(
+        &self,
+        task: TaskId,
+        names: &[String],
+    ) -> Result<(), RuntimeError> {
+        for name in names {
+            let mut table = self.transfers.lock();
+            let Some(state) = table.states.get(name) else { continue };
+            match &state.phase {
+                Phase::Frozen { fenced, .. } | Phase::Removed { fenced }
+                    if fenced.contains(&task) =>
+                {
+                    return Err(RuntimeError::Volume(format!(
+                        "volume {name} was handed over to another node after this task was created"
+                    )));
+                }
+                Phase::Frozen { .. } if table.requests.contains_key(name) => {
+                    let reason = format!("volume {name} is being moved to another node");
+                    return Err(RuntimeError::Unavailable(reason));
+                }
+                Phase::Frozen { .. } => {
+                    let state = state.with(Phase::Sending);
+                    self.transfers.force(&mut table, name, state);
+                }
+                Phase::Verified { .. } => {
+                    return Err(RuntimeError::Unavailable(format!(
+                        "volume {name} is being moved to this node; if that move was cancelled, \
+                         run 'skep volume rm --force {name}' on this node"
+                    )));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Session<'_> {
+    fn run(&self, operation: Operation, channel: &mut Channel<'_>) -> Result<(), PassError> {
+        match operation {
+            Operation::Send { is_final } => self.send(is_final, channel),
+            Operation::Receive { is_final } => self.receive(is_final, channel),
+            Operation::Publish => self.publish(),
+            Operation::RemoveSource => self.remove_source(),
+            Operation::Abort => self.abort(),
+        }
+    }
+
+    /// Lifts the fence on the source, and removes the staging copy on the target.
+    fn abort(&self) -> Result<(), PassError> {
+        if matches!(self.phase(), Some(Phase::Published | Phase::Removed { .. })) {
+            return Err(refusal("the move is already complete"));
+        }
+        let table = self.volumes.transfers.lock();
+        Ok(self.volumes.discard_staging(table, self.name, self.state(Phase::Aborted))?)
+    }
+
+    /// The phase of this move; `None` if the node has not seen it.
+    fn phase(&self) -> Option<Phase> {
+        self.phase_in(&self.volumes.transfers.lock())
+    }
+
+    fn phase_in(&self, table: &state::Table) -> Option<Phase> {
+        let state = table.states.get(self.name)?;
+        ((state.cluster, state.id) == (self.cluster, self.id)).then(|| state.phase.clone())
+    }
+
+    fn state(&self, phase: Phase) -> State {
+        State::new(self.cluster, self.id, phase)
+    }
+
+    fn check_unused(&self) -> Result<(), PassError> {
+        match self.tasks.running_with(self.name)? {
+            Some(task) => Err(refusal(&format!("the container of task {task} uses the volume"))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn refusal(reason: &str) -> PassError {
+    PassError::Failed(reason.to_owned())
+}

@@ -1,0 +1,97 @@
+//! The requests to the node that a volume leaves.
+
+use std::fs::File;
+use std::io;
+
+use super::state::{Phase, sync_dir};
+use super::{Session, refusal};
+use crate::archive::open_child_on_same_mount;
+use crate::host::runtime::volume::{DATA_DIR, fill, has_options, remove_tree};
+use crate::host::transfer::{self, Channel, Message, Offer, PassError, Usage};
+
+impl Session<'_> {
+    pub(super) fn send(&self, is_final: bool, channel: &mut Channel<'_>) -> Result<(), PassError> {
+        let volume_dir = self.volumes.root.join(self.name);
+        let volume = self.volumes.get(self.name).ok_or_else(|| refusal("no such volume"))?;
+        if has_options(&volume_dir) {
+            return Err(refusal(
+                "the volume has driver options, so its data is on a device or server that skep \
+                 does not manage",
+            ));
+        }
+        let root = self.open_data()?;
+        fill::resume(&volume_dir)?;
+        let freeze_token = self.begin_pass(is_final)?;
+        let usage = Usage::measure(&root)?;
+        let offer =
+            Offer { labels: volume.labels, created_us: volume.created.0, usage, freeze_token };
+        channel.send(&Message::Offer(offer))?;
+        let mut response = channel.receive()?;
+        if response == Message::Accept {
+            transfer::send(&root, channel)?;
+            // No task may start before the target has verified its copy.
+            response = channel.receive()?;
+        }
+        match response {
+            Message::Done => Ok(()),
+            _ => Err(PassError::protocol("an unexpected response")),
+        }
+    }
+
+    /// Refuses a volume on a disk of its own, since removing it would empty that disk.
+    fn open_data(&self) -> Result<File, PassError> {
+        let opened = File::open(&self.volumes.root)
+            .and_then(|root| open_child_on_same_mount(&root, self.name.as_bytes()))
+            .and_then(|volume| open_child_on_same_mount(&volume, DATA_DIR.as_bytes()));
+        opened.map_err(|error| match error.kind() {
+            io::ErrorKind::CrossesDevices | io::ErrorKind::NotADirectory => refusal(
+                "the volume's directory is a mount point or a symbolic link; use 'skep volume \
+                 export' and 'skep volume import' instead",
+            ),
+            _ => refusal(&format!("cannot open the volume: {error}")),
+        })
+    }
+
+    /// Records the pass, and freezes the volume for the final one. Returns the freeze token.
+    fn begin_pass(&self, is_final: bool) -> Result<Option<u64>, PassError> {
+        // A starting task needs this lock too, so either it sees the fence or this sees the task.
+        let mut table = self.volumes.transfers.lock();
+        let (phase, token) = match self.phase_in(&table) {
+            Some(Phase::Frozen { token, .. }) => return Ok(Some(token)),
+            None | Some(Phase::Sending) if is_final => {
+                self.check_unused()?;
+                let token = getrandom::u64()
+                    .map_err(|error| refusal(&format!("cannot generate a token: {error}")))?;
+                (Phase::Frozen { token, fenced: self.tasks.all()? }, Some(token))
+            }
+            None | Some(Phase::Sending) => (Phase::Sending, None),
+            Some(_) => return Err(refusal("this move has already ended")),
+        };
+        self.volumes.transfers.force(&mut table, self.name, self.state(phase));
+        Ok(token)
+    }
+
+    pub(super) fn remove_source(&self) -> Result<(), PassError> {
+        let volumes = self.volumes;
+        let exists = volumes.get(self.name).is_some();
+        let fenced = match self.phase() {
+            Some(Phase::Frozen { fenced, .. }) => fenced,
+            // A volume of this name would be a new one.
+            Some(Phase::Removed { .. }) => return Ok(()),
+            _ if !exists => return Ok(()),
+            _ => {
+                return Err(refusal(
+                    "the volume was kept, because it may have changed after it was copied; check \
+                     it, and remove it with 'skep volume rm' on that node",
+                ));
+            }
+        };
+        let trash = exists.then(|| volumes.detach(self.name, volumes.guard())).transpose()?;
+        sync_dir(&volumes.root)?;
+        let removed = self.state(Phase::Removed { fenced });
+        // Deleting first makes room for the state on a full disk.
+        let deleted = trash.map_or(Ok(()), |trash| remove_tree(&trash));
+        volumes.transfers.force(&mut volumes.transfers.lock(), self.name, removed);
+        Ok(deleted?)
+    }
+}

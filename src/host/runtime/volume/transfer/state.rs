@@ -1,0 +1,223 @@
+//! The persistent state of each volume's latest transfer on this node, and the requests in progress.
+
+use std::collections::BTreeMap;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::error_chain;
+use crate::base::id::{ClusterId, TaskId};
+use crate::host::disk::state_file;
+use crate::host::disk::{Disk as _, HostDisk};
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::volume::{failed, to_wall};
+use crate::host::transfer::{PassError, Request};
+use crate::model::encoding::wire::Kind;
+
+const STATE_FILE: &str = "state";
+const STATE_VERSION: u16 = 1;
+
+/// How long a request waits for the one that it replaces.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A transfer without requests for this long is abandoned. Its ID no longer excludes lower ones,
+/// which a cluster uses again after it is restored from a backup.
+pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3_600);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct State {
+    pub(super) cluster: ClusterId,
+    pub(super) id: u64,
+    pub(super) phase: Phase,
+    /// When the phase was last set.
+    updated_us: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Phase {
+    /// On the source: containers may use the volume.
+    Sending,
+    /// On the source: the final pass has started, and no container has used the volume since.
+    /// `fenced` has the tasks that the node knew at that time.
+    Frozen {
+        token: u64,
+        fenced: Vec<TaskId>,
+    },
+    /// On the source: the volume is removed.
+    Removed {
+        fenced: Vec<TaskId>,
+    },
+    /// On the target: the staging copy is incomplete.
+    Receiving,
+    /// On the target: the staging copy equals the source that was frozen with this token.
+    Verified {
+        token: u64,
+    },
+    /// On the target: the staging copy has become the volume.
+    Published,
+    Aborted,
+}
+
+impl State {
+    pub(super) fn new(cluster: ClusterId, id: u64, phase: Phase) -> Self {
+        Self { cluster, id, phase, updated_us: to_wall(SystemTime::now()).0 }
+    }
+
+    pub(super) fn with(&self, phase: Phase) -> Self {
+        Self::new(self.cluster, self.id, phase)
+    }
+
+    pub(super) fn is_abandoned(&self) -> bool {
+        let age = to_wall(SystemTime::now()).0.saturating_sub(self.updated_us);
+        Duration::from_micros(age) >= ABANDONED_AFTER
+    }
+
+    #[cfg(test)]
+    pub(super) fn backdated(self) -> Self {
+        Self { updated_us: 0, ..self }
+    }
+}
+
+/// The transfers of one data root.
+#[derive(Debug)]
+pub(in crate::host::runtime::volume) struct Transfers {
+    root: PathBuf,
+    table: Mutex<Table>,
+    request_ended: Condvar,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Table {
+    pub(super) states: BTreeMap<String, State>,
+    /// The work in progress by volume, with its connection if it is a manager's request.
+    pub(super) requests: BTreeMap<String, Option<UnixStream>>,
+    pub(super) has_expiry_thread: bool,
+}
+
+/// The exclusive right to work on a volume's transfer.
+pub(super) struct Turn<'a> {
+    transfers: &'a Transfers,
+    volume: &'a str,
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.transfers.lock().requests.remove(self.volume);
+        self.transfers.request_ended.notify_all();
+    }
+}
+
+impl Transfers {
+    /// Loads the states below `root`, which need not exist.
+    pub(in crate::host::runtime::volume) fn open(root: PathBuf) -> Self {
+        let mut table = Table::default();
+        for entry in std::fs::read_dir(&root).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = entry.path().join(STATE_FILE);
+            match state_file::read(&path, Kind::VOLUME_TRANSFER, STATE_VERSION) {
+                Ok(state) => table.states.extend(state.map(|state| (name, state))),
+                Err(err) => log::error!("ignoring a volume move: {}", error_chain::format(&err)),
+            }
+        }
+        Self { root, table: Mutex::new(table), request_ended: Condvar::new() }
+    }
+
+    pub(super) fn directory(&self, volume: &str) -> PathBuf {
+        self.root.join(volume)
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Refuses a request of an older move. Otherwise ends the volume's request in progress, whose
+    /// manager may be gone, and waits for it.
+    pub(super) fn take_turn<'a>(
+        &'a self,
+        cluster: ClusterId,
+        request: &'a Request,
+        socket: &UnixStream,
+    ) -> Result<Turn<'a>, PassError> {
+        let volume = request.volume.as_str();
+        let check_id = |table: &Table| match table.states.get(volume) {
+            Some(it) if it.cluster == cluster && it.id > request.id && !it.is_abandoned() => {
+                Err(PassError::Failed("a later move of this volume has started".to_owned()))
+            }
+            _ => Ok(()),
+        };
+        let table = self.lock();
+        check_id(&table)?;
+        if let Some(Some(previous)) = table.requests.get(volume)
+            && let Err(error) = previous.shutdown(Shutdown::Both)
+        {
+            log::debug!("cannot end the previous request for volume {volume}: {error}");
+        }
+        let is_taken = |table: &mut Table| table.requests.contains_key(volume);
+        let waited = self.request_ended.wait_timeout_while(table, TAKEOVER_TIMEOUT, is_taken);
+        let (mut table, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+        if wait.timed_out() {
+            return Err(PassError::Busy("an earlier request is still using the disk".to_owned()));
+        }
+        check_id(&table)?;
+        let socket = socket.try_clone().map_err(PassError::Connection)?;
+        table.requests.insert(volume.to_owned(), Some(socket));
+        Ok(Turn { transfers: self, volume })
+    }
+
+    /// Takes the turn unless a request is in progress.
+    pub(super) fn take_idle_turn<'a>(
+        &'a self,
+        mut table: MutexGuard<'_, Table>,
+        volume: &'a str,
+    ) -> Option<Turn<'a>> {
+        if table.requests.contains_key(volume) {
+            return None;
+        }
+        table.requests.insert(volume.to_owned(), None);
+        Some(Turn { transfers: self, volume })
+    }
+
+    /// Persists a state, and then makes it current.
+    pub(super) fn set(
+        &self,
+        table: &mut Table,
+        volume: &str,
+        state: State,
+    ) -> Result<(), RuntimeError> {
+        let directory = self.directory(volume);
+        if !directory.exists() {
+            create_dir(&self.root, 0o700)?;
+            create_dir(&directory, 0o700)?;
+            for parent in directory.ancestors().skip(1).take(2) {
+                sync_dir(parent)?;
+            }
+        }
+        let path = directory.join(STATE_FILE);
+        state_file::write(&path, Kind::VOLUME_TRANSFER, STATE_VERSION, &state)
+            .map_err(|err| failed(&path, err))?;
+        table.states.insert(volume.to_owned(), state);
+        Ok(())
+    }
+
+    /// Like [`set`](Self::set), but keeps the state only in memory if the disk is full or fails. A
+    /// volume must be able to leave such a disk, and a move to it must be able to end.
+    pub(super) fn force(&self, table: &mut Table, volume: &str, state: State) {
+        if let Err(err) = self.set(table, volume, state.clone()) {
+            log::warn!("cannot persist the move of volume {volume}: {}", err.full_text());
+            // Without a state, a restarted daemon refuses to publish or remove the volume.
+            if let Err(err) = state_file::remove(&self.directory(volume).join(STATE_FILE)) {
+                log::warn!("cannot remove the outdated state: {}", error_chain::format(&err));
+            }
+            table.states.insert(volume.to_owned(), state);
+        }
+    }
+}
+
+pub(super) fn sync_dir(path: &Path) -> Result<(), RuntimeError> {
+    HostDisk.sync_dir(path).context("sync", path)
+}

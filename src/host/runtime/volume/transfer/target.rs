@@ -1,0 +1,215 @@
+//! The requests to the node that a volume moves to, and the life cycle of its staging copy.
+//!
+//! An abandoned incomplete copy is deleted. A verified copy is deleted only on request, because the
+//! cluster may have committed the move.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::{Arc, MutexGuard, Weak};
+use std::time::Duration;
+
+use super::state::{Phase, State, Table, Transfers, sync_dir};
+use super::{Session, refusal};
+use crate::host::images::Limits;
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::volume::{
+    DATA_DIR, VolumeMetadata, Volumes, has_options, is_empty, remove_tree,
+};
+use crate::host::transfer::{self, Channel, Message, PassError, Space};
+
+const STAGING_DIR: &str = "volume";
+const SCRATCH_DIR: &str = "links";
+
+/// How often abandoned copies are looked for, while an incomplete copy exists.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3_600);
+
+impl Session<'_> {
+    pub(super) fn receive(
+        &self,
+        is_final: bool,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let Message::Offer(offer) = channel.receive()? else {
+            return Err(PassError::protocol("no offer"));
+        };
+        match self.phase() {
+            // A repeated pass must not invalidate a copy whose move may be committed.
+            Some(Phase::Verified { token }) if offer.freeze_token == Some(token) => return Ok(()),
+            Some(Phase::Published) => return Ok(()),
+            None | Some(Phase::Receiving | Phase::Verified { .. }) => {}
+            Some(_) => return Err(refusal("this move has already ended")),
+        }
+        let transfers = &self.volumes.transfers;
+        self.check_name_is_free()?;
+        transfers.set(&mut transfers.lock(), self.name, self.state(Phase::Receiving))?;
+
+        let staging = transfers.staging(self.name);
+        let data = staging.join(DATA_DIR);
+        if !data.exists() {
+            create_dir(&staging, 0o701)?;
+            create_dir(&data, 0o700)?;
+        }
+        Transfers::watch_for_expiry(transfers);
+        let root = File::open(&data).context("open", &data)?;
+        let reserve = Limits::default().disk_reserve_bytes;
+        let space = Space::check(&root, offer.usage.disk_bytes, reserve)?;
+        VolumeMetadata { labels: offer.labels, created_us: offer.created_us }.write(&staging)?;
+        channel.send(&Message::Accept)?;
+        let scratch = transfers.directory(self.name).join(SCRATCH_DIR);
+        transfer::receive(&root, &scratch, space, is_final, channel)?;
+        if !is_final {
+            return Ok(());
+        }
+        let token = offer.freeze_token.ok_or_else(|| PassError::protocol("no freeze token"))?;
+        // A starting task needs this lock too, so none can take the name between check and fence.
+        let mut table = transfers.lock();
+        self.check_name_is_free()?;
+        Ok(transfers.set(&mut table, self.name, self.state(Phase::Verified { token }))?)
+    }
+
+    /// Fails unless this node has no volume of the name, or an empty and unused one.
+    fn check_name_is_free(&self) -> Result<(), PassError> {
+        let volume_dir = self.volumes.root.join(self.name);
+        if self.volumes.get(self.name).is_some()
+            && (has_options(&volume_dir) || !is_empty(&volume_dir.join(DATA_DIR))?)
+        {
+            return Err(refusal(&format!(
+                "a volume of that name already exists and is not empty; if you no longer need it, \
+                 run 'skep volume rm {}' on that node",
+                self.name
+            )));
+        }
+        self.check_unused()
+    }
+
+    pub(super) fn publish(&self) -> Result<(), PassError> {
+        match self.phase() {
+            Some(Phase::Verified { .. }) => {}
+            Some(Phase::Published) => return Ok(()),
+            _ => return Err(refusal("there is no verified copy of the volume")),
+        }
+        let volumes = self.volumes;
+        let (staging, volume_dir) =
+            (volumes.transfers.staging(self.name), volumes.root.join(self.name));
+        let guard = volumes.guard();
+        self.check_name_is_free()?;
+        let empty = volume_dir.exists().then(|| volumes.move_to_trash(&volume_dir)).transpose()?;
+        std::fs::rename(&staging, &volume_dir).context("publish the volume", &volume_dir)?;
+        volumes.index.insert(self.name, true);
+        drop(guard);
+        let synced = sync_dir(&volumes.root);
+        let published = self.state(Phase::Published);
+        volumes.transfers.force(&mut volumes.transfers.lock(), self.name, published);
+        synced?;
+        if let Some(Err(err)) = empty.map(|trash| remove_tree(&trash)) {
+            log::warn!("cannot remove the replaced empty volume: {}", err.full_text());
+        }
+        Ok(())
+    }
+}
+
+impl Volumes {
+    /// Completes the state changes that a crash has interrupted.
+    pub(in crate::host::runtime::volume) fn recover_transfers(&self) {
+        let mut table = self.transfers.lock();
+        for (name, state) in table.states.clone() {
+            let is_staged = self.transfers.staging(&name).exists();
+            if matches!(state.phase, Phase::Verified { .. }) && !is_staged {
+                let phase =
+                    if self.get(&name).is_some() { Phase::Published } else { Phase::Aborted };
+                self.transfers.force(&mut table, &name, state.with(phase));
+            }
+        }
+        drop(table);
+        Transfers::watch_for_expiry(&self.transfers);
+    }
+
+    /// Deletes the staging copy that a move has left on this node, unless a request is using it.
+    ///
+    /// # Errors
+    /// If the copy cannot be deleted.
+    pub(crate) fn remove_staging_copy(&self, name: &str) -> Result<(), RuntimeError> {
+        let table = self.transfers.lock();
+        let aborted = table.states.get(name).map(|state| state.with(Phase::Aborted));
+        match aborted {
+            Some(state)
+                if !table.requests.contains_key(name) && self.transfers.staging(name).exists() =>
+            {
+                self.discard_staging(table, name, state)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Sets the state and deletes the staging copy, if there is one.
+    pub(super) fn discard_staging(
+        &self,
+        mut table: MutexGuard<'_, Table>,
+        name: &str,
+        state: State,
+    ) -> Result<(), RuntimeError> {
+        self.transfers.force(&mut table, name, state);
+        let paths = self.transfers.data_paths(name).into_iter().filter(|path| path.exists());
+        let trash: Result<Vec<_>, _> = paths.map(|path| self.move_to_trash(&path)).collect();
+        drop(table);
+        trash?.iter().try_for_each(|path| remove_tree(path))
+    }
+}
+
+impl Transfers {
+    fn staging(&self, name: &str) -> PathBuf {
+        self.directory(name).join(STAGING_DIR)
+    }
+
+    fn data_paths(&self, name: &str) -> [PathBuf; 2] {
+        [self.staging(name), self.directory(name).join(SCRATCH_DIR)]
+    }
+
+    /// The volumes that have a staging copy that is not verified.
+    fn unverified(&self, table: &Table) -> Vec<String> {
+        let unverified = table.states.iter().filter(|(name, state)| {
+            !matches!(state.phase, Phase::Verified { .. }) && self.staging(name).exists()
+        });
+        unverified.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Starts a thread that deletes abandoned copies, and exits when no unverified copy is left.
+    fn watch_for_expiry(this: &Arc<Self>) {
+        let mut table = this.lock();
+        if table.has_expiry_thread || this.unverified(&table).is_empty() {
+            return;
+        }
+        let weak = Arc::downgrade(this);
+        let watch = move || {
+            std::thread::sleep(EXPIRY_INTERVAL);
+            while Weak::upgrade(&weak).is_some_and(|transfers| transfers.expire()) {
+                std::thread::sleep(EXPIRY_INTERVAL);
+            }
+        };
+        match std::thread::Builder::new().name("volumes".to_owned()).spawn(watch) {
+            Ok(_detached) => table.has_expiry_thread = true,
+            Err(error) => log::warn!("cannot watch for abandoned volume moves: {error}"),
+        }
+    }
+
+    /// Deletes the abandoned copies. Returns whether unverified copies remain. The phase stays, so
+    /// that the move can still start over.
+    pub(super) fn expire(&self) -> bool {
+        let names = self.unverified(&self.lock());
+        for name in names {
+            let table = self.lock();
+            if !table.states.get(&name).is_some_and(State::is_abandoned) {
+                continue;
+            }
+            let Some(_turn) = self.take_idle_turn(table, &name) else { continue };
+            log::info!("removing the incomplete copy of volume {name}: its move was abandoned");
+            if let Err(err) = self.data_paths(&name).iter().try_for_each(|path| remove_tree(path)) {
+                log::error!("{}", err.full_text());
+            }
+        }
+        let mut table = self.lock();
+        table.has_expiry_thread = !self.unverified(&table).is_empty();
+        table.has_expiry_thread
+    }
+}

@@ -1,0 +1,38 @@
+//! Connects the transfers of volumes to this node's containers.
+
+use std::os::unix::net::UnixStream;
+
+use super::error::RuntimeError;
+use super::orphan::Orphan;
+use super::volume::{Tasks, is_user};
+use super::{Runtime, has_shim};
+use crate::base::id::{ClusterId, TaskId};
+use crate::host::transfer::Request;
+
+impl Runtime {
+    /// Serves one request of a manager that moves a volume. Returns the request if it succeeded.
+    pub(crate) fn serve_volume_transfer(
+        &self,
+        socket: &UnixStream,
+        cluster: ClusterId,
+    ) -> Option<Request> {
+        self.volumes.serve_transfer(socket, cluster, self)
+    }
+}
+
+impl Tasks for Runtime {
+    fn all(&self) -> Result<Vec<TaskId>, RuntimeError> {
+        Ok(self.tasks()?.into_iter().collect())
+    }
+
+    fn running_with(&self, volume: &str) -> Result<Option<TaskId>, RuntimeError> {
+        for (task, _) in self.volume_users()?.into_iter().filter(|user| is_user(user, volume)) {
+            let paths = self.paths(task);
+            let is_supervised = !paths.exit_record().exists() && has_shim(&paths)?;
+            if is_supervised || Orphan::find(&self.config, task).is_some() {
+                return Ok(Some(task));
+            }
+        }
+        Ok(None)
+    }
+}

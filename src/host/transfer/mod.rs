@@ -1,0 +1,66 @@
+//! Makes a directory tree on one node identical to a tree on another, over a byte stream.
+//!
+//! The sender walks its tree in name order and sends each entry's metadata. It splits file content
+//! into holes and chunks, and sends one hash per chunk. The receiver hashes the same range of its
+//! own file. If the hashes differ, it responds with the hashes of the chunk's blocks, and the sender
+//! sends the blocks that differ. A window of chunks is in flight, so both nodes hash in parallel
+//! and no file costs a round trip.
+//!
+//! A pass keeps no state and trusts no timestamp, so the next pass resumes an interrupted one. With
+//! `verify`, the receiver reads back everything that it changes, and a difference fails the pass.
+//!
+//! **Invariant:** neither the sender's tree nor the other node is trusted. Every file is opened by
+//! a single name, with `O_PATH`, without following a symbolic link or entering a mount point. Only
+//! the receiver writes to its tree.
+//!
+//! Memory does not depend on the size or the number of files, except for about 30 bytes for each
+//! file that has several hard links.
+
+mod content;
+mod metadata;
+mod protocol;
+mod receive;
+mod send;
+mod space;
+#[cfg(test)]
+mod tests;
+mod walk;
+
+use std::io;
+
+pub(crate) use self::protocol::{
+    Channel, FrameReader, Message, Offer, Operation, Request, write_frame,
+};
+pub(crate) use self::receive::receive;
+pub(crate) use self::send::send;
+pub(crate) use self::space::{Space, Usage};
+
+/// Why a pass failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PassError {
+    /// The stream ended or failed.
+    #[error("the connection was lost: {0}")]
+    Connection(io::Error),
+    /// The request may succeed later.
+    #[error("{0}")]
+    Busy(String),
+    /// Repeating the request would fail again.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl PassError {
+    /// The other side violated the protocol.
+    pub(crate) fn protocol(what: &str) -> Self {
+        Self::Failed(format!("the other node sent {what}"))
+    }
+
+    /// An operation on the file at `path`, which is relative to the root, failed.
+    fn file(operation: &str, path: &str, error: &io::Error) -> Self {
+        let reason = match error.kind() {
+            io::ErrorKind::CrossesDevices => "it is a mount point; unmount it first".to_owned(),
+            _ => error.to_string(),
+        };
+        Self::Failed(format!("cannot {operation} {path:?}: {reason}"))
+    }
+}

@@ -1,0 +1,227 @@
+//! The messages of a volume transfer.
+//!
+//! A frame is a 32-bit little-endian length and a [`Message`] in postcard encoding. The bytes of a
+//! block follow their message within the frame. Only append to these types: an incompatible change
+//! needs a new route.
+//!
+//! ```text
+//! manager → both     Request
+//! source → target    Offer, Entry (the root), …, Leave (the root), End
+//! target → source    Accept, then Same or Differs for each Chunk, then Done
+//! ```
+//!
+//! The entries of a directory follow it in ascending order, up to its `Leave`. `Hole` and `Chunk`
+//! messages follow a regular file until they cover its size. The source responds to each `Differs`,
+//! in order, with `Block` messages and `ChunkEnd`. Either node may end with `Busy` or `Failed`.
+
+use std::io::{self, BufReader, BufWriter, Read, Write};
+
+use serde::{Deserialize, Serialize};
+
+use super::PassError;
+use super::content::Hash;
+use super::metadata::Metadata;
+use super::space::Usage;
+use crate::model::service::Labels;
+
+/// A longer frame ends the transfer.
+const FRAME_BYTES_MAX: usize = 256 << 10;
+
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The most chunks that wait for a response or for their blocks. Each may keep a file open. The
+/// sender waits at this limit, and the receiver fails beyond it.
+pub(super) const WINDOW_CHUNKS_MAX: usize = 128;
+
+/// Hashes are flushed after this many bytes of content, so that the other node does not idle.
+const FLUSH_WORK_BYTES: u64 = 256 << 10;
+
+/// The work of opening a file, in bytes of content.
+const FILE_WORK_BYTES: u64 = 8 << 10;
+
+/// What a manager asks of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Request {
+    /// Identifies the move. Later moves have higher IDs.
+    pub(crate) id: u64,
+    pub(crate) volume: String,
+    pub(crate) operation: Operation,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Operation {
+    Send { is_final: bool },
+    Receive { is_final: bool },
+    Publish,
+    RemoveSource,
+    Abort,
+}
+
+/// The volume that the source is about to send.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    pub(crate) labels: Labels,
+    pub(crate) created_us: u64,
+    pub(crate) usage: Usage,
+    /// Set from the final pass on. It stays the same until a container uses the volume again.
+    pub(crate) freeze_token: Option<u64>,
+}
+
+/// Identifies a file with several names on the source: its device and inode numbers.
+pub(super) type LinkKey = (u64, u64);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FileKind {
+    Directory,
+    Regular { size: u64 },
+    Symlink { target: Vec<u8> },
+    Fifo,
+    Socket,
+    CharacterDevice { device: u64 },
+    BlockDevice { device: u64 },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Message {
+    Request(Request),
+    /// The request succeeded.
+    Done,
+    /// The request failed, but may succeed later.
+    Busy(String),
+    Failed(String),
+    Offer(Offer),
+    Accept,
+    /// The bytes of content that are compared or sent so far. Only the manager uses it.
+    Progress(u64),
+    /// A file. The root has an empty name. `link` is set if further names may follow.
+    Entry {
+        name: Vec<u8>,
+        kind: FileKind,
+        metadata: Metadata,
+        link: Option<LinkKey>,
+    },
+    /// Another name of an earlier entry.
+    HardLink {
+        name: Vec<u8>,
+        link: LinkKey,
+    },
+    /// The end of the current directory.
+    Leave,
+    Hole {
+        length: u64,
+    },
+    Chunk {
+        length: u32,
+        hash: Hash,
+    },
+    Same,
+    /// The hashes of the chunk's first blocks. The target lacks the others.
+    Differs(Vec<Hash>),
+    /// A block of the oldest chunk that differs.
+    Block {
+        index: u32,
+    },
+    ChunkEnd,
+    End,
+}
+
+/// Writes a message and the bytes that follow it.
+pub(crate) fn write_frame(out: &mut dyn Write, message: &Message, data: &[u8]) -> io::Result<()> {
+    let encoded = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    let length = u32::try_from(encoded.len() + data.len()).map_err(io::Error::other)?;
+    out.write_all(&length.to_le_bytes())?;
+    out.write_all(&encoded)?;
+    out.write_all(data)
+}
+
+/// Reads frames from a stream.
+pub(crate) struct FrameReader<'a> {
+    input: BufReader<&'a mut dyn Read>,
+    frame: Vec<u8>,
+    /// Where the bytes after the last message start.
+    data_start: usize,
+}
+
+impl<'a> FrameReader<'a> {
+    pub(crate) fn new(input: &'a mut dyn Read) -> Self {
+        let input = BufReader::with_capacity(BUFFER_BYTES, input);
+        Self { input, frame: Vec::new(), data_start: 0 }
+    }
+
+    pub(crate) fn read(&mut self) -> Result<Message, PassError> {
+        let mut length = [0; 4];
+        self.input.read_exact(&mut length).map_err(PassError::Connection)?;
+        let length = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);
+        if length > FRAME_BYTES_MAX {
+            return Err(PassError::protocol("a message that is too long"));
+        }
+        self.frame.resize(length, 0);
+        self.input.read_exact(&mut self.frame).map_err(PassError::Connection)?;
+        let (message, data) = postcard::take_from_bytes(&self.frame)
+            .map_err(|error| PassError::protocol(&format!("an invalid message: {error}")))?;
+        self.data_start = length - data.len();
+        Ok(message)
+    }
+
+    /// The bytes that followed the last message.
+    pub(crate) fn data(&self) -> &[u8] {
+        self.frame.get(self.data_start..).unwrap_or_default()
+    }
+
+    /// Whether the next read has to wait for the stream.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.input.buffer().is_empty()
+    }
+}
+
+/// Both directions of a stream. Buffers output until it has to wait for input.
+pub(crate) struct Channel<'a> {
+    reader: FrameReader<'a>,
+    output: BufWriter<&'a mut dyn Write>,
+    /// The work behind the messages in the buffer.
+    unflushed_work: u64,
+}
+
+impl<'a> Channel<'a> {
+    pub(crate) fn new(input: &'a mut dyn Read, output: &'a mut dyn Write) -> Self {
+        let output = BufWriter::with_capacity(BUFFER_BYTES, output);
+        Self { reader: FrameReader::new(input), output, unflushed_work: 0 }
+    }
+
+    pub(crate) fn send(&mut self, message: &Message) -> Result<(), PassError> {
+        self.send_data(message, &[])
+    }
+
+    pub(super) fn send_data(&mut self, message: &Message, data: &[u8]) -> Result<(), PassError> {
+        write_frame(&mut self.output, message, data).map_err(PassError::Connection)
+    }
+
+    /// Sends the result of hashing `bytes`.
+    pub(super) fn send_hashed(&mut self, message: &Message, bytes: u32) -> Result<(), PassError> {
+        self.send(message)?;
+        self.unflushed_work += u64::from(bytes) + FILE_WORK_BYTES;
+        if self.unflushed_work >= FLUSH_WORK_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    pub(crate) fn flush(&mut self) -> Result<(), PassError> {
+        self.unflushed_work = 0;
+        self.output.flush().map_err(PassError::Connection)
+    }
+
+    /// The next message. The other side's `Busy` and `Failed` become errors.
+    pub(crate) fn receive(&mut self) -> Result<Message, PassError> {
+        if self.reader.is_drained() {
+            self.flush()?;
+        }
+        match self.reader.read()? {
+            Message::Busy(reason) => Err(PassError::Busy(reason)),
+            Message::Failed(reason) => Err(PassError::Failed(reason)),
+            message => Ok(message),
+        }
+    }
+
+    /// The bytes that followed the last message.
+    pub(super) fn data(&self) -> &[u8] {
+        self.reader.data()
+    }
+}
