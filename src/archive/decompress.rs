@@ -2,14 +2,14 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use flate2::read::MultiGzDecoder;
+use flate2::bufread::MultiGzDecoder;
 use zstd_safe::{DCtx, DParameter, InBuffer, OutBuffer};
 
 /// The largest window a zstd stream may ask for: 32 MiB.
 const ZSTD_WINDOW_LOG_MAX: u32 = 25;
 
 const MAGIC_BYTES: usize = 6;
-const BUFFER_BYTES: usize = 32 * 1024;
+const BUFFER_BYTES: usize = 128 * 1024;
 
 /// Decompresses a gzip or zstd stream; passes an uncompressed one through.
 pub(crate) fn decompress<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {

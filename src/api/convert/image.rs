@@ -136,6 +136,7 @@ pub(crate) fn progress(event: &PullEvent) -> ProgressMessage {
         // Clients draw a progress bar whenever this field is present, even if it is empty.
         progress_detail: event
             .progress
+            .filter(|(done, _)| *done > 0)
             .map(|(done, all)| ProgressDetail { current: int(done), total: int(all) }),
         ..ProgressMessage::default()
     }

@@ -2,7 +2,7 @@
 //! published.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 use log::warn;
@@ -129,15 +129,6 @@ impl BlobWriter {
             }
             self.write(&buffer[..count])?;
         }
-    }
-
-    /// Discards everything written so far.
-    pub(super) fn restart(&mut self) -> Result<()> {
-        let reset = self.file.set_len(0).and_then(|()| self.file.rewind());
-        reset.map_err(|e| ImageError::io("truncate", &self.temp.0, e))?;
-        self.context = Context::new(&SHA256);
-        self.bytes = 0;
-        Ok(())
     }
 
     /// Finishes writing without publishing the blob. For archives, whose entries can be identified

@@ -1,14 +1,12 @@
 //! Registry queries that do not pull an image, such as resolving a tag or checking credentials.
 
 use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::auth::Credentials;
 use super::error::{ImageError, Result};
 use super::manifest::{self, Document};
 use super::platform::Platform;
-use super::record::ImageRecord;
 use super::registry::{RegistryConfig, Session};
 use super::store::ImageStore;
 use crate::model::image::digest::Digest;
@@ -79,12 +77,13 @@ impl ImageStore {
         let config = self.single_attempt();
         let session = Session::open(&config, reference, credentials)?;
         let what = format!("manifest of {reference}");
+        let root = session.manifest(reference)?.bytes;
         let (_, image) =
-            self.inner.choose_manifest(&session, &session.manifest(reference)?, &what, None)?;
+            self.inner.choose_manifest(&root, &what, None, &|it| session.child_manifest(it))?;
         Ok(manifest::read_configuration(&session.document(&image.config)?, &what)?.config.volumes)
     }
 
-    fn single_attempt(&self) -> RegistryConfig {
+    pub(super) fn single_attempt(&self) -> RegistryConfig {
         let base = &self.inner.registry;
         RegistryConfig {
             attempts_max: 1,
@@ -123,25 +122,6 @@ impl ImageStore {
     pub(crate) fn cache_credentials(&self, reference: &Reference, credentials: Credentials) {
         let mut cache = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
         cache.put(&reference.name(), credentials);
-    }
-
-    /// Pulls an image for a task with the credentials that the leader `delivered`. Below feature
-    /// level 3 there are none, and those that this node's API received are used.
-    ///
-    /// # Errors
-    /// As [`pull_for`](Self::pull_for).
-    pub(crate) fn pull_for_task(
-        &self,
-        reference: &Reference,
-        delivered: Option<Credentials>,
-        cancelled: &AtomicBool,
-        progress: &mut dyn FnMut(super::PullEvent),
-    ) -> Result<ImageRecord> {
-        let credentials = delivered.or_else(|| {
-            let cache = self.inner.credentials.lock().unwrap_or_else(PoisonError::into_inner);
-            cache.get(&reference.name()).cloned()
-        });
-        self.pull_for(None, reference, credentials.as_ref(), cancelled, progress)
     }
 
     /// Checks credentials against a registry, for `POST /auth`.

@@ -1,4 +1,7 @@
-//! Downloads one blob, with retries that resume from the last offset.
+//! Downloads one layer's blob into its partial file. Every request resumes at the file's end.
+//!
+//! A digest mismatch discards the file. If one source sent all of it, that source has failed.
+//! Otherwise the culprit is unknown, and the download no longer mixes the bytes of different sources.
 
 use std::io::{self, Read};
 use std::time::Instant;
@@ -7,134 +10,263 @@ use log::debug;
 use ureq::Body;
 use ureq::http::{Response, StatusCode};
 
-use super::blobs::{BlobWriter, COPY_BYTES};
-use super::error::{ImageError, Result};
+use super::blobs::{COPY_BYTES, verify};
+use super::error::{ErrorKind, ImageError, Result};
+use super::fetch_layers::{Progress, Pull};
 use super::manifest::Descriptor;
-use super::pull::{Progress, Pull, PullEvent};
+use super::partial::PartialBlob;
+use super::registry::Session;
+use super::sources::{Attempt, Peer, Transfer};
 use super::store::FetchSlot;
+use super::tail::{Tail, Written};
 use super::throughput::{Throughput, ThroughputMeter};
 
-/// Maximum attempts per blob, regardless of progress.
-const BLOB_ATTEMPTS_MAX: u32 = 100;
+/// Maximum requests to the registry per blob, regardless of progress.
+const REGISTRY_ATTEMPTS_MAX: u32 = 100;
 
 /// Bytes that an attempt must receive to count as progress.
 const PROGRESS_BYTES: u64 = 256 * 1024;
 
-impl Pull<'_> {
-    /// Downloads the blob unless it is present, resuming after a broken connection. A slow download
-    /// releases its slot.
-    pub(super) fn download(
-        &self,
-        blob: &Descriptor,
-        slot: &mut Option<FetchSlot<'_>>,
-    ) -> Result<()> {
-        let inner = self.inner;
-        // A corrupt copy counts as missing.
-        if inner.verify_blob(&blob.digest).is_ok() {
-            return Ok(());
-        }
-        let mut writer = BlobWriter::new(inner)?;
-        let mut progress = Progress::new(&blob.digest.short(), "Downloading", blob.size);
-        let (mut without_progress, mut attempts) = (0, 0);
-        while let Err(error) = self.download_attempt(blob, &mut writer, &mut progress, slot) {
-            let is_transient = matches!(
-                error,
-                AttemptError::Interrupted(
-                    ImageError::Download { .. } | ImageError::Transport { .. }
-                )
-            );
-            let (AttemptError::Interrupted(e) | AttemptError::Fatal(e)) = error else { continue };
-            attempts += 1;
-            let made_progress = writer.bytes() >= progress.previous_bytes + PROGRESS_BYTES;
-            without_progress = if made_progress { 0 } else { without_progress + 1 };
-            progress.previous_bytes = writer.bytes();
-            let is_last = without_progress >= inner.registry.attempts_max;
-            if !is_transient || is_last || attempts >= BLOB_ATTEMPTS_MAX || self.is_aborted() {
-                return Err(e);
-            }
-            debug!("download of {} stopped at {}: {e}", blob.digest, writer.bytes());
-            self.session.backoff_sleep(without_progress, None);
-        }
-        let id = Some(blob.digest.short());
-        self.send_event(PullEvent::new(id, "Verifying Checksum"));
-        let what = format!("layer {}", blob.digest);
-        writer.commit(inner, &what, Some((blob.digest, blob.size))).map(drop)
+/// Where the bytes of the partial file came from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Peer(usize),
+    Registry,
+    /// Several sources, or an earlier pull.
+    Mixed,
+}
+
+/// Why reading a response ended.
+enum End {
+    /// The blob is complete and verified.
+    Verified,
+    /// This source sent the whole blob, and it failed verification.
+    Invalid(ImageError),
+    /// The file was discarded, but the source is not to blame. Request the blob again.
+    Restart,
+    /// The connection broke.
+    Broken(io::Error),
+    /// The source is slow, and another one is available.
+    Slow,
+    /// The source sent only this many bytes in a measurement window.
+    Stalled(u64),
+}
+
+/// The download of one blob. The caller holds its claim.
+pub(super) struct Download<'a, 's> {
+    pull: &'a Pull<'a, 's>,
+    blob: &'a Descriptor,
+    partial: PartialBlob,
+    tail: &'a Tail,
+    /// Released when the download is slow.
+    slot: &'a mut Option<FetchSlot<'s>>,
+    progress: Progress,
+    origin: Origin,
+    may_mix_sources: bool,
+    /// The file's greatest length after an attempt, since the last failed verification.
+    bytes_max: u64,
+}
+
+impl<'a, 's> Download<'a, 's> {
+    pub(super) fn new(
+        pull: &'a Pull<'a, 's>,
+        blob: &'a Descriptor,
+        partial: PartialBlob,
+        tail: &'a Tail,
+        slot: &'a mut Option<FetchSlot<'s>>,
+    ) -> Self {
+        let progress = Progress::new(blob, "Downloading");
+        let (origin, bytes_max) = (Origin::Mixed, partial.bytes());
+        Self { pull, blob, partial, tail, slot, progress, origin, may_mix_sources: true, bytes_max }
     }
 
-    fn download_attempt(
-        &self,
-        blob: &Descriptor,
-        writer: &mut BlobWriter,
-        progress: &mut Progress,
-        slot: &mut Option<FetchSlot<'_>>,
-    ) -> std::result::Result<(), AttemptError> {
-        let start = writer.bytes();
-        if start == blob.size {
-            return Ok(());
+    /// Completes, verifies and publishes the blob. After a failure the partial file is kept, unless
+    /// the disk is full.
+    pub(super) fn run(mut self) -> Result<()> {
+        let result = self.complete();
+        self.tail.set(if result.is_ok() { Written::Verified } else { Written::Discarded });
+        if result.as_ref().is_err_and(|e| e.kind() == ErrorKind::NoSpace) {
+            self.partial.clear()?;
         }
-        let response = match self.session.blob(&blob.digest, start) {
-            Err(ImageError::Status { status: 416, .. }) if start > 0 => {
-                writer.restart().map_err(AttemptError::Fatal)?;
-                return Err(AttemptError::Restart);
+        result
+    }
+
+    fn complete(&mut self) -> Result<()> {
+        let (pull, blob) = (self.pull, self.blob);
+        let is_full = self.partial.bytes() >= blob.size;
+        if is_full && self.partial.digest() == blob.digest {
+            self.progress.report(pull, blob.size);
+        } else {
+            if is_full {
+                self.discard()?;
+                self.bytes_max = 0;
             }
-            // The registry may be restarting; the partial download is worth waiting for.
-            Err(e @ ImageError::Transport { .. }) if start > 0 => {
-                return Err(AttemptError::Interrupted(e));
-            }
-            result => result.map_err(AttemptError::Fatal)?,
-        };
-        if start > 0 && !resumes_at(&response, start) {
-            writer.restart().map_err(AttemptError::Fatal)?;
-            if response.status() == StatusCode::PARTIAL_CONTENT {
-                return Err(AttemptError::Restart);
-            }
+            self.tail.set(Written::Partial(self.partial.bytes()));
+            pull.sources.fetch(blob.digest, self)?;
         }
-        let mut body = response.into_body().into_reader();
+        pull.send_status(blob, "Verifying Checksum");
+        self.partial.publish(pull.inner)?;
+        pull.send_status(blob, "Download complete");
+        Ok(())
+    }
+
+    fn discard(&mut self) -> Result<()> {
+        if self.partial.bytes() > 0 {
+            self.tail.set(Written::Discarded);
+        }
+        self.partial.clear()
+    }
+
+    /// The offset to request from `source`.
+    fn offset(&self, source: Origin) -> u64 {
+        if self.may_mix_sources || self.origin == source { self.partial.bytes() } else { 0 }
+    }
+
+    /// Whether the last attempt got further than all earlier ones.
+    fn take_progress(&mut self) -> bool {
+        let made_progress = self.partial.bytes() >= self.bytes_max + PROGRESS_BYTES;
+        self.bytes_max = self.bytes_max.max(self.partial.bytes());
+        made_progress
+    }
+
+    /// Writes a response that starts at `offset`, which is the file's length or zero.
+    fn receive(
+        &mut self,
+        body: &mut dyn Read,
+        source: Origin,
+        mut offset: u64,
+        has_alternative: bool,
+    ) -> Result<End> {
+        let limits = &self.pull.inner.registry.throughput;
+        let mut meter = ThroughputMeter::new(Instant::now(), offset);
         let mut buffer = vec![0; COPY_BYTES];
-        let interrupted = |reason: String| {
-            AttemptError::Interrupted(ImageError::Download { what: blob.digest, reason })
-        };
-        let limits = &self.inner.registry.throughput;
-        let mut pace = ThroughputMeter::new(Instant::now(), writer.bytes());
-        while writer.bytes() < blob.size {
+        while offset < self.blob.size {
             let count = match body.read(&mut buffer) {
-                Ok(0) => return Err(interrupted("the connection was closed too early".to_owned())),
+                Ok(0) => {
+                    return Ok(End::Broken(io::Error::other(
+                        "the connection was closed too early",
+                    )));
+                }
                 Ok(count) => count,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                Err(e) => return Err(interrupted(e.to_string())),
+                Err(e) => return Ok(End::Broken(e)),
             };
-            if writer.bytes() + count as u64 > blob.size {
-                return Err(AttemptError::Fatal(ImageError::SizeMismatch {
-                    what: format!("layer {}", blob.digest),
-                    expected: blob.size,
-                    actual: writer.bytes() + count as u64,
-                }));
+            if offset == 0 {
+                self.discard()?;
             }
-            writer.write(&buffer[..count]).map_err(AttemptError::Fatal)?;
-            match pace.check(limits, Instant::now(), writer.bytes()) {
+            self.origin = if offset == 0 || self.origin == source { source } else { Origin::Mixed };
+            self.partial.append(&buffer[..count])?;
+            offset += count as u64;
+            self.tail.set(Written::Partial(offset));
+            self.progress.report(self.pull, offset.min(self.blob.size));
+            if offset >= self.blob.size {
+                break;
+            }
+            self.pull.sources.check_aborted(self.blob.digest)?;
+            match meter.check(limits, Instant::now(), offset) {
                 Throughput::Normal => {}
-                Throughput::Slow => *slot = None,
-                Throughput::Stalled(received) => {
-                    return Err(interrupted(self.session.stall_message(received)));
-                }
-            }
-            progress.report(self, writer.bytes());
-            if self.is_aborted() {
-                return Err(AttemptError::Fatal(self.aborted_error(blob)));
+                Throughput::Slow if has_alternative => return Ok(End::Slow),
+                Throughput::Slow => *self.slot = None,
+                Throughput::Stalled(received) => return Ok(End::Stalled(received)),
             }
         }
-        Ok(())
+        self.verify(source)
+    }
+
+    fn verify(&mut self, source: Origin) -> Result<End> {
+        let Descriptor { digest, size, .. } = *self.blob;
+        let what = format!("layer {digest}");
+        let Err(error) = verify(&what, digest, size, self.partial.digest(), self.partial.bytes())
+        else {
+            return Ok(End::Verified);
+        };
+        let is_attributable = self.origin == source || self.partial.bytes() == 0;
+        self.discard()?;
+        self.bytes_max = 0;
+        if is_attributable {
+            return Ok(End::Invalid(error));
+        }
+        debug!("{error}: downloading it again from a single source");
+        self.may_mix_sources = false;
+        Ok(End::Restart)
+    }
+
+    /// Makes one request to the registry. The inner error may be retried.
+    fn request_registry(&mut self, session: &Session<'_>) -> Result<Result<()>> {
+        loop {
+            let requested = self.offset(Origin::Registry);
+            let response = match session.blob(&self.blob.digest, requested) {
+                Err(ImageError::Status { status: 416, .. }) if requested > 0 => {
+                    self.discard()?;
+                    continue;
+                }
+                // The registry may be restarting; the partial download is worth waiting for.
+                Err(e @ ImageError::Transport { .. }) if requested > 0 => return Ok(Err(e)),
+                result => result?,
+            };
+            let offset = if resumes_at(&response, requested) { requested } else { 0 };
+            if offset != requested && response.status() == StatusCode::PARTIAL_CONTENT {
+                self.discard()?;
+                continue;
+            }
+            let mut body = response.into_body().into_reader();
+            let reason = match self.receive(&mut body, Origin::Registry, offset, false)? {
+                End::Verified => return Ok(Ok(())),
+                End::Invalid(error) => return Err(error),
+                End::Restart | End::Slow => continue,
+                End::Broken(error) => error.to_string(),
+                End::Stalled(received) => session.stall_message(received),
+            };
+            return Ok(Err(ImageError::Download { what: self.blob.digest, reason }));
+        }
     }
 }
 
-/// Why a download attempt failed.
-enum AttemptError {
-    /// The download may be resumed.
-    Interrupted(ImageError),
-    /// A permanent failure.
-    Fatal(ImageError),
-    /// The registry cannot resume; start from the beginning.
-    Restart,
+impl Transfer for Download<'_, '_> {
+    fn try_peer(
+        &mut self,
+        index: usize,
+        peer: &dyn Peer,
+        has_alternative: bool,
+    ) -> Result<Attempt> {
+        loop {
+            let offset = self.offset(Origin::Peer(index));
+            // Anything that the peer sends beyond the blob's size is ignored.
+            let mut body = match peer.open(&self.blob.digest, offset) {
+                Ok(body) => body.take(self.blob.size.saturating_sub(offset)),
+                Err(e) => return Ok(Attempt::from_error(&e, false)),
+            };
+            self.progress = Progress::new(self.blob, &format!("Downloading from {}", peer.name()));
+            let end = self.receive(&mut body, Origin::Peer(index), offset, has_alternative)?;
+            let made_progress = self.take_progress();
+            return Ok(match end {
+                End::Verified => Attempt::Complete,
+                End::Invalid(_) => Attempt::wrong_data(),
+                End::Restart => continue,
+                End::Broken(error) => Attempt::from_error(&error, made_progress),
+                End::Slow => Attempt::Interrupted { reason: "too slow".to_owned(), made_progress },
+                End::Stalled(received) => {
+                    let window = self.pull.inner.registry.throughput.window;
+                    Attempt::Failed(format!("too slow: {received} bytes in {window:?}"))
+                }
+            });
+        }
+    }
+
+    fn try_registry(&mut self, session: &Session<'_>, attempts_max: u32) -> Result<()> {
+        self.progress = Progress::new(self.blob, "Downloading");
+        let (mut without_progress, mut attempts) = (0, 0);
+        while let Err(error) = self.request_registry(session)? {
+            attempts += 1;
+            without_progress = if self.take_progress() { 0 } else { without_progress + 1 };
+            if without_progress >= attempts_max || attempts >= REGISTRY_ATTEMPTS_MAX {
+                return Err(error);
+            }
+            debug!("download of {} stopped at {}: {error}", self.blob.digest, self.partial.bytes());
+            self.pull.sources.backoff(self.blob.digest, without_progress)?;
+        }
+        Ok(())
+    }
 }
 
 fn resumes_at(response: &Response<Body>, start: u64) -> bool {

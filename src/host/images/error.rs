@@ -114,6 +114,14 @@ pub enum ImageError {
         what: Digest,
         reason: String,
     },
+    /// Neither the peers nor the registry delivered a blob.
+    #[error("{causes} (while fetching {blob})")]
+    NoSource {
+        /// The error of each source.
+        causes: String,
+        /// The blob's short digest.
+        blob: String,
+    },
     /// A document download timed out.
     #[error(
         "cannot {operation} {url}: timed out with {received} bytes received in {secs} s: check the \
@@ -286,6 +294,7 @@ impl ImageError {
             Self::Status { .. }
             | Self::Transport { .. }
             | Self::Download { .. }
+            | Self::NoSource { .. }
             | Self::Slow { .. } => ErrorKind::Unavailable,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
             Self::Damaged { .. } => ErrorKind::Damaged,

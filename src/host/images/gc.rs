@@ -113,7 +113,7 @@ impl ImageStore {
             (report, self.inner.take_orphans(&state)?)
         };
         report.removed.extend(orphans.layers.iter().copied().map(Removed::Deleted));
-        report.bytes = orphans.bytes;
+        report.bytes = orphans.bytes + self.remove_partial_downloads()?;
         Ok(report)
     }
 }
@@ -254,6 +254,7 @@ impl Inner {
         state.images.values().for_each(|image| needed.extend(digests_of(image)));
         needed.extend(state.roots.blobs());
         let mut orphans = Orphans::default();
+        orphans.bytes = self.take_partials(state, super::partial::AGE_MAX, &mut orphans.trash)?;
         for (digest, path, bytes) in self.list_blobs()? {
             if !needed.contains(&digest) {
                 self.trash(path, &mut orphans)?;

@@ -10,6 +10,7 @@ use log::warn;
 use nix::unistd::syncfs;
 
 use super::error::{ImageError, Result};
+use super::limits::Limits;
 use super::record::{self, LayerRecord, StoredLayer};
 use super::store::{Claim, Inner, ignore_missing, not_found};
 use super::unpack::unpack;
@@ -41,12 +42,26 @@ impl Inner {
 
     /// Unpacks an absent layer. The caller must hold its claim. `expected` is the diff id from the
     /// image configuration.
-    pub(super) fn unpack_layer(&self, expected: Digest, source: impl Read) -> Result<StoredLayer> {
+    pub(super) fn unpack_layer(
+        &self,
+        expected: Digest,
+        mut source: impl Read,
+    ) -> Result<StoredLayer> {
+        self.unpack_layer_within(expected, &mut source, self.limits())
+    }
+
+    /// Like `unpack_layer`, with other limits than the store's.
+    pub(super) fn unpack_layer_within(
+        &self,
+        expected: Digest,
+        source: &mut dyn Read,
+        limits: &Limits,
+    ) -> Result<StoredLayer> {
         let temp = self.temp("layer");
         let fs_path = temp.0.join("fs");
         fs::create_dir_all(&fs_path).map_err(|e| ImageError::io("create", &fs_path, e))?;
         set_mode(&fs_path, 0o755)?;
-        let unpacked = unpack(source, &fs_path, self.limits())?;
+        let unpacked = unpack(source, &fs_path, limits)?;
         failpoint::hit(Point::ImageUnpacked);
         let diff_id = unpacked.diff_id;
         if expected != diff_id {

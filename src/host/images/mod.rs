@@ -7,13 +7,14 @@
 //! - `blobs/sha256/<hex>`: manifests, configurations and compressed layers as received;
 //! - `layers/<diff id>/fs`: unpacked layers, each next to a small state file `layer`;
 //! - `records/<image id>`, `names` and `roots` (with previous versions `*.prev`): state files;
+//! - `partial/<hex>`: unfinished downloads, unverified, kept for the next pull;
 //! - `tmp/`: files being created or removed; emptied at startup.
 //!
-//! **Invariant:** everything outside `tmp` is complete and durable, because it is synced before it
-//! is renamed into place. **Invariant:** anything reachable from a record or a root, or pinned by
-//! a running operation, is never removed. Only `gc` removes.
+//! **Invariant:** everything outside `tmp` and `partial` is complete and durable, because it is
+//! synced before it is renamed into place. **Invariant:** anything reachable from a record or a
+//! root, or pinned by a running operation, is never removed. Only `gc` removes.
 //!
-//! Threads: every call blocks the calling thread, and a pull spawns at most three more. One lock
+//! Threads: every call blocks the calling thread, and a pull spawns at most nine more. One lock
 //! guards names, records, leases and pins. It is never held while downloading or unpacking.
 
 mod active_pulls;
@@ -22,8 +23,10 @@ mod auth;
 mod blobs;
 mod decode;
 mod distribution;
+mod documents;
 mod download;
 mod error;
+mod fetch_layers;
 mod gc;
 mod hello;
 mod inventory;
@@ -32,6 +35,8 @@ mod layout;
 mod limits;
 mod load;
 mod manifest;
+mod partial;
+mod pipe;
 mod platform;
 mod pull;
 mod record;
@@ -39,12 +44,15 @@ mod recover;
 mod registry;
 mod roots;
 mod staging;
+mod sources;
 mod store;
+mod tail;
 #[cfg(test)]
 mod tests;
 mod throughput;
 mod unpack;
 mod variants;
+mod writeback;
 mod xattr;
 
 pub(crate) use agent::certificates;
@@ -59,5 +67,6 @@ pub use platform::Platform;
 pub use pull::PullEvent;
 pub use record::{Healthcheck, ImageConfig, ImageRecord, LayerRecord};
 pub use registry::RegistryConfig;
+pub use sources::{Peer, PeerCopies};
 pub use store::{ImageStore, Lease};
 pub use throughput::ThroughputLimits;

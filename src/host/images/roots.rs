@@ -16,7 +16,7 @@ use log::{error, warn};
 use super::error::Result;
 use super::platform::Platform;
 use super::record::{self, Origin, StoredImage, StoredRoot, StoredRoots};
-use super::store::{Inner, State, not_found};
+use super::store::{Inner, State};
 use super::variants::Variant;
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
@@ -104,20 +104,6 @@ impl State {
 }
 
 impl Inner {
-    /// Records that no registry is known to have the image `id`. Call it after committing an image
-    /// that another node had loaded.
-    pub(super) fn mark_loaded(&self, id: Digest) -> Result<()> {
-        let mut state = self.lock();
-        if !state.images.contains_key(&id) {
-            return Err(not_found(&id.to_string()));
-        }
-        let mut roots = state.roots.clone();
-        for root in roots.by_digest.values_mut().filter(|root| root.id == id && !root.is_loaded()) {
-            root.origin = Origin::Peer;
-        }
-        self.save_roots(&mut state, roots)
-    }
-
     /// Adds or updates the root `digest`, and points the tags among `names` at it.
     pub(super) fn add_root(
         &self,

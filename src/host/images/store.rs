@@ -93,7 +93,7 @@ impl ImageStore {
     /// The directories cannot be created or read. Corrupt files are recovered or renamed, and
     /// logged.
     pub fn open(root: &Path, platform: Platform, registry: RegistryConfig) -> Result<Self> {
-        for name in ["blobs/sha256", "layers", "records"] {
+        for name in ["blobs/sha256", "layers", "records", super::partial::DIRECTORY] {
             create_directory(&root.join(name))?;
         }
         let temp = root.join("tmp");

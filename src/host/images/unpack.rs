@@ -2,14 +2,16 @@
 //!
 //! All paths are resolved with openat2 inside the layer's root, so no name, symlink or hard link in
 //! the archive can escape. Whiteouts are converted to overlayfs form (device 0/0,
-//! `trusted.overlay.opaque`). `layers` syncs and publishes the directory. The work runs on the
-//! calling thread and allocates only one buffer and the list of directory times.
+//! `trusted.overlay.opaque`). `layers` syncs and publishes the directory. The calling thread
+//! decompresses, and a second thread hashes the tar stream and writes the files. They allocate only
+//! a few buffers and the list of directory times.
 
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::thread;
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat, openat2};
@@ -23,6 +25,8 @@ use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, fchownat, linkat, symlinkat, 
 use super::decode::HashingReader;
 use super::error::{ImageError, Result, read_failed};
 use super::limits::{LimitedReader, Limits, SpaceGuard};
+use super::pipe::{PipeReader, pipe};
+use super::writeback::Writeback;
 use super::xattr;
 use crate::archive::{Entry, Kind, TarStream, decompress, is_portable_xattr};
 use crate::host::os::tree::remove_tree;
@@ -55,8 +59,18 @@ pub(super) struct Unpacked {
 /// Unpacks the layer that `source` holds (gzip, zstd or plain) into the empty directory `root`.
 pub(super) fn unpack(source: impl Read, root: &Path, limits: &Limits) -> Result<Unpacked> {
     let plain = decompress(source).map_err(read_failed)?;
-    let limited = LimitedReader::new(plain, limits.layer_bytes_max);
-    let mut tar = TarStream::new(HashingReader::new(limited));
+    let (sender, reader) = pipe();
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().name("unpack".to_owned());
+        let writer = thread.spawn_scoped(scope, || write_files(reader, root, limits));
+        let writer = writer.map_err(|e| ImageError::io("start a thread for", root, e))?;
+        sender.send_all(&mut LimitedReader::new(plain, limits.layer_bytes_max));
+        writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+fn write_files(plain: PipeReader, root: &Path, limits: &Limits) -> Result<Unpacked> {
+    let mut tar = TarStream::new(HashingReader::new(plain));
     let mut layer = LayerWriter::new(root, limits)?;
     let mut entries = 0u64;
     while let Some(entry) = tar.next_entry()? {
@@ -319,6 +333,7 @@ impl LayerWriter {
             OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let file = openat(parent, name, flags, Mode::from_bits_truncate(0o600))
             .map_err(|e| self.io(entry, e))?;
+        let mut writeback = Writeback::default();
         loop {
             let count = match data.read(&mut self.buffer) {
                 Ok(0) => break,
@@ -336,7 +351,9 @@ impl LayerWriter {
                 }
             }
             self.bytes += count as u64;
+            writeback.wrote(&file, count);
         }
+        writeback.finish(&file);
         self.set_metadata(&file, entry)?;
         let time = mtime_of(entry);
         futimens(&file, &time, &time).map_err(|e| self.io(entry, e))

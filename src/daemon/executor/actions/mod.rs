@@ -378,7 +378,7 @@ impl ActionRunner {
                 let has_credentials = auth.is_some();
                 let tracker = self.images.track_pull(name);
                 let progress = &mut |event| tracker.record(event);
-                let image = self.images.pull_for_task(&image_ref, auth, cancelled, progress);
+                let image = self.images.pull_for_task(&image_ref, auth, cancelled, None, progress);
                 let image = image
                     .map_err(|error| StepError::pulling(error, &image_ref, has_credentials))?;
                 Ok(Arc::new(self.images.lease(image.id)?))

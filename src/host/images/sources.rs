@@ -1,0 +1,320 @@
+//! Selects the source of each blob of a pull: other nodes first, then the registry.
+//!
+//! Peers are tried in rounds, with a growing delay after each round without progress. The registry
+//! is tried once per blob, after a few such rounds, and its session is not opened before that. If it
+//! fails too, the remaining rounds follow. Peers are not trusted: every blob is verified by digest.
+
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use log::debug;
+
+use super::auth::Credentials;
+use super::error::{ErrorKind, ImageError, Result};
+use super::registry::{RegistryConfig, Session};
+use crate::base::error_chain;
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
+
+/// Retries of the peers before the registry is tried, once a peer has sent data in this pull.
+const RETRIES_BEFORE_REGISTRY: u32 = 3;
+
+/// The same number while no peer has sent anything.
+const RETRIES_BEFORE_REGISTRY_AT_START: u32 = 1;
+
+/// Maximum delay between two attempts.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// How often a waiting pull checks whether it was cancelled.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A peer's error message is truncated to this many characters.
+const REASON_CHARS_MAX: usize = 160;
+
+/// Another node that serves the blobs of an image.
+pub trait Peer: Sync {
+    /// The node's name, for progress lines and errors.
+    fn name(&self) -> &str;
+
+    /// Requests a document or layer from `offset` to its end. Reads must time out by themselves,
+    /// and must fail if the connection breaks.
+    ///
+    /// # Errors
+    /// After `NotFound`, `PermissionDenied` or `Unsupported`, from here or from a read, the peer is
+    /// not asked for this blob again. Any other error is retried.
+    fn open(&self, blob: &Digest, offset: u64) -> io::Result<Box<dyn Read + Send>>;
+}
+
+/// The nodes that hold an image.
+#[derive(Clone, Copy)]
+pub struct PeerCopies<'a> {
+    /// Digest of the image's index, or of its manifest if it has no index.
+    pub digest: Digest,
+    /// A user loaded the image, so no registry is known to have it.
+    pub loaded: bool,
+    /// Best first. May be empty.
+    pub peers: &'a [&'a dyn Peer],
+}
+
+impl std::fmt::Debug for PeerCopies<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PeerCopies").field("digest", &self.digest).finish_non_exhaustive()
+    }
+}
+
+/// The transfer of one document or layer. An `Err` from `try_peer` is local and ends the pull.
+pub(super) trait Transfer {
+    /// Makes one request to the peer at `index`. With `has_alternative`, it may abandon a slow peer.
+    fn try_peer(&mut self, index: usize, peer: &dyn Peer, has_alternative: bool)
+    -> Result<Attempt>;
+
+    /// Completes the transfer from the registry, with at most `attempts_max` failed attempts in a row.
+    fn try_registry(&mut self, session: &Session<'_>, attempts_max: u32) -> Result<()>;
+}
+
+/// The result of one request to a peer.
+pub(super) enum Attempt {
+    /// The blob is complete and verified.
+    Complete,
+    /// The request may be retried.
+    Interrupted { reason: String, made_progress: bool },
+    /// The peer lacks the blob, refuses it, sent wrong data or is too slow.
+    Failed(String),
+}
+
+impl Attempt {
+    /// Classifies an error of [`Peer::open`] or of its reader.
+    pub(super) fn from_error(error: &io::Error, made_progress: bool) -> Self {
+        use io::ErrorKind::{NotFound, PermissionDenied, Unsupported};
+        let printable = |c: char| if c.is_control() { ' ' } else { c };
+        let reason = error.to_string().chars().take(REASON_CHARS_MAX).map(printable).collect();
+        match error.kind() {
+            NotFound | PermissionDenied | Unsupported => Self::Failed(reason),
+            _ => Self::Interrupted { reason, made_progress },
+        }
+    }
+
+    /// The peer's data does not match the digest.
+    pub(super) fn wrong_data() -> Self {
+        Self::Failed("sent data that does not match the digest".to_owned())
+    }
+}
+
+/// A registry whose session is opened on first use.
+pub(super) struct LazyRegistry<'a> {
+    config: &'a RegistryConfig,
+    reference: &'a Reference,
+    credentials: Option<&'a Credentials>,
+    session: Mutex<Option<Arc<Session<'a>>>>,
+}
+
+impl<'a> LazyRegistry<'a> {
+    pub(super) fn new(
+        config: &'a RegistryConfig,
+        reference: &'a Reference,
+        credentials: Option<&'a Credentials>,
+    ) -> Self {
+        Self { config, reference, credentials, session: Mutex::new(None) }
+    }
+
+    fn session(&self) -> Result<Arc<Session<'a>>> {
+        let mut cached = self.session.lock().unwrap_or_else(PoisonError::into_inner);
+        let session = match cached.clone() {
+            Some(session) => session,
+            None => Arc::new(Session::open(self.config, self.reference, self.credentials)?),
+        };
+        Ok(cached.insert(session).clone())
+    }
+
+    /// Returns the index or manifest that the registry has under the reference.
+    pub(super) fn resolve(&self) -> Result<Vec<u8>> {
+        Ok(self.session()?.manifest(self.reference)?.bytes)
+    }
+
+    fn fetch(&self, transfer: &mut dyn Transfer) -> Result<()> {
+        transfer.try_registry(&*self.session()?, self.config.attempts_max)
+    }
+}
+
+/// The sources of one pull, shared by its threads.
+pub(super) struct Sources<'a> {
+    config: &'a RegistryConfig,
+    peers: &'a [&'a dyn Peer],
+    /// For each peer, whether its last request failed. Such peers are tried last.
+    failing: Vec<AtomicBool>,
+    registry: Option<LazyRegistry<'a>>,
+    has_peer_delivered: AtomicBool,
+    /// Once set, failing peers are tried only after the registry.
+    has_registry_delivered: AtomicBool,
+    cancelled: &'a AtomicBool,
+    has_layer_failed: AtomicBool,
+}
+
+/// What one peer has responded to the requests for one blob.
+#[derive(Clone, Default)]
+struct PeerStatus {
+    reason: String,
+    is_excluded: bool,
+}
+
+/// The result of trying each peer once.
+#[derive(PartialEq, Eq)]
+enum Round {
+    Complete,
+    Progress,
+    NoProgress,
+}
+
+impl<'a> Sources<'a> {
+    pub(super) fn new(
+        config: &'a RegistryConfig,
+        peers: &'a [&'a dyn Peer],
+        registry: Option<LazyRegistry<'a>>,
+        cancelled: &'a AtomicBool,
+    ) -> Self {
+        Self {
+            config,
+            peers,
+            failing: peers.iter().map(|_| AtomicBool::new(false)).collect(),
+            registry,
+            has_peer_delivered: AtomicBool::new(false),
+            has_registry_delivered: AtomicBool::new(false),
+            cancelled,
+            has_layer_failed: AtomicBool::new(false),
+        }
+    }
+
+    /// Runs the transfer of `blob` until a source completes it or all have failed.
+    pub(super) fn fetch(&self, blob: Digest, transfer: &mut dyn Transfer) -> Result<()> {
+        let mut statuses = vec![PeerStatus::default(); self.peers.len()];
+        let (mut registry, mut registry_error) = (self.registry.as_ref(), None);
+        let mut retries = 0;
+        loop {
+            let skip_failing =
+                registry.is_some() && self.has_registry_delivered.load(Ordering::Relaxed);
+            let round = self.try_peers(blob, transfer, &mut statuses, skip_failing)?;
+            if round != Round::NoProgress {
+                self.has_peer_delivered.store(true, Ordering::Relaxed);
+                if round == Round::Complete {
+                    return Ok(());
+                }
+                retries = 0;
+                continue;
+            }
+            let can_retry =
+                retries < self.config.attempts_max && statuses.iter().any(|it| !it.is_excluded);
+            let is_due = !can_retry || skip_failing || retries >= self.retries_before_registry();
+            if let Some(registry) = registry.take_if(|_| is_due) {
+                let Err(error) = registry.fetch(transfer) else {
+                    self.has_registry_delivered.store(true, Ordering::Relaxed);
+                    return Ok(());
+                };
+                let is_local = matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Internal);
+                if is_local || self.peers.is_empty() {
+                    return Err(error);
+                }
+                self.check_aborted(blob)?;
+                registry_error = Some(error);
+                continue;
+            }
+            if !can_retry {
+                let causes = self.describe(&statuses, registry_error.as_ref());
+                return Err(ImageError::NoSource { causes, blob: blob.short() });
+            }
+            self.backoff(blob, retries)?;
+            retries += 1;
+        }
+    }
+
+    fn retries_before_registry(&self) -> u32 {
+        if self.has_peer_delivered.load(Ordering::Relaxed) {
+            RETRIES_BEFORE_REGISTRY
+        } else {
+            RETRIES_BEFORE_REGISTRY_AT_START
+        }
+    }
+
+    fn try_peers(
+        &self,
+        blob: Digest,
+        transfer: &mut dyn Transfer,
+        statuses: &mut [PeerStatus],
+        skip_failing: bool,
+    ) -> Result<Round> {
+        let candidates = (0..self.peers.len()).filter(|index| !statuses[*index].is_excluded);
+        let (mut order, failing): (Vec<usize>, Vec<usize>) =
+            candidates.partition(|index| !self.failing[*index].load(Ordering::Relaxed));
+        let working = order.len();
+        if !skip_failing {
+            order.extend(failing);
+        }
+        let mut round = Round::NoProgress;
+        for (position, index) in order.into_iter().enumerate() {
+            self.check_aborted(blob)?;
+            let peer = self.peers[index];
+            let attempt = transfer.try_peer(index, peer, position + 1 < working)?;
+            self.failing[index].store(!matches!(attempt, Attempt::Complete), Ordering::Relaxed);
+            statuses[index] = match attempt {
+                Attempt::Complete => return Ok(Round::Complete),
+                Attempt::Failed(reason) => PeerStatus { reason, is_excluded: true },
+                Attempt::Interrupted { reason, made_progress } => {
+                    if made_progress {
+                        round = Round::Progress;
+                    }
+                    PeerStatus { reason, is_excluded: false }
+                }
+            };
+            debug!("cannot fetch {blob} from node {}: {}", peer.name(), statuses[index].reason);
+        }
+        Ok(round)
+    }
+
+    /// Lists each source's error. Peers with the same error share one entry.
+    fn describe(&self, statuses: &[PeerStatus], registry: Option<&ImageError>) -> String {
+        let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
+        for (peer, status) in self.peers.iter().zip(statuses) {
+            match groups.iter_mut().find(|(reason, _)| *reason == status.reason) {
+                Some((_, names)) => names.push(peer.name()),
+                None => groups.push((&status.reason, vec![peer.name()])),
+            }
+        }
+        let mut causes = Vec::new();
+        for (reason, names) in groups {
+            let noun = if names.len() == 1 { "node" } else { "nodes" };
+            causes.push(format!("{noun} {}: {reason}", names.join(", ")));
+        }
+        causes.extend(registry.map(|error| format!("registry: {}", error_chain::format(error))));
+        if causes.is_empty() { "no other node has the image".to_owned() } else { causes.join("; ") }
+    }
+
+    /// Sleeps before a retry. Fails as soon as the pull is aborted.
+    pub(super) fn backoff(&self, blob: Digest, retries: u32) -> Result<()> {
+        let delay = self.config.backoff.saturating_mul(1 << retries.min(16)).min(BACKOFF_MAX);
+        let started = Instant::now();
+        while let Some(remaining) = delay.checked_sub(started.elapsed()) {
+            self.check_aborted(blob)?;
+            thread::sleep(remaining.min(CANCEL_CHECK_INTERVAL));
+        }
+        self.check_aborted(blob)
+    }
+
+    /// Stops the other transfers after a layer has failed.
+    pub(super) fn abort(&self) {
+        self.has_layer_failed.store(true, Ordering::Relaxed);
+    }
+
+    /// Fails if a layer has failed or the pull was cancelled.
+    pub(super) fn check_aborted(&self, blob: Digest) -> Result<()> {
+        let reason = if self.has_layer_failed.load(Ordering::Relaxed) {
+            "another layer failed"
+        } else if self.cancelled.load(Ordering::Relaxed) {
+            "the pull was cancelled"
+        } else {
+            return Ok(());
+        };
+        Err(ImageError::Download { what: blob, reason: reason.to_owned() })
+    }
+}
