@@ -17,7 +17,7 @@ use super::storage::writer::StateWriter;
 use crate::host::dataplane::DataplaneConfig;
 use crate::host::disk::layout::{DataRoot, ExecRoot};
 use crate::host::disk::lock::RootLock;
-use crate::host::images::{ImageStore, RegistryConfig};
+use crate::host::images::{ImageStore, ProxyConfig, RegistryConfig};
 use crate::host::net::{Net, NetConfig};
 use crate::host::os::clock::Clock;
 use crate::host::os::failpoint::{self, NoSuchPoint};
@@ -142,6 +142,8 @@ impl Host {
 fn open_images(options: &Options, data: &DataRoot, info: &HostInfo) -> Result<ImageStore, Fatal> {
     let registry = RegistryConfig {
         insecure: options.insecure_registry.clone(),
+        mirrors: options.registry_mirrors().map_err(Fatal::message)?,
+        proxy: ProxyConfig::from_environment(&|name| std::env::var(name).ok()),
         ca_files: options.registry_ca.iter().cloned().collect(),
         ..RegistryConfig::default()
     };

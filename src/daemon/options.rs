@@ -40,6 +40,9 @@ pub struct Options {
     /// registry HOST[:PORT] to access over plain HTTP; may be repeated
     #[argh(option)]
     pub insecure_registry: Vec<String>,
+    /// URL of a mirror of Docker Hub, or REGISTRY=URL for another registry; may be repeated
+    #[argh(option)]
+    pub registry_mirror: Vec<String>,
     /// PEM file of CA certificates to trust for registries, in addition to the system's
     #[argh(option)]
     pub registry_ca: Option<PathBuf>,
@@ -108,6 +111,7 @@ impl Options {
                 ));
             }
         }
+        self.registry_mirrors()?;
         self.metrics_address()?;
         self.generic_resources().map_err(|text| format!("--node-generic-resource: {text}"))?;
         if self.node_generic_resource.iter().map(String::len).sum::<usize>() > GENERIC_BYTES_MAX {
@@ -122,6 +126,25 @@ impl Options {
             Ok(_) => Ok(()),
             Err(error) => Err(format!("--registry-ca: {}; {advice}", error_chain::format(&error))),
         }
+    }
+
+    /// The registry mirrors in order, without duplicates.
+    ///
+    /// # Errors
+    /// Returns a user-facing message if one is invalid.
+    pub(crate) fn registry_mirrors(&self) -> Result<Vec<images::Mirror>, String> {
+        let mut mirrors = Vec::new();
+        for text in &self.registry_mirror {
+            let mirror = images::Mirror::parse(text).map_err(|reason| {
+                // The text before an `@` may be a password.
+                let shown = text.rsplit('@').next().unwrap_or_default();
+                format!("--registry-mirror {shown:?}: {reason}")
+            })?;
+            if !mirrors.contains(&mirror) {
+                mirrors.push(mirror);
+            }
+        }
+        Ok(mirrors)
     }
 
     /// The generic resources that services can reserve on this node.
@@ -287,6 +310,8 @@ mod tests {
             let (text, code) = parse(&format!("--insecure-registry {bad}")).expect_err(bad);
             assert!(code == 1 && text.contains("--insecure-registry"), "{bad}: {text}");
         }
+        let (text, _) = parse("--registry-mirror=https://me:secret@m.lan").expect_err("password");
+        assert!(text.starts_with("--registry-mirror \"m.lan\": the URL must not"), "{text}");
         for bad in ["x", "=x"] {
             let (text, _) = parse(&format!("--label {bad}")).expect_err(bad);
             assert!(text.starts_with("--label ") && text.ends_with("KEY=VALUE"), "{text}");

@@ -4,10 +4,18 @@ use crate::node::Node;
 
 #[test]
 fn info_and_errors_are_accurate() {
-    let node = Node::start_with(&["--insecure-registry", "hub.lan:5000"]);
+    let node = Node::start_with(&[
+        "--insecure-registry=hub.lan:5000",
+        "--registry-mirror=https://b.lan/hub",
+        "--registry-mirror=ghcr.io=https://c.lan",
+        "--registry-mirror=http://a.lan:5000",
+        "--registry-mirror=https://b.lan/hub/",
+    ]);
     node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
     let info = node.ok(&["info"]);
     assert!(info.contains(" Insecure Registries:\n  hub.lan:5000\n"), "{info}");
+    let mirrors = "  https://b.lan/hub/\n  http://a.lan:5000/\n  ghcr.io=https://c.lan/\n";
+    assert!(info.contains(&format!(" Registry Mirrors:\n{mirrors} Live")), "{info}");
     assert!(info.contains(" Live Restore Enabled: true"), "{info}");
 
     let file = node.dir.join("large.env");

@@ -93,10 +93,7 @@ const TWO_MANAGERS_WARNING: &str = "WARNING: Running Swarm in a two-manager conf
 pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
     let host = engine.host_info();
     let mut info = base_info(host);
-    for name in engine.images().insecure_registries() {
-        let index = IndexConfig { name: name.clone(), ..IndexConfig::default() };
-        info.registry_config.index_configs.insert(name.clone(), index);
-    }
+    add_registries(&mut info.registry_config, engine);
     info.images = engine.images().list().len() as u64;
     info.warnings = engine.warnings().iter().map(|it| format!("WARNING: {it}")).collect();
     count_containers(&mut info, engine);
@@ -123,6 +120,23 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
         SwarmState::Locked => info.swarm.local_node_state = "locked".to_owned(),
     }
     Ok(Reply::json(&info))
+}
+
+/// Adds the insecure registries and the mirrors. `Mirrors` lists only those of Docker Hub.
+fn add_registries(config: &mut RegistryConfig, engine: &dyn Engine) {
+    let settings = engine.images().registry_config();
+    for name in &settings.insecure {
+        let index = IndexConfig { name: name.clone(), ..IndexConfig::default() };
+        config.index_configs.insert(name.clone(), index);
+    }
+    for mirror in &settings.mirrors {
+        let (name, url) = (mirror.registry().to_owned(), mirror.url().to_owned());
+        if name == "docker.io" {
+            config.mirrors.push(url.clone());
+        }
+        let index = IndexConfig { name: name.clone(), secure: true, ..IndexConfig::default() };
+        config.index_configs.entry(name).or_insert(index).mirrors.push(url);
+    }
 }
 
 /// The host information that does not depend on swarm membership.

@@ -190,6 +190,13 @@ fn write_info(out: &mut String, info: &Info) -> fmt::Result {
         writeln!(out, " Insecure Registries:")?;
         names.iter().try_for_each(|name| writeln!(out, "  {name}"))?;
     }
+    if registries.index_configs.values().any(|index| !index.mirrors.is_empty()) {
+        writeln!(out, " Registry Mirrors:")?;
+        registries.mirrors.iter().try_for_each(|url| writeln!(out, "  {url}"))?;
+        for index in registries.index_configs.values().filter(|index| index.name != "docker.io") {
+            index.mirrors.iter().try_for_each(|url| writeln!(out, "  {}={url}", index.name))?;
+        }
+    }
     writeln!(out, " Live Restore Enabled: {}\n", info.live_restore_enabled)
 }
 

@@ -41,7 +41,7 @@ impl ImageStore {
     ) -> Result<Distribution> {
         let reference = reference.clone().with_default_tag();
         let config = self.single_attempt();
-        let session = Session::open(&config, &reference, credentials)?;
+        let session = Session::new(&self.inner, &config, &reference, credentials);
         let fetched = session.manifest(&reference)?;
         let limits = &config.limits;
         let what = format!("manifest of {reference}");
@@ -75,7 +75,7 @@ impl ImageStore {
             return local.map(|image| image.config.volumes);
         }
         let config = self.single_attempt();
-        let session = Session::open(&config, reference, credentials)?;
+        let session = Session::new(&self.inner, &config, reference, credentials);
         let what = format!("manifest of {reference}");
         let root = session.manifest(reference)?.bytes;
         let (_, image) =
@@ -112,10 +112,10 @@ impl ImageStore {
         Some(Distribution { media_type: media_type.to_owned(), digest, size, platforms })
     }
 
-    /// The registries that the daemon's `--insecure-registry` names.
+    /// The daemon's registry settings.
     #[must_use]
-    pub(crate) fn insecure_registries(&self) -> &[String] {
-        &self.inner.registry.insecure
+    pub(crate) fn registry_config(&self) -> &RegistryConfig {
+        &self.inner.registry
     }
 
     /// Caches a repository's credentials for [`pull_for_task`](Self::pull_for_task).
@@ -130,11 +130,14 @@ impl ImageStore {
     /// The registry cannot be reached or refuses them.
     pub fn check_login(&self, host: &str, credentials: &Credentials) -> Result<()> {
         let probe = Reference::parse(&format!("{host}/login/probe"))?;
-        let session = Session::open(&self.inner.registry, &probe, Some(credentials))?;
+        let session = Session::new(&self.inner, &self.inner.registry, &probe, Some(credentials));
         match session.check_login() {
             Ok(()) => Ok(()),
             Err(ImageError::Denied { .. }) => {
-                Err(ImageError::Unauthorized { host: host.to_owned() })
+                Err(ImageError::Unauthorized { host: host.to_owned(), detail: String::new() })
+            }
+            Err(ImageError::Forbidden { host, status, detail, .. }) => {
+                Err(ImageError::Status { operation: "log in to", url: host, status, detail })
             }
             Err(e) => Err(e),
         }

@@ -191,6 +191,24 @@ impl<'a, 's> Download<'a, 's> {
         Ok(End::Restart)
     }
 
+    /// Requests the blob from the session's current mirror or registry until it is complete.
+    fn retry_registry(&mut self, session: &Session<'_>, attempts_max: u32) -> Result<()> {
+        // Any bytes so far came from a peer, or from a mirror that has failed.
+        self.origin = Origin::Mixed;
+        self.progress = Progress::new(self.blob, "Downloading");
+        let (mut without_progress, mut attempts) = (0, 0);
+        while let Err(error) = self.request_registry(session)? {
+            attempts += 1;
+            without_progress = if self.take_progress() { 0 } else { without_progress + 1 };
+            if without_progress >= attempts_max || attempts >= REGISTRY_ATTEMPTS_MAX {
+                return Err(error);
+            }
+            debug!("download of {} stopped at {}: {error}", self.blob.digest, self.partial.bytes());
+            self.pull.sources.backoff(self.blob.digest, without_progress)?;
+        }
+        Ok(())
+    }
+
     /// Makes one request to the registry. The inner error may be retried.
     fn request_registry(&mut self, session: &Session<'_>) -> Result<Result<()>> {
         loop {
@@ -254,18 +272,14 @@ impl Transfer for Download<'_, '_> {
     }
 
     fn try_registry(&mut self, session: &Session<'_>, attempts_max: u32) -> Result<()> {
-        self.progress = Progress::new(self.blob, "Downloading");
-        let (mut without_progress, mut attempts) = (0, 0);
-        while let Err(error) = self.request_registry(session)? {
-            attempts += 1;
-            without_progress = if self.take_progress() { 0 } else { without_progress + 1 };
-            if without_progress >= attempts_max || attempts >= REGISTRY_ATTEMPTS_MAX {
-                return Err(error);
+        let (sources, digest) = (self.pull.sources, self.blob.digest);
+        session.with_fallback(|| match self.retry_registry(session, attempts_max) {
+            // Neither a local error nor an aborted pull is the fault of a mirror.
+            Err(e) if e.kind() == ErrorKind::Internal || sources.check_aborted(digest).is_err() => {
+                Ok(Err(e))
             }
-            debug!("download of {} stopped at {}: {error}", self.blob.digest, self.partial.bytes());
-            self.pull.sources.backoff(self.blob.digest, without_progress)?;
-        }
-        Ok(())
+            result => result.map(Ok),
+        })?
     }
 }
 

@@ -67,11 +67,35 @@ pub enum ImageError {
         repository: String,
     },
     /// The credentials are wrong.
-    #[error("cannot log in to {host}: unauthorized: incorrect username or password")]
+    #[error("cannot log in to {host}: unauthorized: incorrect username or password{detail}")]
     Unauthorized {
         /// The registry.
         host: String,
+        /// The token service's message, if any.
+        detail: String,
     },
+    /// A registry, its token service or the target of a redirect refused the request.
+    #[error("pull access denied for {repository}: {host} answered {status}{detail}")]
+    Forbidden {
+        /// The repository's familiar name.
+        repository: String,
+        host: String,
+        /// HTTP status.
+        status: u16,
+        /// The host's error message, if any.
+        detail: String,
+    },
+    /// The registry failed after its mirrors had failed.
+    #[error("{} ({mirrors})", error_chain::format(error))]
+    Mirrors {
+        /// The registry's error.
+        error: Box<ImageError>,
+        /// The mirrors' errors.
+        mirrors: String,
+    },
+    /// A file in `certs.d` is invalid.
+    #[error("cannot use {path}: {reason}", path = path.display())]
+    Certificate { path: PathBuf, reason: String },
     /// The index has no manifest for this host's platform.
     #[error("no matching manifest for {platform} in the manifest list entries")]
     NoPlatform { platform: String },
@@ -283,7 +307,11 @@ impl ImageError {
             Self::NotFound { .. } | Self::ManifestUnknown { .. } => ErrorKind::NotFound,
             Self::NoPlatform { .. } | Self::PlatformMismatch { .. } => ErrorKind::NotFound,
             Self::Ambiguous { .. } | Self::Conflict(_) => ErrorKind::Conflict,
-            Self::Denied { .. } | Self::Unauthorized { .. } => ErrorKind::Denied,
+            Self::Denied { .. } | Self::Unauthorized { .. } | Self::Forbidden { .. } => {
+                ErrorKind::Denied
+            }
+            Self::Mirrors { error, .. } => error.kind(),
+            Self::Certificate { .. } => ErrorKind::Internal,
             Self::Reference(_)
             | Self::DigestMismatch { .. }
             | Self::SizeMismatch { .. }

@@ -18,7 +18,6 @@
 //! guards names, records, leases and pins. It is never held while downloading or unpacking.
 
 mod active_pulls;
-mod agent;
 mod auth;
 mod blobs;
 mod decode;
@@ -43,8 +42,8 @@ mod record;
 mod recover;
 mod registry;
 mod roots;
-mod staging;
 mod sources;
+mod staging;
 mod store;
 mod tail;
 #[cfg(test)]
@@ -55,7 +54,6 @@ mod variants;
 mod writeback;
 mod xattr;
 
-pub(crate) use agent::certificates;
 pub use auth::Credentials;
 pub use distribution::Distribution;
 pub use error::{ErrorKind, ImageError, Result};
@@ -66,7 +64,8 @@ pub use load::LoadedName;
 pub use platform::Platform;
 pub use pull::PullEvent;
 pub use record::{Healthcheck, ImageConfig, ImageRecord, LayerRecord};
-pub use registry::RegistryConfig;
+pub(crate) use registry::certificates;
+pub use registry::{Mirror, ProxyConfig, RegistryConfig};
 pub use sources::{Peer, PeerCopies};
 pub use store::{ImageStore, Lease};
 pub use throughput::ThroughputLimits;

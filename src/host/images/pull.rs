@@ -13,7 +13,8 @@ use super::manifest::{self, Configuration, Manifest};
 use super::partial;
 use super::platform::Platform;
 use super::record::{ImageRecord, LayerRecord, Origin, StoredImage};
-use super::sources::{LazyRegistry, PeerCopies, Sources};
+use super::registry::Session;
+use super::sources::{PeerCopies, Sources};
 use super::store::{ImageStore, Inner};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
@@ -144,10 +145,10 @@ impl ImageStore {
         // The registry most likely lacks a loaded image, so do not wait long for it.
         let quick = request.copies.is_some_and(|it| it.loaded).then(|| self.single_attempt());
         let config = quick.as_ref().unwrap_or(&self.inner.registry);
-        let registry = LazyRegistry::new(config, reference, request.credentials);
+        let registry = Session::new(&self.inner, config, reference, request.credentials);
         let root = match request.copies {
             Some(copies) => Root::Digest(reference.digest().unwrap_or(copies.digest)),
-            None => Root::Document(registry.resolve()?),
+            None => Root::Document(registry.manifest(reference)?.bytes),
         };
         let registry = request.may_use_registry.then_some(registry);
         let peers = request.copies.map(|copies| copies.peers).unwrap_or_default();

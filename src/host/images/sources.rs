@@ -1,23 +1,20 @@
 //! Selects the source of each blob of a pull: other nodes first, then the registry.
 //!
 //! Peers are tried in rounds, with a growing delay after each round without progress. The registry
-//! is tried once per blob, after a few such rounds, and its session is not opened before that. If it
+//! is tried once per blob, after a few such rounds, and it is not contacted before that. If it
 //! fails too, the remaining rounds follow. Peers are not trusted: every blob is verified by digest.
 
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use log::debug;
 
-use super::auth::Credentials;
 use super::error::{ErrorKind, ImageError, Result};
 use super::registry::{RegistryConfig, Session};
 use crate::base::error_chain;
 use crate::model::image::digest::Digest;
-use crate::model::image::reference::Reference;
 
 /// Retries of the peers before the registry is tried, once a peer has sent data in this pull.
 const RETRIES_BEFORE_REGISTRY: u32 = 3;
@@ -103,49 +100,13 @@ impl Attempt {
     }
 }
 
-/// A registry whose session is opened on first use.
-pub(super) struct LazyRegistry<'a> {
-    config: &'a RegistryConfig,
-    reference: &'a Reference,
-    credentials: Option<&'a Credentials>,
-    session: Mutex<Option<Arc<Session<'a>>>>,
-}
-
-impl<'a> LazyRegistry<'a> {
-    pub(super) fn new(
-        config: &'a RegistryConfig,
-        reference: &'a Reference,
-        credentials: Option<&'a Credentials>,
-    ) -> Self {
-        Self { config, reference, credentials, session: Mutex::new(None) }
-    }
-
-    fn session(&self) -> Result<Arc<Session<'a>>> {
-        let mut cached = self.session.lock().unwrap_or_else(PoisonError::into_inner);
-        let session = match cached.clone() {
-            Some(session) => session,
-            None => Arc::new(Session::open(self.config, self.reference, self.credentials)?),
-        };
-        Ok(cached.insert(session).clone())
-    }
-
-    /// Returns the index or manifest that the registry has under the reference.
-    pub(super) fn resolve(&self) -> Result<Vec<u8>> {
-        Ok(self.session()?.manifest(self.reference)?.bytes)
-    }
-
-    fn fetch(&self, transfer: &mut dyn Transfer) -> Result<()> {
-        transfer.try_registry(&*self.session()?, self.config.attempts_max)
-    }
-}
-
 /// The sources of one pull, shared by its threads.
 pub(super) struct Sources<'a> {
     config: &'a RegistryConfig,
     peers: &'a [&'a dyn Peer],
     /// For each peer, whether its last request failed. Such peers are tried last.
     failing: Vec<AtomicBool>,
-    registry: Option<LazyRegistry<'a>>,
+    registry: Option<Session<'a>>,
     has_peer_delivered: AtomicBool,
     /// Once set, failing peers are tried only after the registry.
     has_registry_delivered: AtomicBool,
@@ -172,7 +133,7 @@ impl<'a> Sources<'a> {
     pub(super) fn new(
         config: &'a RegistryConfig,
         peers: &'a [&'a dyn Peer],
-        registry: Option<LazyRegistry<'a>>,
+        registry: Option<Session<'a>>,
         cancelled: &'a AtomicBool,
     ) -> Self {
         Self {
@@ -208,7 +169,7 @@ impl<'a> Sources<'a> {
                 retries < self.config.attempts_max && statuses.iter().any(|it| !it.is_excluded);
             let is_due = !can_retry || skip_failing || retries >= self.retries_before_registry();
             if let Some(registry) = registry.take_if(|_| is_due) {
-                let Err(error) = registry.fetch(transfer) else {
+                let Err(error) = transfer.try_registry(registry, registry.attempts_max()) else {
                     self.has_registry_delivered.store(true, Ordering::Relaxed);
                     return Ok(());
                 };

@@ -2,13 +2,17 @@
 //! and hand-built malformed archives.
 
 mod archive;
+mod certs;
+mod connect;
 mod crash;
 mod load;
 mod malformed;
+mod mirror;
 mod mock_registry;
 mod pull;
 mod redirect;
 mod registry;
+mod registry_errors;
 mod repair;
 mod slow;
 mod store;
@@ -62,7 +66,15 @@ fn run(program: &str, args: &[&str]) -> String {
 
 fn config() -> RegistryConfig {
     let limits = Limits { disk_reserve_bytes: 0, ..Limits::default() };
-    RegistryConfig { backoff: std::time::Duration::from_millis(5), limits, ..Default::default() }
+    let backoff = std::time::Duration::from_millis(5);
+    RegistryConfig { backoff, limits, certs_dirs: Vec::new(), ..Default::default() }
+}
+
+/// Moves this thread to a new network namespace that has the non-loopback address 10.99.0.1.
+fn enter_private_network() {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+    run("ip", &["link", "set", "lo", "up"]);
+    run("ip", &["address", "add", "10.99.0.1/32", "dev", "lo"]);
 }
 
 fn open(root: &Path) -> ImageStore {

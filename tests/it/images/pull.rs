@@ -396,7 +396,7 @@ fn pull_handles_missing_images_and_transient_errors() {
     });
     let error = pull(&store, &format!("{}/a:1", down.address)).0.unwrap_err();
     assert!(error.contains("answered 500: out of\\norder"), "{error}");
-    let manifests = down.requests().iter().filter(|r| r.path.contains("manifests")).count();
+    let manifests = down.requests().iter().filter(|r| r.line.starts_with("GET /v2/a/")).count();
     assert_eq!(manifests, 5, "retries must be bounded");
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let reference = Reference::parse(&format!("{closed}/a:1")).unwrap();
@@ -419,7 +419,7 @@ fn pull_handles_missing_images_and_transient_errors() {
 }
 
 /// Creates a key and a certificate for 10.99.0.1, signed by a private CA.
-fn certificates(dir: &TempDir) -> String {
+pub(super) fn certificates(dir: &TempDir) -> String {
     let path = |name: &str| dir.path(name).display().to_string();
     let openssl = |line: &str| {
         let args: Vec<String> = line
@@ -441,10 +441,7 @@ fn certificates(dir: &TempDir) -> String {
 
 #[test]
 fn https_is_verified_against_a_custom_ca() {
-    // Use a non-loopback address in a network namespace private to this thread.
-    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-    run("ip", &["link", "set", "lo", "up"]);
-    run("ip", &["address", "add", "10.99.0.1/32", "dev", "lo"]);
+    super::enter_private_network();
     let dir = TempDir::new();
     let secure = Registry::start_at("10.99.0.1:0", "", &certificates(&dir));
     let plain = Registry::start_at("10.99.0.1:0", "", "");

@@ -11,21 +11,21 @@ use super::{TempDir, open};
 /// The `Authorization` header for `user:secret`.
 const BASIC_AUTH: &str = "Basic dXNlcjpzZWNyZXQ=";
 
-fn credentials() -> Credentials {
+pub(super) fn credentials() -> Credentials {
     Credentials::Basic { username: "user".to_owned(), password: "secret".to_owned() }
 }
 
-fn authorization(request: &Request) -> &str {
+pub(super) fn authorization(request: &Request) -> &str {
     request.headers.get("authorization").map_or("", String::as_str)
 }
 
 /// Returns a bearer challenge for the token service on the same host.
-fn challenge(request: &Request) -> MockResponse {
+pub(super) fn challenge(request: &Request) -> MockResponse {
     let realm = format!("Bearer realm=\"http://{}/token\"", request.headers["host"]);
     MockResponse::new(401, b"{}").header("WWW-Authenticate", &realm)
 }
 
-fn redirect_to(to: &str) -> MockResponse {
+pub(super) fn redirect_to(to: &str) -> MockResponse {
     MockResponse::new(307, b"").header("Location", to)
 }
 
@@ -45,7 +45,9 @@ fn credentials_are_not_sent_to_another_host() {
     assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
     let requests = other.requests();
     assert!(requests.iter().any(|request| request.path == "/v2/a/manifests/1"), "{requests:?}");
-    assert!(requests.iter().all(|request| authorization(request).is_empty()), "{requests:?}");
+    let is_anonymous = |request| matches!(authorization(request), "" | "Bearer tok");
+    assert!(requests.iter().all(is_anonymous), "{requests:?}");
+    assert!(error.to_string().contains(&format!("{to} answered 401")), "{error}");
 }
 
 #[test]
