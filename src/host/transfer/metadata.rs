@@ -111,6 +111,12 @@ impl Metadata {
         Ok(())
     }
 
+    #[cfg(test)]
+    pub(super) fn sample() -> Self {
+        let xattrs = [(b"user.a".to_vec(), b"v".to_vec())].into();
+        Self { owner: (70, 71), mode: Some(0o4755), mtime: (-1, 2), xattrs }
+    }
+
     /// Accepts lost nanoseconds, because ext4 with small inodes stores none.
     fn is_stored_as(&self, stored: &Self) -> bool {
         (self.owner, self.mode, self.mtime.0) == (stored.owner, stored.mode, stored.mtime.0)
@@ -126,9 +132,9 @@ fn is_copied(name: &[u8]) -> bool {
 
 fn read_xattrs(path: &Path) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     let (mut xattrs, mut bytes) = (BTreeMap::new(), 0);
-    match rustix::fs::listxattr(path, &mut [0u8; 0][..]) {
-        Ok(0) | Err(Errno::NOTSUP) => return Ok(xattrs),
-        result => _ = result?,
+    // Most files have none, and need no buffer.
+    if matches!(rustix::fs::listxattr(path, &mut [0u8; 1]), Ok(0) | Err(Errno::NOTSUP)) {
+        return Ok(xattrs);
     }
     let mut buffer = vec![0u8; KERNEL_XATTR_BYTES_MAX];
     let length = rustix::fs::listxattr(path, &mut buffer[..])?;

@@ -55,12 +55,18 @@ pub(crate) struct Space<'a> {
 }
 
 impl<'a> Space<'a> {
-    /// Fails if the tree at `root` cannot grow to `total` bytes.
-    pub(crate) fn check(root: &'a File, total: u64, reserve: u64) -> Result<Self, PassError> {
-        let space = Self { disk: root, reserve, total, allowance: 0 };
+    /// Fails if the copy, of which `staged` exists already, cannot grow to `total` bytes.
+    pub(crate) fn check(
+        disk: &'a File,
+        staged: Option<&File>,
+        total: u64,
+        reserve: u64,
+    ) -> Result<Self, PassError> {
+        let space = Self { disk, reserve, total, allowance: 0 };
         // Measuring takes a walk, which the task's downtime includes.
         if space.available()? < total {
-            space.spare_after(total.saturating_sub(Usage::measure(root)?.disk_bytes))?;
+            let staged = staged.map(Usage::measure).transpose()?.unwrap_or_default();
+            space.spare_after(total.saturating_sub(staged.disk_bytes))?;
         }
         Ok(space)
     }

@@ -11,8 +11,9 @@ use crate::archive::{descriptor_path, open_child_on_same_mount};
 /// The most nested directories, each of which holds a descriptor. A deeper tree fails the pass.
 const DEPTH_MAX: usize = 2_048;
 
-/// The most memory for the names of one directory. A larger directory is read several times.
-const LISTING_BYTES_MAX: usize = if cfg!(test) { 2 << 10 } else { 3 << 20 };
+/// The most memory for the names of one directory. A larger directory is read several times. A
+/// walk holds at most three times as much.
+const LISTING_BYTES_MAX: usize = if cfg!(test) { 400 } else { 2 << 20 };
 
 /// The memory that a name takes besides its bytes.
 const NAME_OVERHEAD_BYTES: usize = 48;
@@ -24,6 +25,8 @@ pub(super) struct Directory {
     name: Vec<u8>,
     /// The next names, in descending order.
     batch: Vec<Vec<u8>>,
+    /// The memory that `batch` took when it was read.
+    batch_bytes: usize,
     /// The next batch starts after this name. `None` if there is no further batch.
     resume_after: Option<Vec<u8>>,
 }
@@ -56,7 +59,7 @@ impl Directory {
             }
         }
         self.resume_after = excluded.and_then(|_| names.peek().cloned());
-        self.batch = names.into_sorted_vec();
+        (self.batch, self.batch_bytes) = (names.into_sorted_vec(), bytes);
         // A name that is removed and created again may be listed twice.
         self.batch.dedup();
         self.batch.reverse();
@@ -82,8 +85,21 @@ impl Walk {
             let reason = format!("directories are nested more than {DEPTH_MAX} levels deep");
             return Err(PassError::Failed(reason));
         }
-        self.0.push(Directory { file, name, batch: Vec::new(), resume_after: Some(Vec::new()) });
+        if self.0.iter().map(|it| it.batch_bytes).sum::<usize>() > 2 * LISTING_BYTES_MAX {
+            self.drop_outer_batches();
+        }
+        let resume_after = Some(Vec::new());
+        self.0.push(Directory { file, name, batch: Vec::new(), batch_bytes: 0, resume_after });
         Ok(())
+    }
+
+    /// Frees the names of all directories but the current one. They are read again later.
+    fn drop_outer_batches(&mut self) {
+        for index in 1..self.0.len() {
+            let resume_after = Some(self.0[index].name.clone());
+            let parent = &mut self.0[index - 1];
+            (parent.batch, parent.batch_bytes, parent.resume_after) = (Vec::new(), 0, resume_after);
+        }
     }
 
     pub(super) fn current(&mut self) -> Option<&mut Directory> {

@@ -389,6 +389,7 @@ impl Volumes {
         if self.get(name).is_none() {
             return Err(RuntimeError::Volume(format!("get {name}: no such volume")));
         }
+        self.check_not_moving(name)?;
         let users = users()?.into_iter().filter(|user| is_user(user, name));
         let users: Vec<String> = users.map(|(task, _)| task.to_string()).collect();
         if !users.is_empty() {

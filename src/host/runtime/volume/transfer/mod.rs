@@ -88,6 +88,17 @@ impl Volumes {
         result.inspect_err(|error| log::info!("a volume transfer request failed: {error}")).ok()
     }
 
+    /// Fails if a move is working on the volume right now.
+    pub(in crate::host::runtime) fn check_not_moving(
+        &self,
+        name: &str,
+    ) -> Result<(), RuntimeError> {
+        if self.transfers.lock().requests.contains_key(name) {
+            return Err(RuntimeError::Volume(format!("{name}: volume is in use by a move")));
+        }
+        Ok(())
+    }
+
     /// Fails if a move forbids that `task` uses one of these volumes now.
     pub(in crate::host::runtime) fn check_transfers(
         &self,

@@ -12,7 +12,10 @@ use crate::host::transfer::{self, Channel, Message, Offer, PassError, Usage};
 impl Session<'_> {
     pub(super) fn send(&self, is_final: bool, channel: &mut Channel<'_>) -> Result<(), PassError> {
         let volume_dir = self.volumes.root.join(self.name);
+        // Waits for a removal that began before this request. Later ones are refused.
+        let guard = self.volumes.guard();
         let volume = self.volumes.get(self.name).ok_or_else(|| refusal("no such volume"))?;
+        drop(guard);
         if has_options(&volume_dir) {
             return Err(refusal(
                 "the volume has driver options, so its data is on a device or server that skep \

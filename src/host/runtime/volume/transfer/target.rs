@@ -42,18 +42,17 @@ impl Session<'_> {
         }
         let transfers = &self.volumes.transfers;
         self.check_name_is_free()?;
-        transfers.set(&mut transfers.lock(), self.name, self.state(Phase::Receiving))?;
-
         let staging = transfers.staging(self.name);
         let data = staging.join(DATA_DIR);
-        if !data.exists() {
-            create_dir(&staging, 0o701)?;
-            create_dir(&data, 0o700)?;
-        }
+        let disk = File::open(&self.volumes.root).context("open", &self.volumes.root)?;
+        let (staged, reserve) = (File::open(&data).ok(), Limits::default().disk_reserve_bytes);
+        let space = Space::check(&disk, staged.as_ref(), offer.usage.disk_bytes, reserve)?;
+
+        transfers.set(&mut transfers.lock(), self.name, self.state(Phase::Receiving))?;
+        create_dir(&staging, 0o701)?;
+        create_dir(&data, 0o700)?;
         Transfers::watch_for_expiry(transfers);
         let root = File::open(&data).context("open", &data)?;
-        let reserve = Limits::default().disk_reserve_bytes;
-        let space = Space::check(&root, offer.usage.disk_bytes, reserve)?;
         VolumeMetadata { labels: offer.labels, created_us: offer.created_us }.write(&staging)?;
         channel.send(&Message::Accept)?;
         let scratch = transfers.directory(self.name).join(SCRATCH_DIR);

@@ -1,1 +1,266 @@
-//! Tests.
+//! Moves a volume between two data roots, with restarts between the steps.
+
+use std::fs;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+
+use super::Tasks;
+use super::state::{Phase, State};
+use crate::base::id::{ClusterId, TaskId};
+use crate::host::os::tree::remove_tree;
+use crate::host::runtime::error::RuntimeError;
+use crate::host::runtime::volume::Volumes;
+use crate::host::transfer::{FrameReader, Message, Operation, Request, write_frame};
+use crate::model::encoding::wire::{self, Kind};
+use crate::model::service::Labels;
+
+const CLUSTER: ClusterId = ClusterId::new(1);
+const OLD_TASK: TaskId = TaskId::new(1);
+const NEW_TASK: TaskId = TaskId::new(2);
+
+/// A data root that knows `OLD_TASK`.
+struct Node {
+    root: PathBuf,
+    volumes: Volumes,
+    is_running: bool,
+}
+
+impl Tasks for Node {
+    fn all(&self) -> Result<Vec<TaskId>, RuntimeError> {
+        Ok(vec![OLD_TASK])
+    }
+
+    fn running_with(&self, _volume: &str) -> Result<Option<TaskId>, RuntimeError> {
+        Ok(self.is_running.then_some(OLD_TASK))
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        remove_tree(&self.root).unwrap();
+    }
+}
+
+impl Node {
+    /// A source with the volume `db`, and a target.
+    fn pair(name: &str) -> [Self; 2] {
+        let nodes = ["source", "target"].map(|role| {
+            let name = format!("skep-move-{name}-{role}-{}", std::process::id());
+            let root = std::env::temp_dir().join(name);
+            Self { volumes: Volumes::for_test(root.clone()), root, is_running: false }
+        });
+        nodes[0].create(&Labels::from([("tier".into(), "gold".into())]));
+        nodes[0].write("one");
+        nodes
+    }
+
+    fn create(&self, labels: &Labels) {
+        self.volumes.create("db", labels, &Labels::new()).unwrap();
+    }
+
+    fn write(&self, text: &str) {
+        fs::write(self.root.join("db/_data/file"), text).unwrap();
+    }
+
+    fn read(&self) -> String {
+        fs::read_to_string(self.root.join("db/_data/file")).unwrap()
+    }
+
+    fn restart(&mut self) {
+        self.volumes = Volumes::for_test(self.root.clone());
+    }
+
+    fn staging(&self) -> PathBuf {
+        self.root.join("_transfers/db/volume")
+    }
+
+    /// Whether the task may start, or else whether it should be retried.
+    fn admits(&self, task: TaskId) -> Result<(), bool> {
+        self.volumes.check_transfers(task, &["db".to_owned()]).map_err(|err| err.is_temporary())
+    }
+
+    /// Sends a request, and calls `work` with the manager's end of the connection.
+    fn open<T>(&self, id: u64, operation: Operation, work: impl FnOnce(&UnixStream) -> T) -> T {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let request = Message::Request(Request { id, volume: "db".to_owned(), operation });
+        write_frame(&mut &ours, &request, &[]).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(move || self.volumes.serve_transfer(&theirs, CLUSTER, self));
+            let result = work(&ours);
+            drop(ours);
+            result
+        })
+    }
+
+    fn request(&self, id: u64, operation: Operation) -> Result<(), String> {
+        self.open(id, operation, |socket| forward(socket, socket))
+    }
+}
+
+/// Forwards messages up to the last one, and returns its result.
+fn forward(mut from: &UnixStream, mut to: &UnixStream) -> Result<(), String> {
+    let mut reader = FrameReader::new(&mut from);
+    loop {
+        let message = reader.read().unwrap_or_else(|error| Message::Busy(error.to_string()));
+        if let Err(error) = write_frame(&mut to, &message, reader.data()) {
+            log::trace!("the other node has already responded: {error}");
+        }
+        match message {
+            Message::Done => return Ok(()),
+            Message::Failed(reason) | Message::Busy(reason) => return Err(reason),
+            _ => {}
+        }
+    }
+}
+
+fn copy(source: &Node, target: &Node, id: u64, is_final: bool) -> Result<(), String> {
+    target.open(id, Operation::Receive { is_final }, |to| {
+        source.open(id, Operation::Send { is_final }, |from| {
+            std::thread::scope(|scope| {
+                let sent = scope.spawn(|| forward(from, to));
+                let received = forward(to, from);
+                received.and(sent.join().unwrap())
+            })
+        })
+    })
+}
+
+#[track_caller]
+fn assert_refused(result: Result<(), String>, expected: &str) {
+    let reason = result.unwrap_err();
+    assert!(reason.contains(expected), "{reason}");
+}
+
+#[test]
+fn every_step_survives_a_restart_and_a_repetition() {
+    let [mut source, mut target] = Node::pair("steps");
+    let original = source.volumes.get("db").unwrap();
+    source.is_running = true;
+    copy(&source, &target, 5, false).unwrap();
+    target.restart();
+    assert!(target.staging().exists() && target.volumes.list().unwrap().is_empty());
+    assert_eq!(source.admits(OLD_TASK), Ok(()));
+    assert_refused(target.request(5, Operation::Publish), "no verified copy");
+    assert_refused(source.request(5, Operation::RemoveSource), "the volume was kept");
+    assert_refused(copy(&source, &target, 5, true), "uses the volume");
+    assert_refused(target.request(4, Operation::Abort), "a later move");
+
+    source.write("two");
+    source.is_running = false;
+    copy(&source, &target, 5, true).unwrap();
+    for is_final in [true, false] {
+        source.restart();
+        target.restart();
+        copy(&source, &target, 5, is_final).unwrap();
+        assert_eq!((source.admits(OLD_TASK), target.admits(NEW_TASK)), (Err(false), Err(true)));
+    }
+    target.create(&Labels::new());
+    for _ in 0..2 {
+        target.request(5, Operation::Publish).unwrap();
+        assert_eq!(target.volumes.index().named().len(), 1);
+        source.request(5, Operation::RemoveSource).unwrap();
+        source.restart();
+        target.restart();
+    }
+    let moved = target.volumes.get("db").unwrap();
+    assert_eq!((moved.labels, moved.created), (original.labels, original.created));
+    assert_eq!((target.read().as_str(), source.volumes.get("db")), ("two", None));
+    assert_eq!((source.admits(OLD_TASK), target.admits(NEW_TASK)), (Err(false), Ok(())));
+    assert_refused(target.request(5, Operation::Abort), "already complete");
+
+    // The volume moves back, and a late request of the first move cannot remove it.
+    copy(&target, &source, 6, true).unwrap();
+    // The daemon dies between the rename and the change of state.
+    fs::rename(source.staging(), source.root.join("db")).unwrap();
+    source.restart();
+    assert_eq!(source.admits(NEW_TASK), Ok(()));
+    source.request(6, Operation::Publish).unwrap();
+    assert_refused(source.request(5, Operation::RemoveSource), "a later move");
+    assert_eq!(source.read(), "two");
+}
+
+#[test]
+fn a_failed_move_leaves_the_source_usable() {
+    let [source, target] = Node::pair("failed");
+    copy(&source, &target, 1, true).unwrap();
+    for node in [&source, &target, &target] {
+        node.request(1, Operation::Abort).unwrap();
+    }
+    assert!(!target.staging().exists());
+    assert_eq!((source.admits(OLD_TASK), target.admits(NEW_TASK)), (Ok(()), Ok(())));
+    assert_refused(copy(&source, &target, 1, false), "already ended");
+
+    // No abort arrives, but the leader assigns a new task.
+    copy(&source, &target, 2, true).unwrap();
+    assert_eq!(source.admits(NEW_TASK), Ok(()));
+    source.write("two");
+    assert_refused(source.request(2, Operation::RemoveSource), "the volume was kept");
+    copy(&source, &target, 2, true).unwrap();
+    assert_eq!(fs::read(target.staging().join("_data/file")).unwrap(), b"two");
+    target.volumes.remove_staging_copy("db").unwrap();
+    assert_refused(target.request(2, Operation::Publish), "no verified copy");
+
+    target.create(&Labels::new());
+    target.write("other data");
+    assert_refused(copy(&source, &target, 3, false), "already exists and is not empty");
+    assert_eq!((source.read().as_str(), target.read().as_str()), ("two", "other data"));
+
+    source.volumes.remove("db", || Ok(Vec::new())).unwrap();
+    assert_refused(copy(&source, &target, 4, false), "no such volume");
+    let options = [("type", "tmpfs"), ("device", "tmpfs")].map(|(k, v)| (k.into(), v.into()));
+    source.volumes.create("db", &Labels::new(), &options.into()).unwrap();
+    assert_refused(copy(&source, &target, 4, false), "driver options");
+}
+
+#[test]
+fn a_request_replaces_a_stalled_one() {
+    let [source, target] = Node::pair("stalled");
+    source.open(1, Operation::Send { is_final: true }, |mut stalled| {
+        assert!(matches!(FrameReader::new(&mut stalled).read(), Ok(Message::Offer(_))));
+        assert_eq!(source.admits(NEW_TASK), Err(true), "no task starts during the final pass");
+        let removed = source.volumes.remove("db", || Ok(Vec::new()));
+        assert_refused(removed.map(drop).map_err(|err| err.full_text()), "in use by a move");
+        copy(&source, &target, 1, true).unwrap();
+        assert!(FrameReader::new(&mut stalled).read().is_err());
+    });
+}
+
+#[test]
+fn only_abandoned_incomplete_copies_expire() {
+    let [source, target] = Node::pair("expiry");
+    let transfers = &target.volumes.transfers;
+    let backdate = || {
+        let mut table = transfers.lock();
+        let state = table.states["db"].clone().backdated();
+        table.states.insert("db".to_owned(), state);
+    };
+    copy(&source, &target, 9, false).unwrap();
+    assert!(transfers.expire() && target.staging().exists());
+    backdate();
+    assert!(!transfers.expire() && !target.staging().exists());
+    copy(&source, &target, 9, true).unwrap();
+    backdate();
+    assert!(!transfers.expire() && target.staging().exists());
+    // A restored cluster uses lower IDs again.
+    target.request(3, Operation::Abort).unwrap();
+}
+
+#[test]
+fn the_state_has_golden_bytes() {
+    let phases = [
+        Phase::Sending,
+        Phase::Frozen { token: 3, fenced: vec![OLD_TASK] },
+        Phase::Removed { fenced: vec![OLD_TASK] },
+        Phase::Receiving,
+        Phase::Verified { token: 3 },
+        Phase::Published,
+        Phase::Aborted,
+    ];
+    let lines = phases.map(|phase| {
+        let state = State::new(CLUSTER, 300, phase).backdated();
+        let bytes = wire::encode(Kind::VOLUME_TRANSFER, 1, &state, 1 << 10).unwrap();
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
+    });
+    expect_test::expect_file!["../../../../../tests/data/wire/volume-transfer-1.hex"]
+        .assert_eq(&lines.concat());
+}

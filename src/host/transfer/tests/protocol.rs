@@ -1,0 +1,113 @@
+//! Freezes the encoding, and gives the receiver streams that violate the protocol.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+
+use super::Trees;
+use crate::host::transfer::content::{block_hashes, chunk_hash};
+use crate::host::transfer::metadata::Metadata;
+use crate::host::transfer::protocol::FileKind;
+use crate::host::transfer::{Channel, Message, Offer, Operation, Request, Usage, write_frame};
+
+#[test]
+fn invalid_streams_are_refused_and_stay_inside_the_tree() {
+    let trees = Trees::new("invalid");
+    let metadata = Metadata::read(&File::open(&trees.source).unwrap()).unwrap();
+    let entry = |name: &[u8], kind| Message::Entry {
+        name: name.to_vec(),
+        kind,
+        metadata: metadata.clone(),
+        link: None,
+    };
+    let file = |name: &[u8], size| entry(name, FileKind::Regular { size });
+    let target = trees.outside.as_os_str().as_bytes().to_vec();
+    let link = entry(b"link", FileKind::Symlink { target });
+    let chunk = |length| Message::Chunk { length, hash: [0; 32] };
+    let flood = [vec![file(b"f", 1_000)], vec![chunk(1); 200]].concat();
+    let name = "an invalid or repeated file name";
+    let cases = [
+        (vec![file(b"../outside/a", 0)], name),
+        (vec![entry(b"..", FileKind::Directory)], name),
+        (vec![file(b"", 0)], name),
+        (vec![file(&[b'x'; 256], 0)], name),
+        (vec![link.clone(), file(b"link/a", 0)], name),
+        (vec![link, entry(b"link", FileKind::Directory)], name),
+        (vec![file(b"b", 0), file(b"a", 0)], name),
+        (vec![Message::Leave, file(b"a", 0)], "a file outside the volume"),
+        (vec![Message::Leave, Message::Leave], "outside the volume"),
+        (vec![Message::HardLink { name: b"h".to_vec(), link: (1, 2) }], "cannot link \"/h\""),
+        (vec![file(b"f", 10), chunk(11)], "content outside a file"),
+        (vec![file(b"f", 10), Message::Hole { length: u64::MAX }], "content outside a file"),
+        (vec![file(b"f", 10), chunk(u32::MAX)], "too much data"),
+        (flood, "too much data"),
+        (vec![file(b"f", u64::MAX)], "cannot write \"/f\""),
+        (vec![file(b"f", 10), chunk(10), Message::Block { index: 1 }], "outside its chunk"),
+        (vec![file(b"f", 10), Message::Leave], "an incomplete file"),
+        (vec![file(b"f", 10), chunk(10), Message::ChunkEnd], "differs from the original"),
+        (vec![file(b"f", 10), chunk(10), Message::Leave, Message::End], "unexpected message"),
+        (vec![Message::End], "unexpected message"),
+        (vec![Message::Failed("x".repeat(300_000))], "too long"),
+    ];
+    for (number, (messages, expected)) in cases.into_iter().enumerate() {
+        let mut stream = Vec::new();
+        for message in [entry(b"", FileKind::Directory)].iter().chain(&messages) {
+            write_frame(&mut stream, message, &[]).unwrap();
+        }
+        // Only one case needs verification, which the links' metadata would not pass.
+        let verify = expected.starts_with("differs");
+        let result = trees.receive(verify, 0, &mut Channel::new(&mut &stream[..], &mut io::sink()));
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "case {number}: {error}");
+        trees.assert_outside_is_untouched();
+    }
+}
+
+#[test]
+fn the_messages_have_golden_bytes() {
+    let request = |operation| Message::Request(Request { id: 300, volume: "db".into(), operation });
+    let entry = |kind| Message::Entry {
+        name: b"f".to_vec(),
+        kind,
+        metadata: Metadata::sample(),
+        link: Some((1, 2)),
+    };
+    let usage = Usage { content_bytes: 1, disk_bytes: 2 };
+    let labels = [("k".into(), "v".into())].into();
+    let messages = [
+        request(Operation::Send { is_final: true }),
+        request(Operation::Receive { is_final: false }),
+        request(Operation::Publish),
+        request(Operation::RemoveSource),
+        request(Operation::Abort),
+        Message::Done,
+        Message::Busy("b".into()),
+        Message::Failed("f".into()),
+        Message::Offer(Offer { labels, created_us: 3, usage, freeze_token: Some(4) }),
+        Message::Accept,
+        Message::Progress(5),
+        entry(FileKind::Directory),
+        entry(FileKind::Regular { size: 6 }),
+        entry(FileKind::Symlink { target: b"t".to_vec() }),
+        entry(FileKind::Fifo),
+        entry(FileKind::Socket),
+        entry(FileKind::CharacterDevice { device: 7 }),
+        entry(FileKind::BlockDevice { device: 8 }),
+        Message::HardLink { name: b"h".to_vec(), link: (1, 2) },
+        Message::Leave,
+        Message::Hole { length: 9 },
+        Message::Chunk { length: 20_000, hash: chunk_hash(&block_hashes(&vec![0; 20_000])) },
+        Message::Same,
+        Message::Differs(block_hashes(b"abc")),
+        Message::Block { index: 1 },
+        Message::ChunkEnd,
+        Message::End,
+    ];
+    let lines = messages.map(|message| {
+        let mut bytes = Vec::new();
+        write_frame(&mut bytes, &message, &[]).unwrap();
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
+    });
+    expect_test::expect_file!["../../../../tests/data/wire/volume-transfer-messages.hex"]
+        .assert_eq(&lines.concat());
+}
