@@ -48,6 +48,7 @@ const DAEMON_LAYERS: &[&str] = &[
     "executor",
     "host",
     "storage",
+    "images",
     "event_log",
     "requests",
     "status",

@@ -136,6 +136,11 @@ pub trait Engine: Send + Sync {
     /// If usage cannot be determined. No image may be removed in that case.
     fn images_in_use(&self) -> Result<InUse, RequestError>;
 
+    /// Asks the nodes for their images; an engine without nodes asks none.
+    fn survey_images(&self, _view: &View) -> crate::daemon::exports::Survey {
+        BTreeMap::new()
+    }
+
     /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
     /// The result omits nodes that could not be asked; an engine without nodes asks none.
     fn stale_images(&self, _tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
@@ -327,6 +332,10 @@ impl Engine for Handle {
 
     fn logs(&self, node: NodeId, request: LogsRequest) -> Result<Box<dyn LogSource>, ApiError> {
         Ok(Box::new(Self::logs(self, node, request)?))
+    }
+
+    fn survey_images(&self, view: &View) -> crate::daemon::exports::Survey {
+        Self::survey_images(self, view)
     }
 
     fn stale_images(&self, tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {

@@ -36,6 +36,7 @@ use crate::host::images::{ImageStore, InUse};
 use crate::host::net::address;
 use crate::host::pki::Credentials;
 use crate::host::runtime::Runtime;
+use crate::logic::images::Survey;
 pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View};
 use crate::logic::worker::Containers;
 use crate::logic::worker::io::RefusedPort;
@@ -342,6 +343,15 @@ impl Handle {
         let next = || replies.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
         stale.extend(std::iter::from_fn(next));
         stale
+    }
+
+    /// Asks the nodes of `view` for their images. The result omits those that do not respond.
+    #[must_use]
+    pub(crate) fn survey_images(&self, view: &View) -> Survey {
+        let (reply, survey) = sync_channel(1);
+        let Ok(rpc) = self.rpc() else { return Survey::new() };
+        rpc.survey_images(view, reply);
+        survey.recv().unwrap_or_default()
     }
 
     /// Runs a process in a container on a local or remote node. Never blocks. Errors arrive as the

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::error::Fatal;
 use super::event_log::EventLog;
+use super::images::Fetcher;
 use super::node_info::{self, HostInfo};
 use super::options::Options;
 use super::storage::identity::Identity;
@@ -34,6 +35,7 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Host {
     pub(crate) info: HostInfo,
     pub(crate) images: Arc<ImageStore>,
+    pub(crate) fetcher: Arc<Fetcher>,
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) net: Arc<Net>,
     pub(crate) data: DataRoot,
@@ -86,7 +88,7 @@ impl Host {
         })
         .map_err(|err| Fatal::new("cannot use runc", err))?;
         let info = node_info::read(options, runtime.runc_version());
-        let images = open_images(options, &data, &info)?;
+        let images = Arc::new(open_images(options, &data, &info)?);
         let net = Net::open(NetConfig {
             data_root: data.path().to_owned(),
             exec_root: exec.path().to_owned(),
@@ -105,7 +107,8 @@ impl Host {
         };
         Ok(Self {
             info,
-            images: Arc::new(images),
+            fetcher: Arc::new(Fetcher::new(Arc::clone(&images), data.images())),
+            images,
             runtime: Arc::new(runtime),
             net,
             state_writer: StateWriter::new(data.clone()),

@@ -16,6 +16,7 @@
 //! rpc                        connections to other nodes
 //! executor                   the worker: containers, health checks, the proxy
 //! host, storage              this host's components, and its state files
+//! images                     fetches the images of tasks
 //! event_log                  the recent events that API clients subscribe to
 //! requests, status, node_info, options, error, sink
 //! ```
@@ -29,6 +30,7 @@ pub mod executor;
 pub mod exports;
 pub mod handle;
 mod host;
+mod images;
 mod lifecycle;
 mod manager;
 pub mod node_info;

@@ -7,6 +7,7 @@
 //! * [`manager`]: the Raft log, store, orchestrator, allocator and scheduler.
 //! * [`worker`]: a node's assignments, with one state machine per task.
 //! * [`dispatcher`] and [`worker_session`]: the two ends of a node's session with the leader.
+//! * [`images`]: which node fetches an image, when and from where.
 //! * [`security`]: join admission, key and certificate rotation, and autolock.
 
 pub mod allocator;
@@ -17,6 +18,7 @@ pub mod failover;
 pub mod failure_detector;
 #[cfg(test)]
 mod fixture;
+pub mod images;
 pub mod manager;
 pub mod mesh;
 pub mod orchestrator;

@@ -201,6 +201,12 @@ pub(super) fn distribution(
     let credentials = registry_auth::from_header(request)?
         .or_else(|| registry_auth::stored(api.engine.as_ref(), &reference));
     let manifest = api.engine.images().distribution(&reference, credentials.as_ref());
+    if manifest.is_err() && request.is_from_skep() {
+        let tag = reference.clone().with_default_tag().canonical();
+        if api.engine.images().inventory().iter().any(|it| it.loaded && it.tags.contains(&tag)) {
+            return Err(ApiError::new(409, crate::model::engine::image::LOADED_NOT_IN_REGISTRY));
+        }
+    }
     let manifest = manifest.map_err(ApiError::from).inspect_err(|error| {
         // skep's CLI reports the failure in its next request.
         if !request.is_from_skep() {

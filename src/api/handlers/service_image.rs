@@ -3,10 +3,11 @@
 //! **Invariant:** after a failed registry lookup, a service that is pinned to a digest does not
 //! move to this node's copy of the same repository unless that copy is newer.
 //!
-//! Such a tag can name a different image on each node. On an update with an unchanged tag, the
-//! manager asks each node whether its tasks still run that image, and raises `ForceUpdate` if one
-//! does not. skep's CLI reports a failed registry lookup in the query parameter `imageLookup`; for
-//! Docker's client, see `api::failed_lookups`.
+//! A tag that the user has loaded on a node is pinned to that copy (`logic::images::tags`). Any
+//! other tag that stays without a digest can name a different image on each node. On an update
+//! with an unchanged tag, the manager asks each node whether its tasks still run that image, and
+//! raises `ForceUpdate` if one does not. skep's CLI reports a failed registry lookup
+//! in the query parameter `imageLookup`; for Docker's client, see `api::failed_lookups`.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -17,6 +18,7 @@ use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::base::id::{NodeId, TaskId};
+use crate::daemon::exports::loaded_tags::{self, Choice};
 use crate::daemon::exports::{Distribution, ImageRecord};
 use crate::daemon::handle::View;
 use crate::model::engine::task::{Platform, TaskSpec};
@@ -70,7 +72,9 @@ pub(super) fn resolve(
         return Ok(warnings);
     }
     if failed {
-        match apply_fallback(engine, &requested, current, template) {
+        let loaded = use_loaded_image(engine, view, &requested, current, template).transpose();
+        let outcome = loaded.map(|it| it.map(Some));
+        match outcome.unwrap_or_else(|| apply_fallback(engine, &requested, current, template)) {
             Ok(Some(outcome)) => warnings.push(outcome),
             // Docker's client prints this by itself.
             Ok(None) if request.is_from_skep() => warnings.push(format!(
@@ -90,6 +94,44 @@ pub(super) fn resolve(
     Ok(warnings)
 }
 
+/// Pins the service to an image that was loaded on some node, if there is one. Returns a
+/// description of the result, or of the refusal.
+fn use_loaded_image(
+    engine: &dyn Engine,
+    view: &View,
+    requested: &Reference,
+    service: Option<&Service>,
+    template: &mut TaskSpec,
+) -> Result<Option<String>, String> {
+    let current = service.and_then(|it| Reference::parse(&it.spec.task.container.image).ok());
+    let current = current.map(Reference::with_default_tag);
+    let survey = engine.survey_images(view);
+    match (loaded_tags::choose(view, &survey, requested, current.as_ref()), service) {
+        (Choice::Pin(copy), _) => {
+            let image = requested.clone().with_digest(copy.image.digest).to_string();
+            let platforms = copy.image.platforms.iter().cloned();
+            let platforms = platforms.map(|it| Platform::for_placement(it.os, it.arch)).collect();
+            pin(template, image.clone(), platforms);
+            Ok(Some(format!(
+                "The service uses {image}, which was loaded on {}.",
+                copy.node.display_name()
+            )))
+        }
+        (Choice::Keep(reason), Some(service)) => {
+            keep_image(template, service);
+            Ok(Some(format!("The service keeps its current image. {reason}")))
+        }
+        (Choice::Keep(reason) | Choice::Refuse(reason), _) => Err(reason),
+        (Choice::None, _) => Ok(None),
+    }
+}
+
+fn keep_image(template: &mut TaskSpec, service: &Service) {
+    let placement = convert::container::task_spec(&service.spec.task).placement;
+    let image = service.spec.task.container.image.clone();
+    pin(template, image, placement.unwrap_or_default().platforms);
+}
+
 /// Applies the [`Fallback`]. Returns a description of the pinned image, or of the refusal.
 fn apply_fallback(
     engine: &dyn Engine,
@@ -104,9 +146,7 @@ fn apply_fallback(
     let remedy = "To use each node's own copy of the tag instead, pass --no-resolve-image.";
     match choose_fallback(requested, current, local.as_ref(), running.as_ref()) {
         Fallback::KeepCurrent => {
-            let task = service.map(|service| convert::container::task_spec(&service.spec.task));
-            let platforms = task.and_then(|task| task.placement).unwrap_or_default().platforms;
-            pin(template, current.to_owned(), platforms);
+            service.into_iter().for_each(|service| keep_image(template, service));
             Ok(Some(format!("The service keeps its current image {current}. {remedy}")))
         }
         Fallback::Refuse => Err(format!(
@@ -195,7 +235,8 @@ fn force_update_if_image_changed(
         }
         let unchanged = names(Some(false))?;
         return Some(format!(
-            "Image {image} has not changed on {unchanged}. Load it there too, and repeat this update."
+            "Image {image} has not changed on {unchanged}. Load it there too, or load it on a manager \
+             and repeat this update without --no-resolve-image."
         ));
     }
     let unknown = names(None).filter(|_| !is_forced)?;

@@ -5,7 +5,7 @@ use crate::cli::client::encode;
 use crate::cli::client::query::has_tag;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
-use crate::model::engine::image::DistributionInspect;
+use crate::model::engine::image::{DistributionInspect, LOADED_NOT_IN_REGISTRY};
 use crate::model::engine::task::{Placement, Platform, TaskSpec};
 use crate::model::image::reference::Reference;
 
@@ -62,6 +62,9 @@ pub(crate) fn pin(
     }
     let distribution = match query_registry(ctx, &container.image, auth) {
         Ok(distribution) => distribution,
+        Err(CliError::Daemon { message, .. }) if message == LOADED_NOT_IN_REGISTRY => {
+            return Ok(Lookup::Failed);
+        }
         Err(CliError::Daemon { message, .. }) => return warn(ctx, &container.image, &message),
         Err(error @ CliError::BadJson(_)) => {
             return warn(ctx, &container.image, &error.to_string());

@@ -344,7 +344,7 @@ impl EventLoop {
             RpcEvent::ForwardResponse { request, response } => {
                 self.complete_proposal(request, proposals::decode_forwarded(response.as_deref()));
             }
-            RpcEvent::ReadStore { reply_tx } => self.submit(Ok(Some(Command::Read)), reply_tx),
+            RpcEvent::Submit { command, reply_tx } => self.submit(Ok(Some(*command)), reply_tx),
             RpcEvent::JoinRequest { join, from, responder } => {
                 let admitted = self.ca.start_join(self.leading(), *join, from, responder);
                 if let (Some((request, command, join)), Some(manager)) =
@@ -396,7 +396,9 @@ impl EventLoop {
             // Before the worker steps, so that a change of a service precedes its container events.
             if let Some(manager) = &mut self.manager {
                 let states = self.connection.session().node_states();
-                self.host.event_log.publish(manager.poll_events(states));
+                let events = manager.poll_events(states);
+                self.rpc.check_standby_images(Some(manager.state()).filter(|_| !events.is_empty()));
+                self.host.event_log.publish(events);
             }
             if self.worker.has_inputs() {
                 self.worker.step(now).into_iter().for_each(|report| self.send_report(report));
@@ -459,6 +461,7 @@ impl EventLoop {
         }
         self.discovery.update_peers(known_nodes(self.manager.as_ref(), &self.connection));
         self.rpc.set_nodes(self.manager());
+        self.rpc.check_standby_images(self.manager());
         self.store_local_address();
     }
 

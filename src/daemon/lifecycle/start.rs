@@ -145,6 +145,7 @@ fn start_rpc(
         managers: config.managers.clone(),
         runtime: Arc::clone(&host.runtime),
         stale_images: host.stale_images(),
+        fetcher: Arc::clone(&host.fetcher),
         api_socket: host.proxy_config.exec_root.join(PEER_SOCKET),
     })
     .map_err(|err| Fatal::new(format!("cannot listen at {listen} for other nodes"), err))

@@ -16,6 +16,8 @@ pub(super) struct ManagerDirectory {
     /// The addresses of the other managers.
     pub(super) managers: BTreeMap<NodeId, String>,
     pub(super) leader: Option<NodeId>,
+    /// The leader with which this node last opened a session.
+    pub(super) session_leader: Option<NodeId>,
     /// Whether this node is a manager.
     pub(super) is_manager: bool,
     /// Whether this node is the leader.

@@ -10,7 +10,7 @@ use crate::base::time::Time;
 use crate::daemon::error::Responder;
 use crate::host::peers::Outbox;
 use crate::logic::dispatcher::io::SessionId;
-use crate::logic::manager::io::Reply;
+use crate::logic::manager::io::{Command, Reply};
 use crate::model::node::Role;
 use crate::model::protocol::peer::{
     CertificateId, CloseReason, Join, Joined, Refusal, Registration, Renewed, SessionUpdate,
@@ -66,8 +66,9 @@ pub(crate) enum RpcEvent {
     Renewed {
         role: Role,
     },
-    /// A call that is being served needs a view of the store.
-    ReadStore {
+    /// A call that is being served reads or changes the store.
+    Submit {
+        command: Box<Command>,
         reply_tx: Responder<Reply>,
     },
     /// An outgoing call needs a node's `host:port`. The responder is dropped if none is known.

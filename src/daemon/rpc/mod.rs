@@ -18,6 +18,7 @@ mod calls;
 mod directory;
 mod event;
 mod host_changes;
+mod images;
 mod managers;
 mod renewal;
 mod requests;
@@ -42,6 +43,7 @@ pub(crate) use self::event::{IncomingSession, LeaderEvent, NodeEvent, PeerRespon
 pub(crate) use self::thread::RpcClient;
 use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
+use crate::daemon::images::Fetcher;
 use crate::daemon::sink::Sink;
 use crate::daemon::storage::stale_images::StaleImages;
 use crate::host::os::clock::Clock;
@@ -81,6 +83,7 @@ struct Shared {
     forwarder: Forwarder,
     runtime: Arc<Runtime>,
     stale_images: StaleImages,
+    images: images::ImageState,
     api_socket: PathBuf,
     /// Total size of the reports queued for the event loop.
     reports: Arc<AtomicUsize>,
@@ -109,6 +112,7 @@ pub(crate) struct RpcConfig {
     /// Serves other nodes' log and exec requests.
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) stale_images: StaleImages,
+    pub(crate) fetcher: Arc<Fetcher>,
     /// Serves the API requests that managers forward.
     pub(crate) api_socket: PathBuf,
 }
@@ -142,6 +146,7 @@ impl Rpc {
             managers,
             runtime,
             stale_images,
+            fetcher,
             api_socket,
         } = config;
         let node = endpoint.node();
@@ -170,6 +175,7 @@ impl Rpc {
             writing: smol::lock::Mutex::new(()),
             runtime,
             stale_images,
+            images: images::ImageState::new(fetcher),
             api_socket,
             reports: Arc::default(),
             logs_served: AtomicUsize::new(0),
@@ -183,6 +189,7 @@ impl Rpc {
             .name("rpc".to_owned())
             .stack_size(1 << 20)
             .spawn(move || thread::run(&thread_shared, listener, &jobs, changes))?;
+        shared.images.fetcher.set_cluster(Some(Arc::new(client.clone())));
         Ok(Self { shared, limits, client, outboxes: BTreeMap::new(), thread: Some(thread) })
     }
 
@@ -204,6 +211,13 @@ impl Rpc {
             workers.extend(nodes.map(|node| (node.id, node.meta.updated)));
         }
         self.shared.endpoint.trust().set_workers(workers);
+    }
+
+    /// Schedules a check that each image in use is on two nodes, if `manager` leads several nodes.
+    pub(crate) fn check_standby_images(&self, manager: Option<&Manager>) {
+        if manager.is_some_and(|it| it.is_leader() && it.store().nodes().nth(1).is_some()) {
+            self.shared.images.standby.notify();
+        }
     }
 
     /// Sends a Raft message to another manager. Delivery is not guaranteed.
@@ -396,6 +410,7 @@ impl Rpc {
     /// Closes all connections and joins the thread.
     pub(crate) fn stop(mut self) {
         self.outboxes.clear();
+        self.shared.images.fetcher.set_cluster(None);
         // Closing works even if the queue is full.
         self.client.close();
         if let Some(thread) = self.thread.take()

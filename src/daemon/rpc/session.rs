@@ -135,6 +135,7 @@ async fn run(
     if !outbox.push(&Message::Register(Registration { description, advertise, restarted })) {
         return SessionEnd::Failed;
     }
+    shared.directory().session_leader = Some(leader);
     shared.send_event(RpcEvent::Leader(number, LeaderEvent::Connected { leader, outbox })).await;
     let (reset_tx, reset) = async_channel::bounded(1);
     let mut receiver = SessionReceiver::new(shared, number, reset_tx);

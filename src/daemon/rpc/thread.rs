@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_channel::{Receiver, Sender};
 use smol::LocalExecutor;
 
-use super::{Shared, host_changes, renewal, server, session};
+use super::{Shared, host_changes, images, renewal, server, session};
 use crate::host::peers::Listener;
 
 /// Capacity of the job queue, which exceeds the event loop's limit on pending commands. Overflow is
@@ -68,6 +68,7 @@ pub(super) fn run(
     tasks.spawn(renewal::renew_periodically(Arc::clone(shared)));
     tasks.spawn(host_changes::watch(Arc::clone(shared)));
     tasks.spawn(host_changes::watch_volumes(Arc::clone(shared)));
+    tasks.spawn(images::standby::maintain(Arc::clone(shared)));
     smol::future::block_on(executor.run(async {
         while let Ok(job) = jobs.recv().await {
             job(Arc::clone(shared), &tasks);

@@ -207,7 +207,7 @@ impl Connection {
     }
 
     /// Sends a request and receives the response, both within `limit`.
-    pub(crate) async fn request(
+    pub async fn request(
         &mut self,
         message: &Message,
         limit: Duration,

@@ -65,7 +65,7 @@ fn meminfo_bytes(meminfo: &str, key: &str) -> u64 {
 
 /// Total and available bytes of the file system that holds `path`.
 #[allow(clippy::useless_conversion, reason = "the fields have 32 bits on some targets")]
-fn disk_space(path: &Path) -> (u64, u64) {
+pub(crate) fn disk_space(path: &Path) -> (u64, u64) {
     let Ok(stat) = statvfs(path) else { return (0, 0) };
     let bytes = |blocks: u64| blocks.saturating_mul(u64::from(stat.fragment_size()));
     (bytes(stat.blocks().into()), bytes(stat.blocks_available().into()))

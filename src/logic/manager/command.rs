@@ -14,6 +14,7 @@ use crate::logic::allocator;
 use crate::logic::orchestrator::{history_limit, jobs};
 use crate::logic::scheduler::TASKS_PER_NODE_MAX;
 use crate::model::entry::{Change, Precondition};
+use crate::model::image::tag_record;
 use crate::model::object::{Meta, Object, ObjectId};
 use crate::model::protocol::route::LISTENERS_MAX;
 use crate::model::security::registry_auth;
@@ -366,6 +367,9 @@ impl Manager {
                 .filter(|it| it.kind == registry_auth::KIND)
                 .cloned()
                 .collect(),
+            image_tags: store
+                .resource_named(tag_record::RESOURCE_KIND, tag_record::RESOURCE_NAME)
+                .cloned(),
             tasks: store.tasks().map(|task| self.leader.reports.newest(task)).collect(),
             volumes: store.volumes().collect(),
         }

@@ -137,12 +137,12 @@ pub(super) fn eligible(info: &NodeInfo, task: &TaskSpec) -> bool {
         && has_devices(&info.node, task)
 }
 
-fn meets_constraints(node: &Node, task: &TaskSpec) -> bool {
+pub(crate) fn meets_constraints(node: &Node, task: &TaskSpec) -> bool {
     let mut constraints = task.placement.constraints.iter();
     constraints.all(|text| Constraint::parse(text).is_ok_and(|it| it.matches(node)))
 }
 
-fn supports_platform(node: &Node, task: &TaskSpec) -> bool {
+pub(crate) fn supports_platform(node: &Node, task: &TaskSpec) -> bool {
     let platforms = &task.placement.platforms;
     let node_platform = &node.description.platform;
     platforms.is_empty()

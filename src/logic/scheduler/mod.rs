@@ -20,11 +20,12 @@ pub mod rebalance;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::filter::has_devices;
+pub(crate) use self::filter::{has_devices, meets_constraints, supports_platform};
 pub(crate) use self::info::NodeInfo;
 pub use self::nodes::NodeTable;
 pub(crate) use self::nodes::reservations_still_fit;
 pub use self::overlay::Overlay;
+pub(crate) use self::platform::can_run;
 pub use self::rebalance::rebalance;
 
 use crate::base::time::Span;

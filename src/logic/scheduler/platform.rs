@@ -6,7 +6,7 @@ use crate::model::node::Platform;
 
 /// Whether a node of platform `node` can run `image`. Empty fields match anything: Docker sends no
 /// variant, and no architecture for ARM images.
-pub(super) fn can_run(node: &Platform, image: &Platform) -> bool {
+pub(crate) fn can_run(node: &Platform, image: &Platform) -> bool {
     let (node_arch, node_version) = parts(node);
     let (arch, version) = parts(image);
     let any_variant = image.variant.is_empty();

@@ -118,6 +118,8 @@ impl Kind {
     pub(crate) const VOLUME_RECORD: Self = Self(207);
     /// The credentials for one image repository.
     pub(crate) const REGISTRY_AUTH: Self = Self(208);
+    /// The digests of tags that the leader has resolved.
+    pub(crate) const IMAGE_TAGS: Self = Self(220);
     // 256–: frames between nodes (`model::protocol::peer`).
     /// Starts the handshake.
     pub(crate) const PEER_HELLO: Self = Self(256);
@@ -175,6 +177,16 @@ impl Kind {
     pub(crate) const PEER_IMAGES_STALE: Self = Self(298);
     /// Service mesh data for a node.
     pub(crate) const PEER_MESH: Self = Self(300);
+    /// A manager's request about a node's images.
+    pub(crate) const PEER_IMAGE_COMMAND: Self = Self(320);
+    /// A node's images.
+    pub(crate) const PEER_INVENTORY: Self = Self(321);
+    /// A node's request to the leader for an image.
+    pub(crate) const PEER_IMAGE_REQUEST: Self = Self(322);
+    /// The leader's response.
+    pub(crate) const PEER_IMAGE_RESPONSE: Self = Self(323);
+    /// A node's request to another for a blob.
+    pub(crate) const PEER_BLOB_REQUEST: Self = Self(324);
 }
 
 /// A frame with its payload not yet decoded.

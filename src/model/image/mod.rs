@@ -1,4 +1,6 @@
-//! Image references and digests.
+//! Image references and digests, and what the cluster knows about the images of its nodes.
 
 pub mod digest;
+pub mod inventory;
 pub mod reference;
+pub mod tag_record;

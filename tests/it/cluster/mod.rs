@@ -16,6 +16,7 @@ mod discovery;
 mod events;
 mod exec;
 mod failover;
+mod image_transfer;
 mod isolated_worker;
 mod joins;
 mod lease;

@@ -18,6 +18,7 @@ use crate::daemon::executor::health;
 use crate::daemon::executor::lanes::MissingImage;
 use crate::daemon::executor::task_net::{hosts, resolv_conf, task_net};
 use crate::daemon::host::Host;
+use crate::daemon::images::{FetchError, Fetcher};
 use crate::daemon::storage::records::{self, TaskRecord};
 use crate::host::disk::layout::DataRoot;
 use crate::host::images::{ErrorKind, ImageError, ImageRecord, ImageStore, Lease};
@@ -39,6 +40,7 @@ use crate::model::service::RestartCondition;
 pub(crate) struct ActionRunner {
     data: DataRoot,
     images: Arc<ImageStore>,
+    fetcher: Arc<Fetcher>,
     pub(crate) runtime: Arc<Runtime>,
     net: Arc<Net>,
     pub(crate) sealed: Arc<SealedCopies>,
@@ -89,6 +91,7 @@ impl ActionRunner {
         Self {
             data: host.data.clone(),
             images: Arc::clone(&host.images),
+            fetcher: Arc::clone(&host.fetcher),
             runtime: Arc::clone(&host.runtime),
             net: Arc::clone(&host.net),
             sealed: Arc::clone(&host.sealed),
@@ -378,9 +381,9 @@ impl ActionRunner {
                 let has_credentials = auth.is_some();
                 let tracker = self.images.track_pull(name);
                 let progress = &mut |event| tracker.record(event);
-                let image = self.images.pull_for_task(&image_ref, auth, cancelled, None, progress);
+                let image = self.fetcher.fetch((name, &image_ref), auth, cancelled, progress);
                 let image = image
-                    .map_err(|error| StepError::pulling(error, &image_ref, has_credentials))?;
+                    .map_err(|error| StepError::pulling(*error, &image_ref, has_credentials))?;
                 Ok(Arc::new(self.images.lease(image.id)?))
             });
         pulled.map_err(|error| {
@@ -430,7 +433,8 @@ fn join_thread<T>(thread: ScopedJoinHandle<'_, T>) -> Result<T, StepError> {
 
 impl StepError {
     /// Adds the remedy to a pull error that the registry's access control caused.
-    fn pulling(error: ImageError, image: &Reference, has_credentials: bool) -> Self {
+    fn pulling(failed: FetchError, image: &Reference, has_credentials: bool) -> Self {
+        let FetchError { error, note } = failed;
         let is_denied = error.kind() == ErrorKind::Denied;
         let (mut step_error, registry) = (Self::from(error), image.domain());
         if is_denied && has_credentials {
@@ -442,6 +446,9 @@ impl StepError {
                 "; if the image is private, run 'skep login {registry}' and 'skep service update \
                  --with-registry-auth' on a manager"
             );
+        }
+        if !note.is_empty() {
+            step_error.err += &format!("; {note}");
         }
         step_error
     }

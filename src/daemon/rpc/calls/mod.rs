@@ -5,14 +5,20 @@
 //! it. The event loop only supplies the other node's address.
 
 mod api;
+mod blobs;
 mod exec;
 mod images;
+pub(super) mod inventory;
+mod locate;
 mod logs;
 mod relay;
 mod volumes;
+mod window;
 
 use std::sync::Arc;
 
+pub(super) use self::blobs::{Offers, SERVED_MAX as BLOBS_SERVED_MAX};
+pub(super) use self::locate::SERVED_MAX as IMAGE_REQUESTS_MAX;
 pub(super) use self::volumes::SERVED_MAX as VOLUME_QUERIES_MAX;
 use super::thread::Tasks;
 use super::{RpcEvent, Shared};
@@ -33,6 +39,9 @@ pub(super) async fn serve(
     let is_manager = shared.directory().is_known(caller);
     match accepted.call {
         Call::Volumes => volumes::serve(&shared, accepted, caller).await,
+        Call::Locate => Box::pin(locate::serve(&shared, accepted, caller)).await,
+        Call::Blob => Box::pin(blobs::serve(&shared, accepted, caller)).await,
+        Call::Inventory if is_manager => Box::pin(inventory::serve(&shared, accepted)).await,
         Call::Logs if is_manager => logs::serve(shared, accepted).await,
         Call::Images if is_manager => images::serve(&shared, accepted).await,
         Call::Exec if is_manager => exec::serve(shared, accepted, tasks).await,
@@ -44,13 +53,29 @@ pub(super) async fn serve(
     }
 }
 
-/// Connects to a node, trying each IP that its best known address resolves to.
-async fn dial(shared: &Shared, node: NodeId, call: Call) -> Result<Connection, String> {
-    let mut failure = "it has no address".to_owned();
+/// A node's best known `host:port`.
+pub(super) async fn address_of(shared: &Shared, node: NodeId) -> Option<String> {
     let (responder, response) = async_channel::bounded(1);
     shared.send_event(RpcEvent::NodeAddress { node, responder }).await;
-    let Ok(address) = response.recv().await else { return Err(failure) };
-    for address in resolve(&address).await.map_err(|err| error_chain::format(&err))? {
+    response.recv().await.ok()
+}
+
+/// Connects to a node at its best known address.
+async fn dial(shared: &Shared, node: NodeId, call: Call) -> Result<Connection, String> {
+    dial_at(shared, node, &address_of(shared, node).await.ok_or(NO_ADDRESS)?, call).await
+}
+
+const NO_ADDRESS: &str = "it has no address";
+
+/// Connects to a node, trying each IP that `address` resolves to.
+async fn dial_at(
+    shared: &Shared,
+    node: NodeId,
+    address: &str,
+    call: Call,
+) -> Result<Connection, String> {
+    let mut failure = NO_ADDRESS.to_owned();
+    for address in resolve(address).await.map_err(|err| error_chain::format(&err))? {
         match Box::pin(shared.endpoint.dial(address, ExpectedPeer::Member(node), call)).await {
             Ok(dialled) => return Ok(dialled.connection),
             Err(DialError::Refused { refusal: Refusal::NoSuchCall, .. }) => {

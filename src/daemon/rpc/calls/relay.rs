@@ -1,18 +1,20 @@
-//! Carries a two-way stream over a connection between nodes, for exec and for forwarded API requests.
+//! Carries a two-way stream over a connection between nodes, for exec, blobs and API requests.
 //!
 //! The data uses credit-based flow control: each end sends at most [`EXEC_UNACKED_CHUNKS_MAX`]
 //! unacknowledged chunks. The connection therefore never stalls when a user or process stops
-//! reading, and keepalives still get through.
+//! reading, and keepalives still get through. A sender uses less of that window while its
+//! acknowledgements are late, so a transfer does not fill the queue of a slow link and delay the
+//! heartbeats behind it.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use smol::future::or;
 
+use super::window::Window;
 use crate::host::peers::{self, Connection, ConnectionError, with_timeout};
 use crate::model::protocol::peer::{EXEC_UNACKED_CHUNKS_MAX, ExecMessage, Message};
 
@@ -45,29 +47,28 @@ pub(super) struct Incoming<'a> {
 
 /// The send window, in chunks.
 struct Credit {
-    left: AtomicUsize,
+    window: RefCell<Window>,
     wakeup: (Sender<()>, Receiver<()>),
 }
 
 impl Credit {
     fn new() -> Self {
-        Self { left: AtomicUsize::new(EXEC_UNACKED_CHUNKS_MAX), wakeup: async_channel::bounded(1) }
+        Self { window: RefCell::default(), wakeup: async_channel::bounded(1) }
     }
 
     fn grant(&self) {
-        self.left.fetch_add(1, Ordering::AcqRel);
+        self.window.borrow_mut().acknowledge(Instant::now());
         if self.wakeup.0.try_send(()).is_err() {
             log::trace!("the sender is already notified");
         }
     }
 
     async fn take(&self) {
-        while self.left.load(Ordering::Acquire) == 0 {
+        while !self.window.borrow_mut().try_send(Instant::now()) {
             if self.wakeup.1.recv().await.is_err() {
                 return;
             }
         }
-        self.left.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

@@ -11,7 +11,7 @@ use crate::daemon::error::{RequestError, Responder, reply};
 use crate::daemon::requests::COMMAND_TIMEOUT_SECS;
 use crate::daemon::rpc::{RpcClient, RpcEvent, Shared, managers};
 use crate::host::peers::{AuthorizedCall, ConnectionError, DialError, RESPONSE_TIMEOUT};
-use crate::logic::manager::io::Reply;
+use crate::logic::manager::io::{Command, Reply};
 use crate::logic::volume_usage;
 use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
 
@@ -66,7 +66,7 @@ pub(super) async fn serve(
     let mut call = accepted.welcome().await?;
     let Message::VolumeNames(names) = call.receive_request().await? else { return Ok(()) };
     let (reply_tx, read) = sync_channel(1);
-    shared.send_event(RpcEvent::ReadStore { reply_tx }).await;
+    shared.send_event(RpcEvent::Submit { command: Box::new(Command::Read), reply_tx }).await;
     let response =
         smol::unblock(move || match read.recv_timeout(Duration::from_secs(COMMAND_TIMEOUT_SECS)) {
             Ok(Ok(Reply::View(view))) => {

@@ -194,6 +194,34 @@ calls! {
         exchange: Exchange::Stream,
         origin: CallOrigin::User,
     }
+    /// A manager lists a node's images, lets another node read one, or has the node fetch one.
+    /// Releases before 0.5.0 refuse this call and the next two.
+    Inventory {
+        number: 21,
+        access: Access::Manager,
+        requests: &[Kind::PEER_IMAGE_COMMAND],
+        responses: &[Kind::PEER_INVENTORY, Kind::PEER_PING],
+        exchange: Exchange::Stream,
+        origin: CallOrigin::User,
+    }
+    /// A node asks the leader where and when to fetch an image that is assigned to it.
+    Locate {
+        number: 22,
+        access: Access::Member,
+        requests: &[Kind::PEER_IMAGE_REQUEST],
+        responses: &[Kind::PEER_IMAGE_RESPONSE],
+        exchange: Exchange::Stream,
+        origin: CallOrigin::User,
+    }
+    /// A node reads a blob of an image that the responder has offered to it.
+    Blob {
+        number: 23,
+        access: Access::Member,
+        requests: &[Kind::PEER_BLOB_REQUEST, Kind::PEER_EXEC],
+        responses: &[Kind::PEER_EXEC],
+        exchange: Exchange::Stream,
+        origin: CallOrigin::User,
+    }
 }
 
 impl Call {

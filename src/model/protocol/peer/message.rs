@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::{
-    ExecMessage, ExecRequest, Hello, Join, Joined, LogsRequest, Refusal, Registration, Renewed,
-    SessionUpdate, TaskLine, Welcome,
+    BlobRequest, ExecMessage, ExecRequest, Hello, ImageCommand, ImageRequest, ImageResponse, Join,
+    Joined, LogsRequest, Refusal, Registration, Renewed, SessionUpdate, TaskLine, Welcome,
 };
 use crate::base::id::TaskId;
 use crate::model::encoding::wire;
 use crate::model::encoding::wire::{Frame, Kind, WireError};
+use crate::model::image::inventory::Inventory;
 
 /// Size limit of frames with a few numbers or a refusal.
 const SMALL_BYTES_MAX: usize = 4 << 10;
@@ -130,6 +131,16 @@ messages! {
         CheckImages(Vec<TaskId>) = PEER_CHECK_IMAGES, JOIN_BYTES_MAX;
         /// The response to `CheckImages`.
         ImagesStale(bool) = PEER_IMAGES_STALE, SMALL_BYTES_MAX;
+        /// A manager's request about a node's images.
+        ImageCommand(ImageCommand) = PEER_IMAGE_COMMAND, SMALL_BYTES_MAX;
+        /// The response to `ImageCommand`.
+        Inventory(Inventory) = PEER_INVENTORY, MEMBER_BYTES_MAX;
+        /// A node's request to the leader for an image.
+        ImageRequest(ImageRequest) = PEER_IMAGE_REQUEST, SMALL_BYTES_MAX;
+        /// The response to `ImageRequest`.
+        ImageResponse(ImageResponse) = PEER_IMAGE_RESPONSE, JOIN_BYTES_MAX;
+        /// A node's request to another for a blob.
+        BlobRequest(BlobRequest) = PEER_BLOB_REQUEST, SMALL_BYTES_MAX;
     }
     opaque {
         /// A certificate request (PKCS#10, DER); the response is `Renewed`.

@@ -12,6 +12,7 @@
 
 mod call;
 mod exec;
+mod image;
 mod logs;
 mod message;
 
@@ -21,6 +22,7 @@ pub(crate) use self::call::Exchange;
 pub use self::call::{Call, CallOrigin, Side};
 pub(crate) use self::exec::{EXEC_BYTES_MAX, EXEC_UNACKED_CHUNKS_MAX};
 pub use self::exec::{ExecFailure, ExecMessage, ExecRequest, WindowSize};
+pub use self::image::{BlobRequest, ImageCommand, ImageRequest, ImageResponse, Source, Sources};
 pub(crate) use self::logs::LOG_TASKS_MAX;
 pub use self::logs::{LogsRequest, TaskLine};
 pub(crate) use self::message::MEMBER_BYTES_MAX;

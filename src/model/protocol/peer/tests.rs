@@ -156,6 +156,49 @@ fn image_checks_have_golden_bytes() {
 }
 
 #[test]
+fn image_transfers_have_golden_bytes() {
+    use crate::model::image::digest::Digest;
+    use crate::model::image::inventory::{HeldImage, Inventory};
+    let (digest, node, name) = (Digest([3; 32]), NodeId::new(7), || "app:1".to_owned());
+    let platforms = vec![crate::model::fixture::node().description.platform];
+    let held = HeldImage {
+        digest,
+        tags: vec![name()],
+        platforms,
+        bytes: 9,
+        loaded: true,
+        created: Some(5),
+    };
+    let source = Source { node, name: "pi2".to_owned(), address: "pi2:2377".to_owned() };
+    let mut text = String::new();
+    for message in [
+        Message::ImageCommand(ImageCommand::List(Some(digest))),
+        Message::ImageCommand(ImageCommand::Offer { reader: node, digest }),
+        Message::ImageCommand(ImageCommand::Prefetch(name())),
+        Message::Inventory(Inventory { images: vec![held], free_bytes: 300 }),
+        Message::ImageRequest(ImageRequest::Resolve { name: name(), registry_failed: true }),
+        Message::ImageRequest(ImageRequest::Fetch { name: name(), digest }),
+        Message::ImageRequest(ImageRequest::Progress(4)),
+        Message::ImageResponse(ImageResponse::Resolved(Some(digest))),
+        Message::ImageResponse(ImageResponse::Waiting("pi2".to_owned())),
+        Message::ImageResponse(ImageResponse::Admitted(Sources {
+            nodes: vec![source],
+            loaded: true,
+        })),
+        Message::ImageResponse(ImageResponse::Unavailable("no".to_owned())),
+        Message::BlobRequest(BlobRequest { image: digest, blob: Digest([4; 32]), offset: 300 }),
+    ] {
+        let mut bytes = Vec::new();
+        message.encode_into(4, &mut bytes).unwrap();
+        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
+        assert_eq!(Message::decode(&frame).unwrap(), message);
+    }
+    expect_test::expect_file!["../../../../tests/data/wire/peer-image-transfer-1.hex"]
+        .assert_eq(&text);
+}
+
+#[test]
 fn the_restart_flag_reaches_only_peers_at_level_2() {
     let register = |restarted| {
         Message::Register(Registration {
@@ -205,7 +248,7 @@ fn every_call_checks_the_callers_authorization() {
     let expiry_unknown = Caller { validity: ExpiryStatus::Unknown, ..manager };
     let removed = Caller { removed: true, ..manager };
     // The caller, the calls that it may make, and the refusal of all others.
-    let member = [Call::Join, Call::Renew, Call::Session, Call::Volumes];
+    let member = [Call::Join, Call::Renew, Call::Session, Call::Volumes, Call::Locate, Call::Blob];
     let table: [(_, &[Call], _); 8] = [
         (None, &[Call::Join], Some(CertificateNeeded)),
         (Some(worker), &member, Some(ManagerNeeded)),

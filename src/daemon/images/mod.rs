@@ -1,0 +1,202 @@
+//! Gets the images of tasks: from other nodes if they have them, and else from the registry.
+//!
+//! The leader says where and when to fetch (`model::protocol::peer::image`). A node that gets no
+//! response from a leader pulls by itself.
+
+mod peer;
+
+use std::fmt::Debug;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use async_channel::Receiver;
+use smol::future::block_on;
+
+use self::peer::NodePeer;
+use crate::host::images::{
+    Credentials, Holding, ImageError, ImageRecord, ImageStore, Peer, PeerCopies, PullEvent,
+};
+use crate::host::peers::with_timeout;
+use crate::host::usage::node::disk_space;
+use crate::model::image::digest::Digest;
+use crate::model::image::inventory::{HeldImage, IMAGES_MAX, Inventory};
+use crate::model::image::reference::Reference;
+use crate::model::node::Platform;
+use crate::model::protocol::peer::{
+    BlobRequest, ExecMessage, ImageRequest, ImageResponse, Source, Sources,
+};
+
+/// How long a node waits for each response of the leader before it pulls by itself.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How often a waiting pull checks whether it was cancelled.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The calls to other nodes. Each ends when its receiver is dropped, and closes it when it fails.
+pub(crate) trait Cluster: Debug + Send + Sync {
+    /// Sends a request to the leader, and reports `progress` to it during a turn.
+    fn ask_leader(
+        &self,
+        request: ImageRequest,
+        progress: Arc<AtomicU32>,
+    ) -> Receiver<ImageResponse>;
+
+    /// Reads a blob from a node.
+    fn read_blob(&self, source: Source, request: BlobRequest) -> Receiver<ExecMessage>;
+}
+
+/// A failed fetch.
+#[derive(Debug)]
+pub(crate) struct FetchError {
+    pub(crate) error: ImageError,
+    /// Why other nodes could not help. May be empty.
+    pub(crate) note: String,
+}
+
+/// Fetches images into this node's store, and reports what the store can serve.
+#[derive(Debug)]
+pub(crate) struct Fetcher {
+    pub(crate) store: Arc<ImageStore>,
+    directory: PathBuf,
+    cluster: RwLock<Option<Arc<dyn Cluster>>>,
+}
+
+/// One image that is being fetched.
+struct Fetch<'a> {
+    cluster: Arc<dyn Cluster>,
+    /// The image as its task names it.
+    name: &'a str,
+    cancelled: &'a AtomicBool,
+    /// Counts the progress events with data.
+    progress: Arc<AtomicU32>,
+}
+
+impl Fetcher {
+    /// `directory` is the root of `store`.
+    pub(crate) fn new(store: Arc<ImageStore>, directory: PathBuf) -> Self {
+        Self { store, directory, cluster: RwLock::new(None) }
+    }
+
+    /// Connects the fetcher to the cluster that the node is in, or disconnects it.
+    pub(crate) fn set_cluster(&self, cluster: Option<Arc<dyn Cluster>>) {
+        *self.cluster.write().unwrap_or_else(PoisonError::into_inner) = cluster;
+    }
+
+    /// Fetches the image `name`, which parses as `reference`. Blocks.
+    pub(crate) fn fetch(
+        &self,
+        (name, reference): (&str, &Reference),
+        credentials: Option<Credentials>,
+        cancelled: &AtomicBool,
+        report: &mut dyn FnMut(PullEvent),
+    ) -> Result<ImageRecord, Box<FetchError>> {
+        let cluster = self.cluster.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let fetch =
+            cluster.map(|cluster| Fetch { cluster, name, cancelled, progress: Arc::default() });
+        let located = fetch.as_ref().ok_or_else(String::new).and_then(|fetch| {
+            let registry = || self.store.distribution(reference, credentials.as_ref()).ok();
+            let digest = match reference.digest() {
+                Some(digest) => digest,
+                None => fetch.resolve(|| registry().map(|it| it.digest))?,
+            };
+            Ok((fetch, digest, fetch.wait_for_turn(digest, report)?))
+        });
+        let (fetch, digest, (sources, _turn)) = match located {
+            Ok(located) => located,
+            Err(note) => {
+                let pulled =
+                    self.store.pull_for_task(reference, credentials, cancelled, None, report);
+                return pulled.map_err(|error| Box::new(FetchError { error, note }));
+            }
+        };
+        let peer = |source| NodePeer { cluster: fetch.cluster.as_ref(), source, image: digest };
+        let nodes: Vec<_> = sources.nodes.iter().map(peer).collect();
+        let peers: Vec<_> = nodes.iter().map(|it| -> &dyn Peer { it }).collect();
+        let copies = PeerCopies { digest, loaded: sources.loaded, peers: &peers };
+        let mut count = |event: PullEvent| {
+            fetch.progress.fetch_add(
+                u32::from(event.progress.is_some_and(|(done, _)| done > 0)),
+                Ordering::Relaxed,
+            );
+            report(event);
+        };
+        let pulled =
+            self.store.pull_for_task(reference, credentials, cancelled, Some(&copies), &mut count);
+        let note = if peers.is_empty() { NO_HOLDER } else { "" }.to_owned();
+        pulled.map_err(|error| Box::new(FetchError { error, note }))
+    }
+
+    /// The images that this node can send, or `only` the one with this digest. Blocks.
+    pub(crate) fn inventory(&self, only: Option<Digest>) -> Inventory {
+        let mut holdings = self.store.inventory();
+        holdings.retain(|it| only.is_none_or(|digest| it.digest == digest));
+        let held = |Holding { digest, id, tags, platforms, bytes, loaded }| {
+            let platform = |it: crate::host::images::Platform| Platform {
+                os: it.os,
+                arch: it.architecture,
+                variant: it.variant,
+            };
+            let record = self.store.resolve_for_task(&Digest::to_string(&id)).ok();
+            let created = record.and_then(|it| it.created.parse::<jiff::Timestamp>().ok());
+            let platforms = Vec::into_iter(platforms).map(platform).collect();
+            let created = created.map(jiff::Timestamp::as_second);
+            HeldImage { digest, tags, platforms, bytes, loaded, created }
+        };
+        let images = holdings.into_iter().take(IMAGES_MAX).map(held).collect();
+        Inventory { images, free_bytes: disk_space(&self.directory).1 }
+    }
+}
+
+const NO_HOLDER: &str = "no other reachable node has the image";
+
+impl Fetch<'_> {
+    /// Finds the digest of a tag. An error is a note for [`FetchError`].
+    fn resolve(&self, ask_registry: impl FnOnce() -> Option<Digest>) -> Result<Digest, String> {
+        let ask_leader = |registry_failed| {
+            let request = ImageRequest::Resolve { name: self.name.to_owned(), registry_failed };
+            match self.receive(&self.cluster.ask_leader(request, Arc::default()))? {
+                ImageResponse::Resolved(digest) => Ok(digest),
+                _ => Err(String::new()),
+            }
+        };
+        match ask_leader(false)?.or_else(ask_registry) {
+            Some(digest) => Ok(digest),
+            None => ask_leader(true)?.ok_or_else(|| NO_HOLDER.to_owned()),
+        }
+    }
+
+    /// Waits until the leader admits this node. The turn lasts until the receiver is dropped.
+    fn wait_for_turn(
+        &self,
+        digest: Digest,
+        report: &mut dyn FnMut(PullEvent),
+    ) -> Result<(Sources, Receiver<ImageResponse>), String> {
+        let request = ImageRequest::Fetch { name: self.name.to_owned(), digest };
+        let responses = self.cluster.ask_leader(request, Arc::clone(&self.progress));
+        loop {
+            match self.receive(&responses)? {
+                ImageResponse::Admitted(sources) => return Ok((sources, responses)),
+                ImageResponse::Waiting(node) => {
+                    let status = format!("Waiting for {node} to pull the image");
+                    report(PullEvent { id: None, status, progress: None });
+                }
+                _ => return Err(String::new()),
+            }
+        }
+    }
+
+    fn receive(&self, responses: &Receiver<ImageResponse>) -> Result<ImageResponse, String> {
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        while !self.cancelled.load(Ordering::Relaxed) && Instant::now() < deadline {
+            match block_on(with_timeout(CANCEL_CHECK_INTERVAL, responses.recv())) {
+                Some(Ok(ImageResponse::Unavailable(note))) => return Err(note),
+                Some(Ok(response)) => return Ok(response),
+                Some(Err(async_channel::RecvError)) => break,
+                None => {}
+            }
+        }
+        Err("the leader did not respond, so other nodes were not asked".to_owned())
+    }
+}

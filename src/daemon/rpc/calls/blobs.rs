@@ -1,0 +1,181 @@
+//! Both ends of [`Call::Blob`]: a node reads a blob of an image from another node.
+//!
+//! **Invariant:** a node serves only the blobs of an image that a manager has told it to offer to
+//! the caller.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use async_channel::{Receiver, Sender};
+use smol::future::or;
+
+use super::dial_at;
+use super::relay::{Incoming, Outgoing, relay};
+use crate::base::error_chain;
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Time};
+use crate::daemon::rpc::{RpcClient, Shared};
+use crate::host::peers::{AuthorizedCall, ConnectionError};
+use crate::model::image::digest::Digest;
+use crate::model::protocol::peer::{
+    BlobRequest, Call, EXEC_BYTES_MAX, ExecFailure, ExecMessage, Message, Refusal, Source,
+};
+
+/// The most blobs that a node sends at once. It refuses further requests as busy.
+pub(crate) const SERVED_MAX: usize = 32;
+
+/// The most offers that a node remembers. A further one replaces the oldest.
+const OFFERS_MAX: usize = 1_024;
+
+/// How long an offer lasts after its last use.
+const OFFER_LIFETIME: Span = Span::from_secs(3_600);
+
+/// The images that other nodes may read, with the time of the last use.
+#[derive(Debug, Default)]
+pub(crate) struct Offers(Mutex<BTreeMap<(NodeId, Digest), Time>>);
+
+impl Offers {
+    pub(super) fn add(&self, now: Time, reader: NodeId, image: Digest) {
+        let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        offers.retain(|_, used| now < *used + OFFER_LIFETIME);
+        if offers.len() >= OFFERS_MAX
+            && let Some(oldest) = offers.iter().min_by_key(|(_, used)| **used).map(|(key, _)| *key)
+        {
+            offers.remove(&oldest);
+        }
+        offers.insert((reader, image), now);
+    }
+
+    /// Renews an offer. Returns false if there is none.
+    fn renew(&self, now: Time, reader: NodeId, image: Digest) -> bool {
+        let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = offers.get_mut(&(reader, image)).filter(|used| now < **used + OFFER_LIFETIME);
+        used.map(|used| *used = now).is_some()
+    }
+}
+
+pub(super) async fn serve(
+    shared: &Shared,
+    accepted: AuthorizedCall,
+    reader: NodeId,
+) -> Result<(), ConnectionError> {
+    let Some(_permit) = shared.images.blobs_served.try_acquire() else {
+        accepted.refuse(Refusal::Busy("it is sending other images".to_owned())).await;
+        return Ok(());
+    };
+    let mut call = accepted.welcome().await?;
+    let Message::BlobRequest(request) = call.receive_request().await? else { return Ok(()) };
+    let is_offered = || shared.images.offers.renew(shared.clock.mono(), reader, request.image);
+    let (send_tx, messages) = async_channel::bounded(1);
+    let reading = async {
+        let result = if is_offered() {
+            send_blob(shared, request, &send_tx).await
+        } else {
+            Err("no manager has allowed this node to read the image".to_owned())
+        };
+        // The next blob must be readable, even if this one took longer than an offer lasts.
+        if result.is_ok() {
+            shared.images.offers.add(shared.clock.mono(), reader, request.image);
+        }
+        let failed = |reason| ExecMessage::Failed(ExecFailure::Invalid(reason));
+        if send_tx.send(result.map_or_else(failed, |()| ExecMessage::Exited(0))).await.is_err() {
+            log::trace!("node {reader} has stopped reading a blob");
+        }
+        send_tx.close();
+        std::future::pending().await
+    };
+    // The reader sends no data, so nothing receives any.
+    let (data, _) = async_channel::bounded(1);
+    let outgoing = Outgoing { messages, control_messages: None };
+    let incoming = Incoming { data, control_messages: None, on_detach: &|| {} };
+    or(Box::pin(relay(call.connection, outgoing, incoming)), reading).await
+}
+
+async fn send_blob(
+    shared: &Shared,
+    request: BlobRequest,
+    chunks: &Sender<ExecMessage>,
+) -> Result<(), String> {
+    let store = Arc::clone(&shared.images.fetcher.store);
+    let mut file = smol::unblock(move || -> Result<File, String> {
+        let opened = store.open_blob(&request.image, &request.blob);
+        let mut file = opened.map_err(|err| error_chain::format(&err))?;
+        file.seek(SeekFrom::Start(request.offset)).map_err(|err| err.to_string())?;
+        Ok(file)
+    })
+    .await?;
+    loop {
+        let read;
+        (file, read) = smol::unblock(move || {
+            let mut bytes = Vec::with_capacity(4 * EXEC_BYTES_MAX);
+            let read = (&file).take(4 * EXEC_BYTES_MAX as u64).read_to_end(&mut bytes);
+            (file, read.map(|_| bytes))
+        })
+        .await;
+        let bytes = read.map_err(|err| format!("it cannot read its copy: {err}"))?;
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        for chunk in bytes.chunks(EXEC_BYTES_MAX) {
+            chunks.send(ExecMessage::Data(chunk.to_vec())).await.map_err(|err| err.to_string())?;
+        }
+    }
+}
+
+impl RpcClient {
+    /// Reads a blob. The last message is `Exited` or `Failed`. Dropping the receiver ends the call.
+    pub(super) fn request_blob(
+        &self,
+        source: Source,
+        request: BlobRequest,
+    ) -> Receiver<ExecMessage> {
+        let (data, received) = async_channel::bounded(2);
+        self.spawn(async move |shared: Arc<Shared>| {
+            let dropped = async {
+                data.closed().await;
+                Ok(())
+            };
+            if let Err(reason) = or(dropped, receive(&shared, &source, request, &data)).await
+                && data.send(ExecMessage::Failed(ExecFailure::Node(reason))).await.is_err()
+            {
+                log::trace!("a blob from {} is no longer needed", source.name);
+            }
+        });
+        received
+    }
+}
+
+async fn receive(
+    shared: &Shared,
+    source: &Source,
+    request: BlobRequest,
+    data: &Sender<ExecMessage>,
+) -> Result<(), String> {
+    let text = |err: ConnectionError| error_chain::format(&err);
+    let mut connection = dial_at(shared, source.node, &source.address, Call::Blob).await?;
+    connection.sender.send(&Message::BlobRequest(request)).await.map_err(text)?;
+    // The relay ends when its outgoing channel closes.
+    let (_open, messages) = async_channel::bounded(1);
+    let outgoing = Outgoing { messages, control_messages: None };
+    let incoming = Incoming { data: data.clone(), control_messages: None, on_detach: &|| {} };
+    Box::pin(relay(connection, outgoing, incoming)).await.map_err(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_offer_covers_one_reader_and_one_image_while_it_is_used() {
+        let (offers, at) = (Offers::default(), |secs| Time(0) + Span::from_secs(secs));
+        let (reader, image) = (NodeId::new(1), Digest([1; 32]));
+        offers.add(at(0), reader, image);
+        assert!(!offers.renew(at(1), NodeId::new(2), image));
+        assert!(!offers.renew(at(1), reader, Digest([2; 32])));
+        assert!(offers.renew(at(3_000), reader, image));
+        assert!(offers.renew(at(6_000), reader, image));
+        assert!(!offers.renew(at(9_600), reader, image));
+    }
+}

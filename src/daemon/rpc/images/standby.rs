@@ -1,0 +1,141 @@
+//! The leader's task that has a second node fetch each image in use, one image at a time.
+//!
+//! It runs after changes of the store or of a node's state, and has a timer only after a failure.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use async_channel::{Receiver, Sender};
+use async_io::Timer;
+
+use super::read_view;
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Time};
+use crate::daemon::rpc::Shared;
+use crate::daemon::rpc::calls::inventory;
+use crate::host::peers::with_timeout;
+use crate::logic::images::standby::{self, Need, Plan};
+use crate::logic::manager::io::View;
+use crate::model::protocol::peer::ImageCommand;
+
+/// The delay after a change. It collects a burst of changes, and outlasts a short loss of a link.
+const SETTLE_DELAY: Duration = Duration::from_secs(3);
+
+/// The first and the longest delay before a failed copy is tried again.
+const RETRY_MIN: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(3_600);
+
+/// For this long, a change that leaves the needs as they were does not survey the nodes again.
+const RESULT_LIFETIME: Span = Span::from_secs(600);
+
+/// The most nodes that are tried for one image in one pass.
+const CANDIDATES_MAX: usize = 3;
+
+/// A copy that takes longer is cancelled, so that one node cannot hold up the other images.
+const COPY_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// What the task shares with the rest of the daemon.
+#[derive(Debug)]
+pub(in crate::daemon::rpc) struct Standby {
+    changes: (Sender<()>, Receiver<()>),
+    /// The node that is fetching a copy now, and the image.
+    ordered: Mutex<Option<(NodeId, String)>>,
+}
+
+impl Standby {
+    pub(super) fn new() -> Self {
+        Self { changes: async_channel::bounded(1), ordered: Mutex::new(None) }
+    }
+
+    /// Schedules a check.
+    pub(in crate::daemon::rpc) fn notify(&self) {
+        if self.changes.0.try_send(()).is_err() {
+            log::trace!("a check of the standby images is already scheduled");
+        }
+    }
+
+    /// Whether the node was told to fetch this image, which entitles it to the image.
+    pub(super) fn is_ordered(&self, node: NodeId, name: &str) -> bool {
+        let ordered = self.ordered.lock().unwrap_or_else(PoisonError::into_inner);
+        ordered.as_ref().is_some_and(|it| it.0 == node && it.1 == name)
+    }
+
+    fn set_ordered(&self, ordered: Option<(NodeId, String)>) {
+        *self.ordered.lock().unwrap_or_else(PoisonError::into_inner) = ordered;
+    }
+}
+
+/// Runs until the thread exits.
+pub(in crate::daemon::rpc) async fn maintain(shared: Arc<Shared>) {
+    let changes = &shared.images.standby.changes.1;
+    let mut checked: Option<(Vec<Need>, Time)> = None;
+    let mut retry: Option<Duration> = None;
+    loop {
+        let changed = match retry {
+            Some(delay) => with_timeout(delay, changes.recv()).await,
+            None => Some(changes.recv().await),
+        };
+        Timer::after(SETTLE_DELAY).await;
+        while changes.try_recv().is_ok() {}
+        if !shared.directory().is_leader {
+            (checked, retry) = (None, None);
+            continue;
+        }
+        let Ok(view) = read_view(&shared).await else {
+            retry = Some(RETRY_MIN);
+            continue;
+        };
+        let (needs, now) = (standby::needs(&view), shared.clock.mono());
+        let is_checked =
+            |(old, at): &(Vec<Need>, Time)| *old == needs && now < *at + RESULT_LIFETIME;
+        if changed.is_some() && checked.as_ref().is_some_and(is_checked) {
+            continue;
+        }
+        let is_complete = Box::pin(copy_images(&shared, &view, &needs)).await;
+        retry = (!is_complete).then(|| retry.map_or(RETRY_MIN, |it| (it * 2).min(RETRY_MAX)));
+        checked = Some((needs, now));
+    }
+}
+
+/// Returns false if a copy failed.
+async fn copy_images(shared: &Shared, view: &View, needs: &[Need]) -> bool {
+    let (mut is_complete, mut survey) = (true, None);
+    for need in needs {
+        let current = match survey.take() {
+            Some(survey) => survey,
+            None => inventory::survey(shared, view).await,
+        };
+        match standby::plan(view, &current, need) {
+            Plan::Fetch(candidates) => {
+                is_complete &= copy_image(shared, view, &need.image, &candidates).await;
+                continue;
+            }
+            Plan::NoSpace => log::warn!(
+                "no other node has space for a second copy of {}; failover will need its registry",
+                need.image
+            ),
+            Plan::Nothing => {}
+        }
+        survey = Some(current);
+    }
+    is_complete
+}
+
+async fn copy_image(shared: &Shared, view: &View, image: &str, candidates: &[NodeId]) -> bool {
+    let node = |id: &NodeId| view.nodes.iter().map(|(node, _)| node).find(|node| node.id == *id);
+    for node in candidates.iter().filter_map(node).take(CANDIDATES_MAX) {
+        shared.images.standby.set_ordered(Some((node.id, image.to_owned())));
+        let copy = inventory::send(shared, node.id, ImageCommand::Prefetch(image.to_owned()));
+        let copied = with_timeout(COPY_TIMEOUT, copy).await;
+        shared.images.standby.set_ordered(None);
+        let name = node.display_name();
+        match copied.unwrap_or_else(|| Err("it took too long".to_owned())) {
+            Ok(_) => {
+                log::info!("{name} has fetched a second copy of {image}");
+                return true;
+            }
+            Err(reason) => log::warn!("{name} cannot fetch a second copy of {image}: {reason}"),
+        }
+    }
+    false
+}

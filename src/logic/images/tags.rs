@@ -1,0 +1,333 @@
+//! Resolves a tag that no registry has resolved to an image that a node has.
+//!
+//! **Invariant:** a worker's copy is used only for a tag that no manager has, only if all workers
+//! agree, and never in place of the image that a service already has under that tag.
+
+use super::{ImageCopy, Survey, copies};
+use crate::base::id::{NodeId, ServiceId};
+use crate::logic::manager::io::View;
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
+use crate::model::image::tag_record::TagRecord;
+
+/// The feature level of the first release whose nodes fetch images from each other.
+pub(super) const LEVEL: u32 = 5;
+
+/// What a loaded image means for a service that is being created or updated.
+#[derive(Debug)]
+pub enum Choice<'a> {
+    /// No loaded image applies.
+    None,
+    /// Pin the service to this copy.
+    Pin(ImageCopy<'a>),
+    /// Keep the service's current image, for this reason.
+    Keep(String),
+    /// Refuse the request, for this reason.
+    Refuse(String),
+}
+
+/// Chooses among the loaded copies of `requested`, a tag. `current` is the image of the service that
+/// is being updated.
+#[must_use]
+pub fn choose<'a>(
+    view: &'a View,
+    survey: &'a Survey,
+    requested: &Reference,
+    current: Option<&Reference>,
+) -> Choice<'a> {
+    // An older node finds a loaded image only by its tag.
+    if view.nodes.iter().any(|(node, _)| node.feature_level() < LEVEL) && view.nodes.len() > 1 {
+        return Choice::None;
+    }
+    let all = copies(view, survey, requested);
+    let current = current.filter(|it| it.name() == requested.name());
+    let same_tag = current.filter(|it| it.tag() == requested.tag());
+    let running = current.filter(|it| it.digest().is_some()).map(|it| copies(view, survey, it));
+    let digest = current.and_then(Reference::digest);
+    let chosen = match pick(view, &all, requested, digest) {
+        Ok(Some(chosen)) if chosen.image.loaded => chosen,
+        Ok(_) => return Choice::None,
+        Err(_) if all.iter().all(|it| !it.image.loaded) => return Choice::None,
+        Err(_) if has_copy_per_platform(&all) => return Choice::None,
+        Err(reason) if same_tag.is_some() => return Choice::Keep(reason),
+        Err(reason) => return Choice::Refuse(reason),
+    };
+    let is_pinned = same_tag.is_some() && digest.is_some();
+    let differs = |it: &ImageCopy<'_>| it.image.digest != chosen.image.digest;
+    if !is_pinned && has_copy_per_platform(&all) {
+        return Choice::None;
+    }
+    // Pinning a service whose nodes agree would only restart it.
+    if same_tag.is_some() && !is_pinned && !all.iter().any(differs) {
+        return Choice::None;
+    }
+    let explicit = requested.clone().with_digest(chosen.image.digest);
+    let node = chosen.node.display_name();
+    if digest == Some(chosen.image.digest) {
+        return Choice::Pin(chosen);
+    }
+    if same_tag.is_some() && !is_manager(view, &chosen) {
+        return Choice::Keep(format!(
+            "The worker {node} has another image under {requested}, but a worker cannot change \
+             the image of a service. Load it on a manager, or name it: --image {explicit}"
+        ));
+    }
+    let Some(running) = running else { return Choice::Pin(chosen) };
+    let was_loaded = running.iter().any(|it| it.image.loaded);
+    let created = running.iter().filter_map(|it| it.image.created).max();
+    let age = chosen.image.created.zip(created).map(|(chosen, running)| chosen.cmp(&running));
+    // A registry that fails for a moment must not bring back an image that was loaded long ago.
+    let is_safe = if was_loaded {
+        same_tag.is_none() || age.is_none_or(std::cmp::Ordering::is_ge)
+    } else {
+        age.is_some_and(std::cmp::Ordering::is_gt)
+    };
+    let reason = format!(
+        "The copy of {requested} on {node} may be older than the current image. To use it \
+         anyway, name it: --image {explicit}"
+    );
+    match (is_safe, same_tag) {
+        (true, _) => Choice::Pin(chosen),
+        (false, Some(_)) => Choice::Keep(reason),
+        (false, None) => Choice::Refuse(reason),
+    }
+}
+
+/// Whether the user has loaded a separate image for each architecture under one tag.
+fn has_copy_per_platform(copies: &[ImageCopy<'_>]) -> bool {
+    let usable = || copies.iter().filter(|it| it.runs_on(it.node));
+    usable().any(|one| {
+        usable().any(|other| one.image.digest != other.image.digest && !one.runs_on(other.node))
+    })
+}
+
+fn is_manager(view: &View, copy: &ImageCopy<'_>) -> bool {
+    view.voters.contains(&copy.node.id)
+}
+
+/// The newest copy on a manager, or else the copy on which all workers agree. Among managers' copies
+/// of equal age, this manager's own wins, and then one that is not the `current` image.
+fn pick<'a>(
+    view: &View,
+    copies: &[ImageCopy<'a>],
+    tag: &Reference,
+    current: Option<Digest>,
+) -> Result<Option<ImageCopy<'a>>, String> {
+    let rank = |it: &&ImageCopy<'_>| {
+        (it.image.created, view.node == Some(it.node.id), Some(it.image.digest) != current)
+    };
+    if let Some(best) = copies.iter().filter(|it| is_manager(view, it)).max_by_key(rank) {
+        return Ok(Some(*best));
+    }
+    let Some(first) = copies.first() else { return Ok(None) };
+    let Some(other) = copies.iter().find(|it| it.image.digest != first.image.digest) else {
+        return Ok(Some(*first));
+    };
+    Err(format!(
+        "The workers {} and {} have different images under {tag}. Load the right one on a manager.",
+        first.node.display_name(),
+        other.node.display_name()
+    ))
+}
+
+/// Whether the node has a task with this image, which entitles it to the image.
+#[must_use]
+pub fn is_assigned(view: &View, node: NodeId, image: &str) -> bool {
+    let mut tasks = view.tasks.iter().filter(|task| task.node == Some(node) && task.should_run());
+    tasks.any(|task| task.spec.container.image == image)
+}
+
+/// The digest for a node that lacks the image of a service that is not pinned.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Resolution {
+    /// `None` if the node should ask the registry, or if no node has the image.
+    pub digest: Option<Digest>,
+    /// The record to store before the digest is used.
+    pub record: Option<TagRecord>,
+}
+
+/// Resolves the tag `name` for `reader`. An image that a manager has loaded takes precedence over
+/// the registry, and the registry over all other copies.
+///
+/// # Errors
+/// The workers disagree, or the name or the stored record is invalid.
+pub fn resolve(
+    view: &View,
+    survey: &Survey,
+    (reader, name): (NodeId, &str),
+    registry_failed: bool,
+) -> Result<Resolution, String> {
+    let tag = Reference::parse(name).map_err(|err| err.to_string())?.with_default_tag();
+    let reader = view.nodes.iter().map(|(node, _)| node).find(|node| node.id == reader);
+    let mut all = copies(view, survey, &tag);
+    all.retain(|it| !it.image.loaded || reader.is_some_and(|node| it.runs_on(node)));
+    let found = |digest| Ok(Resolution { digest, record: None });
+    let picked = pick(view, &all, &tag, None);
+    if let Ok(Some(copy)) = &picked
+        && is_manager(view, copy)
+        && (copy.image.loaded || registry_failed)
+    {
+        return found(Some(copy.image.digest));
+    }
+    if !registry_failed {
+        return found(None);
+    }
+    let stored = view.image_tags.as_ref().map(|it| TagRecord::decode(&it.payload)).transpose();
+    let mut record = stored.map_err(|err| err.to_string())?.unwrap_or_default();
+    let is_used = |service: ServiceId, name: &str| {
+        view.services.iter().any(|it| it.id == service && it.spec.task.container.image == name)
+    };
+    record.0.retain(|(service, name), _| is_used(*service, name));
+    let recorded = record.0.iter().find(|((_, it), _)| it == name).map(|(_, digest)| *digest);
+    let digest = match recorded {
+        Some(digest) => digest,
+        None => match picked? {
+            Some(copy) => copy.image.digest,
+            None => return found(None),
+        },
+    };
+    let entries = record.0.len();
+    for service in view.services.iter().filter(|it| is_used(it.id, name)) {
+        record.0.insert((service.id, name.to_owned()), digest);
+    }
+    Ok(Resolution { digest: Some(digest), record: (record.0.len() > entries).then_some(record) })
+}
+
+/// Whether a node that is entitled to `name` may read the image with this digest from other nodes.
+/// A node resolves a tag at the registry by itself, so the digest must be known under that tag.
+#[must_use]
+pub fn is_named(view: &View, copies: &[ImageCopy<'_>], name: &str, digest: Digest) -> bool {
+    let Ok(reference) = Reference::parse(name) else { return false };
+    if let Some(pinned) = reference.digest() {
+        return pinned == digest;
+    }
+    let tag = reference.with_default_tag().canonical();
+    let record = view.image_tags.as_ref().and_then(|it| TagRecord::decode(&it.payload).ok());
+    let mut recorded = record.into_iter().flat_map(|it| it.0);
+    copies.iter().any(|it| it.image.digest == digest && it.image.tags.contains(&tag))
+        || recorded.any(|((_, it), recorded)| it == name && recorded == digest)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::base::id::ResourceId;
+    use crate::logic::images::fixture::{add_service, image, platform, survey, view};
+    use crate::model::image::inventory::HeldImage;
+    use crate::model::resource::Resource;
+
+    fn untagged(version: u8) -> HeldImage {
+        HeldImage { tags: Vec::new(), ..image(version) }
+    }
+
+    fn pulled(image: HeldImage) -> HeldImage {
+        HeldImage { loaded: false, ..image }
+    }
+
+    fn choice(view: &View, held: &[(u128, HeldImage)], current: &str) -> String {
+        let (survey, requested) = (survey(view, held), Reference::parse("app:1").unwrap());
+        match choose(view, &survey, &requested, Reference::parse(current).ok().as_ref()) {
+            Choice::None => "none".to_owned(),
+            Choice::Pin(copy) => format!("pin {}", copy.image.digest.0[0]),
+            Choice::Keep(_) => "keep".to_owned(),
+            Choice::Refuse(_) => "refuse".to_owned(),
+        }
+    }
+
+    #[test]
+    fn a_service_is_pinned_to_a_loaded_image_that_it_can_trust() {
+        let view = view(&["amd64", "amd64", "amd64", "amd64", "arm64"]);
+        let (same, other) =
+            (format!("app:1@{}", Digest([5; 32])), format!("app:2@{}", Digest([5; 32])));
+        let (same, other) = (same.as_str(), other.as_str());
+        let undated = |version| HeldImage { created: None, ..image(version) };
+        let arm = HeldImage { platforms: vec![platform("arm64")], ..image(2) };
+        for (held, current, expected) in [
+            (vec![], "", "none"),
+            (vec![(1, pulled(image(1))), (3, image(2))], "", "none"),
+            (vec![(2, image(1))], "", "pin 1"),
+            (vec![(3, image(1)), (4, image(1))], "", "pin 1"),
+            (vec![(3, image(1)), (4, image(2))], "", "refuse"),
+            (vec![(2, image(1)), (3, image(2))], "", "pin 1"),
+            (vec![(1, image(1)), (2, image(2))], "", "pin 2"),
+            (vec![(1, undated(1)), (2, undated(2))], "", "pin 1"),
+            (vec![(1, image(1)), (5, arm.clone())], "", "none"),
+            (vec![(1, arm)], "", "pin 2"),
+            (vec![(3, image(5))], same, "pin 5"),
+            (vec![(3, image(6)), (4, untagged(5))], same, "keep"),
+            (vec![(3, image(6)), (4, image(5))], same, "keep"),
+            (vec![(3, image(6)), (4, untagged(5))], other, "pin 6"),
+            (vec![(1, image(6)), (4, untagged(5))], same, "pin 6"),
+            (vec![(1, undated(4)), (4, untagged(5))], same, "pin 4"),
+            (vec![(1, image(4)), (4, untagged(5))], same, "keep"),
+            (vec![(1, image(4)), (4, untagged(5))], other, "pin 4"),
+            (vec![(1, image(6)), (4, pulled(untagged(5)))], same, "pin 6"),
+            (vec![(1, undated(4)), (4, pulled(untagged(5)))], same, "keep"),
+            (vec![(1, image(4)), (4, pulled(untagged(5)))], other, "refuse"),
+            (vec![(1, image(1)), (3, image(1))], "app:1", "none"),
+            (vec![(1, image(2)), (3, image(1))], "app:1", "pin 2"),
+        ] {
+            assert_eq!(choice(&view, &held, current), expected, "{held:?} from {current:?}");
+        }
+    }
+
+    #[test]
+    fn a_cluster_with_an_older_node_keeps_using_tags() {
+        let mut view = view(&["amd64"; 2]);
+        Arc::make_mut(&mut view.nodes[1].0).description.feature_level = Some(LEVEL - 1);
+        assert_eq!(choice(&view, &[(1, image(1))], ""), "none");
+    }
+
+    #[test]
+    fn a_worker_cannot_change_a_resolved_tag() {
+        let mut view = view(&["amd64"; 5]);
+        add_service(&mut view, 1, "app:1", &[5]);
+        let resolve = |view: &View, held: &[(u128, HeldImage)], registry_failed| {
+            resolve(view, &survey(view, held), (NodeId::new(5), "app:1"), registry_failed)
+        };
+        let version = |found: Result<Resolution, String>| found.unwrap().digest.map(|it| it.0[0]);
+        assert_eq!(version(resolve(&view, &[(2, image(1))], false)), Some(1));
+        assert_eq!(version(resolve(&view, &[(2, pulled(image(1)))], false)), None);
+        assert_eq!(version(resolve(&view, &[(2, pulled(image(1)))], true)), Some(1));
+        assert_eq!(version(resolve(&view, &[(3, image(1))], false)), None);
+        assert!(resolve(&view, &[(3, image(1)), (4, image(2))], true).is_err());
+
+        let record = resolve(&view, &[(3, image(1))], true).unwrap().record.unwrap();
+        view.image_tags = Some(Arc::new(Resource {
+            id: ResourceId::new(1),
+            meta: Default::default(),
+            kind: String::new(),
+            name: String::new(),
+            labels: Default::default(),
+            payload: record.encode().unwrap(),
+        }));
+        let unchanged = Resolution { digest: Some(Digest([1; 32])), record: None };
+        assert_eq!(resolve(&view, &[(3, image(2))], true), Ok(unchanged));
+        assert!(is_named(&view, &[], "app:1", Digest([1; 32])));
+        assert_eq!(version(resolve(&view, &[(1, image(2))], true)), Some(2));
+
+        view.services.clear();
+        add_service(&mut view, 2, "app:1", &[5]);
+        assert_eq!(version(resolve(&view, &[(3, image(2))], true)), Some(2));
+    }
+
+    #[test]
+    fn a_node_is_entitled_only_to_the_images_of_its_tasks() {
+        let mut view = view(&["amd64"; 3]);
+        add_service(&mut view, 1, "app:1", &[3]);
+        for (node, name, assigned) in [(3, "app:1", true), (2, "app:1", false), (3, "app:2", false)]
+        {
+            assert_eq!(is_assigned(&view, NodeId::new(node), name), assigned);
+        }
+        let (tagged, private) = (image(1), untagged(2));
+        let copies = [&tagged, &private].map(|image| ImageCopy { node: &view.nodes[0].0, image });
+        let pinned = format!("app:1@{}", Digest([2; 32]));
+        for (name, version, allowed) in
+            [("app:1", 1, true), ("app:1", 2, false), (&pinned, 2, true), (&pinned, 1, false)]
+        {
+            assert_eq!(is_named(&view, &copies, name, Digest([version; 32])), allowed, "{name}");
+        }
+    }
+}
