@@ -102,6 +102,7 @@ stage_bench() {
   tests/bench/swarm.sh
   tests/bench/update.sh
   tests/bench/probe.sh
+  tests/bench/transfer.sh
 }
 
 # Twenty minutes of starting and stopping containers.

@@ -10,7 +10,7 @@
 //!           tasks/ID/  assignment, writable layer, exit record, container log
 //!           sealed/    encrypted secrets, configs and registry credentials; absent with autolock
 //!           images/    image records, blobs, unpacked layers
-//!           volumes/   named volumes
+//!           volumes/   named volumes, and the staging copies of volume moves
 //! EXEC_ROOT/           sockets, network namespaces, mounts, runc's state, the shims' lease
 //! ```
 
