@@ -124,10 +124,14 @@ fn a_service_fails_over_when_the_only_node_that_loaded_its_image_is_lost() {
         run(manager, &format!("node update --availability {availability} {}", cluster.id(n)))
     };
     load(&cluster.nodes[1], "v1");
-    [2, 3].map(|n| set(n, "pause"));
+    for n in [2, 3] {
+        set(n, "pause");
+    }
     create(manager, &format!("--constraint node.role==worker {APP}"));
     wait_for_version(manager, 1, "v1");
-    [2, 3].map(|n| set(n, "active"));
+    for n in [2, 3] {
+        set(n, "active");
+    }
     let copies = || cluster.nodes.iter().map(has_image).collect::<Vec<_>>();
     manager.wait("a second worker has the image", || (copies()[2] != copies()[3]).then_some(()));
     assert!(!has_image(manager));
