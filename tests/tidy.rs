@@ -38,6 +38,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 const DAEMON_LAYERS: &[&str] = &[
     "lifecycle",
     "event_loop",
+    "image_gc",
     "handle",
     "event",
     "manager",

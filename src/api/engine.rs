@@ -10,7 +10,9 @@ use crate::daemon::event_log::EventLog;
 use crate::daemon::executor::execs::ExecClient;
 use crate::daemon::executor::inspect::ContainerDetails;
 use crate::daemon::executor::logs::LinesNext;
-use crate::daemon::exports::{Containers, DataplaneStats, ImageStore, InUse, Runtime, Volume};
+use crate::daemon::exports::{
+    Containers, DataplaneStats, ImageStore, InUse, Runtime, TaskUse, Volume,
+};
 use crate::daemon::handle::{
     Command, Handle, HostInfo, InitRequest, JoinRequest, LockChange, LogStream, Reply,
     RequestError, SwarmState, Tokens, TrustChange, View,
@@ -130,11 +132,11 @@ pub trait Engine: Send + Sync {
     /// The images of this node.
     fn images(&self) -> &ImageStore;
 
-    /// The images that tasks of this node need.
+    /// The images whose use by this node's tasks is `at_least` this.
     ///
     /// # Errors
     /// If usage cannot be determined. No image may be removed in that case.
-    fn images_in_use(&self) -> Result<InUse, RequestError>;
+    fn images_in_use(&self, at_least: TaskUse) -> Result<InUse, RequestError>;
 
     /// Asks the nodes for their images; an engine without nodes asks none.
     fn survey_images(&self, _view: &View) -> crate::daemon::exports::Survey {
@@ -301,8 +303,8 @@ impl Engine for Handle {
         Self::images(self)
     }
 
-    fn images_in_use(&self) -> Result<InUse, RequestError> {
-        Self::images_in_use(self)
+    fn images_in_use(&self, at_least: TaskUse) -> Result<InUse, RequestError> {
+        Self::images_in_use(self, at_least)
     }
 
     fn volumes(&self) -> Result<Vec<Volume>, ApiError> {

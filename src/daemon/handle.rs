@@ -36,6 +36,7 @@ use crate::host::images::{ImageStore, InUse};
 use crate::host::net::address;
 use crate::host::pki::Credentials;
 use crate::host::runtime::Runtime;
+use crate::logic::image_gc::{self, TaskUse};
 use crate::logic::images::Survey;
 pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View};
 use crate::logic::worker::Containers;
@@ -391,7 +392,9 @@ impl Handle {
         });
         let refusal =
             self.shared.session_rejection.read().unwrap_or_else(PoisonError::into_inner).clone();
-        self.shared.host.net.warnings().into_iter().chain(ports).chain(refusal).collect()
+        let disk = self.images().disk_space().ok().and_then(image_gc::warning);
+        let network = self.shared.host.net.warnings();
+        network.into_iter().chain(ports).chain(refusal).chain(disk).collect()
     }
 
     /// Returns the local state of this node's worker and manager. Needs no quorum.
@@ -433,8 +436,8 @@ impl Handle {
     ///
     /// # Errors
     /// If a task record cannot be read. No image may be removed in that case.
-    pub(crate) fn images_in_use(&self) -> Result<InUse, RequestError> {
-        records::images_in_use(&self.shared.host.data)
+    pub(crate) fn images_in_use(&self, at_least: TaskUse) -> Result<InUse, RequestError> {
+        records::images_in_use(&self.shared.host.data, at_least)
             .map_err(|err| RequestError::Host(error_chain::format(&err)))
     }
 
@@ -479,7 +482,7 @@ impl Handle {
     }
 
     /// The client for calls to other nodes. Their data does not pass through the event loop.
-    fn rpc(&self) -> Result<RpcClient, RequestError> {
+    pub(super) fn rpc(&self) -> Result<RpcClient, RequestError> {
         let (state, rpc) = self.shared.swarm.read().unwrap_or_else(PoisonError::into_inner).clone();
         rpc.ok_or(match state {
             SwarmState::Inactive => RequestError::NoSwarm,

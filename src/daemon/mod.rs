@@ -9,6 +9,7 @@
 //! ```text
 //! lifecycle                  init, join, unlock, leave, shutdown
 //! event_loop                 routes events between the components
+//! image_gc                   removes images under disk pressure
 //! handle, event              the interface for API threads, and the loop's queue
 //! manager                    the manager, its Raft log and pending commands
 //! sessions, security         sessions between nodes; the CA and autolock
@@ -30,6 +31,7 @@ pub mod executor;
 pub mod exports;
 pub mod handle;
 mod host;
+mod image_gc;
 mod images;
 mod lifecycle;
 mod manager;
@@ -113,6 +115,7 @@ fn serve(options: &Options, start_api: StartApi, start_metrics: StartMetrics) ->
     lifecycle::signals::watch(sender.clone())
         .map_err(|err| Fatal::new("cannot wait for signals", err))?;
     let shared = Arc::new(Shared::new(Arc::clone(&host), sender));
+    image_gc::install(&host, &shared);
     let socket = options.socket().map_err(Fatal::message)?;
     let mut identity = Identity::read(&options.data_root)
         .map_err(|err| Fatal::new("cannot read the node identity", err))?;

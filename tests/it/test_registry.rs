@@ -79,3 +79,23 @@ pub(crate) fn push(node: &Node, name: &str, root: &Path, configuration: &[&str])
     let to = format!("docker://127.0.0.1:5000/{name}");
     buildah(&["push", "-q", "--tls-verify=false", name, &to]);
 }
+
+/// Writes an archive of busybox with `bytes` of incompressible data, and returns its path. Images
+/// with different seeds share no layer.
+pub(crate) fn noise_archive(node: &Node, name: &str, seed: u64, bytes: usize) -> String {
+    let root = node.dir.join("busybox-root");
+    std::fs::create_dir_all(&root).expect("rootfs");
+    let mut rng = skep::base::rng::Rng::new(seed);
+    let noise: Vec<u8> = (0..=bytes / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
+    std::fs::write(root.join("noise"), noise).expect("noise");
+    let archive = node.dir.join("noise.tar");
+    crate::busybox::busybox_archive(&archive, name, &node.dir);
+    archive.display().to_string()
+}
+
+/// Copies an archive's image to a registry that the node can reach.
+pub(crate) fn push_archive(node: &Node, archive: &str, image: &str) {
+    let mut copy = node.command("skopeo");
+    copy.args(["copy", "-q", "--insecure-policy", "--dest-tls-verify=false"]);
+    run_checked(copy.arg(format!("docker-archive:{archive}")).arg(format!("docker://{image}")));
+}

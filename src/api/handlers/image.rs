@@ -12,7 +12,9 @@ use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
-use crate::daemon::exports::{ImageRecord, InUse, LoadedName, Platform, PullEvent, Removed};
+use crate::daemon::exports::{
+    ImageRecord, InUse, LoadedName, Platform, PullEvent, Removed, TaskUse,
+};
 use crate::model::engine::image::ImagesPruneReport;
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
 use crate::model::event::{Event, Kind, Scope};
@@ -56,19 +58,20 @@ pub(super) fn remove(
     name: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let (in_use, before) = (used_images(engine), engine.images().list());
+    let (in_use, before) = (used_images(engine, TaskUse::History), engine.images().list());
     let removed = engine.images().remove(name, request.query.flag("force"), &in_use)?;
     publish_removals(engine, &before, &removed);
     Ok(Reply::json(&removed.iter().map(convert::image::removed).collect::<Vec<_>>()))
 }
 
-/// `POST /images/prune`. Removes only untagged images unless `dangling=false`.
+/// `POST /images/prune`. Removes only untagged images unless `dangling=false`. Keeps the last
+/// two images that each service ran on this node, so that a rollback needs no registry.
 pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let filters = request.query.filters(&PRUNE_FILTERS)?;
     let filter = PruneFilter::parse(&filters, jiff::Timestamp::now())?;
     let all = filters.boolean("dangling")? == Some(false);
     let is_excluded = |it: &ImageRecord| !filter.selects(&it.config.labels, created(&it.created));
-    let (in_use, before) = (used_images(engine), engine.images().list());
+    let (in_use, before) = (used_images(engine, TaskUse::Recent), engine.images().list());
     let report = engine.images().prune(all, &is_excluded, &in_use)?;
     publish_removals(engine, &before, &report.removed);
     prune::publish(engine, Kind::Image, report.bytes);
@@ -98,9 +101,9 @@ fn publish_removals(engine: &dyn Engine, before: &[ImageRecord], removed: &[Remo
 
 /// Returns the callback that the image store calls under its lock to get the images in use. On
 /// error, every image counts as in use.
-fn used_images(engine: &dyn Engine) -> impl Fn() -> InUse {
+fn used_images(engine: &dyn Engine, at_least: TaskUse) -> impl Fn() -> InUse {
     let all: Vec<_> = engine.images().list().into_iter().map(|image| image.id).collect();
-    move || match engine.images_in_use() {
+    move || match engine.images_in_use(at_least) {
         Ok(used) => used,
         Err(error) => {
             log::error!("cannot determine which images are in use, so none is removed: {error}");
@@ -135,6 +138,7 @@ pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, Ap
         let mut lines = ProgressWriter { out, error: None };
         let (images, platform) = (api.engine.images(), platform.as_ref());
         let mut on_event = |event| lines.event(event);
+        images.collect_if_needed();
         let result = images.pull_for(
             platform,
             &reference,
@@ -144,6 +148,7 @@ pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, Ap
         );
         match result {
             Ok(_image) => {
+                images.collect_if_needed();
                 let tagged = reference.clone().with_default_tag();
                 api.engine.events().publish([event("pull", &tagged, &reference.familiar_name())]);
                 lines.finish()
@@ -157,12 +162,14 @@ pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, Ap
 pub(super) fn load(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let quiet = request.query.flag("quiet");
     let mut events = Vec::new();
+    engine.images().collect_if_needed();
     let loaded = engine.images().load(request.body(), &mut |event| {
         // Buffer progress until the upload ends: a client does not read while it is still sending.
         if !quiet && event.progress.is_none() && events.len() < LOAD_EVENTS_MAX {
             events.push(event);
         }
     })?;
+    engine.images().collect_if_needed();
     for name in &loaded {
         engine.events().publish(match name {
             LoadedName::Tag(tag) => {

@@ -3,7 +3,8 @@
 //! The API keeps Docker's texts, which put the cause last.
 
 /// A fragment of an error, and the cause that it indicates. The first match wins.
-const CAUSES: [(&str, &str); 17] = [
+const CAUSES: [(&str, &str); 18] = [
+    ("using the disk reserve", "no space left on device (disk reserve reached)"),
     ("no space left on device", "no space left on device"),
     ("quota exceeded", "no space left on device"),
     ("pull access denied", "pull access denied"),

@@ -94,6 +94,7 @@ struct Shared {
     execs_detached: AtomicUsize,
     /// Limits the volume queries that are served at once.
     volume_queries: smol::lock::Semaphore,
+    image_use_queries: smol::lock::Semaphore,
 }
 
 /// The inputs for starting the RPC thread.
@@ -182,6 +183,7 @@ impl Rpc {
             execs_served: AtomicUsize::new(0),
             execs_detached: AtomicUsize::new(0),
             volume_queries: smol::lock::Semaphore::new(calls::VOLUME_QUERIES_MAX),
+            image_use_queries: smol::lock::Semaphore::new(calls::IMAGE_USE_QUERIES_MAX),
         });
         let (client, jobs) = RpcClient::new();
         let thread_shared = Arc::clone(&shared);

@@ -10,6 +10,7 @@ use crate::base::id::TaskId;
 use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::images::InUse;
+use crate::logic::image_gc::{self, TaskUse};
 use crate::logic::manager::io::Fence;
 use crate::model::encoding::wire::{Frame, Kind};
 use crate::model::encoding::{v1, v2};
@@ -154,21 +155,25 @@ pub(crate) fn task_ids(data: &DataRoot) -> std::io::Result<Vec<TaskId>> {
     Ok(tasks)
 }
 
-/// Returns the images used by tasks, each with the id of one of those tasks. Fails if a record is
-/// unreadable; its image is then unknown, so the caller must not remove any.
-pub(crate) fn images_in_use(data: &DataRoot) -> Result<InUse, RecordsError> {
-    let tasks = task_ids(data).map_err(RecordsError::List)?;
-    let mut used = InUse::new();
-    for task in tasks {
-        match TaskRecord::read(data, task) {
-            Ok(Some(record)) => {
-                used.insert(record.image, task.to_string());
-            }
-            Ok(None) => {}
-            Err(source) => return Err(RecordsError::Read { task, source }),
-        }
+/// Returns each task with the ID of its image. Fails if a record is unreadable; its image is then
+/// unknown, so the caller must not remove any.
+pub(crate) fn task_images(data: &DataRoot) -> Result<Vec<(Task, Digest)>, RecordsError> {
+    let mut tasks = Vec::new();
+    for task in task_ids(data).map_err(RecordsError::List)? {
+        let record =
+            TaskRecord::read(data, task).map_err(|source| RecordsError::Read { task, source })?;
+        tasks.extend(record.map(|record| (record.task, record.image)));
     }
-    Ok(used)
+    Ok(tasks)
+}
+
+/// Returns the images whose use by tasks is `at_least` this, each with the ID of one of its tasks.
+/// Fails like [`task_images`].
+pub(crate) fn images_in_use(data: &DataRoot, at_least: TaskUse) -> Result<InUse, RecordsError> {
+    let tasks = task_images(data)?;
+    let uses = image_gc::task_uses(&tasks);
+    let used = tasks.iter().filter(|(_, image)| uses.get(image) >= Some(&at_least));
+    Ok(used.map(|(task, image)| (*image, task.id.to_string())).collect())
 }
 
 /// Why the task records could not be read.

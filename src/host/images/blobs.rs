@@ -94,7 +94,7 @@ pub(super) struct BlobWriter {
 impl BlobWriter {
     pub(super) fn new(inner: &Inner) -> Result<Self> {
         let temp = inner.temp("blob");
-        let space = SpaceGuard::new(&inner.root, inner.limits().disk_reserve_bytes)?;
+        let space = SpaceGuard::new(&inner.root, inner.limits())?;
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&temp.0);
         let file = file.map_err(|e| ImageError::io("create", &temp.0, e))?;
         Ok(Self { temp, file, context: Context::new(&SHA256), bytes: 0, space })

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::archive::ArchiveError;
 use crate::base::error_chain;
+use crate::base::units::human_size_3;
 use crate::host::disk::state_file::StateFileError;
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::ReferenceError;
@@ -207,6 +208,14 @@ pub enum ImageError {
         operation: &'static str,
         path: PathBuf,
     },
+    /// A write would use the reserved disk space.
+    #[error(
+        "no space left on device: the image does not fit without using the disk reserve of {}, \
+         which skep keeps free for the cluster's state and running tasks (see 'skep system df' \
+         and 'skep system prune')",
+        human_size_3(*reserve)
+    )]
+    Reserve { reserve: u64 },
     /// A system call failed.
     #[error("cannot {operation} {path}", path = path.display())]
     Io {
@@ -324,7 +333,7 @@ impl ImageError {
             | Self::Download { .. }
             | Self::NoSource { .. }
             | Self::Slow { .. } => ErrorKind::Unavailable,
-            Self::NoSpace { .. } => ErrorKind::NoSpace,
+            Self::NoSpace { .. } | Self::Reserve { .. } => ErrorKind::NoSpace,
             Self::Damaged { .. } => ErrorKind::Damaged,
             Self::Io { .. } | Self::State(_) => ErrorKind::Internal,
         }

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use nix::sys::statvfs::statvfs;
 
 use super::error::{ImageError, Result};
+use super::pressure::Collector;
+use crate::model::image::collection::DiskSpace;
 
 /// What a hostile registry or archive cannot exceed.
 #[derive(Clone, Debug)]
@@ -30,6 +32,8 @@ pub struct Limits {
     pub archive_images_max: usize,
     /// Bytes that images leave free on the disk, for the Raft log and the tasks.
     pub disk_reserve_bytes: u64,
+    /// Called before a write is refused because of the reserve.
+    pub collector: Collector,
 }
 
 impl Default for Limits {
@@ -45,6 +49,7 @@ impl Default for Limits {
             archive_entries_max: 100_000,
             archive_images_max: 1_000,
             disk_reserve_bytes: 64 * MIB,
+            collector: Collector::default(),
         }
     }
 }
@@ -84,18 +89,21 @@ const CHECK_INTERVAL_BYTES: u64 = 8 * MIB;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// Rejects writes that would use the reserved disk space.
+/// Rejects writes that would use the reserved disk space even after a collection.
 #[derive(Debug)]
 pub(super) struct SpaceGuard {
     directory: PathBuf,
     reserve: u64,
+    collector: Collector,
     until_check: u64,
 }
 
 impl SpaceGuard {
     /// Checks immediately, so that a full disk is reported before the first write.
-    pub(super) fn new(directory: &Path, reserve: u64) -> Result<Self> {
-        let mut guard = Self { directory: directory.to_owned(), reserve, until_check: 0 };
+    pub(super) fn new(directory: &Path, limits: &Limits) -> Result<Self> {
+        let (reserve, collector) = (limits.disk_reserve_bytes, limits.collector.clone());
+        let mut guard =
+            Self { directory: directory.to_owned(), reserve, collector, until_check: 0 };
         guard.consume(0)?;
         Ok(guard)
     }
@@ -106,19 +114,23 @@ impl SpaceGuard {
             self.until_check -= bytes;
             return Ok(());
         }
-        let stat = statvfs(&self.directory)
-            .map_err(|e| ImageError::io("check the free space of", &self.directory, e))?;
-        // The field widths differ between targets.
-        #[allow(clippy::useless_conversion, reason = "u32 on 32-bit targets")]
-        let free =
-            u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size()));
-        let Some(spare) = free.checked_sub(self.reserve.saturating_add(bytes)) else {
-            return Err(ImageError::NoSpace {
-                operation: "write to",
-                path: self.directory.clone(),
-            });
-        };
+        let (reserve, required) = (self.reserve, self.reserve.saturating_add(bytes));
+        let mut free = disk_space(&self.directory, reserve)?.free;
+        if free < required {
+            self.collector.run(Some(bytes));
+            free = disk_space(&self.directory, reserve)?.free;
+        }
+        let spare = free.checked_sub(required).ok_or(ImageError::Reserve { reserve })?;
         self.until_check = CHECK_INTERVAL_BYTES.min(spare.max(1));
         Ok(())
     }
+}
+
+pub(super) fn disk_space(directory: &Path, reserve: u64) -> Result<DiskSpace> {
+    let stat =
+        statvfs(directory).map_err(|e| ImageError::io("check the free space of", directory, e))?;
+    #[allow(clippy::useless_conversion, reason = "u32 on 32-bit targets")]
+    let [total, free] = [stat.blocks(), stat.blocks_available()]
+        .map(|blocks| u64::from(blocks).saturating_mul(u64::from(stat.fragment_size())));
+    Ok(DiskSpace { total, free, reserve })
 }

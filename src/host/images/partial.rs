@@ -39,7 +39,7 @@ pub(super) struct PartialBlob {
 impl PartialBlob {
     /// Opens or creates the file, and hashes what an earlier pull has left.
     pub(super) fn open(inner: &Inner, digest: &Digest) -> Result<Self> {
-        let space = SpaceGuard::new(&inner.root, inner.limits().disk_reserve_bytes)?;
+        let space = SpaceGuard::new(&inner.root, inner.limits())?;
         let path = inner.partial_path(digest);
         let file = OpenOptions::new().read(true).append(true).create(true).open(&path);
         let file = file.map_err(|e| ImageError::io("create", &path, e))?;

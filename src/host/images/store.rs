@@ -178,6 +178,8 @@ impl ImageStore {
             return Err(not_found(&id.to_string()));
         }
         *state.leases.entry(id).or_default() += 1;
+        drop(state);
+        self.inner.mark_used(&id);
         Ok(Lease { inner: self.inner.clone(), id })
     }
 
@@ -351,6 +353,7 @@ impl Inner {
             state.roots = previous;
         }
         written?;
+        self.mark_used(&id);
         state.record(&id).ok_or_else(|| not_found(&id.to_string()))
     }
 

@@ -108,7 +108,7 @@ struct LayerWriter {
 
 impl LayerWriter {
     fn new(path: &Path, limits: &Limits) -> Result<Self> {
-        let space = SpaceGuard::new(path, limits.disk_reserve_bytes)?;
+        let space = SpaceGuard::new(path, limits)?;
         let flags = OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
         let root = open(path, flags, Mode::empty())
             .map_err(|e| ImageError::io("open the layer directory", path, e))?;

@@ -187,6 +187,10 @@ impl Kind {
     pub(crate) const PEER_IMAGE_RESPONSE: Self = Self(323);
     /// A node's request to another for a blob.
     pub(crate) const PEER_BLOB_REQUEST: Self = Self(324);
+    /// The images that a node under disk pressure could remove.
+    pub(crate) const PEER_IMAGE_NAMES: Self = Self(330);
+    /// Which of those the cluster needs.
+    pub(crate) const PEER_IMAGE_USES: Self = Self(331);
 }
 
 /// A frame with its payload not yet decoded.

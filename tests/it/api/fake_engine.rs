@@ -249,7 +249,7 @@ impl Engine for FakeEngine {
         &self.images
     }
 
-    fn images_in_use(&self) -> Result<InUse, RequestError> {
+    fn images_in_use(&self, _: skep::daemon::exports::TaskUse) -> Result<InUse, RequestError> {
         Ok(InUse::new())
     }
 

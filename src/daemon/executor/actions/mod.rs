@@ -379,12 +379,20 @@ impl ActionRunner {
                 let auth =
                     auth.map_err(|err| StepError::host(format!("unreadable credentials: {err}")))?;
                 let has_credentials = auth.is_some();
+                self.images.collect_if_needed();
                 let tracker = self.images.track_pull(name);
                 let progress = &mut |event| tracker.record(event);
                 let image = self.fetcher.fetch((name, &image_ref), auth, cancelled, progress);
                 let image = image
                     .map_err(|error| StepError::pulling(*error, &image_ref, has_credentials))?;
-                Ok(Arc::new(self.images.lease(image.id)?))
+                let lease = Arc::new(self.images.lease(image.id)?);
+                if let Err(err) = self.images.tag_pulled(&image_ref, image.id) {
+                    log::warn!("cannot tag image {name}: {}", error_chain::format(&err));
+                }
+                // In the background, because a collection may wait for a manager.
+                let images = Arc::clone(&self.images);
+                smol::unblock(move || images.collect_if_needed()).detach();
+                Ok(lease)
             });
         pulled.map_err(|error| {
             // Docker's message first, because users search for it, then the cause.

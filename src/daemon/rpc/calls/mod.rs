@@ -7,6 +7,7 @@
 mod api;
 mod blobs;
 mod exec;
+mod image_uses;
 mod images;
 pub(super) mod inventory;
 mod locate;
@@ -18,16 +19,17 @@ mod window;
 use std::sync::Arc;
 
 pub(super) use self::blobs::{Offers, SERVED_MAX as BLOBS_SERVED_MAX};
+pub(super) use self::image_uses::SERVED_MAX as IMAGE_USE_QUERIES_MAX;
 pub(super) use self::locate::SERVED_MAX as IMAGE_REQUESTS_MAX;
 pub(super) use self::volumes::SERVED_MAX as VOLUME_QUERIES_MAX;
 use super::thread::Tasks;
-use super::{RpcEvent, Shared};
+use super::{RpcEvent, Shared, managers};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::host::peers::{
     AuthorizedCall, Connection, ConnectionError, DialError, ExpectedPeer, resolve,
 };
-use crate::model::protocol::peer::{Call, Refusal};
+use crate::model::protocol::peer::{Call, ManagerAddress, Refusal};
 
 /// Serves a call from the node `caller`.
 pub(super) async fn serve(
@@ -42,6 +44,7 @@ pub(super) async fn serve(
         Call::Locate => Box::pin(locate::serve(&shared, accepted, caller)).await,
         Call::Blob => Box::pin(blobs::serve(&shared, accepted, caller)).await,
         Call::Inventory if is_manager => Box::pin(inventory::serve(&shared, accepted)).await,
+        Call::ImageUses => Box::pin(image_uses::serve(&shared, accepted, caller)).await,
         Call::Logs if is_manager => logs::serve(shared, accepted).await,
         Call::Images if is_manager => images::serve(&shared, accepted).await,
         Call::Exec if is_manager => exec::serve(shared, accepted, tasks).await,
@@ -50,6 +53,21 @@ pub(super) async fn serve(
             accepted.refuse(Refusal::ManagerNeeded).await;
             Ok(())
         }
+    }
+}
+
+/// Connects to the leader, or to any manager if no leader is known.
+async fn dial_manager(shared: &Shared, call: Call) -> Result<Connection, String> {
+    let directory = shared.directory().clone();
+    let any = directory.managers.first_key_value();
+    let any = any.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
+    let manager = directory.leader().or(any).ok_or("this node knows no manager")?;
+    match managers::dial(shared, &manager, call).await {
+        Ok(dialled) => Ok(dialled.connection),
+        Err(managers::CallError::Dial(DialError::Refused {
+            refusal: Refusal::NoSuchCall, ..
+        })) => Err(format!("the manager at {} runs an older release", manager.address)),
+        Err(error) => Err(error_chain::format(&error)),
     }
 }
 

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use super::dial_manager;
 use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::daemon::error::{RequestError, Responder, reply};
 use crate::daemon::requests::COMMAND_TIMEOUT_SECS;
-use crate::daemon::rpc::{RpcClient, RpcEvent, Shared, managers};
-use crate::host::peers::{AuthorizedCall, ConnectionError, DialError, RESPONSE_TIMEOUT};
+use crate::daemon::rpc::{RpcClient, RpcEvent, Shared};
+use crate::host::peers::{AuthorizedCall, ConnectionError, RESPONSE_TIMEOUT};
 use crate::logic::manager::io::{Command, Reply};
 use crate::logic::volume_usage;
-use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
+use crate::model::protocol::peer::{Call, Message, Refusal};
 
 /// The most queries that a manager serves at once. It refuses further ones as busy.
 pub(crate) const SERVED_MAX: usize = 8;
@@ -32,19 +33,7 @@ impl RpcClient {
 }
 
 async fn request(shared: &Shared, names: BTreeSet<String>) -> Result<BTreeSet<String>, String> {
-    let directory = shared.directory().clone();
-    let any = directory.managers.first_key_value();
-    let any = any.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
-    let manager = directory.leader().or(any).ok_or("this node knows no manager")?;
-    let mut connection = match managers::dial(shared, &manager, Call::Volumes).await {
-        Ok(dialled) => dialled.connection,
-        Err(managers::CallError::Dial(DialError::Refused {
-            refusal: Refusal::NoSuchCall, ..
-        })) => {
-            return Err(format!("the manager at {} runs an older release", manager.address));
-        }
-        Err(error) => return Err(error_chain::format(&error)),
-    };
+    let mut connection = dial_manager(shared, Call::Volumes).await?;
     match connection.request(&Message::VolumeNames(names), RESPONSE_TIMEOUT).await {
         Ok(Message::VolumeNames(referenced)) => Ok(referenced),
         Ok(other) => Err(ConnectionError::Unexpected(other.kind()).to_string()),

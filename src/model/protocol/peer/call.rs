@@ -174,6 +174,16 @@ calls! {
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
+    /// A worker under disk pressure asks a manager which of its images the cluster needs. Releases
+    /// before 0.5.0 refuse the call.
+    ImageUses {
+        number: 24,
+        access: Access::Member,
+        requests: &[Kind::PEER_IMAGE_NAMES],
+        responses: &[Kind::PEER_IMAGE_USES],
+        exchange: Exchange::Single,
+        origin: CallOrigin::User,
+    }
     /// A manager asks whether tasks run a stale image, because a tag without a digest can refer to
     /// a different image on each node. Nodes below feature level 2 refuse the call.
     Images {

@@ -9,6 +9,7 @@ use super::{
 use crate::base::id::TaskId;
 use crate::model::encoding::wire;
 use crate::model::encoding::wire::{Frame, Kind, WireError};
+use crate::model::image::collection::{ImageNames, ImageUses};
 use crate::model::image::inventory::Inventory;
 
 /// Size limit of frames with a few numbers or a refusal.
@@ -127,6 +128,10 @@ messages! {
         Exec(ExecMessage) = PEER_EXEC, JOIN_BYTES_MAX;
         /// In a request, volumes of the caller. In the response, those that services refer to.
         VolumeNames(BTreeSet<String>) = PEER_VOLUME_NAMES, MEMBER_BYTES_MAX;
+        /// The images that the caller could remove.
+        ImageNames(Vec<ImageNames>) = PEER_IMAGE_NAMES, MEMBER_BYTES_MAX;
+        /// The response to `ImageNames`.
+        ImageUses(ImageUses) = PEER_IMAGE_USES, MEMBER_BYTES_MAX;
         /// Asks whether the image tag of one of these tasks now refers to another image.
         CheckImages(Vec<TaskId>) = PEER_CHECK_IMAGES, JOIN_BYTES_MAX;
         /// The response to `CheckImages`.

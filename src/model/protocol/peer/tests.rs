@@ -248,7 +248,15 @@ fn every_call_checks_the_callers_authorization() {
     let expiry_unknown = Caller { validity: ExpiryStatus::Unknown, ..manager };
     let removed = Caller { removed: true, ..manager };
     // The caller, the calls that it may make, and the refusal of all others.
-    let member = [Call::Join, Call::Renew, Call::Session, Call::Volumes, Call::Locate, Call::Blob];
+    let member = [
+        Call::Join,
+        Call::Renew,
+        Call::Session,
+        Call::Volumes,
+        Call::Locate,
+        Call::Blob,
+        Call::ImageUses,
+    ];
     let table: [(_, &[Call], _); 8] = [
         (None, &[Call::Join], Some(CertificateNeeded)),
         (Some(worker), &member, Some(ManagerNeeded)),

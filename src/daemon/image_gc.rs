@@ -1,0 +1,138 @@
+//! Removes images under disk pressure, as `logic::image_gc` decides.
+//!
+//! There is no timer. The image store calls the collector before and after a pull or load, and on
+//! the writing thread when a write would use the reserve. That write then continues, so even a load
+//! from a stream needs no second attempt.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::handle::{Handle, Shared, SwarmState};
+use super::host::Host;
+use super::storage::records;
+use crate::base::error_chain;
+use crate::host::images::{ErrorKind, InUse, Removed};
+use crate::logic::image_gc::{self, Kept, Plan, Situation, TaskUse};
+use crate::model::event::{Event, Kind, Scope};
+use crate::model::image::collection::{ImageUses, LocalImage};
+use crate::model::image::digest::Digest;
+
+/// One collection.
+struct Collection<'a> {
+    host: &'a Host,
+    handle: &'a Handle,
+    blocked_write: Option<u64>,
+}
+
+/// Makes the image store call the collector.
+pub(super) fn install(host: &Arc<Host>, shared: &Arc<Shared>) {
+    // Both own the store, which owns the callback.
+    let (weak_host, shared) = (Arc::downgrade(host), Arc::downgrade(shared));
+    // The lock lets one collection run at a time.
+    let last_report = Mutex::new(None);
+    host.images.set_collector(Box::new(move |blocked_write| {
+        let (Some(host), Some(shared)) = (weak_host.upgrade(), shared.upgrade()) else { return };
+        let mut last_report = last_report.lock().unwrap_or_else(PoisonError::into_inner);
+        let collection = Collection { host: &host, handle: &Handle::new(shared), blocked_write };
+        if let Err(error) = collection.run(&mut last_report) {
+            log::warn!("cannot collect unused images: {}", error_chain::format(&*error));
+        }
+    }));
+}
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+impl Collection<'_> {
+    /// `last_report` keeps a task that retries its pull from repeating the warning in the log.
+    fn run(&self, last_report: &mut Option<BTreeMap<Kept, usize>>) -> Result<()> {
+        let store = &self.host.images;
+        if self.blocked_write.is_some() {
+            store.remove_partial_downloads()?;
+        }
+        let disk = store.disk_space()?;
+        let is_needed = match self.blocked_write {
+            // Another thread's collection may have freed enough.
+            Some(bytes) => disk.free < disk.reserve.saturating_add(bytes),
+            None => image_gc::is_under_pressure(disk),
+        };
+        if !is_needed {
+            *last_report = None;
+            return Ok(());
+        }
+        let mut images = store.local_images();
+        let task_uses = image_gc::task_uses(&records::task_images(&self.host.data)?);
+        let cluster_uses = self.ask_manager(&images, &task_uses);
+        // The response says nothing about an image that was loaded, tagged or used in the meantime.
+        let current = store.local_images();
+        for image in &mut images {
+            let is_unchanged = |it: &LocalImage| it.names == image.names && it.idle >= image.idle;
+            image.is_pinned |= !current.iter().any(is_unchanged);
+        }
+        let plan = image_gc::plan(&Situation {
+            disk,
+            blocked_write: self.blocked_write,
+            images: &images,
+            task_uses: &task_uses,
+            cluster_uses: cluster_uses.as_ref().ok(),
+        });
+        let has_removed = self.remove(&plan)?;
+        let Some(warning) = image_gc::warning(store.disk_space()?) else { return Ok(()) };
+        if has_removed || last_report.as_ref() != Some(&plan.kept) {
+            let kept = plan.kept.iter().map(|(why, count)| format!("{count} {}", why.as_str()));
+            let mut kept = kept.collect::<Vec<_>>().join(", ");
+            if kept.is_empty() {
+                kept.push_str("none");
+            }
+            let cause = cluster_uses.err().map(|it| format!(" ({it})")).unwrap_or_default();
+            log::warn!("{warning}. No more images can be removed; kept: {kept}{cause}");
+            *last_report = Some(plan.kept);
+        }
+        Ok(())
+    }
+
+    fn ask_manager(
+        &self,
+        images: &[LocalImage],
+        task_uses: &BTreeMap<Digest, TaskUse>,
+    ) -> Result<ImageUses> {
+        let is_unused = |image: &&LocalImage| {
+            !image.is_pinned && task_uses.get(&image.names.id) != Some(&TaskUse::Active)
+        };
+        let names: Vec<_> = images.iter().filter(is_unused).map(|it| it.names.clone()).collect();
+        let has_no_services = self.handle.swarm() == SwarmState::Inactive && task_uses.is_empty();
+        if names.is_empty() || has_no_services {
+            return Ok(ImageUses::default());
+        }
+        Ok(self.handle.rpc()?.query_image_uses(names)?)
+    }
+
+    /// Carries out the plan. Returns whether it removed an image.
+    fn remove(&self, plan: &Plan) -> Result<bool> {
+        let (store, mut has_removed) = (&self.host.images, false);
+        for id in &plan.remove {
+            if store.disk_space()?.free >= plan.target {
+                break;
+            }
+            // A task may have started since the plan was made. An unreadable record keeps the image.
+            let in_use = || {
+                records::images_in_use(&self.host.data, TaskUse::Active)
+                    .unwrap_or_else(|_| InUse::from([(*id, String::new())]))
+            };
+            let removed = match store.remove(&id.to_string(), true, &in_use) {
+                Err(it) if matches!(it.kind(), ErrorKind::Conflict | ErrorKind::NotFound) => {
+                    continue;
+                }
+                removed => removed?,
+            };
+            has_removed = true;
+            let name = match removed.into_iter().next() {
+                Some(Removed::Untagged(name)) => name,
+                Some(Removed::Deleted(_)) | None => id.short(),
+            };
+            log::info!("removed the unused image {name} because disk space is low");
+            let event = Event::new(Kind::Image, Scope::Local, "delete", id).with("name", &name);
+            self.host.event_log.publish([event]);
+        }
+        Ok(has_removed)
+    }
+}

@@ -1,0 +1,106 @@
+//! What image collection needs from the store: sizes, times of last use, and the callback with
+//! which a pull or load asks for space. `daemon::image_gc` decides what to remove.
+//!
+//! An image's time of last use is the modification time of its record.
+
+use std::fmt;
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
+
+use super::error::Result;
+use super::limits::disk_space;
+use super::record::LayerRecord;
+use super::store::{ImageStore, Inner};
+use crate::model::image::collection::{DiskSpace, ImageNames, LocalImage};
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
+
+/// Removes images if the disk is under pressure. The argument is the size of a write that would use
+/// the reserve, if one waits.
+type Collect = Box<dyn Fn(Option<u64>) + Send + Sync>;
+
+/// The callback that frees disk space. Clones share it. Never call it under the store's lock.
+#[derive(Clone, Default)]
+pub struct Collector(Arc<OnceLock<Collect>>);
+
+impl fmt::Debug for Collector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Collector").finish_non_exhaustive()
+    }
+}
+
+impl Collector {
+    pub(super) fn run(&self, blocked_write: Option<u64>) {
+        if let Some(collect) = self.0.get() {
+            collect(blocked_write);
+        }
+    }
+}
+
+impl ImageStore {
+    /// Only the first call has an effect. Without one, nothing is collected.
+    pub(crate) fn set_collector(&self, collect: Collect) {
+        self.inner.limits().collector.0.get_or_init(|| collect);
+    }
+
+    /// Collects images if the disk is under pressure, which may wait for a manager. Call this
+    /// before and after a pull or load.
+    pub(crate) fn collect_if_needed(&self) {
+        self.inner.limits().collector.run(None);
+    }
+
+    pub(crate) fn disk_space(&self) -> Result<DiskSpace> {
+        disk_space(&self.inner.root, self.inner.limits().disk_reserve_bytes)
+    }
+
+    /// All images, as collection sees them.
+    pub(crate) fn local_images(&self) -> Vec<LocalImage> {
+        let state = self.inner.lock();
+        let images = state.images.iter().map(|(id, image)| {
+            let references = state.references(id);
+            let roots = state.roots.by_digest.iter().filter(|(_, root)| root.id == *id);
+            let roots = roots.map(|(digest, _)| *digest);
+            let tags = references.iter().filter(|name| name.digest().is_none());
+            let names = ImageNames {
+                id: *id,
+                roots: roots.chain(references.iter().filter_map(Reference::digest)).collect(),
+                tags: tags.map(Reference::canonical).collect(),
+                loaded: !state.is_from_registry(*id),
+            };
+            let is_pinned = state.leases.contains_key(id)
+                || state.pins.contains_key(id)
+                || references.iter().any(Reference::is_hello);
+            (names, Arc::clone(image), is_pinned)
+        });
+        let images: Vec<_> = images.collect();
+        drop(state);
+        let images = images.into_iter().map(|(names, image, is_pinned)| {
+            let layers = image.layers.iter().map(|it| (it.diff_id, self.inner.layer_space(it)));
+            let used = self.inner.record_path(&names.id).metadata().and_then(|it| it.modified());
+            let idle = used.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
+            LocalImage { names, layers: layers.collect(), idle, is_pinned }
+        });
+        images.collect()
+    }
+}
+
+impl Inner {
+    /// Records that an image is used now. The time is not synced, since it only orders removals.
+    pub(super) fn mark_used(&self, id: &Digest) {
+        let record = File::open(self.record_path(id));
+        if let Err(error) = record.and_then(|file| file.set_modified(SystemTime::now())) {
+            log::debug!("cannot record the use of image {}: {error}", id.short());
+        }
+    }
+
+    fn record_path(&self, id: &Digest) -> PathBuf {
+        self.root.join("records").join(id.hex())
+    }
+
+    fn layer_space(&self, layer: &LayerRecord) -> u64 {
+        let blob = layer.blob.and_then(|blob| self.blob_path(&blob).metadata().ok());
+        layer.bytes.saturating_add(blob.map_or(0, |meta| meta.len()))
+    }
+}

@@ -1,0 +1,69 @@
+//! A manager's part of image collection: which of a node's images the cluster still needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::NodeId;
+use crate::logic::manager::io::View;
+use crate::model::image::collection::{ImageNames, ImageUses};
+use crate::model::image::digest::Digest;
+use crate::model::image::inventory::{HeldImage, Inventory};
+use crate::model::image::reference::Reference;
+
+/// The IDs of the `images` that the current or previous spec of a service refers to.
+#[must_use]
+pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
+    let (mut digests, mut tags) = (BTreeSet::new(), BTreeSet::new());
+    for service in &view.services {
+        for spec in std::iter::once(&service.spec).chain(service.previous_spec.as_deref()) {
+            let name = spec.task.container.image.as_str();
+            // A spec may name an image by its ID.
+            digests.extend(name.parse().ok().or_else(|| Digest::from_hex(name)));
+            let Ok(reference) = Reference::parse(name) else { continue };
+            match reference.digest() {
+                Some(root) => digests.insert(root),
+                None => tags.insert(reference.with_default_tag().canonical()),
+            };
+        }
+    }
+    let is_referenced = |image: &&ImageNames| {
+        digests.contains(&image.id)
+            || !image.roots.is_disjoint(&digests)
+            || !image.tags.is_disjoint(&tags)
+    };
+    images.iter().filter(is_referenced).map(|image| image.id).collect()
+}
+
+/// Whether the response depends on the inventories of the nodes.
+#[must_use]
+pub fn needs_inventories(images: &[ImageNames], uses: &ImageUses) -> bool {
+    images.iter().any(|image| image.loaded && !uses.referenced.contains(&image.id))
+}
+
+/// The IDs of the loaded `images` that `node` may remove, because a node with a greater ID holds
+/// them with all their platforms and tags. The order of the IDs keeps two nodes from each relying
+/// on the other's copy: the greatest holder never removes its own.
+#[must_use]
+pub fn copied(
+    node: NodeId,
+    images: &[ImageNames],
+    inventories: &BTreeMap<NodeId, Inventory>,
+) -> BTreeSet<Digest> {
+    let Some(own) = inventories.get(&node) else { return BTreeSet::new() };
+    let greater = inventories.iter().filter(|(other, _)| **other > node);
+    let mut others: BTreeMap<Digest, Vec<&HeldImage>> = BTreeMap::new();
+    for held in greater.flat_map(|(_, inventory)| &inventory.images) {
+        others.entry(held.digest).or_default().push(held);
+    }
+    let own: BTreeMap<Digest, &HeldImage> = own.images.iter().map(|it| (it.digest, it)).collect();
+    let has_copy = |held: &HeldImage| {
+        others.get(&held.digest).into_iter().flatten().any(|copy| {
+            held.platforms.iter().all(|platform| copy.platforms.contains(platform))
+                && held.tags.iter().all(|tag| copy.tags.contains(tag))
+        })
+    };
+    let is_copied = |image: &&ImageNames| {
+        let is_root_copied = |root| own.get(root).is_some_and(|held| has_copy(held));
+        image.loaded && !image.roots.is_empty() && image.roots.iter().all(is_root_copied)
+    };
+    images.iter().filter(is_copied).map(|image| image.id).collect()
+}
