@@ -7,7 +7,7 @@
 //! would detach the mount.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
 
 use rustix::fs::{
@@ -16,10 +16,14 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::error::{ArchiveError, Result};
+use super::exact;
 use super::reader::{Entry, Kind, TarStream};
+use super::sparse::Extent;
 use super::tree::{self, DEPTH_MAX, Tree, descriptor_path, is_portable_xattr};
 
 const COPY_BYTES: usize = 64 << 10;
+
+type Source<'a> = TarStream<&'a mut dyn Read>;
 
 /// Who owns the extracted files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,16 +57,14 @@ pub(crate) struct ExtractOptions<'a> {
 
 /// Extracts the uncompressed archive `source` and reads it to its end. Returns the number of
 /// devices that [`Owner::Caller`] left out.
-pub(crate) fn extract(source: impl Read, tree: &Tree, options: ExtractOptions<'_>) -> Result<u64> {
-    let random = getrandom::u64().map_err(|e| ArchiveError::file("write to", b".", e))?;
-    let mut extractor = Extractor {
-        tree,
-        options,
-        temporary_name: format!(".skep-{random:016x}").into_bytes(),
-        directories: Vec::new(),
-        buffer: vec![0; COPY_BYTES],
-    };
-    let (mut tar, mut skipped_devices) = (TarStream::new(source), 0);
+pub(crate) fn extract(
+    mut source: impl Read,
+    tree: &Tree,
+    options: ExtractOptions<'_>,
+) -> Result<u64> {
+    let mut extractor = Extractor::new(tree, options, false)?;
+    let mut tar = TarStream::new(&mut source as &mut dyn Read).with_sparse_files();
+    let mut skipped_devices = 0;
     while let Some(entry) = tar.next_entry()? {
         let is_device = matches!(entry.kind, Kind::CharDevice | Kind::BlockDevice);
         if is_device && options.owner == Owner::Caller {
@@ -76,9 +78,24 @@ pub(crate) fn extract(source: impl Read, tree: &Tree, options: ExtractOptions<'_
     Ok(skipped_devices)
 }
 
+/// Extracts an exact copy into the root of `tree`, up to the end marker. Returns the number of
+/// entries.
+pub(super) fn extract_exactly(tar: &mut Source<'_>, tree: &Tree) -> Result<u64> {
+    let (rename, owner) = (Rename::default(), Owner::Archive);
+    let options = ExtractOptions { directory: b".", rename, owner, may_change_type: true };
+    let (mut extractor, mut entries) = (Extractor::new(tree, options, true)?, 0);
+    while let Some(entry) = tar.next_entry()? {
+        extractor.extract(&entry, tar)?;
+        entries += 1;
+    }
+    Ok(entries)
+}
+
 struct Extractor<'a> {
     tree: &'a Tree,
     options: ExtractOptions<'a>,
+    /// Restores metadata with [`exact`], which needs root.
+    is_exact: bool,
     temporary_name: Vec<u8>,
     /// The extracted directories that contain the current entry, innermost last.
     directories: Vec<OpenDirectory>,
@@ -95,14 +112,30 @@ struct OpenDirectory {
 }
 
 impl<'a> Extractor<'a> {
-    fn extract(&mut self, entry: &Entry, data: &mut impl Read) -> Result<()> {
+    fn new(tree: &'a Tree, options: ExtractOptions<'a>, is_exact: bool) -> Result<Self> {
+        let random = getrandom::u64().map_err(|e| ArchiveError::file("write to", b".", e))?;
+        Ok(Self {
+            tree,
+            options,
+            is_exact,
+            temporary_name: format!(".skep-{random:016x}").into_bytes(),
+            directories: Vec::new(),
+            buffer: vec![0; COPY_BYTES],
+        })
+    }
+
+    fn extract(&mut self, entry: &Entry, data: &mut Source<'_>) -> Result<()> {
         if entry.uid == u32::MAX || entry.gid == u32::MAX {
             return Err(ArchiveError::invalid(&entry.path, "its owner is out of range"));
         }
         let parts = self.components(&entry.path, entry)?;
         let Some((name, parents)) = parts.split_last() else {
-            // As in Docker, the destination keeps its own owner and mode.
             return match entry.kind {
+                Kind::Directory if self.is_exact => self
+                    .open_directory(&[])
+                    .and_then(|root| exact::apply_metadata(&root, entry))
+                    .map_err(|error| ArchiveError::file("extract", b".", error)),
+                // As in Docker, the destination keeps its own owner and mode.
                 Kind::Directory => Ok(()),
                 _ => Err(ArchiveError::invalid(&entry.path, "the root is not a directory")),
             };
@@ -113,9 +146,13 @@ impl<'a> Extractor<'a> {
             _ => Vec::new(),
         };
         self.finish_directories(&path)?;
-        let extracted = self.create_parents(parents).and_then(|parent| match entry.kind {
-            Kind::Directory => self.create_directory(&parent, name, &path, entry),
-            _ => self.replace_file(&parent, name, entry, &link, data),
+        let extracted = self.create_parents(parents).and_then(|parent| {
+            let is_exact = self.is_exact;
+            let mut create = || match entry.kind {
+                Kind::Directory => self.create_directory(&parent, name, &path, entry),
+                _ => self.replace_file(&parent, name, entry, &link, data),
+            };
+            if is_exact { exact::keeping_mtime(&parent, create) } else { create() }
         });
         extracted.map_err(|error| match error.downcast() {
             Ok(stream_error) => stream_error,
@@ -188,6 +225,9 @@ impl<'a> Extractor<'a> {
         if tree::is_kernel_file_system(&file)? {
             return Ok(());
         }
+        if self.is_exact {
+            return exact::apply_metadata(&file, entry);
+        }
         self.set_owner_and_xattrs(&file, entry)?;
         let path = [path, b"/"].concat();
         let mode = self.mode(entry);
@@ -217,7 +257,7 @@ impl<'a> Extractor<'a> {
         name: &[u8],
         entry: &Entry,
         link: &[&[u8]],
-        data: &mut impl Read,
+        data: &mut Source<'_>,
     ) -> io::Result<()> {
         let replaces_directory = is_directory(parent, name)? == Some(true);
         if replaces_directory && !self.options.may_change_type {
@@ -242,7 +282,7 @@ impl<'a> Extractor<'a> {
         parent: &File,
         entry: &Entry,
         link: &[&[u8]],
-        data: &mut impl Read,
+        data: &mut Source<'_>,
     ) -> io::Result<()> {
         let (name, private) = (&self.temporary_name[..], Mode::RUSR | Mode::WUSR);
         let device = makedev(entry.device.0, entry.device.1);
@@ -262,6 +302,9 @@ impl<'a> Extractor<'a> {
             Kind::Directory => return Err(Errno::ISDIR.into()),
         }
         let file = written.map_or_else(|| tree::open_child(parent, name), Ok)?;
+        if self.is_exact {
+            return exact::apply_metadata(&file, entry);
+        }
         self.set_owner_and_xattrs(&file, entry)?;
         if entry.kind != Kind::Symlink {
             fs::chmod(descriptor_path(&file), Mode::from_raw_mode(self.mode(entry)))?;
@@ -299,7 +342,7 @@ impl<'a> Extractor<'a> {
 fn write_file(
     parent: &File,
     name: &[u8],
-    data: &mut impl Read,
+    data: &mut Source<'_>,
     buffer: &mut [u8],
 ) -> io::Result<File> {
     let open = |name: &[u8], flags| {
@@ -309,7 +352,15 @@ fn write_file(
     let unnamed = open(b".", OFlags::TMPFILE);
     let is_unnamed = unnamed.is_ok();
     let mut file = unnamed.or_else(|_unsupported| open(name, OFlags::CREATE | OFlags::EXCL))?;
-    copy(data, &mut file, buffer)?;
+    if let Some(map) = data.take_sparse_map() {
+        file.set_len(map.size)?;
+        for Extent { offset, length } in map.extents {
+            file.seek(SeekFrom::Start(offset))?;
+            copy(&mut data.by_ref().take(length), &mut file, buffer)?;
+        }
+    } else {
+        copy(data, &mut file, buffer)?;
+    }
     if is_unnamed {
         fs::linkat(CWD, descriptor_path(&file), parent, name, AtFlags::SYMLINK_FOLLOW)?;
     }
@@ -317,7 +368,7 @@ fn write_file(
 }
 
 /// Copies an entry's data. A failed read is wrapped, so that it is not reported as a file error.
-fn copy(data: &mut impl Read, file: &mut File, buffer: &mut [u8]) -> io::Result<()> {
+fn copy(data: &mut dyn Read, file: &mut File, buffer: &mut [u8]) -> io::Result<()> {
     loop {
         match data.read(buffer) {
             Ok(0) => return Ok(()),
@@ -366,13 +417,13 @@ fn remove(parent: &File, name: &[u8], depth: usize) -> io::Result<()> {
     Ok(fs::unlinkat(parent, name, AtFlags::REMOVEDIR)?)
 }
 
-fn set_owner(file: &File, uid: u32, gid: u32) -> io::Result<()> {
+pub(super) fn set_owner(file: &File, uid: u32, gid: u32) -> io::Result<()> {
     std::os::unix::fs::chown(descriptor_path(file), Some(uid), Some(gid)).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot change its owner to {uid}:{gid}: {error}"))
     })
 }
 
-fn set_mtime(file: &File, (seconds, nanos): (i64, u32)) -> rustix::io::Result<()> {
+pub(super) fn set_mtime(file: &File, (seconds, nanos): (i64, u32)) -> rustix::io::Result<()> {
     let time = Timespec { tv_sec: seconds, tv_nsec: nanos.into() };
     let times = Timestamps { last_access: time, last_modification: time };
     fs::utimensat(CWD, descriptor_path(file), &times, AtFlags::empty())

@@ -2,13 +2,32 @@
 
 use std::ops::Range;
 
+use super::acl::ACL_NAMES;
 use super::reader::{BLOCK, Entry, Kind};
 
 /// Encodes the header blocks of `entry`. Its data and [`padding`] must follow.
 pub(super) fn encode(entry: &Entry) -> Vec<u8> {
-    let mut header = Header { block: [0; BLOCK], records: Vec::new() };
-    header.text(0..100, "path", &entry.path);
-    header.text(157..257, "linkpath", &entry.link);
+    encode_with(Header::new(), entry, &entry.path)
+}
+
+/// Encodes a sparse file of length `size`, in GNU's format 1.0. The entry's data starts with the
+/// map.
+pub(super) fn encode_sparse(entry: &Entry, size: u64) -> Vec<u8> {
+    let mut header = Header::new();
+    header.record(b"GNU.sparse.major", b"1");
+    header.record(b"GNU.sparse.minor", b"0");
+    header.record(b"GNU.sparse.realsize", size.to_string().as_bytes());
+    if std::str::from_utf8(&entry.path).is_err() {
+        return encode_with(header, entry, &entry.path);
+    }
+    // A program that does not know the format must not extract the map under the file's name.
+    header.record(b"GNU.sparse.name", &entry.path);
+    encode_with(header, entry, b"./GNUSparseFile.0/file")
+}
+
+fn encode_with(mut header: Header, entry: &Entry, path: &[u8]) -> Vec<u8> {
+    header.text(0..100, "path", b'L', path);
+    header.text(157..257, "linkpath", b'K', &entry.link);
     header.octal(100..108, entry.mode.into());
     header.number(108..116, "uid", entry.uid.into());
     header.number(116..124, "gid", entry.gid.into());
@@ -21,18 +40,15 @@ pub(super) fn encode(entry: &Entry) -> Vec<u8> {
     header.octal(329..337, entry.device.0.into());
     header.octal(337..345, entry.device.1.into());
     for (name, value) in &entry.xattrs {
-        header.record(&[b"SCHILY.xattr.", name.as_slice()].concat(), value);
+        let is_acl_text = ACL_NAMES.iter().any(|(key, _)| key == name);
+        let prefix = if is_acl_text { "" } else { "SCHILY.xattr." };
+        header.record(&[prefix.as_bytes(), name].concat(), value);
     }
     let mut bytes = Vec::new();
     if !header.records.is_empty() {
-        let mut extended = Header { block: [0; BLOCK], records: Vec::new() };
-        extended.text(0..100, "path", b"PaxHeader");
-        extended.octal(100..108, 0o644);
-        extended.octal(124..136, header.records.len() as u64);
-        bytes.extend(extended.finish(b'x'));
-        bytes.append(&mut header.records);
-        bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
+        bytes.extend(extended_header(b"PaxHeader", b'x', &header.records));
     }
+    bytes.append(&mut header.long_names);
     bytes.extend(header.finish(match entry.kind {
         Kind::Regular => b'0',
         Kind::HardLink => b'1',
@@ -43,6 +59,15 @@ pub(super) fn encode(entry: &Entry) -> Vec<u8> {
         Kind::Fifo => b'6',
     }));
     bytes
+}
+
+/// A header of type `flag` with its padded data.
+fn extended_header(name: &[u8], flag: u8, data: &[u8]) -> Vec<u8> {
+    let mut header = Header::new();
+    header.block[..name.len()].copy_from_slice(name);
+    header.octal(100..108, 0o644);
+    header.octal(124..136, data.len() as u64);
+    [&header.finish(flag), data, &padding(data.len() as u64)].concat()
 }
 
 /// The zeros that follow `size` bytes of data.
@@ -60,14 +85,23 @@ pub(super) fn trailer() -> Vec<u8> {
 struct Header {
     block: [u8; BLOCK],
     records: Vec<u8>,
+    /// GNU headers for long names that are not UTF-8, which bsdtar rejects in PAX records.
+    long_names: Vec<u8>,
 }
 
 impl Header {
-    fn text(&mut self, field: Range<usize>, key: &str, value: &[u8]) {
+    const fn new() -> Self {
+        Self { block: [0; BLOCK], records: Vec::new(), long_names: Vec::new() }
+    }
+
+    fn text(&mut self, field: Range<usize>, key: &str, long_name_flag: u8, value: &[u8]) {
         let length = value.len().min(field.len());
         self.block[field][..length].copy_from_slice(&value[..length]);
-        if length < value.len() {
+        if length < value.len() && std::str::from_utf8(value).is_ok() {
             self.record(key.as_bytes(), value);
+        } else if length < value.len() {
+            let data = [value, b"\0"].concat();
+            self.long_names.extend(extended_header(b"././@LongLink", long_name_flag, &data));
         }
     }
 

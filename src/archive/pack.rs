@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::fs::{File, Metadata, ReadDir};
-use std::io::{self, Cursor, Read, Take};
+use std::io::{self, Cursor, Read, Seek, SeekFrom, Take};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 
@@ -14,9 +14,10 @@ use rustix::fs::{getxattr, listxattr, major, minor};
 use rustix::io::Errno;
 
 use super::error::{ArchiveError, Result};
-use super::header;
 use super::reader::{Entry, Kind};
+use super::sparse::{Extent, SparseMap};
 use super::tree::{self, DEPTH_MAX, descriptor_path, is_portable_xattr};
+use super::{exact, header};
 
 /// Memory for the paths of files with several links. Beyond it, further links become copies.
 const LINKS_BYTES_MAX: usize = 16 << 20;
@@ -41,12 +42,17 @@ pub(crate) struct Packer {
     /// The first path of each file with several links, by device and inode.
     links: HashMap<(u64, u64), Vec<u8>>,
     links_bytes: usize,
+    /// Keeps holes and more attributes, and leaves the end marker to the caller.
+    is_exact: bool,
     is_finished: bool,
 }
 
 #[derive(Debug)]
 struct Content {
+    /// Limited to the current extent.
     file: Take<File>,
+    /// The remaining extents.
+    extents: std::vec::IntoIter<Extent>,
     path: Vec<u8>,
     size: u64,
 }
@@ -62,12 +68,22 @@ struct Directory {
 impl Packer {
     /// Archives `file`, which may be an `O_PATH` descriptor, under `name`.
     pub(crate) fn new(file: File, name: &[u8]) -> Result<Self> {
+        Self::start(file, name, false)
+    }
+
+    /// Archives an exact copy of a directory as `./`, without the end marker.
+    pub(super) fn exact(directory: File) -> Result<Self> {
+        Self::start(directory, b".", true)
+    }
+
+    fn start(file: File, name: &[u8], is_exact: bool) -> Result<Self> {
         let mut packer = Self {
             pending: Cursor::default(),
             content: None,
             directories: Vec::new(),
             links: HashMap::new(),
             links_bytes: 0,
+            is_exact,
             is_finished: false,
         };
         if !packer.add(file, name).map_err(|error| ArchiveError::file("archive", name, error))? {
@@ -94,7 +110,9 @@ impl Packer {
                 return Ok(());
             }
         }
-        self.pending = Cursor::new(header::trailer());
+        if !self.is_exact {
+            self.pending = Cursor::new(header::trailer());
+        }
         self.is_finished = true;
         Ok(())
     }
@@ -106,23 +124,19 @@ impl Packer {
         if let Some(first) = self.earlier_link(&metadata, path) {
             (entry.kind, entry.link) = (Kind::HardLink, first);
         }
+        if self.is_exact && entry.kind != Kind::HardLink {
+            entry.xattrs = exact::encode_xattrs(read_xattrs(&file, exact::is_kept_xattr)?);
+        }
         match entry.kind {
             Kind::Symlink => entry.link = nix::fcntl::readlinkat(&file, "")?.into_vec(),
             Kind::Regular | Kind::Directory if tree::is_kernel_file_system(&file)? => {}
-            Kind::Regular => {
-                (entry.size, entry.xattrs) = (metadata.len(), read_xattrs(&file)?);
-                // Without O_NONBLOCK, a lease on the file would block the open.
-                let mut options = File::options();
-                options.read(true).custom_flags(nix::libc::O_NONBLOCK);
-                let file = options.open(descriptor_path(&file))?.take(entry.size);
-                self.content = Some(Content { file, path: path.to_vec(), size: entry.size });
-            }
+            Kind::Regular => return self.add_regular(&file, &metadata, entry).map(|()| true),
             Kind::Directory if self.directories.len() >= DEPTH_MAX => {
                 let reason = format!("directories are nested more than {DEPTH_MAX} levels deep");
                 return Err(io::Error::other(reason));
             }
             Kind::Directory => {
-                entry.xattrs = read_xattrs(&file)?;
+                self.add_portable_xattrs(&file, &mut entry)?;
                 let names = std::fs::read_dir(descriptor_path(&file))?;
                 self.directories.push(Directory { file, path: entry.path.clone(), names });
             }
@@ -130,6 +144,45 @@ impl Packer {
         }
         self.pending = Cursor::new(header::encode(&entry));
         Ok(true)
+    }
+
+    fn add_regular(
+        &mut self,
+        file: &File,
+        metadata: &Metadata,
+        mut entry: Entry,
+    ) -> io::Result<()> {
+        self.add_portable_xattrs(file, &mut entry)?;
+        // Without O_NONBLOCK, a lease on the file would block the open.
+        let mut options = File::options();
+        options.read(true).custom_flags(nix::libc::O_NONBLOCK);
+        let (file, size) = (options.open(descriptor_path(file))?, metadata.len());
+        let map = if self.is_exact && metadata.blocks().saturating_mul(512) < size {
+            SparseMap::of_file(&file, size)?
+        } else {
+            SparseMap { size, extents: vec![Extent { offset: 0, length: size }] }
+        };
+        entry.size = map.data_bytes();
+        self.pending = Cursor::new(if entry.size == size {
+            header::encode(&entry)
+        } else {
+            let encoded_map = map.encode();
+            entry.size += encoded_map.len() as u64;
+            [header::encode_sparse(&entry, size), encoded_map].concat()
+        });
+        let (file, extents) = (file.take(0), map.extents.into_iter());
+        self.content = Some(Content { file, extents, path: entry.path, size: entry.size });
+        Ok(())
+    }
+
+    /// An exact copy has these attributes already.
+    fn add_portable_xattrs(&self, file: &File, entry: &mut Entry) -> io::Result<()> {
+        if !self.is_exact {
+            // A PAX key ends at the first equals sign.
+            let is_kept = |name: &[u8]| is_portable_xattr(name) && !name.contains(&b'=');
+            entry.xattrs = read_xattrs(file, is_kept)?;
+        }
+        Ok(())
     }
 
     /// The path under which this file is already in the archive. Records `path` if there is none.
@@ -152,7 +205,7 @@ impl Packer {
             if count > 0 || buffer.is_empty() || self.is_finished {
                 return Ok(count);
             }
-            let Some(Content { file, path, size }) = &mut self.content else {
+            let Some(Content { file, extents, path, size }) = &mut self.content else {
                 self.advance()?;
                 continue;
             };
@@ -162,8 +215,14 @@ impl Packer {
                     return Err(ArchiveError::refused("archive", path, reason));
                 }
                 Ok(0) => {
-                    self.pending = Cursor::new(header::padding(*size));
-                    self.content = None;
+                    if let Some(Extent { offset, length }) = extents.next() {
+                        let moved = file.get_mut().seek(SeekFrom::Start(offset));
+                        moved.map_err(|error| ArchiveError::file("read", path, error))?;
+                        file.set_limit(length);
+                    } else {
+                        self.pending = Cursor::new(header::padding(*size));
+                        self.content = None;
+                    }
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 read => return read.map_err(|error| ArchiveError::file("read", path, error)),
@@ -203,7 +262,7 @@ fn entry_of(metadata: &Metadata, path: &[u8]) -> Option<Entry> {
     })
 }
 
-fn read_xattrs(file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+fn read_xattrs(file: &File, is_kept: fn(&[u8]) -> bool) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let path = descriptor_path(file);
     // Most files have no attributes, so try a tiny buffer before allocating.
     if matches!(listxattr(&path, &mut [0u8; 1][..]), Ok(0) | Err(Errno::NOTSUP)) {
@@ -213,8 +272,7 @@ fn read_xattrs(file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let length = listxattr(&path, &mut names[..])?;
     let (mut xattrs, mut bytes) = (Vec::new(), 0);
     for name in names[..length].split(|byte| *byte == 0) {
-        // A PAX key ends at the first equals sign.
-        if !is_portable_xattr(name) || name.contains(&b'=') {
+        if !is_kept(name) {
             continue;
         }
         let length = match getxattr(&path, name, &mut value[..]) {

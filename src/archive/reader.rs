@@ -1,13 +1,15 @@
 //! Reads a tar stream (ustar, GNU and PAX) entry by entry with limits on every name and header.
 //!
-//! This is not a general-purpose reader. It rejects sparse files and multi-volume archives and
-//! ignores global PAX headers, since no image builder produces them. The caller interprets paths.
+//! This is not a general-purpose reader. It rejects multi-volume archives, ignores global PAX
+//! headers, and accepts sparse files only on request. The caller interprets paths.
 //!
 //! The `tar` crate buffers extended headers without a limit and rejects PAX values with a newline.
 
 use std::io::{self, Read};
 
+use super::acl::ACL_NAMES;
 use super::error::{ArchiveError, Result};
+use super::sparse::{self, SparseMap};
 
 /// Maximum total size of the extended headers (PAX, GNU long names) before one entry, including
 /// their header blocks. Their content is buffered until the entry arrives.
@@ -39,6 +41,7 @@ pub(crate) struct Entry {
     pub(crate) size: u64,
     pub(crate) mtime: (i64, u32),
     pub(crate) device: (u32, u32),
+    /// Also holds ACLs in text form, under their PAX keys.
     pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -52,6 +55,18 @@ struct ExtendedHeaders {
     gid: Option<u64>,
     mtime: Option<(i64, u32)>,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    sparse: Option<SparseRecords>,
+}
+
+/// The `GNU.sparse.*` records of an entry.
+#[derive(Default)]
+struct SparseRecords {
+    name: Option<Vec<u8>>,
+    size: u64,
+    /// Format 1.0.
+    is_map_in_data: bool,
+    /// Alternating offsets and lengths, in formats 0.0 and 0.1.
+    numbers: Vec<u64>,
 }
 
 /// The stream; reading from it reads the current entry's data.
@@ -59,11 +74,34 @@ pub(crate) struct TarStream<R> {
     inner: R,
     remaining: u64,
     padding: u64,
+    allows_sparse_files: bool,
+    /// The map of the current entry, if it is a sparse file.
+    sparse_map: Option<SparseMap>,
+    has_end_marker: bool,
 }
 
 impl<R: Read> TarStream<R> {
     pub(crate) fn new(inner: R) -> Self {
-        Self { inner, remaining: 0, padding: 0 }
+        let (allows_sparse_files, sparse_map, has_end_marker) = (false, None, false);
+        Self { inner, remaining: 0, padding: 0, allows_sparse_files, sparse_map, has_end_marker }
+    }
+
+    /// Accepts sparse files. Their data is only their extents: see [`Self::take_sparse_map`].
+    pub(super) fn with_sparse_files(self) -> Self {
+        Self { allows_sparse_files: true, ..self }
+    }
+
+    pub(super) const fn take_sparse_map(&mut self) -> Option<SparseMap> {
+        self.sparse_map.take()
+    }
+
+    /// Whether the entries ended with a zero block, and not with the stream.
+    pub(super) const fn has_end_marker(&self) -> bool {
+        self.has_end_marker
+    }
+
+    pub(super) const fn has_unread_data(&self) -> bool {
+        self.remaining > 0
     }
 
     /// Returns the next entry, or `None` at the end of the archive. Skips unread data of the
@@ -92,8 +130,11 @@ impl<R: Read> TarStream<R> {
                     read_pax(&data, &mut extended).map_err(|reason| invalid(&reason))?;
                 }
                 b'g' => drop(self.extended_data(size, &name, &mut budget)?),
-                b'S' => return Err(invalid("sparse files are not supported")),
+                flag if flag == b'S' || extended.sparse.is_some() => {
+                    return self.sparse_entry(&block, &name, size, extended).map(Some);
+                }
                 flag => {
+                    self.sparse_map = None;
                     let entry = parse_entry(flag, &block, name.clone(), size, extended)
                         .map_err(|reason| ArchiveError::invalid(&name, reason))?;
                     self.set_data(entry.size, &entry.path)?;
@@ -101,6 +142,47 @@ impl<R: Read> TarStream<R> {
                 }
             }
         }
+    }
+
+    fn sparse_entry(
+        &mut self,
+        block: &[u8; BLOCK],
+        name: &[u8],
+        size: u64,
+        mut extended: ExtendedHeaders,
+    ) -> Result<Entry> {
+        if !self.allows_sparse_files {
+            return Err(ArchiveError::invalid(name, "sparse files are not supported"));
+        }
+        let mut records = extended.sparse.take().unwrap_or_default();
+        extended.path = records.name.take().or(extended.path);
+        let flag = if block[156] == b'S' { b'0' } else { block[156] };
+        let entry = parse_entry(flag, block, name.to_vec(), size, extended)
+            .map_err(|reason| ArchiveError::invalid(name, reason))?;
+        self.set_data(entry.size, &entry.path)?;
+        let map = self.read_sparse_map(block, &records).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => ArchiveError::invalid(&entry.path, error),
+            _ => ArchiveError::from_stream(error),
+        })?;
+        self.sparse_map = Some(map);
+        Ok(Entry { size: self.remaining, ..entry })
+    }
+
+    fn read_sparse_map(
+        &mut self,
+        block: &[u8; BLOCK],
+        records: &SparseRecords,
+    ) -> io::Result<SparseMap> {
+        let mut map = SparseMap { size: records.size, extents: Vec::new() };
+        if block[156] == b'S' {
+            map = SparseMap::from_header(block, &mut self.inner)?;
+        } else if records.is_map_in_data {
+            map.read_extents(self)?;
+        }
+        for extent in records.numbers.chunks_exact(2) {
+            map.push(extent[0], extent[1])?;
+        }
+        if map.data_bytes() == self.remaining { Ok(map) } else { Err(sparse::malformed()) }
     }
 
     /// Reads the rest of the stream, padding included, and returns the inner reader.
@@ -146,6 +228,7 @@ impl<R: Read> TarStream<R> {
             }
         }
         if block.iter().all(|byte| *byte == 0) {
+            self.has_end_marker = true;
             return Ok(None);
         }
         if !is_checksum_valid(&block) {
@@ -261,7 +344,7 @@ fn until_nul(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Parses octal text, or a big-endian number with the top bit set (GNU). An empty field is zero.
-fn parse_number(field: &[u8]) -> Option<u64> {
+pub(super) fn parse_number(field: &[u8]) -> Option<u64> {
     if field[0] & 0x80 != 0 {
         // A negative number has the next bit set too; nothing here may be negative.
         let first = field[0] & 0x7f;
@@ -313,7 +396,7 @@ fn apply_pax(
         let key = String::from_utf8_lossy(key);
         text().parse::<u64>().map_err(|_e| format!("its PAX {key} is not a number"))
     };
-    if matches!(key, b"path" | b"linkpath") && value.contains(&0) {
+    if matches!(key, b"path" | b"linkpath" | b"GNU.sparse.name") && value.contains(&0) {
         return Err("its name has a zero byte".to_owned());
     }
     match key {
@@ -324,7 +407,22 @@ fn apply_pax(
         b"gid" => into.gid = Some(count()?),
         b"mtime" => into.mtime = Some(pax_time(text()).ok_or("its PAX mtime is not a time")?),
         _ if key.starts_with(b"GNU.sparse.") => {
-            return Err("sparse files are not supported".to_owned());
+            let sparse = into.sparse.get_or_insert_default();
+            match &key[b"GNU.sparse.".len()..] {
+                b"name" => sparse.name = Some(value.to_vec()),
+                b"size" | b"realsize" => sparse.size = count()?,
+                b"major" => sparse.is_map_in_data = count()? > 0,
+                b"offset" | b"numbytes" | b"map" => {
+                    for number in text().split(',') {
+                        let number = number.parse().map_err(|_e| sparse::malformed().to_string());
+                        sparse.numbers.push(number?);
+                    }
+                }
+                _ => {}
+            }
+        }
+        _ if ACL_NAMES.iter().any(|(acl, _)| *acl == key) => {
+            into.xattrs.push((key.to_vec(), value.to_vec()));
         }
         _ => {
             if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {

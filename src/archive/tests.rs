@@ -129,3 +129,24 @@ fn packing_fails_if_a_file_shrinks_or_the_tree_is_too_deep() {
     fs::create_dir_all(scratch.0.join("root").join("d/".repeat(tree::DEPTH_MAX))).unwrap();
     assert!(error_of(pack("root")).contains("nested more than 256 levels"));
 }
+
+#[test]
+fn a_backup_that_is_cut_after_any_block_ends_inside_an_entry() {
+    let scratch = Scratch::new("cut");
+    fs::write(scratch.0.join("root/f"), [1; 1_500]).unwrap();
+    File::create(scratch.0.join("root/sparse")).unwrap().set_len(1 << 20).unwrap();
+    let (mut backup, mut bytes) =
+        (Backup::new(File::open(scratch.0.join("root")).unwrap()).unwrap(), Vec::new());
+    backup.read_to_end(&mut bytes).unwrap();
+    for length in (0..=bytes.len()).step_by(reader::BLOCK) {
+        let mut copy = Vec::new();
+        copy_backup(&mut &bytes[..length], &mut copy).unwrap_err();
+        let mut tar = TarStream::new(&copy[..]).with_sparse_files();
+        let end = std::iter::repeat_with(|| tar.next_entry()).find(|it| !matches!(it, Ok(Some(_))));
+        assert!(end.unwrap().is_err(), "cut after {length} bytes");
+    }
+    bytes.extend(backup.trailer());
+    let mut copy = Vec::new();
+    copy_backup(&mut &bytes[..], &mut copy).unwrap();
+    assert_eq!(copy, bytes);
+}

@@ -1,0 +1,188 @@
+//! Archives that hold an exact copy of a whole directory, and are either complete or refused.
+//!
+//! tar has no checksum of file contents, so a backup ends with one more block, which has the CRC-32
+//! of the archive. Other programs stop at the end marker before it. Their archives have no such
+//! block and are restored without the check.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use super::error::{ArchiveError, Result};
+use super::extract::extract_exactly;
+use super::header;
+use super::pack::Packer;
+use super::reader::{BLOCK, Entry, Kind, TarStream};
+use super::tree::{DEPTH_MAX, Symlinks, Tree};
+
+const CHECKSUM_PREFIX: &str = "skep-crc32 ";
+
+/// The usual size of an entry's headers: one PAX header with one block of records, and its own.
+const HEADER_BYTES: u64 = 3 * BLOCK as u64;
+
+/// The entries of a backup. The caller appends [`Backup::trailer`] if it accepts the result.
+#[derive(Debug)]
+pub(crate) struct Backup(Checksummed<Packer>);
+
+impl Backup {
+    pub(crate) fn new(root: File) -> Result<Self> {
+        Packer::exact(root).map(Checksummed::new).map(Self)
+    }
+
+    /// Estimates the size of the backup of `directory`. Skips what it cannot read.
+    pub(crate) fn estimate(directory: &Path) -> u64 {
+        estimate(directory, DEPTH_MAX)
+    }
+
+    /// The end marker and the checksum.
+    pub(crate) fn trailer(mut self) -> Vec<u8> {
+        // A reader stops after the first block of the marker.
+        self.0.hasher.update(&[0; BLOCK]);
+        [header::trailer(), checksum_block(self.0.hasher.finalize())].concat()
+    }
+}
+
+impl Read for Backup {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer)
+    }
+}
+
+fn estimate(directory: &Path, depth: usize) -> u64 {
+    let mut bytes = HEADER_BYTES;
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+        let Ok(metadata) = entry.metadata() else { continue };
+        bytes = bytes.saturating_add(if metadata.is_dir() && depth > 0 {
+            estimate(&entry.path(), depth - 1)
+        } else {
+            let stored = metadata.len().min(metadata.blocks().saturating_mul(512));
+            HEADER_BYTES + stored / metadata.nlink().max(1)
+        });
+    }
+    bytes
+}
+
+fn checksum_block(checksum: u32) -> Vec<u8> {
+    let mut block = format!("{CHECKSUM_PREFIX}{checksum:08x}\n").into_bytes();
+    block.resize(BLOCK, 0);
+    block
+}
+
+/// Extracts an uncompressed archive into the empty, private directory `root`.
+///
+/// # Errors
+/// If the archive is empty, truncated or damaged. The caller must then discard the directory.
+pub(crate) fn restore(source: &mut dyn Read, root: File) -> Result<()> {
+    let mut source = Checksummed::new(source);
+    let mut tar = TarStream::new(&mut source as &mut dyn Read).with_sparse_files();
+    let entries = extract_exactly(&mut tar, &Tree::new(root, Symlinks::Refuse))?;
+    if entries == 0 {
+        return Err(ArchiveError::invalid(b"", "it is empty"));
+    }
+    let has_end_marker = tar.has_end_marker();
+    check_end(has_end_marker, source)
+}
+
+/// Reads the rest of the stream, which may contain only padding and the right checksum.
+fn check_end(has_end_marker: bool, source: Checksummed<&mut dyn Read>) -> Result<()> {
+    if !has_end_marker {
+        return Err(ArchiveError::invalid(b"", "it is truncated: the end marker is missing"));
+    }
+    let (expected, mut block) = (checksum_block(source.hasher.finalize()), Vec::new());
+    loop {
+        block.clear();
+        let read = (&mut *source.inner).take(BLOCK as u64).read_to_end(&mut block);
+        if read.map_err(ArchiveError::from_stream)? == 0 {
+            return Ok(());
+        }
+        if block != expected && block.iter().any(|byte| *byte != 0) {
+            let reason = if block.starts_with(CHECKSUM_PREFIX.as_bytes()) {
+                "it is damaged: its checksum does not match"
+            } else {
+                "data follows its end marker: it is damaged, or several archives were concatenated"
+            };
+            return Err(ArchiveError::invalid(b"", reason));
+        }
+    }
+}
+
+/// Copies a backup and verifies it. If `source` fails after a whole block, the output ends inside
+/// an entry, because tar programs accept an archive that ends between two entries.
+///
+/// # Errors
+/// [`ArchiveError::Read`] if `source` or `output` fails.
+pub(crate) fn copy_backup(source: &mut dyn Read, output: &mut dyn Write) -> Result<()> {
+    let mut tee = Tee { source, output };
+    let mut source = Checksummed::new(&mut tee as &mut dyn Read);
+    let mut tar = TarStream::new(&mut source as &mut dyn Read).with_sparse_files();
+    let copied = skip_entries(&mut tar);
+    let (has_end_marker, is_inside_entry) = (tar.has_end_marker(), tar.has_unread_data());
+    let copied = copied.and_then(|()| check_end(has_end_marker, source));
+    if copied.is_err()
+        && !is_inside_entry
+        && let Err(error) = tee.output.write_all(&truncated_entry())
+    {
+        log::debug!("cannot mark the archive as incomplete: {error}");
+    }
+    copied
+}
+
+fn skip_entries(tar: &mut TarStream<&mut dyn Read>) -> Result<()> {
+    while tar.next_entry()?.is_some() {
+        io::copy(tar, &mut io::sink()).map_err(ArchiveError::from_stream)?;
+    }
+    Ok(())
+}
+
+/// The header of a file, without its data.
+fn truncated_entry() -> Vec<u8> {
+    header::encode(&Entry {
+        kind: Kind::Regular,
+        path: b"./SKEP-EXPORT-FAILED".to_vec(),
+        link: Vec::new(),
+        mode: 0o600,
+        uid: 0,
+        gid: 0,
+        size: BLOCK as u64,
+        mtime: (0, 0),
+        device: (0, 0),
+        xattrs: Vec::new(),
+    })
+}
+
+#[derive(Debug)]
+struct Checksummed<R> {
+    inner: R,
+    hasher: crc32fast::Hasher,
+}
+
+impl<R> Checksummed<R> {
+    fn new(inner: R) -> Self {
+        Self { inner, hasher: crc32fast::Hasher::new() }
+    }
+}
+
+impl<R: Read> Read for Checksummed<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.hasher.update(&buffer[..count]);
+        Ok(count)
+    }
+}
+
+/// Writes everything that is read to `output`.
+struct Tee<'a> {
+    source: &'a mut dyn Read,
+    output: &'a mut dyn Write,
+}
+
+impl Read for Tee<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        self.output.write_all(&buffer[..count]).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot write the archive: {error}"))
+        })?;
+        Ok(count)
+    }
+}
