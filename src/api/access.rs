@@ -77,6 +77,8 @@ const fn required(route: &Route<'_>) -> Access {
         Route::ArchiveGet(_)
         | Route::ArchivePut(_)
         | Route::VolumeTransfer
+        | Route::VolumeExport(_)
+        | Route::VolumeImport(_)
         | Route::ContainerStart(_)
         | Route::ContainerStop(_)
         | Route::ContainerRestart(_)

@@ -159,6 +159,10 @@ pub(crate) enum Route<'a> {
     Volume(&'a str),
     /// `DELETE /volumes/{name}`
     VolumeRemove(&'a str),
+    /// `GET /skep/volumes/{name}/archive`, which Docker does not have
+    VolumeExport(&'a str),
+    /// `PUT /skep/volumes/{name}/archive`, which Docker does not have
+    VolumeImport(&'a str),
     /// `GET /skep/volumes`, which Docker does not have
     ClusterVolumes,
     /// `/skep/volumes/{name}/release`, which Docker does not have
@@ -196,8 +200,12 @@ const DOCKER_PREFIXES: [&str; 16] = [
 pub(crate) fn route<'a>(method: &str, path: &'a str) -> Route<'a> {
     let path = path.strip_prefix('/').unwrap_or(path);
     let (first, rest) = path.split_once('/').unwrap_or((path, ""));
+    let archived_volume =
+        path.strip_prefix("skep/volumes/").and_then(|rest| name_before(rest, "archive"));
     let found = match method {
         _ if first == "containers" && rest.contains('/') => container(method, rest),
+        "GET" if archived_volume.is_some() => archived_volume.map(Route::VolumeExport),
+        "PUT" if archived_volume.is_some() => archived_volume.map(Route::VolumeImport),
         "GET" | "HEAD" => get(method, first, rest),
         "POST" => post(first, rest),
         "DELETE" => delete(first, rest),

@@ -8,8 +8,10 @@ pub use crate::host::images::{
 pub(crate) use crate::host::os::clock::wall as wall_clock;
 pub(crate) use crate::host::runtime::check_task_spec;
 pub(crate) use crate::host::runtime::container_fs::{ContainerFs, ReadOnly};
+pub(crate) use crate::host::runtime::pause::Pause;
 pub(crate) use crate::host::runtime::signals::parse as parse_signal;
 pub use crate::host::runtime::volume::Volume;
+pub(crate) use crate::host::runtime::volume::archive::{ImportError, VolumeContent};
 pub use crate::host::runtime::{Runtime, RuntimeError};
 pub(crate) use crate::host::transfer;
 pub(crate) use crate::host::usage::node::usage as node_usage;

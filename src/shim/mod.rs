@@ -42,6 +42,7 @@ mod log;
 mod probe;
 mod reap;
 mod record;
+mod thaw;
 
 /// The soft limit of open files that containers get, as in `skep.service`.
 const NOFILE_SOFT_LIMIT: u64 = 1024;
@@ -96,6 +97,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
     if args.next_if(|arg| arg == "probe").is_some() {
         return probe::run(args);
+    }
+    if args.next_if(|arg| arg == "thaw").is_some() {
+        return thaw::run(args);
     }
     match set_up(args) {
         Ok(None) => ExitCode::SUCCESS,

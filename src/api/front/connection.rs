@@ -186,7 +186,12 @@ async fn handle_request(
         return Err(handlers::unimplemented(&head.method, path).into());
     }
     let _permit = head.is_long_running().then(|| shared.acquire_stream(access)).transpose()?;
-    let limit = if head.is_upload() { shared.limits.load_bytes } else { shared.limits.body_bytes };
+    let limit = match head.is_upload() {
+        // Only the disk limits the size of a volume.
+        true if path.starts_with("/skep/volumes/") => u64::MAX,
+        true => shared.limits.load_bytes,
+        false => shared.limits.body_bytes,
+    };
     if let Framing::Length(length) = head.framing
         && length > limit
     {

@@ -209,6 +209,7 @@ impl RequestHead {
         let query = || Query::parse(self.target.split_once('?').map_or("", |(_, query)| query));
         match path.rsplit_once('/') {
             Some(("/images", "create" | "load") | ("", "events")) => true,
+            Some((rest, "archive")) if rest.starts_with("/skep/volumes/") => true,
             Some((_, "logs")) => query().is_ok_and(|query| query.flag("follow")),
             Some((rest, "stats" | "archive" | "stop" | "restart")) => {
                 rest.starts_with("/containers/")

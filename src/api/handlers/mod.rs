@@ -25,6 +25,7 @@ mod task;
 mod top;
 pub(super) mod usage;
 mod volume;
+mod volume_archive;
 
 use std::sync::Arc;
 
@@ -116,6 +117,8 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::Volume(name) => volume::inspect(engine, name),
         Route::VolumeCreate => volume::create(engine, request),
         Route::VolumeRemove(name) => volume::remove(engine, name, request),
+        Route::VolumeExport(name) => volume_archive::export(api, name, request),
+        Route::VolumeImport(name) => volume_archive::import(engine, name, request),
         Route::VolumesPrune => volume::prune(engine, request),
         Route::ClusterVolumes => cluster_volume::list(engine, request),
         Route::VolumeRelease(name) => cluster_volume::release(engine, name),

@@ -131,7 +131,7 @@ fn destroy(engine: &dyn Engine, name: &str) -> Result<u64, ApiError> {
     Ok(bytes)
 }
 
-fn event(action: &str, name: &str) -> Event {
+pub(super) fn event(action: &str, name: &str) -> Event {
     Event::new(Kind::Volume, Scope::Local, action, name).with("driver", DRIVER)
 }
 

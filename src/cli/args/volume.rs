@@ -19,6 +19,8 @@ pub struct Volume {
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum VolumeCommand {
     Create(Create),
+    Export(Export),
+    Import(Import),
     Inspect(Inspect),
     Ls(Ls),
     Prune(Prune),
@@ -42,6 +44,48 @@ pub struct Create {
     /// the name
     #[argh(positional)]
     pub name: Option<String>,
+}
+
+/// Write a volume of any node to a tar archive, pausing the tasks that write to it
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "export", note = "VOLUME")]
+pub struct Export {
+    /// keep the tasks running, although the archive may then be inconsistent
+    #[argh(switch)]
+    pub no_pause: bool,
+    /// the node to read from (default: the node with the claim or the only copy)
+    #[argh(option, arg_name = "string")]
+    pub node: Option<String>,
+    /// write to a file instead of STDOUT
+    #[argh(option, arg_name = "string", short = 'o')]
+    pub output: Option<String>,
+    /// suppress progress output
+    #[argh(switch, short = 'q')]
+    pub quiet: bool,
+    /// the volume
+    #[argh(positional)]
+    pub volume: String,
+}
+
+/// Create or fill a volume on any node from a tar archive (plain, gzip or zstd)
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "import", note = "VOLUME")]
+pub struct Import {
+    /// read from a file instead of STDIN
+    #[argh(option, arg_name = "string", short = 'i')]
+    pub input: Option<String>,
+    /// the node to write to (default: the node with the claim or the only copy, or this one)
+    #[argh(option, arg_name = "string")]
+    pub node: Option<String>,
+    /// suppress progress output
+    #[argh(switch, short = 'q')]
+    pub quiet: bool,
+    /// delete the content of a volume that is not empty
+    #[argh(switch)]
+    pub replace: bool,
+    /// the volume
+    #[argh(positional)]
+    pub volume: String,
 }
 
 /// Display detailed information on one or more volumes

@@ -19,3 +19,4 @@ pub mod system;
 pub mod tasks;
 pub mod unlock;
 pub mod volume;
+mod volume_archive;

@@ -45,6 +45,8 @@ const CLUSTER_LISTING: Listing<'_> = Listing {
 pub(crate) fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
         VolumeCommand::Create(args) => create(args, ctx),
+        VolumeCommand::Export(args) => super::volume_archive::export(&args, ctx),
+        VolumeCommand::Import(args) => super::volume_archive::import(&args, ctx),
         VolumeCommand::Inspect(args) => inspect(&args, ctx),
         VolumeCommand::Ls(args) if args.cluster => list_cluster(&args, ctx),
         VolumeCommand::Ls(args) => list(&args, ctx),

@@ -34,7 +34,11 @@ pub(super) fn from_image_healthcheck(image: &Healthcheck) -> Health {
 impl ActionRunner {
     /// Runs a probe in a task's container.
     pub(crate) fn probe(&self, task: TaskId, probe: &Probe) -> ProbeResult {
-        match self.runtime.run_health_check(task, &probe.argv, probe.timeout.as_std()) {
+        let check = || self.runtime.run_health_check(task, &probe.argv, probe.timeout.as_std());
+        let Some(result) = self.runtime.unless_paused(task, check) else {
+            return ProbeResult::NotRun;
+        };
+        match result {
             Ok(runtime::ProbeResult::Exited { code, output }) => {
                 log::debug!("task {task}: its health check exited with {code}: {output}");
                 ProbeResult::Exited { code, output }

@@ -6,6 +6,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
@@ -25,6 +26,9 @@ const DEPTH_MAX: usize = 32;
 /// The v1 and v2 freezer files: name, content when thawed, and the value that thaws.
 const FREEZERS: [(&str, &str, &str); 2] =
     [("freezer.state", "THAWED", "THAWED"), ("cgroup.freeze", "0", "0")];
+
+/// How long a container may take to freeze. A process that waits for a disk cannot be frozen.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The host's cgroup layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,7 +155,7 @@ impl Cgroups {
         unified.or_else(|| self.hierarchy_of("devices")).map(|root| self.cgroup_dir(root, id))
     }
 
-    /// Thaws a container that was frozen externally, for example by `runc pause`. A frozen process
+    /// Thaws a container that was frozen by a pause or externally. A frozen process
     /// handles no signals, and on cgroup v1 not even SIGKILL. A no-op if it is not frozen.
     pub(crate) fn thaw(&self, id: &str) -> Result<(), RuntimeError> {
         for (root, _) in &self.hierarchies {
@@ -166,16 +170,40 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Whether a container was frozen externally.
+    /// Whether a container is frozen or freezing.
     pub(crate) fn is_frozen(&self, id: &str) -> bool {
-        let (root, (name, thawed, _)) = match self.version {
-            CgroupVersion::V2 => (Some(Path::new(ROOT)), FREEZERS[1]),
-            CgroupVersion::V1 | CgroupVersion::Hybrid => {
-                (self.hierarchy_of("freezer"), FREEZERS[0])
-            }
+        self.thaw_request(id).is_ok_and(|(file, thawed)| {
+            fs::read_to_string(file).is_ok_and(|state| state.trim() != thawed)
+        })
+    }
+
+    /// A container's freezer file, and the value that thaws it.
+    pub(super) fn thaw_request(&self, id: &str) -> Result<(PathBuf, &'static str), RuntimeError> {
+        let (name, _, value) = FREEZERS[usize::from(self.version == CgroupVersion::V2)];
+        let missing = || RuntimeError::Spec("the freezer cgroup is not mounted".to_owned());
+        Ok((self.file(id, name).ok_or_else(missing)?, value))
+    }
+
+    /// Freezes a container and waits until all its processes have stopped. After an error, the
+    /// caller must thaw it.
+    pub(super) fn freeze(&self, id: &str) -> Result<(), RuntimeError> {
+        let (file, _) = self.thaw_request(id)?;
+        let (value, status_file, frozen) = match self.version {
+            CgroupVersion::V2 => ("1", file.with_file_name("cgroup.events"), "frozen 1"),
+            CgroupVersion::V1 | CgroupVersion::Hybrid => ("FROZEN", file.clone(), "FROZEN"),
         };
-        root.and_then(|root| fs::read_to_string(self.cgroup_dir(root, id).join(name)).ok())
-            .is_some_and(|state| state.trim() != thawed)
+        let deadline = Instant::now() + FREEZE_TIMEOUT;
+        while Instant::now() < deadline {
+            // In v1, each write retries the processes that have not stopped yet.
+            fs::write(&file, value).context("write", &file)?;
+            let status = fs::read_to_string(&status_file).context("read", &status_file)?;
+            if status.lines().any(|line| line == frozen) {
+                return Ok(());
+            }
+            nix::poll::poll(&mut [], 5u16).context("wait for the processes of", &file)?;
+        }
+        let seconds = FREEZE_TIMEOUT.as_secs();
+        Err(RuntimeError::Unavailable(format!("task {id} did not pause within {seconds} s")))
     }
 
     /// Kills all processes in a container's cgroup.

@@ -101,6 +101,10 @@ impl Runtime {
         if !self.is_running(request.task)? {
             return Err(ExecError::NotRunning);
         }
+        if self.is_paused(request.task) {
+            let text = "the container is paused for a volume export: try again when that has ended";
+            return Err(RuntimeError::Unavailable(text.to_owned()).into());
+        }
         let paths = self.paths(request.task);
         let process = self.exec_process(request, &paths.exec.join("bundle"), &paths.root())?;
         let number = entropy::u128().context("generate an exec ID in", &paths.exec)?;

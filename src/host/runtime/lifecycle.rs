@@ -51,6 +51,7 @@ impl Runtime {
             return Ok(None);
         }
         let response = client.call(Request::Start, START_TIMEOUT + SHIM_TIMEOUT);
+        self.record_start(task);
         match self.kill_on_error(task, &paths, response)? {
             ShimResponse::Done => {}
             ShimResponse::Refused { text, .. } => return Err(RuntimeError::Runc(text)),
@@ -156,13 +157,6 @@ impl Runtime {
         let sent = sent || Orphan::find(&self.config, task).is_some_and(kill_orphan);
         self.thaw(task);
         Ok(sent)
-    }
-
-    /// Thaws a paused container so that it handles its signal, as `runc kill` does.
-    fn thaw(&self, task: TaskId) {
-        if let Err(err) = self.cgroups.thaw(&task.to_string()) {
-            log::warn!("task {task}: cannot resume it: {}", err.full_text());
-        }
     }
 
     /// How many log entries a running container's shim wrote and dropped. `None` unless the shim

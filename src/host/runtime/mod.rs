@@ -48,6 +48,7 @@ pub mod logs;
 mod mounts;
 mod orphan;
 mod overlay;
+pub(crate) mod pause;
 pub mod preflight;
 mod prepare;
 mod probe;
@@ -163,6 +164,7 @@ pub struct Runtime {
     files_hard: u64,
     watcher: Watcher,
     lease: lease::Lease,
+    pauses: pause::Pauses,
     /// Limits how many health checks start concurrently.
     health_check_permits: Semaphore,
     seccomp_filters: probe::FilterCache,
@@ -274,10 +276,12 @@ impl Runtime {
             files_hard: crate::host::os::process::nofile_hard_limit(),
             watcher,
             lease,
+            pauses: pause::Pauses::default(),
             health_check_permits: Semaphore::new(probe::STARTS_MAX),
             seccomp_filters: probe::FilterCache::default(),
             events,
         };
+        runtime.thaw_leftovers()?;
         runtime.remove_scratch_container();
         Ok(runtime)
     }

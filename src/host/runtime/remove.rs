@@ -109,6 +109,7 @@ impl Runtime {
         if !has_shim(paths)? {
             return Ok(());
         }
+        self.thaw(task);
         let requested = match self.connect(paths) {
             Ok(None) => return Ok(()),
             Ok(Some(client)) => request_exit(&client),

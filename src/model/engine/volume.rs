@@ -2,6 +2,12 @@
 
 use super::{Labels, engine};
 
+/// The response header with the estimated size of a volume's archive.
+pub(crate) const EXPORT_SIZE_HEADER: &str = "X-Skep-Archive-Size";
+
+/// Maximum payload of a frame in an export, a multiple of tar's block size. The CLI refuses more.
+pub(crate) const EXPORT_FRAME_BYTES_MAX: u32 = 64 << 10;
+
 engine! {
     /// A named directory of this node.
     Volume {

@@ -34,6 +34,7 @@ mod secrets;
 mod shutdown;
 mod transient_faults;
 mod unreadable_records;
+mod volume_archives;
 mod volumes;
 
 /// Hosts connected by a bridge, which is removed with them.

@@ -104,7 +104,10 @@ fn stop_gracefully(api: &Api, task: &Task, request: &ApiRequest<'_>) -> Result<R
         }
     };
     match signal(request)? {
-        Some(signal) => send_signal(api, task, signal)?,
+        Some(signal) => {
+            api.engine.runtime()?.thaw(task.id);
+            send_signal(api, task, signal)?
+        }
         None => {
             api.engine.events().publish([event("kill", task)]);
             api.engine.runtime()?.stop(task.id)?

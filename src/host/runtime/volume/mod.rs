@@ -7,6 +7,7 @@
 //! Removal renames the volume to `.-NUMBER` before deleting its content. At startup the daemon
 //! deletes such leftovers, and partially created `.NAME` directories.
 
+pub(crate) mod archive;
 mod driver;
 mod fill;
 mod index;

@@ -127,6 +127,15 @@ impl Transfers {
         Self { root, table: Mutex::new(table), request_ended: Condvar::new() }
     }
 
+    /// Whether a move may still remove or replace the volume without reading it again.
+    pub(in crate::host::runtime::volume) fn is_moving(&self, volume: &str) -> bool {
+        let table = self.lock();
+        let state = table.states.get(volume).filter(|state| !state.is_abandoned());
+        let is_final =
+            |it: &State| matches!(it.phase, Phase::Frozen { .. } | Phase::Verified { .. });
+        table.requests.contains_key(volume) || state.is_some_and(is_final)
+    }
+
     pub(super) fn directory(&self, volume: &str) -> PathBuf {
         self.root.join(volume)
     }

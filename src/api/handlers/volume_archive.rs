@@ -1,0 +1,119 @@
+//! `/skep/volumes/{name}/archive`: exports and imports a volume of this node.
+//!
+//! The response to an export is a multiplexed stream, because an error can follow the status. The
+//! archive is on standard output, in whole blocks, and notices for the user are on standard error.
+//! After an error frame, the archive lacks its end marker.
+
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{container, volume};
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::api::respond::{Reply, StreamWriter};
+use crate::api::{Api, convert};
+use crate::archive::{ArchiveError, Backup};
+use crate::base::error_chain;
+use crate::daemon::exports::{ImportError, Pause, VolumeContent};
+use crate::model::engine::stream::{MULTIPLEXED_STREAM, StdStream};
+use crate::model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER};
+
+/// How often a running export renews its pause.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// `GET`: pauses the volume's writers unless `noPause` is set.
+pub(super) fn export(
+    api: &Arc<Api>,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let content = api.engine.runtime()?.volumes().open_content(name)?;
+    let headers = vec![(EXPORT_SIZE_HEADER, Backup::estimate(&content.path).to_string())];
+    let (api, name, pauses) = (Arc::clone(api), name.to_owned(), !request.query.flag("noPause"));
+    let write = Box::new(move |out: &mut StreamWriter| {
+        let Err(error) = write_export(api.engine.as_ref(), &name, &content, pauses, out) else {
+            return Ok(());
+        };
+        log::warn!("the export of volume {name} failed: {}", error.message);
+        let reason = error.message.as_bytes();
+        write_frame(out, StdStream::SystemError, &reason[..reason.len().min(4_096)])
+    });
+    Ok(Reply::Stream { content_type: MULTIPLEXED_STREAM, headers, write })
+}
+
+fn write_export(
+    engine: &dyn Engine,
+    name: &str,
+    content: &VolumeContent,
+    pauses: bool,
+    out: &mut StreamWriter,
+) -> Result<(), ApiError> {
+    let io_error = |error: io::Error| ApiError::new(500, error.to_string());
+    let (runtime, containers) = (engine.runtime()?, container::list_local(engine));
+    let pause = pauses.then(|| runtime.pause_writers(name)).transpose().map_err(|error| {
+        let cause = error.full_text();
+        ApiError::new(500, format!("{cause}; --no-pause exports without pausing the writers"))
+    })?;
+    check_unchanged(content, pause.as_ref())?;
+    for id in pause.iter().flat_map(Pause::tasks) {
+        let known = containers.iter().flatten().find(|it| it.task.id == *id);
+        let task = known.map_or(id.to_string(), |it| convert::task::name(&it.task));
+        let notice = format!("Paused task {task} until the export ends");
+        write_frame(out, StdStream::Stderr, notice.as_bytes()).map_err(io_error)?;
+    }
+    let mut backup = Backup::new(content.directory.try_clone().map_err(io_error)?)?;
+    let (mut chunk, mut renewed) = (Vec::new(), Instant::now());
+    loop {
+        chunk.clear();
+        let read = (&mut backup).take(EXPORT_FRAME_BYTES_MAX.into()).read_to_end(&mut chunk);
+        if read.map_err(ArchiveError::from_stream)? == 0 {
+            break;
+        }
+        write_frame(out, StdStream::Stdout, &chunk).map_err(io_error)?;
+        if renewed.elapsed() >= RENEW_INTERVAL {
+            renewed = Instant::now();
+            check_unchanged(content, pause.as_ref())?;
+        }
+    }
+    check_unchanged(content, pause.as_ref())?;
+    drop(pause);
+    write_frame(out, StdStream::Stdout, &backup.trailer()).map_err(io_error)
+}
+
+fn check_unchanged(content: &VolumeContent, pause: Option<&Pause<'_>>) -> Result<(), ApiError> {
+    if !content.is_current() {
+        return Err(ApiError::new(409, "the volume was removed or replaced during the export"));
+    }
+    pause.map_or(Ok(()), Pause::renew).map_err(|error| {
+        let cause = error_chain::format(&error);
+        ApiError::new(409, format!("the archive would be inconsistent: {cause}; try again"))
+    })
+}
+
+fn write_frame(out: &mut StreamWriter, stream: StdStream, payload: &[u8]) -> io::Result<()> {
+    let length = u32::try_from(payload.len()).map_err(io::Error::other)?;
+    out.write_all(&[&stream.header(length), payload].concat())
+}
+
+/// `PUT`: replaces the content of a volume that is not empty only if `replace` is set. Responds
+/// with 201 if it created the volume.
+pub(super) fn import(
+    engine: &dyn Engine,
+    name: &str,
+    request: &mut ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let may_replace = request.query.flag("replace");
+    let imported = engine.runtime()?.import_volume(name, request.body(), may_replace);
+    let is_new = imported.map_err(|error| match error {
+        ImportError::Conflict(message) => ApiError::new(409, message),
+        ImportError::Archive(error) => {
+            let ApiError { status, message } = error.into();
+            ApiError::new(status, format!("nothing was imported into volume {name}: {message}"))
+        }
+        ImportError::Runtime(error) => error.into(),
+    })?;
+    engine.events().publish(is_new.then(|| volume::event("create", name)));
+    Ok(Reply::empty(if is_new { 201 } else { 204 }))
+}

@@ -1,0 +1,156 @@
+//! `volume export` and `volume import`.
+
+mod node;
+
+use std::fs::File;
+use std::io::{self, BufWriter, Cursor, IsTerminal, Read, Write};
+use std::os::fd::AsFd;
+
+use crate::archive::{ArchiveError, copy_backup};
+use crate::base::units::human_size;
+use crate::cli::args::volume::{Export, Import};
+use crate::cli::client::{Payload, encode};
+use crate::cli::context::{Context, error_line};
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::atomic_file::AtomicFile;
+use crate::cli::output::progress_bar::ProgressBar;
+use crate::model::engine::stream::{FRAME_HEADER, StdStream};
+use crate::model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER};
+
+const BUFFER_BYTES: usize = 64 << 10;
+
+pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
+    let (name, path) = (&args.volume, args.output.as_deref().filter(|path| *path != "-"));
+    if path.is_none() && ctx.is_terminal {
+        return Err(plain("refusing to write an archive to a terminal: use -o FILE or a pipe"));
+    }
+    if path.is_some_and(|path| [".gz", ".tgz", ".zst"].iter().any(|end| path.ends_with(end))) {
+        return Err(plain("an export is not compressed: omit -o, and pipe it to gzip or zstd"));
+    }
+    let target = node::choose(&ctx.client, name, args.node.as_deref())?;
+    let file = path.map(AtomicFile::create).transpose()?;
+    // `Stdout` would search the archive for line ends.
+    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?);
+    let request = format!("/skep/volumes/{}/archive?noPause={}", encode(name), args.no_pause);
+    let response = target.client.stream("GET", &request, Payload::None);
+    let response = response.map_err(|error| target.explain(error))?;
+    let size = response.headers.get(EXPORT_SIZE_HEADER);
+    let mut stream = ExportStream {
+        body: response.body,
+        frame: Cursor::default(),
+        received: 0,
+        estimate: size.and_then(|size| size.to_str().ok()?.parse().ok()),
+        bar: ProgressBar::new("Exporting", None).quiet(args.quiet),
+    };
+    let output = file.as_ref().map_or(&stdout, AtomicFile::file);
+    let copied = copy(&mut stream, output);
+    stream.bar.clear();
+    copied.map_err(|reason| plain(format!("the export of volume {name:?} failed: {reason}")))?;
+    file.map(AtomicFile::commit).transpose()?;
+    if args.quiet || !io::stderr().is_terminal() {
+        return Ok(());
+    }
+    let size = human_size(stream.received);
+    error_line(&format!("Exported {size} from volume {name} on {}", target.hostname))
+}
+
+fn copy(stream: &mut dyn Read, output: &File) -> Result<(), String> {
+    let mut output = BufWriter::with_capacity(BUFFER_BYTES, output);
+    let copied = copy_backup(stream, &mut output).map_err(|error| match error {
+        ArchiveError::Read(cause) => cause.to_string(),
+        error => error.full_text(),
+    });
+    copied.and(output.flush().map_err(|error| format!("cannot write the archive: {error}")))
+}
+
+/// The archive in the daemon's multiplexed stream. Yields only complete frames, so it always ends
+/// after a whole tar block.
+struct ExportStream<R> {
+    body: R,
+    frame: Cursor<Vec<u8>>,
+    received: u64,
+    estimate: Option<u64>,
+    bar: ProgressBar,
+}
+
+impl<R: Read> ExportStream<R> {
+    /// `None` at the end of the response.
+    fn read_frame(&mut self) -> io::Result<Option<(StdStream, Vec<u8>)>> {
+        let mut header = [0; FRAME_HEADER];
+        let count = self.body.read(&mut header)?;
+        if count == 0 {
+            return Ok(None);
+        }
+        self.body.read_exact(&mut header[count..])?;
+        let (stream, length) = StdStream::parse(header).map_err(io::Error::other)?;
+        if length > EXPORT_FRAME_BYTES_MAX {
+            return Err(io::Error::other("a frame is too large"));
+        }
+        let mut payload = vec![0; length as usize];
+        self.body.read_exact(&mut payload)?;
+        Ok(Some((stream, payload)))
+    }
+}
+
+impl<R: Read> Read for ExportStream<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let count = self.frame.read(buffer)?;
+            if count > 0 || buffer.is_empty() {
+                return Ok(count);
+            }
+            let frame = self.read_frame().map_err(|error| {
+                io::Error::other(format!("lost the connection to the volume's node: {error}"))
+            })?;
+            match frame {
+                None => return Ok(0),
+                Some((StdStream::Stdout, data)) => {
+                    self.received += data.len() as u64;
+                    self.frame = Cursor::new(data);
+                    self.bar.set(self.received, self.estimate.map(|it| it.max(self.received)));
+                }
+                Some((StdStream::SystemError, text)) => {
+                    return Err(io::Error::other(String::from_utf8_lossy(&text).into_owned()));
+                }
+                Some((StdStream::Stderr | StdStream::Stdin, text)) => {
+                    self.bar.clear();
+                    error_line(&String::from_utf8_lossy(&text)).map_err(io::Error::other)?;
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn import(args: &Import, ctx: &mut Context) -> Result<(), CliError> {
+    let (name, path) = (&args.volume, args.input.as_deref().filter(|path| *path != "-"));
+    let source_name = path.unwrap_or("standard input");
+    let file = match path {
+        Some(path) => File::open(path),
+        None if io::stdin().is_terminal() => {
+            return Err(plain(
+                "refusing to read an archive from a terminal: use -i FILE or a pipe",
+            ));
+        }
+        None => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+    };
+    let file = file.map_err(|source| CliError::File { path: source_name.to_owned(), source })?;
+    let total = file.metadata().ok().filter(|it| it.is_file()).map(|it| it.len());
+    let target = node::choose(&ctx.client, name, args.node.as_deref())?;
+    if let Some(warning) = target.import_warning(name) {
+        error_line(&warning)?;
+    }
+    let mut reader = ProgressBar::new("Importing", total).quiet(args.quiet).reader(file);
+    let request = format!("/skep/volumes/{}/archive?replace={}", encode(name), args.replace);
+    let payload = Payload::Tar { reader: &mut reader, source_name };
+    let response = target.client.stream("PUT", &request, payload);
+    drop(reader);
+    let is_new = response.map_err(|error| target.explain(error))?.status == 201;
+    if is_new && target.claims_are_unknown {
+        error_line(&format!(
+            "WARNING: created volume {name:?} on {}. A service that has claimed this name on \
+             another node will not use it: check with 'skep volume ls --cluster' on a manager",
+            target.hostname
+        ))?;
+    }
+    ctx.print_line(name)
+}

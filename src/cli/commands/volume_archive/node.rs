@@ -1,0 +1,109 @@
+//! Chooses the node on which a volume is exported or imported.
+
+use crate::cli::client::{Client, encode};
+use crate::cli::context::error_line;
+use crate::cli::error::{CliError, plain};
+use crate::model::engine::node::Node;
+use crate::model::engine::system::Info;
+use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+
+/// The chosen node.
+pub(super) struct Target {
+    pub client: Client,
+    pub hostname: String,
+    /// The copies on other nodes that services use, or may use, instead of this node's.
+    pub rivals: Vec<ClusterVolume>,
+    /// This node is in a swarm, but cannot read the cluster's claims.
+    pub claims_are_unknown: bool,
+}
+
+/// Chooses `requested`, or else the node with the volume's claim or its only copy, or else the
+/// daemon's own node. Only a manager with a leader can choose another node.
+pub(super) fn choose(
+    client: &Client,
+    volume: &str,
+    requested: Option<&str>,
+) -> Result<Target, CliError> {
+    let Info { name: hostname, swarm, .. } = client.get("/info")?;
+    if !swarm.control_available || !swarm.error.is_empty() {
+        if let Some(node) = requested.filter(|node| *node != hostname && *node != swarm.node_id) {
+            return Err(plain(format!(
+                "cannot reach node {node:?} from {hostname}: run this command on that node, or on \
+                 a manager of a swarm that has a leader"
+            )));
+        }
+        if requested.is_none() && swarm.control_available {
+            error_line(&format!("WARNING: the swarm has no leader, so this acts on {hostname}"))?;
+        }
+        let claims_are_unknown = !swarm.node_id.is_empty();
+        let client = client.clone();
+        return Ok(Target { client, hostname, rivals: Vec::new(), claims_are_unknown });
+    }
+    let listed: ClusterVolumeList = client.get("/skep/volumes")?;
+    let mut copies = listed.volumes;
+    copies.retain(|copy| copy.name == volume);
+    if copies.iter().any(|copy| copy.claimed) {
+        copies.retain(|copy| copy.claimed);
+    }
+    let (id, hostname, state) = match (requested, copies.as_slice()) {
+        (Some(name), _) => {
+            let node: Node = client.get(&format!("/nodes/{}", encode(name)))?;
+            (node.id, node.description.hostname, node.status.state)
+        }
+        (None, []) => (swarm.node_id, hostname, String::new()),
+        (None, [only]) => (only.node_id.clone(), only.node_name.clone(), only.node_state.clone()),
+        (None, _) => {
+            return Err(plain(format!(
+                "volume {volume:?} is on several nodes ({}): choose one with --node",
+                node_names(&copies)
+            )));
+        }
+    };
+    if matches!(state.as_str(), "down" | "removed") {
+        return Err(plain(format!(
+            "volume {volume:?} cannot be reached on {hostname}, which is {state}: choose another \
+             node with --node"
+        )));
+    }
+    if copies.iter().any(|copy| copy.claimed && copy.node_id == id) {
+        copies.clear();
+    }
+    copies.retain(|copy| copy.node_id != id);
+    Ok(Target { client: client.on_node(&id), hostname, rivals: copies, claims_are_unknown: false })
+}
+
+impl Target {
+    /// Why services may not see what is imported on this node.
+    pub(super) fn import_warning(&self, volume: &str) -> Option<String> {
+        let (hostname, nodes) = (&self.hostname, node_names(&self.rivals));
+        Some(if self.rivals.first()?.claimed {
+            format!(
+                "WARNING: volume {volume:?} is claimed on {nodes}, so its services will not use \
+                 the copy on {hostname} until you run 'skep volume release {volume}'"
+            )
+        } else {
+            format!(
+                "WARNING: volume {volume:?} also exists on {nodes}, and a service may use that \
+                 copy: remove it, or constrain the service to {hostname}"
+            )
+        })
+    }
+
+    /// Names the node in an error that does not make sense without it.
+    pub(super) fn explain(&self, error: CliError) -> CliError {
+        let hostname = &self.hostname;
+        match error {
+            CliError::Daemon { status: 404, message } if message == "page not found" => {
+                plain(format!("{hostname} cannot export or import volumes: upgrade skep on it"))
+            }
+            CliError::Daemon { status: 404, message } => {
+                CliError::Daemon { status: 404, message: format!("{message} on {hostname}") }
+            }
+            error => error,
+        }
+    }
+}
+
+fn node_names(copies: &[ClusterVolume]) -> String {
+    copies.iter().map(|copy| copy.node_name.as_str()).collect::<Vec<_>>().join(", ")
+}

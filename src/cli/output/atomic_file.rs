@@ -1,0 +1,94 @@
+//! A private output file that gets its name only when it is complete.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, linkat};
+
+use crate::cli::error::{CliError, plain};
+
+/// A file with mode 0600. Dropping it without [`AtomicFile::commit`] discards it.
+#[derive(Debug)]
+pub(crate) struct AtomicFile {
+    file: File,
+    path: PathBuf,
+    temporary: PathBuf,
+    storage: Storage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Storage {
+    /// `O_TMPFILE`, so that a killed process leaves nothing behind.
+    Unnamed,
+    /// Under the temporary name.
+    Temporary,
+    /// Under the final name. A device or a FIFO is written directly.
+    Final,
+}
+
+impl AtomicFile {
+    /// Follows a symbolic link at `path`. An existing file stays until the commit.
+    pub(crate) fn create(path: &str) -> Result<Self, CliError> {
+        Self::open(Path::new(path))
+            .map_err(|source| CliError::File { path: path.to_owned(), source })
+    }
+
+    fn open(path: &Path) -> io::Result<Self> {
+        let mut options = File::options();
+        options.write(true).mode(0o600);
+        let names_directory = path.as_os_str().as_encoded_bytes().ends_with(b"/");
+        if names_directory || fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
+            let (file, path) = (options.open(path)?, path.to_owned());
+            return Ok(Self { file, path, temporary: PathBuf::new(), storage: Storage::Final });
+        }
+        let path = fs::canonicalize(path).or_else(|_missing| std::path::absolute(path))?;
+        let temporary = path.with_file_name(format!(".skep-{:016x}.partial", getrandom::u64()?));
+        let unnamed = options.clone().custom_flags(nix::libc::O_TMPFILE).open(directory(&path));
+        let (file, storage) = match unnamed {
+            Ok(file) => (file, Storage::Unnamed),
+            Err(_unsupported) => (options.create_new(true).open(&temporary)?, Storage::Temporary),
+        };
+        Ok(Self { file, path, temporary, storage })
+    }
+
+    pub(crate) const fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Syncs the file and gives it its name.
+    pub(crate) fn commit(mut self) -> Result<(), CliError> {
+        self.publish().map_err(|error| plain(format!("write {}: {error}", self.path.display())))
+    }
+
+    fn publish(&mut self) -> io::Result<()> {
+        if self.storage == Storage::Final {
+            return Ok(());
+        }
+        self.file.sync_all()?;
+        if self.storage == Storage::Unnamed {
+            let descriptor = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+            linkat(CWD, descriptor, CWD, &self.temporary, AtFlags::SYMLINK_FOLLOW)?;
+            self.storage = Storage::Temporary;
+        }
+        fs::rename(&self.temporary, &self.path)?;
+        self.storage = Storage::Final;
+        File::open(directory(&self.path))?.sync_all()
+    }
+}
+
+impl Drop for AtomicFile {
+    fn drop(&mut self) {
+        if self.storage == Storage::Temporary
+            && let Err(error) = fs::remove_file(&self.temporary)
+        {
+            eprintln!("skep: cannot remove {:?}: {error}", self.temporary);
+        }
+    }
+}
+
+fn directory(path: &Path) -> &Path {
+    path.parent().unwrap_or(path)
+}

@@ -1,0 +1,282 @@
+//! Pauses the containers that write to a volume, with the cgroup freezer.
+//!
+//! Several pauses can hold one container, and the last one thaws it. If the daemon cannot do that:
+//! - A watchdog process (`skep shim thaw`) thaws the container when the daemon exits, or after
+//!   [`STALL_TIMEOUT`] without a heartbeat from any of its pauses.
+//! - If the watchdog was killed too, the next daemon finds a marker file and thaws the container.
+//!
+//! A pause never prevents a container from stopping or starting. [`Pause::renew`] reports instead
+//! that the volume may have changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use serde_json::Value;
+
+use super::error::{IoContext, RuntimeError, ignore_not_found};
+use super::orphan::Orphan;
+use super::{Runtime, volume};
+use crate::base::id::TaskId;
+
+/// How long containers stay paused without a call of [`Pause::renew`].
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The pauses of one daemon.
+#[derive(Debug, Default)]
+pub(super) struct Pauses(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The ID of the latest pause.
+    last_id: u64,
+    pauses: BTreeMap<u64, Target>,
+    frozen: BTreeMap<TaskId, Frozen>,
+}
+
+#[derive(Debug)]
+struct Target {
+    volume: String,
+    /// Writers that have started since the pause began. The next renewal fails if there is one.
+    started: BTreeSet<TaskId>,
+}
+
+#[derive(Debug)]
+struct Frozen {
+    watchdog: Watchdog,
+    holders: BTreeSet<u64>,
+}
+
+/// Keeps the writers of a volume paused until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Pause<'a> {
+    runtime: &'a Runtime,
+    id: u64,
+    volume: String,
+    tasks: Vec<TaskId>,
+}
+
+/// Why a pause no longer guarantees that its volume is unchanged.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PauseError {
+    #[error(
+        "task {0} was resumed early, because it was stopped or because the transfer stalled for \
+         {seconds} s",
+        seconds = STALL_TIMEOUT.as_secs()
+    )]
+    Resumed(TaskId),
+    #[error("task {0} started and may have written to the volume")]
+    Started(TaskId),
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+}
+
+impl Runtime {
+    /// Freezes every running container that mounts the volume writably.
+    ///
+    /// # Errors
+    /// If a container cannot be frozen. The others are then thawed again.
+    pub(crate) fn pause_writers(&self, volume: &str) -> Result<Pause<'_>, RuntimeError> {
+        let mut state = self.pauses.lock();
+        state.last_id += 1;
+        let id = state.last_id;
+        state.pauses.insert(id, Target { volume: volume.to_owned(), started: BTreeSet::new() });
+        drop(state);
+        let mut pause = Pause { runtime: self, id, volume: volume.to_owned(), tasks: Vec::new() };
+        for task in self.running_writers(volume)? {
+            pause.tasks.push(task);
+            self.hold(task, id)?;
+            // This can take seconds, so it runs without the lock.
+            self.cgroups.freeze(&task.to_string())?;
+        }
+        Ok(pause)
+    }
+
+    /// Registers a pause as a holder of the task, and starts the task's watchdog if necessary.
+    fn hold(&self, task: TaskId, id: u64) -> Result<(), RuntimeError> {
+        let mut state = self.pauses.lock();
+        if let Some(frozen) = state.frozen.get_mut(&task)
+            && frozen.watchdog.heartbeat()
+        {
+            frozen.holders.insert(id);
+            return Ok(());
+        }
+        // The previous holders have lost their pause.
+        state.frozen.remove(&task);
+        let (file, value) = self.cgroups.thaw_request(&task.to_string())?;
+        let watchdog = Watchdog::spawn(&self.config.exe, &file, value)?;
+        state.frozen.insert(task, Frozen { watchdog, holders: BTreeSet::from([id]) });
+        let marker = self.pause_marker(task);
+        fs::write(&marker, "").context("write", &marker)
+    }
+
+    /// Thaws a container so that it handles a signal, as `runc kill` does. Ends its pauses.
+    pub(crate) fn thaw(&self, task: TaskId) {
+        self.thaw_locked(&mut self.pauses.lock(), task);
+    }
+
+    fn thaw_locked(&self, state: &mut State, task: TaskId) {
+        let marker = self.pause_marker(task);
+        let thawed = self
+            .cgroups
+            .thaw(&task.to_string())
+            .and_then(|()| ignore_not_found(fs::remove_file(&marker)).context("remove", &marker));
+        if let Err(err) = thawed {
+            log::warn!("task {task}: cannot resume it: {}", err.full_text());
+        }
+        state.frozen.remove(&task);
+    }
+
+    /// Thaws the containers that the previous daemon left paused.
+    pub(super) fn thaw_leftovers(&self) -> Result<(), RuntimeError> {
+        for task in self.tasks()?.into_iter().filter(|task| self.pause_marker(*task).exists()) {
+            self.thaw(task);
+        }
+        Ok(())
+    }
+
+    /// Tells the pauses of the task's volumes that the task has started.
+    pub(super) fn record_start(&self, task: TaskId) {
+        for target in self.pauses.lock().pauses.values_mut() {
+            if self.is_writer(task, &target.volume).unwrap_or(true) {
+                target.started.insert(task);
+            }
+        }
+    }
+
+    /// Whether a pause has frozen the container.
+    pub(crate) fn is_paused(&self, task: TaskId) -> bool {
+        let is_held = self.pauses.lock().frozen.contains_key(&task);
+        is_held && self.cgroups.is_frozen(&task.to_string())
+    }
+
+    /// Runs a health check, unless the container is paused. Discards the result if a pause began
+    /// in the meantime, because the check may have been frozen too.
+    pub(crate) fn unless_paused<T>(&self, task: TaskId, check: impl FnOnce() -> T) -> Option<T> {
+        let last_id = self.pauses.lock().last_id;
+        let result = (!self.is_paused(task)).then(check)?;
+        let is_valid = !self.is_paused(task) && self.pauses.lock().last_id == last_id;
+        is_valid.then_some(result)
+    }
+
+    fn running_writers(&self, volume: &str) -> Result<Vec<TaskId>, RuntimeError> {
+        let mut writers = Vec::new();
+        for task in self.tasks()? {
+            if Orphan::find(&self.config, task).is_some() && self.is_writer(task, volume)? {
+                writers.push(task);
+            }
+        }
+        Ok(writers)
+    }
+
+    /// A user of the volume counts as a writer unless its bundle shows only read-only mounts of it.
+    fn is_writer(&self, task: TaskId, name: &str) -> Result<bool, RuntimeError> {
+        let paths = self.paths(task);
+        if !volume::read_list(&paths.volumes())?.iter().any(|used| used == name) {
+            return Ok(false);
+        }
+        let bundle = fs::read(paths.exec.join("bundle/config.json")).unwrap_or_default();
+        let bundle: Value = serde_json::from_slice(&bundle).unwrap_or_default();
+        let data = self.volumes.data_dir(name);
+        let is_volume = |mount: &&Value| {
+            mount["source"].as_str().is_some_and(|source| Path::new(source).starts_with(&data))
+        };
+        let is_read_only = |mount: &Value| {
+            mount["options"].as_array().is_some_and(|all| all.iter().any(|it| it == "ro"))
+        };
+        let mut mounts = bundle["mounts"].as_array().into_iter().flatten().filter(is_volume);
+        Ok(!(mounts.next().is_some_and(is_read_only) && mounts.all(is_read_only)))
+    }
+
+    fn pause_marker(&self, task: TaskId) -> PathBuf {
+        self.paths(task).exec.join("paused")
+    }
+}
+
+impl Pause<'_> {
+    /// The paused tasks.
+    pub(crate) fn tasks(&self) -> &[TaskId] {
+        &self.tasks
+    }
+
+    /// Extends the pause by [`STALL_TIMEOUT`].
+    ///
+    /// # Errors
+    /// If a container may have written to the volume since the pause began.
+    pub(crate) fn renew(&self) -> Result<(), PauseError> {
+        let mut writers = self.runtime.running_writers(&self.volume)?;
+        let mut state = self.runtime.pauses.lock();
+        for task in &self.tasks {
+            let frozen = state.frozen.get_mut(task).filter(|it| it.holders.contains(&self.id));
+            let is_held = frozen.is_some_and(|frozen| frozen.watchdog.heartbeat());
+            if !is_held || !self.runtime.cgroups.is_frozen(&task.to_string()) {
+                return Err(PauseError::Resumed(*task));
+            }
+        }
+        writers.extend(state.pauses.get(&self.id).into_iter().flat_map(|it| &it.started));
+        let started = writers.into_iter().find(|task| !self.tasks.contains(task));
+        started.map_or(Ok(()), |task| Err(PauseError::Started(task)))
+    }
+}
+
+impl Drop for Pause<'_> {
+    fn drop(&mut self) {
+        let mut state = self.runtime.pauses.lock();
+        state.pauses.remove(&self.id);
+        for task in &self.tasks {
+            // Without an entry, a concurrent stop may have thawed the task before it was frozen.
+            let is_last = state.frozen.get_mut(task).is_none_or(|frozen| {
+                frozen.holders.remove(&self.id);
+                frozen.holders.is_empty()
+            });
+            if is_last {
+                self.runtime.thaw_locked(&mut state, *task);
+            }
+        }
+    }
+}
+
+impl Pauses {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A `skep shim thaw` process. Dropping it kills the process without a thaw.
+#[derive(Debug)]
+struct Watchdog(Child);
+
+impl Watchdog {
+    fn spawn(exe: &Path, file: &Path, value: &str) -> Result<Self, RuntimeError> {
+        let mut command = Command::new(exe);
+        command.args(["shim", "thaw", &STALL_TIMEOUT.as_secs().to_string()]).arg(file).arg(value);
+        // A signal to the daemon's process group must not reach it.
+        command.env_clear().current_dir("/").process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        let watchdog = Self(command.spawn().context("run the shim", exe)?);
+        if let Some(input) = &watchdog.0.stdin {
+            fcntl(input, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).context("run the shim", exe)?;
+        }
+        Ok(watchdog)
+    }
+
+    /// Restarts the timeout. Returns false if the process has exited.
+    fn heartbeat(&mut self) -> bool {
+        self.0.stdin.as_mut().is_some_and(|input| input.write_all(b".").is_ok())
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        // `wait` closes the input, so the kill must come first.
+        if let Err(err) = self.0.kill().and_then(|()| self.0.wait()) {
+            log::warn!("cannot stop the watchdog of a paused container: {err}");
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Opens a volume for an export, and replaces its content with an archive.
+//!
+//! An import extracts into a temporary directory, which the next startup deletes after a crash. It
+//! syncs that directory and then publishes it with one rename.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use super::{
+    DATA_DIR, VolumeMetadata, Volumes, check_name, fill, has_options, is_empty, is_user,
+    remove_tree, to_wall,
+};
+use crate::archive::{self, ArchiveError};
+use crate::host::disk::{Disk as _, HostDisk};
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::overlay::create_dir;
+use crate::host::runtime::{Runtime, copyup};
+use crate::model::service::Labels;
+
+/// The open data directory of a volume.
+#[derive(Debug)]
+pub(crate) struct VolumeContent {
+    pub directory: File,
+    pub path: PathBuf,
+}
+
+/// Why an import failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImportError {
+    /// The volume is in use or not empty.
+    #[error("{0}")]
+    Conflict(String),
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+}
+
+impl VolumeContent {
+    /// False if the volume was removed or replaced after it was opened.
+    pub(crate) fn is_current(&self) -> bool {
+        let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        let opened = self.directory.metadata().map(identity).ok();
+        opened.is_some() && opened == fs::metadata(&self.path).map(identity).ok()
+    }
+}
+
+impl Volumes {
+    pub(in crate::host::runtime) fn data_dir(&self, name: &str) -> PathBuf {
+        self.root.join(name).join(DATA_DIR)
+    }
+
+    /// Opens the content of a volume.
+    ///
+    /// # Errors
+    /// If the volume does not exist or has driver options.
+    pub(crate) fn open_content(&self, name: &str) -> Result<VolumeContent, RuntimeError> {
+        if self.get(name).is_none() {
+            return Err(RuntimeError::Volume(format!("get {name}: no such volume")));
+        }
+        self.require_directory(name)?;
+        fill::resume(&self.root.join(name))?;
+        let path = self.data_dir(name);
+        Ok(VolumeContent { directory: File::open(&path).context("open", &path)?, path })
+    }
+
+    fn require_directory(&self, name: &str) -> Result<(), RuntimeError> {
+        if has_options(&self.root.join(name)) {
+            return Err(RuntimeError::Volume(format!(
+                "volume {name} has driver options, so its data is outside skep: use tar on the \
+                 device that 'skep volume inspect {name}' shows"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Creates a complete, empty volume under the temporary path `staging`. An archive without an
+    /// entry for its root keeps the owner and mode of an existing volume.
+    fn stage(&self, name: &str, staging: &Path) -> Result<File, RuntimeError> {
+        let data = staging.join(DATA_DIR);
+        create_dir(staging, 0o700)?;
+        create_dir(&data, 0o755)?;
+        if self.get(name).is_some() {
+            copyup::copy_owner_and_mode(&self.data_dir(name), &data)?;
+        }
+        let created_us = to_wall(SystemTime::now()).0;
+        VolumeMetadata { labels: Labels::new(), created_us }.write(staging)?;
+        File::open(&data).context("open", &data)
+    }
+
+    /// Moves the staged content into place, and any previous content to `staging`. Returns whether
+    /// the volume is new.
+    fn publish_import(&self, name: &str, staging: &Path) -> Result<bool, RuntimeError> {
+        let (volume_dir, data) = (self.root.join(name), self.data_dir(name));
+        if self.get(name).is_none() {
+            fs::set_permissions(staging, fs::Permissions::from_mode(0o701))
+                .and_then(|()| fs::rename(staging, &volume_dir))
+                .context("create the volume", &volume_dir)?;
+            self.index.insert(name, true);
+            return HostDisk.sync_dir(&self.root).context("sync", &self.root).map(|()| true);
+        }
+        let staged = staging.join(DATA_DIR);
+        // Some file systems cannot exchange directories, but all can replace an empty one.
+        let replaced = if is_empty(&data)? {
+            fs::rename(&staged, &data)
+        } else {
+            renameat_with(CWD, &staged, CWD, &data, RenameFlags::EXCHANGE).map_err(io::Error::from)
+        };
+        replaced.context("replace", &data)?;
+        HostDisk.sync_dir(&volume_dir).context("sync", &volume_dir).map(|()| false)
+    }
+}
+
+impl Runtime {
+    /// Makes a tar archive, which may be compressed, the content of a volume. Returns whether it
+    /// created the volume.
+    ///
+    /// # Errors
+    /// If the volume is in use, is not empty and `may_replace` is false, or the archive cannot be
+    /// extracted. The volume is then unchanged.
+    pub(crate) fn import_volume(
+        &self,
+        name: &str,
+        source: &mut dyn Read,
+        may_replace: bool,
+    ) -> Result<bool, ImportError> {
+        check_name(name)?;
+        self.check_import(name, may_replace)?;
+        let staging = self.volumes.trash_path();
+        let imported = self.import_through(&staging, name, source, may_replace);
+        if let Err(err) = remove_tree(&staging) {
+            log::error!("{}", err.full_text());
+        }
+        imported
+    }
+
+    fn import_through(
+        &self,
+        staging: &Path,
+        name: &str,
+        source: &mut dyn Read,
+        may_replace: bool,
+    ) -> Result<bool, ImportError> {
+        let root = self.volumes.stage(name, staging)?;
+        let source = io::BufReader::with_capacity(64 << 10, source);
+        archive::restore(&mut archive::decompress(source).map_err(ArchiveError::Read)?, root)?;
+        copyup::sync(staging)?;
+        // A task lists the volume and then takes this lock, before it mounts the data directory.
+        let _guard = self.volumes.guard();
+        self.check_import(name, may_replace)?;
+        Ok(self.volumes.publish_import(name, staging)?)
+    }
+
+    fn check_import(&self, name: &str, may_replace: bool) -> Result<(), ImportError> {
+        let volumes = &self.volumes;
+        volumes.require_directory(name)?;
+        if volumes.transfers.is_moving(name) {
+            let text = format!("volume {name} is being moved: try again when the move has ended");
+            return Err(ImportError::Conflict(text));
+        }
+        if volumes.get(name).is_none() {
+            return Ok(());
+        }
+        for user in self.volume_users()?.iter().filter(|user| is_user(user, name)) {
+            let (task, paths) = (user.0, self.paths(user.0));
+            if paths.exec.exists() && !paths.exit_record().exists() {
+                return Err(ImportError::Conflict(format!(
+                    "volume {name} is in use by task {task}: stop its service with 'skep service \
+                     scale SERVICE=0', or import under another name"
+                )));
+            }
+        }
+        fill::resume(&volumes.root.join(name))?;
+        let data = volumes.data_dir(name);
+        let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).context("stat", path);
+        if device(&data)? != device(&volumes.root)? {
+            return Err(ImportError::Conflict(format!(
+                "volume {name} cannot be replaced atomically, because {} is on another file \
+                 system: extract the archive there with tar",
+                data.display()
+            )));
+        }
+        if !may_replace && !is_empty(&data)? {
+            return Err(ImportError::Conflict(format!(
+                "volume {name} is not empty: add --replace to delete its content, or import under \
+                 another name"
+            )));
+        }
+        Ok(())
+    }
+}
