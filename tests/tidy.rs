@@ -39,6 +39,7 @@ const DAEMON_LAYERS: &[&str] = &[
     "lifecycle",
     "event_loop",
     "image_gc",
+    "backup",
     "handle",
     "event",
     "manager",

@@ -87,6 +87,9 @@ const fn required(route: &Route<'_>) -> Access {
         // `GET /swarm` has the join tokens, and `/distribution` uses the cluster's credentials.
         Route::Swarm
         | Route::SwarmUnlockKey
+        | Route::Backup
+        | Route::Restore
+        | Route::RestoreStatus
         | Route::Distribution(_)
         | Route::Payloads(_)
         | Route::Payload(..)

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::errors::ApiError;
 use crate::base::id::{NodeId, TaskId};
+use crate::daemon::backup::Backups;
 use crate::daemon::event_log::EventLog;
 use crate::daemon::executor::execs::ExecClient;
 use crate::daemon::executor::inspect::ContainerDetails;
@@ -77,6 +78,9 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// As [`command`](Self::command), or if the certificate lifetime is too short.
     fn change_trust(&self, change: TrustChange) -> Result<(), RequestError>;
+
+    /// Takes and restores backups. `None` if the engine has no cluster state.
+    fn backups(&self) -> Option<Backups<'_>>;
 
     /// The managers' unlock key, if autolock is on.
     ///
@@ -257,6 +261,10 @@ impl Engine for Handle {
 
     fn change_trust(&self, change: TrustChange) -> Result<(), RequestError> {
         Self::change_trust(self, change)
+    }
+
+    fn backups(&self) -> Option<Backups<'_>> {
+        Some(Backups(self))
     }
 
     fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {

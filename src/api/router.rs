@@ -41,6 +41,12 @@ pub(crate) enum Route<'a> {
     SwarmUnlock,
     /// `GET /swarm/unlockkey`
     SwarmUnlockKey,
+    /// `GET /skep/backup`
+    Backup,
+    /// `POST /skep/restore`
+    Restore,
+    /// `GET /skep/restore`
+    RestoreStatus,
     /// `POST /swarm/finalize-upgrade`
     SwarmFinalizeUpgrade,
     /// `/skep/shutdown`, which Docker does not have
@@ -234,6 +240,8 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("plugins", "") => Route::Plugins,
         ("swarm", "") => Route::Swarm,
         ("swarm", "unlockkey") => Route::SwarmUnlockKey,
+        ("skep", "backup") => Route::Backup,
+        ("skep", "restore") => Route::RestoreStatus,
         ("nodes", "") => Route::Nodes,
         ("services", "") => Route::Services,
         ("tasks", "") => Route::Tasks,
@@ -275,6 +283,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("swarm", "leave") => Route::SwarmLeave,
         ("swarm", "finalize-upgrade") => Route::SwarmFinalizeUpgrade,
         ("swarm", "unlock") => Route::SwarmUnlock,
+        ("skep", "restore") => Route::Restore,
         ("skep", "shutdown") => Route::Shutdown,
         ("skep", "volume-transfer") => Route::VolumeTransfer,
         ("skep", "services/check") => Route::ServiceCheck,

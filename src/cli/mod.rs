@@ -4,6 +4,7 @@
 //! running a daemon, are injected as [`Hooks`].
 
 pub mod args;
+mod backup;
 pub mod client;
 pub mod commands;
 pub mod completion;
@@ -186,6 +187,8 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         | Command::Swarm(args::swarm::Swarm { command: args::swarm::SwarmCommand::Ca(ca) }) => {
             swarm::ca(&ca, ctx)
         }
+        Command::Backup(args) => backup::backup(&args, ctx),
+        Command::Restore(args) => backup::restore(&args, ctx, hooks),
         Command::Check(check) => host::check(&check, ctx, hooks),
         Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
         Command::Config(config) => payload::config(config.command, ctx),

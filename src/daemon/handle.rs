@@ -491,14 +491,14 @@ impl Handle {
         })
     }
 
-    fn send_request<T>(
+    pub(super) fn send_request<T>(
         &self,
         request: impl FnOnce(Responder<T>) -> Request,
     ) -> Result<T, RequestError> {
         self.send_request_with_timeout(COMMAND_TIMEOUT_SECS, request)
     }
 
-    fn send_request_with_timeout<T>(
+    pub(super) fn send_request_with_timeout<T>(
         &self,
         secs: u64,
         request: impl FnOnce(Responder<T>) -> Request,

@@ -7,10 +7,10 @@
 //! Each module uses only those in the rows below it, or to its right:
 //!
 //! ```text
-//! lifecycle                  init, join, unlock, leave, shutdown
+//! lifecycle                  init, join, restore, unlock, leave, shutdown
 //! event_loop                 routes events between the components
 //! image_gc                   removes images under disk pressure
-//! handle, event              the interface for API threads, and the loop's queue
+//! backup, handle, event      the interface for API threads, and the loop's queue
 //! manager                    the manager, its Raft log and pending commands
 //! sessions, security         sessions between nodes; the CA and autolock
 //! discovery                  gossip
@@ -22,6 +22,7 @@
 //! requests, status, node_info, options, error, sink
 //! ```
 
+pub mod backup;
 mod discovery;
 mod error;
 mod event;

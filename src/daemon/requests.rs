@@ -7,6 +7,7 @@ use super::status::NodeStatus;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::manager::io::{Command, Reply};
+use crate::logic::store::Store;
 use crate::logic::worker::Containers;
 use crate::model::cluster::BootstrapOptions;
 use crate::model::node::{Availability, Role};
@@ -29,6 +30,8 @@ pub(crate) enum Request {
     Status { reply_tx: Responder<NodeStatus> },
     Init { request: InitRequest, reply_tx: Responder<NodeId> },
     Join { request: JoinRequest, reply_tx: Responder<Role> },
+    Restore { request: Box<RestoreRequest>, reply_tx: Responder<NodeId> },
+    Store { reply_tx: Responder<Store> },
     Tokens { reply_tx: Responder<Tokens> },
     ChangeTrust { change: TrustChange, reply_tx: Responder<Reply> },
     UnlockKey { reply_tx: Responder<Option<UnlockKey>> },
@@ -51,7 +54,10 @@ impl Request {
             Self::LocalTasks { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Containers { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Status { reply_tx } => reply(&reply_tx, Err(error)),
-            Self::Init { reply_tx, .. } => reply(&reply_tx, Err(error)),
+            Self::Init { reply_tx, .. } | Self::Restore { reply_tx, .. } => {
+                reply(&reply_tx, Err(error))
+            }
+            Self::Store { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Join { reply_tx, .. } => reply(&reply_tx, Err(error)),
             Self::Tokens { reply_tx } => reply(&reply_tx, Err(error)),
             Self::UnlockKey { reply_tx } => reply(&reply_tx, Err(error)),
@@ -81,6 +87,19 @@ pub struct InitRequest {
     pub autolock: bool,
     /// On a manager: keep the cluster state and continue as the only manager.
     pub force_new_cluster: bool,
+}
+
+/// Parameters of `restore`.
+#[derive(Debug)]
+pub(crate) struct RestoreRequest {
+    /// The state in the backup.
+    pub(crate) store: Store,
+    /// As in [`InitRequest`].
+    pub(crate) advertise: String,
+    /// As in [`InitRequest`].
+    pub(crate) listen: String,
+    /// Restore even if a manager of the backup still runs.
+    pub(crate) force: bool,
 }
 
 /// Parameters of `swarm join`.

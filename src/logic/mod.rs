@@ -24,6 +24,7 @@ pub mod manager;
 pub mod mesh;
 pub mod orchestrator;
 pub mod raft;
+pub mod restore;
 pub mod scheduler;
 pub mod security;
 pub mod store;

@@ -21,6 +21,7 @@ pub mod object;
 pub mod payload;
 pub mod protocol;
 pub mod resource;
+pub mod restore;
 pub mod security;
 pub mod service;
 pub mod spec_check;

@@ -14,6 +14,7 @@ mod api_socket;
 mod archive;
 mod attached_update;
 mod autolock;
+mod backup;
 mod budgets;
 mod busybox;
 mod cli;

@@ -222,7 +222,9 @@ impl RequestHead {
     #[must_use]
     pub(super) fn is_upload(&self) -> bool {
         let path = self.unversioned_path();
-        path == "/images/load" || self.method == "PUT" && path.ends_with("/archive")
+        path == "/images/load"
+            || self.method == "POST" && path == "/skep/restore"
+            || self.method == "PUT" && path.ends_with("/archive")
     }
 
     /// Serializes the head for the upstream server, with `Connection: close`.

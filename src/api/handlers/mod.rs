@@ -1,6 +1,7 @@
 //! Dispatches requests to handlers, with one module per resource.
 
 mod archive;
+mod backup;
 mod cluster_volume;
 pub(super) mod container;
 mod disk_usage;
@@ -62,6 +63,9 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::SwarmUnlock => swarm::unlock(engine, request),
         Route::SwarmFinalizeUpgrade => swarm::finalize_upgrade(engine),
         Route::SwarmUnlockKey => swarm::unlock_key(engine),
+        Route::Backup => backup::get(engine),
+        Route::Restore => backup::restore(engine, request),
+        Route::RestoreStatus => backup::status(engine),
         Route::Shutdown => system::shutdown(engine),
         Route::Nodes => node::list(engine, request),
         Route::Node(id) => node::inspect(engine, id),

@@ -104,6 +104,7 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
                 Ok(view) => {
                     info.swarm = swarm(engine, &view);
                     info.warnings.extend_from_slice(&info.swarm.warnings);
+                    info.warnings.extend(super::backup::held_warning(&view));
                 }
                 // There may be no leader. Still report the local information.
                 Err(failure) => {

@@ -5,6 +5,7 @@
 //! it is checked (`parse::check`).
 
 pub mod argv;
+pub mod backup;
 pub mod container;
 pub mod cp;
 pub mod create;
@@ -46,6 +47,7 @@ pub struct Skep {
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 #[allow(clippy::large_enum_variant, reason = "one value per run; argh cannot box")]
 pub enum Command {
+    Backup(backup::Backup),
     Ca(swarm::Ca),
     Check(host::Check),
     Completion(host::Completion),
@@ -69,6 +71,7 @@ pub enum Command {
     Network(network::Network),
     Node(node::Node),
     Pull(image::Pull),
+    Restore(backup::Restore),
     Secret(payload::Secret),
     Service(service::Service),
     Stack(stack::Stack),

@@ -27,6 +27,7 @@ macro_rules! page {
 pub(crate) static PAGES: &[Page] = &[
     page!("install"),
     page!("clusters"),
+    page!("backup"),
     page!("services"),
     page!("images"),
     page!("containers"),

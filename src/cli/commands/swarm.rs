@@ -21,8 +21,8 @@ use crate::model::engine::system::Info;
 /// Delay between attempts of `join --retry`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The default daemon socket. With `--exec-root`, `init` and `join` use the socket in that
-/// directory.
+/// The default daemon socket. With `--exec-root`, `init`, `join` and `restore` use the socket in
+/// that directory.
 pub(crate) fn default_host(command: &Command) -> Result<String, CliError> {
     let exec_root = match command {
         Command::Init(init) | Command::Swarm(Swarm { command: SwarmCommand::Init(init) }) => {
@@ -31,6 +31,7 @@ pub(crate) fn default_host(command: &Command) -> Result<String, CliError> {
         Command::Join(join) | Command::Swarm(Swarm { command: SwarmCommand::Join(join) }) => {
             &join.exec_root
         }
+        Command::Restore(restore) => &restore.exec_root,
         _ => return Ok(DEFAULT_HOST.to_owned()),
     };
     match exec_root.as_deref() {
@@ -134,7 +135,7 @@ fn check_availability(availability: Option<&str>) -> Result<(), CliError> {
 }
 
 /// Starts a daemon if none is running. `check` must pass first.
-fn ensure_daemon(
+pub(crate) fn ensure_daemon(
     ctx: &mut Context,
     hooks: &Hooks,
     data_root: Option<&String>,
@@ -300,7 +301,7 @@ fn show_root(swarm: &SwarmJson, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Adds a hint about `--advertise-addr` to errors about choosing an address.
-fn with_address_hint(reason: String) -> String {
+pub(crate) fn with_address_hint(reason: String) -> String {
     let address_errors =
         ["could not choose an IP address to advertise", "could not find the system's IP address"];
     if address_errors.iter().any(|address_errors| reason.starts_with(address_errors)) {

@@ -163,6 +163,11 @@ impl EventLoop {
         self.init = Some(PendingInit::new(reply_tx, 1));
     }
 
+    /// Responds to a restore once the loop has loaded the restored state.
+    pub(crate) fn set_pending_restore(&mut self, reply_tx: Responder<NodeId>) {
+        self.init = Some(PendingInit::new(reply_tx, 1));
+    }
+
     /// Runs until the daemon stops or the node leaves.
     pub(crate) async fn run(mut self, events: &Receiver<Event>) -> (Node, Exit) {
         self.start();
@@ -266,7 +271,10 @@ impl EventLoop {
                 Ok(epoch) => self.init = Some(PendingInit::new(reply_tx, epoch)),
                 Err(error) => reply(&reply_tx, Err(error)),
             },
-            Request::Join { reply_tx, .. } => reply(&reply_tx, Err(RequestError::AlreadySwarm)),
+            Request::Join { .. } | Request::Restore { .. } => {
+                request.fail(RequestError::AlreadySwarm)
+            }
+            Request::Store { reply_tx } => reply(&reply_tx, store.cloned()),
             Request::Tokens { reply_tx } => reply(&reply_tx, store.and_then(|_| self.ca.tokens())),
             Request::ChangeTrust { change, reply_tx } => {
                 self.submit(
@@ -368,6 +376,12 @@ impl EventLoop {
                 if self.address_of(node).is_some_and(|it| responder.try_send(it).is_err()) {
                     log::debug!("a call to node {node} was cancelled");
                 }
+            }
+            RpcEvent::LocalStateRequest { epoch, responder } => {
+                self.connection.report_local_state(epoch, self.worker.state(), &responder);
+            }
+            RpcEvent::NodeReturned(node) => {
+                self.send_to_manager(manager::io::Input::NodeReturned(node))
             }
             RpcEvent::HostChanged => self.apply_host_change(),
             RpcEvent::Resolved { addresses } => {
@@ -508,6 +522,9 @@ impl EventLoop {
                 }
                 Output::Leader { term, leader } => log::debug!("term {term}: leader {leader:?}"),
                 Output::Fatal { reason } => self.fatal = Some(reason),
+                Output::Removed if self.manager().is_some_and(|it| it.raft().is_retired()) => {
+                    self.rpc.follow_retiring_manager();
+                }
                 // Not authoritative: a re-added manager replays its earlier removal. The session
                 // decides.
                 Output::Removed => log::debug!("the Raft log has a removal of this manager"),

@@ -1,4 +1,4 @@
-//! Waits for an `init` or `join` request and performs the setup needed before the node starts.
+//! Waits for an `init`, `join` or `restore` request and prepares the node's start.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::model::node::Role;
 use crate::model::security::unlock_key::UnlockKey;
 
 /// A version lower than any in the store.
-const INITIAL_VERSION: u64 = 1;
+pub(super) const INITIAL_VERSION: u64 = 1;
 
 /// How the node entered the swarm, with the pending response.
 pub(super) enum SwarmEntry {
@@ -35,6 +35,8 @@ pub(super) enum SwarmEntry {
         unlock: Option<(Vault, UnlockKey)>,
         reply_tx: Responder<NodeId>,
     },
+    /// The node restored the swarm from a backup.
+    Restored { vault: Vault, reply_tx: Responder<NodeId> },
     /// The node joined with this role. The response is sent once it is running.
     Joined { role: Role, reply_tx: Responder<Role> },
 }
@@ -43,7 +45,9 @@ impl SwarmEntry {
     /// Fails the request because the node cannot start.
     pub(super) fn fail(self, failure: RequestError) {
         match self {
-            Self::Created { reply_tx, .. } => reply(&reply_tx, Err(failure)),
+            Self::Created { reply_tx, .. } | Self::Restored { reply_tx, .. } => {
+                reply(&reply_tx, Err(failure))
+            }
             Self::Joined { reply_tx, .. } => reply(&reply_tx, Err(failure)),
         }
     }
@@ -85,6 +89,14 @@ pub(super) async fn wait_for_swarm(
                 }
                 Err(failure) => reply(&reply_tx, Err(failure)),
             },
+            Request::Restore { request, reply_tx } => {
+                match Box::pin(super::restore::restore(host, *request)).await {
+                    Ok((identity, vault)) => {
+                        return Some((identity, SwarmEntry::Restored { vault, reply_tx }));
+                    }
+                    Err(failure) => reply(&reply_tx, Err(failure)),
+                }
+            }
             Request::Join { request, reply_tx } => {
                 let stopped = async {
                     while let Some(request) = next_init_or_join(events).await {
@@ -109,12 +121,14 @@ pub(super) async fn wait_for_swarm(
     }
 }
 
-/// Answers other requests until an `init` or `join` arrives. Returns `None` at a stop signal.
+/// Answers other requests until one to enter a swarm arrives. Returns `None` at a stop signal.
 async fn next_init_or_join(events: &Receiver<Event>) -> Option<Request> {
     loop {
         match events.recv().await.ok()? {
             Event::Request(request) => match *request {
-                Request::Init { .. } | Request::Join { .. } => return Some(*request),
+                Request::Init { .. } | Request::Join { .. } | Request::Restore { .. } => {
+                    return Some(*request);
+                }
                 // No tasks run here.
                 Request::HostShutdown { reply_tx } => reply(&reply_tx, Ok(())),
                 other => other.fail_without_swarm(),

@@ -88,7 +88,8 @@ impl LockedNode<'_> {
                 }
                 Request::Leave { .. } => request.fail(RequestError::LockedLeave),
                 Request::Init { request: InitRequest { force_new_cluster: false, .. }, .. }
-                | Request::Join { .. } => request.fail(RequestError::AlreadySwarm),
+                | Request::Join { .. }
+                | Request::Restore { .. } => request.fail(RequestError::AlreadySwarm),
                 _ => request.fail(RequestError::Locked),
             }
         };

@@ -7,6 +7,7 @@ mod enter;
 mod join;
 mod leave;
 mod locked;
+mod restore;
 mod shutdown;
 pub(super) mod signals;
 mod start;
@@ -103,7 +104,8 @@ impl Lifecycle<'_> {
     /// Starts the node after `init` or `join`. A failure goes to that request and is not fatal.
     async fn enter(&self, identity: &Identity, entry: SwarmEntry) -> Option<EventLoop> {
         let vault = match &entry {
-            SwarmEntry::Created { unlock: Some((vault, _)), .. } => Ok(vault.clone()),
+            SwarmEntry::Created { unlock: Some((vault, _)), .. }
+            | SwarmEntry::Restored { vault, .. } => Ok(vault.clone()),
             _ => load_vault(self.host).and_then(|status| match status {
                 VaultStatus::Open(vault) => Ok(vault),
                 VaultStatus::Locked(_) => {
@@ -121,6 +123,10 @@ impl Lifecycle<'_> {
             ) => {
                 let key = unlock.map(|(_, key)| key);
                 event_loop.set_pending_init(bootstrap, certificate_validity, key, reply_tx);
+                Some(event_loop)
+            }
+            (Ok(mut event_loop), SwarmEntry::Restored { reply_tx, .. }) => {
+                event_loop.set_pending_restore(reply_tx);
                 Some(event_loop)
             }
             (Ok(event_loop), SwarmEntry::Joined { role, reply_tx }) => {

@@ -11,6 +11,7 @@ use crate::daemon::error::Responder;
 use crate::host::peers::Outbox;
 use crate::logic::dispatcher::io::SessionId;
 use crate::logic::manager::io::{Command, Reply};
+use crate::logic::restore::{LocalState, ReturningNode};
 use crate::model::node::Role;
 use crate::model::protocol::peer::{
     CertificateId, CloseReason, Join, Joined, Refusal, Registration, Renewed, SessionUpdate,
@@ -53,6 +54,13 @@ pub(crate) enum RpcEvent {
         from: SocketAddr,
         responder: PeerResponder<Joined>,
     },
+    /// The leader of a restored cluster, in this epoch, requests this node's tasks.
+    LocalStateRequest {
+        epoch: u64,
+        responder: PeerResponder<LocalState>,
+    },
+    /// This leader has read the tasks of a node that returned after a restore.
+    NodeReturned(Box<ReturningNode>),
     /// A node joined but failed to start.
     Withdrawn {
         node: NodeId,

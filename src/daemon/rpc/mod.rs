@@ -245,6 +245,28 @@ impl Rpc {
         }
     }
 
+    /// Notifies a manager from before a restore that the cluster is in a newer epoch.
+    pub(crate) fn retire_manager(&self, manager: &ManagerAddress, epoch: u64) {
+        let Ok(address) = manager.address.parse::<SocketAddr>() else { return };
+        self.shared.directory().callers.insert(manager.node, address.ip());
+        self.send_raft(
+            manager.node,
+            &raft::Message { epoch, term: 0, body: raft::Body::StaleEpoch },
+        );
+    }
+
+    /// Opens a session with the manager that has retired this one, if no other manager is known.
+    pub(crate) fn follow_retiring_manager(&self) {
+        self.update_directory(|directory| {
+            if directory.managers.is_empty() {
+                let port = crate::model::address::port_of(&directory.advertise);
+                let callers = directory.callers.iter();
+                let address = |ip| SocketAddr::new(ip, port).to_string();
+                directory.managers = callers.map(|(node, ip)| (*node, address(*ip))).collect();
+            }
+        });
+    }
+
     /// Sets the manager addresses. If `is_manager`, this node is a manager and maintains Raft connections
     /// to them.
     pub(crate) fn set_managers(&mut self, managers: &[ManagerAddress], is_manager: bool) {

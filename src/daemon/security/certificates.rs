@@ -2,6 +2,7 @@
 
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::{Span, Wall};
+use crate::daemon::error::Fatal;
 use crate::host::os::{clock, entropy};
 use crate::host::pki::{Authority, Credentials, NodeKey, PkiError, Root, SigningRequest};
 use crate::logic::security::trust::{StoredTrust, TrustRecord};
@@ -87,6 +88,19 @@ pub(crate) fn bootstrap_credentials(
     let request = SigningRequest::parse(&key.create_csr()?)?;
     let certificate = authority.issue(&request, node, Role::Manager, validity)?;
     Credentials::new(key, certificate, vec![authority.root().clone()], clock::wall())
+}
+
+/// Issues the credentials of a restored cluster's manager, with the CA in its store.
+pub(crate) fn restored_credentials(store: &Store, node: NodeId) -> Result<Credentials, Fatal> {
+    let stored =
+        StoredTrust::read(store, None).map_err(|err| Fatal::new("its CA is invalid", err))?;
+    let stored = stored.ok_or_else(|| Fatal::message("it holds no CA"))?;
+    let issue = || {
+        let (issuer, key) = (Issuer::new(stored)?, NodeKey::generate()?);
+        let certificate = issuer.issue(&key.create_csr()?, node, Role::Manager, store)?;
+        Credentials::new(key, certificate, issuer.roots()?, clock::wall())
+    };
+    issue().map_err(|err| Fatal::new("its CA cannot issue a certificate", err))
 }
 
 #[cfg(test)]

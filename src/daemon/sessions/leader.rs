@@ -102,6 +102,10 @@ impl LeaderSessions {
                     Output::Close(node) => drop(self.outboxes.remove(&node)),
                     Output::Probe(node, address) => rpc.probe(node, address),
                     Output::Announce(addresses) => rpc.announce(addresses),
+                    Output::FetchLocalState(node) => {
+                        rpc.client().fetch_local_state(node, cx.manager.raft().epoch());
+                    }
+                    Output::RetireManager(it) => rpc.retire_manager(&it, cx.manager.raft().epoch()),
                     Output::Manager(input) => effects.push(Effect::Manager(input)),
                     Output::Worker(input) => effects.push(Effect::Worker(input)),
                     Output::UpdateAddress(id, command) => {

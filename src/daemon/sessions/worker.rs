@@ -11,10 +11,11 @@ use crate::daemon::rpc::{LeaderEvent, Rpc};
 use crate::host::peers::Outbox;
 use crate::logic::manager::io::Report;
 use crate::logic::manager::{Manager, wire};
+use crate::logic::restore::LocalState;
 use crate::logic::worker::Worker;
 use crate::logic::worker_session::{Input, LeaderMessage, Output, ShutdownReason, WorkerSession};
 use crate::model::node::NodeDescription;
-use crate::model::protocol::peer::{CloseReason, ManagerAddress, Message};
+use crate::model::protocol::peer::{CloseReason, ManagerAddress, Message, Refusal};
 
 /// The session state machine and the send queue of its connection.
 ///
@@ -126,5 +127,22 @@ impl WorkerConnection {
             done |= !self.outbox.take().is_some_and(|outbox| outbox.push(&message));
         }
         (outputs, done)
+    }
+
+    /// Reports this node's tasks to the leader of a restored cluster, if its epoch is new.
+    pub(crate) fn report_local_state(
+        &self,
+        epoch: u64,
+        worker: &Worker,
+        responder: &async_channel::Sender<Result<LocalState, Refusal>>,
+    ) {
+        let outdated = "the node has followed a newer epoch, such as that of a later restore. If \
+            the clock of the restored manager is behind, set it, leave the swarm and restore again";
+        let response = (epoch > worker.fence().epoch)
+            .then(|| LocalState::new(worker, self.session().managers()))
+            .ok_or_else(|| Refusal::Other(outdated.to_owned()));
+        if responder.try_send(response).is_err() {
+            log::debug!("a request for this node's tasks was cancelled");
+        }
     }
 }

@@ -7,6 +7,7 @@ use crate::base::id::NodeId;
 use crate::base::time::Time;
 use crate::logic::manager::io::{Command, Report};
 use crate::logic::manager::{self, Manager};
+use crate::logic::restore::ReturningNode;
 use crate::logic::security::trust::TrustRecord;
 use crate::logic::worker;
 use crate::model::node::{NodeDescription, Role};
@@ -103,6 +104,10 @@ pub enum Output {
     Probe(NodeId, String),
     /// Connect to these nodes, so that they learn the leader's address and open a session.
     Announce(Vec<String>),
+    /// Read this node's tasks, and pass them to the manager as `NodeReturned`.
+    FetchLocalState(Box<ReturningNode>),
+    /// Tell this manager from before a restore that its epoch has ended, in case it still runs.
+    RetireManager(ManagerAddress),
     /// A node was removed from the store.
     NodeRemoved,
 }

@@ -26,15 +26,20 @@ use crate::base::time::{Span, Time};
 use crate::logic::failure_detector::{FailureDetector, PING_INTERVAL};
 use crate::logic::manager::Manager;
 use crate::logic::manager::io::{Command, Input as ManagerInput};
+use crate::logic::restore::{self, ReturningNode};
 use crate::logic::security::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
 use crate::logic::worker;
-use crate::model::address::stored_address;
+use crate::model::address::{advertised_or_source, stored_address};
 use crate::model::node::{NodeState, Role};
 use crate::model::protocol::peer::{CertificateId, CloseReason, Refusal, SessionUpdate};
 
 /// Interval for contacting nodes without a session. Such a node may be back but not know the
 /// managers' current addresses.
 const ANNOUNCE_INTERVAL: Span = Span::from_secs(15);
+
+/// The same while nodes are missing after a restore. They do not know this manager at all, and a
+/// former manager must step down before it replaces its workers' tasks.
+const RESTORE_ANNOUNCE_INTERVAL: Span = Span::from_secs(2);
 
 /// The session state of the current leader.
 #[derive(Debug)]
@@ -89,6 +94,9 @@ impl Dispatcher {
     /// Handles one input.
     pub fn step(&mut self, now: Time, input: Input, cx: Context<'_>, out: &mut Vec<Output>) {
         match input {
+            Input::Open(request) if restore::needs_merge(cx.manager.store(), request.id.node) => {
+                defer_until_merged(*request, out);
+            }
             Input::Open(request) => match self.admit(now, &request, cx.manager) {
                 Ok(()) => self.open(now, *request, cx, out),
                 Err(reason) => out.push(Output::Refuse(request.id, Refusal::Other(reason))),
@@ -181,7 +189,7 @@ impl Dispatcher {
     ) -> Result<(), String> {
         let (node, source) = (request.id.node, request.source);
         if manager.store().node(node).is_none() {
-            // Not `Refusal::Removed`: a swarm restored from a backup may simply not know the node.
+            // Not `Refusal::Removed`: a data root copied from an older state may not know the node.
             log::warn!(
                 "node {node} at {source} requested a session, but is not a member of this swarm"
             );
@@ -337,10 +345,13 @@ impl Dispatcher {
     fn contact_missing_nodes(&mut self, now: Time, manager: &Manager, out: &mut Vec<Output>) {
         let store = manager.store();
         if self.next_announcement <= now && self.sessions.len() < self.tracked.len() {
-            self.next_announcement = now + ANNOUNCE_INTERVAL;
+            let is_restoring = restore::has_missing_nodes(store);
+            self.next_announcement =
+                now + if is_restoring { RESTORE_ANNOUNCE_INTERVAL } else { ANNOUNCE_INTERVAL };
             let missing = self.tracked.iter().filter(|node| !self.sessions.contains_key(node));
             let missing = missing.filter_map(|node| store.node(*node));
             out.push(Output::Announce(missing.map(|node| stored_address(node)).collect()));
+            out.extend(restore::missing_managers(store).into_iter().map(Output::RetireManager));
         }
         if self.next_probe > now {
             return;
@@ -381,6 +392,17 @@ pub fn is_sole_manager(manager: &Manager) -> bool {
     members.voters.len() == 1
         && members.learners.is_empty()
         && manager.store().nodes().filter(|node| node.spec.role == Role::Manager).count() <= 1
+}
+
+/// Refuses a node's first session after a restore and fetches its tasks. The node then retries.
+fn defer_until_merged(request: SessionRequest, out: &mut Vec<Output>) {
+    let SessionRequest { id, advertise, source, description, .. } = request;
+    let address = advertised_or_source(&advertise, source);
+    let node = ReturningNode { id: id.node, address, description, state: None };
+    let reason = "the swarm was restored from a backup, and its leader must first read this \
+        node's tasks";
+    out.push(Output::FetchLocalState(Box::new(node)));
+    out.push(Output::Refuse(id, Refusal::Other(reason.to_owned())));
 }
 
 fn trust_updates(record: &TrustRecord) -> [SessionUpdate; 2] {

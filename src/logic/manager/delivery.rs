@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use crate::base::id::NodeId;
+use crate::logic::restore;
 use crate::logic::store::{Effect, Store};
 use crate::model::object::ObjectId;
 use crate::model::payload::CONFIG_BYTES_MAX;
@@ -96,7 +97,7 @@ impl Recipient {
 fn containers(store: &Store, node: NodeId) -> impl Iterator<Item = &ContainerSpec> {
     let tasks = store.tasks_of_node(node);
     let tasks = tasks.filter(|task| task.is_assigned() && task.may_start(task.status.state));
-    tasks.map(|task| &task.spec.container)
+    tasks.filter_map(|task| restore::authorized_spec(store, task))
 }
 
 fn credentials(store: &Store, node: NodeId) -> Contents {

@@ -93,6 +93,8 @@ pub enum Input {
     NodeShutDown { node: NodeId },
     /// A node's next session is the first since its daemon started.
     NodeRestarted { node: NodeId },
+    /// A node asked for its first session since a restore, and the leader has read its tasks.
+    NodeReturned(Box<crate::logic::restore::ReturningNode>),
     /// A worker reports on its tasks.
     Report { node: NodeId, report: Report },
 }

@@ -24,7 +24,7 @@ impl LeaderState {
     pub(super) fn maintenance_deadline(&self) -> Option<Time> {
         let orphans = self.down.values().copied().min();
         let raise = self.raise.map(|raise| raise.at);
-        [orphans, self.rebalance_at, raise].into_iter().flatten().min()
+        [orphans, self.rebalance_at, self.restore_deadline, raise].into_iter().flatten().min()
     }
 }
 
@@ -63,6 +63,7 @@ impl Manager {
         }
         self.raise_level(now);
         self.write_descriptions(now);
+        self.settle_restore(now);
         for (node, adopted) in std::mem::take(&mut self.leader.pending_adoptions) {
             self.adopt(now, node, adopted);
         }
@@ -88,7 +89,8 @@ impl Manager {
         let Some(stored_service) = leader.planned.service(service) else { return };
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now);
         let state = leader.service_states.entry(service).or_default();
-        let started = orchestrator::move_task(&mut tx, stored_service, state, task);
+        let started = !super::restore::is_suspended(&leader.planned, service)
+            && orchestrator::move_task(&mut tx, stored_service, state, task);
         if started {
             // Schedule it now: a task written without a node would be withdrawn.
             orchestrator::reconcile(&mut tx, stored_service, state);

@@ -32,6 +32,7 @@ mod payloads;
 mod raft_outputs;
 mod recover;
 mod report;
+mod restore;
 mod spec_rules;
 #[cfg(test)]
 mod tests;
@@ -50,6 +51,7 @@ use self::io::{Adopted, Command, Config, Input, Output};
 use self::mesh::Mesh;
 pub use self::recover::RecoverError;
 use self::report::Reports;
+pub(crate) use self::report::truncate_status;
 pub(crate) use self::spec_rules::preview;
 use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::rng::Rng;
@@ -165,6 +167,8 @@ struct LeaderState {
     last_move: Option<LastMove>,
     /// When to check for rebalancing next.
     rebalance_at: Option<Time>,
+    /// When to stop waiting for the workers after a restore.
+    restore_deadline: Option<Time>,
     /// When to reconcile Raft membership with node roles.
     reconcile_members_at: Option<Time>,
     /// Learners that have caught up.
@@ -262,6 +266,7 @@ impl Manager {
             Input::Load { node, tenths } => self.leader.nodes.set_memory(node, tenths),
             Input::Health { node, state } => self.on_health_changed(now, node, state),
             Input::NodeShutDown { node } => self.node_shut_down(now, node),
+            Input::NodeReturned(node) => self.merge_node(now, &node),
             Input::NodeRestarted { node } => self.leader.failover.restarted(node),
             Input::Report { node, mut report } => {
                 self.leader.dispatch.request(node, std::mem::take(&mut report.requested));
@@ -351,6 +356,9 @@ impl Manager {
             let Some(id) = leader.dirty.pop_first() else { break };
             leader.timers.remove(&id);
             leader.waiting.remove(&id);
+            if restore::is_suspended(&leader.planned, id) {
+                continue;
+            }
             let before =
                 blocked.then(|| leader.service_states.get(&id).cloned().unwrap_or_default());
             let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now)

@@ -123,7 +123,7 @@ impl Reports {
 }
 
 /// Truncates a status for the store, because a worker may send any size.
-pub(super) fn truncate_status(mut status: TaskStatus) -> TaskStatus {
+pub(crate) fn truncate_status(mut status: TaskStatus) -> TaskStatus {
     for text in [&mut status.message, &mut status.err] {
         text.truncate(text.floor_char_boundary(STATUS_TEXT_MAX));
     }

@@ -403,7 +403,7 @@ fn volume_change(store: &Store, rng: &mut Rng, name: String, new: &VolumeRecord)
 }
 
 /// Whether the node fulfils all constraints.
-pub(super) fn satisfies_constraints(node: &Node, constraints: &[String]) -> bool {
+pub(crate) fn satisfies_constraints(node: &Node, constraints: &[String]) -> bool {
     constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|it| it.matches(node)))
 }
 

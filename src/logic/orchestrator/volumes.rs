@@ -391,7 +391,7 @@ fn is_remote(tx: &Transaction<'_>, id: NodeId, name: &str) -> bool {
 }
 
 /// The node's complete report does not list the volume.
-fn lacks_volume(node: &Node, name: &str) -> bool {
+pub(crate) fn lacks_volume(node: &Node, name: &str) -> bool {
     let complete = node.description.volumes.as_ref().filter(|all| all.len() < NODE_VOLUMES_MAX);
     complete.is_some_and(|all| all.iter().all(|volume| volume.name != name))
 }

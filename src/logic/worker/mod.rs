@@ -212,6 +212,11 @@ impl Worker {
         self.routes.records()
     }
 
+    /// The networks of this node's tasks.
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values().map(AsRef::as_ref)
+    }
+
     /// The secrets, configs and registry credentials that it holds in memory.
     #[must_use]
     pub const fn cached_files(&self) -> &Contents {

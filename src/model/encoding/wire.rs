@@ -120,6 +120,10 @@ impl Kind {
     pub(crate) const REGISTRY_AUTH: Self = Self(208);
     /// The digests of tags that the leader has resolved.
     pub(crate) const IMAGE_TAGS: Self = Self(220);
+    /// The progress of a restore from a backup.
+    pub(crate) const RESTORE_RECORD: Self = Self(230);
+    /// What a node runs, for the leader of a restored cluster.
+    pub(crate) const LOCAL_STATE: Self = Self(231);
     // 256–: frames between nodes (`model::protocol::peer`).
     /// Starts the handshake.
     pub(crate) const PEER_HELLO: Self = Self(256);
@@ -191,6 +195,8 @@ impl Kind {
     pub(crate) const PEER_IMAGE_NAMES: Self = Self(330);
     /// Which of those the cluster needs.
     pub(crate) const PEER_IMAGE_USES: Self = Self(331);
+    /// The leader of a restored cluster requests a node's tasks.
+    pub(crate) const PEER_LOCAL_STATE_REQUEST: Self = Self(340);
 }
 
 /// A frame with its payload not yet decoded.

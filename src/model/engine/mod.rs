@@ -16,6 +16,7 @@ pub mod image;
 pub mod network;
 pub mod node;
 pub mod payload;
+pub mod restore;
 mod security_opt;
 pub mod service;
 pub mod stats;

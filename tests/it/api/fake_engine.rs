@@ -189,6 +189,10 @@ impl Engine for FakeEngine {
         Ok(())
     }
 
+    fn backups(&self) -> Option<skep::daemon::backup::Backups<'_>> {
+        None
+    }
+
     fn unlock_key(&self) -> Result<Option<UnlockKey>, RequestError> {
         Ok(None)
     }

@@ -11,6 +11,7 @@ use super::node::{Node, run_checked};
 use crate::budgets::time_budget;
 
 mod address_change;
+mod backup;
 mod containers;
 mod discovery;
 mod events;

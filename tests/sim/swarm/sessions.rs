@@ -210,7 +210,9 @@ impl World {
             dio::Output::Probe(node, _) => self.probe_kernel(leader, node),
             dio::Output::NodeRemoved => leadership.rotation.node_removed(),
             // Simulated nodes can always find the managers.
-            dio::Output::Announce(_) => {}
+            dio::Output::Announce(_)
+            | dio::Output::FetchLocalState(_)
+            | dio::Output::RetireManager(_) => {}
         }
     }
 

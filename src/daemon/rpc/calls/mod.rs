@@ -10,6 +10,7 @@ mod exec;
 mod image_uses;
 mod images;
 pub(super) mod inventory;
+mod local_state;
 mod locate;
 mod logs;
 mod relay;
@@ -45,6 +46,7 @@ pub(super) async fn serve(
         Call::Blob => Box::pin(blobs::serve(&shared, accepted, caller)).await,
         Call::Inventory if is_manager => Box::pin(inventory::serve(&shared, accepted)).await,
         Call::ImageUses => Box::pin(image_uses::serve(&shared, accepted, caller)).await,
+        Call::LocalState => Box::pin(local_state::serve(&shared, accepted)).await,
         Call::Logs if is_manager => logs::serve(shared, accepted).await,
         Call::Images if is_manager => images::serve(&shared, accepted).await,
         Call::Exec if is_manager => exec::serve(shared, accepted, tasks).await,

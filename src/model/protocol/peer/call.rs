@@ -194,6 +194,15 @@ calls! {
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
+    /// The leader of a restored cluster reads a node's tasks. Releases before 0.5.0 refuse the call.
+    LocalState {
+        number: 30,
+        access: Access::Manager,
+        requests: &[Kind::PEER_LOCAL_STATE_REQUEST],
+        responses: &[Kind::PEER_PART],
+        exchange: Exchange::Stream,
+        origin: CallOrigin::Daemon,
+    }
     /// A manager forwards an API request. The HTTP bytes travel as the data of an exec session, and
     /// `Exited` ends the stream. Releases before 0.4.0 refuse the call.
     Api {

@@ -118,6 +118,8 @@ messages! {
         Ping(u64) = PEER_PING, SMALL_BYTES_MAX;
         /// The response to a `Ping`.
         Pong(u64) = PEER_PONG, SMALL_BYTES_MAX;
+        /// The leader of a restored cluster, in this epoch, requests the node's tasks.
+        LocalStateRequest(u64) = PEER_LOCAL_STATE_REQUEST, SMALL_BYTES_MAX;
         /// A manager's request for logs.
         LogsRequest(LogsRequest) = PEER_LOGS_REQUEST, JOIN_BYTES_MAX;
         /// Log lines in time order. An empty list means that all existing lines were sent.

@@ -1,0 +1,64 @@
+//! `/skep/backup` and `/skep/restore`. Their bodies are the store's snapshot, in plaintext.
+
+use std::io::Read;
+
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::api::respond::Reply;
+use crate::daemon::backup::Backups;
+use crate::daemon::exports::hold_reason;
+use crate::daemon::handle::View;
+use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
+use crate::model::engine::restore::UNCONFIRMED_HEADER;
+
+fn backups(engine: &dyn Engine) -> Result<Backups<'_>, ApiError> {
+    engine.backups().ok_or_else(|| ApiError::unimplemented("backups"))
+}
+
+/// `GET /skep/backup`.
+pub(super) fn get(engine: &dyn Engine) -> Result<Reply, ApiError> {
+    let snapshot = backups(engine)?.snapshot()?;
+    let headers = (!snapshot.confirmed).then(|| (UNCONFIRMED_HEADER, "1".to_owned()));
+    Ok(Reply::Buffered {
+        status: 200,
+        content_type: "application/octet-stream",
+        headers: headers.into_iter().collect(),
+        body: snapshot.bytes,
+    })
+}
+
+/// `POST /skep/restore`. Responds with the id of the new manager.
+pub(super) fn restore(
+    engine: &dyn Engine,
+    request: &mut ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let mut snapshot = Vec::new();
+    let read = request.body().take(SNAPSHOT_BYTES_MAX as u64 + 1).read_to_end(&mut snapshot);
+    read.map_err(|error| ApiError::invalid(format!("reading the request's body: {error}")))?;
+    if snapshot.len() > SNAPSHOT_BYTES_MAX {
+        return Err(ApiError::new(413, "the request's body is too large"));
+    }
+    let query = &request.query;
+    let addresses = (query.text("advertise").to_owned(), query.text("listen").to_owned());
+    let node = backups(engine)?.restore(snapshot, addresses, query.flag("force"))?;
+    Ok(Reply::json(&node.to_string()))
+}
+
+/// `GET /skep/restore`.
+pub(super) fn status(engine: &dyn Engine) -> Result<Reply, ApiError> {
+    let status = backups(engine)?.status()?;
+    let never = || ApiError::not_found("this swarm was not restored from a backup");
+    Ok(Reply::json(&status.ok_or_else(never)?))
+}
+
+/// The warning in `info` about the services that are held after a restore, if there are any.
+pub(super) fn held_warning(view: &View) -> Option<String> {
+    let held = view.services.iter().filter(|service| hold_reason(service).is_some()).count();
+    (held > 0).then(|| {
+        format!(
+            "WARNING: failed tasks of {held} service(s) are not replaced since a restore: see \
+             'skep restore --status'"
+        )
+    })
+}

@@ -1,0 +1,80 @@
+//! The API's interface for backups and restores. The CLI encrypts and decrypts the file, so the
+//! daemon handles only the store's snapshot and never sees the passphrase.
+
+use super::handle::{CommandError, Handle, RequestError};
+use super::requests::{Request, RestoreRequest};
+use crate::base::error_chain;
+use crate::base::id::NodeId;
+use crate::logic::restore;
+use crate::logic::store::Store;
+use crate::model::engine::restore::RestoreStatus;
+
+/// Timeout for a restore, which first tries to reach each manager of the backup.
+const RESTORE_TIMEOUT_SECS: u64 = 120;
+
+/// Takes and restores backups of the cluster state.
+#[derive(Clone, Copy, Debug)]
+pub struct Backups<'a>(pub(crate) &'a Handle);
+
+/// The committed state of a manager.
+pub(crate) struct Snapshot {
+    /// The encoded store, with all secrets and keys in plaintext.
+    pub(crate) bytes: Vec<u8>,
+    /// A quorum confirmed that no newer change was committed before the request.
+    pub(crate) confirmed: bool,
+}
+
+impl Backups<'_> {
+    /// Encodes this manager's committed state. Without a quorum, that may lack the newest changes.
+    pub(crate) fn snapshot(self) -> Result<Snapshot, RequestError> {
+        let confirmed = match self.0.view() {
+            Ok(_) => true,
+            Err(
+                RequestError::NoQuorum(_)
+                | RequestError::Timeout
+                | RequestError::Refused(CommandError::NotLeader { .. } | CommandError::Unavailable),
+            ) => false,
+            Err(error) => return Err(error),
+        };
+        let store = self.store()?;
+        if !matches!(crate::logic::security::trust::StoredTrust::read(&store, None), Ok(Some(_))) {
+            let message = "this manager does not have the cluster state yet; use another manager";
+            return Err(RequestError::Host(message.to_owned()));
+        }
+        let bytes =
+            store.snapshot().map_err(|err| RequestError::Host(error_chain::format(&err)))?;
+        Ok(Snapshot { bytes, confirmed })
+    }
+
+    /// Makes this host the only manager of the cluster in `snapshot`. Unless `force` is set, fails
+    /// if a manager of that cluster still runs.
+    pub(crate) fn restore(
+        self,
+        snapshot: Vec<u8>,
+        (advertise, listen): (String, String),
+        force: bool,
+    ) -> Result<NodeId, RequestError> {
+        let store = Store::restore(&snapshot).map_err(|err| {
+            RequestError::Invalid(format!(
+                "cannot restore this backup; if a newer release wrote it, upgrade skep on this \
+                 host: {}",
+                error_chain::format(&err)
+            ))
+        })?;
+        drop(snapshot);
+        let request = Box::new(RestoreRequest { store, advertise, listen, force });
+        self.0.send_request_with_timeout(RESTORE_TIMEOUT_SECS, |reply_tx| Request::Restore {
+            request,
+            reply_tx,
+        })
+    }
+
+    /// What is left to do after the latest restore. `None` if the cluster was never restored.
+    pub(crate) fn status(self) -> Result<Option<RestoreStatus>, RequestError> {
+        Ok(restore::status(&self.store()?))
+    }
+
+    fn store(self) -> Result<Store, RequestError> {
+        self.0.send_request(|reply_tx| Request::Store { reply_tx })
+    }
+}

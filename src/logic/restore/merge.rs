@@ -1,0 +1,418 @@
+//! Merges what a surviving node runs into a restored store.
+//!
+//! | After the backup                  | Result                                                   |
+//! |-----------------------------------|----------------------------------------------------------|
+//! | A task ended or was replaced      | It becomes history, and its successor is stored          |
+//! | A service was updated or scaled   | Its tasks are stored, and the service is held            |
+//! | A service or network was created  | It is rebuilt from the tasks, and the service is held    |
+//! | A task with a volume was stopped  | The service is held, since the data may be newer         |
+//! | A volume moved                    | The claim follows the task that writes to it             |
+//! | A claimed volume is gone          | The service is held, so it gets no empty volume          |
+//! | A node joined                     | It is added as a worker                                  |
+//!
+//! A task that conflicts with an object of the backup is not stored, so its node stops it. The
+//! record lists it for the user.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{
+    HELD_PREFIX, LocalState, REPORTED_VERSION, ReturningNode, apply, hold_reason, is_reconstructed,
+};
+use crate::base::id::{NodeId, ResourceId, ServiceId};
+use crate::base::time::Wall;
+use crate::logic::mesh::MeshRecord;
+use crate::logic::orchestrator::{lacks_volume, satisfies_constraints, status};
+use crate::logic::store::{Lease, Store};
+use crate::logic::volumes::named_mounts;
+use crate::model::address::host_of;
+use crate::model::encoding::schema;
+use crate::model::name::Name;
+use crate::model::network::Network;
+use crate::model::node::{Node, NodeDescription, NodeSpec};
+use crate::model::object::{Meta, Object};
+use crate::model::resource::Resource;
+use crate::model::restore::RestoreRecord;
+use crate::model::security::cluster_trust::{self, ClusterTrust};
+use crate::model::service::{
+    EndpointSpec, JobStatus, Mode, Port, PublishMode, Service, ServiceSpec, UpdateState,
+    UpdateStatus,
+};
+use crate::model::task::{Address, Task, TaskState};
+use crate::model::volume::{self, VolumeRecord};
+
+/// Maximum number of stopped tasks that the record lists. Further ones are only logged.
+const STOPPED_MAX: usize = 64;
+
+/// Nodes that other nodes report are added only while fewer than this many are pending.
+const PENDING_MAX: usize = 1_024;
+
+const CHANGED: &str = "it was changed after the backup";
+const CREATED: &str = "it was created after the backup";
+const STOPPED: &str = "its task with a volume was stopped after the backup";
+
+/// Returns the objects to write, in order. The last is the record, which admits the node. Empty if
+/// the node needs no merge.
+#[must_use]
+pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) -> Vec<Object> {
+    let record = super::read(store).filter(|_| super::needs_merge(store, node.id));
+    let removed = removed_nodes(store);
+    let Some(record) = record.filter(|_| !removed.contains(&node.id)) else { return Vec::new() };
+    let mut merge = Merge { store: store.clone(), objects: Vec::new(), record, level, now };
+    let stored = merge.put_node(node);
+    if let Some(state) = &node.state {
+        merge.add_peers(state, &removed);
+        merge.update_known_tasks(node.id, &state.tasks);
+        for task in state.tasks.iter().filter(|it| it.is_active() && it.node == Some(node.id)) {
+            if merge.store.task(task.id).is_none()
+                && let Err(reason) = merge.add_task(&stored, task, state)
+            {
+                merge.record_stopped(&stored, task, &reason);
+            }
+        }
+    }
+    merge.hold_for_missing_volumes(&Node { description: node.description.clone(), ..stored });
+    merge.record.pending.remove(&node.id);
+    merge.objects.extend(super::to_object(store, &merge.record, ResourceId(node.id.0)).ok());
+    merge.objects
+}
+
+fn removed_nodes(store: &Store) -> Vec<NodeId> {
+    let trust = store.resource_named(cluster_trust::RESOURCE_KIND, cluster_trust::RESOURCE_NAME);
+    trust.and_then(|it| ClusterTrust::decode(&it.payload).ok()).map_or(Vec::new(), |it| it.removed)
+}
+
+/// A merge in progress.
+struct Merge {
+    /// The store with `objects` applied.
+    store: Store,
+    objects: Vec<Object>,
+    record: RestoreRecord,
+    /// The feature level of the log.
+    level: u32,
+    now: Wall,
+}
+
+impl Merge {
+    fn put(&mut self, object: Object) {
+        apply(&mut self.store, vec![object.clone()], self.now);
+        self.objects.push(object);
+    }
+
+    /// Stores the node's current description, whose volumes the orchestrator needs.
+    fn put_node(&mut self, node: &ReturningNode) -> Node {
+        let description = schema::downgraded(&node.description, self.level);
+        let description = description.unwrap_or_else(|| node.description.clone());
+        let mut new = worker(node.id, host_of(&node.address).to_owned(), description);
+        new.spec = self.store.node(node.id).map(|it| it.spec.clone()).unwrap_or_default();
+        self.put(Object::Node(Box::new(new.clone())));
+        new
+    }
+
+    /// Adds the nodes that joined after the backup, so that the leader contacts and awaits them.
+    fn add_peers(&mut self, state: &LocalState, removed: &[NodeId]) {
+        let managers = state.managers.iter().map(|it| (it.node, host_of(&it.address).to_owned()));
+        let peers = state.records.iter().filter_map(|record| match record {
+            MeshRecord::Node { node, address } => Some((*node, address.to_string())),
+            MeshRecord::Service { .. } | MeshRecord::Task { .. } => None,
+        });
+        for (id, address) in peers.chain(managers) {
+            let is_new = self.store.node(id).is_none() && !removed.contains(&id);
+            let is_valid = address.parse::<std::net::IpAddr>().is_ok();
+            if is_new && is_valid && self.record.pending.len() < PENDING_MAX {
+                // Without a version, the node would be removed as an abandoned join.
+                let engine_version = "unknown".to_owned();
+                let description = NodeDescription { engine_version, ..NodeDescription::default() };
+                self.put(Object::Node(Box::new(worker(id, address, description))));
+                self.record.pending.insert(id);
+            }
+        }
+        for manager in state.managers.iter().filter(|it| self.record.pending.contains(&it.node)) {
+            if manager.address.parse::<std::net::SocketAddr>().is_ok() {
+                self.record.former_managers.insert(manager.node, manager.address.clone());
+            }
+        }
+    }
+
+    /// Ends the stored tasks that the node no longer runs, so that it does not start them again.
+    fn update_known_tasks(&mut self, node: NodeId, reported: &[Task]) {
+        let stored = self.store.tasks_of_node(node).filter(|it| it.is_assigned());
+        for task in stored.cloned().collect::<Vec<_>>() {
+            let has_successor = reported
+                .iter()
+                .any(|it| it.is_active() && (it.service, it.slot) == (task.service, task.slot));
+            match reported.iter().find(|it| it.id == task.id) {
+                Some(local) if local.is_active() => {}
+                // The restart policy decides what follows, once the node has reported the status.
+                Some(local) if local.should_run() && !has_successor => {}
+                Some(_) | None => {
+                    self.end_task(&task);
+                    self.hold_if_stateful(&task);
+                }
+            }
+        }
+    }
+
+    /// Holds the service of an ended task that wrote to a volume, until a successor is found.
+    fn hold_if_stateful(&mut self, task: &Task) {
+        let Some(service) = self.store.service(task.service) else { return };
+        let (mode, is_held) = (service.spec.mode, hold_reason(service).is_some());
+        let writes = named_mounts(&task.spec).any(|it| it.is_writable() && it.pins(mode));
+        let is_replaced =
+            self.store.tasks_of_slot(task.service, task.slot).any(|it| it.is_active());
+        if task.is_active() && writes && !is_replaced && !is_held {
+            self.set_hold(task.service, Some(STOPPED));
+        }
+    }
+
+    fn end_task(&mut self, old: &Task) {
+        let mut task = old.clone();
+        task.addresses.clear();
+        // A completed job still counts towards its total.
+        if (task.desired, task.status.state) != (TaskState::Complete, TaskState::Complete) {
+            task.desired = task.desired.max(TaskState::Shutdown);
+        }
+        if !task.status.state.is_terminal() {
+            task.status = status(TaskState::Shutdown, self.now, "ended after the backup");
+        }
+        if task != *old {
+            self.put(Object::Task(Box::new(task)));
+        }
+    }
+
+    /// Stores a task that started after the backup. The error is the reason why it cannot be kept.
+    fn add_task(&mut self, node: &Node, reported: &Task, state: &LocalState) -> Result<(), String> {
+        if reported.required_level() > self.level {
+            return Err("it needs a higher feature level than the backup has".to_owned());
+        }
+        let mut task = Task { spec_version: REPORTED_VERSION, ..reported.clone() };
+        task.status = crate::logic::manager::truncate_status(task.status);
+        task.status.state = task.status.state.max(TaskState::Assigned);
+        for address in &task.addresses {
+            self.ensure_network(*address, &state.networks)?;
+            self.free_address(*address)?;
+        }
+        // A service that was removed and created again has another id.
+        let known = self.store.service(task.service);
+        let known = known.or_else(|| self.store.service_named(&task.service_name)).cloned();
+        let service = match known {
+            Some(service) => service,
+            None => Arc::new(self.reconstruct_service(&task, state)?),
+        };
+        (task.service, task.service_name) = (service.id, service.spec.name.clone());
+        self.put(Object::Task(Box::new(task.clone())));
+        let slots = self.active_slots(service.id);
+        if is_reconstructed(&service) {
+            let mut service = Service::clone(&service);
+            service.spec.mode = mode_of(&task, slots);
+            self.put(Object::Service(Box::new(service)));
+        } else if task.is_outdated(&service)
+            || matches!(service.spec.mode, Mode::Replicated { replicas } if slots > replicas)
+            || service.job.is_some_and(|job| job.iteration != task.job_iteration)
+            || !satisfies_constraints(node, &service.spec.task.placement.constraints)
+        {
+            self.set_hold(service.id, Some(CHANGED));
+        } else if hold_reason(&service) == Some(STOPPED) {
+            self.set_hold(service.id, None);
+        }
+        self.move_claims(node, &task, service.spec.mode);
+        Ok(())
+    }
+
+    fn active_slots(&self, service: ServiceId) -> u64 {
+        let active = self.store.tasks_of_service(service).filter(|it| it.is_active());
+        active.map(|it| it.slot).collect::<BTreeSet<_>>().len() as u64
+    }
+
+    /// Adds the network of an address if it was created after the backup.
+    fn ensure_network(&mut self, address: Address, reported: &[Network]) -> Result<(), String> {
+        if self.store.network(address.network).is_some() {
+            return Ok(());
+        }
+        let network = reported.iter().find(|it| it.id == address.network);
+        let network = network.ok_or("its network is unknown")?;
+        let conflicts = |it: &&Arc<Network>| {
+            it.name == network.name
+                || it.subnet.overlaps(network.subnet)
+                || (it.ingress && network.ingress)
+        };
+        if let Some(other) = self.store.networks().find(conflicts) {
+            return Err(format!("its network conflicts with network {} of the backup", other.name));
+        }
+        let network = schema::downgraded(network, self.level).unwrap_or_else(|| network.clone());
+        self.put(Object::Network(Box::new(network)));
+        Ok(())
+    }
+
+    /// Ends the task that has an address in the backup. It cannot be running if the address was
+    /// leased again.
+    fn free_address(&mut self, Address { network, address }: Address) -> Result<(), String> {
+        let holder = match self.store.lease(network, address) {
+            None => return Ok(()),
+            Some(Lease::Service(_)) => None,
+            Some(Lease::Task(id)) => self.store.task(id).cloned(),
+        };
+        let is_stale = |task: &Arc<Task>| {
+            let is_unconfirmed = task.node.is_none_or(|it| self.record.pending.contains(&it));
+            task.meta.version < self.record.index && is_unconfirmed
+        };
+        let holder = holder.filter(is_stale);
+        let holder = holder.ok_or_else(|| format!("its address {address} is in use"))?;
+        self.end_task(&holder);
+        Ok(())
+    }
+
+    /// Rebuilds a service that was created after the backup, as far as a task describes it.
+    fn reconstruct_service(&mut self, task: &Task, state: &LocalState) -> Result<Service, String> {
+        let is_ingress = |port: &&Port| port.mode == PublishMode::Ingress;
+        let used = self.store.services().flat_map(|it| &it.ports).filter(is_ingress);
+        let used: Vec<_> = used.map(|port| (port.protocol, port.published)).collect();
+        let mut ports = task.ports.iter().filter(is_ingress);
+        if let Some(port) = ports.find(|port| used.contains(&(port.protocol, port.published))) {
+            return Err(format!("a service of the backup publishes port {}", port.published));
+        }
+        let mut vips = Vec::new();
+        for record in &state.records {
+            if let MeshRecord::Service { network, service, vip: Some(address), .. } = *record
+                && service == task.service
+                && self.store.network(network).is_some()
+            {
+                self.free_address(Address { network, address })?;
+                vips.push(Address { network, address });
+            }
+        }
+        let mode = mode_of(task, 1);
+        let job = JobStatus { iteration: task.job_iteration, last_execution: self.now };
+        Ok(Service {
+            id: task.service,
+            meta: Meta::default(),
+            spec: ServiceSpec {
+                name: task.service_name.clone(),
+                labels: task.service_labels.clone(),
+                task: task.spec.clone(),
+                mode,
+                update: None,
+                rollback: None,
+                endpoint: EndpointSpec { ports: task.ports.clone(), ..EndpointSpec::default() },
+                as_written: Default::default(),
+            },
+            previous_spec: None,
+            spec_version: REPORTED_VERSION,
+            ports: task.ports.clone(),
+            update_status: Some(self.held_status(CREATED)),
+            job: mode.is_job().then_some(job),
+            vips,
+        })
+    }
+
+    fn held_status(&self, reason: &str) -> UpdateStatus {
+        let message = format!("{HELD_PREFIX}{reason}");
+        UpdateStatus {
+            state: UpdateState::Paused,
+            started: Some(self.now),
+            completed: None,
+            message,
+        }
+    }
+
+    /// Holds a service for a reason, or releases it.
+    fn set_hold(&mut self, id: ServiceId, reason: Option<&str>) {
+        let Some(old) = self.store.service(id).filter(|it| hold_reason(it) != reason) else {
+            return;
+        };
+        let update_status = reason.map(|reason| self.held_status(reason));
+        self.put(Object::Service(Box::new(Service { update_status, ..Service::clone(old) })));
+    }
+
+    /// Points the service's claims at the node on which a newer task writes to the volumes.
+    fn move_claims(&mut self, node: &Node, task: &Task, mode: Mode) {
+        for mount in named_mounts(&task.spec).filter(|it| it.is_writable() && it.pins(mode)) {
+            let name = mount.name_for(task);
+            let mut record = self.store.volume(&name);
+            let mut claims = record.claims.iter_mut();
+            let claim = claims.find(|it| it.service == task.service_name.as_str());
+            let Some(claim) = claim.filter(|it| it.node != node.id) else { continue };
+            let is_writer = |it: &Arc<Task>| it.service == task.service && it.is_active();
+            let has_writer = self.store.tasks_of_node(claim.node).any(is_writer);
+            if has_writer && !self.record.pending.contains(&claim.node) {
+                let (volume, other) = (&name, &claim.node_name);
+                let reason = format!(
+                    "volume {volume:?} is in use on both {other} and {}",
+                    node.display_name()
+                );
+                self.set_hold(task.service, Some(&reason));
+                continue;
+            }
+            let missing = missing_volume(&name, &claim.node_name);
+            (claim.node, claim.node_name, claim.provisional) = (node.id, node.display_name(), None);
+            record.released.remove(&node.id);
+            self.put_volume(&name, &record);
+            if self.store.service(task.service).and_then(|it| hold_reason(it)) == Some(&missing) {
+                self.set_hold(task.service, None);
+            }
+        }
+    }
+
+    /// Holds the services whose volume has left the node since the backup.
+    fn hold_for_missing_volumes(&mut self, node: &Node) {
+        let missing = self.store.volumes().filter(|(name, _)| lacks_volume(node, name));
+        for (name, record) in missing.collect::<Vec<_>>() {
+            let claims = record.claims.iter();
+            for claim in claims.filter(|it| it.node == node.id && it.provisional.is_none()) {
+                let service = Name::new(&claim.service).ok();
+                let service = service.and_then(|name| self.store.service_named(&name));
+                match service.map(|it| (it.id, hold_reason(it).is_some_and(|it| it != STOPPED))) {
+                    Some((_, true)) => {}
+                    Some((id, false)) => {
+                        self.set_hold(id, Some(&missing_volume(&name, &claim.node_name)));
+                    }
+                    // A new service of that name then goes to a node that has the volume.
+                    None => {
+                        let mut record = self.store.volume(&name);
+                        record.claims.retain(|it| it != claim);
+                        self.put_volume(&name, &record);
+                    }
+                }
+            }
+        }
+    }
+
+    fn put_volume(&mut self, name: &str, record: &VolumeRecord) {
+        if let Some(old) = self.store.resource_named(volume::RESOURCE_KIND, name)
+            && let Ok(payload) = record.encode()
+        {
+            self.put(Object::Resource(Box::new(Resource { payload, ..Resource::clone(old) })));
+        }
+    }
+
+    fn record_stopped(&mut self, node: &Node, task: &Task, reason: &str) {
+        let mut text = format!("{} on {}: {reason}", task.container_name(), node.display_name());
+        text.truncate(text.floor_char_boundary(512));
+        log::warn!("cannot keep task {text}");
+        if self.record.stopped.len() < STOPPED_MAX {
+            self.record.stopped.push(text);
+        }
+    }
+}
+
+fn worker(id: NodeId, address: String, description: NodeDescription) -> Node {
+    let (meta, spec) = (Meta::default(), NodeSpec::default());
+    Node { id, meta, spec, description, address, manager: None }
+}
+
+/// The mode of a service that has this task and this many slots.
+fn mode_of(task: &Task, slots: u64) -> Mode {
+    match (task.desired == TaskState::Complete, task.slot == 0) {
+        (false, false) => Mode::Replicated { replicas: slots },
+        (false, true) => Mode::Global,
+        (true, false) => Mode::ReplicatedJob { max_concurrent: slots, total: slots },
+        (true, true) => Mode::GlobalJob,
+    }
+}
+
+fn missing_volume(volume: &str, node: &str) -> String {
+    format!(
+        "volume {volume:?} is no longer on {node}, where a task would get an empty one; see 'skep \
+         help backup'"
+    )
+}

@@ -1,0 +1,146 @@
+//! Tests of the rebuilt store, and of merges in each order in which nodes can return.
+
+use super::*;
+use crate::base::id::{NetworkId, SecretId, ServiceId, TaskId};
+use crate::logic::fixture;
+use crate::model::task::{Address, TaskState};
+use crate::model::volume::{self, Claim, NodeVolume, VolumeRecord};
+
+const NOW: Wall = Wall(Span::from_secs(5_000).0);
+const WEB: ServiceId = ServiceId::new(1);
+
+fn resource(id: u128, kind: &str, name: &str, payload: Vec<u8>) -> Object {
+    let (id, meta, labels) = (ResourceId::new(id), Meta::default(), Labels::new());
+    let (kind, name) = (kind.to_owned(), name.to_owned());
+    Object::Resource(Box::new(Resource { id, meta, kind, name, labels, payload }))
+}
+
+/// A running task of `web`, which writes to the volume `data` and has the address 10.0.0.5.
+fn task(id: u128, node: u128) -> Task {
+    let mut task = fixture::task(id, 1);
+    (task.node, task.spec_version) = (Some(NodeId::new(node)), 7);
+    task.status.state = TaskState::Running;
+    task.spec.container.mounts.push(fixture::volume("data", &[]));
+    task.addresses.push(Address { network: NetworkId::new(1), address: [10, 0, 0, 5].into() });
+    task
+}
+
+/// Restores, on node 9, a backup in which node 1 is the manager and node 2 runs task 10.
+fn restored(extra: Vec<Object>) -> Store {
+    let mut service = Service { spec_version: 7, ..fixture::service(1, "web") };
+    service.spec.task = task(10, 2).spec;
+    let mut manager = fixture::node(1);
+    (manager.spec.role, manager.manager) = (Role::Manager, Some("10.1.0.1:2377".to_owned()));
+    let (service_name, node_name) = ("web".to_owned(), "two".to_owned());
+    let claim = Claim { service: service_name, node: NodeId::new(2), node_name, provisional: None };
+    let claims = VolumeRecord { claims: vec![claim], ..VolumeRecord::default() };
+    let mut objects = vec![
+        Object::Cluster(Box::new(fixture::cluster(5))),
+        Object::Network(Box::new(fixture::network(1, "back", 24))),
+        Object::Service(Box::new(service)),
+        Object::Task(Box::new(task(10, 2))),
+        resource(1, volume::RESOURCE_KIND, "data", claims.encode().unwrap()),
+    ];
+    let nodes = [manager, fixture::node(2), fixture::node(3)];
+    objects.extend(nodes.map(|it| Object::Node(Box::new(it))).into_iter().chain(extra));
+    let mut store = fixture::store(objects);
+    rebuild(&mut store, &fixture::cluster(5), fixture::node(9), NOW).unwrap();
+    store
+}
+
+/// Merges a node that runs `tasks`, and has the volume if it runs any.
+fn reconnect(store: &mut Store, id: u128, tasks: Vec<Task>) {
+    let volumes = tasks.first().map(|_| NodeVolume { name: "data".to_owned(), local: true });
+    let volumes = Some(volumes.into_iter().collect());
+    let node = ReturningNode {
+        id: NodeId::new(id),
+        address: format!("10.1.0.{id}:2377"),
+        description: NodeDescription { volumes, ..NodeDescription::default() },
+        state: Some(LocalState { tasks, ..LocalState::default() }),
+    };
+    let objects = merge(store, &node, FEATURE_LEVEL, NOW);
+    apply(store, objects, NOW);
+}
+
+fn active(store: &Store) -> Vec<TaskId> {
+    store.tasks().filter(|it| it.is_active()).map(|it| it.id).collect()
+}
+
+fn hold(store: &Store) -> Option<&str> {
+    hold_reason(store.service(WEB).unwrap())
+}
+
+#[test]
+fn a_restore_demotes_the_managers() {
+    let store = restored(Vec::new());
+    assert_eq!(store.cluster().unwrap().epoch, 5_001);
+    assert_eq!(store.node(NodeId::new(1)).unwrap().spec.role, Role::Worker);
+    assert_eq!(missing_managers(&store)[0].address, "10.1.0.1:2377");
+    let needs = [1, 2, 8, 9].map(|id| needs_merge(&store, NodeId::new(id)));
+    assert_eq!(needs, [true, true, true, false]);
+}
+
+#[test]
+fn the_claim_follows_a_moved_volume_whichever_node_returns_first() {
+    for order in [[2, 3], [3, 2]] {
+        let mut store = restored(Vec::new());
+        for node in order {
+            reconnect(&mut store, node, if node == 3 { vec![task(11, 3)] } else { Vec::new() });
+        }
+        assert_eq!(active(&store), [TaskId::new(11)], "{order:?}");
+        assert_eq!(store.volume("data").claims[0].node, NodeId::new(3), "{order:?}");
+        assert_eq!(hold(&store), None, "{order:?}");
+    }
+}
+
+#[test]
+fn a_service_whose_volume_is_gone_is_held() {
+    let mut store = restored(Vec::new());
+    reconnect(&mut store, 2, Vec::new());
+    assert_eq!(active(&store), []);
+    assert!(hold(&store).unwrap().starts_with("volume \"data\" is no longer on two"));
+}
+
+#[test]
+fn a_stateful_service_is_held_if_its_task_was_stopped_but_not_if_it_was_replaced() {
+    let stopped = Task { desired: TaskState::Shutdown, ..task(10, 2) };
+    for (successor, is_held) in [(None, true), (Some(task(11, 2)), false)] {
+        let mut store = restored(Vec::new());
+        reconnect(&mut store, 2, [stopped.clone()].into_iter().chain(successor).collect());
+        assert_eq!((hold(&store).is_some(), active(&store).is_empty()), (is_held, is_held));
+    }
+}
+
+#[test]
+fn a_task_with_the_address_of_a_confirmed_task_is_not_kept() {
+    let mut store = restored(Vec::new());
+    reconnect(&mut store, 2, vec![task(10, 2)]);
+    reconnect(&mut store, 3, vec![task(11, 3)]);
+    assert_eq!(active(&store), [TaskId::new(10)]);
+    assert!(status(&store).unwrap().stopped[0].ends_with("its address 10.0.0.5 is in use"));
+    // A node reports its tasks only once.
+    reconnect(&mut store, 3, vec![Task { addresses: Vec::new(), ..task(12, 3) }]);
+    assert_eq!(active(&store), [TaskId::new(10)]);
+}
+
+#[test]
+fn a_reported_spec_gives_access_to_no_secret() {
+    let mut store = restored(Vec::new());
+    let mut updated = task(11, 2);
+    updated.spec.container.secrets.push(fixture::secret_ref(1));
+    let created = Task {
+        id: TaskId::new(12),
+        service: ServiceId::new(2),
+        service_name: crate::model::name::Name::new("other").unwrap(),
+        addresses: Vec::new(),
+        ..updated.clone()
+    };
+    reconnect(&mut store, 2, vec![updated, created]);
+    assert_eq!(active(&store), [11, 12].map(TaskId::new));
+    assert_eq!(hold(&store), Some("it was changed after the backup"));
+    assert!(store.service(WEB).unwrap().spec.task.container.secrets.is_empty());
+    for task in store.tasks().filter(|it| it.is_active()) {
+        assert_eq!(task.spec.container.secrets[0].id, SecretId::new(1));
+        assert!(authorized_spec(&store, task).is_none_or(|spec| spec.secrets.is_empty()));
+    }
+}

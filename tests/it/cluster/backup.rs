@@ -1,0 +1,133 @@
+//! Restores a cluster on another machine, from a backup that is older than its workers' state.
+
+use std::collections::BTreeMap;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::{Cluster, address};
+use crate::backup::{path_in, with_passphrase};
+use crate::node::Node;
+
+/// The process ids of the tasks that a node runs, by task id. Asks the node itself.
+fn local_pids(node: &Node) -> BTreeMap<String, i64> {
+    let tasks = node.api("/skep/tasks")["Tasks"].as_array().cloned().expect("tasks");
+    let running = tasks.iter().filter(|it| it["Status"]["State"] == "running");
+    let pid = |task: &serde_json::Value| task["Status"]["ContainerStatus"]["PID"].as_i64().unwrap();
+    running.map(|task| (task["ID"].to_string(), pid(task))).collect()
+}
+
+fn create(manager: &Node, name: &str, node: &str, options: &[&str]) {
+    let constraint = format!("node.id=={node}");
+    let command = ["service", "create", "-d", "--name", name, "--constraint", &constraint];
+    manager.ok(&[&command[..], &["--restart-delay", "0s"], options, &["skep/hello"]].concat());
+}
+
+fn running_id(manager: &Node, service: &str) -> String {
+    manager.wait_running(service, 1)[0]["ID"].to_string()
+}
+
+fn wait_for_successor(manager: &Node, service: &str, old: &str) {
+    manager.wait("a successor runs", || (running_id(manager, service) != old).then_some(()));
+}
+
+/// Changes the services on `worker`, and joins `late`, after the backup.
+fn change_cluster(cluster: &Cluster, token: &str) {
+    let [old, worker, late, _new] = &cluster.nodes[..] else { panic!("four nodes") };
+    let (crashed, updated) = (running_id(old, "crashed"), running_id(old, "updated"));
+    let pid = i32::try_from(local_pids(worker)[&crashed]).unwrap();
+    kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+    old.ok(&["service", "update", "-d", "--env-add", "VERSION=2", "updated"]);
+    late.ok(&["join", "--token", token, &address(0)]);
+    old.ok(&["network", "create", "--driver", "overlay", "newnet"]);
+    create(old, "created", &cluster.id(2), &["--network", "newnet", "--publish", "8080:80"]);
+    old.wait_running("created", 1);
+    wait_for_successor(old, "crashed", &crashed);
+    wait_for_successor(old, "updated", &updated);
+    // The workers' epoch is now higher than any that follows from the backup's.
+    for _ in 0..2 {
+        old.ok(&["init", "--force-new-cluster"]);
+    }
+}
+
+#[test]
+fn workers_keep_their_containers_when_an_older_backup_is_restored_elsewhere() {
+    let mut cluster = Cluster::new(4);
+    let [old, worker, late, new] = &cluster.nodes[..] else { panic!("four nodes") };
+    old.ok(&["init", "--advertise-addr", &address(0)]);
+    let token = old.ok(&["join-token", "-q", "worker"]);
+    worker.ok(&["join", "--token", &token, &address(0)]);
+    let (old_id, worker_id) = (cluster.id(0), cluster.id(1));
+    old.ok(&[
+        "service",
+        "create",
+        "-d",
+        "--name",
+        "db",
+        "--constraint",
+        "node.role==manager",
+        "--mount",
+        "src=data,dst=/data",
+        "skep/hello",
+    ]);
+    for name in ["same", "crashed", "updated"] {
+        create(old, name, &worker_id, &[]);
+    }
+    for name in ["db", "same", "crashed", "updated"] {
+        old.wait_running(name, 1);
+    }
+    let file = path_in(old, "backup");
+    old.ok(&with_passphrase(old, &["backup", &file]).each_ref().map(String::as_str));
+    let refused = worker.fails(&["backup", &path_in(worker, "backup")]);
+    assert!(refused.err.contains("not a swarm manager"), "{refused:?}");
+    change_cluster(&cluster, &token);
+    let before = [local_pids(worker), local_pids(late)];
+    assert_eq!(before.each_ref().map(BTreeMap::len), [3, 1]);
+
+    let restore = with_passphrase(new, &["restore", &file]);
+    let restore = restore.each_ref().map(String::as_str);
+    let refused = new.fails(&restore);
+    assert!(refused.err.contains("still runs at 10.9.0.1:2377"), "{refused:?}");
+    cluster.nodes[0].kill_daemon();
+
+    // The second round restores the same backup again, after the workers have followed the first.
+    let [_old, worker, late, new] = &cluster.nodes[..] else { panic!("four nodes") };
+    for round in 0..2 {
+        if round > 0 {
+            new.ok(&["leave", "--force"]);
+        }
+        new.ok(&[&restore[..], &["--detach"]].concat());
+        new.wait("the workers are back", || {
+            (new.api("/skep/restore")["Settled"] == true).then_some(())
+        });
+        let status = new.ok(&["restore", "--status"]);
+        for text in [
+            format!("{old_id} ("),
+            "with the volumes: data".to_owned(),
+            "updated: it was changed after the backup".to_owned(),
+            "created: it was created after the backup".to_owned(),
+        ] {
+            assert!(status.contains(&text), "{status}");
+        }
+        assert_eq!(new.api("/skep/restore")["Held"].as_array().unwrap().len(), 2, "{status}");
+        new.wait("the published port works on the new node", || new.get("127.0.0.1:8080"));
+        assert_eq!([local_pids(worker), local_pids(late)], before, "round {round}");
+    }
+    assert!(new.skep(&["info"]).err.contains("2 service(s)"));
+
+    // Repeating the lost update restarts nothing. Going back to the backup's definition does.
+    let updated = running_id(new, "updated");
+    new.ok(&["service", "update", "--env-add", "VERSION=2", "updated"]);
+    assert_eq!([local_pids(worker), local_pids(late)], before);
+    new.ok(&["service", "update", "-d", "--env-rm", "VERSION", "updated"]);
+    wait_for_successor(new, "updated", &updated);
+    assert!(local_pids(new).is_empty(), "db must not start on an empty volume");
+
+    // The old manager returns, and gives up its own cluster.
+    cluster.nodes[0].start_daemon();
+    let old = &cluster.nodes[0];
+    old.wait("the old manager is a worker", || {
+        (old.api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
+    });
+    cluster.wait_state(3, 0, "ready");
+}
