@@ -52,6 +52,7 @@ const DAEMON_LAYERS: &[&str] = &[
     "storage",
     "images",
     "event_log",
+    "move_signal",
     "requests",
     "status",
     "node_info",

@@ -72,6 +72,7 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::Volumes
         | Route::Volume(_)
         | Route::ClusterVolumes
+        | Route::VolumeMoves
         | Route::NotFound => Access::ReadOnly,
 
         Route::ArchiveGet(_)
@@ -129,6 +130,8 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::VolumesPrune
         | Route::VolumeRemove(_)
         | Route::VolumeRelease(_)
+        | Route::VolumeMoveStart
+        | Route::VolumeMoveCancel(_)
         | Route::Unimplemented => Access::Full,
     }
 }

@@ -18,7 +18,7 @@ use crate::daemon::handle::{
     Command, Handle, HostInfo, InitRequest, JoinRequest, LockChange, LogStream, Reply,
     RequestError, SwarmState, Tokens, TrustChange, View,
 };
-use crate::daemon::handle::{NodeAddresses, NodeStatus, PendingConnection};
+use crate::daemon::handle::{MoveSignal, NodeAddresses, NodeStatus, PendingConnection};
 use crate::model::engine::Labels;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest};
@@ -155,6 +155,11 @@ pub trait Engine: Send + Sync {
 
     /// The volumes of this node.
     fn volumes(&self) -> Result<Vec<Volume>, ApiError>;
+
+    /// Signals that this node has volume moves to coordinate. An engine without nodes has none.
+    fn move_signal(&self) -> Option<&MoveSignal> {
+        None
+    }
 
     /// Names of the volumes that no task on this node uses.
     fn unused_volumes(&self) -> Result<BTreeSet<String>, ApiError>;
@@ -317,6 +322,10 @@ impl Engine for Handle {
 
     fn volumes(&self) -> Result<Vec<Volume>, ApiError> {
         Ok(self.runtime().volumes().list()?)
+    }
+
+    fn move_signal(&self) -> Option<&MoveSignal> {
+        Some(Self::move_signal(self))
     }
 
     fn unused_volumes(&self) -> Result<BTreeSet<String>, ApiError> {

@@ -6,7 +6,7 @@
 //! `server` depends on tiny_http, so it can be replaced in one file.
 //!
 //! **Threads.** One for the front end, tiny_http's own, and at most [`server::WORKERS_MAX`] handler
-//! threads.
+//! threads. The leader has further ones while volumes move.
 
 mod access;
 pub mod convert;
@@ -19,6 +19,7 @@ pub mod front;
 mod handlers;
 pub mod lookup;
 pub mod metrics;
+mod move_coordinator;
 mod pull_progress;
 pub mod query;
 mod random_name;
@@ -44,6 +45,7 @@ use engine::Engine;
 use execs::ExecRegistry;
 use failed_lookups::FailedLookups;
 use front::{Clients, Limits};
+use move_coordinator::Coordinator;
 use pull_progress::PullProgress;
 
 /// The group whose members may use the public socket, where it exists.
@@ -67,6 +69,7 @@ pub(crate) struct Api {
     pub(crate) execs: ExecRegistry,
     pub(crate) failed_lookups: FailedLookups,
     pub(crate) pull_progress: PullProgress,
+    pub(crate) moves: Coordinator,
     pub(crate) stopping: AtomicBool,
     server: Mutex<Weak<server::Server>>,
 }
@@ -105,6 +108,7 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
         clients: Clients::default(),
         failed_lookups: FailedLookups::default(),
         pull_progress: PullProgress::default(),
+        moves: Coordinator::default(),
         stopping: AtomicBool::new(false),
         server: Mutex::default(),
     });
@@ -133,6 +137,7 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
             log::error!("the API listener exited: {error}");
         }
     })?;
+    move_coordinator::install(&api);
     Ok(ApiHandle { stop, api, front, socket: config.socket })
 }
 

@@ -175,6 +175,12 @@ pub(crate) enum Route<'a> {
     VolumeRelease(&'a str),
     /// `POST /skep/volume-transfer`, which managers use to move a volume
     VolumeTransfer,
+    /// `GET /skep/volume-moves`, which Docker does not have
+    VolumeMoves,
+    /// `POST /skep/volume-moves`
+    VolumeMoveStart,
+    /// `DELETE /skep/volume-moves/{volume}`
+    VolumeMoveCancel(&'a str),
     /// A Docker endpoint that skep does not implement.
     Unimplemented,
     /// An unknown path.
@@ -252,6 +258,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("networks", "") => Route::Networks,
         ("volumes", "") => Route::Volumes,
         ("skep", "volumes") => Route::ClusterVolumes,
+        ("skep", "volume-moves") => Route::VolumeMoves,
         ("images", "json") => Route::Images,
         ("secrets", "") => Route::Payloads(Secret),
         ("configs", "") => Route::Payloads(Config),
@@ -302,6 +309,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("secrets", rest) => Route::PayloadUpdate(Secret, name_before(rest, "update")?),
         ("configs", rest) => Route::PayloadUpdate(Config, name_before(rest, "update")?),
         ("skep", "registry-auth") => Route::RegistryAuthUpdate,
+        ("skep", "volume-moves") => Route::VolumeMoveStart,
         ("skep", rest) if rest.starts_with("secrets/") => {
             Route::SecretCompare(name_before(rest.strip_prefix("secrets/")?, "compare")?)
         }
@@ -345,6 +353,9 @@ fn delete<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("secrets", id) => Route::PayloadRemove(Secret, id),
         ("configs", id) => Route::PayloadRemove(Config, id),
         ("skep", "registry-auth") => Route::RegistryAuthRemove,
+        ("skep", rest) if rest.starts_with("volume-moves/") => {
+            Route::VolumeMoveCancel(rest.strip_prefix("volume-moves/")?)
+        }
         ("volumes", name) => Route::VolumeRemove(name),
         ("images", name) => Route::ImageRemove(name),
         _ => return None,

@@ -22,6 +22,7 @@ use super::executor::execs::{self, ExecClient};
 use super::executor::inspect::ContainerDetails;
 use super::executor::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLogs};
 use super::host::Host;
+pub use super::move_signal::MoveSignal;
 pub use super::node_info::HostInfo;
 use super::requests::{COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT, Request};
 pub use super::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
@@ -75,6 +76,7 @@ pub(crate) struct Shared {
     session_rejection: RwLock<Option<String>>,
     /// Since when this node's manager has known no leader.
     leaderless_since: RwLock<Option<Instant>>,
+    pub(crate) move_signal: MoveSignal,
 }
 
 /// How long a service update waits for nodes to check their images.
@@ -89,6 +91,7 @@ impl Shared {
             refused_ports: RwLock::default(),
             session_rejection: RwLock::default(),
             leaderless_since: RwLock::default(),
+            move_signal: MoveSignal::default(),
         }
     }
 
@@ -424,6 +427,11 @@ impl Handle {
     #[must_use]
     pub(crate) fn images(&self) -> &ImageStore {
         &self.shared.host.images
+    }
+
+    #[must_use]
+    pub(crate) fn move_signal(&self) -> &MoveSignal {
+        &self.shared.move_signal
     }
 
     #[must_use]

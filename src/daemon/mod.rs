@@ -18,7 +18,7 @@
 //! executor                   the worker: containers, health checks, the proxy
 //! host, storage              this host's components, and its state files
 //! images                     fetches the images of tasks
-//! event_log                  the recent events that API clients subscribe to
+//! event_log, move_signal     what the API subscribes to: recent events, and volume moves
 //! requests, status, node_info, options, error, sink
 //! ```
 
@@ -36,6 +36,7 @@ mod image_gc;
 mod images;
 mod lifecycle;
 mod manager;
+mod move_signal;
 pub mod node_info;
 pub mod options;
 mod requests;

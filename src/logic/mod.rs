@@ -29,6 +29,7 @@ pub mod scheduler;
 pub mod security;
 pub mod store;
 pub mod template;
+pub mod volume_moves;
 pub mod volume_usage;
 pub mod volumes;
 pub mod worker;

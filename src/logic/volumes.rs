@@ -78,6 +78,12 @@ impl NamedMount<'_> {
         volume::is_node_local(&self.mount.driver_options)
     }
 
+    /// Whether the mount defines the volume with driver options.
+    #[must_use]
+    pub(crate) fn has_driver_options(&self) -> bool {
+        !self.mount.driver_options.is_empty()
+    }
+
     /// Whether each slot has a volume of its own.
     #[must_use]
     pub(crate) fn is_per_slot(&self) -> bool {

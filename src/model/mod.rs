@@ -27,4 +27,5 @@ pub mod service;
 pub mod spec_check;
 pub mod task;
 pub mod volume;
+pub mod volume_move;
 pub mod volume_options;

@@ -217,7 +217,12 @@ enable_new_features() {
   assert_refused "run 'skep upgrade --finalize'" create "$last" "${service[@]}"
   prints "not stored below feature level" create "$last" --name early --replicas 0 --log-driver journald nginx:local ||
     die "no warning about a setting that is not stored"
+  on 1 volume create movable >/dev/null
+  assert_refused "run 'skep upgrade --finalize'" on 1 volume move movable "pi$last"
   on "$last" upgrade --finalize
+  assert_refused "pi$worker runs an older release" on 1 volume move movable "pi$worker"
+  on 1 volume move movable "pi$last" >/dev/null
+  prints movable on "$last" volume ls || die "the volume did not move"
   # A setting without effect does not keep tasks away from the old worker.
   create "$last" --name journal --mode global --log-driver journald nginx:local >/dev/null
   wait_for "a stored log driver on all nodes" is_running journal ${#nodes[@]}

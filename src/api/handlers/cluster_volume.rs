@@ -8,6 +8,7 @@ use crate::daemon::exports::volume_usage::{self, VolumeCopy};
 use crate::daemon::handle::{Command, CommandError, RequestError, View};
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::node::{Availability, NodeState};
+use crate::model::volume_move::VolumeMove;
 
 const FILTERS: [&str; 4] = ["claimed", "name", "node", "service"];
 
@@ -59,7 +60,12 @@ fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
         Some((NodeState::Ready, Availability::Pause)) => "paused",
         Some((NodeState::Ready, Availability::Active)) => "ready",
     };
+    let mut reported = node.iter().flat_map(|(node, _)| node.description.volumes.iter().flatten());
+    let is_moving = |it: &&VolumeMove| it.from == copy.node && it.locks(&copy.name);
+    let moving_to = view.volume_moves.iter().find(is_moving).map(|it| it.to_name.clone());
     ClusterVolume {
+        remote: reported.any(|it| it.name == copy.name && !it.local),
+        moving_to: moving_to.unwrap_or_default(),
         name: copy.name,
         node_id: copy.node.to_string(),
         node_name: copy.node_name,

@@ -27,6 +27,7 @@ mod top;
 pub(super) mod usage;
 mod volume;
 mod volume_archive;
+mod volume_move;
 
 use std::sync::Arc;
 
@@ -127,6 +128,9 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ClusterVolumes => cluster_volume::list(engine, request),
         Route::VolumeRelease(name) => cluster_volume::release(engine, name),
         Route::VolumeTransfer => Err(ApiError::invalid("this route needs a connection upgrade")),
+        Route::VolumeMoves => volume_move::list(api),
+        Route::VolumeMoveStart => volume_move::start(api, request),
+        Route::VolumeMoveCancel(name) => volume_move::cancel(engine, name),
         Route::NotFound => Err(ApiError::page_not_found()),
         _ => Err(unimplemented(&request.method, &path)),
     }

@@ -80,7 +80,10 @@ pub(super) fn update(
     engine.command(Command::UpdateNode { id: node.id, version, spec })?;
     if starts_drain {
         let host = &node.description.hostname;
-        let remedy = format!("It resumes after 'skep node update --availability active {host}'");
+        let remedy = format!(
+            "It resumes after 'skep node update --availability active {host}', or after 'skep \
+             node update --availability drain --move-volumes {host}'"
+        );
         warnings.extend(volume_warnings(&view, node, &remedy));
     }
     Ok(Reply::warnings(warnings))
@@ -95,7 +98,7 @@ pub(super) fn remove(
     let view = engine.view()?;
     let node = lookup_among_all(&view, name_or_id)?;
     engine.command(Command::RemoveNode { id: node.id, force: request.query.flag("force") })?;
-    let remedy = "To keep the data, first copy it to another node (see 'skep help storage')";
+    let remedy = "To keep the data, export it on that node (see 'skep help storage')";
     Ok(Reply::warnings(volume_warnings(&view, node, remedy)))
 }
 

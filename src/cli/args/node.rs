@@ -70,6 +70,12 @@ pub struct Update {
     /// remove a node label if exists
     #[argh(option, arg_name = "list")]
     pub label_rm: Vec<String>,
+    /// with --availability drain: move the node's volumes to other nodes
+    #[argh(switch)]
+    pub move_volumes: bool,
+    /// the target node for --move-volumes (default: any eligible nodes)
+    #[argh(option, arg_name = "node")]
+    pub move_to: Option<String>,
     /// role of the node ("worker", "manager")
     #[argh(option, arg_name = "string")]
     pub role: Option<String>,

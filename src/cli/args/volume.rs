@@ -23,6 +23,7 @@ pub enum VolumeCommand {
     Import(Import),
     Inspect(Inspect),
     Ls(Ls),
+    Move(Move),
     Prune(Prune),
     Release(Release),
     Rm(Rm),
@@ -116,6 +117,27 @@ pub struct Ls {
     /// only display volume names
     #[argh(switch, short = 'q')]
     pub quiet: bool,
+}
+
+/// Move VOLUME and its services to NODE
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "move", note = "[VOLUME] [NODE]")]
+pub struct Move {
+    /// cancel the move of VOLUME
+    #[argh(switch)]
+    pub cancel: bool,
+    /// exit immediately instead of waiting for the move to complete
+    #[argh(switch, short = 'd')]
+    pub detach: bool,
+    /// the source node, if several nodes have the volume
+    #[argh(option, arg_name = "node")]
+    pub from: Option<String>,
+    /// list current and recent moves
+    #[argh(switch)]
+    pub list: bool,
+    /// the volume and the target node
+    #[argh(positional)]
+    pub arguments: Vec<String>,
 }
 
 /// Remove unused local volumes

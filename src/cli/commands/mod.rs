@@ -20,3 +20,4 @@ pub mod tasks;
 pub mod unlock;
 pub mod volume;
 mod volume_archive;
+mod volume_move;

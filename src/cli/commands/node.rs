@@ -4,6 +4,7 @@ use std::fmt::{self, Write};
 
 use super::managers::RoleChange;
 use super::tasks::{self, NameResolver};
+use super::volume_move::Evacuation;
 use crate::base::units::{bytes_size, format_cpus};
 use crate::cli::args::node::{Inspect, Ls, NodeCommand, Ps, Rm, Update};
 use crate::cli::client::query::{Filters, capitalize, resolve_node};
@@ -112,6 +113,22 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
+    if args.move_to.is_some() && !args.move_volumes {
+        return Err(plain("--move-to needs --move-volumes"));
+    }
+    if !args.move_volumes {
+        return apply_update(args, ctx);
+    }
+    if args.availability.as_deref() != Some("drain") {
+        return Err(plain("--move-volumes needs --availability drain"));
+    }
+    // The moves start first, so that the drain leaves their tasks running during the first copy.
+    let evacuation = Evacuation::start(&args.node, args.move_to.as_deref(), ctx)?;
+    apply_update(args, ctx)?;
+    evacuation.finish(ctx)
+}
+
+fn apply_update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     let role_change = args.role.as_ref().map(|role| RoleChange::start(&ctx.client, role));
     let (id, changed) = update_spec(&args.node, ctx, |spec| {
         if let Some(role) = &args.role {

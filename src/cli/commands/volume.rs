@@ -39,6 +39,7 @@ const CLUSTER_LISTING: Listing<'_> = Listing {
         ("NodeState", "NODE STATE"),
         ("Claimed", "CLAIMED"),
         ("Services", "SERVICES"),
+        ("MovingTo", "MOVING TO"),
     ],
 };
 
@@ -50,6 +51,7 @@ pub(crate) fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliEr
         VolumeCommand::Inspect(args) => inspect(&args, ctx),
         VolumeCommand::Ls(args) if args.cluster => list_cluster(&args, ctx),
         VolumeCommand::Ls(args) => list(&args, ctx),
+        VolumeCommand::Move(args) => super::volume_move::run(&args, ctx),
         VolumeCommand::Prune(args) => prune(&args, ctx),
         VolumeCommand::Release(args) => release(&args, ctx),
         VolumeCommand::Rm(args) => remove(&args, ctx),
@@ -106,7 +108,14 @@ fn list_cluster(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
         volumes.dedup_by(|a, b| a.name == b.name);
     }
     let rows: Vec<Row> = volumes.iter().map(cluster_volume_row).collect();
-    ctx.print(&CLUSTER_LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
+    let with_moves = format!("{}\t{{{{.MovingTo}}}}", CLUSTER_LISTING.table);
+    let has_moves = volumes.iter().any(|volume| !volume.moving_to.is_empty());
+    let table = if has_moves { &with_moves } else { CLUSTER_LISTING.table };
+    ctx.print(&Listing { table, ..CLUSTER_LISTING }.text(
+        &rows,
+        args.format.as_deref(),
+        args.quiet,
+    )?)
 }
 
 fn cluster_volume_row(volume: &ClusterVolume) -> Row {
@@ -117,6 +126,7 @@ fn cluster_volume_row(volume: &ClusterVolume) -> Row {
         ("NodeState", capitalize(&volume.node_state)),
         ("Claimed", if volume.claimed { "yes" } else { "no" }.to_owned()),
         ("Services", volume.services.join(",")),
+        ("MovingTo", volume.moving_to.clone()),
     ])
 }
 

@@ -477,6 +477,10 @@ impl EventLoop {
         self.rpc.set_nodes(self.manager());
         self.rpc.check_standby_images(self.manager());
         self.store_local_address();
+        let moves = self.manager().filter(|it| it.is_leader()).map(|it| it.store().volume_moves());
+        if moves.iter().flatten().any(|it| !it.phase.is_finished()) {
+            self.shared.move_signal.raise();
+        }
     }
 
     fn reconcile_security(&mut self, now: Now) -> Result<(), String> {

@@ -7,8 +7,10 @@ use log::Level;
 use crate::base::id::{NodeId, ServiceId};
 use crate::base::time::{Span, Time};
 use crate::logic::store::{Feed, Store, Stored};
+use crate::logic::volume_moves::mounted_volume;
 use crate::model::node::{Availability, Node};
 use crate::model::task::{Task, TaskState};
+use crate::model::volume_move::VolumeMove;
 
 /// Within one window, a slot gets one failure line and one move line per node.
 const WINDOW: Span = Span::from_secs(60);
@@ -151,10 +153,15 @@ fn failure(store: &Store, task: &Task) -> String {
 fn movement(store: &Store, old: &Task, new: &Task, is_down: impl Fn(NodeId) -> bool) -> String {
     let (from, to) = (node_name(store, old.node), node_name(store, new.node));
     let is_drained = |node: &Node| node.spec.availability == Availability::Drain;
+    let took_volume = |it: &VolumeMove| {
+        let has_same_nodes = (old.node, new.node) == (Some(it.from), Some(it.to));
+        has_same_nodes && mounted_volume(it, new).is_some()
+    };
     let cause = match old.node.and_then(|id| store.node(id)) {
         None => format!("{from} was removed"),
         Some(node) if is_down(node.id) => format!("{from} is down"),
         Some(node) if is_drained(node) => format!("{from} is drained"),
+        Some(_) if store.volume_moves().iter().any(took_volume) => "its volume moved".to_owned(),
         Some(_) if !old.status.err.is_empty() => old.status.err.clone(),
         Some(_) if old.spec_version != new.spec_version => "the service was updated".to_owned(),
         Some(_) if old.is_active() => "rebalancing".to_owned(),

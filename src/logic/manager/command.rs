@@ -110,6 +110,7 @@ impl Manager {
             Command::Transfer { to } => self.transfer_leadership(now, to, out),
             Command::FinalizeUpgrade(level) => self.finalize_upgrade(now, request, level),
             Command::ReleaseVolume(name) => self.release_volume(now, request, &name),
+            Command::MoveVolume(command) => self.move_volume(now, request, command),
             Command::Read => Ok(None),
         }
     }
@@ -372,6 +373,7 @@ impl Manager {
                 .cloned(),
             tasks: store.tasks().map(|task| self.leader.reports.newest(task)).collect(),
             volumes: store.volumes().collect(),
+            volume_moves: store.volume_moves(),
         }
     }
 }

@@ -29,6 +29,7 @@ use crate::model::service::{Labels, Service};
 use crate::model::spec_check::ValidSpec;
 use crate::model::task::{Task, TaskStatus};
 use crate::model::volume::VolumeRecord;
+use crate::model::volume_move::{MoveCommand, VolumeMove};
 
 /// An event for the manager.
 #[derive(Clone, Debug)]
@@ -300,6 +301,8 @@ pub enum Command {
     FinalizeUpgrade(#[serde(serialize_with = "Since::<2>::variant")] u32),
     /// Forgets where the data of the named volume is, so that its tasks may start elsewhere.
     ReleaseVolume(#[serde(serialize_with = "Since::<2>::variant")] String),
+    /// Starts a volume move, or changes its phase.
+    MoveVolume(#[serde(serialize_with = "Since::<5>::variant")] MoveCommand),
 }
 
 /// A secret or config to create.
@@ -363,6 +366,8 @@ pub struct View {
     pub tasks: Vec<Arc<Task>>,
     /// Where the data of each claimed volume is, by the volume's name.
     pub volumes: BTreeMap<String, VolumeRecord>,
+    /// Unfinished and recent volume moves, oldest first.
+    pub volume_moves: Vec<VolumeMove>,
 }
 
 impl View {

@@ -1,4 +1,4 @@
-//! Drops volume claims: at the user's request, and when a node has deleted the volume.
+//! Changes volume claims: releases and moves volumes, and drops the claims on deleted ones.
 
 use super::Manager;
 use super::command::CommandOutcome;
@@ -8,6 +8,7 @@ use crate::base::time::Now;
 use crate::logic::orchestrator::{self, Transaction};
 use crate::model::entry::Change;
 use crate::model::object::Object;
+use crate::model::volume_move::{LEVEL, MoveCommand};
 
 impl Manager {
     pub(super) fn release_volume(
@@ -21,6 +22,24 @@ impl Manager {
             .with_deferred(&leader.deferred_descriptions);
         orchestrator::release_volume(&mut tx, name, |node| leader.failover.is_down(node))
             .map_err(CommandError::Conflict)?;
+        let changes = tx.into_changes();
+        self.write_request(now, request, Vec::new(), changes)?;
+        Ok(None)
+    }
+
+    pub(super) fn move_volume(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        command: MoveCommand,
+    ) -> CommandOutcome {
+        // An older leader would ignore the record, and restart tasks during the final copy.
+        if self.log_level() < LEVEL {
+            return Err(self.level_too_low(LEVEL));
+        }
+        let leader = &self.leader;
+        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now);
+        orchestrator::execute_move_command(&mut tx, command)?;
         let changes = tx.into_changes();
         self.write_request(now, request, Vec::new(), changes)?;
         Ok(None)

@@ -19,6 +19,7 @@ use crate::model::encoding::wire::{SNAPSHOT_BYTES_MAX, WireError};
 use crate::model::entry::{Change, ENTRY_CHANGES_MAX, Entry, Precondition};
 use crate::model::object::ObjectId;
 use crate::model::service::ServiceSpec;
+use crate::model::volume_move;
 
 /// Size limit of an entry of the manager's own changes. A single change may exceed it.
 pub(super) const ENTRY_BYTES_MAX: usize = 512 << 10;
@@ -172,6 +173,9 @@ impl Manager {
             }
             // No task waits for these: they must exist before a spec that names them is accepted.
             Effect::Secret(_) | Effect::Config(_) => {}
+            Effect::Resource(resource) if resource.kind == volume_move::RESOURCE_KIND => {
+                leader.dirty.extend(leader.planned.services().map(|service| service.id));
+            }
             // A volume claim may have changed.
             Effect::Resource(_) | Effect::Remove(ObjectId::Resource(_)) => {
                 leader.dirty.extend(&leader.waiting);

@@ -12,6 +12,7 @@ mod adopt;
 mod global;
 mod handover;
 pub mod jobs;
+mod moves;
 mod nodes;
 mod placement;
 mod reaper;
@@ -26,6 +27,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use self::adopt::{RestartChain, adopt};
+pub(crate) use self::moves::execute as execute_move_command;
 pub(crate) use self::nodes::{
     ORPHAN_AFTER, affected_services, final_status, move_task, orphan_all,
 };
@@ -102,6 +104,7 @@ pub fn reconcile(
     nodes::cancel_failed_moves(tx, service_state);
     nodes::reconcile_lost(tx, service_state);
     restart::replace_exited(tx, service_state, wake);
+    moves::stop_tasks(tx);
     match service.spec.mode {
         Mode::Replicated { replicas } => replicated::scale(tx, replicas),
         Mode::Global => global::reconcile_global(tx),

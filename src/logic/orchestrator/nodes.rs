@@ -1,6 +1,7 @@
 //! Handles tasks whose node is drained, no longer suitable, removed, down or back.
 //!
-//! * **Drained or unsuitable:** the task is shut down, and its successor waits for that.
+//! * **Drained or unsuitable:** the task is shut down, and its successor waits for that. A drain
+//!   leaves a task to the move of its volume, if there is one.
 //! * **Removed:** the task is orphaned and replaced immediately.
 //! * **Paused or Unknown:** nothing changes; the containers still run.
 //!
@@ -25,7 +26,7 @@ use std::sync::Arc;
 
 use super::ServiceState;
 use super::transaction::{SlotKey, Transaction, satisfies_constraints};
-use super::{handover, restart, update, volumes};
+use super::{handover, moves, restart, update, volumes};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::base::time::{Span, Time};
 use crate::logic::scheduler;
@@ -129,6 +130,7 @@ fn check_eviction(tx: &Transaction<'_>, task: &Task) -> Eviction {
         return Eviction::Keep;
     }
     match node.spec.availability {
+        Availability::Drain if moves::delays_drain(tx, task) => Eviction::Keep,
         Availability::Drain => Eviction::Drained,
         Availability::Pause => Eviction::Keep,
         Availability::Active

@@ -5,7 +5,7 @@
 //! reservations, so that it can be prepared in the meantime ([`handover`]).
 
 use super::transaction::{SlotKey, Slots, Transaction, creation_order, status};
-use super::{handover, update, volumes};
+use super::{handover, moves, update, volumes};
 use crate::base::id::{NodeId, TaskId};
 use crate::logic::volumes::named_mounts;
 use crate::logic::{allocator, scheduler};
@@ -128,12 +128,20 @@ fn place(tx: &mut Transaction<'_>, id: TaskId, slot: &SlotHints) -> bool {
         mark_waiting(tx, id, TaskState::New, "created", error.to_string());
         return false;
     }
-    let placed = match task.node {
-        Some(node) => {
+    let placed = match (moves::blocker(tx, &task), task.node) {
+        (Some(reason), _) => Err(reason),
+        (None, Some(node)) => {
             let placed = tx.nodes().place_among(&[node], &mut task, &slot.replaced);
             placed.map(|_| scheduler::MESSAGE_CONFIRMED)
         }
-        None => choose_node(tx, &mut task, slot).map(|_| scheduler::MESSAGE_ASSIGNED),
+        (None, None) => choose_node(tx, &mut task, slot).and_then(|_| {
+            let Some(reason) = moves::blocker(tx, &task) else {
+                return Ok(scheduler::MESSAGE_ASSIGNED);
+            };
+            tx.nodes().release_task(id);
+            (task.node, task.generic) = (None, Vec::new());
+            Err(reason)
+        }),
     };
     match placed {
         Ok(message) => {

@@ -3,6 +3,7 @@
 //! It makes no decisions, and yields no changes if nothing differs. Nodes are scanned only when a
 //! task needs one. The slot index is cached until a task changes.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -15,6 +16,7 @@ use crate::logic::scheduler::constraint::Constraint;
 use crate::logic::scheduler::{NodeTable, Overlay};
 use crate::logic::store::Store;
 use crate::model::encoding::schema::BASE_LEVEL;
+use crate::model::encoding::wire::WireError;
 use crate::model::entry::Change;
 use crate::model::node::{Node, NodeDescription, NodeState};
 use crate::model::object::{Meta, Object, ObjectId};
@@ -22,6 +24,7 @@ use crate::model::resource::Resource;
 use crate::model::service::{Labels, Mode, Service};
 use crate::model::task::{Task, TaskState, TaskStatus};
 use crate::model::volume::{self, NodeVolume, VolumeRecord};
+use crate::model::volume_move::{self, VolumeMove};
 
 /// Identifies a task's slot: a number, or a node in a global service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +60,10 @@ pub struct Transaction<'a> {
     service: Option<Service>,
     /// By volume name. An empty record is removed.
     volumes: BTreeMap<String, VolumeRecord>,
+    /// Changed volume moves. `None`: removed.
+    moves: BTreeMap<u64, Option<VolumeMove>>,
+    /// The store's volume moves, decoded on first use.
+    stored_moves: OnceCell<Vec<VolumeMove>>,
     nodes: Option<Overlay<'a>>,
     pub(super) picker: AddressPicker,
     /// Cached until a task changes.
@@ -77,6 +84,8 @@ impl<'a> Transaction<'a> {
             tasks: BTreeMap::new(),
             service: None,
             volumes: BTreeMap::new(),
+            moves: BTreeMap::new(),
+            stored_moves: OnceCell::new(),
             nodes: None,
             picker: AddressPicker::default(),
             slots: None,
@@ -328,6 +337,21 @@ impl<'a> Transaction<'a> {
         self.volumes.insert(name.to_owned(), record);
     }
 
+    /// The volume moves, oldest first, without this transaction's changes.
+    pub(super) fn moves(&self) -> &[VolumeMove] {
+        self.stored_moves.get_or_init(|| self.store.volume_moves())
+    }
+
+    /// The move that locks a volume.
+    pub(super) fn move_of(&self, volume: &str) -> Option<&VolumeMove> {
+        self.moves().iter().find(|it| it.locks(volume))
+    }
+
+    /// Replaces or removes a volume move.
+    pub(super) fn set_move(&mut self, id: u64, new: Option<VolumeMove>) {
+        self.moves.insert(id, new);
+    }
+
     /// Deletes tasks marked for removal of which the worker holds at most a log, and undesired
     /// tasks that were never assigned.
     pub(super) fn delete_removed(&mut self, service: ServiceId) {
@@ -365,7 +389,14 @@ impl<'a> Transaction<'a> {
     pub fn into_changes(self) -> Vec<Change> {
         let mut changes = Vec::new();
         for (name, record) in self.volumes {
-            changes.extend(volume_change(self.store, self.rng, name, &record));
+            let payload = (record != VolumeRecord::default()).then(|| record.encode());
+            let key = (volume::RESOURCE_KIND, name);
+            changes.extend(resource_change(self.store, self.rng, key, payload));
+        }
+        for (id, record) in self.moves {
+            let key = (volume_move::RESOURCE_KIND, id.to_string());
+            let payload = record.map(|it| it.encode());
+            changes.extend(resource_change(self.store, self.rng, key, payload));
         }
         if let Some(service) = self.service
             && let Some(stored) = self.store.service(service.id)
@@ -385,17 +416,23 @@ impl<'a> Transaction<'a> {
     }
 }
 
-fn volume_change(store: &Store, rng: &mut Rng, name: String, new: &VolumeRecord) -> Option<Change> {
-    let stored = store.resource_named(volume::RESOURCE_KIND, &name);
-    if *new == VolumeRecord::default() {
+/// The change that sets a resource's payload, or without one removes the resource.
+fn resource_change(
+    store: &Store,
+    rng: &mut Rng,
+    (kind, name): (&str, String),
+    payload: Option<Result<Vec<u8>, WireError>>,
+) -> Option<Change> {
+    let stored = store.resource_named(kind, &name);
+    let Some(payload) = payload else {
         return stored.map(|it| Change::Remove(ObjectId::Resource(it.id)));
-    }
-    // The number of claims and the length of their names are bounded, so the record fits.
-    let payload = new.encode().ok().filter(|new| stored.is_none_or(|it| it.payload != *new))?;
+    };
+    // The fields of claims and moves are bounded, so a record fits.
+    let payload = payload.ok().filter(|new| stored.is_none_or(|it| it.payload != *new))?;
     Some(Change::Put(Object::Resource(Box::new(Resource {
         id: stored.map_or_else(|| ResourceId::new(rng.next_u128()), |it| it.id),
         meta: Meta::default(),
-        kind: volume::RESOURCE_KIND.to_owned(),
+        kind: kind.to_owned(),
         name,
         labels: Labels::new(),
         payload,

@@ -15,8 +15,8 @@
 
 use std::collections::BTreeSet;
 
-use super::nodes;
 use super::transaction::{SlotKey, Transaction, satisfies_constraints};
+use super::{moves, nodes};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
 use crate::logic::volumes::{NamedMount, named_mounts};
@@ -25,6 +25,7 @@ use crate::model::node::{Availability, Node, NodeState};
 use crate::model::service::{Mode, Service};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume::{CLAIMS_MAX, Claim, NODE_VOLUMES_MAX};
+use crate::model::volume_move::Phase;
 
 /// The nodes that have a volume which a task needs. The task may run only on one of them.
 #[derive(Debug)]
@@ -138,6 +139,10 @@ pub(crate) fn release(
     name: &str,
     is_down: impl Fn(NodeId) -> bool,
 ) -> Result<(), String> {
+    if let Some(current) = tx.move_of(name).filter(|it| it.phase < Phase::Published) {
+        let description = current.describe(name);
+        return Err(format!("{description}: first run 'skep volume move --cancel {name}'"));
+    }
     let mut record = tx.volume(name);
     let unavailable = |node: &NodeId| is_down(*node) || !is_available(tx, *node);
     let claimed = || record.claims.iter().map(|claim| claim.node);
@@ -170,6 +175,10 @@ pub(crate) fn release(
 /// Drops the claims on volumes that the node has deleted and that their service no longer mounts.
 pub(crate) fn drop_obsolete_claims(tx: &mut Transaction<'_>, node: &Node) {
     for (name, _) in tx.store.volumes() {
+        // The target of a move holds claims before it has the volume.
+        if tx.move_of(&name).is_some_and(|it| it.to == node.id) {
+            continue;
+        }
         let mut record = tx.volume(&name);
         let may_mount = |service: &Service| {
             let specs = [&service.spec].into_iter().chain(service.previous_spec.as_deref());
@@ -333,10 +342,13 @@ fn nodes_with_data(
 }
 
 /// The nodes that report a copy of the volume which the user has not given up.
-fn copies<'a>(tx: &'a Transaction<'_>, name: &'a str) -> impl Iterator<Item = NodeId> {
+pub(super) fn copies<'a>(tx: &'a Transaction<'_>, name: &'a str) -> impl Iterator<Item = NodeId> {
     let released = tx.volume(name).released;
     let nodes = tx.store.nodes().map(|node| node.id);
-    nodes.filter(move |id| tx.reported_volume(*id, name).is_some() && !released.contains(id))
+    let published = moves::published_on(tx, name);
+    let has_copy =
+        move |id: NodeId| published == Some(id) || tx.reported_volume(id, name).is_some();
+    nodes.filter(move |id| has_copy(*id) && !released.contains(id))
 }
 
 /// The node's name, also after the node was removed if it has a claim on the volume.
@@ -386,7 +398,7 @@ fn is_available(tx: &Transaction<'_>, id: NodeId) -> bool {
 }
 
 /// The node reports that the volume's data is not on its disk.
-fn is_remote(tx: &Transaction<'_>, id: NodeId, name: &str) -> bool {
+pub(super) fn is_remote(tx: &Transaction<'_>, id: NodeId, name: &str) -> bool {
     tx.reported_volume(id, name).is_some_and(|volume| !volume.local)
 }
 

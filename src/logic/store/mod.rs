@@ -39,6 +39,7 @@ use crate::model::resource::Resource;
 use crate::model::service::Service;
 use crate::model::task::Task;
 use crate::model::volume::{self, VolumeRecord};
+use crate::model::volume_move::{self, VolumeMove};
 
 /// Number of request results cached for deduplication. A retry of an older request is treated as
 /// new.
@@ -276,6 +277,16 @@ impl Store {
     pub fn volumes(&self) -> impl Iterator<Item = (String, VolumeRecord)> {
         let resources = self.resources().filter(|it| it.kind == volume::RESOURCE_KIND);
         resources.filter_map(|it| Some((it.name.clone(), VolumeRecord::decode(&it.payload).ok()?)))
+    }
+
+    /// All volume moves, oldest first.
+    #[must_use]
+    pub fn volume_moves(&self) -> Vec<VolumeMove> {
+        let resources = self.resources().filter(|it| it.kind == volume_move::RESOURCE_KIND);
+        let mut moves: Vec<_> =
+            resources.filter_map(|it| VolumeMove::decode(&it.payload).ok()).collect();
+        moves.sort_unstable_by_key(|it| it.id);
+        moves
     }
 
     /// The holder of an address.

@@ -144,7 +144,8 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
     copies.into_values().collect()
 }
 
-/// The services with a task that can run only on this node, each with a volume that pins it.
+/// The services with a task that can run only on this node, each with a volume that pins it
+/// and is not moving away.
 #[must_use]
 pub(crate) fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
     let mut pinned = BTreeSet::new();
@@ -155,7 +156,8 @@ pub(crate) fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)>
         let service_name = service.spec.name.as_str();
         for mount in named_mounts(&task.spec).filter(|mount| mount.pins(service.spec.mode)) {
             let name = mount.name_for(task);
-            let Some(record) = view.volumes.get(&name) else { continue };
+            let is_moving = view.volume_moves.iter().any(|it| it.from == node && it.locks(&name));
+            let Some(record) = view.volumes.get(&name).filter(|_| !is_moving) else { continue };
             let is_pinned = match record.claims.iter().find(|claim| claim.service == service_name) {
                 Some(existing) => existing.node == node,
                 // The service follows the claim of another one, unless its constraints forbid that.

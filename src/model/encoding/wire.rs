@@ -124,6 +124,8 @@ impl Kind {
     pub(crate) const RESTORE_RECORD: Self = Self(230);
     /// What a node runs, for the leader of a restored cluster.
     pub(crate) const LOCAL_STATE: Self = Self(231);
+    /// A move of volumes between nodes.
+    pub(crate) const VOLUME_MOVE: Self = Self(215);
     // 256–: frames between nodes (`model::protocol::peer`).
     /// Starts the handshake.
     pub(crate) const PEER_HELLO: Self = Self(256);

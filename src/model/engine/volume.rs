@@ -42,6 +42,31 @@ engine! {
             claimed: bool,
             services: Vec<String>,
         }
+        omit { remote: bool, moving_to: String }
+    }
+
+    /// The body of `POST /skep/volume-moves`. The leader chooses a node that is not named.
+    VolumeMoveRequest {
+        omit { volume: String, from: String, to: String }
+    }
+
+    /// A move of volumes between two nodes. Only the leader fills in the bytes and `Waiting`.
+    VolumeMove {
+        always {
+            id: u64 = "ID",
+            volumes: Vec<String>,
+            services: Vec<String>,
+            from: String,
+            to: String,
+            phase: String,
+        }
+        omit { bytes_done: u64, bytes_total: u64, waiting: String, error: String }
+    }
+
+    /// `GET /skep/volume-moves`, oldest first. `LeaderID` is empty on the leader itself.
+    VolumeMoveList {
+        always { moves: Vec<VolumeMove> }
+        omit { leader_id: String = "LeaderID" }
     }
 
     /// `GET /skep/volumes`.

@@ -36,6 +36,7 @@ mod shutdown;
 mod transient_faults;
 mod unreadable_records;
 mod volume_archives;
+mod volume_moves;
 mod volumes;
 
 /// Hosts connected by a bridge, which is removed with them.

@@ -23,6 +23,7 @@ mod disk_full_cluster;
 mod feature_level;
 mod mesh;
 mod networks;
+mod volume_moves;
 mod wire;
 
 use std::fmt::Write as _;

@@ -31,6 +31,7 @@ use crate::model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths
 use crate::model::service::{ContainerOptions, LocalNetwork};
 use crate::model::task::{Task, TaskState, TaskStatus};
 use crate::model::volume::NodeVolume;
+use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 /// The text of a golden file: one line of name and hex digits for each message.
 struct Golden {
@@ -233,7 +234,9 @@ fn report(task: Task) -> Report {
 
 #[test]
 fn every_variant_has_golden_bytes() {
-    assert_exhaustive(&[commands(), level_2_commands()].concat());
+    assert_exhaustive(&[commands(), level_2_commands(), level_5_commands()].concat());
+    assert_exhaustive(&move_commands());
+    assert_exhaustive(&MOVE_PHASES);
     assert_exhaustive(&errors());
     assert_exhaustive(&responses());
     assert_exhaustive(&TASK_STATES);
@@ -344,6 +347,57 @@ fn level_4_messages() {
     assert_eq!(codec::encode_entry(&entry, 3), codec::encode_entry(&plain, 3));
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
     expect_file!["../../../../tests/data/wire/messages-level-4.txt"].assert_eq(&golden.text);
+}
+
+const MOVE_PHASES: [Phase; 7] = [
+    Phase::Copying,
+    Phase::Stopping,
+    Phase::Committed,
+    Phase::Published,
+    Phase::Completed,
+    Phase::Aborting,
+    Phase::Failed,
+];
+
+fn move_commands() -> Vec<MoveCommand> {
+    vec![
+        MoveCommand::Start { volume: "data".to_owned(), from: None, to: Some(NodeId::new(3)) },
+        MoveCommand::Advance { id: 300, phase: Phase::Stopping },
+        MoveCommand::Abort { id: 300, phase: Phase::Committed, error: "reason".to_owned() },
+        MoveCommand::Cancel { id: 300 },
+    ]
+}
+
+fn level_5_commands() -> Vec<Command> {
+    move_commands().into_iter().map(Command::MoveVolume).collect()
+}
+
+#[test]
+fn level_5_messages() {
+    let mut golden = Golden::new(5);
+    for command in level_5_commands() {
+        let forwarded = ForwardedCommand { request: RequestId::new(11), command: command.clone() };
+        let refused = CodecError::Wire(WireError::Level { needed: 5, supported: 4 });
+        assert_eq!(wire::encode_command(&forwarded, 4), Err(refused));
+        golden.add_command(command);
+    }
+    for phase in MOVE_PHASES {
+        let record = VolumeMove {
+            id: 300,
+            volumes: vec!["data".to_owned(), "wal".to_owned()],
+            services: vec!["db".to_owned()],
+            from: NodeId::new(2),
+            from_name: "pi2".to_owned(),
+            to: NodeId::new(3),
+            to_name: "pi3".to_owned(),
+            phase,
+            error: "reason".to_owned(),
+        };
+        let name = format!("volume-move.{}", phase.as_str());
+        let encode = |it: &VolumeMove, _| it.encode().map_err(CodecError::Wire);
+        golden.add(&name, &record, encode, |it| VolumeMove::decode(it).map_err(CodecError::Wire));
+    }
+    expect_file!["../../../../tests/data/wire/messages-level-5.txt"].assert_eq(&golden.text);
 }
 
 #[test]

@@ -1,0 +1,76 @@
+//! Starts, lists and cancels volume moves.
+
+use super::node;
+use crate::api::Api;
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::api::respond::Reply;
+use crate::daemon::handle::{Command, CommandError, RequestError};
+use crate::model::engine::volume as json;
+use crate::model::volume_move::{MoveCommand, VolumeMove};
+
+/// `GET /skep/volume-moves`.
+pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {
+    let view = api.engine.view()?;
+    let leader = view.leader.filter(|leader| Some(*leader) != view.node);
+    Ok(Reply::json(&json::VolumeMoveList {
+        moves: view.volume_moves.iter().map(|it| to_json(api, it)).collect(),
+        leader_id: leader.map(|id| id.to_string()).unwrap_or_default(),
+    }))
+}
+
+/// `POST /skep/volume-moves`. Responds when the move has started.
+pub(super) fn start(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let body: json::VolumeMoveRequest = request.json()?;
+    let engine = api.engine.as_ref();
+    let view = engine.view()?;
+    let resolve = |name: &str| {
+        (!name.is_empty()).then(|| node::lookup(&view, name).map(|node| node.id)).transpose()
+    };
+    let (from, to) = (resolve(&body.from)?, resolve(&body.to)?);
+    send(engine, MoveCommand::Start { volume: body.volume.clone(), from, to })?;
+    let view = engine.view()?;
+    let started = view.volume_moves.iter().rfind(|it| it.volumes.contains(&body.volume));
+    let started = started.ok_or_else(|| not_moving(&body.volume))?;
+    Ok(Reply::json_with(201, &to_json(api, started)))
+}
+
+/// `DELETE /skep/volume-moves/{volume}`.
+pub(super) fn cancel(engine: &dyn Engine, volume: &str) -> Result<Reply, ApiError> {
+    let view = engine.view()?;
+    let current = view.volume_moves.iter().find(|it| it.locks(volume));
+    send(engine, MoveCommand::Cancel { id: current.ok_or_else(|| not_moving(volume))?.id })?;
+    Ok(Reply::empty(204))
+}
+
+fn send(engine: &dyn Engine, command: MoveCommand) -> Result<(), ApiError> {
+    engine.command(Command::MoveVolume(command)).map(drop).map_err(|failure| match failure {
+        // The usual conversions would use Docker's gRPC messages.
+        RequestError::Refused(CommandError::Conflict(reason)) => ApiError::new(409, reason),
+        RequestError::Refused(CommandError::OutOfSequence) => {
+            ApiError::new(409, "the move has just ended: see 'skep volume move --list'")
+        }
+        failure => failure.into(),
+    })
+}
+
+fn not_moving(volume: &str) -> ApiError {
+    ApiError::not_found(format!("volume {volume:?} is not moving: see 'skep volume move --list'"))
+}
+
+fn to_json(api: &Api, current: &VolumeMove) -> json::VolumeMove {
+    let progress = api.moves.progress(current);
+    json::VolumeMove {
+        id: current.id,
+        volumes: current.volumes.clone(),
+        services: current.services.clone(),
+        from: current.from_name.clone(),
+        to: current.to_name.clone(),
+        phase: current.phase.as_str().to_owned(),
+        bytes_done: progress.done,
+        bytes_total: progress.total,
+        waiting: progress.waiting,
+        error: current.error.clone(),
+    }
+}

@@ -1,0 +1,248 @@
+//! `volume move`, and the moves of `node update --move-volumes`. The leader performs a move; the CLI
+//! only starts and watches it.
+
+use std::time::{Duration, Instant};
+
+use crate::base::escape;
+use crate::base::units::human_size_3;
+use crate::cli::args::volume::Move;
+use crate::cli::client::query::{capitalize, resolve_node};
+use crate::cli::client::{Client, encode};
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::output::progress_bar::ProgressBar;
+use crate::model::engine::node::Node;
+use crate::model::engine::volume::{
+    ClusterVolumeList, VolumeMove, VolumeMoveList, VolumeMoveRequest,
+};
+
+const PATH: &str = "/skep/volume-moves";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the CLI keeps watching while its manager fails to respond, as in an election.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+/// How long the CLI waits for the removal of the unused copy. The leader continues afterwards.
+const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(15);
+
+/// The timeout for asking the leader for the progress.
+const PROGRESS_TIMEOUT_SECS: u64 = 2;
+
+const LISTING: Listing<'_> = Listing {
+    table: "{{.Volumes}}\t{{.From}}\t{{.To}}\t{{.State}}\t{{.Details}}",
+    quiet: "{{.Volumes}}",
+    headings: &[
+        ("Volumes", "VOLUMES"),
+        ("From", "FROM"),
+        ("To", "TO"),
+        ("State", "STATE"),
+        ("Details", "DETAILS"),
+    ],
+};
+
+pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
+    let has_options = args.detach || args.from.is_some();
+    match (args.list, args.cancel, args.arguments.as_slice()) {
+        (false, false, [volume, node]) if !node.is_empty() => {
+            let from = args.from.clone().unwrap_or_default();
+            let started =
+                start(VolumeMoveRequest { volume: volume.clone(), from, to: node.clone() }, ctx)?;
+            if !args.detach {
+                print_hint(volume, ctx)?;
+                watch(started, ctx)?;
+            }
+            ctx.print_line(volume)
+        }
+        (false, true, [volume]) if !has_options => {
+            ctx.client.delete(&format!("{PATH}/{}", encode(volume)))?;
+            ctx.print_line(volume)
+        }
+        (true, false, []) if !has_options => {
+            let rows: Vec<Row> = fetch(&ctx.client)?.iter().map(move_row).collect();
+            ctx.print(&LISTING.text(&rows, None, false)?)
+        }
+        _ => Err(plain(
+            "use 'skep volume move VOLUME NODE', 'skep volume move --cancel VOLUME' or 'skep \
+             volume move --list'",
+        )),
+    }
+}
+
+/// The moves of all volumes of a node.
+#[derive(Debug)]
+pub(super) struct Evacuation {
+    node: String,
+    moves: Vec<VolumeMove>,
+    /// Why volumes stay on the node.
+    errors: Vec<String>,
+}
+
+impl Evacuation {
+    /// Starts a move for each volume that has its data on the node. Moves from the node that are in
+    /// progress count too, so that the command can be repeated.
+    pub(super) fn start(node: &str, to: Option<&str>, ctx: &mut Context) -> Result<Self, CliError> {
+        let find = |name: &str| {
+            let id = resolve_node(&ctx.client, name)?;
+            ctx.client.get::<Node>(&format!("/nodes/{}", encode(&id))).map(|node| node.id)
+        };
+        let (from, to) = (find(node)?, to.map(find).transpose()?.unwrap_or_default());
+        if from == to {
+            return Err(plain("--move-to must name another node"));
+        }
+        let listed: ClusterVolumeList = ctx.client.get("/skep/volumes")?;
+        listed.warnings.iter().try_for_each(|warning| ctx.print_error(warning))?;
+        let earlier = fetch(&ctx.client)?;
+        let (mut moves, mut errors) = (Vec::<VolumeMove>::new(), Vec::new());
+        for copy in listed.volumes.iter().filter(|it| it.node_id == from && !it.remote) {
+            let includes = |it: &&VolumeMove| it.volumes.contains(&copy.name);
+            if moves.iter().any(|it| includes(&it)) {
+                continue;
+            }
+            if !copy.moving_to.is_empty() {
+                moves.extend(earlier.iter().rfind(includes).cloned());
+                continue;
+            }
+            let volume = copy.name.clone();
+            match start(VolumeMoveRequest { volume, from: from.clone(), to: to.clone() }, ctx) {
+                Ok(started) => moves.push(started),
+                Err(CliError::Daemon { status: 409, message }) => errors.push(message),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Self { node: node.to_owned(), moves, errors })
+    }
+
+    /// Waits for the moves. Fails if a volume stays on the node.
+    pub(super) fn finish(mut self, ctx: &mut Context) -> Result<(), CliError> {
+        if !self.moves.is_empty() {
+            print_hint("VOLUME", ctx)?;
+        }
+        for started in self.moves {
+            match watch(started, ctx) {
+                Err(CliError::Plain(message)) => self.errors.push(message),
+                result => result?,
+            }
+        }
+        if self.errors.is_empty() {
+            return Ok(());
+        }
+        Err(plain(format!("{} still has volumes:\n{}", self.node, self.errors.join("\n"))))
+    }
+}
+
+fn start(request: VolumeMoveRequest, ctx: &mut Context) -> Result<VolumeMove, CliError> {
+    let started: VolumeMove = ctx.client.post_json(PATH, &request)?;
+    let VolumeMove { from, to, .. } = &started;
+    let services = match started.services.as_slice() {
+        [] => String::new(),
+        services => format!(", with {}", named("service", services)),
+    };
+    let volumes = named("volume", &started.volumes);
+    ctx.print_error(&format!("Moving {volumes} from {from} to {to}{services}"))?;
+    Ok(started)
+}
+
+fn print_hint(volume: &str, ctx: &mut Context) -> Result<(), CliError> {
+    ctx.print_error(&format!(
+        "A move continues after Ctrl-C. To cancel it, run 'skep volume move --cancel {volume}'."
+    ))
+}
+
+/// Shows a move's progress until it ends. Returns [`CliError::Plain`] if it failed.
+fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
+    let label = |it: &VolumeMove| {
+        let text = format!("{}: {}", it.volumes.join(", "), state(it));
+        escape::multi_line(&text).into_owned()
+    };
+    let mut bar = ProgressBar::new(&label(&current), None);
+    let (mut phase_since, mut responded) = (Instant::now(), Instant::now());
+    loop {
+        let is_cleanup = matches!(current.phase.as_str(), "published" | "aborting");
+        if matches!(current.phase.as_str(), "completed" | "failed")
+            || (is_cleanup && phase_since.elapsed() >= CLEANUP_WAIT_MAX)
+        {
+            drop(bar);
+            return report(&current, ctx);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        let moves = match fetch(&ctx.client) {
+            Ok(moves) => moves,
+            Err(_) if responded.elapsed() < OUTAGE_MAX => continue,
+            Err(error) => return Err(error),
+        };
+        responded = Instant::now();
+        let next = moves.into_iter().find(|it| it.id == current.id).ok_or_else(|| {
+            let volumes = named("volume", &current.volumes);
+            plain(format!("the move of {volumes} has ended: see 'skep volume ls --cluster'"))
+        })?;
+        if next.phase != current.phase {
+            (bar, phase_since) = (ProgressBar::new(&label(&next), None), responded);
+        }
+        if !next.waiting.is_empty() && next.waiting != current.waiting {
+            bar.clear();
+            ctx.print_error(&format!("Waiting: {}", next.waiting))?;
+        } else if next.bytes_total > 0 {
+            bar.set(next.bytes_done, Some(next.bytes_total));
+        }
+        current = next;
+    }
+}
+
+fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
+    let VolumeMove { from, to, error, .. } = ended;
+    let volumes = named("volume", &ended.volumes);
+    let note = match ended.phase.as_str() {
+        "aborting" | "failed" => {
+            return Err(plain(format!(
+                "cannot move {volumes} to {to}: {error}. The data is still on {from}."
+            )));
+        }
+        "published" => format!(". The old copy on {from} has yet to be removed."),
+        _ if error.is_empty() => String::new(),
+        _ => format!(". The old copy stays on {from}: {error}"),
+    };
+    ctx.print_error(&format!("Moved {volumes} to {to}{note}"))
+}
+
+/// The moves, with their progress if the leader responds.
+fn fetch(client: &Client) -> Result<Vec<VolumeMove>, CliError> {
+    let list: VolumeMoveList = client.get(PATH)?;
+    if list.leader_id.is_empty() {
+        return Ok(list.moves);
+    }
+    let from_leader = client.on_node(&list.leader_id).get_within(PATH, PROGRESS_TIMEOUT_SECS);
+    Ok(from_leader.unwrap_or(list).moves)
+}
+
+fn move_row(it: &VolumeMove) -> Row {
+    let details = if !it.error.is_empty() {
+        it.error.clone()
+    } else if it.waiting.is_empty() && it.bytes_total > 0 {
+        format!("{}/{}", human_size_3(it.bytes_done), human_size_3(it.bytes_total))
+    } else {
+        it.waiting.clone()
+    };
+    row([
+        ("Volumes", it.volumes.join(",")),
+        ("From", it.from.clone()),
+        ("To", it.to.clone()),
+        ("State", capitalize(state(it))),
+        ("Details", details),
+    ])
+}
+
+fn state(current: &VolumeMove) -> &str {
+    match current.phase.as_str() {
+        "stopping" => "final copy",
+        "committed" => "switching",
+        "published" => "cleaning up",
+        phase => phase,
+    }
+}
+
+/// `volume a`, or `volumes a, b`.
+fn named(kind: &str, names: &[String]) -> String {
+    format!("{kind}{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
+}

@@ -1,0 +1,305 @@
+//! Tests of volume moves on a manager with three workers, pi1 to pi3.
+
+use super::Harness;
+use crate::base::id::{NodeId, TaskId};
+use crate::logic::fixture;
+use crate::logic::manager::io::{Command, Input, Report};
+use crate::logic::orchestrator::status;
+use crate::logic::volume_moves::{Step, next_step};
+use crate::model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
+use crate::model::service::{Mode, RestartCondition, ServiceSpec};
+use crate::model::task::TaskState;
+use crate::model::volume::NodeVolume;
+use crate::model::volume_move::{LEVEL, MoveCommand, Phase, VolumeMove};
+
+struct Swarm(Harness);
+
+impl Swarm {
+    /// The volumes exist on pi1.
+    fn new(volumes: &[&str]) -> Self {
+        let mut swarm = Self(Harness::new());
+        swarm.0.manager.config.feature_level = LEVEL;
+        let refused = swarm.start("data", 2).unwrap_err();
+        assert!(refused.contains("run 'skep upgrade --finalize'"), "{refused}");
+        swarm.execute(Command::FinalizeUpgrade(LEVEL)).unwrap();
+        swarm.set_availability(7, Availability::Pause);
+        for id in 1..=3 {
+            let (description, address) = (Box::default(), format!("10.0.0.{id}"));
+            let (id, role) = (NodeId::new(id), Role::Worker);
+            swarm
+                .execute(Command::AddNode { id, description, role, address, manager: None })
+                .unwrap();
+        }
+        swarm.connect(1, volumes, LEVEL);
+        swarm.connect(2, &[], LEVEL);
+        swarm.connect(3, &[], LEVEL);
+        swarm
+    }
+
+    /// The service `db` runs on pi1 with the volume `data`.
+    fn with_database() -> Self {
+        let mut swarm = Self::new(&["data"]);
+        swarm.create("db", &["data"], |it| it.task.restart.condition = RestartCondition::None);
+        swarm
+    }
+
+    fn connect(&mut self, id: u128, volumes: &[&str], feature_level: u32) {
+        let volumes = volumes.iter().map(|name| NodeVolume { name: (*name).into(), local: true });
+        let description = NodeDescription {
+            hostname: format!("pi{id}"),
+            feature_level: Some(feature_level),
+            volumes: Some(volumes.collect()),
+            ..NodeDescription::default()
+        };
+        let node = NodeId::new(id);
+        self.0.step(Input::WorkerJoined { node, description, feature_level });
+        self.0.step(Input::Health { node, state: NodeState::Ready });
+        self.0.step(Input::Report { node, report: Report::default() });
+        self.0.advance(1);
+    }
+
+    fn execute(&mut self, command: Command) -> Result<(), String> {
+        self.0.text.clear();
+        self.0.send_command(command);
+        let error = self.0.text.lines().find_map(|line| line.strip_prefix("error: "));
+        error.map_or(Ok(()), |error| Err(error.to_owned()))
+    }
+
+    fn set_availability(&mut self, id: u128, availability: Availability) {
+        let node = self.0.manager.store().node(NodeId::new(id)).unwrap();
+        let spec = NodeSpec { availability, ..node.spec.clone() };
+        self.execute(Command::UpdateNode { id: node.id, version: node.meta.version, spec })
+            .unwrap();
+    }
+
+    fn create(&mut self, name: &str, volumes: &[&str], change: impl Fn(&mut ServiceSpec)) {
+        let mut spec = fixture::spec(name, "image", 1);
+        for (n, volume) in volumes.iter().enumerate() {
+            let mut mount = fixture::volume(volume, &[]);
+            mount.target = format!("/data{n}");
+            spec.task.container.mounts.push(mount);
+        }
+        change(&mut spec);
+        self.execute(Command::CreateService { spec: Box::new(spec.validate().unwrap()) }).unwrap();
+        self.run_workers();
+    }
+
+    /// The workers bring their tasks to the desired states.
+    fn run_workers(&mut self) {
+        for task in self.0.manager.view().tasks.iter().filter(|task| task.is_assigned()) {
+            let state = task.desired.min(TaskState::Shutdown);
+            let cleaned = if state.is_terminal() { vec![task.id] } else { Vec::new() };
+            self.report(task.node.unwrap(), task.id, state, cleaned);
+        }
+    }
+
+    fn report(&mut self, node: NodeId, task: TaskId, state: TaskState, cleaned: Vec<TaskId>) {
+        let statuses = vec![(task, status(state, self.0.wall().wall, ""))];
+        self.0.step(Input::Report {
+            node,
+            report: Report { statuses, cleaned, ..Report::default() },
+        });
+        self.0.advance(1);
+    }
+
+    fn start(&mut self, volume: &str, to: u128) -> Result<(), String> {
+        let to = (to > 0).then(|| NodeId::new(to));
+        self.execute(Command::MoveVolume(MoveCommand::Start {
+            volume: volume.into(),
+            from: None,
+            to,
+        }))
+    }
+
+    fn current(&self) -> VolumeMove {
+        self.0.manager.store().volume_moves().pop().unwrap()
+    }
+
+    fn step(&self) -> Step {
+        next_step(&self.0.manager.view(), &self.current())
+    }
+
+    fn advance(&mut self, phase: Phase) -> Result<(), String> {
+        self.execute(Command::MoveVolume(MoveCommand::Advance { id: self.current().id, phase }))
+    }
+
+    fn advance_to(&mut self, phase: Phase) {
+        while self.current().phase < phase {
+            assert_eq!(self.step(), Step::Work);
+            self.advance(self.current().phase).unwrap();
+            self.run_workers();
+        }
+        assert_eq!(self.current().phase, phase, "{:?}", self.current());
+    }
+
+    fn cancel(&mut self) -> Result<(), String> {
+        self.execute(Command::MoveVolume(MoveCommand::Cancel { id: self.current().id }))
+    }
+
+    /// The node of each active task of the service, or why the task waits.
+    fn placement(&self, service: &str) -> String {
+        let tasks = self.0.tasks(service).into_iter().filter(|task| task.is_active());
+        let places =
+            tasks.map(|it| it.node.map_or(it.status.err, |node| format!("pi{}", node.0.0)));
+        places.collect::<Vec<_>>().join(" ")
+    }
+
+    /// The nodes with claims on the volume, and those whose copy is released.
+    fn claims(&self, volume: &str) -> (Vec<u128>, Vec<u128>) {
+        let record = self.0.manager.store().volume(volume);
+        let claimed = record.claims.iter().map(|claim| claim.node.0.0).collect();
+        (claimed, record.released.iter().map(|node| node.0.0).collect())
+    }
+}
+
+const WAITING: &str = "volume \"data\" is moving from pi1 to pi2";
+
+#[test]
+fn a_move_switches_the_claims_only_after_the_writer_has_stopped() {
+    let mut swarm = Swarm::with_database();
+    let old = swarm.0.task("db.1");
+    swarm.start("data", 2).unwrap();
+    swarm.set_availability(1, Availability::Drain);
+    assert_eq!(swarm.placement("db"), "pi1", "a drain waits for the first copy");
+    assert!(swarm.start("data", 3).unwrap_err().contains(WAITING));
+    assert!(swarm.execute(Command::ReleaseVolume("data".into())).unwrap_err().contains(WAITING));
+
+    swarm.advance(Phase::Copying).unwrap();
+    assert_eq!(swarm.placement("db"), WAITING);
+    assert!(swarm.advance(Phase::Copying).is_err(), "a deposed coordinator is refused");
+    for state in [TaskState::Running, TaskState::Shutdown] {
+        // Until the address is free, a disconnected worker could restart the task.
+        swarm.report(NodeId::new(1), old.id, state, Vec::new());
+        assert_eq!(swarm.step(), Step::Wait("service db is stopping".into()));
+        assert!(swarm.advance(Phase::Stopping).is_err());
+    }
+    swarm.run_workers();
+    assert_eq!(swarm.claims("data"), (vec![1], vec![]));
+    swarm.advance_to(Phase::Committed);
+    assert_eq!((swarm.claims("data"), swarm.placement("db")), ((vec![2], vec![1]), WAITING.into()));
+
+    swarm.advance_to(Phase::Published);
+    assert_eq!(swarm.placement("db"), "pi2", "the restart policy does not apply");
+    assert!(swarm.cancel().unwrap_err().contains("already in use on pi2"));
+    assert_eq!(swarm.step(), Step::Retry("pi2 does not report the volume".into()));
+    swarm.connect(2, &["data"], LEVEL);
+    swarm.advance_to(Phase::Completed);
+
+    // The volume can return, although pi1 still reports its released copy.
+    let first = swarm.current().id;
+    swarm.set_availability(1, Availability::Active);
+    swarm.start("data", 1).unwrap();
+    swarm.advance_to(Phase::Published);
+    assert_eq!((swarm.claims("data"), swarm.placement("db")), ((vec![1], vec![2]), "pi1".into()));
+    assert!(swarm.current().id > first);
+}
+
+#[test]
+fn an_abort_in_any_phase_before_publication_restarts_the_task_on_the_source() {
+    for phase in [Phase::Copying, Phase::Stopping, Phase::Committed] {
+        let mut swarm = Swarm::with_database();
+        swarm.start("data", 2).unwrap();
+        swarm.advance_to(phase);
+        swarm.execute(Command::RemoveNode { id: NodeId::new(2), force: true }).unwrap();
+        assert_eq!(swarm.step(), Step::Abort("pi2 was removed from the swarm".into()));
+        swarm.cancel().unwrap();
+        assert!(swarm.advance(phase).is_err());
+        assert_eq!(
+            (swarm.claims("data"), swarm.placement("db")),
+            ((vec![1], vec![]), "pi1".into())
+        );
+        swarm.advance(Phase::Aborting).unwrap();
+        let ended = swarm.current();
+        assert_eq!((ended.phase, ended.error.as_str()), (Phase::Failed, "it was cancelled"));
+    }
+}
+
+#[test]
+fn a_committed_move_keeps_the_verified_copy_if_the_source_is_lost() {
+    let mut swarm = Swarm::with_database();
+    swarm.start("data", 2).unwrap();
+    swarm.advance_to(Phase::Committed);
+    swarm.execute(Command::RemoveNode { id: NodeId::new(1), force: true }).unwrap();
+    swarm.0.step(Input::NodeShutDown { node: NodeId::new(2) });
+    assert_eq!(swarm.step(), Step::Wait("pi2 is not connected".into()));
+    assert!(swarm.cancel().unwrap_err().contains("pi2 may have the only copy"));
+    swarm.connect(2, &[], LEVEL);
+    swarm.advance_to(Phase::Published);
+    assert_eq!(swarm.placement("db"), "pi2");
+}
+
+#[test]
+fn volumes_that_tasks_mount_together_move_together() {
+    let mut swarm = Swarm::new(&["data", "wal", "dump", "other", "q-1", "q-2"]);
+    swarm.create("db", &["data", "wal"], |_| {});
+    swarm.create("backup", &["wal", "dump"], |it| it.mode = Mode::Replicated { replicas: 0 });
+    swarm.create("queue", &["q-{{.Task.Slot}}"], |it| it.mode = Mode::Replicated { replicas: 2 });
+    swarm.start("data", 2).unwrap();
+    assert_eq!(swarm.current().volumes, ["data", "wal", "dump"]);
+    assert_eq!(swarm.current().services, ["backup", "db"]);
+    swarm.advance_to(Phase::Published);
+    assert_eq!(swarm.claims("wal"), (vec![2], vec![1]));
+
+    swarm.start("q-2", 0).unwrap();
+    swarm.advance_to(Phase::Published);
+    assert_eq!(swarm.placement("queue"), "pi1 pi3", "one slot moves, to the least busy node");
+
+    // A volume without a claim attracts a new service before its node has reported it.
+    swarm.start("other", 3).unwrap();
+    swarm.advance_to(Phase::Stopping);
+    swarm.create("late", &["other"], |_| {});
+    assert!(swarm.placement("late").contains("is moving"));
+    swarm.set_availability(2, Availability::Pause);
+    swarm.advance_to(Phase::Published);
+    assert_eq!(swarm.placement("late"), "pi3");
+}
+
+#[test]
+fn a_move_is_refused_or_aborted_if_the_tasks_could_not_follow() {
+    type Prepare = fn(&mut Swarm);
+    let cases: [(Prepare, &str); 7] = [
+        (|it| it.set_availability(2, Availability::Drain), "pi2 accepts no tasks"),
+        (|it| it.connect(2, &[], 4), "pi2 runs an older release"),
+        (|it| it.0.step(Input::NodeShutDown { node: NodeId::new(2) }), "pi2 is not connected"),
+        (|it| it.0.run("update db image=next"), "the update of service db is not complete"),
+        (
+            |it| it.0.run("update db constraint=node.hostname==pi1"),
+            "pi2 cannot run service db (scheduling constraints not satisfied)",
+        ),
+        (
+            |it| it.create("agent", &["data"], |spec| spec.mode = Mode::Global),
+            "service agent has a separate volume \"data\" on each node",
+        ),
+        (
+            |it| {
+                let constraints = || vec!["node.hostname==pi2".to_owned()];
+                it.create("twin", &["data"], |spec| {
+                    spec.task.placement.constraints = constraints()
+                });
+            },
+            "service twin has its own volume \"data\" on pi2",
+        ),
+    ];
+    for (prepare, reason) in cases {
+        let mut swarm = Swarm::with_database();
+        swarm.start("data", 2).unwrap();
+        prepare(&mut swarm);
+        swarm.advance(Phase::Copying).unwrap();
+        let aborted = swarm.current();
+        assert!(aborted.phase == Phase::Aborting && aborted.error.contains(reason), "{aborted:?}");
+        let (from, to) = (Some(aborted.from), Some(aborted.to));
+        let again = MoveCommand::Start { volume: "data".into(), from, to };
+        let refused = swarm.execute(Command::MoveVolume(again)).unwrap_err();
+        assert!(refused.contains(reason), "{refused}");
+    }
+    let mut swarm = Swarm::new(&["data", "twice"]);
+    swarm.connect(3, &["twice"], LEVEL);
+    for (volume, to, reason) in [
+        ("typo", 2, "no node has a current copy"),
+        ("data", 1, "it is already on pi1"),
+        ("twice", 2, "it exists on pi1, pi3: choose one with --from"),
+    ] {
+        let refused = swarm.start(volume, to).unwrap_err();
+        assert!(refused.contains(reason), "{refused}");
+    }
+}

@@ -1,0 +1,189 @@
+//! Starts moves and changes their phases. Each command becomes one log entry.
+
+use std::collections::BTreeSet;
+
+use super::plan::{self, node_name};
+use crate::base::id::NodeId;
+use crate::logic::manager::io::CommandError;
+use crate::logic::orchestrator::transaction::Transaction;
+use crate::logic::volume_moves::blocks_final_copy;
+use crate::model::volume_move::{
+    ERROR_BYTES_MAX, HISTORY_MAX, MOVES_MAX, MoveCommand, Phase, SERVICES_MAX, VolumeMove,
+};
+
+/// A move's id is the log index with the epoch above it, because a recovered cluster may continue
+/// from an older index.
+const EPOCH_SHIFT: u32 = 48;
+
+/// Validates a command, and writes its changes to the transaction.
+///
+/// # Errors
+/// `OutOfSequence` if the move is no longer in the command's phase. `Conflict` has a message for the
+/// user.
+pub(crate) fn execute(tx: &mut Transaction<'_>, command: MoveCommand) -> Result<(), CommandError> {
+    let find = |tx: &Transaction<'_>, id, phase: Option<Phase>| {
+        let matches = |it: &&VolumeMove| it.id == id && phase.is_none_or(|phase| it.phase == phase);
+        let found = tx.moves().iter().find(matches).filter(|it| !it.phase.is_finished());
+        found.cloned().ok_or(CommandError::OutOfSequence)
+    };
+    match command {
+        MoveCommand::Start { volume, from, to } => {
+            start(tx, &volume, from, to).map_err(|reason| {
+                CommandError::Conflict(format!("cannot move volume {volume:?}: {reason}"))
+            })?
+        }
+        MoveCommand::Advance { id, phase } => advance(tx, find(tx, id, Some(phase))?)?,
+        MoveCommand::Abort { id, phase, error } => abort(tx, find(tx, id, Some(phase))?, error)?,
+        MoveCommand::Cancel { id } => {
+            let current = find(tx, id, None)?;
+            match current.phase {
+                Phase::Published => {
+                    return Err(CommandError::Conflict(format!(
+                        "the move cannot be cancelled, because the data is already in use on {}: \
+                         move it back when the move has completed",
+                        current.to_name
+                    )));
+                }
+                Phase::Aborting => return Err(CommandError::OutOfSequence),
+                _ => abort(tx, current, "it was cancelled".to_owned())?,
+            }
+        }
+    }
+    Ok(())
+}
+
+fn start(
+    tx: &mut Transaction<'_>,
+    volume: &str,
+    from: Option<NodeId>,
+    to: Option<NodeId>,
+) -> Result<(), String> {
+    check_unlocked(tx, volume)?;
+    if tx.moves().iter().filter(|it| !it.phase.is_finished()).count() >= MOVES_MAX {
+        return Err(format!("{MOVES_MAX} moves are in progress: wait for one to finish"));
+    }
+    let from = plan::find_source(tx, volume, from)?;
+    if to == Some(from) {
+        return Err(format!("it is already on {}", node_name(tx, from)));
+    }
+    plan::check_node(tx, from)?;
+    let group = plan::find_group(tx, volume, from)?;
+    group.volumes.iter().try_for_each(|name| check_unlocked(tx, name))?;
+    group.check_updates(tx)?;
+    let to = match to {
+        Some(to) => plan::check_node(tx, to).and_then(|()| group.check_target(tx, to)).map(|()| to),
+        None => group.choose_target(tx),
+    }?;
+    let finished = tx.moves().iter().rev().filter(|it| it.phase.is_finished());
+    let obsolete: Vec<u64> = finished.skip(HISTORY_MAX).map(|it| it.id).collect();
+    obsolete.into_iter().for_each(|id| tx.set_move(id, None));
+    let services: BTreeSet<_> = group.tasks.iter().map(|it| it.service_name.to_string()).collect();
+    let id = tx.store.cluster().map_or(0, |cluster| cluster.epoch << EPOCH_SHIFT) | tx.index;
+    let new = VolumeMove {
+        id,
+        volumes: group.volumes,
+        services: services.into_iter().take(SERVICES_MAX).collect(),
+        from,
+        from_name: node_name(tx, from),
+        to,
+        to_name: node_name(tx, to),
+        phase: Phase::Copying,
+        error: String::new(),
+    };
+    new.encode().map_err(|error| error.to_string())?;
+    tx.set_move(id, Some(new));
+    Ok(())
+}
+
+fn check_unlocked(tx: &Transaction<'_>, volume: &str) -> Result<(), String> {
+    tx.move_of(volume)
+        .map_or(Ok(()), |it| Err(format!("{}: see 'skep volume move --list'", it.describe(volume))))
+}
+
+fn advance(tx: &mut Transaction<'_>, mut current: VolumeMove) -> Result<(), CommandError> {
+    if current.phase <= Phase::Stopping
+        && let Err(reason) = check_plan(tx, &current)
+    {
+        return abort(tx, current, reason);
+    }
+    current.phase = match current.phase {
+        Phase::Copying => Phase::Stopping,
+        Phase::Stopping => {
+            if tx.store.tasks_of_node(current.from).any(|task| blocks_final_copy(&current, task)) {
+                return Err(CommandError::OutOfSequence);
+            }
+            move_claims(tx, &current.volumes, current.from, current.to);
+            Phase::Committed
+        }
+        Phase::Committed => Phase::Published,
+        Phase::Published | Phase::Completed => Phase::Completed,
+        Phase::Aborting | Phase::Failed => Phase::Failed,
+    };
+    tx.set_move(current.id, Some(current));
+    Ok(())
+}
+
+/// Checks that changes of services and nodes since the start have not invalidated the move.
+fn check_plan(tx: &mut Transaction<'_>, current: &VolumeMove) -> Result<(), String> {
+    plan::check_node(tx, current.to)?;
+    let mut checked = BTreeSet::new();
+    for name in &current.volumes {
+        if checked.contains(name) {
+            continue;
+        }
+        plan::find_source(tx, name, Some(current.from))?;
+        let group = plan::find_group(tx, name, current.from)?;
+        if let Some(new) = group.volumes.iter().find(|it| !current.volumes.contains(it)) {
+            return Err(format!("a service now also needs volume {new:?}: start the move again"));
+        }
+        if current.phase == Phase::Copying {
+            group.check_updates(tx)?;
+        }
+        group.check_target(tx, current.to)?;
+        checked.extend(group.volumes);
+    }
+    Ok(())
+}
+
+/// Gives up the current phase. Until `Published` no task has started on the target, so the source
+/// still has all data. Later phases only remove an unused copy, which then stays.
+fn abort(
+    tx: &mut Transaction<'_>,
+    mut current: VolumeMove,
+    mut error: String,
+) -> Result<(), CommandError> {
+    error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+    if current.phase == Phase::Committed {
+        let has_source = plan::check_node(tx, current.from).is_ok();
+        if !has_source && tx.store.node(current.to).is_some() {
+            return Err(CommandError::Conflict(format!(
+                "the move cannot be cancelled while {} is unavailable, because {} may have the \
+                 only copy",
+                current.from_name, current.to_name
+            )));
+        }
+        move_claims(tx, &current.volumes, current.to, current.from);
+    }
+    (current.phase, current.error) = match current.phase {
+        Phase::Copying | Phase::Stopping | Phase::Committed => (Phase::Aborting, error),
+        Phase::Published | Phase::Completed => (Phase::Completed, error),
+        Phase::Aborting | Phase::Failed => (Phase::Failed, current.error),
+    };
+    tx.set_move(current.id, Some(current));
+    Ok(())
+}
+
+/// Makes the copies on `to` authoritative, and releases those on `from`.
+fn move_claims(tx: &mut Transaction<'_>, volumes: &[String], from: NodeId, to: NodeId) {
+    let host = node_name(tx, to);
+    for name in volumes {
+        let mut record = tx.volume(name);
+        for claim in record.claims.iter_mut().filter(|claim| claim.node == from) {
+            (claim.node, claim.provisional) = (to, None);
+            claim.node_name.clone_from(&host);
+        }
+        record.released.insert(from);
+        record.released.retain(|node| *node != to && tx.store.node(*node).is_some());
+        tx.set_volume(name, record);
+    }
+}

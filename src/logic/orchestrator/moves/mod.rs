@@ -1,0 +1,77 @@
+//! The orchestrator's part of volume moves. [`crate::logic::volume_moves`] describes the protocol.
+//!
+//! This file stops and holds back the tasks of a moving volume. [`plan`] decides what can move
+//! where, and [`commands`] changes the records.
+
+mod commands;
+mod plan;
+
+pub(crate) use self::commands::execute;
+use super::transaction::Transaction;
+use crate::base::id::NodeId;
+use crate::base::time::Span;
+use crate::logic::volume_moves::mounted_volume;
+use crate::logic::volumes::named_mounts;
+use crate::model::task::{Task, TaskState};
+use crate::model::volume_move::{Phase, VolumeMove};
+
+/// Stops the service's tasks on the source of a move, and creates their successors. The successors
+/// do not depend on the restart policy, because the tasks have not failed.
+pub(super) fn stop_tasks(tx: &mut Transaction<'_>) {
+    let slots = tx.slots();
+    for (key, ids) in &slots.occupied {
+        let must_stop = |task: &Task| {
+            let may_run = task.is_active() || task.may_start(task.status.state);
+            may_run && is_on_source(tx, task, Phase::blocks_tasks)
+        };
+        let stopped: Vec<_> =
+            ids.iter().filter(|id| tx.task(**id).is_some_and(must_stop)).collect();
+        if stopped.is_empty() {
+            continue;
+        }
+        stopped.into_iter().for_each(|id| tx.set_desired(*id, TaskState::Shutdown));
+        let has_successor = ids.iter().any(|id| tx.task(*id).is_some_and(Task::is_active));
+        if !has_successor && !tx.service().spec.mode.is_global() {
+            tx.create(*key, TaskState::Ready, Span::ZERO);
+        }
+    }
+}
+
+/// Whether a drain leaves the task running, because a move will stop it after the first copy.
+pub(super) fn delays_drain(tx: &Transaction<'_>, task: &Task) -> bool {
+    is_on_source(tx, task, |phase| phase <= Phase::Stopping)
+}
+
+/// Why a task must not be assigned yet. `task.node` is the node that it would get, if that is known.
+pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
+    named_mounts(&task.spec).find_map(|mount| {
+        let name = mount.name_for(task);
+        let current = tx.move_of(&name)?;
+        let is_blocked = if current.phase.blocks_tasks() {
+            let claims = tx.volume(&name).claims;
+            let claim = claims.iter().find(|claim| claim.service == task.service_name.as_str());
+            let node = task.node.or(claim.map(|claim| claim.node));
+            node.is_none_or(|node| node == current.from || node == current.to)
+        } else {
+            // The source's copy is outdated, and is about to be removed.
+            current.phase == Phase::Published && task.node == Some(current.from)
+        };
+        is_blocked.then(|| current.describe(&name))
+    })
+}
+
+/// The node that has just received the volume, and may not have reported it yet.
+pub(super) fn published_on(tx: &Transaction<'_>, name: &str) -> Option<NodeId> {
+    tx.move_of(name).filter(|it| it.phase == Phase::Published).map(|it| it.to)
+}
+
+/// Whether the task is assigned to the source of a move in a matching phase, and mounts one of its
+/// volumes.
+fn is_on_source(tx: &Transaction<'_>, task: &Task, matches: fn(Phase) -> bool) -> bool {
+    let affects = |it: &VolumeMove| {
+        matches(it.phase) && task.node == Some(it.from) && mounted_volume(it, task).is_some()
+    };
+    task.is_assigned()
+        && named_mounts(&task.spec).next().is_some()
+        && tx.moves().iter().any(affects)
+}

@@ -1,0 +1,254 @@
+//! Decides which volumes must move together, and which node may receive them.
+//!
+//! Errors are messages for the user.
+
+use std::collections::BTreeSet;
+
+use crate::base::id::NodeId;
+use crate::base::time::Span;
+use crate::logic::orchestrator::transaction::{SlotKey, Transaction, satisfies_constraints};
+use crate::logic::orchestrator::volumes::{copies, is_remote};
+use crate::logic::volumes::{NamedMount, named_mounts};
+use crate::model::node::{Availability, NodeState};
+use crate::model::service::Service;
+use crate::model::task::{Task, TaskState};
+use crate::model::volume_move::{GROUP_MAX, LEVEL};
+
+/// Volumes that must be on one node.
+#[derive(Debug)]
+pub(super) struct Group {
+    pub(super) from: NodeId,
+    /// The requested volume comes first.
+    pub(super) volumes: Vec<String>,
+    /// An unassigned sample task for each slot that mounts one of the volumes.
+    pub(super) tasks: Vec<Task>,
+}
+
+/// The node whose copy of the volume the services use or would use.
+pub(super) fn find_source(
+    tx: &Transaction<'_>,
+    name: &str,
+    requested: Option<NodeId>,
+) -> Result<NodeId, String> {
+    let mut nodes: BTreeSet<NodeId> = tx.volume(name).claims.iter().map(|it| it.node).collect();
+    if nodes.is_empty() {
+        nodes.extend(copies(tx, name));
+    }
+    let names = nodes.iter().map(|node| node_name(tx, *node)).collect::<Vec<_>>().join(", ");
+    match (requested, nodes.first()) {
+        (Some(node), _) if nodes.contains(&node) => Ok(node),
+        (_, None) => Err("no node has a current copy of it: see 'skep volume ls --cluster'".into()),
+        (Some(node), Some(_)) => {
+            Err(format!("its current data is on {names}, not on {}", node_name(tx, node)))
+        }
+        (None, Some(node)) if nodes.len() == 1 => Ok(*node),
+        (None, Some(_)) => Err(format!("it exists on {names}: choose one with --from")),
+    }
+}
+
+/// The volume with all others that a task mounts beside it, transitively.
+pub(super) fn find_group(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    from: NodeId,
+) -> Result<Group, String> {
+    let mut group = Group { from, volumes: vec![name.to_owned()], tasks: Vec::new() };
+    let mut next = 0;
+    while let Some(name) = group.volumes.get(next).cloned() {
+        if is_remote(tx, from, &name) {
+            return Err(has_driver_options(&name));
+        }
+        if group.volumes.len() > GROUP_MAX {
+            return Err(format!("more than {GROUP_MAX} volumes would have to move together"));
+        }
+        let store = tx.store;
+        for service in store.services() {
+            for slot in candidate_slots(service, &name) {
+                group.add_slot(tx, service, slot, &name)?;
+            }
+        }
+        next += 1;
+    }
+    Ok(group)
+}
+
+impl Group {
+    /// Adds a slot and its other volumes, if it uses the source's copy of the volume `name`.
+    fn add_slot(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        service: &Service,
+        slot: u64,
+        name: &str,
+    ) -> Result<(), String> {
+        tx.set_service(service.clone());
+        let task = tx.new_task(SlotKey::Slot(slot), TaskState::Running, Span::ZERO);
+        let task = Task { node: Some(self.from), ..task };
+        let mounts = || named_mounts(&service.spec.task).map(|it| (it, it.name_for(&task)));
+        if !mounts().any(|(_, other)| other == name) || !uses_copy(tx, service, name, self.from) {
+            return Ok(());
+        }
+        for (mount, other) in mounts() {
+            let is_on_source = tx.volume(&other).claims.iter().any(|it| it.node == self.from)
+                || copies(tx, &other).any(|node| node == self.from);
+            let pins = mount.pins(service.spec.mode) && !is_remote(tx, self.from, &other);
+            if other == name {
+                check_mount(service, &mount, name)?;
+            } else if pins && is_on_source && !self.volumes.contains(&other) {
+                self.volumes.push(other);
+            }
+        }
+        if !self.tasks.iter().any(|it| (it.service, it.slot) == (service.id, slot)) {
+            self.tasks.push(Task { node: None, ..task });
+        }
+        Ok(())
+    }
+
+    /// Checks that no service of the group is between two specs. The move would replace a working
+    /// task with one whose spec is untested, or is known to fail.
+    pub(super) fn check_updates(&self, tx: &Transaction<'_>) -> Result<(), String> {
+        for service in self.tasks.iter().filter_map(|task| tx.store.service(task.service)) {
+            let mut tasks = tx.store.tasks_of_service(service.id);
+            if tasks.any(|task| task.is_active() && task.is_outdated(service)) {
+                let name = &service.spec.name;
+                return Err(format!(
+                    "the update of service {name} is not complete: wait for it, or run 'skep \
+                     service rollback {name}'"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the node can take the volumes and run all their tasks.
+    pub(super) fn check_target(&self, tx: &mut Transaction<'_>, to: NodeId) -> Result<(), String> {
+        let host = node_name(tx, to);
+        let availability = tx.store.node(to).map(|node| node.spec.availability);
+        if availability.is_some_and(|it| it != Availability::Active) {
+            return Err(format!(
+                "{host} accepts no tasks: run 'skep node update --availability active {host}'"
+            ));
+        }
+        for name in &self.volumes {
+            let mounts =
+                |task: &Task| named_mounts(&task.spec).any(|it| it.name_for(task) == *name);
+            let live = tx.store.tasks_of_node(to).filter(|it| !it.status.state.is_terminal());
+            let running = live.filter(|it| mounts(it)).map(|it| it.service_name.to_string());
+            let claims = tx.volume(name).claims.into_iter().filter(|claim| claim.node == to);
+            if let Some(service) = claims.map(|claim| claim.service).chain(running).next() {
+                return Err(format!("service {service} has its own volume {name:?} on {host}"));
+            }
+        }
+        tx.recount_nodes();
+        for task in &self.tasks {
+            tx.nodes().place_among(&[to], &mut task.clone(), &[]).map_err(|reason| {
+                let reason =
+                    reason.trim_start_matches("no suitable node").replace(" on 1 node", "");
+                let (service, remedy) = (&task.service_name, "change it, or choose another node");
+                format!("{host} cannot run service {service}{reason}: {remedy}")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// The eligible node with the fewest tasks and incoming moves.
+    pub(super) fn choose_target(&self, tx: &mut Transaction<'_>) -> Result<NodeId, String> {
+        let store = tx.store;
+        let mut nodes: Vec<_> =
+            store.nodes().map(|it| it.id).filter(|it| *it != self.from).collect();
+        nodes.sort_by_cached_key(|node| {
+            let incoming =
+                tx.moves().iter().filter(|it| it.to == *node && it.phase.locks_volumes());
+            incoming.count() + store.tasks_of_node(*node).filter(|it| it.is_active()).count()
+        });
+        let mut reasons = Vec::new();
+        for node in nodes {
+            let existing = self.volumes.iter().find(|it| tx.reported_volume(node, it).is_some());
+            let checked = match existing {
+                Some(name) => Err(format!("{} has a volume {name:?}", node_name(tx, node))),
+                None => check_node(tx, node).and_then(|()| self.check_target(tx, node)),
+            };
+            match checked {
+                Ok(()) => return Ok(node),
+                Err(reason) => reasons.push(reason),
+            }
+        }
+        reasons.truncate(3);
+        Err(["no other node can take it".to_owned()]
+            .into_iter()
+            .chain(reasons)
+            .collect::<Vec<_>>()
+            .join("; "))
+    }
+}
+
+/// Checks that a node can take part in a transfer now.
+pub(super) fn check_node(tx: &Transaction<'_>, id: NodeId) -> Result<(), String> {
+    let Some(node) = tx.store.node(id) else {
+        return Err(format!("node {id} was removed from the swarm"));
+    };
+    let host = node.display_name();
+    if tx.node_state(id) != NodeState::Ready {
+        return Err(format!(
+            "{host} is not connected: try again when 'skep node ls' shows it Ready"
+        ));
+    }
+    if node.feature_level() < LEVEL {
+        return Err(format!("{host} runs an older release: upgrade skep on that node"));
+    }
+    Ok(())
+}
+
+pub(super) fn node_name(tx: &Transaction<'_>, id: NodeId) -> String {
+    tx.store.node(id).map_or_else(|| id.to_string(), |node| node.display_name())
+}
+
+/// The slots of the service that may mount a volume of this name.
+fn candidate_slots(service: &Service, name: &str) -> BTreeSet<u64> {
+    let mut slots = BTreeSet::new();
+    for mount in named_mounts(&service.spec.task) {
+        if mount.is_per_slot() {
+            // The slot number may follow a digit of the template, as in `db2{{.Task.Slot}}`.
+            let runs = name.split(|it: char| !it.is_ascii_digit());
+            let numbers = runs.flat_map(|run| (0..run.len()).filter_map(|at| run.get(at..)));
+            slots.extend(numbers.filter_map(|number| number.parse::<u64>().ok()));
+        } else if mount.name == name || mount.name.contains("{{") {
+            slots.insert(1);
+        }
+    }
+    slots
+}
+
+/// Whether the service would use this node's copy. Claims and constraints can keep it elsewhere.
+fn uses_copy(tx: &Transaction<'_>, service: &Service, name: &str, node: NodeId) -> bool {
+    let claims = tx.volume(name).claims;
+    match claims.iter().find(|claim| claim.service == service.spec.name.as_str()) {
+        Some(claim) => claim.node == node,
+        None => {
+            let constraints = &service.spec.task.placement.constraints;
+            tx.store.node(node).is_some_and(|node| satisfies_constraints(node, constraints))
+        }
+    }
+}
+
+/// Checks that the service's tasks follow the volume to another node.
+fn check_mount(service: &Service, mount: &NamedMount<'_>, name: &str) -> Result<(), String> {
+    if mount.has_driver_options() {
+        return Err(has_driver_options(name));
+    }
+    if mount.pins(service.spec.mode) {
+        return Ok(());
+    }
+    Err(format!(
+        "service {} has a separate volume {name:?} on each node that it runs on: copy the files \
+         with 'skep volume export' and 'skep volume import'",
+        service.spec.name
+    ))
+}
+
+fn has_driver_options(name: &str) -> String {
+    format!(
+        "volume {name:?} has driver options, so skep does not store its data: attach its device \
+         to the other node"
+    )
+}
