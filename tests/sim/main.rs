@@ -58,6 +58,9 @@ const TESTS: &[Test] = &[
     ("swarm_volumes", || {
         runner::run_seeds("swarm_volumes", RARE_SCENARIO_SEEDS, swarm::run_with_volumes)
     }),
+    ("swarm_moves", || {
+        runner::run_seeds("swarm_moves", RARE_SCENARIO_SEEDS, swarm::run_with_moves)
+    }),
     ("swarm_files", || {
         runner::run_seeds("swarm_files", RARE_SCENARIO_SEEDS, swarm::run_with_files)
     }),

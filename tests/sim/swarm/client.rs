@@ -74,6 +74,11 @@ impl Client {
         Self { current: None, timer_generation: number * 1_000_000, hint: None, pause }
     }
 
+    /// The client that performs volume moves.
+    pub(crate) const fn coordinator() -> Self {
+        Self { current: None, timer_generation: 0, hint: None, pause: Span::from_millis(400) }
+    }
+
     /// Lowers the read floor after the entries beyond `retained` were discarded.
     pub(crate) fn discard_after(&mut self, retained: u64) {
         if let Some(current) = &mut self.current {
@@ -244,6 +249,9 @@ impl World {
                 // history.
                 self.responses.min_index =
                     self.responses.min_index.max(index.min(self.reference.len()));
+                if self.is_coordinator(client) {
+                    self.coordinate(&view);
+                }
                 None
             }
             Ok(Reply::Created { .. } | Reply::Done) => None,

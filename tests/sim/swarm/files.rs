@@ -30,7 +30,7 @@ fn reference<Id>(id: Id, name: &str) -> FileRef<Id> {
 
 impl World {
     pub(super) const fn feature_level(&self) -> u32 {
-        if self.scenario.files { FEATURE_LEVEL } else { 1 }
+        if self.scenario.files || self.scenario.moves { FEATURE_LEVEL } else { 1 }
     }
 
     /// Gives the container a random choice of the existing secrets and configs.

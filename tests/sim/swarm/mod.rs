@@ -13,6 +13,7 @@ pub(crate) mod fail_points;
 mod files;
 mod joins;
 mod machine;
+mod moves;
 mod outputs;
 mod quorum_loss;
 mod rebalance;
@@ -181,6 +182,7 @@ pub(crate) struct World {
     extra_rng: Rng,
     quorum_loss: QuorumLoss,
     volume_data: volumes::VolumeData,
+    moves: moves::Moves,
 }
 
 /// Optional scenario features.
@@ -192,6 +194,8 @@ struct Scenario {
     quorum_loss: bool,
     /// Services have named volumes.
     volumes: bool,
+    /// Volumes move between nodes.
+    moves: bool,
     /// Services have secrets, configs and registry credentials.
     files: bool,
 }
@@ -221,6 +225,11 @@ pub(crate) fn run_with_quorum_loss(options: &RunOptions) -> RunStats {
 /// Runs one seed in which services store data in volumes.
 pub(crate) fn run_with_volumes(options: &RunOptions) -> RunStats {
     run_with(options, Scenario { volumes: true, ..Scenario::default() })
+}
+
+/// Runs one seed in which volumes move between nodes.
+pub(crate) fn run_with_moves(options: &RunOptions) -> RunStats {
+    run_with(options, Scenario { volumes: true, moves: true, ..Scenario::default() })
 }
 
 /// Runs one seed in which services use secrets, configs and registry credentials.
@@ -256,7 +265,8 @@ impl World {
         let all = 0..machines;
         let machines: Vec<_> =
             all.map(|n| Machine::new(n, n < managers, &mut rng, fsync)).collect();
-        let clients = (0..1 + rng.below(2)).map(|n| Client::new(n, &mut rng)).collect();
+        let mut clients: Vec<_> = (0..1 + rng.below(2)).map(|n| Client::new(n, &mut rng)).collect();
+        clients.extend(scenario.moves.then(Client::coordinator));
         let mut world = Self {
             options: options.clone(),
             rng,
@@ -288,6 +298,7 @@ impl World {
             extra_rng: Rng::new(options.seed ^ 0x1a7e_0000),
             quorum_loss: QuorumLoss::default(),
             volume_data: volumes::VolumeData::default(),
+            moves: moves::Moves::default(),
         };
         world.start();
         world

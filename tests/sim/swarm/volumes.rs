@@ -8,6 +8,7 @@ use skep::base::id::NodeId;
 use skep::logic::manager::io::Command;
 use skep::model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
 use skep::model::task::{Task, TaskState};
+use skep::model::volume_move::VolumeMove;
 
 use super::World;
 use crate::faults::count;
@@ -25,6 +26,17 @@ pub(super) struct VolumeData {
     nodes: BTreeMap<(String, String), NodeId>,
     /// Volumes that a client has released.
     released: BTreeSet<String>,
+}
+
+impl VolumeData {
+    /// Records that the target's copies have replaced the source's.
+    pub(super) fn relocate(&mut self, published: &VolumeMove) {
+        for ((_, volume), node) in &mut self.nodes {
+            if *node == published.from && published.volumes.contains(volume) {
+                *node = published.to;
+            }
+        }
+    }
 }
 
 /// Gives a new service a volume, chosen by its number so that a recreated one has the same.
@@ -54,7 +66,7 @@ fn template(mount: &Mount) -> &str {
     name
 }
 
-fn volume_of(task: &Task) -> Option<String> {
+pub(super) fn volume_of(task: &Task) -> Option<String> {
     Some(match template(task.spec.container.mounts.first()?) {
         PER_SLOT => format!("{}-{}", task.service_name, task.slot),
         name => name.to_owned(),
@@ -65,6 +77,9 @@ impl World {
     /// Checks the containers of a machine after a change.
     pub(super) fn check_volumes(&mut self, machine: usize) {
         let node = self.machines[machine].id;
+        let running = self.machines[machine].runtime.running();
+        let written: Vec<_> = running.filter_map(|(_, task)| volume_of(task)).collect();
+        self.track_moves(node, &written);
         let running = self.machines[machine].runtime.running();
         let writers: Vec<_> = running.filter_map(|(_, it)| Some((it, volume_of(it)?))).collect();
         let mut slots = BTreeSet::new();

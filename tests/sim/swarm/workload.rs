@@ -48,6 +48,9 @@ impl World {
 
     /// Picks a client's next command.
     pub(super) fn next_command(&mut self, client: usize) -> Option<Command> {
+        if self.is_coordinator(client) {
+            return self.coordinator_command();
+        }
         if !self.faults_enabled {
             return self.cleanup_command(client);
         }
@@ -57,6 +60,9 @@ impl World {
         }
         if self.scenario.files && self.rng.one_in(4) {
             return Some(self.files_command());
+        }
+        if self.scenario.moves && self.rng.one_in(3) {
+            return self.move_command();
         }
         match self.extra_rng.below(50) {
             0 => return self.rotate_ca_command(),
@@ -377,6 +383,7 @@ impl World {
         let has_machine = |id| self.machines.iter().any(|it| it.id == id);
         self.is_rebalance_configured()
             && self.lost_volume().is_none()
+            && !self.has_unfinished_moves()
             && self.clients.iter().all(|client| client.current.is_none())
             && self
                 .reference

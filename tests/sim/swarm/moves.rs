@@ -1,0 +1,109 @@
+//! Volume moves: a client that acts as the coordinator, and a model of the copied data.
+//!
+//! The coordinator works on views that may be outdated, as a deposed leader does. The model has no
+//! fence on the source, so the managers alone must keep writers away from a verified copy.
+//! [`super::volumes`] checks that each writer runs on the node with the authoritative copy.
+
+use std::collections::BTreeSet;
+
+use skep::base::id::NodeId;
+use skep::logic::manager::io::{Command, View};
+use skep::logic::volume_moves::{Step, next_step};
+use skep::model::volume_move::{MoveCommand, Phase, VolumeMove};
+
+use super::World;
+use super::volumes::volume_of;
+
+/// The state of the coordinator and of the copies, by move id.
+#[derive(Debug, Default)]
+pub(super) struct Moves {
+    /// The coordinator's next command.
+    next: Option<MoveCommand>,
+    /// The target has a final copy, and no container has used the source since.
+    verified: BTreeSet<u64>,
+    /// The target's copy has become the authoritative one.
+    switched: BTreeSet<u64>,
+}
+
+impl World {
+    pub(super) fn is_coordinator(&self, client: usize) -> bool {
+        self.scenario.moves && client == self.clients.len() - 1
+    }
+
+    pub(super) fn has_unfinished_moves(&self) -> bool {
+        self.reference.store.volume_moves().iter().any(|it| !it.phase.is_finished())
+    }
+
+    /// A user starts or cancels a move.
+    pub(super) fn move_command(&mut self) -> Option<Command> {
+        let mut moves = self.reference.store.volume_moves();
+        moves.retain(|it| it.phase.locks_volumes());
+        if let Some(current) = self.pick(&moves).filter(|_| self.rng.one_in(6)) {
+            return Some(Command::MoveVolume(MoveCommand::Cancel { id: current.id }));
+        }
+        let volumes: Vec<_> = self.reference.store.volumes().map(|(name, _)| name).collect();
+        let nodes: Vec<_> = self.machines.iter().map(|it| it.id).collect();
+        let to = self.pick(&nodes).filter(|_| self.rng.one_in(3));
+        let volume = self.pick(&volumes)?;
+        Some(Command::MoveVolume(MoveCommand::Start { volume, from: None, to }))
+    }
+
+    /// The coordinator alternates between reading the store and reporting a step.
+    pub(super) fn coordinator_command(&mut self) -> Option<Command> {
+        let next = self.moves.next.take().map(Command::MoveVolume);
+        next.or_else(|| self.has_unfinished_moves().then_some(Command::Read))
+    }
+
+    /// Takes the next step of one move.
+    pub(super) fn coordinate(&mut self, view: &View) {
+        let moves = view.volume_moves.iter().filter(|it| !it.phase.is_finished());
+        let Some(current) = self.pick(&moves.collect::<Vec<_>>()) else { return };
+        let (id, phase) = (current.id, current.phase);
+        // A full disk or an expired retry limit.
+        let fails = self.faults_enabled && self.rng.one_in(12);
+        let abort = |error| Some(MoveCommand::Abort { id, phase, error });
+        self.moves.next = match next_step(view, current) {
+            Step::Abort(reason) => abort(reason),
+            Step::Retry(reason) if fails => abort(reason),
+            Step::Work if fails => abort("no space left on device".to_owned()),
+            Step::Work if self.transfer(current) => Some(MoveCommand::Advance { id, phase }),
+            Step::Work | Step::Retry(_) | Step::Wait(_) => None,
+        };
+    }
+
+    /// Does the work of a phase. Fails if a node is off, or if the final copy finds a writer.
+    fn transfer(&mut self, current: &VolumeMove) -> bool {
+        let machine = |id: NodeId| self.machines.iter().find(|it| it.id == id && it.powered_on);
+        if current.phase != Phase::Stopping {
+            return machine(current.to).is_some();
+        }
+        let (Some(source), Some(_)) = (machine(current.from), machine(current.to)) else {
+            return false;
+        };
+        let mut volumes = source.runtime.running().filter_map(|(_, task)| volume_of(task));
+        let is_unused = !volumes.any(|volume| current.volumes.contains(&volume));
+        if is_unused {
+            self.moves.verified.insert(current.id);
+        }
+        is_unused
+    }
+
+    /// Follows the committed moves, before the running containers of a node are checked.
+    pub(super) fn track_moves(&mut self, node: NodeId, written: &[String]) {
+        if !self.scenario.moves {
+            return;
+        }
+        for current in self.reference.store.volume_moves() {
+            let is_published = matches!(current.phase, Phase::Published | Phase::Completed);
+            if is_published && self.moves.switched.insert(current.id) {
+                let is_complete = self.moves.verified.contains(&current.id);
+                assert!(is_complete, "invariant_a_published_copy_is_complete: {current:?}");
+                self.volume_data.relocate(&current);
+                self.count("published volume moves");
+            }
+            if node == current.from && written.iter().any(|it| current.volumes.contains(it)) {
+                self.moves.verified.remove(&current.id);
+            }
+        }
+    }
+}
