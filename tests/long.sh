@@ -55,7 +55,7 @@ stage_mesh() {
   done
 }
 
-# PostgreSQL loses no acknowledged row in ROUNDS (default 100) random faults and updates.
+# PostgreSQL loses no acknowledged row in ROUNDS (default 100) random faults, updates and moves.
 stage_postgres() { tests/postgres.sh; }
 
 # One Compose file with nginx, a private image, Redis and PostgreSQL, from deploy to removal.

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Runs PostgreSQL without constraints on three managers, with an inserting client on another node,
-# through random faults and updates. After each round, every acknowledged row must exist, the
-# database must have been initialised once, and two servers must never have shared its volume.
+# through random faults, updates and volume moves. After each round, every acknowledged row must
+# exist, the database must have been initialised once, two servers must never have shared its
+# volume, and only one node may have that volume.
 #   usage: sudo tests/postgres.sh
 # ROUNDS (default 100) and SEED select the faults. FAULTS limits their kinds. SKEP names a binary.
 set -euo pipefail
@@ -15,7 +16,8 @@ cd "$top"
 rounds=${ROUNDS:-100}
 seed=${SEED:-$RANDOM}
 read -ra faults <<<"${FAULTS:-link_drop reboot power_cut drain bad_image bad_command start_first \
-  rollback scale_to_zero kill_daemon kill_shim}"
+  rollback scale_to_zero kill_daemon kill_shim move move_drain move_kill_source move_kill_target \
+  move_kill_leader move_link_cut move_full_disk}"
 nodes=(1 2 3)
 client_node=3
 
@@ -36,6 +38,7 @@ clean_up() {
   if [ $status != 0 ]; then
     tail -v -n 25 "$swarm_dir"/*/log >&2
     on 1 service ps --no-trunc db >&2
+    on 1 volume move --list >&2
     on 1 service logs --tail 10 db >&2
     say "FAILED with SEED=$seed"
   fi
@@ -117,9 +120,34 @@ read_tokens() {
     -h "10.9.1.$client_node" -U postgres -XqAt -c 'SELECT token FROM tokens' >"$swarm_dir/stored"
 }
 
+db_node() {
+  local name
+  name=$(on 1 service ps db -f desired-state=running --format '{{.Node}}' | grep -m 1 .)
+  echo "${name#pi}"
+}
+
+last_move() { api_of 1 /skep/volume-moves | jq -r ".Moves[-1].$1"; }
+
+move_is() { [[ $(last_move Phase) =~ ^($1)$ ]]; }
+
+moves_have_ended() {
+  api_of 1 /skep/volume-moves | jq -e '.Moves | all(.Phase == "completed" or .Phase == "failed")'
+}
+
+# Prints the nodes with a copy of the database, whether it is a volume or a staging copy.
+copies() {
+  local n
+  for n in "${nodes[@]}"; do
+    [ -z "$(find "$swarm_dir/$n/data/volumes" -name PG_VERSION -print -quit)" ] || echo "$n"
+  done
+}
+
+has_one_copy() { [ "$(copies)" = "$(db_node)" ]; }
+
 verify() {
   local lost
   swarm_ready ${#nodes[@]}
+  wait_for "the moves to end" moves_have_ended
   wait_for "the database" db_task
   wait_for "the client to insert" has_grown $(($(wc -l <"$shared/acknowledged") + 2))
   [ "$(cat "$shared/events")" = initdb ] || die "expected one initdb, found: $(cat "$shared/events")"
@@ -127,6 +155,7 @@ verify() {
   wait_for "the rows" read_tokens
   lost=$(sort "$swarm_dir/stored" | comm -23 "$swarm_dir/expected" - | wc -l)
   [ "$lost" = 0 ] || die "$lost acknowledged rows are lost"
+  wait_for "exactly one copy of the volume" has_one_copy
 }
 
 restart_machine() {
@@ -204,29 +233,105 @@ fault_kill_shim() {
   wait_for "a new task" is_replaced "$1"
 }
 
+# Sets $source and $target. The target is $node, unless the database is there.
+choose_target() {
+  source=$(db_node) target=$node
+  [ "$target" != "$source" ] || target=$((source % ${#nodes[@]} + 1))
+}
+
+# Starts a move, and returns at a random point of the first or of the final copy.
+start_move() {
+  choose_target
+  on 1 volume move --detach data "pi$target"
+  ((${duration%.*} == 0)) || wait_for "the first copy" move_is 'stopping|committed|published|completed'
+  sleep "0.${duration#*.}"
+  say "the move from pi$source to pi$target is $(last_move Phase)" >&2
+}
+
+assert_runs_on() {
+  wait_for "the database" db_task
+  [ "$(db_node)" = "$1" ] || die "the database is on pi$(db_node) instead of pi$1"
+}
+
+fault_move() {
+  choose_target
+  on "$node" volume move data "pi$target"
+  assert_runs_on "$target"
+}
+
+fault_move_drain() {
+  choose_target
+  on 1 node update --availability drain --move-volumes --move-to "pi$target" "pi$source"
+  assert_runs_on "$target"
+  on 1 node update --availability active "pi$source"
+}
+
+fault_move_kill_source() {
+  start_move
+  restart_machine "$source"
+}
+
+fault_move_kill_target() {
+  start_move
+  restart_machine "$target"
+}
+
+fault_move_kill_leader() {
+  local leader
+  leader=$(api_of 1 /nodes | jq -r '.[] | select(.ManagerStatus.Leader) | .Description.Hostname')
+  start_move
+  restart_machine "${leader#pi}"
+}
+
+fault_move_link_cut() {
+  start_move
+  fault_link_drop
+}
+
+# The target's disk fills up between the two copies. A suspended server delays the second one.
+fault_move_full_disk() {
+  local server disk
+  choose_target
+  server=$(api_of 1 "/tasks/$1" | jq .Status.ContainerStatus.PID)
+  disk=$swarm_dir/$target/data/volumes
+  mount -t tmpfs -o size=1g tmpfs "$disk"
+  kill -STOP "$server"
+  on 1 volume move --detach data "pi$target"
+  wait_for "the first copy" move_is stopping
+  mount -o "remount,size=$(($(df -k --output=used "$disk" | tail -n 1) + 4))k" "$disk"
+  head -c 1M /dev/urandom >"$swarm_dir/$source/data/volumes/data/_data/growth"
+  kill -CONT "$server"
+  wait_for "the move to fail" move_is failed
+  [[ $(last_move Error) == *space* ]] || die "unexpected error: $(last_move Error)"
+  [ "$(copies)" = "$source" ] || die "the failed move left a copy on pi$target"
+  umount "$disk"
+  rm "$swarm_dir/$source/data/volumes/data/_data/growth"
+  assert_runs_on "$source"
+}
+
 swarm_start "$SKEP" ${#nodes[@]}
 trap clean_up EXIT
 shared=$swarm_dir/shared
 swarm_init manager manager
 deploy >/dev/null
 verify
-home=$(on 1 service ps db -f desired-state=running --format '{{.Node}}')
-say "SEED=$seed, the database is on $home"
+say "SEED=$seed, the database is on pi$(db_node)"
 
 # The plan is drawn first, so that a seed always means the same faults.
 RANDOM=$seed
 plan=()
 for round in $(seq "$rounds"); do
   # Two of three faults hit the database's node.
-  node=${home#pi}
+  node=db
   ((RANDOM % 2)) || node=$((RANDOM % ${#nodes[@]} + 1))
   plan[round]="${faults[RANDOM % ${#faults[@]}]} $node $((RANDOM % 4)).$((RANDOM % 10))"
 done
 
 for round in $(seq "$rounds"); do
   read -r fault node duration <<<"${plan[round]}"
-  say "round $round at $SECONDS s: $fault (pi$node, $duration s)"
   wait_for "the database" db_task
+  [ "$node" != db ] || node=$(db_node)
+  say "round $round at $SECONDS s: $fault (pi$node, $duration s)"
   "fault_$fault" "$(db_task)" >/dev/null
   verify
 done
