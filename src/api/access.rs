@@ -122,6 +122,9 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::RegistryAuthRemove
         | Route::ImagePull
         | Route::ImageLoad
+        | Route::ImageSave(_)
+        | Route::ImageHistory(_)
+        | Route::ImageTag(_)
         | Route::ImagesPrune
         | Route::ContainersPrune
         | Route::BuildPrune

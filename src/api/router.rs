@@ -151,6 +151,12 @@ pub(crate) enum Route<'a> {
     ImagesPrune,
     /// `/images/{name}/json`
     Image(&'a str),
+    /// `/images/{name}/history`
+    ImageHistory(&'a str),
+    /// `/images/{name}/tag`
+    ImageTag(&'a str),
+    /// `/images/{name}/get`, or `/images/get`
+    ImageSave(Option<&'a str>),
     /// `DELETE /images/{name}`
     ImageRemove(&'a str),
     /// `/distribution/{name}/json`
@@ -271,7 +277,13 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
             name_before(rest, "logs").map_or(Route::Service(rest), Route::ServiceLogs)
         }
         ("tasks", rest) => name_before(rest, "logs").map_or(Route::Task(rest), Route::TaskLogs),
-        ("images", rest) => Route::Image(name_before(rest, "json")?),
+        ("images", "get") => Route::ImageSave(None),
+        ("images", rest) => match rest.rsplit_once('/').filter(|(name, _)| !name.is_empty())? {
+            (name, "json") => Route::Image(name),
+            (name, "history") => Route::ImageHistory(name),
+            (name, "get") => Route::ImageSave(Some(name)),
+            _ => return None,
+        },
         ("plugins", rest) => Route::Plugin(name_before(rest, "json")?),
         ("containers", "json") => Route::Containers,
         ("exec", rest) => Route::Exec(name_before(rest, "json")?),
@@ -300,6 +312,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("build", "prune") => Route::BuildPrune,
         ("containers", "prune") => Route::ContainersPrune,
         ("images", "prune") => Route::ImagesPrune,
+        ("images", rest) => Route::ImageTag(name_before(rest, "tag")?),
         ("networks", "create") => Route::NetworkCreate,
         ("networks", "prune") => Route::NetworksPrune,
         ("volumes", "create") => Route::VolumeCreate,
@@ -403,6 +416,10 @@ mod tests {
             ("DELETE", "/networks/front", Route::NetworkRemove("front")),
             ("GET", "/images/json", Route::Images),
             ("GET", "/images/localhost:5000/a/b:1/json", Route::Image("localhost:5000/a/b:1")),
+            ("GET", "/images/get", Route::ImageSave(None)),
+            ("GET", "/images/a/get/get", Route::ImageSave(Some("a/get"))),
+            ("GET", "/images/a/b/history", Route::ImageHistory("a/b")),
+            ("POST", "/images/a/b/tag", Route::ImageTag("a/b")),
             ("DELETE", "/images/a/b", Route::ImageRemove("a/b")),
             ("GET", "/distribution/a/b/json", Route::Distribution("a/b")),
             ("POST", "/containers/x/attach", Route::Unimplemented),

@@ -70,14 +70,30 @@ fn extended_header(name: &[u8], flag: u8, data: &[u8]) -> Vec<u8> {
     [&header.finish(flag), data, &padding(data.len() as u64)].concat()
 }
 
+/// Encodes the header of a file or directory that root owns and everyone may read.
+pub(crate) fn plain(kind: Kind, path: &str, size: u64) -> Vec<u8> {
+    encode(&Entry {
+        kind,
+        path: path.into(),
+        link: Vec::new(),
+        mode: if kind == Kind::Directory { 0o755 } else { 0o644 },
+        uid: 0,
+        gid: 0,
+        size,
+        mtime: (0, 0),
+        device: (0, 0),
+        xattrs: Vec::new(),
+    })
+}
+
 /// The zeros that follow `size` bytes of data.
-pub(super) fn padding(size: u64) -> Vec<u8> {
+pub(crate) fn padding(size: u64) -> Vec<u8> {
     let bytes = size.next_multiple_of(BLOCK as u64) - size;
     vec![0; usize::try_from(bytes).unwrap_or_default()]
 }
 
 /// The two empty blocks that end an archive.
-pub(super) fn trailer() -> Vec<u8> {
+pub(crate) fn trailer() -> Vec<u8> {
     vec![0; 2 * BLOCK]
 }
 

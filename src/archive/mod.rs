@@ -14,7 +14,7 @@ mod decompress;
 mod error;
 mod exact;
 mod extract;
-mod header;
+pub(crate) mod header;
 mod pack;
 mod reader;
 mod sparse;

@@ -2,8 +2,8 @@
 
 pub use crate::host::dataplane::DataplaneStats;
 pub use crate::host::images::{
-    Distribution, ErrorKind, ImageError, ImageRecord, ImageStore, InUse, LoadedName, Platform,
-    PullEvent, Removed,
+    BuildStep, Distribution, ErrorKind, ImageError, ImageRecord, ImageStore, InUse, LoadedName,
+    Platform, PullEvent, Removed,
 };
 pub(crate) use crate::host::os::clock::wall as wall_clock;
 pub(crate) use crate::host::runtime::check_task_spec;

@@ -2,7 +2,7 @@
 # Runs unmodified Docker clients against one manager and two workers. Each check installs its client
 # into target/tools, and is reported as not run if that fails.
 #   usage: sudo tests/clients/run.sh [CHECK…]          SKEP names a binary.
-#   CHECK is one of: docker20 docker28 docker29 sdk prometheus traefik ansible
+#   CHECK is one of: docker20 docker28 docker29 sdk prometheus traefik ansible skopeo
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 cd "$top"
@@ -10,6 +10,7 @@ cd "$top"
 . tests/lib/stages.sh
 . tests/lib/swarm.sh
 . tests/lib/boards.sh
+. tests/lib/registry.sh
 . tests/upgrade/lib.sh
 . tests/clients/install.sh
 . tests/clients/lib.sh
@@ -17,8 +18,9 @@ cd "$top"
 . tests/clients/prometheus.sh
 . tests/clients/traefik.sh
 . tests/clients/python.sh
+. tests/clients/skopeo.sh
 
-[ $# -gt 0 ] || set -- docker20 docker28 docker29 sdk prometheus traefik ansible
+[ $# -gt 0 ] || set -- docker20 docker28 docker29 sdk prometheus traefik ansible skopeo
 for check; do declare -F "stage_$check" >/dev/null || die "no check '$check'; see the top of $0"; done
 need_root "$0"
 need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static pgrep:procps

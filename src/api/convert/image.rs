@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::daemon::exports::{Distribution, ImageRecord, PullEvent, Removed};
+use crate::daemon::exports::{BuildStep, Distribution, ImageRecord, PullEvent, Removed};
 use crate::model::engine::container_spec::HealthConfig;
 use crate::model::engine::image as json;
 use crate::model::engine::stream::{ProgressDetail, ProgressMessage};
 use crate::model::engine::{Empty, Labels};
+use crate::model::image::digest::Digest;
 
 use super::int;
 
@@ -90,6 +91,24 @@ pub(crate) fn inspect(image: &ImageRecord, configuration: Option<&[u8]>) -> json
         metadata: json::ImageMetadata { last_tag_time: "0001-01-01T00:00:00Z".to_owned() },
         variant: image.platform.variant.clone(),
     }
+}
+
+/// The history of the image `id`, newest step first. Only that step has an ID and tags.
+#[must_use]
+pub(crate) fn history(
+    id: Digest,
+    tags: &[String],
+    steps: Vec<BuildStep>,
+) -> Vec<json::HistoryItem> {
+    let item = |(position, step): (usize, BuildStep)| json::HistoryItem {
+        id: if position == 0 { id.to_string() } else { "<missing>".to_owned() },
+        created: unix_seconds(&step.created.unwrap_or_default()),
+        created_by: step.created_by.unwrap_or_default(),
+        tags: if position == 0 { tags.to_vec() } else { Vec::new() },
+        size: int(step.bytes),
+        comment: step.comment.unwrap_or_default(),
+    };
+    steps.into_iter().rev().enumerate().map(item).collect()
 }
 
 /// One step of a removal.

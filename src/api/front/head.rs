@@ -210,6 +210,7 @@ impl RequestHead {
         match path.rsplit_once('/') {
             Some(("/images", "create" | "load") | ("", "events")) => true,
             Some((rest, "archive")) if rest.starts_with("/skep/volumes/") => true,
+            Some((rest, "get")) => rest.starts_with("/images"),
             Some((_, "logs")) => query().is_ok_and(|query| query.flag("follow")),
             Some((rest, "stats" | "archive" | "stop" | "restart")) => {
                 rest.starts_with("/containers/")
@@ -363,6 +364,7 @@ mod tests {
             ("/services/web/logs", false),
             ("/v1.41/images/create?fromImage=x", true),
             ("/images/load", true),
+            ("/images/get?names=a", true),
             ("/services?follow=1", false),
         ] {
             let head = head(&format!("GET {target} HTTP/1.1\r\n\r\n")).unwrap();

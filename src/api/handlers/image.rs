@@ -1,9 +1,10 @@
-//! Image endpoints for this node: list, inspect, pull, load, remove, prune and registry lookup.
+//! Image endpoints for this node: list, inspect, history, tag, pull, load, remove, prune and
+//! registry lookup.
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::image_filter::{CreatedRange, created, matches_reference};
+use super::image_filter::{CreatedRange, created, filter_references};
 use super::prune::{self, PruneFilter};
 use super::registry_auth;
 use crate::api::Api;
@@ -33,10 +34,10 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
     let created_range = CreatedRange::parse(&filters, jiff::Timestamp::now(), find)?;
     let dangling = filters.boolean("dangling")?;
     let mut images: Vec<_> = engine.images().list();
-    images.retain(|image| {
+    images.retain_mut(|image| {
         dangling.is_none_or(|expected| expected == image.repo_tags.is_empty())
             && filters.labels("label", &image.config.labels)
-            && matches_reference(image, &filters)
+            && filter_references(image, &filters)
             && created_range.contains(&image.created)
     });
     let mut images: Vec<_> = images.iter().map(convert::image::summary).collect();
@@ -50,6 +51,56 @@ pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError
     let image = store.resolve(name)?;
     let configuration = store.configuration(image.id)?;
     Ok(Reply::json(&convert::image::inspect(&image, configuration.as_deref())))
+}
+
+/// `GET /images/{name}/history`.
+pub(super) fn history(
+    engine: &dyn Engine,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let image = engine.images().resolve(name)?;
+    let (id, steps) = engine.images().history(name, &image, platforms(request)?.first())?;
+    Ok(Reply::json(&convert::image::history(id, &image.repo_tags, steps)))
+}
+
+/// `POST /images/{name}/tag?repo=&tag=`.
+pub(super) fn tag(
+    engine: &dyn Engine,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let target = match (request.query.text("repo"), request.query.text("tag")) {
+        (repository, "") => reference(repository)?,
+        (repository, tag) => reference(&format!("{repository}:{tag}"))?,
+    };
+    let target = target.with_default_tag();
+    if target.digest().is_some() {
+        return Err(ApiError::invalid("refusing to create a tag with a digest reference"));
+    } else if target.is_hello() || target.familiar_name() == "sha256" {
+        let name = target.familiar_name();
+        return Err(ApiError::invalid(format!("the name {name} is reserved: choose another")));
+    }
+    let image = engine.images().resolve(name)?;
+    engine.images().tag(name, &target)?;
+    engine.events().publish([event("tag", &image.id, &target)]);
+    Ok(Reply::empty(201))
+}
+
+/// Parses the `platform` parameters, each an OCI platform in JSON.
+pub(super) fn platforms(request: &ApiRequest<'_>) -> Result<Vec<Platform>, ApiError> {
+    let parse = |text: &str| {
+        let Platform { os, architecture, variant } = serde_json::from_str(text).ok()?;
+        Platform::parse(format!("{os}/{architecture}/{variant}").trim_end_matches('/'))
+            .filter(|_| !architecture.is_empty())
+    };
+    let invalid = |text: &str| {
+        ApiError::invalid(format!(
+            "invalid platform {text:?}: expected JSON with os and architecture"
+        ))
+    };
+    let values = request.query.all("platform").filter(|text| !text.is_empty());
+    values.map(|text| parse(text).ok_or_else(|| invalid(text))).collect()
 }
 
 /// `DELETE /images/{name}`.
@@ -81,7 +132,7 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
     }))
 }
 
-fn event(action: &str, id: &impl ToString, name: &impl ToString) -> Event {
+pub(super) fn event(action: &str, id: &impl ToString, name: &impl ToString) -> Event {
     Event::new(Kind::Image, Scope::Local, action, id).with("name", name)
 }
 
@@ -160,12 +211,16 @@ pub(super) fn pull(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, Ap
 
 /// `POST /images/load`: the body is an archive.
 pub(super) fn load(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
+    if !platforms(request)?.is_empty() {
+        return Err(ApiError::unimplemented("loading selected platforms; select them when saving"));
+    }
     let quiet = request.query.flag("quiet");
     let mut events = Vec::new();
     engine.images().collect_if_needed();
     let loaded = engine.images().load(request.body(), &mut |event| {
         // Buffer progress until the upload ends: a client does not read while it is still sending.
-        if !quiet && event.progress.is_none() && events.len() < LOAD_EVENTS_MAX {
+        let is_notice = event.id.is_none();
+        if (is_notice || !quiet) && event.progress.is_none() && events.len() < LOAD_EVENTS_MAX {
             events.push(event);
         }
     })?;

@@ -67,15 +67,18 @@ fn parse_local_time(text: &str) -> Option<jiff::Timestamp> {
     TimeZone::tzif("", &rules).unwrap_or(TimeZone::UTC).to_timestamp(time).ok()
 }
 
-/// `reference=name`, `reference=name:tag`, with `*` for any text without a slash.
-pub(super) fn matches_reference(image: &ImageRecord, filters: &Filters) -> bool {
-    filters.any("reference", |pattern| {
-        image.repo_tags.iter().chain(&image.repo_digests).any(|name| {
-            let bare = name.split('@').next().unwrap_or(name);
-            let untagged = bare.rsplit_once(':').map_or(bare, |(name, _)| name);
-            matches(pattern, bare) || matches(pattern, untagged)
-        })
-    })
+/// Applies `reference=name` and `reference=name:tag`, with `*` for any text without a slash. Drops
+/// the tags that do not match, and returns whether any tag or digest does.
+pub(super) fn filter_references(image: &mut ImageRecord, filters: &Filters) -> bool {
+    let is_match = |name: &String| {
+        let bare = name.split('@').next().unwrap_or(name);
+        let untagged = bare.rsplit_once(':').map_or(bare, |(name, _)| name);
+        filters.any("reference", |pattern| matches(pattern, bare) || matches(pattern, untagged))
+    };
+    image.repo_tags.retain(is_match);
+    filters.values("reference").is_empty()
+        || !image.repo_tags.is_empty()
+        || image.repo_digests.iter().any(is_match)
 }
 
 /// Whether `pattern` matches all of `text`. `*` matches any text without a slash.

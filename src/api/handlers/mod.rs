@@ -9,6 +9,7 @@ mod events;
 mod exec;
 mod image;
 mod image_filter;
+mod image_save;
 mod local;
 mod logs;
 mod network;
@@ -114,6 +115,9 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::Images => image::list(engine, request),
         Route::Image(name) => image::inspect(engine, name),
         Route::ImageRemove(name) => image::remove(engine, name, request),
+        Route::ImageHistory(name) => image::history(engine, name, request),
+        Route::ImageTag(name) => image::tag(engine, name, request),
+        Route::ImageSave(name) => image_save::save(engine, name, request),
         Route::ImagePull => image::pull(api, request),
         Route::ImageLoad => image::load(engine, request),
         Route::ImagesPrune => image::prune(engine, request),

@@ -69,7 +69,10 @@ pub(crate) const ALIASES: &[(&str, &str, &[&str])] = &[
     ("container", "list", &["ls"]),
     ("container", "ps", &["ls"]),
     ("", "images", &["image", "ls"]),
+    ("", "history", &["image", "history"]),
     ("", "rmi", &["image", "rm"]),
+    ("", "save", &["image", "save"]),
+    ("", "tag", &["image", "tag"]),
     ("config", "list", &["ls"]),
     ("config", "remove", &["rm"]),
     ("image", "list", &["ls"]),
@@ -239,6 +242,7 @@ fn check_names(synopsis: &str, positionals: &[String]) -> Result<(), EarlyExit> 
         // `volume create ''` generates a name.
         "VOLUME" if synopsis != "[VOLUME]" => "volume",
         "IMAGE" if !synopsis.contains("[COMMAND]") => "image",
+        "SOURCE_IMAGE[:TAG" => "image",
         _ => return Ok(()),
     };
     if positionals.iter().all(|arg| !arg.trim().is_empty()) {

@@ -18,12 +18,39 @@ pub struct Image {
 #[argh(subcommand)]
 #[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
 pub enum ImageCommand {
+    History(History),
     Inspect(Inspect),
     Load(Load),
     Ls(Ls),
     Prune(Prune),
     Pull(Pull),
     Rm(Rm),
+    Save(Save),
+    Tag(Tag),
+}
+
+/// Show the history of an image
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "history", note = "IMAGE")]
+pub struct History {
+    /// format output: "table", "table TEMPLATE", "json" or a Go template
+    #[argh(option, arg_name = "string")]
+    pub format: Option<String>,
+    /// print sizes and dates in human readable format (default true)
+    #[argh(option, arg_name = "bool", from_str_fn(value::boolean), short = 'H')]
+    pub human: Option<bool>,
+    /// don't truncate output
+    #[argh(switch)]
+    pub no_trunc: bool,
+    /// show the history of this platform, such as "linux/arm64"
+    #[argh(option, arg_name = "string")]
+    pub platform: Option<String>,
+    /// only show image IDs
+    #[argh(switch, short = 'q')]
+    pub quiet: bool,
+    /// the image
+    #[argh(positional)]
+    pub image: String,
 }
 
 /// Display detailed information on one or more images
@@ -120,4 +147,31 @@ pub struct Rm {
     /// the images
     #[argh(positional)]
     pub images: Vec<String>,
+}
+
+/// Save one or more images to a tar archive (streamed to STDOUT by default)
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "save", note = "IMAGE [IMAGE...]")]
+pub struct Save {
+    /// write to a file, instead of STDOUT
+    #[argh(option, arg_name = "string", short = 'o')]
+    pub output: Option<String>,
+    /// save only these platforms, such as "linux/arm64,linux/arm/v7"
+    #[argh(option, arg_name = "strings")]
+    pub platform: Vec<String>,
+    /// the images
+    #[argh(positional)]
+    pub images: Vec<String>,
+}
+
+/// Create a tag TARGET_IMAGE that refers to SOURCE_IMAGE
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "tag", note = "SOURCE_IMAGE[:TAG] TARGET_IMAGE[:TAG]")]
+pub struct Tag {
+    /// the image
+    #[argh(positional)]
+    pub source: String,
+    /// the new name
+    #[argh(positional)]
+    pub target: String,
 }

@@ -8,9 +8,8 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
         "",
         &[
             "attach", "build", "builder", "buildx", "commit", "compose", "context", "create",
-            "diff", "export", "history", "import", "manifest", "pause", "plugin", "port", "push",
-            "rename", "rm", "run", "save", "search", "start", "tag", "trust", "unpause", "wait",
-            "demote", "promote",
+            "diff", "export", "import", "manifest", "pause", "plugin", "port", "push", "rename",
+            "rm", "run", "search", "start", "trust", "unpause", "wait", "demote", "promote",
         ],
     ),
     (
@@ -22,12 +21,13 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
     ),
     ("network", &["connect", "disconnect"]),
     ("node", &["remove"]),
-    ("image", &["build", "history", "import", "push", "save", "tag"]),
+    ("image", &["build", "import", "push"]),
     ("volume", &["update"]),
 ];
 
 /// Unsupported flags, keyed by a suffix of the command path.
-const UNSUPPORTED_FLAGS: [(&str, &[&str]); 6] = [
+const UNSUPPORTED_FLAGS: [(&str, &[&str]); 7] = [
+    ("load", &["platform"]),
     ("stats", &["all"]),
     ("init", &["data-path-addr", "data-path-port", "external-ca"]),
     ("join", &["data-path-addr"]),

@@ -3,9 +3,10 @@
 use std::fs::{File, Metadata};
 use std::io::{self, IsTerminal, Read};
 
+use super::{image_history, image_save};
 use crate::base::duration::human_duration;
 use crate::base::units::{human_size, human_size_3};
-use crate::cli::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Pull, Rm};
+use crate::cli::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Pull, Rm, Tag};
 use crate::cli::client::query::{Filters, has_tag, short_id};
 use crate::cli::client::{Payload, encode};
 use crate::cli::context::{Context, confirm};
@@ -33,13 +34,38 @@ const NONE: &str = "<none>";
 /// Runs one command.
 pub(crate) fn run(command: ImageCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
+        ImageCommand::History(args) => image_history::run(&args, ctx),
         ImageCommand::Inspect(args) => inspect(&args, ctx),
         ImageCommand::Load(args) => load(&args, ctx),
         ImageCommand::Ls(args) => list(&args, ctx),
         ImageCommand::Prune(args) => prune(&args, ctx),
         ImageCommand::Pull(args) => pull(&args, ctx),
         ImageCommand::Rm(args) => remove(&args, ctx),
+        ImageCommand::Save(args) => image_save::run(&args, ctx),
+        ImageCommand::Tag(args) => tag(&args, ctx),
     }
+}
+
+/// The query parameter for `OS/ARCHITECTURE[/VARIANT]`. A bare architecture implies Linux.
+pub(super) fn platform_parameter(text: &str) -> Result<String, CliError> {
+    let parts: Vec<&str> = text.split('/').collect();
+    let (os, architecture, variant) = match parts[..] {
+        _ if parts.contains(&"") => None,
+        [architecture] => Some(("linux", architecture, "")),
+        [os, architecture] => Some((os, architecture, "")),
+        [os, architecture, variant] => Some((os, architecture, variant)),
+        _ => None,
+    }
+    .ok_or_else(|| {
+        plain(format!("invalid platform {text:?}: expected OS/ARCHITECTURE[/VARIANT]"))
+    })?;
+    let json = serde_json::json!({ "os": os, "architecture": architecture, "variant": variant });
+    Ok(format!("platform={}", encode(&json.to_string())))
+}
+
+fn tag(args: &Tag, ctx: &Context) -> Result<(), CliError> {
+    let path = format!("/images/{}/tag?repo={}", encode(&args.source), encode(&args.target));
+    ctx.client.post_empty(&path).map(drop)
 }
 
 /// Downloads an image from a registry.
@@ -91,9 +117,8 @@ pub(crate) fn load(args: &Load, ctx: &mut Context) -> Result<(), CliError> {
         _ => Box::new(io::stdin().lock()),
     };
     let quiet = args.quiet || !ctx.is_terminal;
-    if !quiet {
-        reader = Box::new(ProgressBar::new("Sending", total.map(|file| file.len())).reader(reader));
-    }
+    let bar = ProgressBar::new("Sending", total.map(|file| file.len()));
+    reader = Box::new(bar.quiet(args.quiet).reader(reader));
     let path = format!("/images/load?quiet={}", u8::from(quiet));
     let response =
         ctx.client.stream("POST", &path, Payload::Tar { reader: &mut reader, source_name })?;

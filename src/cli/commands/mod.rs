@@ -6,6 +6,8 @@ pub(crate) mod events;
 pub mod exec;
 pub mod host;
 pub mod image;
+mod image_history;
+mod image_save;
 pub(super) mod inspect;
 pub(crate) mod login;
 pub(crate) mod managers;

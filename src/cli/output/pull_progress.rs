@@ -58,6 +58,7 @@ fn render_message(
     if message.id.is_empty() {
         lines.clear();
         match message.stream.as_str() {
+            "" if message.status.starts_with("WARNING: ") => ctx.print_error(&message.status)?,
             "" => ctx.print_line(&message.status)?,
             text => ctx.print(text)?,
         }

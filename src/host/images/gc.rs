@@ -199,12 +199,13 @@ impl Inner {
         id: Digest,
         in_use: &dyn Fn() -> InUse,
     ) -> Option<String> {
-        let leased = state.leases.contains_key(&id) || state.pins.contains_key(&id);
+        let leased = state.leases.contains_key(&id).then_some("a container that is being created");
+        let pinned = state.pins.contains_key(&id).then_some("a running pull, load or save");
         let container = in_use().remove(&id).map(|container| {
             let short: String = container.chars().take(12).collect();
             format!("container {short}")
         });
-        container.or_else(|| leased.then(|| "a container that is being created".to_owned()))
+        container.or_else(|| leased.or(pinned).map(str::to_owned))
     }
 
     fn untag(
@@ -225,6 +226,7 @@ impl Inner {
 
     /// Removes an image's names and then its record.
     fn delete(&self, state: &mut State, id: Digest, removed: &mut Vec<Removed>) -> Result<()> {
+        self.reassign_roots(state, id)?;
         let mut references = state.references(&id);
         references.sort_by_key(|reference| reference.digest().is_some());
         self.untag(state, &references, removed)?;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::blobs::{BlobWriter, Staged};
@@ -55,24 +56,20 @@ impl Archive<'_> {
         } else if self.has("index.json") {
             Vec::new()
         } else {
-            let reason = "it has neither manifest.json (docker save) nor index.json (OCI layout)";
-            return Err(ImageError::archive(b"", reason));
+            return Err(ImageError::archive(b"", self.describe_wrong_archive()));
         };
         self.check_image_count(entries.len())?;
+        let listed = entries.iter().map(|entry| self.docker_image(entry));
+        let listed: Vec<_> = listed.collect::<Result<_>>()?;
         let mut images = Vec::new();
-        match self.index_entries() {
-            Ok(index) => {
-                for group in group_entries(index, entries.len() > 1) {
-                    self.check_image_count(images.len() + 1)?;
-                    images.push(self.oci_image(&group)?);
-                }
+        for group in group_entries(self.index_entries()?, listed.len() > 1) {
+            self.check_image_count(images.len() + 1)?;
+            if !self.is_contradicted(&group, &listed) {
+                images.push(self.oci_image(&group)?);
             }
-            Err(e) if entries.is_empty() && self.has("index.json") => return Err(e),
-            // Some Docker releases write `"manifests": null` for an image without a tag.
-            Err(_) => {}
         }
-        for entry in &entries {
-            merge(&mut images, self.docker_image(entry)?);
+        for image in listed {
+            merge(&mut images, image);
         }
         self.check_image_count(images.len())?;
         if images.is_empty() {
@@ -81,12 +78,45 @@ impl Archive<'_> {
         Ok(images)
     }
 
+    fn describe_wrong_archive(&self) -> String {
+        let nested = self.paths().filter_map(|path| path.split_once('/'));
+        let mut nested = nested.filter(|(_, file)| matches!(*file, "manifest.json" | "index.json"));
+        let remedy = match nested.next() {
+            Some((directory, _)) => {
+                format!("pack the contents of {directory:?}, not the directory")
+            }
+            None => "create it with 'docker save', not 'docker export'".to_owned(),
+        };
+        format!("it has neither manifest.json (docker save) nor index.json (OCI layout): {remedy}")
+    }
+
+    /// Whether `group` is a single manifest whose image `manifest.json` lists with other layers.
+    /// Docker's classic store reads only `manifest.json`, so that file wins.
+    fn is_contradicted(&self, group: &[Descriptor], listed: &[ArchiveImage<'_>]) -> bool {
+        let [entry] = group else { return false };
+        let Ok(Document::Image(manifest)) = self.oci_document(entry) else { return false };
+        let blobs: Vec<_> = manifest.blobs().map(|blob| blob.digest).collect();
+        let variants = || listed.iter().flat_map(|image| &image.variants);
+        variants().any(|it| it.first() == blobs.first()) && !variants().any(|it| *it == blobs)
+    }
+
     fn check_image_count(&self, count: usize) -> Result<()> {
         check_limit("the archive", count, self.store.limits().archive_images_max, "images")
     }
 
     fn index_entries(&self) -> Result<Vec<Descriptor>> {
+        #[derive(Deserialize)]
+        struct Listing {
+            manifests: Option<IgnoredAny>,
+        }
+        if !self.has("index.json") {
+            return Ok(Vec::new());
+        }
         let bytes = self.document("index.json")?;
+        // Docker may write `"manifests": null` for an image without a tag.
+        if serde_json::from_slice(&bytes).is_ok_and(|it: Listing| it.manifests.is_none()) {
+            return Ok(Vec::new());
+        }
         match manifest::read_document(&bytes, "index.json", self.store.limits())? {
             Document::Index(index) => Ok(index.into_iter().filter(is_linux_image).collect()),
             Document::Image(_) => Err(ImageError::manifest("index.json", "it is not an index")),
@@ -226,11 +256,6 @@ fn group_entries(index: Vec<Descriptor>, separate_unnamed: bool) -> Vec<Vec<Desc
 fn merge<'a>(images: &mut Vec<ArchiveImage<'a>>, entry: ArchiveImage<'a>) {
     let Some(blobs) = entry.variants.first() else { return };
     let Some(position) = images.iter().position(|image| image.variants.contains(blobs)) else {
-        // `index.json` may have the same image with wrong layers. Docker ignores it then.
-        images.retain(|image| {
-            image.generated.is_some()
-                || !matches!(&image.variants[..], [only] if only.first() == blobs.first())
-        });
         images.push(entry);
         return;
     };
@@ -248,7 +273,7 @@ fn check_limit(what: &str, count: usize, max: usize, unit: &'static str) -> Resu
 }
 
 /// Detects a layer's media type from its first bytes.
-pub(super) fn layer_media_type(layer: &mut dyn Read) -> Result<&'static str> {
+fn layer_media_type(layer: &mut dyn Read) -> Result<&'static str> {
     let mut magic = Vec::new();
     layer.take(4).read_to_end(&mut magic).map_err(read_failed)?;
     Ok(match magic[..] {

@@ -4,7 +4,7 @@
 //! The blobs of every platform in the archive are stored, so that other nodes can fetch theirs.
 //! Only this node's platform is unpacked.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -40,6 +40,9 @@ impl std::fmt::Display for LoadedName {
         }
     }
 }
+
+/// Layer blobs with the diff ID that they are known to have.
+type VerifiedBlobs = BTreeMap<Digest, Digest>;
 
 /// The platform of an image that gets the record on this node.
 struct LocalVariant {
@@ -86,8 +89,9 @@ impl Inner {
         }
         // Unpack all images before tagging any.
         let mut variants = Vec::new();
+        let mut verified = self.verified_blobs();
         for image in &images {
-            variants.push(self.prepare_variant(image, &mut pins, progress)?);
+            variants.push(self.prepare_variant(image, &mut pins, &mut verified, progress)?);
         }
         let mut loaded = Vec::new();
         for (image, variant) in images.iter().zip(variants) {
@@ -107,6 +111,7 @@ impl Inner {
         &self,
         image: &ArchiveImage<'_>,
         pins: &mut Pins,
+        verified: &mut VerifiedBlobs,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<LocalVariant> {
         // The store may have further platforms of the same image.
@@ -135,7 +140,8 @@ impl Inner {
         pins.add(diff_ids.iter().copied());
         let mut layers = Vec::new();
         for (diff_id, blob) in diff_ids.into_iter().zip(blobs) {
-            let bytes = self.load_layer(diff_id, blob, fits, progress)?;
+            let is_verified = *blob == diff_id || verified.insert(*blob, diff_id) == Some(diff_id);
+            let bytes = self.load_layer(diff_id, blob, fits, is_verified, progress)?;
             layers.push(LayerRecord { diff_id, blob: Some(*blob), bytes });
         }
         Ok(LocalVariant { id: *id, manifest: best.manifest, layers })
@@ -147,16 +153,15 @@ impl Inner {
         diff_id: Digest,
         blob: &Digest,
         unpack: bool,
+        is_verified: bool,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<u64> {
         let _claimed = self.claim(Claim::Layer(diff_id));
         let path = self.blob_path(blob);
         let open = || File::open(&path).map_err(|e| ImageError::io("open", &path, e));
         match self.layer(&diff_id)? {
+            Some(layer) if is_verified => Ok(layer.bytes),
             // Other nodes will unpack this blob, so it must match although this node has the layer.
-            Some(layer) if *blob == diff_id || self.is_known_blob(diff_id, *blob) => {
-                Ok(layer.bytes)
-            }
             Some(layer) => self.measure_layer(diff_id, open()?).map(|_| layer.bytes),
             None if unpack => {
                 progress(PullEvent::new(Some(diff_id.short()), "Loading layer"));
@@ -166,11 +171,10 @@ impl Inner {
         }
     }
 
-    /// Whether a record has this blob for this layer.
-    fn is_known_blob(&self, diff_id: Digest, blob: Digest) -> bool {
+    fn verified_blobs(&self) -> VerifiedBlobs {
         let state = self.lock();
-        let mut layers = state.images.values().flat_map(|image| &image.layers);
-        layers.any(|layer| layer.diff_id == diff_id && layer.blob == Some(blob))
+        let layers = state.images.values().flat_map(|image| &image.layers);
+        layers.filter_map(|layer| Some((layer.blob?, layer.diff_id))).collect()
     }
 
     /// Verifies a layer's diff ID without unpacking it, and returns the size of its tar stream.

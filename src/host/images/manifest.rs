@@ -238,6 +238,15 @@ pub(super) fn read_document(bytes: &[u8], what: &str, limits: &Limits) -> Result
     Ok(Document::Image(Manifest { config, layers }))
 }
 
+/// The media type of a valid manifest or index. OCI documents may omit it.
+pub(super) fn media_type_of(bytes: &[u8]) -> String {
+    match serde_json::from_slice(bytes) {
+        Ok(RawDocument { media_type: Some(media_type), .. }) => media_type,
+        Ok(RawDocument { manifests: Some(_), .. }) => INDEX_TYPE.to_owned(),
+        _ => MANIFEST_TYPE.to_owned(),
+    }
+}
+
 fn is_index_type(media_type: &str) -> bool {
     media_type.contains("manifest.list") || media_type.contains("image.index")
 }

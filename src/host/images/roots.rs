@@ -127,6 +127,19 @@ impl Inner {
         self.save_roots(state, roots)
     }
 
+    /// Call before removing the record `id`. A root of it that a tag still refers to, through the
+    /// record of another platform, moves to that record.
+    pub(super) fn reassign_roots(&self, state: &mut State, id: Digest) -> Result<()> {
+        let mut roots = state.roots.clone();
+        for (tag, other) in state.names.iter().filter(|(_, other)| **other != id) {
+            let root = roots.of_tag(tag, *other).and_then(|root| roots.by_digest.get_mut(&root));
+            if let Some(root) = root.filter(|root| root.id == id) {
+                root.id = *other;
+            }
+        }
+        self.save_roots(state, roots)
+    }
+
     pub(super) fn save_roots(&self, state: &mut State, roots: Roots) -> Result<()> {
         if roots == state.roots {
             return Ok(());

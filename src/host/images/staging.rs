@@ -29,7 +29,10 @@ impl<'a> Archive<'a> {
     /// Reads the whole archive into `tmp`.
     pub(super) fn stage(store: &'a Inner, source: &mut dyn Read) -> Result<Self> {
         let limits = store.limits();
-        let decompressed = decompress(source).map_err(read_failed)?;
+        let mut start = Vec::new();
+        source.take(2).read_to_end(&mut start).map_err(read_failed)?;
+        check_start(&start)?;
+        let decompressed = decompress(start.as_slice().chain(source)).map_err(read_failed)?;
         let mut tar = TarStream::new(decompressed);
         let mut archive = Self { store, files: BTreeMap::new(), links: BTreeMap::new() };
         let (mut entries, mut bytes, mut names) = (0, 0, 0);
@@ -101,6 +104,11 @@ impl<'a> Archive<'a> {
         Ok(staged)
     }
 
+    /// The paths of the regular files.
+    pub(super) fn paths(&self) -> impl Iterator<Item = &str> {
+        self.files.keys().map(String::as_str)
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         self.file(name).is_ok()
     }
@@ -117,6 +125,18 @@ impl<'a> Archive<'a> {
         }
         Err(ImageError::archive(b"", format!("it names the file {name:?}, which is not in it")))
     }
+}
+
+/// Recognizes common mistakes by the first two bytes of an archive.
+fn check_start(start: &[u8]) -> Result<()> {
+    let reason = match start {
+        [] => "it is empty: check the command that wrote it",
+        [0xff, 0xfe] => {
+            "it was converted to UTF-16 text, as PowerShell's > does: use 'docker save -o FILE'"
+        }
+        _ => return Ok(()),
+    };
+    Err(ImageError::archive(b"", reason))
 }
 
 /// Normalizes an archive path by dropping `.` and empty components. Rejects `..`, invalid UTF-8 and

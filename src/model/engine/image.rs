@@ -8,6 +8,9 @@ use std::collections::BTreeMap;
 /// node has loaded it. That is the normal case without a registry, so the CLI does not warn.
 pub(crate) const LOADED_NOT_IN_REGISTRY: &str = "the image was loaded, and is not in a registry";
 
+/// The response header of `GET /images/get` that has the archive's size. Docker does not send it.
+pub(crate) const ARCHIVE_SIZE_HEADER: &str = "X-Skep-Archive-Size";
+
 engine! {
     /// An element of `GET /images/json`.
     ImageSummary {
@@ -24,6 +27,19 @@ engine! {
             containers: i64,
         }
         omit { virtual_size: i64 }
+    }
+
+    /// An element of `GET /images/{name}/history`.
+    HistoryItem {
+        always {
+            id: String,
+            /// Seconds since 1970.
+            created: i64,
+            created_by: String,
+            tags: Vec<String>,
+            size: i64,
+            comment: String,
+        }
     }
 
     /// `GET /images/{name}/json`.

@@ -27,10 +27,7 @@ fn unsupported_features_return_501_with_their_name() {
         "POST /networks/x/connect",
         "POST /plugins/pull",
         "POST /images/x/push",
-        "POST /images/x/tag",
-        "GET /images/x/get",
         "GET /images/search",
-        "GET /images/x/history",
         "PUT /volumes/x",
     ] {
         let (method, path) = call.split_once(' ').unwrap();

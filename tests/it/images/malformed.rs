@@ -221,6 +221,10 @@ fn escaping_or_truncated_archives_are_rejected() {
     let oversized = TarHeader { size: 1 << 30, ..TarHeader::new("f", b'0') };
     assert_archives_rejected(vec![
         ("nothing", archive_of(&[]), "neither manifest.json"),
+        ("no input", Vec::new(), "it is empty"),
+        ("UTF-16", [b"\xff\xfe", &valid[..]].concat(), "PowerShell"),
+        ("in a directory", archive_of(&[("a/index.json", b"{}")]), "the contents of \"a\""),
+        ("damaged index", archive_of(&[(name, b"[]"), ("index.json", b"{")]), "invalid index.json"),
         ("no tar", b"hello world, no archive at all".repeat(100), "not a tar archive"),
         ("entry out", archive_of(&[("../x", b"x")]), "leaves the archive"),
         ("twice", archive_of(&[("a", b"x"), ("./a", b"y")]), "duplicate entry name"),

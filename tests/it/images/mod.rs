@@ -3,12 +3,15 @@
 
 mod archive;
 mod certs;
+mod commands;
 mod connect;
 mod crash;
+mod layouts;
 mod load;
 mod malformed;
 mod mirror;
 mod mock_registry;
+mod platforms;
 mod pull;
 mod redirect;
 mod registry;

@@ -1,0 +1,291 @@
+//! Writes images as an OCI layout in a tar stream, with Docker's `manifest.json` next to
+//! `index.json`.
+//!
+//! Blobs are sent as they are stored, so an image keeps its digest. An index may therefore list
+//! platforms that the archive lacks, as with `docker save`.
+//!
+//! **Invariant:** a damaged blob never arrives complete: its last block is sent only after its
+//! digest has been checked. The files that list the images come last.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+
+use ring::digest::{Context, SHA256};
+
+use super::blobs::COPY_BYTES;
+use super::decode::{digest_of, finish};
+use super::error::{ImageError, Result};
+use super::layout::{ANNOTATION_NAME, ANNOTATION_REF, DockerEntry};
+use super::manifest::{self, Descriptor};
+use super::platform::Platform;
+use super::record::StoredImage;
+use super::staging::blob_name;
+use super::store::{ImageStore, Inner, Pins, State, not_found};
+use super::variants::Variant;
+use crate::archive::{Kind, header};
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
+
+const OCI_LAYOUT: &[u8] = br#"{"imageLayoutVersion":"1.0.0"}"#;
+const DIRECTORIES: [&str; 2] = ["blobs/", "blobs/sha256/"];
+
+/// An archive that is ready to be written. Its blobs are not removed while it exists.
+pub struct SavedArchive {
+    inner: Arc<Inner>,
+    pins: Pins,
+    /// Stored blobs and their sizes.
+    blobs: BTreeMap<Digest, u64>,
+    /// Generated files by path. They sort as blobs, `index.json`, `manifest.json`, `oci-layout`.
+    documents: BTreeMap<String, Vec<u8>>,
+    ids: Vec<Digest>,
+}
+
+impl std::fmt::Debug for SavedArchive {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SavedArchive").field("ids", &self.ids).finish_non_exhaustive()
+    }
+}
+
+/// An image that the user named.
+struct Selected {
+    /// For error messages.
+    name: String,
+    image: Arc<StoredImage>,
+    root: Option<Digest>,
+    tags: BTreeSet<String>,
+}
+
+impl ImageStore {
+    /// Prepares an archive of the named images. A repository without a tag stands for all its tags.
+    /// `platforms` selects platforms; if it is empty, all stored ones are included.
+    ///
+    /// # Errors
+    /// An image or a platform is not stored, or a document is damaged.
+    pub fn save(&self, names: &[&str], platforms: &[Platform]) -> Result<SavedArchive> {
+        let mut archive = SavedArchive {
+            inner: self.inner.clone(),
+            pins: self.inner.pin([]),
+            blobs: BTreeMap::new(),
+            documents: BTreeMap::new(),
+            ids: Vec::new(),
+        };
+        let selection = select(&self.inner.lock(), names)?;
+        let (mut index, mut docker) = (Vec::new(), Vec::new());
+        for selected in &selection {
+            let (root, variant) = archive.add_image(selected, platforms)?;
+            let mut tags = Vec::new();
+            for tag in &selected.tags {
+                let familiar = Reference::parse(tag)?.to_string();
+                let annotations = [(ANNOTATION_NAME, tag), (ANNOTATION_REF, &familiar)];
+                let annotations = annotations.map(|(key, value)| (key.to_owned(), value.clone()));
+                index.push(Descriptor { annotations: annotations.into(), ..root.clone() });
+                tags.push(familiar);
+            }
+            if tags.is_empty() {
+                index.push(root);
+            }
+            let mut files = variant.blobs.iter().map(blob_name);
+            let config = files.next().unwrap_or_default();
+            let repo_tags = Some(tags).filter(|tags| !tags.is_empty());
+            docker.push(DockerEntry { config, repo_tags, layers: files.collect() });
+            archive.ids.push(selected.image.id);
+        }
+        let docker = serde_json::to_vec(&docker);
+        let docker = docker.map_err(|e| ImageError::manifest("manifest.json", e))?;
+        archive.documents.insert("index.json".to_owned(), manifest::index_json(&index));
+        archive.documents.insert("manifest.json".to_owned(), docker);
+        archive.documents.insert("oci-layout".to_owned(), OCI_LAYOUT.to_vec());
+        Ok(archive)
+    }
+}
+
+/// Resolves the names, and merges those of the same image.
+fn select(state: &State, names: &[&str]) -> Result<Vec<Selected>> {
+    let mut selection: Vec<Selected> = Vec::new();
+    for name in names.iter().flat_map(|name| expand_repository(state, name)) {
+        let reference = Reference::parse(&name).ok().map(Reference::with_default_tag);
+        if reference.as_ref().is_some_and(Reference::is_hello) {
+            return Err(built_in_error());
+        }
+        let id = state.find(&name)?;
+        let tag = reference.filter(|it| it.digest().is_none()).map(|it| it.canonical());
+        let tag = tag.filter(|tag| state.names.contains_key(tag));
+        let root = state.root_of(&name, id);
+        match selection.iter_mut().find(|it| it.image.id == id && it.root == root) {
+            Some(selected) => selected.tags.extend(tag),
+            None => {
+                let image = state.images.get(&id).ok_or_else(|| not_found(&name))?.clone();
+                selection.push(Selected { name, image, root, tags: tag.into_iter().collect() });
+            }
+        }
+    }
+    Ok(selection)
+}
+
+/// All tags of `name` if it is a repository that has any, otherwise `name` itself.
+fn expand_repository(state: &State, name: &str) -> Vec<String> {
+    let bare = Reference::parse(name).ok().filter(|it| it.tag().is_none() && it.digest().is_none());
+    let Some(prefix) = bare.map(|it| format!("{}:", it.name())) else {
+        return vec![name.to_owned()];
+    };
+    let tags = state.names.keys().filter(|tag| tag.starts_with(&prefix));
+    let tags: Vec<_> =
+        tags.filter_map(|tag| Some(Reference::parse(tag).ok()?.to_string())).collect();
+    if tags.is_empty() { vec![name.to_owned()] } else { tags }
+}
+
+fn built_in_error() -> ImageError {
+    let reason = "cannot save the built-in image skep/hello: every node builds it from its binary";
+    ImageError::Conflict(reason.to_owned())
+}
+
+impl SavedArchive {
+    /// The IDs of the images.
+    #[must_use]
+    pub fn ids(&self) -> &[Digest] {
+        &self.ids
+    }
+
+    /// The size of the tar stream.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let blobs = self.blobs.iter().map(|(digest, size)| (blob_name(digest), *size));
+        let documents = self.documents.iter().map(|(path, it)| (path.clone(), it.len() as u64));
+        let directories = DIRECTORIES.map(|path| (path.to_owned(), 0));
+        let entry_bytes = |(path, size): (String, u64)| {
+            let framing =
+                header::plain(Kind::Regular, &path, size).len() + header::padding(size).len();
+            framing as u64 + size
+        };
+        let entries: u64 = blobs.chain(documents).chain(directories).map(entry_bytes).sum();
+        entries + header::trailer().len() as u64
+    }
+
+    /// Writes the tar stream.
+    ///
+    /// # Errors
+    /// `out` fails, or a blob cannot be read or is damaged. In the latter cases the error wraps an
+    /// [`ImageError`].
+    pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        for path in DIRECTORIES {
+            out.write_all(&header::plain(Kind::Directory, path, 0))?;
+        }
+        for (digest, size) in &self.blobs {
+            out.write_all(&header::plain(Kind::Regular, &blob_name(digest), *size))?;
+            self.write_blob(digest, *size, out)?;
+            out.write_all(&header::padding(*size))?;
+        }
+        for (path, bytes) in &self.documents {
+            let size = bytes.len() as u64;
+            out.write_all(&header::plain(Kind::Regular, path, size))?;
+            out.write_all(bytes)?;
+            out.write_all(&header::padding(size))?;
+        }
+        out.write_all(&header::trailer())?;
+        out.flush()
+    }
+
+    fn write_blob(&self, digest: &Digest, size: u64, out: &mut dyn Write) -> io::Result<()> {
+        let path = self.inner.blob_path(digest);
+        let read_error = |e| io::Error::other(ImageError::io("read", &path, e));
+        let mut file = File::open(&path).map_err(read_error)?;
+        let (mut context, mut buffer) = (Context::new(&SHA256), vec![0; COPY_BYTES]);
+        let mut remaining = size;
+        loop {
+            let count = usize::try_from(remaining).map_or(COPY_BYTES, |it| it.min(COPY_BYTES));
+            let block = &mut buffer[..count];
+            file.read_exact(block).map_err(read_error)?;
+            context.update(block);
+            remaining -= count as u64;
+            if remaining > 0 {
+                out.write_all(block)?;
+            } else if finish(context.clone()) == *digest {
+                return out.write_all(block);
+            } else {
+                let reason = "its bytes do not match its digest".to_owned();
+                return Err(io::Error::other(ImageError::Damaged { path: path.clone(), reason }));
+            }
+        }
+    }
+
+    /// Adds an image's blobs. Returns its root, and the platform to list in `manifest.json`.
+    fn add_image(
+        &mut self,
+        selected: &Selected,
+        platforms: &[Platform],
+    ) -> Result<(Descriptor, Variant)> {
+        let (root, mut variants) = self.stored_variants(selected)?;
+        let is_match = |wanted: &Platform, it: &Variant| wanted.rank(&it.platform) == Some(0);
+        if let Some(missing) = platforms.iter().find(|p| !variants.iter().any(|it| is_match(p, it)))
+        {
+            let stored: Vec<_> = variants.iter().map(|it| it.platform.to_string()).collect();
+            let (name, requested) = (selected.name.clone(), missing.to_string());
+            return Err(ImageError::PlatformMismatch {
+                name,
+                requested,
+                actual: stored.join(", "),
+            });
+        }
+        variants.retain(|it| platforms.is_empty() || platforms.iter().any(|p| is_match(p, it)));
+        let mut entries = Vec::new();
+        for variant in &variants {
+            for digest in &variant.blobs {
+                self.add_blob(*digest)?;
+            }
+            let platform = Some(variant.platform.clone());
+            entries.push(Descriptor { platform, ..self.add_document(variant.manifest)? });
+        }
+        let root = match &entries[..] {
+            _ if platforms.is_empty() => self.add_document(root)?,
+            [only] => Descriptor { platform: None, ..only.clone() },
+            _ => self.add_index(&entries),
+        };
+        let local = variants.iter().position(|it| it.id() == Some(selected.image.id));
+        Ok((root, variants.swap_remove(local.unwrap_or(0))))
+    }
+
+    /// Pins the image, and returns its root and at least one complete platform. Falls back to the
+    /// manifest if the index is not stored, as for images that earlier releases pulled.
+    fn stored_variants(&mut self, selected: &Selected) -> Result<(Digest, Vec<Variant>)> {
+        let image = &selected.image;
+        let manifest = image.manifest.ok_or_else(built_in_error)?;
+        for root in selected.root.into_iter().chain([manifest]) {
+            self.pins.add([root]);
+            let mut variants = self.inner.read_variants(root);
+            self.pins.add(variants.iter().flat_map(Variant::digests));
+            variants.retain(|variant| self.inner.is_complete(variant));
+            if variants.iter().any(|variant| variant.id() == Some(image.id)) {
+                return Ok((root, variants));
+            }
+        }
+        // Earlier releases did not download a layer that they had in another compression.
+        Err(ImageError::Conflict(format!(
+            "cannot save {}: some of its layers are stored only unpacked; pull or load it again",
+            selected.name
+        )))
+    }
+
+    fn add_blob(&mut self, digest: Digest) -> Result<()> {
+        let path = self.inner.blob_path(&digest);
+        let size = path.metadata().map_err(|e| ImageError::io("read", &path, e))?.len();
+        self.blobs.insert(digest, size);
+        Ok(())
+    }
+
+    /// Adds a stored manifest or index, and describes it.
+    fn add_document(&mut self, digest: Digest) -> Result<Descriptor> {
+        self.add_blob(digest)?;
+        let bytes = self.inner.read_blob(&digest)?;
+        Ok(Descriptor::new(&manifest::media_type_of(&bytes), digest, bytes.len() as u64))
+    }
+
+    /// Adds a new index of the selected platforms, and describes it.
+    fn add_index(&mut self, entries: &[Descriptor]) -> Descriptor {
+        let bytes = manifest::index_json(entries);
+        let index = Descriptor::new(manifest::INDEX_TYPE, digest_of(&bytes), bytes.len() as u64);
+        self.documents.insert(blob_name(&index.digest), bytes);
+        index
+    }
+}
