@@ -12,8 +12,8 @@ use crate::model::volume_move::{
 };
 
 /// A move's id is the log index with the epoch above it, because a recovered cluster may continue
-/// from an older index.
-const EPOCH_SHIFT: u32 = 48;
+/// from an older index. After a restore the epoch is a Unix time, which needs 32 bits.
+const EPOCH_SHIFT: u32 = 32;
 
 /// Validates a command, and writes its changes to the transaction.
 ///
