@@ -52,4 +52,5 @@ mod terminal;
 mod test_registry;
 mod trust;
 mod usage;
+mod volume_transfer;
 mod website;
