@@ -4,6 +4,8 @@
 //! or previous spec of a service is known to refer to, or that was loaded and may be the last copy.
 
 pub mod cluster;
+#[cfg(test)]
+mod tests;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -142,6 +142,23 @@ fn volume_names_have_golden_bytes() {
 }
 
 #[test]
+fn image_use_queries_have_golden_bytes() {
+    use crate::model::image::collection::{ImageNames, ImageUses};
+    let [id, root] = [1, 2].map(|byte| crate::model::image::digest::Digest([byte; 32]));
+    let names = ImageNames { id, roots: [root].into(), tags: ["a:b".into()].into(), loaded: true };
+    let uses = ImageUses { referenced: [id].into(), copied: [root].into() };
+    let mut text = String::new();
+    for message in [Message::ImageNames(vec![names]), Message::ImageUses(uses)] {
+        let mut bytes = Vec::new();
+        message.encode_into(4, &mut bytes).unwrap();
+        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
+        assert_eq!(Message::decode(&frame).unwrap(), message);
+    }
+    expect_test::expect_file!["../../../../tests/data/wire/peer-image-uses-1.hex"].assert_eq(&text);
+}
+
+#[test]
 fn image_checks_have_golden_bytes() {
     let mut text = String::new();
     for message in [Message::CheckImages(vec![TaskId::new(7)]), Message::ImagesStale(true)] {
