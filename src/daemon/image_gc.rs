@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use super::handle::{Handle, Shared, SwarmState};
 use super::host::Host;
@@ -16,6 +17,12 @@ use crate::logic::image_gc::{self, Kept, Plan, Situation, TaskUse};
 use crate::model::event::{Event, Kind, Scope};
 use crate::model::image::collection::{ImageUses, LocalImage};
 use crate::model::image::digest::Digest;
+
+/// An unchanged warning is logged at most this often, since a task retries its pull.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+
+/// When the last warning was logged, and the images that it listed.
+type LastWarning = Option<(Instant, BTreeMap<Kept, usize>)>;
 
 /// One collection.
 struct Collection<'a> {
@@ -29,12 +36,12 @@ pub(super) fn install(host: &Arc<Host>, shared: &Arc<Shared>) {
     // Both own the store, which owns the callback.
     let (weak_host, shared) = (Arc::downgrade(host), Arc::downgrade(shared));
     // The lock lets one collection run at a time.
-    let last_report = Mutex::new(None);
+    let last_warning = Mutex::new(None);
     host.images.set_collector(Box::new(move |blocked_write| {
         let (Some(host), Some(shared)) = (weak_host.upgrade(), shared.upgrade()) else { return };
-        let mut last_report = last_report.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_warning = last_warning.lock().unwrap_or_else(PoisonError::into_inner);
         let collection = Collection { host: &host, handle: &Handle::new(shared), blocked_write };
-        if let Err(error) = collection.run(&mut last_report) {
+        if let Err(error) = collection.run(&mut last_warning) {
             log::warn!("cannot collect unused images: {}", error_chain::format(&*error));
         }
     }));
@@ -43,8 +50,7 @@ pub(super) fn install(host: &Arc<Host>, shared: &Arc<Shared>) {
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 impl Collection<'_> {
-    /// `last_report` keeps a task that retries its pull from repeating the warning in the log.
-    fn run(&self, last_report: &mut Option<BTreeMap<Kept, usize>>) -> Result<()> {
+    fn run(&self, last_warning: &mut LastWarning) -> Result<()> {
         let store = &self.host.images;
         if self.blocked_write.is_some() {
             store.remove_partial_downloads()?;
@@ -56,7 +62,6 @@ impl Collection<'_> {
             None => image_gc::is_under_pressure(disk),
         };
         if !is_needed {
-            *last_report = None;
             return Ok(());
         }
         let mut images = store.local_images();
@@ -77,7 +82,9 @@ impl Collection<'_> {
         });
         let has_removed = self.remove(&plan)?;
         let Some(warning) = image_gc::warning(store.disk_space()?) else { return Ok(()) };
-        if has_removed || last_report.as_ref() != Some(&plan.kept) {
+        let is_recent =
+            |(at, kept): &(Instant, _)| at.elapsed() < WARNING_INTERVAL && *kept == plan.kept;
+        if has_removed || !last_warning.as_ref().is_some_and(is_recent) {
             let kept = plan.kept.iter().map(|(why, count)| format!("{count} {}", why.as_str()));
             let mut kept = kept.collect::<Vec<_>>().join(", ");
             if kept.is_empty() {
@@ -85,7 +92,7 @@ impl Collection<'_> {
             }
             let cause = cluster_uses.err().map(|it| format!(" ({it})")).unwrap_or_default();
             log::warn!("{warning}. No more images can be removed; kept: {kept}{cause}");
-            *last_report = Some(plan.kept);
+            *last_warning = Some((Instant::now(), plan.kept));
         }
         Ok(())
     }

@@ -14,7 +14,9 @@ const PIPE_STEP_PERCENT: u64 = 25;
 pub(crate) fn combined<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> Option<PullStatus> {
     // The tasks on one node share a pull.
     let by_node = |task: &'a Task| Some((&task.node_id, task.status.pull.as_ref()?));
-    let pulls: BTreeMap<_, _> = tasks.into_iter().filter_map(by_node).collect();
+    // A task that retries its pull shows the error instead.
+    let tasks = tasks.into_iter().filter(|task| task.status.err.is_empty());
+    let pulls: BTreeMap<_, _> = tasks.filter_map(by_node).collect();
     let rank = |pull: &PullStatus| (pull.total == 0, pull.phase == "extracting");
     let phase = &pulls.values().min_by_key(|pull| rank(pull))?.phase;
     let mut sum = PullStatus { phase: phase.clone(), ..PullStatus::default() };

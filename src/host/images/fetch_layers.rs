@@ -70,6 +70,7 @@ pub(super) fn fetch_layers<'s>(
             tasks.push(*layer);
         }
     }
+    inner.make_room_for(&tasks)?;
     // Unbounded is safe: progress events are capped, and each request sends only a few others.
     let (events, receiver) = async_channel::unbounded();
     let pull = Pull { inner, sources, events };

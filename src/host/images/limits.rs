@@ -101,10 +101,15 @@ pub(super) struct SpaceGuard {
 impl SpaceGuard {
     /// Checks immediately, so that a full disk is reported before the first write.
     pub(super) fn new(directory: &Path, limits: &Limits) -> Result<Self> {
+        Self::with_room_for(directory, limits, 0)
+    }
+
+    /// Like `new`, but the first check is for `bytes`.
+    pub(super) fn with_room_for(directory: &Path, limits: &Limits, bytes: u64) -> Result<Self> {
         let (reserve, collector) = (limits.disk_reserve_bytes, limits.collector.clone());
         let mut guard =
             Self { directory: directory.to_owned(), reserve, collector, until_check: 0 };
-        guard.consume(0)?;
+        guard.consume(bytes)?;
         Ok(guard)
     }
 

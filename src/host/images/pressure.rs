@@ -10,7 +10,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use super::error::Result;
-use super::limits::disk_space;
+use super::limits::{SpaceGuard, disk_space};
+use super::manifest::Descriptor;
 use super::record::LayerRecord;
 use super::store::{ImageStore, Inner};
 use crate::model::image::collection::{DiskSpace, ImageNames, LocalImage};
@@ -87,6 +88,26 @@ impl ImageStore {
 }
 
 impl Inner {
+    /// Fails if these layers, given as blob and diff ID, cannot fit even after a collection. A pull
+    /// then neither downloads nor removes anything in vain.
+    pub(super) fn make_room_for(&self, layers: &[(&Descriptor, Digest)]) -> Result<()> {
+        let mut bytes = 0_u64;
+        for (blob, diff_id) in layers {
+            if !self.has_blob(&blob.digest) {
+                let partial = self.partial_path(&blob.digest).metadata().map_or(0, |it| it.len());
+                bytes = bytes.saturating_add(blob.size.saturating_sub(partial));
+            }
+            if self.layer(diff_id)?.is_none() {
+                // A lower bound: a layer's files are rarely smaller than its blob.
+                bytes = bytes.saturating_add(blob.size / 10 * 9);
+            }
+        }
+        if bytes == 0 {
+            return Ok(());
+        }
+        SpaceGuard::with_room_for(&self.root, self.limits(), bytes).map(drop)
+    }
+
     /// Records that an image is used now. The time is not synced, since it only orders removals.
     pub(super) fn mark_used(&self, id: &Digest) {
         let record = File::open(self.record_path(id));

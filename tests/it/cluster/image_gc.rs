@@ -81,6 +81,10 @@ fn updates_on_a_small_disk_keep_the_current_previous_and_loaded_images() {
     leave_free(&node, 1 << 20);
     run(&node, &format!("pull {}", image(7)));
     assert_eq!(tags(&node), "a v1 v6 v7");
+    // A pull that cannot fit anyway removes nothing.
+    push_archive(&node, &noise_archive(&node, "a:b", 9, 10 << 20), &image(9));
+    node.fails(&["pull", &image(9)]);
+    assert_eq!(tags(&node), "a v1 v6 v7");
     run(&node, &format!("image load -i {}", noise_archive(&node, "own:b", 21, 0)));
     assert_eq!(tags(&node), "a b v6 v7");
 
