@@ -39,6 +39,7 @@ use crate::model::resource::Resource;
 use crate::model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
 use crate::model::service::{ContainerSpec, Labels, Service, UpdateState};
 use crate::model::task::Task;
+use crate::model::volume_move::{self, Phase, VolumeMove};
 
 /// How long a leader waits for the workers before it replaces their tasks.
 pub(crate) const WORKER_TIMEOUT: Span = Span::from_secs(120);
@@ -131,10 +132,23 @@ pub(crate) fn rebuild(
             objects.push(Object::Node(Box::new(node)));
         }
     }
+    objects.extend(store.resources().filter_map(|it| fail_move(it)));
     objects.push(to_object(store, &record, ResourceId(manager.id.0))?);
     objects.push(Object::Node(Box::new(manager)));
     apply(store, objects, now);
     Ok(())
+}
+
+/// Ends an unfinished volume move without any further step. The move may have ended long ago, and
+/// resuming it could then remove or overwrite the only current copy.
+fn fail_move(resource: &Resource) -> Option<Object> {
+    if resource.kind != volume_move::RESOURCE_KIND {
+        return None;
+    }
+    let old = VolumeMove::decode(&resource.payload).ok().filter(|it| !it.phase.is_finished())?;
+    let error = "the swarm was restored from a backup".to_owned();
+    let payload = VolumeMove { phase: Phase::Failed, error, ..old }.encode().ok()?;
+    Some(Object::Resource(Box::new(Resource { payload, ..resource.clone() })))
 }
 
 /// Writes the objects as the store's next entry.

@@ -5,6 +5,7 @@ use crate::base::id::{NetworkId, SecretId, ServiceId, TaskId};
 use crate::logic::fixture;
 use crate::model::task::{Address, TaskState};
 use crate::model::volume::{self, Claim, NodeVolume, VolumeRecord};
+use crate::model::volume_move::{self, Phase, VolumeMove};
 
 const NOW: Wall = Wall(Span::from_secs(5_000).0);
 const WEB: ServiceId = ServiceId::new(1);
@@ -71,8 +72,22 @@ fn hold(store: &Store) -> Option<&str> {
 }
 
 #[test]
-fn a_restore_demotes_the_managers() {
-    let store = restored(Vec::new());
+fn a_restore_demotes_the_managers_and_fails_unfinished_moves() {
+    let unfinished = VolumeMove {
+        id: 4,
+        volumes: vec!["data".to_owned()],
+        services: Vec::new(),
+        from: NodeId::new(3),
+        from_name: String::new(),
+        to: NodeId::new(2),
+        to_name: String::new(),
+        phase: Phase::Published,
+        error: String::new(),
+    };
+    let kind = volume_move::RESOURCE_KIND;
+    let store = restored(vec![resource(2, kind, "4", unfinished.encode().unwrap())]);
+    let stored = VolumeMove::decode(&store.resource_named(kind, "4").unwrap().payload).unwrap();
+    assert_eq!(stored.phase, Phase::Failed);
     assert_eq!(store.cluster().unwrap().epoch, 5_001);
     assert_eq!(store.node(NodeId::new(1)).unwrap().spec.role, Role::Worker);
     assert_eq!(missing_managers(&store)[0].address, "10.1.0.1:2377");
