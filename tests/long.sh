@@ -103,6 +103,7 @@ stage_bench() {
   tests/bench/update.sh
   tests/bench/probe.sh
   tests/bench/transfer.sh
+  tests/bench/pull.sh
 }
 
 # Twenty minutes of starting and stopping containers.

@@ -63,7 +63,8 @@ pub(super) struct Download<'a, 's> {
     progress: Progress,
     origin: Origin,
     may_mix_sources: bool,
-    /// The file's greatest length after an attempt, since the last failed verification.
+    /// The file's greatest length after an attempt. Reset when the file is discarded, unless the
+    /// same source is repeating what it sent before.
     bytes_max: u64,
 }
 
@@ -153,6 +154,9 @@ impl<'a, 's> Download<'a, 's> {
             };
             if offset == 0 {
                 self.discard()?;
+                if self.origin != source {
+                    self.bytes_max = 0;
+                }
             }
             self.origin = if offset == 0 || self.origin == source { source } else { Origin::Mixed };
             self.partial.append(&buffer[..count])?;
@@ -262,7 +266,9 @@ impl Transfer for Download<'_, '_> {
                 End::Invalid(_) => Attempt::wrong_data(),
                 End::Restart => continue,
                 End::Broken(error) => Attempt::from_error(&error, made_progress),
-                End::Slow => Attempt::Interrupted { reason: "too slow".to_owned(), made_progress },
+                End::Slow => {
+                    Attempt::Interrupted { reason: "too slow".to_owned(), made_progress: false }
+                }
                 End::Stalled(received) => {
                     let window = self.pull.inner.registry.throughput.window;
                     Attempt::Failed(format!("too slow: {received} bytes in {window:?}"))

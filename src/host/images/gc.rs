@@ -252,9 +252,7 @@ impl Inner {
     /// Moves unreferenced data to `tmp`. The caller holds the lock and drops the result after
     /// releasing it.
     fn take_orphans(&self, state: &State) -> Result<Orphans> {
-        let mut needed: BTreeSet<Digest> = state.pins.keys().copied().collect();
-        state.images.values().for_each(|image| needed.extend(digests_of(image)));
-        needed.extend(state.roots.blobs());
+        let needed = needed_digests(state);
         let mut orphans = Orphans::default();
         orphans.bytes = self.take_partials(state, super::partial::AGE_MAX, &mut orphans.trash)?;
         for (digest, path, bytes) in self.list_blobs()? {
@@ -287,6 +285,14 @@ impl Inner {
         orphans.trash.push(temp);
         Ok(())
     }
+}
+
+/// The blobs and layers that are referenced or pinned.
+pub(super) fn needed_digests(state: &State) -> BTreeSet<Digest> {
+    let mut needed: BTreeSet<Digest> = state.pins.keys().copied().collect();
+    state.images.values().for_each(|image| needed.extend(digests_of(image)));
+    needed.extend(state.roots.blobs());
+    needed
 }
 
 /// The digests of all of an image's data on disk.

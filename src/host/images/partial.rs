@@ -2,7 +2,8 @@
 //!
 //! These files are not synced and not trusted: a pull hashes what it finds, and starts again if the
 //! complete blob does not match its digest. Only the holder of the blob's claim writes the file.
-//! A file that no pull has pinned is removed [`AGE_MAX`] after its last write, or by a prune.
+//! A file that no pull has pinned is removed by a prune, or by the first pull, removal or start
+//! that comes [`AGE_MAX`] after its last write.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -15,6 +16,7 @@ use ring::digest::{Context, SHA256};
 use super::blobs::COPY_BYTES;
 use super::decode::finish;
 use super::error::{ImageError, Result};
+use super::gc::needed_digests;
 use super::limits::SpaceGuard;
 use super::store::{ImageStore, Inner, State, TempPath, ignore_missing};
 use super::writeback::Writeback;
@@ -124,6 +126,26 @@ impl ImageStore {
 impl Inner {
     pub(super) fn partial_path(&self, digest: &Digest) -> PathBuf {
         self.root.join(DIRECTORY).join(digest.hex())
+    }
+
+    /// Runs at startup. If a pull was interrupted, the blobs that it had completed have no record
+    /// yet. They become partial downloads, so that they are neither collected nor fetched again.
+    pub(super) fn keep_unfinished_pulls(&self) -> Result<()> {
+        let directory = self.root.join(DIRECTORY);
+        let io = |e| ImageError::io("keep downloads in", &directory, e);
+        if fs::read_dir(&directory).map_err(io)?.next().is_none() {
+            return Ok(());
+        }
+        let needed = needed_digests(&self.lock());
+        for (digest, path, _) in self.list_blobs()? {
+            if !needed.contains(&digest)
+                && let Err(e) = fs::rename(&path, self.partial_path(&digest))
+            {
+                // A full disk must not prevent the start. The blob is collected instead.
+                warn!("cannot keep {} for the next pull: {e}", path.display());
+            }
+        }
+        Ok(())
     }
 
     /// Removes the unused partial downloads that are at least `age` old. Returns the bytes freed.

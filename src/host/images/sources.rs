@@ -1,8 +1,9 @@
 //! Selects the source of each blob of a pull: other nodes first, then the registry.
 //!
-//! Peers are tried in rounds, with a growing delay after each round without progress. The registry
-//! is tried once per blob, after a few such rounds, and it is not contacted before that. If it
-//! fails too, the remaining rounds follow. Peers are not trusted: every blob is verified by digest.
+//! Peers are tried in rounds, each peer for as long as it makes progress, with a growing delay
+//! after each round. The registry is tried once per blob, after a few rounds without progress, and
+//! it is not contacted before that. If it fails too, the remaining rounds follow. Peers are not
+//! trusted: every blob is verified by digest.
 
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +22,9 @@ const RETRIES_BEFORE_REGISTRY: u32 = 3;
 
 /// The same number while no peer has sent anything.
 const RETRIES_BEFORE_REGISTRY_AT_START: u32 = 1;
+
+/// Maximum rounds per blob, regardless of progress.
+const ROUNDS_MAX: u32 = 100;
 
 /// Maximum delay between two attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
@@ -122,7 +126,6 @@ struct PeerStatus {
 }
 
 /// The result of trying each peer once.
-#[derive(PartialEq, Eq)]
 enum Round {
     Complete,
     Progress,
@@ -152,21 +155,19 @@ impl<'a> Sources<'a> {
     pub(super) fn fetch(&self, blob: Digest, transfer: &mut dyn Transfer) -> Result<()> {
         let mut statuses = vec![PeerStatus::default(); self.peers.len()];
         let (mut registry, mut registry_error) = (self.registry.as_ref(), None);
-        let mut retries = 0;
+        let (mut retries, mut rounds) = (0, 0);
         loop {
+            rounds += 1;
             let skip_failing =
                 registry.is_some() && self.has_registry_delivered.load(Ordering::Relaxed);
-            let round = self.try_peers(blob, transfer, &mut statuses, skip_failing)?;
-            if round != Round::NoProgress {
-                self.has_peer_delivered.store(true, Ordering::Relaxed);
-                if round == Round::Complete {
-                    return Ok(());
-                }
-                retries = 0;
-                continue;
+            match self.try_peers(blob, transfer, &mut statuses, skip_failing)? {
+                Round::Complete => return Ok(()),
+                Round::Progress => retries = 0,
+                Round::NoProgress => {}
             }
-            let can_retry =
-                retries < self.config.attempts_max && statuses.iter().any(|it| !it.is_excluded);
+            let can_retry = retries < self.config.attempts_max
+                && rounds < ROUNDS_MAX
+                && statuses.iter().any(|status| !status.is_excluded);
             let is_due = !can_retry || skip_failing || retries >= self.retries_before_registry();
             if let Some(registry) = registry.take_if(|_| is_due) {
                 let Err(error) = transfer.try_registry(registry, registry.attempts_max()) else {
@@ -214,19 +215,24 @@ impl<'a> Sources<'a> {
         }
         let mut round = Round::NoProgress;
         for (position, index) in order.into_iter().enumerate() {
-            self.check_aborted(blob)?;
             let peer = self.peers[index];
-            let attempt = transfer.try_peer(index, peer, position + 1 < working)?;
+            let attempt = loop {
+                self.check_aborted(blob)?;
+                let attempt = transfer.try_peer(index, peer, position + 1 < working)?;
+                if !matches!(attempt, Attempt::Interrupted { made_progress: true, .. }) {
+                    break attempt;
+                }
+                self.has_peer_delivered.store(true, Ordering::Relaxed);
+                round = Round::Progress;
+            };
             self.failing[index].store(!matches!(attempt, Attempt::Complete), Ordering::Relaxed);
             statuses[index] = match attempt {
-                Attempt::Complete => return Ok(Round::Complete),
-                Attempt::Failed(reason) => PeerStatus { reason, is_excluded: true },
-                Attempt::Interrupted { reason, made_progress } => {
-                    if made_progress {
-                        round = Round::Progress;
-                    }
-                    PeerStatus { reason, is_excluded: false }
+                Attempt::Complete => {
+                    self.has_peer_delivered.store(true, Ordering::Relaxed);
+                    return Ok(Round::Complete);
                 }
+                Attempt::Failed(reason) => PeerStatus { reason, is_excluded: true },
+                Attempt::Interrupted { reason, .. } => PeerStatus { reason, is_excluded: false },
             };
             debug!("cannot fetch {blob} from node {}: {}", peer.name(), statuses[index].reason);
         }

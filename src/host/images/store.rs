@@ -121,6 +121,7 @@ impl ImageStore {
             inner.drop_blocked_names(&mut state);
         }
         let store = Self { inner };
+        store.inner.keep_unfinished_pulls()?;
         store.inner.collect_orphans()?;
         Ok(store)
     }
@@ -328,14 +329,12 @@ impl Inner {
         TempPath(self.root.join("tmp").join(format!("{what}-{number}")))
     }
 
-    /// Publishes an image and points `new_names` at it. A name with a digest gives the root of a
-    /// pulled image. The root document must already be stored.
+    /// Publishes an image that has no root document, and points `new_names` at it.
     pub(super) fn commit(&self, image: StoredImage, new_names: &[String]) -> Result<ImageRecord> {
-        let root = new_names.iter().find_map(|name| Reference::parse(name).ok()?.digest());
-        self.commit_with_root(image, root.map(|root| (root, Origin::Registry)), new_names)
+        self.commit_with_root(image, None, new_names)
     }
 
-    /// Like `commit`, with the given root and origin.
+    /// Like `commit`, with the given root and origin. The root document must already be stored.
     pub(super) fn commit_with_root(
         &self,
         image: StoredImage,

@@ -11,6 +11,8 @@ mod load;
 mod malformed;
 mod mirror;
 mod mock_registry;
+mod partial;
+mod peers;
 mod platforms;
 mod pull;
 mod redirect;
