@@ -12,7 +12,7 @@ use crate::daemon::executor::execs::ExecClient;
 use crate::daemon::executor::inspect::ContainerDetails;
 use crate::daemon::executor::logs::LinesNext;
 use crate::daemon::exports::{
-    Containers, DataplaneStats, ImageStore, InUse, Runtime, TaskUse, Volume,
+    Containers, DataplaneStats, ImageStore, InUse, Runtime, Survey, TaskUse, Volume,
 };
 use crate::daemon::handle::{
     Command, Handle, HostInfo, InitRequest, JoinRequest, LockChange, LogStream, Reply,
@@ -20,6 +20,7 @@ use crate::daemon::handle::{
 };
 use crate::daemon::handle::{MoveSignal, NodeAddresses, NodeStatus, PendingConnection};
 use crate::model::engine::Labels;
+use crate::model::image::digest::Digest;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest};
 use crate::model::security::unlock_key::UnlockKey;
@@ -142,8 +143,13 @@ pub trait Engine: Send + Sync {
     /// If usage cannot be determined. No image may be removed in that case.
     fn images_in_use(&self, at_least: TaskUse) -> Result<InUse, RequestError>;
 
+    /// The untagged images that services refer to; none if no manager responds.
+    fn referenced_untagged_images(&self) -> BTreeSet<Digest> {
+        BTreeSet::new()
+    }
+
     /// Asks the nodes for their images; an engine without nodes asks none.
-    fn survey_images(&self, _view: &View) -> crate::daemon::exports::Survey {
+    fn survey_images(&self, _view: &View) -> Survey {
         BTreeMap::new()
     }
 
@@ -353,7 +359,11 @@ impl Engine for Handle {
         Ok(Box::new(Self::logs(self, node, request)?))
     }
 
-    fn survey_images(&self, view: &View) -> crate::daemon::exports::Survey {
+    fn referenced_untagged_images(&self) -> BTreeSet<Digest> {
+        Self::referenced_untagged_images(self)
+    }
+
+    fn survey_images(&self, view: &View) -> Survey {
         Self::survey_images(self, view)
     }
 

@@ -42,6 +42,7 @@ use crate::logic::images::Survey;
 pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View};
 use crate::logic::worker::Containers;
 use crate::logic::worker::io::RefusedPort;
+use crate::model::image::digest::Digest;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest, ManagerAddress};
 use crate::model::security::unlock_key::UnlockKey;
@@ -347,6 +348,17 @@ impl Handle {
         let next = || replies.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
         stale.extend(std::iter::from_fn(next));
         stale
+    }
+
+    /// The IDs of this node's untagged images that the current or previous spec of a service refers
+    /// to. Empty if no manager responds.
+    #[must_use]
+    pub(crate) fn referenced_untagged_images(&self) -> BTreeSet<Digest> {
+        let images = self.shared.host.images.local_images().into_iter().map(|it| it.names);
+        let untagged: Vec<_> = images.filter(|it| it.tags.is_empty()).collect();
+        let rpc = self.rpc().ok().filter(|_| !untagged.is_empty());
+        let uses = rpc.and_then(|rpc| rpc.query_image_uses(untagged).ok());
+        uses.unwrap_or_default().referenced
     }
 
     /// Asks the nodes of `view` for their images. The result omits those that do not respond.

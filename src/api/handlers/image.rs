@@ -1,6 +1,7 @@
 //! Image endpoints for this node: list, inspect, history, tag, pull, load, remove, prune and
 //! registry lookup.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,12 +15,12 @@ use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
 use crate::daemon::exports::{
-    ImageRecord, InUse, LoadedName, Platform, PullEvent, Removed, TaskUse,
+    ErrorKind, ImageError, ImageRecord, InUse, LoadedName, Platform, PullEvent, Removed, TaskUse,
 };
-use crate::model::engine::image::ImagesPruneReport;
+use crate::model::engine::image::{ImagesPruneReport, LOADED_NOT_IN_REGISTRY};
 use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
 use crate::model::event::{Event, Kind, Scope};
-use crate::model::image::reference::Reference;
+use crate::model::image::reference::{DEFAULT_DOMAIN, Reference};
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 const PRUNE_FILTERS: [&str; 4] = ["dangling", "label", "label!", "until"];
@@ -116,12 +117,16 @@ pub(super) fn remove(
 }
 
 /// `POST /images/prune`. Removes only untagged images unless `dangling=false`. Keeps the last
-/// two images that each service ran on this node, so that a rollback needs no registry.
+/// two images that each service ran on this node, so that a rollback needs no registry. A copy for
+/// failover has no tag, so it also keeps the untagged images that services refer to.
 pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let filters = request.query.filters(&PRUNE_FILTERS)?;
     let filter = PruneFilter::parse(&filters, jiff::Timestamp::now())?;
     let all = filters.boolean("dangling")? == Some(false);
-    let is_excluded = |it: &ImageRecord| !filter.selects(&it.config.labels, created(&it.created));
+    let referenced = if all { BTreeSet::new() } else { engine.referenced_untagged_images() };
+    let is_excluded = |it: &ImageRecord| {
+        referenced.contains(&it.id) || !filter.selects(&it.config.labels, created(&it.created))
+    };
     let (in_use, before) = (used_images(engine, TaskUse::Recent), engine.images().list());
     let report = engine.images().prune(all, &is_excluded, &in_use)?;
     publish_removals(engine, &before, &report.removed);
@@ -263,10 +268,16 @@ pub(super) fn distribution(
     let credentials = registry_auth::from_header(request)?
         .or_else(|| registry_auth::stored(api.engine.as_ref(), &reference));
     let manifest = api.engine.images().distribution(&reference, credentials.as_ref());
-    if manifest.is_err() && request.is_from_skep() {
+    // The user wants to see the error of a registry that the name spells out, and may have a login
+    // for a repository of their own.
+    let is_expected = |error: &ImageError| {
+        reference.domain() == DEFAULT_DOMAIN
+            && (error.kind() != ErrorKind::Denied || reference.path().starts_with("library/"))
+    };
+    if manifest.as_ref().is_err_and(is_expected) && request.is_from_skep() {
         let tag = reference.clone().with_default_tag().canonical();
         if api.engine.images().inventory().iter().any(|it| it.loaded && it.tags.contains(&tag)) {
-            return Err(ApiError::new(409, crate::model::engine::image::LOADED_NOT_IN_REGISTRY));
+            return Err(ApiError::new(409, LOADED_NOT_IN_REGISTRY));
         }
     }
     let manifest = manifest.map_err(ApiError::from).inspect_err(|error| {

@@ -61,6 +61,9 @@ pub(crate) struct Fetcher {
     pub(crate) store: Arc<ImageStore>,
     directory: PathBuf,
     cluster: RwLock<Option<Arc<dyn Cluster>>>,
+    /// Counts the progress events with data. All pulls share it, because one may wait for the
+    /// download slots or the layers of another.
+    progress: Arc<AtomicU32>,
 }
 
 /// One image that is being fetched.
@@ -69,14 +72,13 @@ struct Fetch<'a> {
     /// The image as its task names it.
     name: &'a str,
     cancelled: &'a AtomicBool,
-    /// Counts the progress events with data.
     progress: Arc<AtomicU32>,
 }
 
 impl Fetcher {
     /// `directory` is the root of `store`.
     pub(crate) fn new(store: Arc<ImageStore>, directory: PathBuf) -> Self {
-        Self { store, directory, cluster: RwLock::new(None) }
+        Self { store, directory, cluster: RwLock::new(None), progress: Arc::default() }
     }
 
     /// Connects the fetcher to the cluster that the node is in, or disconnects it.
@@ -93,8 +95,8 @@ impl Fetcher {
         report: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord, Box<FetchError>> {
         let cluster = self.cluster.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let fetch =
-            cluster.map(|cluster| Fetch { cluster, name, cancelled, progress: Arc::default() });
+        let progress = Arc::clone(&self.progress);
+        let fetch = cluster.map(|cluster| Fetch { cluster, name, cancelled, progress });
         let located = fetch.as_ref().ok_or_else(String::new).and_then(|fetch| {
             let registry = || self.store.distribution(reference, credentials.as_ref()).ok();
             let digest = match reference.digest() {
@@ -116,10 +118,9 @@ impl Fetcher {
         let peers: Vec<_> = nodes.iter().map(|it| -> &dyn Peer { it }).collect();
         let copies = PeerCopies { digest, loaded: sources.loaded, peers: &peers };
         let mut count = |event: PullEvent| {
-            fetch.progress.fetch_add(
-                u32::from(event.progress.is_some_and(|(done, _)| done > 0)),
-                Ordering::Relaxed,
-            );
+            if event.progress.is_some_and(|(done, _)| done > 0) {
+                self.progress.fetch_add(1, Ordering::Relaxed);
+            }
             report(event);
         };
         let pulled =
@@ -132,7 +133,7 @@ impl Fetcher {
     pub(crate) fn inventory(&self, only: Option<Digest>) -> Inventory {
         let mut holdings = self.store.inventory();
         holdings.retain(|it| only.is_none_or(|digest| it.digest == digest));
-        let held = |Holding { digest, id, tags, platforms, bytes, loaded }| {
+        let held = |Holding { digest, id, tags, platforms, bytes, loaded, original }| {
             let platform = |it: crate::host::images::Platform| Platform {
                 os: it.os,
                 arch: it.architecture,
@@ -142,7 +143,7 @@ impl Fetcher {
             let created = record.and_then(|it| it.created.parse::<jiff::Timestamp>().ok());
             let platforms = Vec::into_iter(platforms).map(platform).collect();
             let created = created.map(jiff::Timestamp::as_second);
-            HeldImage { digest, tags, platforms, bytes, loaded, created }
+            HeldImage { digest, tags, platforms, bytes, loaded, original, created }
         };
         let images = holdings.into_iter().take(IMAGES_MAX).map(held).collect();
         Inventory { images, free_bytes: disk_space(&self.directory).1 }

@@ -118,6 +118,12 @@ impl ManagerDirectory {
         let address = self.managers.get(&node)?.clone();
         Some(ManagerAddress { node, address })
     }
+
+    /// The leader, or on a worker the node that last was the leader.
+    pub(super) fn last_leader(&self) -> Option<ManagerAddress> {
+        let node = self.leader.or(self.session_leader)?;
+        Some(ManagerAddress { node, address: self.managers.get(&node)?.clone() })
+    }
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::error::{ImageError, Result};
 use super::platform::Platform;
+use super::record::Origin;
 use super::store::{ImageStore, not_found};
 use super::variants::Variant;
 use crate::model::image::digest::Digest;
@@ -27,6 +28,8 @@ pub struct Holding {
     pub bytes: u64,
     /// No registry is known to have the image: a user loaded it here or on the node it came from.
     pub loaded: bool,
+    /// The user loaded it on this node.
+    pub original: bool,
 }
 
 impl ImageStore {
@@ -60,6 +63,7 @@ impl ImageStore {
                 platforms: Vec::new(),
                 bytes: layers.iter().fold(packed, |sum, layer| sum.saturating_add(layer.bytes)),
                 loaded: root.is_loaded(),
+                original: root.origin == Origin::Archive,
             };
             Some((holding, root.variants.clone()))
         });

@@ -39,9 +39,10 @@ pub fn needs_inventories(images: &[ImageNames], uses: &ImageUses) -> bool {
     images.iter().any(|image| image.loaded && !uses.referenced.contains(&image.id))
 }
 
-/// The IDs of the loaded `images` that `node` may remove, because a node with a greater ID holds
-/// them with all their platforms and tags. The order of the IDs keeps two nodes from each relying
-/// on the other's copy: the greatest holder never removes its own.
+/// The IDs of the loaded `images` that `node` may remove, because another node holds them as loaded
+/// images with all their platforms and tags. A node relies only on a copy that ranks above its own,
+/// so that two nodes never rely on each other: an original ranks above a fetched copy, and then the
+/// greater node ID.
 #[must_use]
 pub fn copied(
     node: NodeId,
@@ -49,15 +50,17 @@ pub fn copied(
     inventories: &BTreeMap<NodeId, Inventory>,
 ) -> BTreeSet<Digest> {
     let Some(own) = inventories.get(&node) else { return BTreeSet::new() };
-    let greater = inventories.iter().filter(|(other, _)| **other > node);
-    let mut others: BTreeMap<Digest, Vec<&HeldImage>> = BTreeMap::new();
-    for held in greater.flat_map(|(_, inventory)| &inventory.images) {
-        others.entry(held.digest).or_default().push(held);
+    let mut others: BTreeMap<Digest, Vec<(NodeId, &HeldImage)>> = BTreeMap::new();
+    for (other, inventory) in inventories {
+        for held in inventory.images.iter().filter(|held| held.loaded) {
+            others.entry(held.digest).or_default().push((*other, held));
+        }
     }
     let own: BTreeMap<Digest, &HeldImage> = own.images.iter().map(|it| (it.digest, it)).collect();
     let has_copy = |held: &HeldImage| {
-        others.get(&held.digest).into_iter().flatten().any(|copy| {
-            held.platforms.iter().all(|platform| copy.platforms.contains(platform))
+        others.get(&held.digest).into_iter().flatten().any(|(other, copy)| {
+            (copy.original, *other) > (held.original, node)
+                && held.platforms.iter().all(|platform| copy.platforms.contains(platform))
                 && held.tags.iter().all(|tag| copy.tags.contains(tag))
         })
     };

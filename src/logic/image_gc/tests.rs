@@ -127,7 +127,7 @@ fn specs_refer_to_images_by_root_tag_or_id() {
 }
 
 #[test]
-fn a_loaded_image_needs_a_complete_copy_on_a_greater_node() {
+fn a_loaded_image_needs_a_complete_copy_of_a_higher_rank() {
     let platform = |arch: &&str| Platform { arch: (*arch).to_owned(), ..Platform::default() };
     let held = |letter: char, architectures: &[&str], is_tagged: bool| HeldImage {
         digest: digest(letter.to_ascii_uppercase()),
@@ -135,11 +135,14 @@ fn a_loaded_image_needs_a_complete_copy_on_a_greater_node() {
         platforms: architectures.iter().map(platform).collect(),
         bytes: 1,
         loaded: true,
+        original: true,
         created: None,
     };
     let both = ["amd64", "arm64"];
     let inventories = [
         (1, vec![held('b', &both, true)]),
+        (4, vec![HeldImage { original: false, ..held('b', &both, true) }]),
+        (5, vec![HeldImage { loaded: false, ..held('e', &both, true) }]),
         (2, "abcde".chars().map(|letter| held(letter, &both, true)).collect()),
         (3, vec![held('a', &both, true), held('c', &["arm64"], true), held('d', &both, false)]),
     ];
@@ -148,5 +151,5 @@ fn a_loaded_image_needs_a_complete_copy_on_a_greater_node() {
     );
     let images: Vec<_> = "abcde".chars().map(|letter| names(letter, true)).collect();
     let copied = |node| letters(cluster::copied(NodeId::new(node), &images, &inventories));
-    assert_eq!([0, 1, 2, 3].map(copied), ["", "b", "a", ""]);
+    assert_eq!([0, 1, 2, 3, 4].map(copied), ["", "b", "a", "", "b"]);
 }

@@ -51,6 +51,7 @@ pub(super) fn image(version: u8) -> HeldImage {
         platforms: vec![platform("amd64")],
         bytes: 100 << 20,
         loaded: true,
+        original: true,
         created: Some(version.into()),
     }
 }

@@ -39,6 +39,8 @@ pub enum Plan {
     Fetch(Vec<NodeId>),
     /// The nodes that could run it lack space.
     NoSpace,
+    /// The nodes that could run it did not respond.
+    NoResponse,
 }
 
 /// Whether the node may be given a task of the service, apart from its load and state.
@@ -105,7 +107,8 @@ pub fn plan(view: &View, survey: &Survey, need: &Need) -> Plan {
     match (candidates.is_empty(), lacks_space) {
         (false, _) => Plan::Fetch(candidates.into_iter().map(|(.., node)| node).collect()),
         (true, true) => Plan::NoSpace,
-        (true, false) => Plan::Nothing,
+        (true, false) if need.eligible.iter().all(|it| survey.contains_key(it)) => Plan::Nothing,
+        (true, false) => Plan::NoResponse,
     }
 }
 
@@ -144,6 +147,9 @@ mod tests {
             |_: &mut View, survey: &mut Survey| (2..4).for_each(|n| set(survey, n, vec![], 1));
         assert_eq!(plan_after(full), Some(Plan::NoSpace));
         assert_eq!(plan_after(|view, _| view.nodes[1].1 = NodeState::Down), fetch(&[3]));
+        let silent =
+            |_: &mut View, survey: &mut Survey| survey.retain(|it, _| *it == NodeId::new(1));
+        assert_eq!(plan_after(silent), Some(Plan::NoResponse));
         let pulled = HeldImage { loaded: false, ..image(1) };
         assert_eq!(plan_after(|_, it| set(it, 1, vec![pulled.clone()], 1)), fetch(&[2, 3, 4]));
     }

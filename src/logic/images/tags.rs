@@ -54,8 +54,16 @@ pub fn choose<'a>(
     };
     let is_pinned = same_tag.is_some() && digest.is_some();
     let differs = |it: &ImageCopy<'_>| it.image.digest != chosen.image.digest;
-    if !is_pinned && has_copy_per_platform(&all) {
-        return Choice::None;
+    let covers_all = is_trusted(view, &chosen) && all.iter().all(|it| chosen.runs_on(it.node));
+    match (has_copy_per_platform(&all) && !covers_all, is_pinned) {
+        (true, false) => return Choice::None,
+        (true, true) if digest != Some(chosen.image.digest) => {
+            return Choice::Keep(format!(
+                "The nodes have a separate {requested} for each architecture. To let each use its \
+                 own, pass --no-resolve-image."
+            ));
+        }
+        _ => {}
     }
     // Pinning a service whose nodes agree would only restart it.
     if same_tag.is_some() && !is_pinned && !all.iter().any(differs) {
@@ -66,10 +74,10 @@ pub fn choose<'a>(
     if digest == Some(chosen.image.digest) {
         return Choice::Pin(chosen);
     }
-    if same_tag.is_some() && !is_manager(view, &chosen) {
+    if same_tag.is_some() && !is_trusted(view, &chosen) {
         return Choice::Keep(format!(
-            "The worker {node} has another image under {requested}, but a worker cannot change \
-             the image of a service. Load it on a manager, or name it: --image {explicit}"
+            "{node} has another image under {requested}, but an image from a worker cannot replace \
+             that of a service. Load it on a manager, or name it: --image {explicit}"
         ));
     }
     let Some(running) = running else { return Choice::Pin(chosen) };
@@ -101,8 +109,9 @@ fn has_copy_per_platform(copies: &[ImageCopy<'_>]) -> bool {
     })
 }
 
-fn is_manager(view: &View, copy: &ImageCopy<'_>) -> bool {
-    view.voters.contains(&copy.node.id)
+/// Whether the copy is on a manager, and did not come from a node that may be a worker.
+fn is_trusted(view: &View, copy: &ImageCopy<'_>) -> bool {
+    view.voters.contains(&copy.node.id) && (copy.image.original || !copy.image.loaded)
 }
 
 /// The newest copy on a manager, or else the copy on which all workers agree. Among managers' copies
@@ -116,7 +125,7 @@ fn pick<'a>(
     let rank = |it: &&ImageCopy<'_>| {
         (it.image.created, view.node == Some(it.node.id), Some(it.image.digest) != current)
     };
-    if let Some(best) = copies.iter().filter(|it| is_manager(view, it)).max_by_key(rank) {
+    if let Some(best) = copies.iter().filter(|it| is_trusted(view, it)).max_by_key(rank) {
         return Ok(Some(*best));
     }
     let Some(first) = copies.first() else { return Ok(None) };
@@ -124,7 +133,7 @@ fn pick<'a>(
         return Ok(Some(*first));
     };
     Err(format!(
-        "The workers {} and {} have different images under {tag}. Load the right one on a manager.",
+        "The nodes {} and {} have different images under {tag}. Load the right one on a manager.",
         first.node.display_name(),
         other.node.display_name()
     ))
@@ -164,7 +173,7 @@ pub fn resolve(
     let found = |digest| Ok(Resolution { digest, record: None });
     let picked = pick(view, &all, &tag, None);
     if let Ok(Some(copy)) = &picked
-        && is_manager(view, copy)
+        && is_trusted(view, copy)
         && (copy.image.loaded || registry_failed)
     {
         return found(Some(copy.image.digest));
@@ -193,19 +202,16 @@ pub fn resolve(
     Ok(Resolution { digest: Some(digest), record: (record.0.len() > entries).then_some(record) })
 }
 
-/// Whether a node that is entitled to `name` may read the image with this digest from other nodes.
-/// A node resolves a tag at the registry by itself, so the digest must be known under that tag.
-#[must_use]
-pub fn is_named(view: &View, copies: &[ImageCopy<'_>], name: &str, digest: Digest) -> bool {
-    let Ok(reference) = Reference::parse(name) else { return false };
-    if let Some(pinned) = reference.digest() {
-        return pinned == digest;
-    }
-    let tag = reference.with_default_tag().canonical();
+/// Keeps the copies of `digest` that a node which is entitled to `name` may read. A node resolves a
+/// tag at the registry by itself, so its word is not enough: the holder must have the tag too.
+pub fn retain_readable(view: &View, copies: &mut Vec<ImageCopy<'_>>, name: &str, digest: Digest) {
+    let Ok(reference) = Reference::parse(name) else { return copies.clear() };
     let record = view.image_tags.as_ref().and_then(|it| TagRecord::decode(&it.payload).ok());
     let mut recorded = record.into_iter().flat_map(|it| it.0);
-    copies.iter().any(|it| it.image.digest == digest && it.image.tags.contains(&tag))
-        || recorded.any(|((_, it), recorded)| it == name && recorded == digest)
+    let is_resolved = reference.digest() == Some(digest)
+        || recorded.any(|((_, it), recorded)| it == name && recorded == digest);
+    let tag = reference.with_default_tag().canonical();
+    copies.retain(|it| it.image.digest == digest && (is_resolved || it.image.tags.contains(&tag)));
 }
 
 #[cfg(test)]
@@ -244,6 +250,8 @@ mod tests {
         let (same, other) = (same.as_str(), other.as_str());
         let undated = |version| HeldImage { created: None, ..image(version) };
         let arm = HeldImage { platforms: vec![platform("arm64")], ..image(2) };
+        let both = HeldImage { platforms: vec![platform("amd64"), platform("arm64")], ..image(3) };
+        let fetched = |version| HeldImage { original: false, ..image(version) };
         for (held, current, expected) in [
             (vec![], "", "none"),
             (vec![(1, pulled(image(1))), (3, image(2))], "", "none"),
@@ -254,7 +262,10 @@ mod tests {
             (vec![(1, image(1)), (2, image(2))], "", "pin 2"),
             (vec![(1, undated(1)), (2, undated(2))], "", "pin 1"),
             (vec![(1, image(1)), (5, arm.clone())], "", "none"),
-            (vec![(1, arm)], "", "pin 2"),
+            (vec![(1, arm.clone())], "", "pin 2"),
+            (vec![(1, both), (5, arm.clone())], "", "pin 3"),
+            (vec![(1, image(6)), (5, arm)], same, "keep"),
+            (vec![(1, fetched(6)), (4, untagged(5))], same, "keep"),
             (vec![(3, image(5))], same, "pin 5"),
             (vec![(3, image(6)), (4, untagged(5))], same, "keep"),
             (vec![(3, image(6)), (4, image(5))], same, "keep"),
@@ -305,7 +316,10 @@ mod tests {
         }));
         let unchanged = Resolution { digest: Some(Digest([1; 32])), record: None };
         assert_eq!(resolve(&view, &[(3, image(2))], true), Ok(unchanged));
-        assert!(is_named(&view, &[], "app:1", Digest([1; 32])));
+        let without_tag = untagged(1);
+        let mut copies = vec![ImageCopy { node: &view.nodes[3].0, image: &without_tag }];
+        retain_readable(&view, &mut copies, "app:1", Digest([1; 32]));
+        assert_eq!(copies.len(), 1);
         assert_eq!(version(resolve(&view, &[(1, image(2))], true)), Some(2));
 
         view.services.clear();
@@ -321,13 +335,17 @@ mod tests {
         {
             assert_eq!(is_assigned(&view, NodeId::new(node), name), assigned);
         }
-        let (tagged, private) = (image(1), untagged(2));
-        let copies = [&tagged, &private].map(|image| ImageCopy { node: &view.nodes[0].0, image });
+        // The reader itself may claim to have the private image under its tag.
+        let (tagged, private, claimed) = (image(1), untagged(2), image(2));
+        let copy = |node: usize, image| ImageCopy { node: &view.nodes[node].0, image };
+        let copies = [copy(0, &tagged), copy(0, &private), copy(2, &claimed)];
         let pinned = format!("app:1@{}", Digest([2; 32]));
         for (name, version, allowed) in
             [("app:1", 1, true), ("app:1", 2, false), (&pinned, 2, true), (&pinned, 1, false)]
         {
-            assert_eq!(is_named(&view, &copies, name, Digest([version; 32])), allowed, "{name}");
+            let mut copies = copies.to_vec();
+            retain_readable(&view, &mut copies, name, Digest([version; 32]));
+            assert_eq!(copies.iter().any(|it| it.node.id == NodeId::new(1)), allowed, "{name}");
         }
     }
 }

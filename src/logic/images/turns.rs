@@ -17,8 +17,11 @@ const READERS_PER_COPY: usize = 2;
 /// The most nodes that are offered to a reader. It falls back to the registry after them.
 const SOURCES_MAX: usize = 3;
 
-/// How long a node waits for turns that have received nothing, such as those at a dead registry.
+/// How long a turn may receive nothing before the next one starts beside it.
 const START_PATIENCE: Span = Span::from_secs(15);
+
+/// How long a node waits while no turn receives anything, as at a dead registry.
+const IDLE_WAIT_MAX: Span = Span::from_secs(60);
 
 /// How long a turn may pause after it has received data. Syncing an SD card can take a minute.
 const STALL_PATIENCE: Span = Span::from_secs(120);
@@ -39,6 +42,7 @@ struct Turn {
     platform: Platform,
     /// No node had the image for this platform.
     is_first: bool,
+    started: Time,
     progressed: Option<Time>,
 }
 
@@ -88,8 +92,11 @@ impl Turns {
         if self.running.values().filter(competes).any(is_moving) {
             waiter.saw_progress = now;
         }
-        let is_starting =
-            |turn: &Turn| turn.progressed.is_none() && now < waiter.saw_progress + START_PATIENCE;
+        let is_starting = |turn: &Turn| {
+            turn.progressed.is_none()
+                && now < turn.started + START_PATIENCE
+                && now < waiter.saw_progress + IDLE_WAIT_MAX
+        };
         let ahead = self.running.values().filter(competes);
         let ahead: Vec<_> = ahead.filter(|turn| is_moving(turn) || is_starting(turn)).collect();
         if let Some(first) = ahead.first()
@@ -100,7 +107,8 @@ impl Turns {
         }
         self.started += 1;
         let (node_name, platform) = (node.display_name(), platform.clone());
-        let turn = Turn { node_name, platform, is_first: exact == 0, progressed: None };
+        let turn =
+            Turn { node_name, platform, is_first: exact == 0, started: now, progressed: None };
         self.running.insert(self.started, turn);
         copies.sort_by_key(|copy| (!is_exact(copy), !copy.runs_on(node)));
         // Successive turns start with different copies.
@@ -183,6 +191,20 @@ mod tests {
             });
             assert_eq!(found, Some(admitted), "{progress:?}");
         }
+    }
+
+    #[test]
+    fn a_registry_that_sends_nothing_gets_one_more_node_at_a_time() {
+        let (view, mut turns) = (view(&["amd64"; 7]), Turns::default());
+        let mut admitted = Vec::new();
+        for secs in 0..100 {
+            while admitted.len() < 7
+                && turns.admit(at(secs), &mut waiter(&view, admitted.len() + 1), &[]).is_ok()
+            {
+                admitted.push(secs);
+            }
+        }
+        assert_eq!(admitted, [0, 15, 30, 45, 60, 60, 60]);
     }
 
     #[test]

@@ -34,6 +34,8 @@ pub struct HeldImage {
     pub bytes: u64,
     /// It came from an archive, so no registry is known to have it.
     pub loaded: bool,
+    /// The user loaded it on this node. It did not come from another one.
+    pub original: bool,
     /// Its creation time in Unix seconds, if its builder recorded one.
     pub created: Option<i64>,
 }

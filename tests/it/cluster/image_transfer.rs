@@ -16,8 +16,8 @@ use crate::busybox::archive;
 use crate::node::{CommandOutput, Node, run_checked};
 use crate::test_registry::Registry;
 
-/// No registry listens here.
-const APP: &str = "127.0.0.1:1/app:latest";
+/// The nodes have no route to a registry.
+const APP: &str = "app:latest";
 
 /// An archive whose container prints `version`, with `padding` incompressible bytes.
 fn app_archive(node: &Node, name: &str, version: &str, padding: usize) -> PathBuf {
@@ -135,6 +135,11 @@ fn a_service_fails_over_when_the_only_node_that_loaded_its_image_is_lost() {
     let copies = || cluster.nodes.iter().map(has_image).collect::<Vec<_>>();
     manager.wait("a second worker has the image", || (copies()[2] != copies()[3]).then_some(()));
     assert!(!has_image(manager));
+    let before = copies();
+    for node in &cluster.nodes {
+        run(node, "image prune -f");
+    }
+    assert_eq!(copies(), before);
 
     cluster.set_link(1, "down");
     manager.wait("another worker runs the task", || {

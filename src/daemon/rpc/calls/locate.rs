@@ -15,8 +15,7 @@ use crate::daemon::rpc::images::tracker;
 use crate::daemon::rpc::{RpcClient, Shared, managers};
 use crate::host::peers::{AuthorizedCall, Connection, ConnectionError, DialError};
 use crate::model::protocol::peer::{
-    BlobRequest, Call, ExecMessage, ImageRequest, ImageResponse, ManagerAddress, Message, Refusal,
-    Source,
+    BlobRequest, Call, ExecMessage, ImageRequest, ImageResponse, Message, Refusal, Source,
 };
 
 /// The most requests that the leader serves at once. It refuses further ones as busy.
@@ -133,12 +132,7 @@ async fn ask(
 
 /// Returns `None` if the leader runs an older release.
 async fn dial_leader(shared: &Shared) -> Result<Option<Connection>, String> {
-    let leader = {
-        let directory = shared.directory();
-        let node = directory.leader.or(directory.session_leader);
-        let address = node.and_then(|node| directory.managers.get(&node).cloned());
-        node.zip(address).map(|(node, address)| ManagerAddress { node, address })
-    };
+    let leader = shared.directory().last_leader();
     match managers::dial(shared, &leader.ok_or("no leader is known")?, Call::Locate).await {
         Ok(dialled) => Ok(Some(dialled.connection)),
         Err(managers::CallError::Dial(DialError::Refused {

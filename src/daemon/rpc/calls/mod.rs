@@ -63,7 +63,7 @@ async fn dial_manager(shared: &Shared, call: Call) -> Result<Connection, String>
     let directory = shared.directory().clone();
     let any = directory.managers.first_key_value();
     let any = any.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
-    let manager = directory.leader().or(any).ok_or("this node knows no manager")?;
+    let manager = directory.last_leader().or(any).ok_or("this node knows no manager")?;
     match managers::dial(shared, &manager, call).await {
         Ok(dialled) => Ok(dialled.connection),
         Err(managers::CallError::Dial(DialError::Refused {

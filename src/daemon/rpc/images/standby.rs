@@ -1,6 +1,7 @@
 //! The leader's task that has a second node fetch each image in use, one image at a time.
 //!
-//! It runs after changes of the store or of a node's state, and has a timer only after a failure.
+//! It runs after changes of the store or of a node's state, and has a timer only while a copy is
+//! missing.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -97,7 +98,7 @@ pub(in crate::daemon::rpc) async fn maintain(shared: Arc<Shared>) {
     }
 }
 
-/// Returns false if a copy failed.
+/// Returns false if a copy is still missing.
 async fn copy_images(shared: &Shared, view: &View, needs: &[Need]) -> bool {
     let (mut is_complete, mut survey) = (true, None);
     for need in needs {
@@ -110,10 +111,14 @@ async fn copy_images(shared: &Shared, view: &View, needs: &[Need]) -> bool {
                 is_complete &= copy_image(shared, view, &need.image, &candidates).await;
                 continue;
             }
-            Plan::NoSpace => log::warn!(
-                "no other node has space for a second copy of {}; failover will need its registry",
-                need.image
-            ),
+            Plan::NoSpace => {
+                is_complete = false;
+                log::warn!(
+                    "no other node has space for a second copy of {}; failover will need its registry",
+                    need.image
+                );
+            }
+            Plan::NoResponse => is_complete = false,
             Plan::Nothing => {}
         }
         survey = Some(current);

@@ -65,13 +65,13 @@ impl Tracked {
 pub(in crate::daemon::rpc) struct Turn {
     tracked: Arc<Tracked>,
     number: u64,
-    progress: u32,
+    progress: Option<u32>,
 }
 
 impl Turn {
     /// Records the node's progress counter.
     pub(in crate::daemon::rpc) fn report(&mut self, now: Time, progress: u32) {
-        if std::mem::replace(&mut self.progress, progress) != progress {
+        if self.progress.replace(progress).is_some_and(|before| before != progress) {
             self.tracked.lock().turns.progress(now, self.number);
         }
     }
@@ -159,9 +159,7 @@ async fn admit(
     loop {
         let survey = current_survey(shared, &view, &tracked, digest).await;
         let mut copies = copies(&view, &survey, &reference);
-        if !tags::is_named(&view, &copies, name, digest) {
-            copies.clear();
-        }
+        tags::retain_readable(&view, &mut copies, name, digest);
         let now = shared.clock.mono();
         let admitted = {
             let mut state = tracked.lock();
@@ -170,7 +168,7 @@ async fn admit(
         };
         match admitted {
             Some(Ok(admission)) => {
-                let turn = Turn { tracked, number: admission.turn, progress: 0 };
+                let turn = Turn { tracked, number: admission.turn, progress: None };
                 let nodes = offer(shared, &view, &admission.sources, (reader, digest)).await;
                 let loaded = !nodes.is_empty() && copies.iter().all(|it| it.image.loaded);
                 return Ok((Sources { nodes, loaded }, turn));

@@ -184,6 +184,7 @@ fn image_transfers_have_golden_bytes() {
         platforms,
         bytes: 9,
         loaded: true,
+        original: false,
         created: Some(5),
     };
     let source = Source { node, name: "pi2".to_owned(), address: "pi2:2377".to_owned() };
