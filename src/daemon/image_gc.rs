@@ -53,6 +53,7 @@ impl Collection<'_> {
     fn run(&self, last_warning: &mut LastWarning) -> Result<()> {
         let store = &self.host.images;
         if self.blocked_write.is_some() {
+            store.remove_orphans()?;
             store.remove_partial_downloads()?;
         }
         let disk = store.disk_space()?;
@@ -116,6 +117,9 @@ impl Collection<'_> {
     /// Carries out the plan. Returns whether it removed an image.
     fn remove(&self, plan: &Plan) -> Result<bool> {
         let (store, mut has_removed) = (&self.host.images, false);
+        if !plan.remove.is_empty() {
+            store.remove_orphans()?;
+        }
         for id in &plan.remove {
             if store.disk_space()?.free >= plan.target {
                 break;

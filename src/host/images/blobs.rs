@@ -11,7 +11,7 @@ use ring::digest::{Context, SHA256};
 use super::decode::{HashingReader, digest_of, finish};
 use super::error::{ImageError, Result, read_failed};
 use super::limits::SpaceGuard;
-use super::store::{Inner, TempPath};
+use super::store::{Claim, Inner, TempPath};
 use crate::model::image::digest::Digest;
 
 /// Bytes copied at a time.
@@ -69,6 +69,14 @@ impl Inner {
             return Err(ImageError::Damaged { path, reason });
         }
         Ok(())
+    }
+
+    /// Removes the blob if it does not match its digest, so that a pull downloads it again.
+    pub(super) fn remove_if_damaged(&self, digest: &Digest) -> Result<()> {
+        let _claimed = self.claim(Claim::Blob(*digest));
+        let Err(ImageError::Damaged { path, .. }) = self.verify_blob(digest) else { return Ok(()) };
+        warn!("{} is damaged: downloading it again", path.display());
+        fs::remove_file(&path).map_err(|e| ImageError::io("remove", &path, e))
     }
 
     /// Stores bytes whose digest the caller has checked.

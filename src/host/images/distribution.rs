@@ -78,8 +78,9 @@ impl ImageStore {
         let session = Session::new(&self.inner, &config, reference, credentials);
         let what = format!("manifest of {reference}");
         let root = session.manifest(reference)?.bytes;
-        let (_, image) =
-            self.inner.choose_manifest(&root, &what, None, &|it| session.child_manifest(it))?;
+        let (_, image) = self
+            .inner
+            .choose_manifest(&root, &what, None, false, &|it| session.child_manifest(it))?;
         Ok(manifest::read_configuration(&session.document(&image.config)?, &what)?.config.volumes)
     }
 
@@ -95,15 +96,18 @@ impl ImageStore {
 
     /// Resolves a reference to the digest this node pulled it with, for offline sites.
     #[must_use]
-    pub(crate) fn local_distribution(&self, reference: &Reference) -> Option<Distribution> {
+    pub fn local_distribution(&self, reference: &Reference) -> Option<Distribution> {
         let reference = reference.clone().with_default_tag();
         let state = self.inner.lock();
         let id = state.find(&reference.canonical()).ok()?;
         let image = state.images.get(&id)?;
         let names = state.references(&id).into_iter();
         let same_repository = names.filter(|name| name.name() == reference.name());
-        let mut digests = same_repository.filter_map(|name| name.digest());
-        let digest = digests.find(|digest| !state.roots.is_loaded(digest))?;
+        let digests = same_repository.filter_map(|name| name.digest());
+        // Several indexes can list the same image. Prefer the one that the tag was pulled with.
+        let tag_root = state.roots.of_tag(&reference.canonical(), id);
+        let pulled = digests.filter(|digest| !state.roots.is_loaded(digest));
+        let digest = pulled.min_by_key(|digest| Some(*digest) != tag_root)?;
         let is_index = image.manifest != Some(digest);
         let size = self.inner.blob_path(&digest).metadata().map_or(0, |meta| meta.len());
         let media_type = if is_index { manifest::INDEX_TYPE } else { manifest::MANIFEST_TYPE };

@@ -115,13 +115,15 @@ impl Session<'_> {
 }
 
 impl Inner {
-    /// Returns the manifest for the platform, resolving an index if necessary. If neither the peers
-    /// nor the registry provide the best manifest, it tries the next one that this node can run.
+    /// Returns the manifest for the platform, resolving an index if necessary. A loaded image may
+    /// lack platforms that its index lists. If `is_loaded` and no peer has the best manifest, this
+    /// tries the next one that the node can run.
     pub(super) fn choose_manifest(
         &self,
         root: &[u8],
         what: &str,
         platform: Option<&Platform>,
+        is_loaded: bool,
         fetch: &dyn Fn(&Descriptor) -> Result<Vec<u8>>,
     ) -> Result<(Vec<u8>, Manifest)> {
         let mut index = match manifest::read_document(root, what, self.limits())? {
@@ -135,7 +137,9 @@ impl Inner {
                 Err(e) => return Err(first_error.unwrap_or(e)),
             };
             match fetch(&chosen) {
-                Err(e @ ImageError::NoSource { .. }) => first_error = first_error.or(Some(e)),
+                Err(e @ ImageError::NoSource { is_not_found: true, .. }) if is_loaded => {
+                    first_error = first_error.or(Some(e));
+                }
                 result => break result?,
             }
             index.retain(|other| other.platform.is_some() && other.platform != chosen.platform);

@@ -146,6 +146,8 @@ pub enum ImageError {
         causes: String,
         /// The blob's short digest.
         blob: String,
+        /// Every peer responded that it does not have the blob.
+        is_not_found: bool,
     },
     /// A document download timed out.
     #[error(

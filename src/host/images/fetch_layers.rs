@@ -48,29 +48,52 @@ pub(super) struct Pull<'a, 's> {
 }
 
 /// Fetches the layers, given as blob and diff id, that are not stored. The first error aborts the
-/// rest.
+/// rest. The blobs of layers that are already unpacked come last, and only if they fit.
 pub(super) fn fetch_layers<'s>(
     inner: &'s Inner,
     sources: &Sources<'s>,
     layers: &[(&Descriptor, Digest)],
     progress: &mut dyn FnMut(PullEvent),
 ) -> Result<()> {
-    let mut tasks = Vec::new();
+    let (mut required, mut optional) = (Vec::new(), Vec::new());
     for (index, layer @ (blob, diff_id)) in layers.iter().enumerate() {
         if layers[..index].contains(layer) {
             continue;
         }
-        let is_stored = inner.layer(diff_id)?.is_some() && inner.has_blob(&blob.digest);
+        let is_unpacked = inner.layer(diff_id)?.is_some();
         let id = Some(blob.digest.short());
-        if is_stored {
+        if is_unpacked && inner.has_blob(&blob.digest) {
             progress(PullEvent::new(id, "Already exists"));
         } else {
             let event = PullEvent::new(id, "Pulling fs layer");
             progress(PullEvent { progress: Some((0, blob.size)), ..event });
+            let tasks = if is_unpacked { &mut optional } else { &mut required };
             tasks.push(*layer);
         }
     }
-    inner.make_room_for(&tasks)?;
+    inner.make_room_for(&required)?;
+    fetch_in_parallel(inner, sources, &required, progress)?;
+    let mut spare = inner.spare_bytes()?;
+    optional.retain(|(blob, _)| {
+        let fits = blob.size <= spare;
+        if fits {
+            spare -= blob.size;
+        } else {
+            let id = blob.digest.short();
+            warn!("this node cannot serve layer {id} to other nodes: disk space is low");
+            progress(PullEvent::new(Some(id), "Already exists"));
+        }
+        fits
+    });
+    fetch_in_parallel(inner, sources, &optional, progress)
+}
+
+fn fetch_in_parallel<'s>(
+    inner: &'s Inner,
+    sources: &Sources<'s>,
+    tasks: &[(&Descriptor, Digest)],
+    progress: &mut dyn FnMut(PullEvent),
+) -> Result<()> {
     // Unbounded is safe: progress events are capped, and each request sends only a few others.
     let (events, receiver) = async_channel::unbounded();
     let pull = Pull { inner, sources, events };

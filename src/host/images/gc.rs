@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::error::{ImageError, Result};
 use super::record::{self, StoredImage};
@@ -110,11 +111,22 @@ impl ImageStore {
                     self.inner.delete(&mut state, id, &mut report.removed)?;
                 }
             }
+            state.interrupted.clear();
             (report, self.inner.take_orphans(&state)?)
         };
         report.removed.extend(orphans.layers.iter().copied().map(Removed::Deleted));
         report.bytes = orphans.bytes + self.remove_partial_downloads()?;
         Ok(report)
+    }
+
+    /// Removes the blobs and layers that no image and no running pull or load needs, including
+    /// those of interrupted pulls.
+    ///
+    /// # Errors
+    /// A file cannot be removed.
+    pub fn remove_orphans(&self) -> Result<()> {
+        self.inner.lock().interrupted.clear();
+        self.inner.collect_orphans()
     }
 }
 
@@ -241,6 +253,24 @@ impl Inner {
         Ok(())
     }
 
+    /// Keeps the blobs and layers of an interrupted pull for as long as its partial downloads, or
+    /// releases them.
+    pub(super) fn set_interrupted(
+        &self,
+        digests: impl Iterator<Item = Digest>,
+        is_interrupted: bool,
+    ) {
+        let mut state = self.lock();
+        state.interrupted.retain(|_, at| at.elapsed() < super::partial::AGE_MAX);
+        for digest in digests {
+            if is_interrupted {
+                state.interrupted.insert(digest, Instant::now());
+            } else {
+                state.interrupted.remove(&digest);
+            }
+        }
+    }
+
     /// Removes unreferenced blobs and layers. Runs at startup and after a failed pull or load.
     pub(super) fn collect_orphans(&self) -> Result<()> {
         let state = self.lock();
@@ -287,11 +317,13 @@ impl Inner {
     }
 }
 
-/// The blobs and layers that are referenced or pinned.
+/// The blobs and layers that are referenced, pinned, or kept for an interrupted pull.
 pub(super) fn needed_digests(state: &State) -> BTreeSet<Digest> {
     let mut needed: BTreeSet<Digest> = state.pins.keys().copied().collect();
     state.images.values().for_each(|image| needed.extend(digests_of(image)));
     needed.extend(state.roots.blobs());
+    let recent = state.interrupted.iter().filter(|(_, at)| at.elapsed() < super::partial::AGE_MAX);
+    needed.extend(recent.map(|(digest, _)| *digest));
     needed
 }
 

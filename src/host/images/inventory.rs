@@ -1,4 +1,4 @@
-//! What this node can serve to other nodes. Neither call reads or hashes a blob: the receiver
+//! What this node can serve to other nodes. No call reads or hashes a blob: the receiver
 //! verifies what it gets.
 
 use std::collections::BTreeMap;
@@ -42,6 +42,18 @@ impl ImageStore {
             holding.platforms = complete.map(|variant| variant.platform.clone()).collect();
         }
         found.into_iter().map(|(holding, _)| holding).collect()
+    }
+
+    /// Whether a task can run the image `name` here, and other nodes can fetch it from here. False
+    /// for a multi-platform image that an earlier release pulled, because its index is not stored.
+    #[must_use]
+    pub fn can_serve(&self, name: &str) -> bool {
+        let Ok(image) = self.resolve_for_task(name) else { return false };
+        let state = self.inner.lock();
+        let root = state.root_of(name, image.id).and_then(|it| state.roots.by_digest.get(&it));
+        let variants = root.map(|root| root.variants.clone()).unwrap_or_default();
+        drop(state);
+        variants.iter().any(|it| it.id() == Some(image.id) && self.inner.is_complete(it))
     }
 
     /// The part of the inventory that needs the lock.

@@ -108,6 +108,13 @@ impl Inner {
         SpaceGuard::with_room_for(&self.root, self.limits(), bytes).map(drop)
     }
 
+    /// The space that optional downloads may use without a collection. It excludes the reserve and
+    /// room for the documents of the pull.
+    pub(super) fn spare_bytes(&self) -> Result<u64> {
+        let disk = disk_space(&self.root, self.limits().disk_reserve_bytes)?;
+        Ok(disk.free.saturating_sub(disk.reserve).saturating_sub(self.limits().document_bytes_max))
+    }
+
     /// Records that an image is used now. The time is not synced, since it only orders removals.
     pub(super) fn mark_used(&self, id: &Digest) {
         let record = File::open(self.record_path(id));

@@ -41,7 +41,8 @@ struct Request<'a> {
     reference: &'a Reference,
     platform: Option<&'a Platform>,
     copies: Option<&'a PeerCopies<'a>>,
-    may_use_registry: bool,
+    /// Verify the layer blobs that are already stored. Tasks skip this, so that they start sooner.
+    verify_stored: bool,
     credentials: Option<&'a Credentials>,
     cancelled: &'a AtomicBool,
 }
@@ -50,7 +51,7 @@ impl<'a> Request<'a> {
     /// A request for this node's platform from the registry, without credentials.
     fn new(reference: &'a Reference, cancelled: &'a AtomicBool) -> Self {
         let (platform, copies, credentials) = (None, None, None);
-        Self { reference, platform, copies, may_use_registry: true, credentials, cancelled }
+        Self { reference, platform, copies, verify_stored: false, credentials, cancelled }
     }
 }
 
@@ -89,7 +90,12 @@ impl ImageStore {
         cancelled: &AtomicBool,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
-        let request = Request { platform, credentials, ..Request::new(reference, cancelled) };
+        let request = Request {
+            platform,
+            credentials,
+            verify_stored: true,
+            ..Request::new(reference, cancelled)
+        };
         self.run_pull(&request, progress)
     }
 
@@ -118,21 +124,6 @@ impl ImageStore {
         self.run_pull(&request, progress)
     }
 
-    /// Like [`pull_for_task`](Self::pull_for_task), but never contacts a registry.
-    ///
-    /// # Errors
-    /// No peer delivers one of the image's documents or layers.
-    pub fn pull_from_peers(
-        &self,
-        reference: &Reference,
-        cancelled: &AtomicBool,
-        copies: &PeerCopies<'_>,
-        progress: &mut dyn FnMut(PullEvent),
-    ) -> Result<ImageRecord> {
-        let base = Request::new(reference, cancelled);
-        self.run_pull(&Request { copies: Some(copies), may_use_registry: false, ..base }, progress)
-    }
-
     fn run_pull(
         &self,
         request: &Request<'_>,
@@ -150,12 +141,10 @@ impl ImageStore {
             Some(copies) => Root::Digest(reference.digest().unwrap_or(copies.digest)),
             None => Root::Document(registry.manifest(reference)?.bytes),
         };
-        let registry = request.may_use_registry.then_some(registry);
         let peers = request.copies.map(|copies| copies.peers).unwrap_or_default();
         let request = Request { reference, ..*request };
         let sources = Sources::new(&self.inner.registry, peers, registry, request.cancelled);
         let result = self.inner.pull(&request, root, &sources, progress);
-        let is_resumable = |e: &ImageError| e.kind() == ErrorKind::Unavailable;
         if result.as_ref().is_err_and(|e| !is_resumable(e)) {
             self.inner.collect_orphans()?;
         }
@@ -201,8 +190,10 @@ impl Inner {
         };
         progress(PullEvent::new(Some(display_tag), format!("Pulling from {}", reference.path())));
         let what = format!("manifest of {reference}");
+        let is_loaded = copies.is_some_and(|it| it.loaded);
+        let fetch = |child: &_| documents.manifest(child);
         let (manifest_bytes, manifest) =
-            self.choose_manifest(&root_bytes, &what, platform, &|it| documents.manifest(it))?;
+            self.choose_manifest(&root_bytes, &what, platform, is_loaded, &fetch)?;
         let id = manifest.config.digest;
         let manifest_digest = digest_of(&manifest_bytes);
         let before = self.lock().find(&reference.canonical()).ok();
@@ -217,15 +208,21 @@ impl Inner {
             check_platform(platform, &configuration.platform, reference)?;
         }
         pins.add(configuration.diff_ids.iter().copied());
+        if request.verify_stored {
+            manifest.layers.iter().try_for_each(|blob| self.remove_if_damaged(&blob.digest))?;
+        }
         let layers = manifest.layers.iter().zip(configuration.diff_ids.iter().copied());
-        fetch_layers(self, sources, &layers.collect::<Vec<_>>(), progress)?;
+        let layers: Vec<_> = layers.collect();
+        let fetched = fetch_layers(self, sources, &layers, progress);
+        let digests = layers.iter().flat_map(|(blob, diff_id)| [blob.digest, *diff_id]);
+        self.set_interrupted(digests, fetched.as_ref().is_err_and(is_resumable));
+        fetched?;
 
         self.store_blob(&id, &config_bytes)?;
         self.store_blob(&manifest_digest, &manifest_bytes)?;
         self.store_blob(&root, &root_bytes)?;
         let image = self.build_record(id, configuration, &manifest, Some(manifest_digest))?;
-        let origin =
-            if copies.is_some_and(|it| it.loaded) { Origin::Peer } else { Origin::Registry };
+        let origin = if is_loaded { Origin::Peer } else { Origin::Registry };
         let names = pulled_names(reference, root);
         let record = self.commit_with_root(image, Some((root, origin)), &names)?;
         drop(pins);
@@ -265,6 +262,11 @@ impl Inner {
             has_config_blob: true,
         })
     }
+}
+
+/// Whether a retry may succeed. Access is denied in the middle of a pull if a token expires.
+fn is_resumable(error: &ImageError) -> bool {
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Denied)
 }
 
 /// Rejects an image that does not match the requested platform.

@@ -92,10 +92,17 @@ impl State {
             .or_else(|| roots.by_digest.iter().find(|(_, it)| it.id == id).map(|(root, _)| *root))
     }
 
-    /// The image that a task on `host` runs for the root `digest`. `None` if the stored platform
-    /// does not fit and the caller should fetch the right one.
+    /// The image that a task on `host` runs for the root `digest`. `None` if no stored platform
+    /// fits and the caller should fetch the right one.
     pub(super) fn find_root(&self, digest: &Digest, host: &Platform) -> Option<Digest> {
         let root = self.roots.by_digest.get(digest)?;
+        let fitting = root.variants.iter().filter_map(|variant| {
+            let id = variant.id().filter(|id| self.images.contains_key(id))?;
+            Some((host.rank(&variant.platform)?, id))
+        });
+        if let Some((_, id)) = fitting.min_by_key(|(rank, id)| (*rank, *id != root.id)) {
+            return Some(id);
+        }
         let stored = &self.images.get(&root.id)?.platform;
         let fits = |platform: &Platform| host.rank(platform).is_some();
         let is_foreign = !fits(stored) && root.variants.iter().any(|it| fits(&it.platform));

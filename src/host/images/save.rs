@@ -261,6 +261,7 @@ impl SavedArchive {
             }
         }
         // Earlier releases did not download a layer that they had in another compression.
+        // A pull still skips that download if it fails or does not fit.
         Err(ImageError::Conflict(format!(
             "cannot save {}: some of its layers are stored only unpacked; pull or load it again",
             selected.name

@@ -82,7 +82,9 @@ pub(super) enum Attempt {
     Complete,
     /// The request may be retried.
     Interrupted { reason: String, made_progress: bool },
-    /// The peer lacks the blob, refuses it, sent wrong data or is too slow.
+    /// The peer does not have the blob.
+    NotFound(String),
+    /// The peer refuses the blob, sent wrong data or is too slow.
     Failed(String),
 }
 
@@ -93,7 +95,8 @@ impl Attempt {
         let printable = |c: char| if c.is_control() { ' ' } else { c };
         let reason = error.to_string().chars().take(REASON_CHARS_MAX).map(printable).collect();
         match error.kind() {
-            NotFound | PermissionDenied | Unsupported => Self::Failed(reason),
+            NotFound => Self::NotFound(reason),
+            PermissionDenied | Unsupported => Self::Failed(reason),
             _ => Self::Interrupted { reason, made_progress },
         }
     }
@@ -110,7 +113,7 @@ pub(super) struct Sources<'a> {
     peers: &'a [&'a dyn Peer],
     /// For each peer, whether its last request failed. Such peers are tried last.
     failing: Vec<AtomicBool>,
-    registry: Option<Session<'a>>,
+    registry: Session<'a>,
     has_peer_delivered: AtomicBool,
     /// Once set, failing peers are tried only after the registry.
     has_registry_delivered: AtomicBool,
@@ -123,6 +126,7 @@ pub(super) struct Sources<'a> {
 struct PeerStatus {
     reason: String,
     is_excluded: bool,
+    is_not_found: bool,
 }
 
 /// The result of trying each peer once.
@@ -136,7 +140,7 @@ impl<'a> Sources<'a> {
     pub(super) fn new(
         config: &'a RegistryConfig,
         peers: &'a [&'a dyn Peer],
-        registry: Option<Session<'a>>,
+        registry: Session<'a>,
         cancelled: &'a AtomicBool,
     ) -> Self {
         Self {
@@ -154,7 +158,7 @@ impl<'a> Sources<'a> {
     /// Runs the transfer of `blob` until a source completes it or all have failed.
     pub(super) fn fetch(&self, blob: Digest, transfer: &mut dyn Transfer) -> Result<()> {
         let mut statuses = vec![PeerStatus::default(); self.peers.len()];
-        let (mut registry, mut registry_error) = (self.registry.as_ref(), None);
+        let (mut registry, mut registry_error) = (Some(&self.registry), None);
         let (mut retries, mut rounds) = (0, 0);
         loop {
             rounds += 1;
@@ -184,7 +188,8 @@ impl<'a> Sources<'a> {
             }
             if !can_retry {
                 let causes = self.describe(&statuses, registry_error.as_ref());
-                return Err(ImageError::NoSource { causes, blob: blob.short() });
+                let is_not_found = statuses.iter().all(|status| status.is_not_found);
+                return Err(ImageError::NoSource { causes, blob: blob.short(), is_not_found });
             }
             self.backoff(blob, retries)?;
             retries += 1;
@@ -231,8 +236,15 @@ impl<'a> Sources<'a> {
                     self.has_peer_delivered.store(true, Ordering::Relaxed);
                     return Ok(Round::Complete);
                 }
-                Attempt::Failed(reason) => PeerStatus { reason, is_excluded: true },
-                Attempt::Interrupted { reason, .. } => PeerStatus { reason, is_excluded: false },
+                Attempt::NotFound(reason) => {
+                    PeerStatus { reason, is_excluded: true, is_not_found: true }
+                }
+                Attempt::Failed(reason) => {
+                    PeerStatus { reason, is_excluded: true, is_not_found: false }
+                }
+                Attempt::Interrupted { reason, .. } => {
+                    PeerStatus { reason, ..PeerStatus::default() }
+                }
             };
             debug!("cannot fetch {blob} from node {}: {}", peer.name(), statuses[index].reason);
         }
@@ -254,7 +266,7 @@ impl<'a> Sources<'a> {
             causes.push(format!("{noun} {}: {reason}", names.join(", ")));
         }
         causes.extend(registry.map(|error| format!("registry: {}", error_chain::format(error))));
-        if causes.is_empty() { "no other node has the image".to_owned() } else { causes.join("; ") }
+        causes.join("; ")
     }
 
     /// Sleeps before a retry. Fails as soon as the pull is aborted.

@@ -8,6 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use log::warn;
 
@@ -60,6 +61,8 @@ pub(super) struct State {
     pub(super) leases: BTreeMap<Digest, u32>,
     /// Blobs and layers that a running pull or load depends on.
     pub(super) pins: BTreeMap<Digest, u32>,
+    /// Blobs and layers of interrupted pulls, with the time of the failure. Not persisted.
+    pub(super) interrupted: BTreeMap<Digest, Instant>,
     /// Blobs and layers currently being created, each by one thread.
     busy: BTreeSet<Claim>,
     /// Number of layers being fetched across all pulls.
@@ -139,10 +142,9 @@ impl ImageStore {
     pub fn resolve_for_task(&self, name: &str) -> Result<ImageRecord> {
         let root = Reference::parse(name).ok().and_then(|reference| reference.digest());
         self.lookup(name, |state, name| {
-            let by_root = |root: Digest| state.find_root(&root, &self.inner.platform);
-            let id = match root {
-                Some(root) if state.roots.is_loaded(&root) => by_root(root),
-                _ => state.find_exact(name).or_else(|| by_root(root?)),
+            let id = match root.filter(|root| state.roots.by_digest.contains_key(root)) {
+                Some(root) => state.find_root(&root, &self.inner.platform),
+                None => state.find_exact(name),
             };
             id.ok_or_else(|| not_found(name))
         })

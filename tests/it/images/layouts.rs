@@ -73,6 +73,11 @@ impl Layout {
         self.blob(INDEX, bytes(&index))
     }
 
+    /// The content of the blob with this digest.
+    pub(super) fn get(&self, digest: &str) -> Option<&Vec<u8>> {
+        self.0.get(&format!("blobs/{}", digest.replace(':', "/")))
+    }
+
     pub(super) fn remove(&mut self, blob: &Value) {
         self.0.remove(&path(blob)).unwrap();
     }

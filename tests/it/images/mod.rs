@@ -20,6 +20,7 @@ mod registry;
 mod registry_errors;
 mod repair;
 mod slow;
+mod stored_copies;
 mod store;
 mod unpack;
 

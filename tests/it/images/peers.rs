@@ -137,11 +137,13 @@ impl Read for Trickle {
     }
 }
 
-/// Pulls [`IMAGE`] from the peers alone.
+/// Pulls [`IMAGE`] as a loaded image, which the registry does not have.
 pub(super) fn pull(store: &ImageStore, peers: &[&dyn Peer]) -> Result<ImageRecord, ImageError> {
-    let copies = PeerCopies { digest: IMAGE.root, loaded: false, peers };
-    let reference = Reference::parse("registry.invalid/a:1").unwrap();
-    store.pull_from_peers(&reference, &AtomicBool::new(false), &copies, &mut |_| {})
+    static EMPTY: LazyLock<MockRegistry> =
+        LazyLock::new(|| MockRegistry::start(|_, _| MockResponse::new(404, b"")));
+    let copies = PeerCopies { digest: IMAGE.root, loaded: true, peers };
+    let reference = Reference::parse(&format!("{}/a:1", EMPTY.address)).unwrap();
+    store.pull_for_task(&reference, None, &AtomicBool::new(false), Some(&copies), &mut |_| {})
 }
 
 /// Checks the unpacked files, and that the store can serve every blob.

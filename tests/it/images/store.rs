@@ -300,10 +300,10 @@ fn leftovers_of_power_loss_are_removed() {
 }
 
 /// A small tmpfs, unmounted on drop.
-struct SmallDisk(PathBuf);
+pub(super) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    fn new(at: &Path, size: &str) -> Self {
+    pub(super) fn new(at: &Path, size: &str) -> Self {
         fs::create_dir_all(at).unwrap();
         let options = format!("size={size}");
         mount(Some("tmpfs"), at, Some("tmpfs"), MsFlags::empty(), Some(options.as_str())).unwrap();

@@ -76,7 +76,7 @@ async fn perform(shared: &Shared, command: ImageCommand) -> Result<Inventory, St
             let guard = CancelOnDrop(Arc::default());
             let cancelled = Arc::clone(&guard.0);
             let fetched = smol::unblock(move || {
-                if fetcher.store.resolve_for_task(&name).is_ok() {
+                if fetcher.store.can_serve(&name) {
                     return Ok(());
                 }
                 fetcher.fetch((&name, &reference), None, &cancelled, &mut |_| {}).map(drop)
