@@ -11,8 +11,8 @@ const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Limits the chunks in flight to between 1 and [`EXEC_UNACKED_CHUNKS_MAX`].
 #[derive(Debug, Default)]
 pub(super) struct Window {
-    /// When each unacknowledged chunk was sent.
-    in_flight: VecDeque<Instant>,
+    /// For each unacknowledged chunk, when it was sent and how many were then in flight.
+    in_flight: VecDeque<(Instant, usize)>,
     /// The chunks that may be in flight in addition to one.
     extra: usize,
     shortest_round_trip: Option<Duration>,
@@ -23,22 +23,23 @@ impl Window {
     pub(super) fn try_send(&mut self, now: Instant) -> bool {
         let has_room = self.in_flight.len() <= self.extra;
         if has_room {
-            self.in_flight.push_back(now);
+            self.in_flight.push_back((now, self.in_flight.len() + 1));
         }
         has_room
     }
 
     /// Records the acknowledgement of the oldest chunk.
     pub(super) fn acknowledge(&mut self, now: Instant) {
-        let Some(sent) = self.in_flight.pop_front() else { return };
+        let Some((sent, chunks)) = self.in_flight.pop_front() else { return };
         let round_trip = now.duration_since(sent);
         let shortest = self.shortest_round_trip.map_or(round_trip, |it| it.min(round_trip));
         self.shortest_round_trip = Some(shortest);
-        self.extra = if round_trip > shortest + QUEUE_DELAY_MAX {
-            self.extra.saturating_sub(1)
-        } else {
-            (self.extra + 1).min(EXEC_UNACKED_CHUNKS_MAX - 1)
-        };
+        // The link delivered `chunks` in this round trip. Allow what it delivers in the longest
+        // acceptable one.
+        let acceptable = (shortest + QUEUE_DELAY_MAX).as_micros();
+        let allowed = (chunks as u128 * acceptable).div_ceil(round_trip.as_micros().max(1));
+        self.extra =
+            usize::try_from(allowed).unwrap_or(usize::MAX).min(EXEC_UNACKED_CHUNKS_MAX) - 1;
     }
 }
 
