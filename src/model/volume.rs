@@ -58,7 +58,8 @@ pub struct VolumeRecord {
     /// At most one for each service name, oldest first. They name different nodes only where
     /// constraints placed the services apart.
     pub claims: Vec<Claim>,
-    /// Nodes whose copy the user has given up. It no longer attracts or holds up tasks.
+    /// Nodes whose copy the user has given up. It no longer attracts or holds up tasks. For a
+    /// node that also has a claim, see [`VolumeRecord::is_missing`].
     pub released: BTreeSet<NodeId>,
 }
 
@@ -77,6 +78,13 @@ pub struct Claim {
 }
 
 impl VolumeRecord {
+    /// Whether a restore found that the claim's node no longer has the volume. Tasks then wait
+    /// until the user releases the claim or the node reports the volume again.
+    #[must_use]
+    pub(crate) fn is_missing(&self, claim: &Claim) -> bool {
+        self.released.contains(&claim.node)
+    }
+
     /// The payload of the store resource.
     ///
     /// # Errors

@@ -2,9 +2,14 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use crate::node::Node;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{getsockopt, sockopt};
+use nix::unistd::Pid;
+
+use crate::node::{Node, SKEP, run_checked};
 
 /// A backup of a throwaway cluster with autolock. It has the secret `password`, the config
 /// `settings`, the network `backend` and the service `web`, which publishes port 8080.
@@ -102,6 +107,12 @@ fn a_released_backup_restores_after_an_interrupted_attempt() {
     let key = output.split_whitespace().find(|it| it.starts_with("SWMKEY-1-")).expect("the key");
     node.stop_daemon();
     node.start_daemon();
+    // A user who missed the key, because the host crashed, can leave and restore again.
+    node.fails(&restore);
+    node.ok(&["leave", "--force"]);
+    assert!(node.ok(&restore).contains(key));
+    node.stop_daemon();
+    node.start_daemon();
     assert!(node.fails(&["service", "ls"]).err.contains("needs to be unlocked"));
     assert_eq!(node.skep_with_input(&["unlock"], key.as_bytes()).code, 0);
     assert_eq!(node.api("/secrets/password")["Spec"]["Name"], "password");
@@ -110,4 +121,29 @@ fn a_released_backup_restores_after_an_interrupted_attempt() {
     let former = node.api("/skep/restore")["Missing"][0]["ID"].as_str().unwrap().to_owned();
     node.ok(&["node", "rm", &former]);
     node.wait("web runs on this node", || node.get("127.0.0.1:8080"));
+}
+
+#[test]
+fn a_daemon_that_restore_starts_does_not_inherit_the_passphrase() {
+    let mut node = Node::start();
+    node.stop_daemon();
+    // With systemd visible, the command would install a unit on the host.
+    let script = "set -e; [ ! -d /run/systemd ] || mount -t tmpfs none /run/systemd; exec \"$@\"";
+    let mut restore = node.command("unshare");
+    restore.args(["--mount", "sh", "-c", script, "sh", SKEP]);
+    restore.arg("restore").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(RELEASED));
+    restore.args(["--advertise-addr", "127.0.0.1", "--data-root"]).arg(node.data_root());
+    restore.arg("--exec-root").arg(node.exec_root());
+    run_checked(restore.env("SKEP_PASSPHRASE", PASSPHRASE));
+    let socket = UnixStream::connect(node.socket()).unwrap();
+    let pid = getsockopt(&socket, sockopt::PeerCredentials).unwrap().pid();
+    drop(socket);
+    let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap();
+    node.ok(&["leave", "--force"]);
+    kill(Pid::from_raw(pid), Signal::SIGTERM).unwrap();
+    node.wait("the daemon has exited", || {
+        fs::read_link(format!("/proc/{pid}/exe")).is_err().then_some(())
+    });
+    assert!(environment.contains("NOTIFY_SOCKET="));
+    assert!(!environment.contains(PASSPHRASE));
 }

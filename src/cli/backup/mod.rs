@@ -6,8 +6,6 @@ mod report;
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use self::format::{Cost, FormatError, HEADER_BYTES, Header};
@@ -19,6 +17,7 @@ use crate::cli::commands::{swarm, unlock};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
+use crate::cli::output::atomic_file::AtomicFile;
 use crate::model::encoding::wire::{self, SNAPSHOT_BYTES_MAX};
 use crate::model::engine::restore::{RestoreStatus, UNCONFIRMED_HEADER};
 use crate::model::engine::swarm::Swarm;
@@ -35,7 +34,7 @@ pub(crate) fn backup(args: &Backup, ctx: &mut Context) -> Result<(), CliError> {
             return Err(plain("a backup is binary: redirect standard output, or name a file"));
         }
         "-" => None,
-        path => Some(check_target(path)?),
+        path => Some(create_target(path)?),
     };
     let (snapshot, confirmed) = download(ctx)?;
     let passphrase = passphrase::read(args.passphrase_file.as_deref(), true)?;
@@ -46,26 +45,28 @@ pub(crate) fn backup(args: &Backup, ctx: &mut Context) -> Result<(), CliError> {
         .map_err(|err| plain(err.to_string()))?;
     // Not `CliError::Output`, which treats a broken pipe as success.
     let written = match &target {
-        Some(path) => replace_file(path, &file, u128::from_le_bytes(salt)),
+        Some(target) => target.file().write_all(&file),
         None => io::stdout().write_all(&file).and_then(|()| io::stdout().flush()),
     };
     written.map_err(|err| plain(format!("cannot write the backup to {}: {err}", args.file)))?;
+    let is_stdout = target.is_none();
+    target.map_or(Ok(()), AtomicFile::commit)?;
     if !confirmed {
         ctx.print_error(
             "WARNING: the swarm has no quorum. The backup holds what this manager knows to be \
              committed, which may lack the newest changes.",
         )?;
     }
-    if target.is_none() {
+    if is_stdout {
         return Ok(());
     }
     let (path, size) = (&args.file, human_size(file.len() as u64));
     ctx.print_line(&format!("Wrote {path} ({size}). It does not contain volumes or images."))
 }
 
-/// Returns the file to replace, following symbolic links. Refuses to replace anything but a backup.
-fn check_target(name: &str) -> Result<PathBuf, CliError> {
-    let Ok(metadata) = fs::metadata(name) else { return Ok(PathBuf::from(name)) };
+/// Creates the output file. Refuses to replace anything but a backup.
+fn create_target(name: &str) -> Result<AtomicFile, CliError> {
+    let Ok(metadata) = fs::metadata(name) else { return AtomicFile::create(name) };
     if !metadata.is_file() {
         return Err(plain(format!("{name} is not a regular file; use - for standard output")));
     }
@@ -76,7 +77,7 @@ fn check_target(name: &str) -> Result<PathBuf, CliError> {
     if Header::parse(&start) == Err(FormatError::Foreign) {
         return Err(plain(format!("{name} is not a skep backup: remove it, or use another name")));
     }
-    fs::canonicalize(name).map_err(failed)
+    AtomicFile::create(name)
 }
 
 /// Returns the snapshot, and whether a quorum confirmed that it is current.
@@ -104,18 +105,6 @@ fn explain(error: CliError) -> CliError {
         }
         error => error,
     }
-}
-
-/// Replaces a file atomically and durably with one that only its owner can read.
-fn replace_file(path: &Path, bytes: &[u8], unique: u128) -> io::Result<()> {
-    let dir = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let temporary = dir.join(format!(".skep-backup-{unique:032x}"));
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    let written = file.write_all(bytes).and_then(|()| file.sync_all());
-    if let Err(err) = written.and_then(|()| fs::rename(&temporary, path)) {
-        return fs::remove_file(&temporary).and(Err(err));
-    }
-    File::open(dir)?.sync_all()
 }
 
 /// Restores a swarm on the daemon's host. Starts a daemon only once the file has been verified.

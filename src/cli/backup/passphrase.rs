@@ -10,8 +10,7 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::cli::error::{CliError, plain};
 use crate::cli::input::text_file;
-
-const VARIABLE: &str = "SKEP_PASSPHRASE";
+use crate::model::engine::restore::PASSPHRASE_VARIABLE as VARIABLE;
 
 /// Size limit of a passphrase file, and of a typed line.
 const BYTES_MAX: u64 = 4 << 10;

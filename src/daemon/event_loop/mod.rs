@@ -337,15 +337,7 @@ impl EventLoop {
                     self.connection.receive(self.now(), number, event, self.worker.state());
                 self.route_session_outputs(outputs);
             }
-            RpcEvent::SessionRefused(refusal) => {
-                // A removed node stops its tasks, because they now run elsewhere and must not run
-                // twice. Their data and logs remain until the user runs `leave`.
-                let is_new = self.shared.set_session_rejection(Some(refusal.to_string()));
-                if is_new && refusal == Refusal::Removed {
-                    log::error!("{refusal}; its tasks are stopped");
-                    self.worker.push(worker::io::Input::Removed);
-                }
-            }
+            RpcEvent::SessionRefused(refusal) => self.handle_session_refusal(refusal),
             RpcEvent::ForwardRequest { from, bytes, responder } => {
                 self.proposals.submit_forwarded(self.manager.as_mut(), from, &bytes, responder);
             }
@@ -388,6 +380,16 @@ impl EventLoop {
                 let known = known_nodes(self.manager.as_ref(), &self.connection);
                 self.discovery.set_resolved(addresses, known);
             }
+        }
+    }
+
+    /// A removed node stops its tasks, because they now run elsewhere and must not run twice. Their
+    /// data and logs remain until the user runs `leave`.
+    fn handle_session_refusal(&mut self, refusal: Refusal) {
+        let is_new = self.shared.set_session_rejection(Some(refusal.to_string()));
+        if is_new && refusal == Refusal::Removed {
+            log::error!("{refusal}; its tasks are stopped");
+            self.worker.push(worker::io::Input::Removed);
         }
     }
 

@@ -4,10 +4,11 @@
 //! leaving, then the credentials and the Raft snapshot, and then the mark is cleared. After a crash
 //! in between, the next start removes the partial state as it does after an interrupted `leave`.
 
+use std::task::Poll;
 use std::time::Duration;
 
 use async_io::Timer;
-use smol::future::or;
+use smol::future::{or, poll_fn};
 
 use crate::base::error_chain;
 use crate::base::id::NodeId;
@@ -26,14 +27,14 @@ use crate::logic::raft::codec;
 use crate::logic::raft::io::Members;
 use crate::logic::restore;
 use crate::logic::store::Store;
-use crate::model::address::host_of;
+use crate::model::address::{host_of, stored_address};
 use crate::model::cluster::{Cluster, FEATURE_LEVEL};
 use crate::model::encoding::schema;
 use crate::model::node::{Node, NodeSpec, Role};
 use crate::model::object::Meta;
 use crate::model::protocol::peer::Call;
 
-/// How long each manager of the backup has to show that it still runs.
+/// How long the nodes of the backup have to respond to the check for a surviving manager.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The term of the restored snapshot. Fences compare the epoch first, so it can start again.
@@ -104,7 +105,8 @@ fn local_node(host: &Host, identity: &Identity, cluster: &Cluster) -> Node {
     }
 }
 
-/// Fails if a manager of the backup responds. Its state is newer, and a restore would discard it.
+/// Fails if a node of the backup responds as a manager, whatever role it had then. Its state is
+/// newer, and a restore would discard it.
 async fn check_managers_are_gone(
     store: &Store,
     credentials: &Credentials,
@@ -112,28 +114,39 @@ async fn check_managers_are_gone(
     let endpoint = Trust::new(credentials.roots().to_vec())
         .and_then(|trust| Endpoint::new(credentials, trust, Clocks::default()))
         .map_err(|err| unusable(&error_chain::format(&err)))?;
-    for node in store.nodes() {
-        let Some(address) = &node.manager else { continue };
-        let responds = async {
-            let resolved = resolve(address).await.unwrap_or_default();
-            let Some(address) = resolved.first() else { return false };
-            let dial = endpoint.dial(*address, ExpectedPeer::Node(node.id), Call::LocalState);
-            matches!(Box::pin(dial).await, Ok(_) | Err(DialError::Refused { .. }))
-        };
-        let timeout = async {
-            Timer::after(MANAGER_TIMEOUT).await;
-            false
-        };
-        if or(responds, timeout).await {
-            return Err(RequestError::Invalid(format!(
-                "manager {} of this swarm still runs at {address}, and a restore would discard its \
-                 newer state. If it has no quorum, run 'skep init --force-new-cluster' on it. To \
-                 restore anyway, add --force",
-                node.display_name()
-            )));
-        }
-    }
-    Ok(())
+    let probe = |node| (node, Box::pin(responds_as_manager(&endpoint, node)));
+    let mut probes: Vec<_> = store.nodes().map(|node| probe(node.as_ref())).collect();
+    let first_manager = poll_fn(|cx| {
+        let mut manager = None;
+        probes.retain_mut(|(node, probe)| {
+            let result = probe.as_mut().poll(cx);
+            if result == Poll::Ready(true) {
+                manager = Some(*node);
+            }
+            result.is_pending()
+        });
+        if manager.is_some() || probes.is_empty() { Poll::Ready(manager) } else { Poll::Pending }
+    });
+    let timeout = async {
+        Timer::after(MANAGER_TIMEOUT).await;
+        None
+    };
+    let Some(node) = or(first_manager, timeout).await else { return Ok(()) };
+    Err(RequestError::Invalid(format!(
+        "manager {} of this swarm still runs at {}, and a restore would discard its newer state. \
+         If it has no quorum, run 'skep init --force-new-cluster' on it. To restore anyway, add \
+         --force",
+        node.display_name(),
+        stored_address(node)
+    )))
+}
+
+/// [`ExpectedPeer::Node`] fails the dial unless the peer's certificate has the manager role.
+async fn responds_as_manager(endpoint: &Endpoint, node: &Node) -> bool {
+    let resolved = resolve(&stored_address(node)).await.unwrap_or_default();
+    let Some(address) = resolved.first() else { return false };
+    let dial = endpoint.dial(*address, ExpectedPeer::Node(node.id), Call::LocalState);
+    matches!(Box::pin(dial).await, Ok(_) | Err(DialError::Refused { .. }))
 }
 
 /// With autolock, the keys are never on disk in plaintext.

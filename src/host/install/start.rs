@@ -24,6 +24,7 @@ use crate::host::install::notify;
 use crate::host::install::systemd::{self, SystemdError};
 use crate::host::net::{DATA_ROOT_DEFAULT, Names};
 use crate::host::os::entropy;
+use crate::model::engine::restore::PASSPHRASE_VARIABLE;
 
 /// The daemon's own default.
 const EXEC_ROOT_DEFAULT: &str = "/run/skep";
@@ -159,6 +160,7 @@ pub(in crate::host) fn detach(
     for variable in notify::VARIABLES {
         daemon.env_remove(variable);
     }
+    daemon.env_remove(PASSPHRASE_VARIABLE);
     daemon.env("NOTIFY_SOCKET", name);
     // SAFETY: between fork and exec there are only system calls here, and nothing is allocated.
     unsafe {

@@ -186,7 +186,13 @@ pub(crate) fn drop_obsolete_claims(tx: &mut Transaction<'_>, node: &Node) {
             mounts.any(|mount| mount.name == name || mount.name.contains("{{"))
         };
         let before = record.clone();
-        record.released.retain(|id| *id != node.id || !lacks_volume(node, &name));
+        // The release of a claimed copy marks it as missing, until the node reports it again.
+        let is_obsolete = if record.claims.iter().any(|claim| claim.node == node.id) {
+            node.description.volumes.iter().flatten().any(|volume| volume.name == name)
+        } else {
+            lacks_volume(node, &name)
+        };
+        record.released.retain(|id| *id != node.id || !is_obsolete);
         record.claims.retain(|claim| {
             claim.node != node.id
                 || !lacks_volume(node, &name)
@@ -306,7 +312,7 @@ fn nodes_with_data(
     task: &Task,
 ) -> Result<Vec<NodeId>, String> {
     if let Some(claim) = service_claim(tx, name, task) {
-        return Ok(vec![claim.node]);
+        return claimed_node(tx, name, &claim);
     }
     // Constraints can separate services that use the same volume name.
     let constraints = &task.spec.placement.constraints;
@@ -316,9 +322,9 @@ fn nodes_with_data(
             .map_or(constraints.is_empty(), |node| satisfies_constraints(node, constraints))
     };
     let record = tx.volume(name);
-    let claimed = record.claims.iter().map(|claim| claim.node);
-    if let Some(node) = claimed.filter(allowed).find(|node| !is_remote(tx, *node, name)) {
-        return Ok(vec![node]);
+    let mut claims = record.claims.iter();
+    if let Some(claim) = claims.find(|it| allowed(&it.node) && !is_remote(tx, it.node, name)) {
+        return claimed_node(tx, name, claim);
     }
     // A remote volume has to be defined on the task's node, or the task gets an empty local one.
     let (remote, mut local): (Vec<_>, Vec<_>) =
@@ -339,6 +345,18 @@ fn nodes_with_data(
     let readers = reader_nodes(tx, name, task).into_iter().filter(allowed);
     local.extend(readers.filter(|node| !record.released.contains(node)));
     Ok(local)
+}
+
+/// The claim's node, or the text for the task's status if a restore found the volume missing there.
+fn claimed_node(tx: &Transaction<'_>, name: &str, claim: &Claim) -> Result<Vec<NodeId>, String> {
+    if tx.volume(name).is_missing(claim) && tx.reported_volume(claim.node, name).is_none() {
+        return Err(format!(
+            "volume {name:?} is no longer on {}: find it with 'skep volume ls --cluster', then run \
+             'skep volume release {name}'",
+            claim.node_name
+        ));
+    }
+    Ok(vec![claim.node])
 }
 
 /// The nodes that report a copy of the volume which the user has not given up.

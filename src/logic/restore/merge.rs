@@ -7,7 +7,8 @@
 //! | A service or network was created  | It is rebuilt from the tasks, and the service is held    |
 //! | A task with a volume was stopped  | The service is held, since the data may be newer         |
 //! | A volume moved                    | The claim follows the task that writes to it             |
-//! | A claimed volume is gone          | The service is held, so it gets no empty volume          |
+//! | A claimed volume is gone          | The copy is marked as missing, so that its tasks wait    |
+//! | A drained node got tasks          | They are stored, and their services are held             |
 //! | A node joined                     | It is added as a worker                                  |
 //!
 //! A task that conflicts with an object of the backup is not stored, so its node stops it. The
@@ -29,9 +30,8 @@ use crate::model::address::host_of;
 use crate::model::encoding::schema;
 use crate::model::name::Name;
 use crate::model::network::Network;
-use crate::model::node::{Node, NodeDescription, NodeSpec};
+use crate::model::node::{Availability, Node, NodeDescription, NodeSpec};
 use crate::model::object::{Meta, Object};
-use crate::model::resource::Resource;
 use crate::model::restore::RestoreRecord;
 use crate::model::security::cluster_trust::{self, ClusterTrust};
 use crate::model::service::{
@@ -39,7 +39,7 @@ use crate::model::service::{
     UpdateStatus,
 };
 use crate::model::task::{Address, Task, TaskState};
-use crate::model::volume::{self, VolumeRecord};
+use crate::model::volume::{Claim, VolumeRecord};
 
 /// Maximum number of stopped tasks that the record lists. Further ones are only logged.
 const STOPPED_MAX: usize = 64;
@@ -49,6 +49,7 @@ const PENDING_MAX: usize = 1_024;
 
 const CHANGED: &str = "it was changed after the backup";
 const CREATED: &str = "it was created after the backup";
+const MOVED: &str = "it was moved after the backup";
 const STOPPED: &str = "its task with a volume was stopped after the backup";
 
 /// Returns the objects to write, in order. The last is the record, which admits the node. Empty if
@@ -64,14 +65,17 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
         merge.add_peers(state, &removed);
         merge.update_known_tasks(node.id, &state.tasks);
         for task in state.tasks.iter().filter(|it| it.is_active() && it.node == Some(node.id)) {
-            if merge.store.task(task.id).is_none()
-                && let Err(reason) = merge.add_task(&stored, task, state)
-            {
+            let result = match merge.store.task(task.id).filter(|it| it.is_assigned()) {
+                Some(known) if known.node == task.node => Ok(()),
+                Some(_) => Err("it was assigned to another node after the restore".to_owned()),
+                None => merge.add_task(&stored, task, state),
+            };
+            if let Err(reason) = result {
                 merge.record_stopped(&stored, task, &reason);
             }
         }
     }
-    merge.hold_for_missing_volumes(&Node { description: node.description.clone(), ..stored });
+    merge.mark_missing_volumes(&Node { description: node.description.clone(), ..stored });
     merge.record.pending.remove(&node.id);
     merge.objects.extend(super::to_object(store, &merge.record, ResourceId(node.id.0)).ok());
     merge.objects
@@ -190,7 +194,10 @@ impl Merge {
         task.status.state = task.status.state.max(TaskState::Assigned);
         for address in &task.addresses {
             self.ensure_network(*address, &state.networks)?;
-            self.free_address(*address)?;
+            let lease = self.store.lease(address.network, address.address);
+            if !matches!(lease, Some(Lease::Task(id)) if id == task.id) {
+                self.free_address(*address)?;
+            }
         }
         // A service that was removed and created again has another id.
         let known = self.store.service(task.service);
@@ -202,17 +209,23 @@ impl Merge {
         (task.service, task.service_name) = (service.id, service.spec.name.clone());
         self.put(Object::Task(Box::new(task.clone())));
         let slots = self.active_slots(service.id);
+        let replicas = match service.spec.mode {
+            Mode::Replicated { replicas } => replicas,
+            Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => slots,
+        };
         if is_reconstructed(&service) {
             let mut service = Service::clone(&service);
             service.spec.mode = mode_of(&task, slots);
             self.put(Object::Service(Box::new(service)));
         } else if task.is_outdated(&service)
-            || matches!(service.spec.mode, Mode::Replicated { replicas } if slots > replicas)
+            || slots > replicas
             || service.job.is_some_and(|job| job.iteration != task.job_iteration)
             || !satisfies_constraints(node, &service.spec.task.placement.constraints)
         {
             self.set_hold(service.id, Some(CHANGED));
-        } else if hold_reason(&service) == Some(STOPPED) {
+        } else if node.spec.availability == Availability::Drain {
+            self.set_hold(service.id, Some(MOVED));
+        } else if hold_reason(&service) == Some(STOPPED) && slots == replicas {
             self.set_hold(service.id, None);
         }
         self.move_claims(node, &task, service.spec.mode);
@@ -259,6 +272,7 @@ impl Merge {
         let holder = holder.filter(is_stale);
         let holder = holder.ok_or_else(|| format!("its address {address} is in use"))?;
         self.end_task(&holder);
+        self.hold_if_stateful(&holder);
         Ok(())
     }
 
@@ -332,7 +346,12 @@ impl Merge {
             let mut claims = record.claims.iter_mut();
             let claim = claims.find(|it| it.service == task.service_name.as_str());
             let Some(claim) = claim.filter(|it| it.node != node.id) else { continue };
-            let is_writer = |it: &Arc<Task>| it.service == task.service && it.is_active();
+            let is_writer = |it: &Arc<Task>| {
+                let mut writable = named_mounts(&it.spec).filter(|mount| mount.is_writable());
+                it.service == task.service
+                    && it.is_active()
+                    && writable.any(|mount| mount.name_for(it) == name)
+            };
             let has_writer = self.store.tasks_of_node(claim.node).any(is_writer);
             if has_writer && !self.record.pending.contains(&claim.node) {
                 let (volume, other) = (&name, &claim.node_name);
@@ -343,45 +362,40 @@ impl Merge {
                 self.set_hold(task.service, Some(&reason));
                 continue;
             }
-            let missing = missing_volume(&name, &claim.node_name);
             (claim.node, claim.node_name, claim.provisional) = (node.id, node.display_name(), None);
             record.released.remove(&node.id);
             self.put_volume(&name, &record);
-            if self.store.service(task.service).and_then(|it| hold_reason(it)) == Some(&missing) {
-                self.set_hold(task.service, None);
-            }
         }
     }
 
-    /// Holds the services whose volume has left the node since the backup.
-    fn hold_for_missing_volumes(&mut self, node: &Node) {
+    /// Marks the claimed volumes that have left the node since the backup. Unlike a hold, the mark
+    /// survives an update of the service ([`VolumeRecord::is_missing`]).
+    fn mark_missing_volumes(&mut self, node: &Node) {
         let missing = self.store.volumes().filter(|(name, _)| lacks_volume(node, name));
-        for (name, record) in missing.collect::<Vec<_>>() {
-            let claims = record.claims.iter();
-            for claim in claims.filter(|it| it.node == node.id && it.provisional.is_none()) {
-                let service = Name::new(&claim.service).ok();
-                let service = service.and_then(|name| self.store.service_named(&name));
-                match service.map(|it| (it.id, hold_reason(it).is_some_and(|it| it != STOPPED))) {
-                    Some((_, true)) => {}
-                    Some((id, false)) => {
-                        self.set_hold(id, Some(&missing_volume(&name, &claim.node_name)));
-                    }
-                    // A new service of that name then goes to a node that has the volume.
-                    None => {
-                        let mut record = self.store.volume(&name);
-                        record.claims.retain(|it| it != claim);
-                        self.put_volume(&name, &record);
-                    }
-                }
+        for (name, mut record) in missing.collect::<Vec<_>>() {
+            // The task of a provisional claim may have written before it ended.
+            let has_ended = |id| self.store.task(id).is_none_or(|it| !it.is_active());
+            let had_data =
+                |claim: &Claim| claim.node == node.id && claim.provisional.is_none_or(has_ended);
+            if !record.claims.iter().any(had_data) {
+                continue;
             }
+            // A new service with the name of a removed one goes to a node that has the volume.
+            let exists = |claim: &Claim| {
+                Name::new(&claim.service).is_ok_and(|it| self.store.service_named(&it).is_some())
+            };
+            record.claims.retain(|claim| !had_data(claim) || exists(claim));
+            for claim in record.claims.iter_mut().filter(|it| had_data(it)) {
+                claim.provisional = None;
+                record.released.insert(node.id);
+            }
+            self.put_volume(&name, &record);
         }
     }
 
     fn put_volume(&mut self, name: &str, record: &VolumeRecord) {
-        if let Some(old) = self.store.resource_named(volume::RESOURCE_KIND, name)
-            && let Ok(payload) = record.encode()
-        {
-            self.put(Object::Resource(Box::new(Resource { payload, ..Resource::clone(old) })));
+        if let Some(object) = super::volume_object(&self.store, name, record) {
+            self.put(object);
         }
     }
 
@@ -408,11 +422,4 @@ fn mode_of(task: &Task, slots: u64) -> Mode {
         (true, false) => Mode::ReplicatedJob { max_concurrent: slots, total: slots },
         (true, true) => Mode::GlobalJob,
     }
-}
-
-fn missing_volume(volume: &str, node: &str) -> String {
-    format!(
-        "volume {volume:?} is no longer on {node}, where a task would get an empty one; see 'skep \
-         help backup'"
-    )
 }

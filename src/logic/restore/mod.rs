@@ -16,6 +16,8 @@ mod merge;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::merge::merge;
@@ -32,13 +34,14 @@ use crate::model::encoding::wire::{Kind, WireError};
 use crate::model::engine::restore::{HeldService, MissingNode, RestoreStatus};
 use crate::model::entry::{Change, Entry};
 use crate::model::network::Network;
-use crate::model::node::{Node, NodeDescription, Role};
+use crate::model::node::{Availability, Node, NodeDescription, Role};
 use crate::model::object::{Meta, Object};
 use crate::model::protocol::peer::ManagerAddress;
 use crate::model::resource::Resource;
 use crate::model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
 use crate::model::service::{ContainerSpec, Labels, Service, UpdateState};
 use crate::model::task::Task;
+use crate::model::volume::{self, VolumeRecord};
 use crate::model::volume_move::{self, Phase, VolumeMove};
 
 /// How long a leader waits for the workers before it replaces their tasks.
@@ -132,7 +135,7 @@ pub(crate) fn rebuild(
             objects.push(Object::Node(Box::new(node)));
         }
     }
-    objects.extend(store.resources().filter_map(|it| fail_move(it)));
+    objects.extend(store.resources().filter_map(|it| fail_move(store, it)).flatten());
     objects.push(to_object(store, &record, ResourceId(manager.id.0))?);
     objects.push(Object::Node(Box::new(manager)));
     apply(store, objects, now);
@@ -141,14 +144,30 @@ pub(crate) fn rebuild(
 
 /// Ends an unfinished volume move without any further step. The move may have ended long ago, and
 /// resuming it could then remove or overwrite the only current copy.
-fn fail_move(resource: &Resource) -> Option<Object> {
+fn fail_move(store: &Store, resource: &Resource) -> Option<Vec<Object>> {
     if resource.kind != volume_move::RESOURCE_KIND {
         return None;
     }
     let old = VolumeMove::decode(&resource.payload).ok().filter(|it| !it.phase.is_finished())?;
+    // The target may never have published its copy, and then only the source has the data.
+    let unpublished = old.volumes.iter().filter(|_| old.phase == Phase::Committed);
+    let volumes = unpublished.filter_map(|name| {
+        let mut record = store.volume(name);
+        record.released.remove(&old.from);
+        volume_object(store, name, &record)
+    });
+    let mut objects: Vec<_> = volumes.collect();
     let error = "the swarm was restored from a backup".to_owned();
     let payload = VolumeMove { phase: Phase::Failed, error, ..old }.encode().ok()?;
-    Some(Object::Resource(Box::new(Resource { payload, ..resource.clone() })))
+    objects.push(Object::Resource(Box::new(Resource { payload, ..resource.clone() })));
+    Some(objects)
+}
+
+/// The volume's existing resource, with `record` as its payload.
+fn volume_object(store: &Store, name: &str, record: &VolumeRecord) -> Option<Object> {
+    let old = store.resource_named(volume::RESOURCE_KIND, name)?;
+    let payload = record.encode().ok()?;
+    Some(Object::Resource(Box::new(Resource { payload, ..Resource::clone(old) })))
 }
 
 /// Writes the objects as the store's next entry.
@@ -226,6 +245,24 @@ pub(crate) fn authorized_spec<'a>(store: &'a Store, task: &'a Task) -> Option<&'
         .then_some(&spec.container)
 }
 
+/// What the user should resolve before ending the hold of a service.
+fn warnings(store: &Store, service: &Service) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    for (name, record) in store.volumes() {
+        let claims = record.claims.iter().filter(|it| it.service == service.spec.name.as_str());
+        for claim in claims.filter(|it| record.is_missing(it)) {
+            warnings.insert(format!("volume {name:?} is no longer on {}", claim.node_name));
+        }
+    }
+    let active = store.tasks_of_service(service.id).filter(|it| it.is_active());
+    let nodes = active.filter_map(|task| store.node(task.node?));
+    for node in nodes.filter(|it| it.spec.availability == Availability::Drain) {
+        let name = node.display_name();
+        warnings.insert(format!("it runs on {name}, which is drained: activate that node first"));
+    }
+    warnings
+}
+
 /// What is left to do after the latest restore. `None` if the cluster was never restored.
 #[must_use]
 pub(crate) fn status(store: &Store) -> Option<RestoreStatus> {
@@ -241,7 +278,8 @@ pub(crate) fn status(store: &Store) -> Option<RestoreStatus> {
         }
     });
     let held = store.services().filter_map(|service| {
-        let reason = hold_reason(service)?.to_owned();
+        let mut reason = hold_reason(service)?.to_owned();
+        reason.extend(warnings(store, service).iter().map(|it| format!("; {it}")));
         Some(HeldService { name: service.spec.name.to_string(), reason })
     });
     let (missing, held) = (missing.collect(), held.collect());

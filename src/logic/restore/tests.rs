@@ -32,19 +32,17 @@ fn restored(extra: Vec<Object>) -> Store {
     service.spec.task = task(10, 2).spec;
     let mut manager = fixture::node(1);
     (manager.spec.role, manager.manager) = (Role::Manager, Some("10.1.0.1:2377".to_owned()));
-    let (service_name, node_name) = ("web".to_owned(), "two".to_owned());
-    let claim = Claim { service: service_name, node: NodeId::new(2), node_name, provisional: None };
-    let claims = VolumeRecord { claims: vec![claim], ..VolumeRecord::default() };
     let mut objects = vec![
         Object::Cluster(Box::new(fixture::cluster(5))),
         Object::Network(Box::new(fixture::network(1, "back", 24))),
         Object::Service(Box::new(service)),
         Object::Task(Box::new(task(10, 2))),
-        resource(1, volume::RESOURCE_KIND, "data", claims.encode().unwrap()),
+        claimed(1, "data", &[]),
     ];
     let nodes = [manager, fixture::node(2), fixture::node(3)];
-    objects.extend(nodes.map(|it| Object::Node(Box::new(it))).into_iter().chain(extra));
+    objects.extend(nodes.map(|it| Object::Node(Box::new(it))));
     let mut store = fixture::store(objects);
+    apply(&mut store, extra, NOW);
     rebuild(&mut store, &fixture::cluster(5), fixture::node(9), NOW).unwrap();
     store
 }
@@ -63,6 +61,14 @@ fn reconnect(store: &mut Store, id: u128, tasks: Vec<Task>) {
     apply(store, objects, NOW);
 }
 
+/// The resource of a volume that `web` claims on node 2.
+fn claimed(id: u128, name: &str, released: &[u128]) -> Object {
+    let (service, node_name) = ("web".to_owned(), "two".to_owned());
+    let claims = vec![Claim { service, node: NodeId::new(2), node_name, provisional: None }];
+    let released = released.iter().map(|id| NodeId::new(*id)).collect();
+    resource(id, volume::RESOURCE_KIND, name, VolumeRecord { claims, released }.encode().unwrap())
+}
+
 fn active(store: &Store) -> Vec<TaskId> {
     store.tasks().filter(|it| it.is_active()).map(|it| it.id).collect()
 }
@@ -71,8 +77,7 @@ fn hold(store: &Store) -> Option<&str> {
     hold_reason(store.service(WEB).unwrap())
 }
 
-#[test]
-fn a_restore_demotes_the_managers_and_fails_unfinished_moves() {
+fn volume_move(phase: Phase) -> Object {
     let unfinished = VolumeMove {
         id: 4,
         volumes: vec!["data".to_owned()],
@@ -81,11 +86,16 @@ fn a_restore_demotes_the_managers_and_fails_unfinished_moves() {
         from_name: String::new(),
         to: NodeId::new(2),
         to_name: String::new(),
-        phase: Phase::Published,
+        phase,
         error: String::new(),
     };
+    resource(2, volume_move::RESOURCE_KIND, "4", unfinished.encode().unwrap())
+}
+
+#[test]
+fn a_restore_demotes_the_managers_and_fails_unfinished_moves() {
     let kind = volume_move::RESOURCE_KIND;
-    let store = restored(vec![resource(2, kind, "4", unfinished.encode().unwrap())]);
+    let store = restored(vec![volume_move(Phase::Published)]);
     let stored = VolumeMove::decode(&store.resource_named(kind, "4").unwrap().payload).unwrap();
     assert_eq!(stored.phase, Phase::Failed);
     assert_eq!(store.cluster().unwrap().epoch, 5_001);
@@ -109,11 +119,87 @@ fn the_claim_follows_a_moved_volume_whichever_node_returns_first() {
 }
 
 #[test]
-fn a_service_whose_volume_is_gone_is_held() {
-    let mut store = restored(Vec::new());
-    reconnect(&mut store, 2, Vec::new());
-    assert_eq!(active(&store), []);
-    assert!(hold(&store).unwrap().starts_with("volume \"data\" is no longer on two"));
+fn the_source_of_an_unpublished_move_keeps_its_copy() {
+    for (phase, is_released) in [(Phase::Committed, false), (Phase::Published, true)] {
+        let store = restored(vec![volume_move(phase), claimed(1, "data", &[3])]);
+        let released = store.volume("data").released;
+        assert_eq!(released.contains(&NodeId::new(3)), is_released, "{phase:?}");
+    }
+}
+
+#[test]
+fn a_volume_that_is_gone_is_marked_and_reported_whatever_else_holds_the_service() {
+    for order in [[2, 3], [3, 2]] {
+        let mut store = restored(Vec::new());
+        let mut updated = Task { slot: 2, addresses: Vec::new(), ..task(11, 3) };
+        updated.spec.container.mounts.clear();
+        for node in order {
+            reconnect(&mut store, node, if node == 3 { vec![updated.clone()] } else { Vec::new() });
+        }
+        let record = store.volume("data");
+        assert!(record.is_missing(&record.claims[0]), "{order:?}");
+        assert_eq!(
+            status(&store).unwrap().held[0].reason,
+            "it was changed after the backup; volume \"data\" is no longer on two"
+        );
+    }
+}
+
+#[test]
+fn a_task_of_another_slot_is_not_a_writer_of_the_volume() {
+    let slot = |id, node, slot| {
+        let mut task = Task { slot, addresses: Vec::new(), ..task(id, node) };
+        task.spec.container.mounts = vec![fixture::volume("db{{.Task.Slot}}", &[])];
+        task
+    };
+    let mut service = Service { spec_version: 7, ..fixture::service(1, "web") };
+    service.spec.task = slot(10, 2, 2).spec;
+    service.spec.mode = crate::model::service::Mode::Replicated { replicas: 2 };
+    let other_slot = Object::Task(Box::new(slot(10, 2, 2)));
+    let mut store =
+        restored(vec![Object::Service(Box::new(service)), other_slot, claimed(3, "db1", &[])]);
+    reconnect(&mut store, 2, vec![slot(10, 2, 2)]);
+    reconnect(&mut store, 3, vec![slot(11, 3, 1)]);
+    assert_eq!((store.volume("db1").claims[0].node, hold(&store)), (NodeId::new(3), None));
+}
+
+#[test]
+fn a_task_that_was_unassigned_in_the_backup_keeps_running() {
+    let mut pending = Task { node: None, ..task(10, 2) };
+    pending.status.state = TaskState::Pending;
+    let mut store = restored(vec![Object::Task(Box::new(pending))]);
+    reconnect(&mut store, 2, vec![task(10, 2)]);
+    let stored = store.task(TaskId::new(10)).unwrap();
+    assert_eq!((stored.node, stored.status.state), (Some(NodeId::new(2)), TaskState::Running));
+    assert_eq!((hold(&store), status(&store).unwrap().stopped), (None, Vec::new()));
+    reconnect(&mut store, 3, vec![task(10, 3)]);
+    assert!(status(&store).unwrap().stopped[0].contains("assigned to another node"));
+}
+
+#[test]
+fn a_service_with_a_new_task_on_a_drained_node_is_held() {
+    let mut drained = fixture::node(3);
+    drained.spec.availability = Availability::Drain;
+    let mut store = restored(vec![Object::Node(Box::new(drained))]);
+    reconnect(&mut store, 3, vec![task(11, 3)]);
+    assert_eq!(active(&store), [TaskId::new(11)]);
+    let reason = status(&store).unwrap().held.remove(0).reason;
+    assert!(reason.ends_with("which is drained: activate that node first"), "{reason}");
+}
+
+#[test]
+fn a_stateful_service_whose_address_was_reused_is_held_whichever_node_returns_first() {
+    let service_name = crate::model::name::Name::new("other").unwrap();
+    let other = Task { service: ServiceId::new(2), service_name, ..task(12, 3) };
+    let stopped = Task { desired: TaskState::Shutdown, ..task(10, 2) };
+    for order in [[2, 3], [3, 2]] {
+        let mut store = restored(Vec::new());
+        for node in order {
+            reconnect(&mut store, node, vec![if node == 3 { &other } else { &stopped }.clone()]);
+        }
+        assert_eq!(active(&store), [TaskId::new(12)], "{order:?}");
+        assert!(hold(&store).is_some(), "{order:?}");
+    }
 }
 
 #[test]

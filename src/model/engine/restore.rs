@@ -5,6 +5,9 @@ use super::engine;
 /// A response header of `GET /skep/backup`. It is present if no quorum confirmed the state.
 pub(crate) const UNCONFIRMED_HEADER: &str = "X-Skep-Unconfirmed";
 
+/// The environment variable from which the CLI reads the passphrase of a backup.
+pub(crate) const PASSPHRASE_VARIABLE: &str = "SKEP_PASSPHRASE";
+
 engine! {
     /// `GET /skep/restore`: what is left to do after a restore.
     RestoreStatus {

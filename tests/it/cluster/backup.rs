@@ -8,6 +8,7 @@ use nix::unistd::Pid;
 use super::{Cluster, address};
 use crate::backup::{path_in, with_passphrase};
 use crate::node::Node;
+use crate::trust::gossip_keys;
 
 /// The process ids of the tasks that a node runs, by task id. Asks the node itself.
 fn local_pids(node: &Node) -> BTreeMap<String, i64> {
@@ -23,6 +24,12 @@ fn create(manager: &Node, name: &str, node: &str, options: &[&str]) {
     manager.ok(&[&command[..], &["--restart-delay", "0s"], options, &["skep/hello"]].concat());
 }
 
+/// Creates the service `db`, which writes to the volume `data`.
+fn create_database(manager: &Node, constraint: &str) {
+    let command = ["service", "create", "-d", "--name", "db", "--constraint", constraint];
+    manager.ok(&[&command[..], &["--mount", "src=data,dst=/data", "skep/hello"]].concat());
+}
+
 fn running_id(manager: &Node, service: &str) -> String {
     manager.wait_running(service, 1)[0]["ID"].to_string()
 }
@@ -31,9 +38,23 @@ fn wait_for_successor(manager: &Node, service: &str, old: &str) {
     manager.wait("a successor runs", || (running_id(manager, service) != old).then_some(()));
 }
 
+fn wait_for_same_gossip_keys(manager: &Node, workers: [&Node; 2]) {
+    manager.wait("all nodes have the same gossip keys", || {
+        let keys = gossip_keys(manager)?;
+        workers.iter().all(|it| gossip_keys(it).as_ref() == Some(&keys)).then_some(())
+    });
+}
+
 /// Changes the services on `worker`, and joins `late`, after the backup.
 fn change_cluster(cluster: &Cluster, token: &str) {
-    let [old, worker, late, _new] = &cluster.nodes[..] else { panic!("four nodes") };
+    let [old, worker, late, new] = &cluster.nodes[..] else { panic!("four nodes") };
+    // The removal of a node rotates the gossip key.
+    let key = |node| gossip_keys(node).map(|(_, key)| key);
+    let first_key = worker.wait("the worker has a gossip key", || key(worker));
+    new.ok(&["join", "--token", token, &address(0)]);
+    old.ok(&["node", "rm", "--force", &cluster.id(3)]);
+    new.ok(&["leave", "--force"]);
+    worker.wait("the gossip key is rotated", || key(worker).filter(|it| *it != first_key));
     let (crashed, updated) = (running_id(old, "crashed"), running_id(old, "updated"));
     let pid = i32::try_from(local_pids(worker)[&crashed]).unwrap();
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
@@ -58,18 +79,7 @@ fn workers_keep_their_containers_when_an_older_backup_is_restored_elsewhere() {
     let token = old.ok(&["join-token", "-q", "worker"]);
     worker.ok(&["join", "--token", &token, &address(0)]);
     let (old_id, worker_id) = (cluster.id(0), cluster.id(1));
-    old.ok(&[
-        "service",
-        "create",
-        "-d",
-        "--name",
-        "db",
-        "--constraint",
-        "node.role==manager",
-        "--mount",
-        "src=data,dst=/data",
-        "skep/hello",
-    ]);
+    create_database(old, "node.role==manager");
     for name in ["same", "crashed", "updated"] {
         create(old, name, &worker_id, &[]);
     }
@@ -111,6 +121,7 @@ fn workers_keep_their_containers_when_an_older_backup_is_restored_elsewhere() {
         }
         assert_eq!(new.api("/skep/restore")["Held"].as_array().unwrap().len(), 2, "{status}");
         new.wait("the published port works on the new node", || new.get("127.0.0.1:8080"));
+        wait_for_same_gossip_keys(new, [worker, late]);
         assert_eq!([local_pids(worker), local_pids(late)], before, "round {round}");
     }
     assert!(new.skep(&["info"]).err.contains("2 service(s)"));
@@ -130,4 +141,50 @@ fn workers_keep_their_containers_when_an_older_backup_is_restored_elsewhere() {
         (old.api("/info")["Swarm"]["ControlAvailable"] == false).then_some(())
     });
     cluster.wait_state(3, 0, "ready");
+}
+
+#[test]
+fn a_forced_restore_of_a_followers_backup_does_not_replace_a_missing_volume() {
+    let mut cluster = Cluster::new(4);
+    let [leader, follower, promoted, _new] = &cluster.nodes[..] else { panic!("four nodes") };
+    leader.ok(&["init", "--advertise-addr", &address(0)]);
+    for (node, role) in [(follower, "manager"), (promoted, "worker")] {
+        node.ok(&["join", "--token", &leader.ok(&["join-token", "-q", role]), &address(0)]);
+    }
+    create_database(leader, &format!("node.id=={}", cluster.id(2)));
+    leader.wait_running("db", 1);
+    let file = path_in(follower, "backup");
+    let backup = |node: &Node, file: &str| {
+        node.skep(&with_passphrase(node, &["backup", file]).each_ref().map(String::as_str))
+    };
+    let output = backup(follower, &file);
+    assert!(output.code == 0 && output.err.is_empty(), "{output:?}");
+
+    leader.ok(&["service", "rm", "db"]);
+    let succeeds = |args: &[&str]| (promoted.skep(args).code == 0).then_some(());
+    promoted.wait("the volume is removed", || succeeds(&["volume", "rm", "data"]));
+    leader.ok(&["node", "promote", &cluster.id(2)]);
+    promoted.wait("the node is a manager", || succeeds(&["service", "ls"]));
+    cluster.nodes[..2].iter_mut().for_each(Node::kill_daemon);
+    let [_, _, promoted, new] = &cluster.nodes[..] else { panic!("four nodes") };
+    let output = backup(promoted, &path_in(promoted, "backup"));
+    assert!(output.code == 0 && output.err.contains("has no quorum"), "{output:?}");
+
+    let restore = with_passphrase(new, &["restore", &file]);
+    let restore = restore.each_ref().map(String::as_str);
+    let refused = new.fails(&restore);
+    assert!(refused.err.contains("still runs at 10.9.0.3:2377"), "{refused:?}");
+    let output = new.ok(&[&restore[..], &["--force"]].concat());
+    assert!(output.contains("volume \"data\" is no longer on"), "{output}");
+
+    // The update ends the hold, but the task waits until the claim is released.
+    new.ok(&["service", "update", "-d", "--force", "db"]);
+    new.wait("the task waits for its volume", || {
+        let waits =
+            |task: &serde_json::Value| task["Status"]["Err"].to_string().contains("release");
+        new.tasks("db", "pending").iter().any(waits).then_some(())
+    });
+    assert!(local_pids(promoted).is_empty());
+    new.ok(&["volume", "release", "--force", "data"]);
+    new.wait_running("db", 1);
 }
