@@ -153,6 +153,19 @@ pub trait Engine: Send + Sync {
         BTreeMap::new()
     }
 
+    /// On the leader: has a node fetch an image, for as long as `is_wanted` returns true.
+    ///
+    /// # Errors
+    /// Why the node does not have the image.
+    fn prefetch_image(
+        &self,
+        _node: NodeId,
+        _image: &str,
+        _is_wanted: &dyn Fn() -> bool,
+    ) -> Result<(), String> {
+        Err("this engine has no nodes".to_owned())
+    }
+
     /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
     /// The result omits nodes that could not be asked; an engine without nodes asks none.
     fn stale_images(&self, _tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
@@ -365,6 +378,15 @@ impl Engine for Handle {
 
     fn survey_images(&self, view: &View) -> Survey {
         Self::survey_images(self, view)
+    }
+
+    fn prefetch_image(
+        &self,
+        node: NodeId,
+        image: &str,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<(), String> {
+        Self::prefetch_image(self, node, image, is_wanted)
     }
 
     fn stale_images(&self, tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {

@@ -44,9 +44,26 @@ struct PhaseState {
     progress: Progress,
     is_running: bool,
     is_obsolete: bool,
+    /// The most bytes that any attempt has done. Each attempt counts from zero.
+    done_max: u64,
     failing_since: Option<Instant>,
+    /// When the phase began to wait with a time limit.
+    waiting_since: Option<Instant>,
+    /// The source has responded to the abort of the move.
+    is_source_aborted: bool,
     /// When the last job ended.
     ended: Option<Instant>,
+}
+
+impl PhaseState {
+    fn record_progress(&mut self, phase: Phase, done: u64, total: u64) {
+        // Progress does not extend the time for which a service may be down.
+        if done > self.done_max && !phase.blocks_tasks() {
+            self.failing_since = None;
+        }
+        self.done_max = self.done_max.max(done);
+        self.progress = Progress { done, total, waiting: String::new() };
+    }
 }
 
 /// The progress of a move's current phase.
@@ -154,10 +171,24 @@ fn reconcile<'scope>(api: &'scope Api, scope: &'scope Scope<'scope, '_>) -> bool
 
 /// Waits or aborts as the move's next step says. Returns true if the caller must start a job.
 fn take_step(api: &Api, view: &View, current: &VolumeMove, read_at: Instant) -> bool {
-    match volume_moves::next_step(view, current) {
+    // The source must not stay frozen while the move waits for the target.
+    let aborts_source = volume_moves::can_abort_source(view, current)
+        && !api.moves.update(current, |it| it.is_source_aborted);
+    let step = if aborts_source { Step::Work } else { volume_moves::next_step(view, current) };
+    match step {
         Step::Wait(reason) => api.moves.update(current, |it| {
             (it.progress.waiting, it.failing_since) = (reason, None);
         }),
+        Step::WaitUpTo(reason, limit) => {
+            let waited = api.moves.update(current, |it| {
+                (it.progress.waiting, it.failing_since) = (reason.clone(), None);
+                it.waiting_since.get_or_insert_with(Instant::now).elapsed()
+            });
+            if waited >= limit.as_std() {
+                let error = format!("timed out after {} s while {reason}", waited.as_secs());
+                abort(api.engine.as_ref(), current, error);
+            }
+        }
         Step::Retry(reason) => record_failure(api, current, reason),
         Step::Abort(reason) => abort(api.engine.as_ref(), current, reason),
         Step::Work => {
@@ -190,10 +221,13 @@ fn run_job(api: &Api, current: &VolumeMove) {
 
 fn transfer_all(api: &Api, current: &VolumeMove) -> Result<(), TransferError> {
     let engine = api.engine.as_ref();
+    match current.phase {
+        Phase::Copying => prefetch_images(api, current)?,
+        Phase::Aborting => return abort_all(api, current),
+        _ => {}
+    }
     let (mut earlier_bytes, mut cleanup) = (0, Ok(()));
-    for volume in &current.volumes {
-        let VolumeMove { id, from, to, .. } = *current;
-        let transfer = Transfer { id, volume: volume.clone(), from, to };
+    for transfer in transfers(current) {
         let base = earlier_bytes;
         let mut progress = |done: u64, total: u64| {
             earlier_bytes = base + total;
@@ -209,21 +243,60 @@ fn transfer_all(api: &Api, current: &VolumeMove) -> Result<(), TransferError> {
             Phase::Published => {
                 cleanup = volume_transfer::remove_source(engine, &transfer).and(cleanup)
             }
-            Phase::Aborting => cleanup = volume_transfer::abort(engine, &transfer).and(cleanup),
-            Phase::Completed | Phase::Failed => {}
+            Phase::Aborting | Phase::Completed | Phase::Failed => {}
         }
     }
     cleanup
 }
 
+fn transfers(current: &VolumeMove) -> impl Iterator<Item = Transfer> {
+    let VolumeMove { id, from, to, .. } = *current;
+    current.volumes.iter().map(move |volume| Transfer { id, volume: volume.clone(), from, to })
+}
+
+/// Sends the abort of each volume to the source, and then to the target.
+fn abort_all(api: &Api, current: &VolumeMove) -> Result<(), TransferError> {
+    let abort_on = |node| {
+        let mut result = Ok(());
+        for transfer in transfers(current) {
+            result = volume_transfer::abort(api.engine.as_ref(), &transfer, node).and(result);
+        }
+        result
+    };
+    let source = abort_on(current.from);
+    let has_responded = !matches!(source, Err(TransferError::Unreachable(_)));
+    api.moves.update(current, |it| it.is_source_aborted |= has_responded);
+    abort_on(current.to).and(source)
+}
+
+/// Has the target fetch the images of the tasks, so that no task stops in vain.
+fn prefetch_images(api: &Api, current: &VolumeMove) -> Result<(), TransferError> {
+    let view = api.engine.view().map_err(|error| TransferError::Unreachable(error.to_string()))?;
+    let is_wanted = || !api.moves.update(current, |it| it.is_obsolete);
+    for image in volume_moves::required_images(&view, current) {
+        let host = &current.to_name;
+        let waiting = format!("{host} is fetching image {image}");
+        api.moves.update(current, |it| it.progress.waiting = waiting);
+        let Err(error) = api.engine.prefetch_image(current.to, image, &is_wanted) else { continue };
+        if !is_wanted() {
+            return Err(TransferError::Cancelled);
+        }
+        let reason = format!("{host} cannot fetch image {image}: {error}");
+        // The fetch is repeated only if a lost connection may have caused the failure.
+        let survey = api.engine.survey_images(&view);
+        return Err(if survey.contains_key(&current.from) && survey.contains_key(&current.to) {
+            TransferError::Refused(reason)
+        } else {
+            TransferError::Unreachable(reason)
+        });
+    }
+    Ok(())
+}
+
 /// Returns whether the copy should continue.
 fn record_progress(api: &Api, current: &VolumeMove, done: u64, total: u64) -> bool {
     api.moves.update(current, |phase| {
-        // Progress does not extend the time for which a service may be down.
-        if done > phase.progress.done && !current.phase.blocks_tasks() {
-            phase.failing_since = None;
-        }
-        phase.progress = Progress { done, total, waiting: String::new() };
+        phase.record_progress(current.phase, done, total);
         !phase.is_obsolete
     })
 }
@@ -249,5 +322,21 @@ fn abort(engine: &dyn Engine, current: &VolumeMove, error: String) {
 fn send(engine: &dyn Engine, command: MoveCommand) {
     if let Err(error) = engine.command(Command::MoveVolume(command)) {
         log::info!("cannot change the phase of a volume move: {error}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Instant, Phase, PhaseState};
+
+    #[test]
+    fn only_new_progress_resets_the_retry_timeout() {
+        let mut state = PhaseState::default();
+        state.record_progress(Phase::Copying, 50, 100);
+        state.failing_since = Some(Instant::now());
+        for (done, is_failing) in [(0, true), (30, true), (50, true), (51, false)] {
+            state.record_progress(Phase::Copying, done, 100);
+            assert_eq!((state.progress.done, state.failing_since.is_some()), (done, is_failing));
+        }
     }
 }

@@ -370,6 +370,16 @@ impl Handle {
         survey.recv().unwrap_or_default()
     }
 
+    /// On the leader: has a node fetch an image, for as long as `is_wanted` returns true.
+    pub(crate) fn prefetch_image(
+        &self,
+        node: NodeId,
+        image: &str,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<(), String> {
+        self.rpc().map_err(|error| error.to_string())?.prefetch_image(node, image, is_wanted)
+    }
+
     /// Runs a process in a container on a local or remote node. Never blocks. Errors arrive as the
     /// last message; if the daemon is busy, the channel closes without one.
     #[must_use]

@@ -26,6 +26,10 @@ pub(crate) const SERVICES_MAX: usize = 64;
 /// The longest stored error message in bytes. A longer one is truncated.
 pub(crate) const ERROR_BYTES_MAX: usize = 1 << 10;
 
+/// A move's id is the log index with the epoch above it, because a recovered cluster may continue
+/// from an older index. After a restore the epoch is a Unix time, which needs 32 bits.
+pub(crate) const EPOCH_SHIFT: u32 = 32;
+
 const RECORD_BYTES_MAX: usize = 64 << 10;
 const VERSION: u16 = 1;
 
@@ -120,6 +124,12 @@ impl VolumeMove {
     #[must_use]
     pub fn locks(&self, volume: &str) -> bool {
         self.phase.locks_volumes() && self.volumes.iter().any(|name| name == volume)
+    }
+
+    /// The log index at which the move started.
+    #[must_use]
+    pub(crate) const fn start_index(&self) -> u64 {
+        self.id & ((1 << EPOCH_SHIFT) - 1)
     }
 
     /// Says that one of the move's volumes is moving.

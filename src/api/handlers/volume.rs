@@ -70,15 +70,20 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
     Ok(Reply::json_with(201, &volume(created)))
 }
 
-/// `DELETE /volumes/{name}`. With `force`, a missing volume is not an error, and a staging copy that
-/// a move has left behind is removed.
+/// `DELETE /volumes/{name}`. With `force`, a missing volume is not an error, and a staging copy or a
+/// frozen source that a move has left behind is removed.
 pub(super) fn remove(
     engine: &dyn Engine,
     name: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     match find_volume(engine, name) {
-        Ok(_) => _ = destroy(engine, name)?,
+        Ok(_) => {
+            if let (false, Ok(runtime)) = (request.query.flag("force"), engine.runtime()) {
+                runtime.volumes().check_not_frozen(name)?;
+            }
+            destroy(engine, name)?;
+        }
         Err(_) if request.query.flag("force") => {
             if let Ok(runtime) = engine.runtime() {
                 runtime.volumes().remove_staging_copy(name)?;

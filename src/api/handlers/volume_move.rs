@@ -6,7 +6,8 @@ use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::handle::{Command, CommandError, RequestError};
+use crate::daemon::exports::volume_moves;
+use crate::daemon::handle::{Command, CommandError, RequestError, View};
 use crate::model::engine::volume as json;
 use crate::model::volume_move::{MoveCommand, VolumeMove};
 
@@ -15,7 +16,7 @@ pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {
     let view = api.engine.view()?;
     let leader = view.leader.filter(|leader| Some(*leader) != view.node);
     Ok(Reply::json(&json::VolumeMoveList {
-        moves: view.volume_moves.iter().map(|it| to_json(api, it)).collect(),
+        moves: view.volume_moves.iter().map(|it| to_json(api, &view, it)).collect(),
         leader_id: leader.map(|id| id.to_string()).unwrap_or_default(),
     }))
 }
@@ -33,7 +34,7 @@ pub(super) fn start(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, Ap
     let view = engine.view()?;
     let started = view.volume_moves.iter().rfind(|it| it.volumes.contains(&body.volume));
     let started = started.ok_or_else(|| not_moving(&body.volume))?;
-    Ok(Reply::json_with(201, &to_json(api, started)))
+    Ok(Reply::json_with(201, &to_json(api, &view, started)))
 }
 
 /// `DELETE /skep/volume-moves/{volume}`.
@@ -59,8 +60,9 @@ fn not_moving(volume: &str) -> ApiError {
     ApiError::not_found(format!("volume {volume:?} is not moving: see 'skep volume move --list'"))
 }
 
-fn to_json(api: &Api, current: &VolumeMove) -> json::VolumeMove {
+fn to_json(api: &Api, view: &View, current: &VolumeMove) -> json::VolumeMove {
     let progress = api.moves.progress(current);
+    let successors = volume_moves::successors(view, current);
     json::VolumeMove {
         id: current.id,
         volumes: current.volumes.clone(),
@@ -72,5 +74,7 @@ fn to_json(api: &Api, current: &VolumeMove) -> json::VolumeMove {
         bytes_total: progress.total,
         waiting: progress.waiting,
         error: current.error.clone(),
+        starting: successors.starting.unwrap_or_default(),
+        task_error: successors.error.unwrap_or_default(),
     }
 }

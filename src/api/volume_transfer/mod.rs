@@ -98,14 +98,13 @@ pub fn remove_source(engine: &dyn Engine, transfer: &Transfer) -> Result<(), Tra
     request(engine, transfer, transfer.from, Operation::RemoveSource)
 }
 
-/// Lifts the fence on the source and removes the staging copy from the target. Both nodes refuse
-/// further copies of this move.
+/// Lifts the fence if `node` is the source, and removes the staging copy if it is the target. The
+/// node refuses further copies of this move.
 ///
 /// # Errors
-/// If either node fails; the other is still asked. New tasks can use the source's volume anyway.
-pub fn abort(engine: &dyn Engine, transfer: &Transfer) -> Result<(), TransferError> {
-    let source = request(engine, transfer, transfer.from, Operation::Abort);
-    request(engine, transfer, transfer.to, Operation::Abort).and(source)
+/// If the node fails. New tasks can use the source's volume anyway.
+pub fn abort(engine: &dyn Engine, transfer: &Transfer, node: NodeId) -> Result<(), TransferError> {
+    request(engine, transfer, node, Operation::Abort)
 }
 
 fn request(

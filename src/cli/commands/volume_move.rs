@@ -27,6 +27,9 @@ const OUTAGE_MAX: Duration = Duration::from_secs(60);
 /// How long the CLI waits for the removal of the unused copy. The leader continues afterwards.
 const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(15);
 
+/// How long the CLI waits for the tasks to run on the target.
+const START_WAIT_MAX: Duration = Duration::from_secs(300);
+
 /// The timeout for asking the leader for the progress.
 const PROGRESS_TIMEOUT_SECS: u64 = 2;
 
@@ -51,7 +54,7 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
                 start(VolumeMoveRequest { volume: volume.clone(), from, to: node.clone() }, ctx)?;
             if !args.detach {
                 print_hint(volume, ctx)?;
-                watch(started, ctx)?;
+                wait_for_tasks(watch(started, ctx)?, &ctx.client)?;
             }
             ctx.print_line(volume)
         }
@@ -114,21 +117,25 @@ impl Evacuation {
         Ok(Self { node: node.to_owned(), moves, errors })
     }
 
-    /// Waits for the moves. Fails if a volume stays on the node.
+    /// Waits for the moves. Fails if a volume stays on the node, or a task does not start.
     pub(super) fn finish(mut self, ctx: &mut Context) -> Result<(), CliError> {
         if !self.moves.is_empty() {
             print_hint("VOLUME", ctx)?;
         }
+        let mut failures = Vec::new();
         for started in self.moves {
             match watch(started, ctx) {
                 Err(CliError::Plain(message)) => self.errors.push(message),
-                result => result?,
+                moved => match wait_for_tasks(moved?, &ctx.client) {
+                    Err(CliError::Plain(message)) => failures.push(message),
+                    result => result?,
+                },
             }
         }
-        if self.errors.is_empty() {
-            return Ok(());
+        if !self.errors.is_empty() {
+            failures.push(format!("{} still has volumes:\n{}", self.node, self.errors.join("\n")));
         }
-        Err(plain(format!("{} still has volumes:\n{}", self.node, self.errors.join("\n"))))
+        if failures.is_empty() { Ok(()) } else { Err(plain(failures.join("\n"))) }
     }
 }
 
@@ -151,34 +158,24 @@ fn print_hint(volume: &str, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Shows a move's progress until it ends. Returns [`CliError::Plain`] if it failed.
-fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
+fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<VolumeMove, CliError> {
     let label = |it: &VolumeMove| {
         let text = format!("{}: {}", it.volumes.join(", "), state(it));
         escape::multi_line(&text).into_owned()
     };
     let mut bar = ProgressBar::new(&label(&current), None);
-    let (mut phase_since, mut responded) = (Instant::now(), Instant::now());
+    let mut phase_since = Instant::now();
     loop {
         let is_cleanup = matches!(current.phase.as_str(), "published" | "aborting");
         if matches!(current.phase.as_str(), "completed" | "failed")
             || (is_cleanup && phase_since.elapsed() >= CLEANUP_WAIT_MAX)
         {
             drop(bar);
-            return report(&current, ctx);
+            return report(&current, ctx).map(|()| current);
         }
-        std::thread::sleep(POLL_INTERVAL);
-        let moves = match fetch(&ctx.client) {
-            Ok(moves) => moves,
-            Err(_) if responded.elapsed() < OUTAGE_MAX => continue,
-            Err(error) => return Err(error),
-        };
-        responded = Instant::now();
-        let next = moves.into_iter().find(|it| it.id == current.id).ok_or_else(|| {
-            let volumes = named("volume", &current.volumes);
-            plain(format!("the move of {volumes} has ended: see 'skep volume ls --cluster'"))
-        })?;
+        let next = poll(&current, &ctx.client)?;
         if next.phase != current.phase {
-            (bar, phase_since) = (ProgressBar::new(&label(&next), None), responded);
+            (bar, phase_since) = (ProgressBar::new(&label(&next), None), Instant::now());
         }
         if !next.waiting.is_empty() && next.waiting != current.waiting {
             bar.clear();
@@ -188,6 +185,45 @@ fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
         }
         current = next;
     }
+}
+
+/// Waits until the tasks run on the target. Returns [`CliError::Plain`] if one does not.
+fn wait_for_tasks(mut moved: VolumeMove, client: &Client) -> Result<(), CliError> {
+    let since = Instant::now();
+    while moved.task_error.is_empty() {
+        let VolumeMove { starting, to, .. } = &moved;
+        if starting.is_empty() {
+            return Ok(());
+        }
+        if since.elapsed() >= START_WAIT_MAX {
+            return Err(plain(format!(
+                "service {starting} does not run on {to} yet: see 'skep service ps {starting}'"
+            )));
+        }
+        moved = poll(&moved, client)?;
+    }
+    let VolumeMove { task_error, from, to, .. } = &moved;
+    let volume = moved.volumes.first().map_or("VOLUME", String::as_str);
+    Err(plain(format!(
+        "{task_error}. The data is on {to}. Fix the cause, or run 'skep volume move {volume} \
+         {from}'."
+    )))
+}
+
+/// The move's state after the poll interval.
+fn poll(current: &VolumeMove, client: &Client) -> Result<VolumeMove, CliError> {
+    let since = Instant::now();
+    let moves = loop {
+        std::thread::sleep(POLL_INTERVAL);
+        match fetch(client) {
+            Err(_) if since.elapsed() < OUTAGE_MAX => {}
+            moves => break moves?,
+        }
+    };
+    moves.into_iter().find(|it| it.id == current.id).ok_or_else(|| {
+        let volumes = named("volume", &current.volumes);
+        plain(format!("the move of {volumes} has ended: see 'skep volume ls --cluster'"))
+    })
 }
 
 fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {

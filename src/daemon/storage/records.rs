@@ -113,6 +113,18 @@ impl TaskRecord {
     pub(crate) fn write(&self, data: &DataRoot) -> Result<(), StateFileError> {
         state_file::write(&Self::path(data, self.task.id), Kind::TASK, RECORD_VERSION, self)
     }
+
+    /// Replaces the record of a task. On a full disk, the old record of a task that is shut down is
+    /// removed first. Even without a new record, a restarted daemon then cannot revive the task.
+    pub(crate) fn replace(&self, data: &DataRoot) -> Result<(), StateFileError> {
+        match self.write(data) {
+            Err(err) if err.is_full() && !self.task.should_run() => {
+                state_file::remove(&Self::path(data, self.task.id))?;
+                self.write(data).or_else(|err| if err.is_full() { Ok(()) } else { Err(err) })
+            }
+            written => written,
+        }
+    }
 }
 
 /// Format version of the fence file.

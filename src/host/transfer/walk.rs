@@ -74,7 +74,7 @@ pub(super) struct Walk(Vec<Directory>);
 /// What a walk finds next.
 pub(super) enum Step {
     /// A file, opened with `O_PATH`. The caller may [`enter`](Walk::enter) a directory.
-    Entry { name: Vec<u8>, file: File, stat: fs::Metadata },
+    Entry { name: Vec<u8>, file: File, stat: Box<fs::Metadata> },
     /// The end of a directory.
     Leave,
 }
@@ -126,7 +126,7 @@ impl Walk {
                 Err(error) => return Err(PassError::file("list", &self.path(b""), &error)),
             };
             let opened = open_child_on_same_mount(&directory.file, &name);
-            match opened.and_then(|file| Ok((file.metadata()?, file))) {
+            match opened.and_then(|file| Ok((Box::new(file.metadata()?), file))) {
                 Ok((stat, file)) => return Ok(Some(Step::Entry { name, file, stat })),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(PassError::file("open", &self.path(&name), &error)),

@@ -71,6 +71,7 @@ impl SlotHints {
         let writes = named_mounts(&task.spec).any(|mount| mount.is_writable());
         let volume_node =
             slot_tasks.iter().rev().filter(|_| writes).find_map(|id| tx.task(*id)?.node);
+        let volume_node = volume_node.map(|node| volumes::node_after_move(tx, task, node));
         let mut replaced = Vec::new();
         if task.desired < TaskState::Running {
             let others = slot_tasks.iter().chain(slots.removing.get(&key).into_iter().flatten());

@@ -70,6 +70,20 @@ pub(super) fn has_original_data(tx: &Transaction<'_>, task: &Task) -> bool {
     named_mounts(&task.spec).any(|mount| is_claimed_on_task_node(tx, &mount, task))
 }
 
+/// The node that has the data which the task's slot wrote on `node`. That is the claimed node if
+/// the volume has moved since, unless another task of the service already uses it there.
+pub(super) fn node_after_move(tx: &Transaction<'_>, task: &Task, node: NodeId) -> NodeId {
+    let written = named_mounts(&task.spec).filter(NamedMount::is_writable);
+    let mut moved = written.map(|it| it.name_for(task)).filter_map(|name| {
+        service_claim(tx, &name, task).filter(|_| tx.volume(&name).released.contains(&node))
+    });
+    let is_unused = |claim: &Claim| {
+        let mut tasks = tx.store.tasks_of_node(claim.node);
+        !tasks.any(|it| it.service == task.service && it.slot != task.slot && it.is_active())
+    };
+    moved.find(is_unused).map_or(node, |claim| claim.node)
+}
+
 /// Where the task's volumes are, or `None` if they leave it free to run anywhere.
 ///
 /// # Errors
@@ -166,9 +180,13 @@ pub(crate) fn release(
         ));
     }
     record.claims.retain(|claim| !nodes.contains(&claim.node));
+    let aborted = tx.move_of(name).filter(|it| nodes.contains(&it.to)).cloned();
     record.released.extend(nodes);
     record.released.retain(|node| tx.store.node(*node).is_some());
     tx.set_volume(name, record);
+    if let Some(current) = aborted {
+        moves::abort_released(tx, current);
+    }
     Ok(())
 }
 

@@ -60,7 +60,16 @@ engine! {
             to: String,
             phase: String,
         }
-        omit { bytes_done: u64, bytes_total: u64, waiting: String, error: String }
+        omit {
+            bytes_done: u64,
+            bytes_total: u64,
+            waiting: String,
+            error: String,
+            /// A service whose task does not run on the target yet.
+            starting: String,
+            /// Why a task was rejected or has failed on the target.
+            task_error: String,
+        }
     }
 
     /// `GET /skep/volume-moves`, oldest first. `LeaderID` is empty on the leader itself.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::{Cluster, task_nodes};
+use super::{Cluster, address, task_nodes};
 use crate::node::{CommandOutput, Node};
 
 /// Appends to a log while it runs, and once more when it stops. It exits only once `hold` is gone.
@@ -133,4 +133,62 @@ fn a_volume_moves_with_its_service_and_a_drain_moves_all() {
             threads.filter_map(|it| fs::read_to_string(it.ok()?.path().join("comm")).ok());
         (!names.any(|name| name.starts_with("volume-move"))).then_some(())
     });
+}
+
+#[test]
+fn a_move_prepares_the_target_and_leaves_a_full_disk() {
+    let mut cluster = Cluster::from_nodes(vec![Node::start(), Node::start_on_small_disk(96 << 20)]);
+    let (manager, worker) = (&cluster.nodes[0], &cluster.nodes[1]);
+    manager.ok(&["init", "--advertise-addr", &address(0)]);
+    worker.ok(&["join", "--token", &manager.ok(&["join-token", "-q", "worker"]), &address(0)]);
+    cluster.wait_state(0, 1, "ready");
+    let [large, small] = [0, 1].map(|n| cluster.id(n));
+    worker.load_busybox("127.0.0.1:1/app");
+    run(manager, &format!("node update --availability pause {large}"));
+    let bound = manager.data_root().with_file_name("bound");
+    fs::create_dir(&bound).unwrap();
+    let create = format!(
+        "service create --no-resolve-image --name db --stop-grace-period 1s --restart-delay 1s \
+         --mount src=data,dst=/data --mount type=bind,src={},dst=/bound 127.0.0.1:1/app sleep 999",
+        bound.display()
+    );
+    run(manager, &create);
+    let running = || manager.wait_running("db", 1)[0]["ID"].clone();
+    let (first, to_large) = (running(), format!("volume move data {large}"));
+
+    // No node can serve the image, so the move fails while the task still runs.
+    let (images, hidden) = (worker.data_root().join("images/blobs"), worker.data_root().join("x"));
+    fs::rename(&images, &hidden).unwrap();
+    run(manager, &format!("node update --availability active {large}"));
+    assert_fails(manager, &to_large, "cannot fetch image 127.0.0.1:1/app");
+    assert_eq!(running(), first);
+    fs::rename(&hidden, &images).unwrap();
+
+    // The target fetches the image from the source, whose disk is full.
+    let ballast = worker.data_root().join("ballast");
+    worker.fill_disk(&ballast);
+    run(manager, &to_large);
+    assert_eq!((task_nodes(manager, "db"), manager.tasks("db", "running").len()), (vec![large], 1));
+    fs::remove_file(ballast).unwrap();
+
+    // The target rejects the task.
+    fs::remove_dir(&bound).unwrap();
+    assert_fails(manager, &format!("volume move data {small}"), "bind source path does not exist");
+
+    // The source receives an abort while the target is down.
+    fs::create_dir(&bound).unwrap();
+    run(manager, &to_large.replace("move", "move --detach"));
+    wait_for_phase(manager, "completed");
+    run(manager, "service update --stop-grace-period 5m db");
+    run(manager, &format!("volume move --detach data {small}"));
+    wait_for_phase(manager, "stopping");
+    let state = manager.data_root().join("volumes/_transfers/data/state");
+    let before = fs::read(&state).unwrap();
+    cluster.nodes[1].kill_daemon();
+    let manager = &cluster.nodes[0];
+    manager.wait("the loss of the target", || {
+        run(manager, "volume move --list").out.contains("is not connected").then_some(())
+    });
+    run(manager, "volume move --cancel data");
+    manager.wait("the abort", || (fs::read(&state).ok()? != before).then_some(()));
 }

@@ -64,10 +64,10 @@ impl World {
         let abort = |error| Some(MoveCommand::Abort { id, phase, error });
         self.moves.next = match next_step(view, current) {
             Step::Abort(reason) => abort(reason),
-            Step::Retry(reason) if fails => abort(reason),
+            Step::Retry(reason) | Step::WaitUpTo(reason, _) if fails => abort(reason),
             Step::Work if fails => abort("no space left on device".to_owned()),
             Step::Work if self.transfer(current) => Some(MoveCommand::Advance { id, phase }),
-            Step::Work | Step::Retry(_) | Step::Wait(_) => None,
+            Step::Work | Step::Retry(_) | Step::Wait(_) | Step::WaitUpTo(..) => None,
         };
     }
 

@@ -180,7 +180,7 @@ impl ActionRunner {
         let written = TaskRecord::read(&self.data, task).and_then(|old| {
             let Some(TaskRecord { image, boot_id, .. }) = old else { return Ok(()) };
             let PersistedTask { task, networks, chain_index: local_sequence, fence } = record;
-            TaskRecord { task, networks, local_sequence, fence, image, boot_id }.write(&self.data)
+            TaskRecord { task, networks, local_sequence, fence, image, boot_id }.replace(&self.data)
         });
         written.map_err(|err| StepError::host(error_chain::format(&err)))
     }

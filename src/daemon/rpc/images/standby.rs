@@ -1,19 +1,21 @@
 //! The leader's task that has a second node fetch each image in use, one image at a time.
 //!
 //! It runs after changes of the store or of a node's state, and has a timer only while a copy is
-//! missing.
+//! missing. Volume moves use the same request to send an image ahead of its task.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_channel::{Receiver, Sender};
 use async_io::Timer;
+use smol::future::or;
 
 use super::read_view;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
-use crate::daemon::rpc::Shared;
 use crate::daemon::rpc::calls::inventory;
+use crate::daemon::rpc::{RpcClient, Shared};
 use crate::host::peers::with_timeout;
 use crate::logic::images::standby::{self, Need, Plan};
 use crate::logic::manager::io::View;
@@ -35,17 +37,35 @@ const CANDIDATES_MAX: usize = 3;
 /// A copy that takes longer is cancelled, so that one node cannot hold up the other images.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3_600);
 
+/// How often a caller that waits for a fetch checks whether it still wants the image.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
 /// What the task shares with the rest of the daemon.
 #[derive(Debug)]
 pub(in crate::daemon::rpc) struct Standby {
     changes: (Sender<()>, Receiver<()>),
-    /// The node that is fetching a copy now, and the image.
-    ordered: Mutex<Option<(NodeId, String)>>,
+    /// The nodes that are fetching a copy now, with the images. A pair may occur more than once.
+    ordered: Mutex<Vec<(NodeId, String)>>,
+}
+
+/// Entitles a node to an image until it is dropped.
+struct Order<'a> {
+    standby: &'a Standby,
+    entry: (NodeId, String),
+}
+
+impl Drop for Order<'_> {
+    fn drop(&mut self) {
+        let mut ordered = self.standby.ordered();
+        if let Some(index) = ordered.iter().position(|it| *it == self.entry) {
+            ordered.swap_remove(index);
+        }
+    }
 }
 
 impl Standby {
     pub(super) fn new() -> Self {
-        Self { changes: async_channel::bounded(1), ordered: Mutex::new(None) }
+        Self { changes: async_channel::bounded(1), ordered: Mutex::default() }
     }
 
     /// Schedules a check.
@@ -57,13 +77,54 @@ impl Standby {
 
     /// Whether the node was told to fetch this image, which entitles it to the image.
     pub(super) fn is_ordered(&self, node: NodeId, name: &str) -> bool {
-        let ordered = self.ordered.lock().unwrap_or_else(PoisonError::into_inner);
-        ordered.as_ref().is_some_and(|it| it.0 == node && it.1 == name)
+        self.ordered().iter().any(|it| it.0 == node && it.1 == name)
     }
 
-    fn set_ordered(&self, ordered: Option<(NodeId, String)>) {
-        *self.ordered.lock().unwrap_or_else(PoisonError::into_inner) = ordered;
+    fn order(&self, node: NodeId, image: &str) -> Order<'_> {
+        let entry = (node, image.to_owned());
+        self.ordered().push(entry.clone());
+        Order { standby: self, entry }
     }
+
+    fn ordered(&self) -> MutexGuard<'_, Vec<(NodeId, String)>> {
+        self.ordered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl RpcClient {
+    /// On the leader: has a node fetch an image. Blocks, and cancels the fetch as soon as
+    /// `is_wanted` returns false.
+    pub(crate) fn prefetch_image(
+        &self,
+        node: NodeId,
+        image: &str,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<(), String> {
+        let (reply, result) = sync_channel(1);
+        let (_cancel_on_drop, cancelled) = async_channel::bounded::<()>(1);
+        let image = image.to_owned();
+        self.spawn(async move |shared: Arc<Shared>| {
+            let fetched = async { reply.try_send(prefetch(&shared, node, &image).await).is_ok() };
+            if !or(Box::pin(fetched), async { cancelled.recv().await.is_ok() }).await {
+                log::debug!("node {node} no longer needs {image}");
+            }
+        });
+        while is_wanted() {
+            match result.recv_timeout(CANCEL_CHECK_INTERVAL) {
+                Ok(fetched) => return fetched,
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+        }
+        Err("the fetch was interrupted".to_owned())
+    }
+}
+
+async fn prefetch(shared: &Shared, node: NodeId, image: &str) -> Result<(), String> {
+    let _order = shared.images.standby.order(node, image);
+    let copy = inventory::send(shared, node, ImageCommand::Prefetch(image.to_owned()));
+    let copied = with_timeout(COPY_TIMEOUT, copy).await;
+    copied.unwrap_or_else(|| Err("it took too long".to_owned())).map(drop)
 }
 
 /// Runs until the thread exits.
@@ -129,13 +190,9 @@ async fn copy_images(shared: &Shared, view: &View, needs: &[Need]) -> bool {
 async fn copy_image(shared: &Shared, view: &View, image: &str, candidates: &[NodeId]) -> bool {
     let node = |id: &NodeId| view.nodes.iter().map(|(node, _)| node).find(|node| node.id == *id);
     for node in candidates.iter().filter_map(node).take(CANDIDATES_MAX) {
-        shared.images.standby.set_ordered(Some((node.id, image.to_owned())));
-        let copy = inventory::send(shared, node.id, ImageCommand::Prefetch(image.to_owned()));
-        let copied = with_timeout(COPY_TIMEOUT, copy).await;
-        shared.images.standby.set_ordered(None);
         let name = node.display_name();
-        match copied.unwrap_or_else(|| Err("it took too long".to_owned())) {
-            Ok(_) => {
+        match prefetch(shared, node.id, image).await {
+            Ok(()) => {
                 log::info!("{name} has fetched a second copy of {image}");
                 return true;
             }

@@ -2,6 +2,7 @@
 
 use super::Harness;
 use crate::base::id::{NodeId, TaskId};
+use crate::base::time::Span;
 use crate::logic::fixture;
 use crate::logic::manager::io::{Command, Input, Report};
 use crate::logic::orchestrator::status;
@@ -170,7 +171,8 @@ fn a_move_switches_the_claims_only_after_the_writer_has_stopped() {
     for state in [TaskState::Running, TaskState::Shutdown] {
         // Until the address is free, a disconnected worker could restart the task.
         swarm.report(NodeId::new(1), old.id, state, Vec::new());
-        assert_eq!(swarm.step(), Step::Wait("service db is stopping".into()));
+        let limit = Span::from_secs(60) + old.spec.container.stop_grace.unwrap_or(Span::ZERO);
+        assert_eq!(swarm.step(), Step::WaitUpTo("service db is stopping".into(), limit));
         assert!(swarm.advance(Phase::Stopping).is_err());
     }
     swarm.run_workers();
@@ -226,6 +228,51 @@ fn a_committed_move_keeps_the_verified_copy_if_the_source_is_lost() {
     swarm.connect(2, &[], LEVEL);
     swarm.advance_to(Phase::Published);
     assert_eq!(swarm.placement("db"), "pi2");
+}
+
+#[test]
+fn a_committed_move_keeps_the_verified_copy_if_the_source_volume_was_removed() {
+    let mut swarm = Swarm::with_database();
+    swarm.start("data", 2).unwrap();
+    swarm.advance_to(Phase::Committed);
+    swarm.connect(1, &[], LEVEL);
+    swarm.0.step(Input::NodeShutDown { node: NodeId::new(2) });
+    assert_eq!(swarm.step(), Step::Wait("pi2 is not connected".into()));
+    assert!(swarm.cancel().unwrap_err().contains("pi2 may have the only copy"));
+}
+
+#[test]
+fn a_slot_follows_its_data_if_the_service_is_scaled_during_the_switch() {
+    let mut swarm = Swarm::with_database();
+    swarm.start("data", 2).unwrap();
+    swarm.advance_to(Phase::Committed);
+    swarm.0.run("update db replicas=2");
+    swarm.advance_to(Phase::Published);
+    let first = swarm.0.tasks("db").into_iter().find(|task| task.slot == 1 && task.is_active());
+    assert_eq!(first.unwrap().node, Some(NodeId::new(2)));
+}
+
+#[test]
+fn a_release_returns_to_the_source_if_the_target_is_lost_after_the_switch() {
+    for (is_removed, phase) in [(false, Phase::Aborting), (true, Phase::Completed)] {
+        let mut swarm = Swarm::new(&["data"]);
+        swarm.create("db", &["data"], |_| {});
+        swarm.start("data", 2).unwrap();
+        swarm.advance_to(Phase::Published);
+        if is_removed {
+            swarm.execute(Command::RemoveNode { id: NodeId::new(2), force: true }).unwrap();
+            let (id, phase, error) = (swarm.current().id, Phase::Published, String::new());
+            swarm.execute(Command::MoveVolume(MoveCommand::Abort { id, phase, error })).unwrap();
+        } else {
+            swarm.set_availability(2, Availability::Drain);
+        }
+        assert_eq!(swarm.claims("data").0, [2], "only the user gives up the new copy");
+        swarm.execute(Command::ReleaseVolume("data".into())).unwrap();
+        assert!(!swarm.claims("data").1.contains(&1));
+        swarm.run_workers();
+        assert_eq!((swarm.current().phase, swarm.placement("db")), (phase, "pi1".into()));
+        assert!(swarm.advance(Phase::Published).is_err());
+    }
 }
 
 #[test]

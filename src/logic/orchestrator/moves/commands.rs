@@ -6,14 +6,11 @@ use super::plan::{self, node_name};
 use crate::base::id::NodeId;
 use crate::logic::manager::io::CommandError;
 use crate::logic::orchestrator::transaction::Transaction;
-use crate::logic::volume_moves::blocks_final_copy;
+use crate::logic::volume_moves::{blocks_final_copy, lacks_volumes};
 use crate::model::volume_move::{
-    ERROR_BYTES_MAX, HISTORY_MAX, MOVES_MAX, MoveCommand, Phase, SERVICES_MAX, VolumeMove,
+    EPOCH_SHIFT, ERROR_BYTES_MAX, HISTORY_MAX, MOVES_MAX, MoveCommand, Phase, SERVICES_MAX,
+    VolumeMove,
 };
-
-/// A move's id is the log index with the epoch above it, because a recovered cluster may continue
-/// from an older index. After a restore the epoch is a Unix time, which needs 32 bits.
-const EPOCH_SHIFT: u32 = 32;
 
 /// Validates a command, and writes its changes to the transaction.
 ///
@@ -154,15 +151,19 @@ fn abort(
 ) -> Result<(), CommandError> {
     error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
     if current.phase == Phase::Committed {
-        let has_source = plan::check_node(tx, current.from).is_ok();
+        let has_source = plan::check_node(tx, current.from).is_ok()
+            && tx.store.node(current.from).is_some_and(|node| !lacks_volumes(node, &current));
         if !has_source && tx.store.node(current.to).is_some() {
             return Err(CommandError::Conflict(format!(
-                "the move cannot be cancelled while {} is unavailable, because {} may have the \
-                 only copy",
+                "the move cannot be cancelled while {} or its copy is unavailable, because {} \
+                 may have the only copy",
                 current.from_name, current.to_name
             )));
         }
         move_claims(tx, &current.volumes, current.to, current.from);
+    }
+    if current.phase == Phase::Published && tx.store.node(current.to).is_none() {
+        restore_source(tx, &current);
     }
     (current.phase, current.error) = match current.phase {
         Phase::Copying | Phase::Stopping | Phase::Committed => (Phase::Aborting, error),
@@ -171,6 +172,25 @@ fn abort(
     };
     tx.set_move(current.id, Some(current));
     Ok(())
+}
+
+/// Aborts a published move whose new copy the user has released, so that the old copy stays.
+pub(in crate::logic::orchestrator) fn abort_released(
+    tx: &mut Transaction<'_>,
+    current: VolumeMove,
+) {
+    restore_source(tx, &current);
+    let error = format!("the copy on {} was released", current.to_name);
+    tx.set_move(current.id, Some(VolumeMove { phase: Phase::Aborting, error, ..current }));
+}
+
+/// Lets services find the source's copies again once the target's claims are released.
+fn restore_source(tx: &mut Transaction<'_>, current: &VolumeMove) {
+    for name in &current.volumes {
+        let mut record = tx.volume(name);
+        record.released.remove(&current.from);
+        tx.set_volume(name, record);
+    }
 }
 
 /// Makes the copies on `to` authoritative, and releases those on `from`.

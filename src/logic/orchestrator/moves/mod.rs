@@ -6,6 +6,7 @@
 mod commands;
 mod plan;
 
+pub(super) use self::commands::abort_released;
 pub(crate) use self::commands::execute;
 use super::transaction::Transaction;
 use crate::base::id::NodeId;

@@ -21,11 +21,14 @@ mod target;
 #[cfg(test)]
 mod tests;
 
+use std::fs::File;
+use std::io;
 use std::os::unix::net::UnixStream;
 
 pub(super) use self::state::Transfers;
 use self::state::{Phase, State};
-use super::{Volumes, check_name};
+use super::{DATA_DIR, Volumes, check_name};
+use crate::archive::open_child_on_same_mount;
 use crate::base::id::{ClusterId, TaskId};
 use crate::host::runtime::error::RuntimeError;
 use crate::host::transfer::{Channel, Message, Operation, PassError, Request};
@@ -95,6 +98,19 @@ impl Volumes {
     ) -> Result<(), RuntimeError> {
         if self.transfers.lock().requests.contains_key(name) {
             return Err(RuntimeError::Volume(format!("{name}: volume is in use by a move")));
+        }
+        Ok(())
+    }
+
+    /// Fails if this node's copy is frozen, because the move may still fall back to it.
+    pub(crate) fn check_not_frozen(&self, name: &str) -> Result<(), RuntimeError> {
+        let table = self.transfers.lock();
+        let state = table.states.get(name).filter(|state| !state.is_abandoned());
+        if state.is_some_and(|state| matches!(state.phase, Phase::Frozen { .. })) {
+            return Err(RuntimeError::Volume(format!(
+                "remove {name}: volume is in use by a move; if 'skep volume move --list' shows \
+                 that the move has ended, use --force"
+            )));
         }
         Ok(())
     }
@@ -169,6 +185,25 @@ impl Session<'_> {
 
     fn state(&self, phase: Phase) -> State {
         State::new(self.cluster, self.id, phase)
+    }
+
+    /// Opens the volume's data. Refuses a mount point or a symbolic link, because removing it would
+    /// empty another disk, and replacing it would put the data on the wrong one.
+    fn open_data(&self) -> Result<File, PassError> {
+        let opened = File::open(&self.volumes.root)
+            .and_then(|root| open_child_on_same_mount(&root, self.name.as_bytes()))
+            .and_then(|volume| open_child_on_same_mount(&volume, DATA_DIR.as_bytes()))
+            .and_then(|data| {
+                let is_dir = data.metadata()?.is_dir();
+                if is_dir { Ok(data) } else { Err(io::ErrorKind::NotADirectory.into()) }
+            });
+        opened.map_err(|error| match error.kind() {
+            io::ErrorKind::CrossesDevices | io::ErrorKind::NotADirectory => refusal(
+                "the volume's directory is a mount point or a symbolic link; use 'skep volume \
+                 export' and 'skep volume import' instead",
+            ),
+            _ => refusal(&format!("cannot open the volume: {error}")),
+        })
     }
 
     fn check_unused(&self) -> Result<(), PassError> {

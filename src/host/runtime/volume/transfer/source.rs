@@ -1,12 +1,8 @@
 //! The requests to the node that a volume leaves.
 
-use std::fs::File;
-use std::io;
-
 use super::state::{Phase, sync_dir};
 use super::{Session, refusal};
-use crate::archive::open_child_on_same_mount;
-use crate::host::runtime::volume::{DATA_DIR, fill, has_options, remove_tree};
+use crate::host::runtime::volume::{fill, has_options, remove_tree};
 use crate::host::transfer::{self, Channel, Message, Offer, PassError, Usage};
 
 impl Session<'_> {
@@ -39,20 +35,6 @@ impl Session<'_> {
             Message::Done => Ok(()),
             _ => Err(PassError::protocol("an unexpected response")),
         }
-    }
-
-    /// Refuses a volume on a disk of its own, since removing it would empty that disk.
-    fn open_data(&self) -> Result<File, PassError> {
-        let opened = File::open(&self.volumes.root)
-            .and_then(|root| open_child_on_same_mount(&root, self.name.as_bytes()))
-            .and_then(|volume| open_child_on_same_mount(&volume, DATA_DIR.as_bytes()));
-        opened.map_err(|error| match error.kind() {
-            io::ErrorKind::CrossesDevices | io::ErrorKind::NotADirectory => refusal(
-                "the volume's directory is a mount point or a symbolic link; use 'skep volume \
-                 export' and 'skep volume import' instead",
-            ),
-            _ => refusal(&format!("cannot open the volume: {error}")),
-        })
     }
 
     /// Records the pass, and freezes the volume for the final one. Returns the freeze token.

@@ -67,7 +67,8 @@ impl Session<'_> {
         Ok(transfers.set(&mut table, self.name, self.state(Phase::Verified { token }))?)
     }
 
-    /// Fails unless this node has no volume of the name, or an empty and unused one.
+    /// Fails unless this node has no volume of the name, or an empty and unused one on the disk of
+    /// the data root.
     fn check_name_is_free(&self) -> Result<(), PassError> {
         let volume_dir = self.volumes.root.join(self.name);
         if self.volumes.get(self.name).is_some()
@@ -78,6 +79,9 @@ impl Session<'_> {
                  run 'skep volume rm {}' on that node",
                 self.name
             )));
+        }
+        if volume_dir.is_symlink() || volume_dir.join(DATA_DIR).symlink_metadata().is_ok() {
+            self.open_data()?;
         }
         self.check_unused()
     }

@@ -183,9 +183,12 @@ fn every_step_survives_a_restart_and_a_repetition() {
 fn a_failed_move_leaves_the_source_usable() {
     let [source, target] = Node::pair("failed");
     copy(&source, &target, 1, true).unwrap();
+    let is_removable = || source.volumes.check_not_frozen("db").map_err(|err| err.full_text());
+    assert_refused(is_removable(), "use --force");
     for node in [&source, &target, &target] {
         node.request(1, Operation::Abort).unwrap();
     }
+    is_removable().unwrap();
     assert!(!target.staging().exists());
     assert_eq!((source.admits(OLD_TASK), target.admits(NEW_TASK)), (Ok(()), Ok(())));
     assert_refused(copy(&source, &target, 1, false), "already ended");
@@ -210,6 +213,18 @@ fn a_failed_move_leaves_the_source_usable() {
     let options = [("type", "tmpfs"), ("device", "tmpfs")].map(|(k, v)| (k.into(), v.into()));
     source.volumes.create("db", &Labels::new(), &options.into()).unwrap();
     assert_refused(copy(&source, &target, 4, false), "driver options");
+}
+
+#[test]
+fn a_target_does_not_replace_a_link_to_another_disk() {
+    for linked in ["db", "db/_data"] {
+        let [source, target] = Node::pair("linked");
+        target.create(&Labels::new());
+        let (link, disk) = (target.root.join(linked), target.root.join("_disk"));
+        fs::rename(&link, &disk).unwrap();
+        std::os::unix::fs::symlink(&disk, &link).unwrap();
+        assert_refused(copy(&source, &target, 1, false), "a mount point or a symbolic link");
+    }
 }
 
 #[test]
