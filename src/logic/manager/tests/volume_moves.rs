@@ -267,8 +267,11 @@ fn a_release_returns_to_the_source_if_the_target_is_lost_after_the_switch() {
             swarm.set_availability(2, Availability::Drain);
         }
         assert_eq!(swarm.claims("data").0, [2], "only the user gives up the new copy");
+        // Without the pause, a task that lands on pi1 by chance would clear the release.
+        swarm.set_availability(1, Availability::Pause);
         swarm.execute(Command::ReleaseVolume("data".into())).unwrap();
         assert!(!swarm.claims("data").1.contains(&1));
+        swarm.set_availability(1, Availability::Active);
         swarm.run_workers();
         assert_eq!((swarm.current().phase, swarm.placement("db")), (phase, "pi1".into()));
         assert!(swarm.advance(Phase::Published).is_err());
