@@ -701,6 +701,9 @@ impl EventLoop {
 
     /// Handles a renewed certificate, which may carry a new role.
     fn apply_certificate(&mut self, role: Role) {
+        if self.sessions.is_some() {
+            self.ca.restore_roots(&self.rpc);
+        }
         self.update_proxy_identity();
         match (role, self.manager.is_some()) {
             (Role::Manager, false) => self.promote(),

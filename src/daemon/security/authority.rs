@@ -116,6 +116,15 @@ impl ClusterCa {
         Ok(true)
     }
 
+    /// Makes the leader trust the stored roots again. A renewal installs the roots that it was
+    /// issued with, and a rotation may have removed one of them in the meantime.
+    pub(crate) fn restore_roots(&self, rpc: &Rpc) {
+        let Some(issuer) = &self.issuer else { return };
+        if let Err(err) = issuer.roots().and_then(|roots| rpc.set_roots(roots)) {
+            log::error!("cannot use the swarm's root certificates: {}", error_chain::format(&err));
+        }
+    }
+
     /// Runs the leader's rotation. Returns the command to propose, if a step is due.
     ///
     /// # Errors

@@ -218,7 +218,8 @@ fn faulty_peer_does_not_fail_the_pull() {
     let wrong_and_cut: Script = |bytes, n| cut(flipped(bytes), n);
     let steps = [0, CUT, 2 * CUT, 3 * CUT];
     // The scripts of the peers, and the offsets that each must be asked for.
-    let cases: [(&str, &[(Script, &[usize])]); 8] = [
+    type Case<'a> = (&'a str, &'a [(Script, &'a [usize])]);
+    let cases: [Case<'_>; 8] = [
         ("outage", &[(cut_and_return, &[0, CUT, CUT, CUT, CUT])]),
         ("lost peer", &[(cut_then_down, &[0, CUT]), (correct, &[CUT])]),
         ("missing blob", &[(lacks, &[0]), (correct, &[0])]),

@@ -95,14 +95,17 @@ impl World {
         self.respond(leader, caller, MachineEvent::Renewed(Box::new(credentials)));
     }
 
-    /// Installs a renewed certificate. Another role starts or drops the manager.
+    /// Installs a renewed certificate. Another role starts or drops the manager. The leader keeps
+    /// the roots of its store.
     pub(super) fn complete_renewal(&mut self, machine: usize, credentials: Credentials) {
         let (role, issued, roots) =
             (credentials.role, credentials.certificate.issued, credentials.roots.len());
         trace!(self.now, "{machine} has a {role:?} certificate of {issued:?}, and {roots} roots");
         self.count("certificates renewed");
         let it = &mut self.machines[machine];
-        it.credentials = Some(credentials);
+        let stored = it.issuer().map(|(_, record)| digests(&record.trust().roots));
+        let roots = stored.unwrap_or_else(|| credentials.roots.clone());
+        it.credentials = Some(Credentials { roots, ..credentials });
         match (role, it.manager.is_some()) {
             (Role::Manager, false) => {
                 it.start_manager(&mut self.rng, self.now);
