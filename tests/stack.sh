@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Deploys tests/stack/compose.yaml on one manager and two workers: nginx, an application, Redis and
 # PostgreSQL, all from a registry with a password. Then rotates the secret, cuts all power, reboots
-# without the registry, and removes the stack. Finally Docker's client deploys and removes it.
+# without the registry, deploys loaded builds, moves the database, and removes the stack. Finally
+# Docker's client deploys it, a fourth machine restores the lost manager, and the client removes it.
 #   usage: sudo tests/stack.sh          SKEP names a binary.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
@@ -29,19 +30,21 @@ export REGISTRY=10.9.1.100:5000
 registry_password=registry-$RANDOM$RANDOM
 registry_pid=
 nodes=(1 2 3)
+manager=1
 visits=0
+app_config='{"User": "999", "StopSignal": "SIGKILL", "Cmd": ["httpd", "-f", "-p", "8000", "-h", "/www"]}'
 
 on_switch() { nsenter "--net=/run/netns/${swarm_ns}b" "$@"; }
 
-docker() { "$DOCKER_CLIENT" -H "unix://$swarm_dir/1/exec/skep.sock" "$@"; }
+docker() { "$DOCKER_CLIENT" -H "unix://$swarm_dir/$manager/exec/skep.sock" "$@"; }
 
 clean_up() {
   local status=$?
   set +e
   if [ $status != 0 ]; then
     tail -v -n 25 "$swarm_dir"/*/log >&2
-    on 1 stack ps --no-trunc shop >&2
-    on 1 stack logs --tail 10 shop >&2
+    on $manager stack ps --no-trunc shop >&2
+    on $manager stack logs --tail 10 shop >&2
   fi
   stop_registry
   boards_stop
@@ -103,7 +106,7 @@ else
   printf 'Status: 503 No database\r\n\r\n'
 fi
 SCRIPT
-  push "$root" '{"User": "999", "StopSignal": "SIGKILL", "Cmd": ["httpd", "-f", "-p", "8000", "-h", "/www"]}'
+  push "$root" "$app_config"
 
   root=$(image_root postgres "$postgres"/bin/{postgres,initdb,pg_isready} "$postgres"/lib/{plpgsql,dict_snowball}.so)
   mkdir -p "$root"/usr/share/{postgresql,zoneinfo}
@@ -137,7 +140,7 @@ running_tasks() {
   on 1 service ps -q -f desired-state=running "${@/#/shop_}" | sort
 }
 
-runs_all() { [ "$(on 1 stack services --format '{{.Replicas}}' shop | xargs)" = "3/3 1/1 1/1 1/1" ]; }
+runs_all() { [ "$(on $manager stack services --format '{{.Replicas}}' shop | xargs)" = "3/3 1/1 1/1 1/1" ]; }
 
 runs_locally() { [[ $(on "$1" node ps --local --format '{{.Name}} {{.CurrentState}}') =~ shop_app\.[0-9]\ Running ]]; }
 
@@ -146,14 +149,38 @@ is_on_disk() { grep -rqsF -D skip -e "$1" "$swarm_dir"/[123]/{data,log}; }
 
 is_removed() {
   local n
-  [ -z "$(on 1 service ls -q)$(on 1 secret ls -q)$(on 1 config ls -q)$(on 1 network ls -q -f name=shop)" ] || return 1
+  [ -z "$(for n in service secret config; do on $manager $n ls -q; done; on $manager network ls -q -f name=shop)" ] || return 1
   for n in "${nodes[@]}"; do [ -z "$(runc --root "$swarm_dir/$n/exec/runc" list -q)" ] || return 1; done
 }
 
 deploy() { on 1 stack deploy --with-registry-auth --detach=false shop; }
 
+# Loads the application on the manager as shop-app:latest, with this name in its environment.
+load_build() {
+  local root=$swarm_dir/images/app
+  rm -r "$root.parts"
+  pack_image "$root" shop-app:latest "$(jq --arg build "BUILD=$1" --arg path "PATH=/bin:/usr/bin:$postgres/bin" \
+    '.Env = [$build, $path]' <<<"$app_config")" "$(api_of 1 /version | jq -r .Arch)"
+  on 1 image load <"$root.tar"
+}
+
+runs_build() {
+  local slot
+  for slot in 1 2 3; do
+    # shellcheck disable=SC2016 # The container's shell expands the variable.
+    [ "$(on 1 exec "shop_app.$slot" sh -c 'echo "$BUILD"')" = "$1" ] || return 1
+  done
+}
+
+database_node() { on 1 service ps -f desired-state=running --format '{{.Node}}' shop_db; }
+
+worker_pids() {
+  local n
+  for n in 2 3; do runc --root "$swarm_dir/$n/exec/runc" list --format json | jq '.[] | select(.status == "running").pid'; done | sort
+}
+
 swarm_options=(--insecure-registry "$REGISTRY")
-swarm_start "$SKEP" ${#nodes[@]}
+swarm_start "$SKEP" 4
 trap clean_up EXIT
 export DOCKER_CONFIG=$swarm_dir/docker
 ip -n "${swarm_ns}b" addr add "${REGISTRY%:*}/24" dev br0
@@ -216,6 +243,35 @@ swarm_ready ${#nodes[@]}
 wait_for "all services" runs_all
 check_visits
 
+say "== deploy builds that only the manager has loaded, and roll back"
+sed -i.registry 's|image: .*/app:1|image: shop-app|' compose.yaml
+for build in first second; do
+  load_build $build
+  deploy
+  runs_build $build || die "the $build build does not run"
+  check_visits
+done
+before=$(running_tasks app db nginx redis)
+deploy
+[ "$before" = "$(running_tasks app db nginx redis)" ] || die "an unchanged build replaced tasks"
+on 1 service rollback -q shop_app
+runs_build first || die "the rollback did not return to the first build"
+load_build third
+docker service update -q --image shop-app shop_app
+runs_build third || die "Docker's client did not deploy the third build"
+mv compose.yaml.registry compose.yaml
+
+say "== move the database, and drain its new node"
+[ "$(database_node)" = pi2 ] || on 1 volume move shop_pgdata pi2
+check_visits
+on 1 node update --availability drain --move-volumes --move-to pi3 pi2
+[ "$(database_node)" = pi3 ] || die "the database did not move to pi3"
+on 1 node update --availability active pi2
+check_visits
+[ "$(on 1 volume export shop_pgdata | tar -xO --wildcards '*pg/PG_VERSION')" = "$version" ] || die "the export lacks the database"
+on 1 volume export shop_pgdata | on 1 volume import --node pi2 copy
+cmp "$swarm_dir"/{2/data/volumes/copy,3/data/volumes/shop_pgdata}/_data/pg/postgresql.conf
+
 say "== remove"
 on 1 stack rm --detach=false shop
 wait_for "the removal" is_removed
@@ -226,6 +282,18 @@ docker stack deploy --with-registry-auth -c compose.yaml shop
 wait_for "all services" runs_all
 docker stack ps shop
 # Docker's client does not pin the relative bind, which all nodes of this test happen to share.
+check_visits
+
+say "== lose the manager, and restore its backup on a blank machine"
+stop_registry
+export SKEP_PASSPHRASE=passphrase-$RANDOM
+on 1 backup cluster.skep
+before=$(worker_pids)
+power_off 1
+manager=4 nodes=(2 3 4)
+on 4 restore --advertise-addr 10.9.1.4 cluster.skep
+wait_for "all services" runs_all
+[ -z "$(comm -23 - <(worker_pids) <<<"$before")" ] || die "the restore restarted a container of a worker"
 check_visits
 docker stack rm shop
 wait_for "the removal" is_removed
