@@ -128,6 +128,11 @@ async fn run(
     (leader, connection): (NodeId, Connection),
     restarted: bool,
 ) -> SessionEnd {
+    // A redirect leads back here if this node won the election during the dial. The end of such a
+    // session would make the leader mark its own node as lost.
+    if leader == shared.node {
+        return SessionEnd::Failed;
+    }
     let number = shared.next_session_number();
     let (outbox, outbox_rx) = Outbox::new(connection.level());
     let (description, advertise) =
