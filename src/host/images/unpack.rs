@@ -26,7 +26,7 @@ use super::decode::HashingReader;
 use super::error::{ImageError, Result, read_failed};
 use super::limits::{LimitedReader, Limits, SpaceGuard};
 use super::pipe::{PipeReader, pipe};
-use super::writeback::Writeback;
+use super::writeback::{EarlySync, Writeback};
 use super::xattr;
 use crate::archive::{Entry, Kind, TarStream, decompress, is_portable_xattr};
 use crate::host::os::tree::remove_tree;
@@ -59,18 +59,24 @@ pub(super) struct Unpacked {
 /// Unpacks the layer that `source` holds (gzip, zstd or plain) into the empty directory `root`.
 pub(super) fn unpack(source: impl Read, root: &Path, limits: &Limits) -> Result<Unpacked> {
     let plain = decompress(source).map_err(read_failed)?;
+    // The writing thread is the busier one, so this one computes the digest.
+    let mut plain = HashingReader::new(LimitedReader::new(plain, limits.layer_bytes_max));
     let (sender, reader) = pipe();
-    thread::scope(|scope| {
+    let bytes = thread::scope(|scope| {
         let thread = thread::Builder::new().name("unpack".to_owned());
         let writer = thread.spawn_scoped(scope, || write_files(reader, root, limits));
         let writer = writer.map_err(|e| ImageError::io("start a thread for", root, e))?;
-        sender.send_all(&mut LimitedReader::new(plain, limits.layer_bytes_max));
+        sender.send_all(&mut plain);
         writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+    })?;
+    Ok(Unpacked { diff_id: plain.finish().0, bytes })
 }
 
-fn write_files(plain: PipeReader, root: &Path, limits: &Limits) -> Result<Unpacked> {
-    let mut tar = TarStream::new(HashingReader::new(plain));
+/// Reads the stream to its end, and returns the total size of the regular files.
+fn write_files(plain: PipeReader, root: &Path, limits: &Limits) -> Result<u64> {
+    let mut tar = TarStream::new(plain);
+    let mut early_sync = EarlySync::new(root);
+    let sync_failed = |e| ImageError::io("sync", root, e);
     let mut layer = LayerWriter::new(root, limits)?;
     let mut entries = 0u64;
     while let Some(entry) = tar.next_entry()? {
@@ -83,11 +89,13 @@ fn write_files(plain: PipeReader, root: &Path, limits: &Limits) -> Result<Unpack
             });
         }
         layer.extract(&entry, &mut tar)?;
+        early_sync.wrote(layer.bytes).map_err(sync_failed)?;
     }
-    let (diff_id, _) = tar.drain()?.finish();
+    tar.drain()?;
     let bytes = layer.bytes;
     layer.set_directory_times()?;
-    Ok(Unpacked { diff_id, bytes })
+    early_sync.wait().map_err(sync_failed)?;
+    Ok(bytes)
 }
 
 /// The directory being filled.
@@ -140,7 +148,11 @@ impl LayerWriter {
             return self.apply_whiteout(&parent, name, entry);
         }
         self.space.consume(512).map_err(|e| self.with_entry_path(e, entry))?;
-        let replaced = self.remove_existing(&parent, name, entry)?;
+        // Most entries are new files, for which looking for an earlier entry would be wasted.
+        let replaced = match entry.kind {
+            Kind::Regular => Replaced::Nothing,
+            _ => self.remove_existing(&parent, name, entry)?,
+        };
         match entry.kind {
             Kind::Directory => self.create_directory(&parent, name, &parts, entry, replaced),
             Kind::Regular => self.create_file(&parent, name, entry, data),
@@ -331,8 +343,13 @@ impl LayerWriter {
     ) -> Result<()> {
         let flags =
             OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let file = openat(parent, name, flags, Mode::from_bits_truncate(0o600))
-            .map_err(|e| self.io(entry, e))?;
+        let create = || openat(parent, name, flags, Mode::from_bits_truncate(0o600));
+        let mut created = create();
+        if matches!(created, Err(Errno::EEXIST)) {
+            self.remove_existing(parent, name, entry)?;
+            created = create();
+        }
+        let file = created.map_err(|e| self.io(entry, e))?;
         let mut writeback = Writeback::default();
         loop {
             let count = match data.read(&mut self.buffer) {
