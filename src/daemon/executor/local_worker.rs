@@ -16,7 +16,7 @@ use crate::daemon::error::Fatal;
 use crate::daemon::event_log::EventLog;
 use crate::daemon::host::{Host, random_seed};
 use crate::daemon::sink::Sink;
-use crate::daemon::storage::mesh_cache::MeshCache;
+use crate::daemon::storage::mesh_cache::{MeshCache, VirtualIps};
 use crate::host::net::address;
 use crate::host::os::clock;
 use crate::logic::manager::io::Report;
@@ -39,6 +39,7 @@ pub(crate) struct LocalWorker {
     proxy: ProxyClient,
     mesh_cache: MeshCache,
     mesh_cache_due: Option<Time>,
+    virtual_ips: VirtualIps,
     event_log: Arc<EventLog>,
 }
 
@@ -61,6 +62,8 @@ impl LocalWorker {
             Err(err) => log::warn!("cannot remove leftovers: {}", error_chain::format(&err)),
         }
         let mesh_cache = host.mesh_cache();
+        let virtual_ips = VirtualIps::load(&host.data, host.state_writer.clone());
+        let persisted = || (!recorded.is_empty()).then(|| virtual_ips.records());
         let config = Config {
             node,
             description: host.info.description.clone(),
@@ -69,7 +72,7 @@ impl LocalWorker {
             fence,
             // A node that joined a cluster has peers that can take over its tasks.
             single_manager: host.read_managers()?.is_empty(),
-            previous_mesh: mesh_cache.take(),
+            previous_mesh: mesh_cache.take().or_else(persisted),
             sealed: host.sealed.load(),
         };
         let worker = Worker::new(config, now);
@@ -85,6 +88,7 @@ impl LocalWorker {
             proxy,
             mesh_cache,
             mesh_cache_due: None,
+            virtual_ips,
             event_log: Arc::clone(&host.event_log),
         })
     }
@@ -186,12 +190,13 @@ impl LocalWorker {
     }
 
     /// Writes the mesh cache and ends the worker. Returns the components that still have threads.
-    pub(crate) fn finish(self) -> (ActionPool, ProxyClient) {
+    pub(crate) fn finish(mut self) -> (ActionPool, ProxyClient) {
         self.write_mesh_cache();
         (self.actions, self.proxy)
     }
 
-    fn write_mesh_cache(&self) {
+    fn write_mesh_cache(&mut self) {
+        self.virtual_ips.update(self.worker.mesh_records());
         self.mesh_cache.write(self.worker.mesh_records());
     }
 }

@@ -1,14 +1,18 @@
 //! Caches the mesh records across daemon restarts, so that a restart without a leader does not
 //! remove remote tasks from this node's published ports.
 //!
-//! The cache is in the exec root, which, like the proxy, does not survive a reboot.
+//! The cache is in the exec root, which, like the proxy, does not survive a reboot. Only the
+//! virtual IPs of services do, in the data root.
 
 use std::path::{Path, PathBuf};
 
+use super::node_files;
+use super::writer::StateWriter;
 use crate::base::error_chain;
 use crate::host::dataplane::SOCKET_NAME;
+use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file;
-use crate::logic::mesh::{MeshRecords, Update};
+use crate::logic::mesh::{MeshRecord, MeshRecords, Update};
 use crate::model::encoding::wire::Kind;
 
 const FORMAT_VERSION: u16 = 1;
@@ -49,6 +53,35 @@ impl MeshCache {
     pub(crate) fn remove(&self) {
         if let Err(err) = state_file::remove(&self.path) {
             log::warn!("{}", error_chain::format(&err));
+        }
+    }
+}
+
+/// The persisted virtual IPs, with which a rebooted node resolves names before it has a leader.
+#[derive(Debug)]
+pub(crate) struct VirtualIps {
+    writer: StateWriter,
+    written: Vec<MeshRecord>,
+}
+
+impl VirtualIps {
+    pub(crate) fn load(data: &DataRoot, writer: StateWriter) -> Self {
+        let read = node_files::read_virtual_ips(data);
+        let read = read.inspect_err(|err| log::warn!("{}", error_chain::format(err)));
+        Self { writer, written: read.unwrap_or_default() }
+    }
+
+    pub(crate) fn records(&self) -> MeshRecords {
+        let mut records = MeshRecords::default();
+        records.apply(Update { put: self.written.clone(), ..Update::default() });
+        records
+    }
+
+    /// Persists the virtual IPs in `records` if they have changed.
+    pub(crate) fn update(&mut self, records: &MeshRecords) {
+        if !records.virtual_ips().eq(&self.written) {
+            self.written = records.virtual_ips().cloned().collect();
+            self.writer.queue_virtual_ips(self.written.clone());
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The state files with which a restarted node finds its cluster: manager addresses, and gossip keys
-//! and peers.
+//! The state files with which a restarted node finds its cluster: manager addresses, gossip keys
+//! and peers, and the virtual IPs of services.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,6 +12,7 @@ use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::pki::Credentials;
 use crate::host::secrets::vault;
+use crate::logic::mesh::MeshRecord;
 use crate::model::encoding::wire::Kind;
 use crate::model::protocol::peer::{MANAGERS_MAX, ManagerAddress};
 
@@ -20,6 +21,9 @@ const MANAGERS_VERSION: u16 = 1;
 
 /// Format version of the gossip file.
 const GOSSIP_KEYS_VERSION: u16 = 1;
+
+/// Format version of the virtual IPs file.
+const VIRTUAL_IPS_VERSION: u16 = 1;
 
 /// The persisted gossip state, used to find peers after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,10 +77,34 @@ pub(crate) fn write_gossip_unsynced(
     state_file::write_unsynced(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, stored)
 }
 
+fn virtual_ips_path(data: &DataRoot) -> PathBuf {
+    data.node().join("virtual-ips")
+}
+
+/// Reads the service records that [`write_virtual_ips`] wrote.
+pub(crate) fn read_virtual_ips(data: &DataRoot) -> Result<Vec<MeshRecord>, StateFileError> {
+    let stored = state_file::read(&virtual_ips_path(data), Kind::VIRTUAL_IPS, VIRTUAL_IPS_VERSION)?;
+    Ok(stored.unwrap_or_default())
+}
+
+/// Writes the records of the services that have a virtual IP. They are hints, so it does not sync.
+pub(crate) fn write_virtual_ips(
+    data: &DataRoot,
+    records: &[MeshRecord],
+) -> Result<(), StateFileError> {
+    state_file::write_unsynced(
+        &virtual_ips_path(data),
+        Kind::VIRTUAL_IPS,
+        VIRTUAL_IPS_VERSION,
+        records,
+    )
+}
+
 /// Removes the credentials, keys and addresses.
 pub(crate) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::remove(&gossip_path(data))?;
     state_file::remove(&managers_path(data))?;
+    state_file::remove(&virtual_ips_path(data))?;
     state_file::remove(&Credentials::path(data.path()))?;
     vault::remove(data)
 }

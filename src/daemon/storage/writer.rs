@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::node_files::{self, StoredGossip};
 use crate::base::error_chain;
 use crate::host::disk::layout::DataRoot;
+use crate::logic::mesh::MeshRecord;
 use crate::model::protocol::peer::ManagerAddress;
 
 /// Pending writes. Newer content replaces what is pending.
@@ -18,6 +19,7 @@ struct PendingWrites {
     gossip: Option<StoredGossip>,
     /// The gossip keys changed, so the write must be synced.
     keys_changed: bool,
+    virtual_ips: Option<Vec<MeshRecord>>,
 }
 
 /// The background writer. Clones share their state.
@@ -49,6 +51,12 @@ impl StateWriter {
         self.spawn_flush();
     }
 
+    /// Queues a write of the services' virtual IPs.
+    pub(crate) fn queue_virtual_ips(&self, records: Vec<MeshRecord>) {
+        lock(&self.pending).virtual_ips = Some(records);
+        self.spawn_flush();
+    }
+
     fn spawn_flush(&self) {
         let writer = self.clone();
         smol::unblock(move || writer.flush()).detach();
@@ -57,7 +65,7 @@ impl StateWriter {
     /// Flushes the pending writes, blocking until they are done.
     pub(crate) fn flush(&self) {
         let _guard = lock(&self.writing);
-        let PendingWrites { managers, gossip, keys_changed } =
+        let PendingWrites { managers, gossip, keys_changed, virtual_ips } =
             std::mem::take(&mut *lock(&self.pending));
         if let Some(managers) = managers
             && let Err(err) = node_files::write_managers(&self.data, &managers)
@@ -69,6 +77,10 @@ impl StateWriter {
         let written = gossip.map(|state| write(&self.data, &state));
         if let Some(Err(err)) = written {
             log::warn!("cannot persist the gossip state: {}", error_chain::format(&err));
+        }
+        if let Some(Err(err)) = virtual_ips.map(|it| node_files::write_virtual_ips(&self.data, &it))
+        {
+            log::warn!("cannot persist the virtual IPs: {}", error_chain::format(&err));
         }
     }
 }

@@ -189,6 +189,14 @@ impl MeshRecords {
         self.0.range(all).map(|(_, record)| record)
     }
 
+    /// The services that have a virtual IP. A node persists them: without them, it would resolve a
+    /// name to a task after a reboot, and a client such as nginx keeps that address for good.
+    pub(crate) fn virtual_ips(&self) -> impl Iterator<Item = &MeshRecord> {
+        self.iter().filter(
+            |it| matches!(it, MeshRecord::Service { vip: Some(_), ports, .. } if ports.is_empty()),
+        )
+    }
+
     /// The records of one network: services first, then tasks.
     pub(crate) fn in_network(&self, network: NetworkId) -> impl Iterator<Item = &MeshRecord> {
         let services = [0, u128::MAX].map(|id| RecordKey::Service(network, ServiceId::new(id)));

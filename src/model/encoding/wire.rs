@@ -126,6 +126,8 @@ impl Kind {
     pub(crate) const LOCAL_STATE: Self = Self(231);
     /// A move of volumes between nodes.
     pub(crate) const VOLUME_MOVE: Self = Self(215);
+    /// The virtual IPs of the services on a node's networks.
+    pub(crate) const VIRTUAL_IPS: Self = Self(221);
     // 256–: frames between nodes (`model::protocol::peer`).
     /// Starts the handshake.
     pub(crate) const PEER_HELLO: Self = Self(256);

@@ -20,8 +20,8 @@ mod registry;
 mod registry_errors;
 mod repair;
 mod slow;
-mod stored_copies;
 mod store;
+mod stored_copies;
 mod unpack;
 
 use std::collections::BTreeMap;
