@@ -90,8 +90,9 @@ fn task_lists_and_attached_commands_show_a_workers_pull() {
         let state = node.ok(&line.split(' ').collect::<Vec<_>>());
         assert!(state.starts_with("Preparing ") && state.contains(" (downloading "), "{state}");
     }
-    limit.store(3_000_000, Ordering::SeqCst);
+    // A pull reports at most every 100 ms, so it would not report the end of a single burst.
     manager.wait("the progress advances", || {
+        limit.fetch_add(20_000, Ordering::SeqCst);
         (current(manager.tasks("piped", "preparing").first()?)? > 1_600_000).then_some(())
     });
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::json;
 use skep::host::disk::state_file;
-use skep::host::images::{ErrorKind, ImageStore, InUse, Platform, Removed};
+use skep::host::images::{ErrorKind, Holding, ImageStore, InUse, Platform, Removed};
 use skep::model::encoding::wire::Kind;
 use skep::model::image::digest::Digest;
 use skep::model::image::reference::Reference;
@@ -254,6 +254,10 @@ fn roots_are_derived_for_a_store_of_an_earlier_release() {
     assert_eq!(holdings(&copy), ["loaded:latest amd64", "pulled:latest amd64"]);
 
     fs::write(dir.path("copy/roots"), "damaged").unwrap();
-    let inventory = open(&dir.path("copy"), "amd64").inventory();
-    assert_eq!(inventory, copy.inventory(), "the images must still count as loaded");
+    // The store can no longer know whether an image was loaded here or on another node.
+    let without_origin = |store: &ImageStore| -> Vec<_> {
+        store.inventory().into_iter().map(|it| Holding { original: false, ..it }).collect()
+    };
+    let inventory = without_origin(&open(&dir.path("copy"), "amd64"));
+    assert_eq!(inventory, without_origin(&copy), "the images must still count as loaded");
 }
