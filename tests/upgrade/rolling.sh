@@ -223,6 +223,7 @@ enable_new_features() {
   assert_refused "pi$worker runs an older release" on 1 volume move movable "pi$worker"
   on 1 volume move movable "pi$last" >/dev/null
   prints movable on "$last" volume ls || die "the volume did not move"
+  on "$last" volume rm movable >/dev/null
   # A setting without effect does not keep tasks away from the old worker.
   create "$last" --name journal --mode global --log-driver journald nginx:local >/dev/null
   wait_for "a stored log driver on all nodes" is_running journal ${#nodes[@]}
