@@ -58,7 +58,7 @@ stage_mesh() {
 # PostgreSQL loses no acknowledged row in ROUNDS (default 100) random faults, updates and moves.
 stage_postgres() { tests/postgres.sh; }
 
-# One Compose file with nginx, a private image, Redis and PostgreSQL, from deploy to removal.
+# One Compose file with nginx, a private image, Redis and PostgreSQL, through moves, a restore and removal.
 stage_stack() { tests/stack.sh; }
 
 # skep's and Docker's clients through a real sshd.
