@@ -7,7 +7,7 @@ stage_docker29() { check_docker_cli 29; }
 
 check_docker_cli() {
   need_docker_version "$1"
-  local work=$swarm_dir/docker$1 since=$EPOCHSECONDS web
+  local work=$swarm_dir/docker$1 since=${EPOCHREALTIME/,/.} web
   mkdir "$work"
   docker_deploy
   docker_list_and_inspect
