@@ -17,8 +17,8 @@
 //!
 //! Argon2id derives 48 bytes from the passphrase (UTF-8) and the salt: the key, then the check. The
 //! nonce is zero, because each file has its own salt and therefore its own key. The CRC and the
-//! check only tell a damaged header from a wrong passphrase. The snapshot has its own version and
-//! feature level (`logic/store/snapshot.rs`).
+//! check only distinguish a damaged header from a wrong passphrase. The snapshot has its own
+//! version and feature level (`logic/store/snapshot.rs`).
 //!
 //! **Invariants:** every later release reads this version (`tests/data/released/`). All functions
 //! here depend only on their arguments.

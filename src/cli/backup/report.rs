@@ -1,4 +1,4 @@
-//! Tells the user what is left to do after a restore.
+//! Prints the steps that remain after a restore.
 
 use crate::model::engine::restore::{MissingNode, RestoreStatus};
 

@@ -141,7 +141,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Tells the pauses of the task's volumes that the task has started.
+    /// Records the task's start in the active pauses of its volumes.
     pub(super) fn record_start(&self, task: TaskId) {
         for target in self.pauses.lock().pauses.values_mut() {
             if self.is_writer(task, &target.volume).unwrap_or(true) {

@@ -106,7 +106,7 @@ pub enum Output {
     Announce(Vec<String>),
     /// Read this node's tasks, and pass them to the manager as `NodeReturned`.
     FetchLocalState(Box<ReturningNode>),
-    /// Tell this manager from before a restore that its epoch has ended, in case it still runs.
+    /// Notify this manager from before a restore that its epoch has ended, if it still runs.
     RetireManager(ManagerAddress),
     /// A node was removed from the store.
     NodeRemoved,

@@ -403,7 +403,7 @@ impl TaskMachine {
         }
     }
 
-    /// Tells the managers that this node can report the progress of a pull for the task.
+    /// Sets the status message after which managers request the progress of the pull.
     pub(super) fn on_pulling(&mut self) {
         if self.status.state == TaskState::Preparing {
             MESSAGE_PULLING.clone_into(&mut self.status.message);

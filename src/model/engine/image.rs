@@ -4,7 +4,7 @@ use super::container_spec::HealthConfig;
 use super::{Empty, Labels, engine};
 use std::collections::BTreeMap;
 
-/// The error with which the daemon tells skep's CLI that no registry has resolved a tag, but that the
+/// The error that skep's CLI gets if no registry has resolved a tag, but the
 /// node has loaded it. That is the normal case without a registry, so the CLI does not warn.
 pub(crate) const LOADED_NOT_IN_REGISTRY: &str = "the image was loaded, and is not in a registry";
 

@@ -1,6 +1,6 @@
 //! Both ends of [`Call::Blob`]: a node reads a blob of an image from another node.
 //!
-//! **Invariant:** a node serves only the blobs of an image that a manager has told it to offer to
+//! **Invariant:** a node serves the blobs of an image only if a manager has authorized that for
 //! the caller.
 
 use std::collections::BTreeMap;

@@ -75,7 +75,7 @@ impl Standby {
         }
     }
 
-    /// Whether the node was told to fetch this image, which entitles it to the image.
+    /// Whether the leader has requested a prefetch of this image, which lets the node read it.
     pub(super) fn is_ordered(&self, node: NodeId, name: &str) -> bool {
         self.ordered().iter().any(|it| it.0 == node && it.1 == name)
     }
