@@ -107,6 +107,7 @@ fn format_table(table: &RouteTable) -> String {
                 let name = name.trim_start_matches('0');
                 writeln!(text, "name {name}: {addresses:?}").unwrap();
             }
+            OverlayRoute::Relay(relay) => writeln!(text, "{relay:?}").unwrap(),
             OverlayRoute::Peer { node, address } => {
                 writeln!(text, "node {} {address}", node.0.0).unwrap();
             }

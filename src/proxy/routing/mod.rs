@@ -88,7 +88,7 @@ impl Routes {
             OverlayRoute::Service { network, .. } | OverlayRoute::Task { network, .. } => {
                 Some(*network)
             }
-            OverlayRoute::Name { .. } | OverlayRoute::Peer { .. } => None,
+            OverlayRoute::Name { .. } | OverlayRoute::Peer { .. } | OverlayRoute::Relay(_) => None,
         }
     }
 

@@ -204,7 +204,7 @@ impl Tunnels {
                 OverlayRoute::Service { backends, .. } => {
                     with_tasks.extend(backends.iter().filter_map(|backend| backend.node));
                 }
-                OverlayRoute::Task { .. } | OverlayRoute::Name { .. } => {}
+                OverlayRoute::Task { .. } | OverlayRoute::Name { .. } | OverlayRoute::Relay(_) => {}
             }
         }
         for node in with_tasks {

@@ -14,7 +14,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::overlay::{DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX};
-pub use self::overlay::{ISOLATED_TASKS_NAME, OverlayKey, OverlayRoute};
+pub use self::overlay::{
+    ISOLATED_TASKS_NAME, OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole, RelayRoute,
+};
 use crate::base::id::{NodeId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
 

@@ -4,12 +4,13 @@
 //! Addresses are unique across the cluster, so an address identifies its network. These routes
 //! describe destinations and grant no access, which depends on the networks of the connecting task.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
 use super::{BACKENDS_MAX, Backend, RouteError};
 use crate::base::id::{NetworkId, NodeId, TaskId};
+use crate::model::encoding::schema::Since;
 
 /// Maximum length of a DNS name (RFC 1035, section 3.1).
 pub(crate) const NAME_BYTES_MAX: usize = 253;
@@ -36,6 +37,8 @@ pub enum OverlayKey {
     Name(NetworkId, String),
     /// Another node.
     Peer(NodeId),
+    /// The one [`RelayRoute`].
+    Relay(#[serde(serialize_with = "Since::<6>::variant")] ()),
 }
 
 /// One overlay destination.
@@ -75,6 +78,40 @@ pub enum OverlayRoute {
         /// The last known address; only a hint.
         address: SocketAddr,
     },
+    /// Present only while the cluster has a worker that accepts no inbound connections.
+    Relay(#[serde(serialize_with = "Since::<6>::variant")] RelayRoute),
+}
+
+/// How this node exchanges traffic with outbound-only workers, such as those behind NAT.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelayRoute {
+    pub role: RelayRole,
+    /// The other nodes that relay: the managers. Each has an [`OverlayRoute::Peer`].
+    pub relays: Vec<NodeId>,
+    /// The other outbound-only workers. The [`OverlayRoute::Peer`] of each has its router's address.
+    pub outbound_only: Vec<OutboundOnlyPeer>,
+}
+
+/// This node's part in relaying.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RelayRole {
+    /// A manager, which relays for other nodes.
+    Relay,
+    /// A worker that the managers can connect to.
+    Reachable,
+    /// A worker that the managers cannot connect to. It keeps a connection to each relay.
+    OutboundOnly {
+        /// Where its daemon accepts calls from other nodes.
+        rpc_address: SocketAddr,
+    },
+}
+
+/// A worker that the managers cannot connect to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutboundOnlyPeer {
+    pub node: NodeId,
+    /// Its own address, if it is behind the same router as this node. Only a hint.
+    pub lan_address: Option<IpAddr>,
 }
 
 impl OverlayRoute {
@@ -85,6 +122,7 @@ impl OverlayRoute {
             Self::Task { address, .. } => OverlayKey::Task(*address),
             Self::Name { network, name, .. } => OverlayKey::Name(*network, name.clone()),
             Self::Peer { node, .. } => OverlayKey::Peer(*node),
+            Self::Relay(_) => OverlayKey::Relay(()),
         }
     }
 
@@ -108,7 +146,7 @@ impl OverlayRoute {
                 if is_valid { Ok(()) } else { Err(RouteError::Name(name.clone())) }
             }
             Self::Peer { node, address } if address.port() == 0 => Err(RouteError::Peer(*node)),
-            Self::Task { .. } | Self::Peer { .. } => Ok(()),
+            Self::Task { .. } | Self::Peer { .. } | Self::Relay(_) => Ok(()),
         }
     }
 }
