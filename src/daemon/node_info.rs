@@ -84,6 +84,7 @@ pub(super) fn read(options: &Options, runc: &str) -> HostInfo {
             routes: Vec::new(),
             feature_level: Some(FEATURE_LEVEL),
             volumes: None,
+            outbound_only: None,
         },
         kernel,
         os: os_name(),

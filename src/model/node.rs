@@ -1,5 +1,7 @@
 //! The node object: a member of the cluster.
 
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 
 use super::encoding::schema::{Advisory, BASE_LEVEL};
@@ -171,6 +173,10 @@ pub struct NodeDescription {
     /// node has not reported them.
     #[serde(with = "Advisory::<2>")]
     pub volumes: Option<Vec<NodeVolume>>,
+    /// Set on a worker that the leader cannot connect to, such as one behind NAT: the RPC address
+    /// that the worker has on its own LAN.
+    #[serde(with = "Advisory::<6>")]
+    pub outbound_only: Option<SocketAddr>,
 }
 
 /// Operating system and architecture, using Docker's names.
