@@ -146,6 +146,8 @@ impl Engine {
             Tag::Session(key) => udp.on_session_event(cx, key),
             Tag::Tunnel(key) => tunnels.on_event(cx, key, events),
             Tag::TunnelListener => tunnels.accept(cx),
+            Tag::Relay(key) => tunnels.on_relay_event(cx, key),
+            Tag::Splice(key) => tunnels.on_splice_event(cx, key, events),
             Tag::DnsConnection(key) => dns.on_connection_event(cx, key),
             Tag::DnsUpstream(key) => dns.on_upstream_event(cx, key),
             Tag::Redirect(socket) => self.dispatch_redirected(socket),
@@ -223,7 +225,7 @@ impl Engine {
             Command::Drain => {
                 self.cx.draining = true;
                 self.redirect.close(&self.cx);
-                self.tunnels.close_unused(&self.cx);
+                self.tunnels.drain(&self.cx);
                 self.cx.routes.ports.drain(&self.cx.poller);
             }
             Command::Stop => self.stopped = true,

@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | [`tcp`] | flows: connections from a client to a task | `tunnel` |
 //! | [`udp`] | sessions: the datagrams of one client | `tcp`, for remote tasks |
-//! | [`tunnel`] | TLS connections to the proxies of other nodes | |
+//! | [`tunnel`] | TLS connections to the proxies of other nodes, and relaying | |
 //! | [`dns`] | the resolver for tasks | |
 //! | [`redirect`] | the sockets that receive traffic from local tasks | |
 //! | [`control`] | the daemon's control socket, and takeover | |

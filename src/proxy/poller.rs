@@ -84,6 +84,10 @@ pub(super) enum Tag {
     DnsUpstream(Key),
     Tunnel(Key),
     TunnelListener,
+    /// An uplink, or a connection of the relay protocol during its setup.
+    Relay(Key),
+    /// Either socket of a relayed connection.
+    Splice(Key),
 }
 
 const SHIFT: u32 = 60;
@@ -101,6 +105,8 @@ impl From<Tag> for u64 {
             Tag::Control(key) => (5, key),
             Tag::Tunnel(key) => (6, key),
             Tag::TunnelListener => (7, none),
+            Tag::Relay(key) => (14, key),
+            Tag::Splice(key) => (15, key),
             Tag::Redirect(socket) => (8, Key { index: socket as u32, generation: 0 }),
             Tag::DnsConnection(key) => (9, key),
             Tag::DnsUpstream(key) => (10, key),
@@ -122,6 +128,8 @@ impl From<u64> for Tag {
             5 => Self::Control(key),
             6 => Self::Tunnel(key),
             7 => Self::TunnelListener,
+            14 => Self::Relay(key),
+            15 => Self::Splice(key),
             8 => {
                 Self::Redirect(RedirectSocket::ALL[key.index as usize % RedirectSocket::ALL.len()])
             }
@@ -147,6 +155,8 @@ mod tests {
             Tag::Control(key),
             Tag::Tunnel(key),
             Tag::TunnelListener,
+            Tag::Relay(key),
+            Tag::Splice(key),
             Tag::DnsConnection(key),
             Tag::DnsUpstream(key),
         ];

@@ -13,3 +13,4 @@ pub mod mount_table;
 pub mod process;
 pub mod seqpacket;
 pub mod tree;
+pub(crate) mod wan;

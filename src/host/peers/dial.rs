@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +15,11 @@ use rustls::{AlertDescription, CertificateError, ClientConfig};
 
 use super::connection::{Connection, ConnectionError, PeerAuthorization};
 use super::endpoint::Endpoint;
+use super::relay::RelayError;
 use super::tls::ANY_NAME;
 use super::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT, IO_TIMEOUT, with_timeout};
 use crate::base::id::NodeId;
+use crate::host::os::wan;
 use crate::host::pki::PkiError;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{Call, Caller, Hello, Message, Refusal, Side};
@@ -103,6 +106,14 @@ pub enum DialError {
         #[source]
         source: PkiError,
     },
+    /// A call through a relay failed.
+    #[error("cannot reach node {node} through the relay at {address}")]
+    Relayed {
+        address: SocketAddr,
+        node: NodeId,
+        #[source]
+        source: RelayError,
+    },
 }
 
 impl Endpoint {
@@ -117,23 +128,22 @@ impl Endpoint {
         expected: ExpectedPeer,
         call: Call,
     ) -> Result<OutgoingCall, DialError> {
+        let socket = connect_tcp(address).await?;
+        self.call_on(socket, address, expected, call).await
+    }
+
+    /// Runs the TLS and `Hello` handshakes on a socket that is connected to `address`.
+    pub(super) async fn call_on(
+        &self,
+        socket: Async<TcpStream>,
+        address: SocketAddr,
+        expected: ExpectedPeer,
+        call: Call,
+    ) -> Result<OutgoingCall, DialError> {
         let config = Arc::clone(&self.current().client);
-        let name = match expected {
-            // TLS sessions are cached by server name, and an all-digit name is invalid.
-            ExpectedPeer::Node(node) | ExpectedPeer::Member(node) | ExpectedPeer::Former(node) => {
-                format!("node-{node}")
-            }
-            ExpectedPeer::AnyManager => ANY_NAME.to_owned(),
-        };
-        let stream = connect_tls(address, config, name).await?;
-        let peer_certificates = stream.get_ref().1.peer_certificates();
-        let server = match self.identify_peer(peer_certificates) {
-            Ok(Some(server)) => server,
-            Ok(None) | Err(PkiError::Untrusted) => return Err(DialError::OtherCluster { address }),
-            Err(source) => return Err(DialError::Pki { address, source }),
-        };
+        let stream = start_tls(socket, address, config, server_name(expected)).await?;
+        let server = self.verify_server(&stream, address, expected)?;
         let node = server.identity.node;
-        check_peer(address, expected, &server)?;
         // A removed peer is only dialled to notify it.
         let authorization = (!server.removed).then(|| PeerAuthorization {
             trust: self.trust().clone(),
@@ -143,6 +153,30 @@ impl Endpoint {
         let connection = Connection::new(TlsStream::Client(stream), Side::Responder, authorization);
         let connection = send_hello(address, connection, call).await?;
         Ok(OutgoingCall { server, connection })
+    }
+
+    /// Identifies the server of a TLS session, and checks that it is the `expected` one.
+    pub(super) fn verify_server(
+        &self,
+        stream: &ClientStream,
+        address: SocketAddr,
+        expected: ExpectedPeer,
+    ) -> Result<Caller, DialError> {
+        match self.identify_peer(stream.get_ref().1.peer_certificates()) {
+            Ok(Some(server)) => check_peer(address, expected, &server).map(|()| server),
+            Ok(None) | Err(PkiError::Untrusted) => Err(DialError::OtherCluster { address }),
+            Err(source) => Err(DialError::Pki { address, source }),
+        }
+    }
+}
+
+/// TLS sessions are cached by server name, and an all-digit name is invalid.
+pub(super) fn server_name(expected: ExpectedPeer) -> String {
+    match expected {
+        ExpectedPeer::Node(node) | ExpectedPeer::Member(node) | ExpectedPeer::Former(node) => {
+            format!("node-{node}")
+        }
+        ExpectedPeer::AnyManager => ANY_NAME.to_owned(),
     }
 }
 
@@ -188,13 +222,27 @@ pub(super) async fn connect_tls(
     config: Arc<ClientConfig>,
     name: String,
 ) -> Result<ClientStream, DialError> {
+    let socket = connect_tcp(address).await?;
+    start_tls(socket, address, config, name).await
+}
+
+pub(super) async fn connect_tcp(address: SocketAddr) -> Result<Async<TcpStream>, DialError> {
     let connected = with_timeout(DIAL_TIMEOUT, Async::<TcpStream>::connect(address)).await;
     // The kernel reports an absent host as unreachable at about the same time as the timeout.
     let is_unreachable = |err: &io::Error| err.kind() == io::ErrorKind::HostUnreachable;
     let connected = connected.filter(|it| !it.as_ref().is_err_and(is_unreachable));
     let socket = connected.ok_or(DialError::ConnectTimeout { address })?;
     let socket = socket.and_then(|socket| set_socket_options(socket.get_ref()).map(|()| socket));
-    let socket = socket.map_err(|source| DialError::Connect { address, source })?;
+    socket.map_err(|source| DialError::Connect { address, source })
+}
+
+/// Completes the TLS handshake on a socket that is connected to `address`.
+pub(super) async fn start_tls(
+    socket: Async<TcpStream>,
+    address: SocketAddr,
+    config: Arc<ClientConfig>,
+    name: String,
+) -> Result<ClientStream, DialError> {
     let name = ServerName::try_from(name)
         .map_err(|err| DialError::NotANode { address, source: io::Error::other(err) })?;
     // The handshake future is large. Box it to keep the enclosing futures small.
@@ -261,6 +309,9 @@ fn classify_tls_error(address: SocketAddr, source: io::Error) -> DialError {
 /// Sets `TCP_NODELAY`, and `TCP_USER_TIMEOUT` so that unacknowledged data closes the connection.
 pub(super) fn set_socket_options(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
+    // A fast link to a relay grows the send buffer to megabytes. If the relay's next hop is slow, a
+    // write would wait longer than its timeout for a third of that buffer to drain.
+    wan::limit_unsent(socket.as_fd());
     let millis = u32::try_from(IO_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     Ok(setsockopt(socket, sockopt::TcpUserTimeout, &millis)?)
 }

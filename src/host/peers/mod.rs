@@ -22,6 +22,7 @@ mod join;
 mod limits;
 mod listen;
 mod outbox;
+mod relay;
 mod resolve;
 mod tls;
 
@@ -40,6 +41,7 @@ pub(crate) use self::join::{JoinCredentials, join, renew};
 pub(crate) use self::limits::ConnectionLimits;
 pub use self::listen::{AuthorizedCall, HandshakeError, Incoming, IncomingCall, Listener};
 pub(crate) use self::outbox::{Outbox, OutboxReceiver};
+pub use self::relay::RelayError;
 pub(crate) use self::resolve::{ResolveError, resolve};
 
 /// The default manager port.

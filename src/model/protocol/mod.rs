@@ -3,5 +3,6 @@
 pub mod control;
 pub mod delivery;
 pub mod peer;
+pub mod relay;
 pub mod route;
 pub mod tunnel;

@@ -13,6 +13,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
 use nix::sys::uio::readv;
 
+use super::paths::Path;
 use super::tls::{RECORD_OVERHEAD, Tls};
 use crate::base::id::NodeId;
 use crate::model::protocol::tunnel::{
@@ -65,6 +66,10 @@ pub(super) struct Tunnel {
     /// The peer: expected during the handshake, authenticated after it.
     pub(super) node: Option<NodeId>,
     pub(super) state: State,
+    /// The path of an outgoing tunnel, if this node or the peer is outbound-only.
+    pub(super) path: Option<Path>,
+    /// This node is a relay, and the first byte has yet to show which protocol the peer speaks.
+    pub(super) undetermined: bool,
     /// The key of the stream that uses the tunnel.
     pub(super) stream: Option<Key>,
     /// The original client address, if the task should see it.
@@ -143,6 +148,8 @@ impl Tunnel {
             tls,
             node,
             state,
+            path: None,
+            undetermined: false,
             stream: None,
             client: None,
             destination: None,
@@ -170,6 +177,11 @@ impl Tunnel {
 
     pub(super) const fn is_outgoing(&self) -> bool {
         matches!(self.tls, Tls::Client(_))
+    }
+
+    /// Whether another node forwards this outgoing tunnel.
+    pub(super) const fn is_relayed(&self) -> bool {
+        matches!(self.path, Some(Path::Relayed(_)))
     }
 
     /// Assigns this idle tunnel to a stream whose OPEN request is `open`.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 
 use super::tls::Tls;
@@ -14,6 +15,7 @@ use crate::host::os::clock;
 use crate::host::peers::{Clocks, Endpoint};
 use crate::host::pki::{Credentials, NodeKey, PkiError, Root, Trust};
 use crate::model::protocol::control::Identity;
+use crate::model::protocol::peer::Caller;
 use crate::model::security::validity::{ExpiryStatus, TimeSources, check_expiry};
 
 /// The parsed form of an [`Identity`].
@@ -42,9 +44,19 @@ impl TunnelCredentials {
 
     /// The peer's node id, if its certificate is current and it has not been removed.
     pub(super) fn authenticate(&self, tls: &Tls) -> Option<NodeId> {
-        let peer = self.endpoint.identify_peer(tls.peer_certificates()).ok()??;
+        self.verify(tls.peer_certificates()).map(|peer| peer.identity.node)
+    }
+
+    /// The owner of a certificate chain, under the conditions of [`Self::authenticate`].
+    pub(super) fn verify(&self, chain: Option<&[CertificateDer<'_>]>) -> Option<Caller> {
+        let peer = self.endpoint.identify_peer(chain).ok()??;
         let expired = peer.validity == ExpiryStatus::Expired && self.enforces_expiry();
-        (!peer.removed && !expired).then_some(peer.identity.node)
+        (!peer.removed && !expired).then_some(peer)
+    }
+
+    /// This node's id.
+    pub(super) fn node(&self) -> NodeId {
+        self.endpoint.node()
     }
 
     /// Whether to reject peers with expired certificates. If this node's own certificate looks

@@ -22,6 +22,9 @@ impl Tunnels {
         let hung_up = events.intersects(EpollFlags::EPOLLRDHUP | FAILED);
         tunnel.readable |= hung_up || events.contains(EpollFlags::EPOLLIN);
         tunnel.hung_up |= hung_up;
+        if tunnel.undetermined {
+            return self.detect_protocol(cx, key);
+        }
         if tunnel.state == State::Connecting {
             if events.intersects(FAILED) {
                 return self.close_tunnel(cx, key);

@@ -3,14 +3,18 @@
 //! Unauthenticated peers must not block other handshakes. Outgoing handshakes therefore have their
 //! own queue, and at [`INCOMING_HANDSHAKES_MAX`] a new incoming handshake evicts the oldest.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
+use nix::errno::Errno;
 use nix::sys::epoll::EpollFlags;
+use nix::sys::socket::{MsgFlags, recv};
 
-use super::Tunnels;
 use super::connection::{State, Tunnel};
 use super::tls::Tls;
+use super::{Tunnels, relay};
+use crate::host::os::wan;
+use crate::model::protocol::relay::{DIAL_BACK_PREFIX, REQUEST_PREFIX};
 use crate::proxy::context::Context;
 use crate::proxy::net::socket;
 use crate::proxy::poller::{READ_WRITE, Tag};
@@ -83,14 +87,41 @@ impl Tunnels {
                 Err(errno) if cx.admission.should_retry_accept(errno, cx.now) => continue,
                 Err(_) => return,
             };
-            let Some(credentials) = &self.credentials else { return };
-            let Ok(tls) = Tls::server(Arc::clone(&credentials.server)) else { return };
-            if self.handshakes.incoming_count >= INCOMING_HANDSHAKES_MAX
-                && let Some((oldest, _)) = self.handshakes.incoming.first(&mut self.tunnels)
-            {
-                self.close_tunnel(cx, oldest);
-            }
-            self.add_tunnel(cx, Tunnel::new(socket, tls, None, State::Handshaking));
+            self.start_incoming(cx, socket, relay::is_relay(cx));
+        }
+    }
+
+    /// Starts the handshake of an incoming tunnel. If `undetermined`, the peer may speak the relay
+    /// protocol instead.
+    pub(super) fn start_incoming(&mut self, cx: &Context, socket: OwnedFd, undetermined: bool) {
+        let Some(credentials) = &self.credentials else { return };
+        let Ok(tls) = Tls::server(Arc::clone(&credentials.server)) else { return };
+        if self.handshakes.incoming_count >= INCOMING_HANDSHAKES_MAX
+            && let Some((oldest, _)) = self.handshakes.incoming.first(&mut self.tunnels)
+        {
+            self.close_tunnel(cx, oldest);
+        }
+        let mut tunnel = Tunnel::new(socket, tls, None, State::Handshaking);
+        tunnel.undetermined = undetermined;
+        self.add_tunnel(cx, tunnel);
+    }
+
+    /// Peeks at the first byte of an incoming connection, and passes the connection to the relay or
+    /// continues its handshake.
+    pub(super) fn detect_protocol(&mut self, cx: &mut Context, key: Key) {
+        let Some(tunnel) = self.tunnels.get_mut(key) else { return };
+        let mut first = [0];
+        if recv(tunnel.fd.as_raw_fd(), &mut first, MsgFlags::MSG_PEEK) == Err(Errno::EAGAIN) {
+            return;
+        }
+        if !matches!(first, [REQUEST_PREFIX | DIAL_BACK_PREFIX]) {
+            tunnel.undetermined = false;
+            return self.run(cx, key, 0);
+        }
+        self.handshakes.finish(&mut self.tunnels, key);
+        if let Some(tunnel) = self.tunnels.remove(key) {
+            cx.poller.remove(&tunnel.fd);
+            self.relay.accept(cx, tunnel.fd);
         }
     }
 
@@ -128,14 +159,24 @@ impl Tunnels {
         }
         peer.last_received_at = cx.now;
         (tunnel.node, tunnel.verified_at, tunnel.state) = (Some(node), cx.now, State::Idle);
-        if let Err(errno) = socket::enable_keepalive(tunnel.fd.as_fd()) {
+        let path = tunnel.path;
+        if peer.paths.crosses_nat() {
+            wan::enable_keepalive(tunnel.fd.as_fd());
+        } else if let Err(errno) = socket::enable_keepalive(tunnel.fd.as_fd()) {
             log::debug!("cannot enable keepalive on a tunnel: {errno}");
         }
         self.handshakes.finish(&mut self.tunnels, key);
         if is_outgoing {
             peer.connecting -= 1;
             peer.reconnect_at = None;
+            let has_new_path = path.is_some_and(|path| peer.paths.on_connected(path));
+            let superseded = if has_new_path { peer.idle.clone() } else { Vec::new() };
             self.add_to_pool(cx, key);
+            for idle in superseded {
+                if self.tunnels.get(idle).is_some_and(|it| it.stream.is_none() && it.path != path) {
+                    self.replace(cx, idle);
+                }
+            }
             // The pool limits concurrent connection attempts, and this one has finished, so start
             // the next.
             self.fill_pool(cx, node);

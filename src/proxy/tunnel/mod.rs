@@ -10,6 +10,8 @@
 //! |---|---|
 //! | [`stream`] | the interface for flows: opens, uses and closes streams, and reports events |
 //! | [`pool`] | outgoing tunnels: assigns them to streams, reconnects and checks their health |
+//! | [`paths`] | chooses between direct and relayed tunnels if a node is outbound-only |
+//! | [`relay`] | connections to and from outbound-only workers |
 //! | [`incoming`] | authorizes the streams that other nodes request |
 //! | [`handshake`] | accepts connections and authenticates peers |
 //! | [`frames`] | the state machine of one tunnel |
@@ -27,7 +29,9 @@ mod fairness;
 mod frames;
 mod handshake;
 mod incoming;
+mod paths;
 mod pool;
+mod relay;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -41,7 +45,9 @@ use self::connection::{Buffers, State, Tunnel};
 use self::credentials::TunnelCredentials;
 use self::fairness::ClientShares;
 use self::handshake::Handshakes;
+use self::paths::Paths;
 use self::pool::QueuedRequest;
+use self::relay::Relay;
 use self::stream::Stream;
 pub(super) use self::stream::{IncomingStream, StreamEvent, StreamStatus};
 use crate::base::id::{NetworkId, NodeId};
@@ -72,6 +78,7 @@ pub(super) struct Tunnels {
     /// Which nodes have a task on which network.
     network_members: BTreeSet<(NetworkId, NodeId)>,
     handshakes: Handshakes,
+    relay: Relay,
     /// The idle timeouts of the tunnels without a stream.
     idle_timers: TimerQueue,
     /// Tunnels that yielded to other events with work remaining.
@@ -92,6 +99,7 @@ struct Peer {
     address: Option<SocketAddr>,
     /// The address of its existing tunnels. Retained while `address` is `None`.
     connected_address: Option<SocketAddr>,
+    paths: Paths,
     /// The routes contain tasks on this node.
     has_tasks: bool,
     /// Idle outgoing tunnels, most recently used last.
@@ -132,6 +140,7 @@ impl Tunnels {
             peers: BTreeMap::new(),
             network_members: BTreeSet::new(),
             handshakes: Handshakes::new(),
+            relay: Relay::new(),
             idle_timers: TimerQueue::new(),
             yielded: VecDeque::new(),
             events: VecDeque::new(),
@@ -142,7 +151,7 @@ impl Tunnels {
     }
 
     pub(super) const fn is_empty(&self) -> bool {
-        self.tunnels.len() == 0
+        self.tunnels.len() == 0 && self.relay.is_empty()
     }
 
     pub(super) fn identity(&self) -> Option<&Identity> {
@@ -157,7 +166,7 @@ impl Tunnels {
         }
         let removed = identity.removed.clone();
         match TunnelCredentials::new(identity) {
-            Ok(credentials) => self.credentials = Some(credentials),
+            Ok(credentials) => self.relay.verify_uplinks(cx, self.credentials.insert(credentials)),
             Err(e) => {
                 log::warn!("cannot load the credentials for tunnels: {e}");
                 return false;
@@ -171,6 +180,7 @@ impl Tunnels {
     /// Opens or closes the listener and the tunnels after the routes or credentials have changed.
     pub(super) fn reconcile(&mut self, cx: &Context) {
         self.update_peers(cx.routes.table());
+        self.reconcile_relay(cx);
         let has_peers = self.peers.values().any(|peer| peer.address.is_some());
         if !has_peers || self.credentials.is_none() || cx.draining {
             self.close_unused(cx);
@@ -239,8 +249,14 @@ impl Tunnels {
         }
     }
 
+    /// Stops accepting, and closes everything that carries no traffic.
+    pub(super) fn drain(&mut self, cx: &Context) {
+        self.reconcile_relay(cx);
+        self.close_unused(cx);
+    }
+
     /// Closes the listener and all tunnels without a stream.
-    pub(super) fn close_unused(&mut self, cx: &Context) {
+    fn close_unused(&mut self, cx: &Context) {
         if let Some(listener) = self.listener.take() {
             cx.poller.remove(listener);
         }
@@ -284,9 +300,12 @@ impl Tunnels {
             if awaited_response {
                 // The tunnel broke while it was idle, for example because the peer lost power. The
                 // older idle tunnels to that peer are then broken too.
+                peer.paths.reset();
                 self.close_idle(cx, node);
             }
-            if tunnel.is_outgoing() && !tunnel.confirmed {
+            if let Some(path) = tunnel.path.filter(|_| in_handshake) {
+                self.on_path_failed(cx, node, path);
+            } else if tunnel.is_outgoing() && !tunnel.confirmed {
                 self.on_connect_failed(cx, node);
             } else if tunnel.is_outgoing() && !cx.draining {
                 self.fill_pool(cx, node);
@@ -306,7 +325,10 @@ impl Tunnels {
     pub(super) fn next_deadline(&mut self) -> Option<u64> {
         let handshake = self.handshakes.next_deadline(&mut self.tunnels);
         let idle = self.idle_timers.next_deadline(&mut self.tunnels);
-        [handshake, idle, self.health_check_at, self.reconnect_at].into_iter().flatten().min()
+        [handshake, idle, self.health_check_at, self.reconnect_at, self.relay.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Handles handshake and idle timeouts, health checks and reconnects.
@@ -318,7 +340,10 @@ impl Tunnels {
             let Some(tunnel) = self.tunnels.get(key) else { continue };
             let peer = tunnel.node.and_then(|node| self.peers.get(&node));
             let is_spare = peer.is_some_and(|peer| peer.idle.len() <= 1 && peer.needs_spare());
-            if tunnel.state == State::Idle && is_spare {
+            if tunnel.state == State::Idle && tunnel.is_relayed() {
+                // Renew even the spare, which would keep a draining relay alive.
+                self.replace(cx, key);
+            } else if tunnel.state == State::Idle && is_spare {
                 self.confirm(key);
             } else {
                 self.close_tunnel(cx, key);
@@ -329,6 +354,10 @@ impl Tunnels {
         }
         if self.reconnect_at.take_if(|deadline| *deadline <= cx.now).is_some() {
             self.reconnect(cx);
+        }
+        if let Some(credentials) = &self.credentials {
+            self.relay.on_timers(cx, credentials);
+            self.handle_relay_events(cx);
         }
     }
 

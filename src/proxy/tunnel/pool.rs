@@ -12,16 +12,21 @@
 //! If a node with open streams sends nothing, the proxy pings it every 2 s over an idle tunnel.
 //! Without a response it resets the streams after 10 s, or after 3 s if the routes no longer
 //! include the node. A draining proxy has no idle tunnel and relies on TCP keepalive.
+//!
+//! A relay acknowledges data that may never arrive, so a relayed tunnel counts as dead if OPEN has
+//! no response for 2 to 4 s.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use super::connection::{State, Tunnel};
+use super::paths::Path;
 use super::stream::StreamStatus;
 use super::tls::Tls;
 use super::{IDLE_TIMEOUT_US, Peer, Tunnels};
 use crate::base::id::NodeId;
+use crate::host::os::wan;
 use crate::model::protocol::tunnel::{ControlFrame, Open};
 use crate::proxy::context::Context;
 use crate::proxy::net::socket;
@@ -114,6 +119,10 @@ impl Tunnels {
         {
             let spare = usize::from(peer.needs_spare() && !cx.draining);
             let missing = (peer.queue.len() + spare).saturating_sub(peer.idle.len());
+            if peer.paths.crosses_nat() {
+                let missing = missing.min(OUTGOING_MAX.saturating_sub(peer.outgoing));
+                return self.dial_paths(cx, node, missing);
+            }
             if peer.connecting >= missing.min(CONNECTING_MAX) || peer.outgoing >= OUTGOING_MAX {
                 return;
             }
@@ -136,6 +145,9 @@ impl Tunnels {
     pub(super) fn add_to_pool(&mut self, cx: &Context, key: Key) {
         let Some(node) = self.tunnels.get(key).and_then(|tunnel| tunnel.node) else { return };
         let Some(peer) = self.peers.get_mut(&node) else { return };
+        if self.tunnels.get(key).is_some_and(|tunnel| !peer.paths.may_reuse(tunnel, cx.now)) {
+            return self.replace(cx, key);
+        }
         peer.idle.push(key);
         self.idle_timers.push(&mut self.tunnels, key, cx.now + IDLE_TIMEOUT_US);
         self.assign_tunnels(cx, node);
@@ -153,7 +165,7 @@ impl Tunnels {
     }
 
     /// Closes a tunnel without backing off from its node, so that it is replaced at once.
-    fn replace(&mut self, cx: &Context, key: Key) {
+    pub(super) fn replace(&mut self, cx: &Context, key: Key) {
         self.confirm(key);
         self.close_tunnel(cx, key);
     }
@@ -174,13 +186,18 @@ impl Tunnels {
         }
     }
 
-    /// Closes the tunnels to a node's old address, where no peer is left to close them.
+    /// Closes the tunnels to a node's old address, where no peer is left to close them. Streams on
+    /// other paths do not depend on that address.
     pub(super) fn follow_address_change(&mut self, cx: &Context, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node)
             && let Some(address) = peer.address
-            && peer.connected_address.replace(address).is_some_and(|previous| previous != address)
+            && let Some(previous) = peer.connected_address.replace(address)
+            && previous != address
         {
-            self.replace_outgoing(cx, |tunnel| tunnel.node == Some(node));
+            self.replace_outgoing(cx, |tunnel| {
+                let uses_address = tunnel.path.is_none_or(|path| path == Path::Direct(previous));
+                tunnel.node == Some(node) && (uses_address || tunnel.state == State::Idle)
+            });
         }
     }
 
@@ -221,9 +238,15 @@ impl Tunnels {
         // Replace tunnels whose OPEN request has no TCP acknowledgement. This happens, for example,
         // after this node's address has changed.
         self.replace_outgoing(cx, |tunnel| {
-            tunnel.state == State::Opening
-                && cx.now - tunnel.opened_at > HEALTH_INTERVAL_US
-                && socket::unacknowledged(tunnel.fd.as_fd()) > 0
+            match tunnel.state {
+                State::Opening => {
+                    cx.now - tunnel.opened_at > HEALTH_INTERVAL_US
+                        && (tunnel.is_relayed() || socket::unacknowledged(tunnel.fd.as_fd()) > 0)
+                }
+                // NAT can drop the mapping of one tunnel while the node responds on others.
+                State::Open => tunnel.path.is_some() && wan::is_dead(tunnel.fd.as_fd()),
+                _ => false,
+            }
         });
         let mut dead = Vec::new();
         for (node, peer) in self.peers.iter().filter(|(_, peer)| peer.busy > 0) {
