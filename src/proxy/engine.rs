@@ -168,6 +168,7 @@ impl Engine {
             Traffic::Syn(packet) => tcp.on_syn(cx, tunnels, (from, to), packet),
             Traffic::Connection(client) => tcp.on_redirected(cx, tunnels, (from, to), client),
             Traffic::Datagram(data) => udp.on_redirected(cx, tcp, tunnels, from, to, data),
+            Traffic::PortUnreachable => udp.on_port_unreachable(cx, from, to),
         });
     }
 
@@ -225,6 +226,7 @@ impl Engine {
             Command::Drain => {
                 self.cx.draining = true;
                 self.redirect.close(&self.cx);
+                self.udp.close_injected(&mut self.cx);
                 self.tunnels.drain(&self.cx);
                 self.cx.routes.ports.drain(&self.cx.poller);
             }
@@ -244,6 +246,7 @@ impl Engine {
         self.redirect.open(cx);
         self.dns.on_routes_changed(cx);
         self.tunnels.reconcile(cx);
+        self.tcp.reset_unverified_datagrams(cx, &mut self.tunnels);
         let omitted = errors.len().saturating_sub(Applied::ERRORS_MAX);
         errors.truncate(Applied::ERRORS_MAX);
         Applied { version, errors, omitted: u32::try_from(omitted).unwrap_or(u32::MAX) }
@@ -262,6 +265,9 @@ impl Engine {
         dns.on_timers(cx);
         tunnels.on_timers(cx);
         tcp.handle_stream_events(cx, tunnels);
+        for incoming in tcp.take_incoming_datagrams() {
+            udp.add_incoming(cx, incoming);
+        }
         cx.admission.on_timers(cx.now);
     }
 

@@ -9,7 +9,7 @@
 //! | Component | Owns | Calls |
 //! |---|---|---|
 //! | [`tcp`] | flows: connections from a client to a task | `tunnel` |
-//! | [`udp`] | sessions: the datagrams of one client | `tcp`, for remote tasks |
+//! | [`udp`] | sessions: the datagrams of one client | `tcp`, for other nodes |
 //! | [`tunnel`] | TLS connections to the proxies of other nodes, and relaying | |
 //! | [`dns`] | the resolver for tasks | |
 //! | [`redirect`] | the sockets that receive traffic from local tasks | |

@@ -52,7 +52,7 @@ impl Poller {
 pub(super) enum RedirectSocket {
     Tcp,
     Udp,
-    /// The netfilter log group for datagrams of flows without a response yet, and for pings.
+    /// The netfilter log group for datagrams of flows without a response yet, and for ICMP.
     DatagramLog,
     /// The netfilter log group for TCP SYNs.
     SynLog,

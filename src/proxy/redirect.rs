@@ -7,8 +7,9 @@
 //! identifies the task.
 //!
 //! The first packets of a flow are only copied to the proxy through netfilter log groups, so a host
-//! firewall cannot drop them. One group delivers SYNs, and the other delivers pings and datagrams
-//! of flows without a response yet. This module answers pings to reachable addresses itself.
+//! firewall cannot drop them. One group delivers SYNs, and the other delivers pings, port
+//! unreachable errors, and datagrams of flows without a response yet. This module answers pings to
+//! reachable addresses itself.
 //!
 //! While no proxy is running, packets are dropped and their senders retransmit. The next proxy
 //! inherits the sockets.
@@ -55,6 +56,8 @@ pub(super) enum Traffic<'a> {
     Connection(OwnedFd),
     /// The payload of a datagram.
     Datagram(&'a [u8]),
+    /// The task has no socket for a datagram that went in the opposite direction.
+    PortUnreachable,
 }
 
 /// The sockets that receive redirected traffic.
@@ -211,7 +214,7 @@ fn read_datagrams(
     }
 }
 
-/// Reads initial packets from a log group: SYNs, or new datagrams and pings.
+/// Reads initial packets from a log group: SYNs, or new datagrams and ICMP messages.
 fn read_log(
     cx: &mut Context,
     socket: &OwnedFd,
@@ -230,6 +233,8 @@ fn read_log(
                 handle(cx, from, to, Traffic::Datagram(data));
             } else if let Some(syn) = packet::parse_syn(packet) {
                 handle(cx, syn.from, syn.to, Traffic::Syn(packet));
+            } else if let Some((sender, task)) = packet::parse_port_unreachable(packet) {
+                handle(cx, task, sender, Traffic::PortUnreachable);
             } else if let Some((from, to)) = packet::parse_echo_request(packet)
                 && cx.routes.reachable(from, SocketAddrV4::new(to, 0)).is_some()
                 && let Some(reply) = packet::echo_reply(packet)

@@ -15,6 +15,10 @@
 //! loopback once a task has accepted the connection. Pings and datagrams of unanswered UDP flows
 //! are logged in full. No new flow therefore arrives on a task's interface, where a host firewall
 //! that rejects new connections would drop it. Such a firewall accepts established flows.
+//!
+//! The proxy delivers a datagram for a virtual IP with the sender's own address and port. If both
+//! tasks are local, a conntrack mark diverts the replies, so that the proxy can restore the virtual
+//! IP as their source.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -23,6 +27,12 @@ use std::net::Ipv4Addr;
 use super::names::Names;
 use crate::model::network::{Connectivity, Subnet};
 use crate::model::protocol::tunnel::MESH_PORT;
+
+/// The conntrack mark of UDP flows between local tasks that pass through the proxy.
+const PROXIED_FLOW: &str = "0x00005300";
+
+/// The largest UDP length (header and payload) that nflog copies in full.
+const LOGGED_UDP_BYTES_MAX: u16 = 65_511;
 
 /// The input for rendering the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,19 +80,24 @@ table inet {table} {{
 	chain to_proxy {{
 		socket transparent 1 meta mark set {mark:#010x} accept
 		ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 goto taken
+		ct mark {PROXIED_FLOW} ip daddr @tasks goto taken
 		ip saddr . ip daddr @networks ip daddr @tasks accept
 		ip daddr @pools goto taken
 	}}
 	chain taken {{
 		tcp flags & (syn | ack) == syn log group {syn_log_group} snaplen 120 drop
-		meta l4proto udp ct state new log group {udp_log_group} drop
-		icmp type echo-request log group {udp_log_group} drop
+		udp length <= {LOGGED_UDP_BYTES_MAX} ct state new log group {udp_log_group} drop
+		icmp type {{ echo-request, destination-unreachable }} log group {udp_log_group} drop
 		meta l4proto {{ tcp, udp }} {proxy}
 		meta l4proto {{ tcp, udp }} drop
 	}}
 	chain input {{
 		type filter hook input priority filter; policy accept;
 		iifname "{prefix}*" ip saddr @inner ct state new meta mark != {mark:#010x} counter drop
+	}}
+	chain mark_proxied {{
+		type filter hook output priority mangle; policy accept;
+		oifname "{prefix}*" meta l4proto udp ip saddr @tasks ct mark set {PROXIED_FLOW}
 	}}
 	chain forward {{
 		type filter hook forward priority filter; policy accept;

@@ -120,6 +120,24 @@ pub(crate) fn port_unreachable(from: SocketAddrV4, to: SocketAddrV4) -> Vec<u8> 
     with_icmp_checksum(packet)
 }
 
+/// The source and destination of the datagram that an ICMP port unreachable error refers to. `None`
+/// unless the error comes from that destination.
+pub(crate) fn parse_port_unreachable(packet: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4)> {
+    let (reporter, _) = addresses(packet)?;
+    let icmp = payload(packet)?;
+    let quoted = icmp.get(8..)?;
+    let (source, destination) = addresses(quoted)?;
+    let [a, b, c, d] = *payload(quoted)?.first_chunk::<4>()?;
+    let is_valid = packet[9] == ICMP
+        && icmp.starts_with(&PORT_UNREACHABLE)
+        && quoted[9] == UDP
+        && reporter == destination;
+    is_valid.then_some((
+        SocketAddrV4::new(source, u16::from_be_bytes([a, b])),
+        SocketAddrV4::new(destination, u16::from_be_bytes([c, d])),
+    ))
+}
+
 /// The source and destination of an ICMP echo request.
 pub(crate) fn parse_echo_request(packet: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let payload = payload(packet)?;
@@ -206,6 +224,19 @@ mod tests {
             assert_eq!(parse_udp(&packet[..length]), None, "{length} bytes");
         }
         assert_eq!(parse_udp(&port_unreachable(at("10.0.1.2:53"), at("10.0.1.3:4096"))), None);
+    }
+
+    #[test]
+    fn port_unreachable_is_parsed_only_if_the_destination_sent_it() {
+        let (from, to) = (at("10.0.1.2:4096"), at("10.0.1.3:53"));
+        let mut error = port_unreachable(from, to);
+        assert_eq!(parse_port_unreachable(&error), Some((from, to)));
+        for length in 0..52 {
+            assert_eq!(parse_port_unreachable(&error[..length]), None, "{length} bytes");
+        }
+        // The last byte of the source address.
+        error[15] += 1;
+        assert_eq!(parse_port_unreachable(&error), None);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use nix::errno::Errno;
 use nix::libc;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, accept4, bind, connect,
     getpeername, getsockname, getsockopt, listen, setsockopt, socket, socketpair, sockopt,
@@ -29,6 +30,9 @@ const BACKLOG: Backlog = Backlog::MAXALLOWABLE;
 /// below the dynamically published and ephemeral ports.
 const TRANSPARENT_PORTS: RangeInclusive<u16> = 16_384..=*DYNAMIC_PORTS.start() - 1;
 const BIND_TRIES_MAX: usize = 32;
+
+/// Buffer size of the sockets that receive datagrams in bursts. Datagrams that overflow it are lost.
+const DATAGRAM_BUFFER_BYTES: usize = 1 << 20;
 
 /// TCP keepalive settings.
 const KEEPALIVE_IDLE_S: u32 = 60;
@@ -189,6 +193,23 @@ pub(crate) fn pair() -> nix::Result<(OwnedFd, OwnedFd)> {
     socketpair(AddressFamily::Unix, SockType::SeqPacket, None, FLAGS)
 }
 
+/// A socket pair between a UDP session and a flow, in that order. The flow's end can buffer all the
+/// datagrams that a tunnel delivers before it yields.
+pub(crate) fn datagram_pair() -> nix::Result<(OwnedFd, OwnedFd)> {
+    let (session_end, flow_end) = pair()?;
+    if let Err(errno) = setsockopt(&flow_end, sockopt::SndBufForce, &DATAGRAM_BUFFER_BYTES) {
+        log::debug!("cannot enlarge the buffer of a UDP session: {errno}");
+    }
+    Ok((session_end, flow_end))
+}
+
+/// Whether the other end of a socket pair is closed. This distinguishes EOF from an empty datagram.
+pub(crate) fn is_closed(fd: BorrowedFd<'_>) -> bool {
+    let mut fds = [PollFd::new(fd, PollFlags::empty())];
+    poll(&mut fds, PollTimeout::ZERO).is_ok()
+        && fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLHUP))
+}
+
 /// A UDP socket connected to `addr`, from `source` if given.
 pub(crate) fn dial_udp(addr: SocketAddr, source: Option<Ipv4Addr>) -> nix::Result<OwnedFd> {
     let fd = socket(family_of(addr), SockType::Datagram, FLAGS, None)?;
@@ -243,7 +264,10 @@ pub(crate) fn open_transparent(addr: SocketAddrV4, protocol: Protocol) -> nix::R
             prepare_stream(fd.as_fd())?;
             enable_keepalive(fd.as_fd())?;
         }
-        Protocol::Udp => setsockopt(&fd, sockopt::Ipv4OrigDstAddr, &true)?,
+        Protocol::Udp => {
+            setsockopt(&fd, sockopt::Ipv4OrigDstAddr, &true)?;
+            setsockopt(&fd, sockopt::RcvBufForce, &DATAGRAM_BUFFER_BYTES)?;
+        }
     }
     bind(fd.as_raw_fd(), &SockaddrStorage::from(SocketAddr::V4(addr)))?;
     if protocol == Protocol::Tcp {

@@ -10,6 +10,7 @@ use crate::model::protocol::route::{OverlayRoute, RouteTable};
 pub(crate) struct LocalTasks {
     tasks: BTreeMap<Ipv4Addr, TaskId>,
     networks: BTreeMap<TaskId, Vec<NetworkId>>,
+    addresses: BTreeMap<(TaskId, NetworkId), Ipv4Addr>,
 }
 
 impl LocalTasks {
@@ -20,6 +21,7 @@ impl LocalTasks {
             if let OverlayRoute::Task { address, network, task, node: None } = route {
                 self.tasks.insert(*address, *task);
                 self.networks.entry(*task).or_default().push(*network);
+                self.addresses.insert((*task, *network), *address);
             }
         }
         self.networks.values_mut().for_each(|networks| networks.sort_unstable());
@@ -33,6 +35,11 @@ impl LocalTasks {
     pub(crate) fn networks(&self, address: Ipv4Addr) -> &[NetworkId] {
         let networks = self.tasks.get(&address).and_then(|task| self.networks.get(task));
         networks.map_or(&[], Vec::as_slice)
+    }
+
+    /// The address on `network` of the task that has `address` on any of its networks.
+    pub(super) fn address_on(&self, network: NetworkId, address: Ipv4Addr) -> Option<Ipv4Addr> {
+        self.addresses.get(&(*self.tasks.get(&address)?, network)).copied()
     }
 
     /// Whether both addresses belong to the same task.

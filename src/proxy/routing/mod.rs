@@ -7,7 +7,7 @@
 //! port. On other published ports it sees the gateway, unless the port has `source=client` or
 //! `proxy-protocol`. That default is the safe one: a preserved address needs a return path through
 //! this host, programs that trust the local network would admit the LAN, and a PROXY header breaks
-//! programs that do not expect it. Only the address is preserved, never the port.
+//! programs that do not expect it. The source port is preserved only for UDP between tasks.
 //!
 //! A task still sees the gateway if the client is on the host's loopback, if the client is the task
 //! itself, or if the task is on internal networks only. Responses could not reach the client
@@ -28,7 +28,7 @@ use self::balancer::Balancer;
 pub(super) use self::balancer::{BackendSlot, Picked};
 use self::local_tasks::LocalTasks;
 use self::ports::{Counters, Port, Ports};
-use crate::base::id::{NetworkId, TaskId};
+use crate::base::id::{NetworkId, NodeId, TaskId};
 use crate::model::protocol::route::{OverlayKey, OverlayRoute, RouteTable, Source};
 use crate::model::service::Protocol;
 use crate::proxy::slab::Key;
@@ -89,6 +89,15 @@ impl Routes {
                 Some(*network)
             }
             OverlayRoute::Name { .. } | OverlayRoute::Peer { .. } | OverlayRoute::Relay(_) => None,
+        }
+    }
+
+    /// Whether `address` belongs to a service, or to a task that does not run on `node`.
+    pub(super) fn is_foreign(&self, address: IpAddr, node: NodeId) -> bool {
+        let IpAddr::V4(address) = address.to_canonical() else { return false };
+        match self.table.overlay(&OverlayKey::Task(address)) {
+            Some(OverlayRoute::Task { node: actual, .. }) => *actual != Some(node),
+            _ => self.services.contains_key(&address),
         }
     }
 
@@ -226,6 +235,17 @@ impl Routes {
         }
     }
 
+    /// The address by which the tasks of `target` know `client`. This differs from `client` only
+    /// for a local task that sends from its address on another network.
+    pub(super) fn visible_address(&self, target: Target, client: IpAddr) -> IpAddr {
+        match (target, client) {
+            (Target::Address { network, .. }, IpAddr::V4(address)) => {
+                self.local_tasks.address_on(network, address).map_or(client, IpAddr::V4)
+            }
+            _ => client,
+        }
+    }
+
     /// The client's address, if the proxy should and can dial the local `task` from it.
     pub(super) fn preserved_source(
         &self,
@@ -235,7 +255,7 @@ impl Routes {
     ) -> Option<Ipv4Addr> {
         // Tasks have no IPv6.
         let (IpAddr::V4(client), IpAddr::V4(task)) =
-            (client.to_canonical(), task.ip().to_canonical())
+            (self.visible_address(target, client).to_canonical(), task.ip().to_canonical())
         else {
             return None;
         };

@@ -124,7 +124,7 @@ impl Tcp {
         client: SocketAddr,
     ) -> Option<OwnedFd> {
         let node = picked.node.filter(|_| !cx.admission.is_full())?;
-        let (session_end, flow_end) = socket::pair().ok()?;
+        let (session_end, flow_end) = socket::datagram_pair().ok()?;
         let mut flow = Flow::new(target, Some(flow_end));
         (flow.udp_client, flow.slot) = (Some(Box::new(client)), Some(picked.slot));
         cx.routes.add_connection(target, picked.slot);
@@ -157,6 +157,18 @@ impl Tcp {
         match self.dial_local(cx, tunnels, key, request.backend.addr) {
             Ok(()) => self.set_dial_timer(cx, key, true),
             Err(_) => self.dial_next(cx, tunnels, key),
+        }
+    }
+
+    /// Resets the UDP streams from tasks that were missing from the routes, and so appear as the
+    /// gateway. The sender's next datagram opens a stream that is checked against the new routes.
+    pub(crate) fn reset_unverified_datagrams(&mut self, cx: &mut Context, tunnels: &mut Tunnels) {
+        let unverified = self.flows.iter().filter(|(_, flow)| {
+            matches!(flow.target, Target::Address { .. })
+                && flow.udp_client.as_ref().is_some_and(|client| client.ip().is_unspecified())
+        });
+        for key in unverified.map(|(key, _)| key).collect::<Vec<_>>() {
+            self.abort(cx, tunnels, key);
         }
     }
 

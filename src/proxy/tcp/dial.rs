@@ -17,7 +17,7 @@ use nix::sys::socket::{MsgFlags, send};
 
 use super::flow::{Dial, Flow, Phase, interest};
 use super::held_syns::Endpoints;
-use super::{Tcp, proxy_protocol};
+use super::{IncomingDatagrams, Tcp, proxy_protocol};
 use crate::base::id::NodeId;
 use crate::model::protocol::route::Source;
 use crate::model::protocol::tunnel::{Open, StreamTarget};
@@ -98,9 +98,15 @@ impl Tcp {
         let preserves_source = cx.routes.source(flow.target) == Source::Client;
         let client = preserves_source.then(|| original_client(flow, tunnels)).flatten();
         let source = client.and_then(|client| cx.source_address(flow.target, client.ip(), task));
-        let server = match flow.udp_client {
-            Some(_) => socket::dial_udp(task, source)?,
-            None => socket::dial(task, source)?,
+        let server = match (&flow.udp_client, flow.target, client.filter(|_| source.is_some())) {
+            (None, ..) => socket::dial(task, source)?,
+            (Some(_), Target::Address { .. }, Some(SocketAddr::V4(client))) => {
+                let (socket, flow_end) = socket::datagram_pair()?;
+                let target = flow.target;
+                self.incoming_datagrams.push(IncomingDatagrams { socket, target, client });
+                flow_end
+            }
+            (Some(_), ..) => socket::dial_udp(task, source)?,
         };
         cx.poller.add(&server, interest(true), Tag::Server(key))?;
         flow.server = Some(server);
@@ -377,7 +383,10 @@ fn open_request(flow: &Flow, routes: &Routes, picked: &Picked) -> Option<Open> {
     let (client, destination) = match (routes.source(flow.target), flow.target) {
         (Source::Gateway, _) => (None, None),
         (Source::Client, Target::Address { address, port, .. }) => {
-            (flow.client_address(), Some((address, port).into()))
+            let client = flow.client_address().map(|client| {
+                SocketAddr::new(routes.visible_address(flow.target, client.ip()), client.port())
+            });
+            (client, Some((address, port).into()))
         }
         (Source::Client, Target::Port(_)) => (flow.client_address(), None),
         (Source::ProxyV1 | Source::ProxyV2, _) => (flow.client_address(), flow.destination(routes)),

@@ -8,7 +8,7 @@
 //!
 //! If the client or the task is on another node, a tunnel stream replaces its socket. [`Tunnels`]
 //! reports on its streams with events, which [`Tcp::handle_stream_events`] applies to the flows.
-//! The datagrams of a UDP session with a remote task also travel as a flow.
+//! The datagrams of a UDP session with a remote task or client also travel as a flow.
 
 mod accept;
 mod dial;
@@ -21,7 +21,8 @@ mod quota;
 mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::os::fd::AsFd;
+use std::net::SocketAddrV4;
+use std::os::fd::{AsFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
 
@@ -54,6 +55,18 @@ pub(super) struct Tcp {
     buffers: BufferPool,
     held_syns: HeldSyns,
     quotas: TaskQuotas,
+    /// At most one entry per flow. The engine takes them in each iteration.
+    incoming_datagrams: Vec<IncomingDatagrams>,
+}
+
+/// The datagrams from a task on another node to a local task, for which a UDP session is needed.
+#[derive(Debug)]
+pub(super) struct IncomingDatagrams {
+    /// One end of a socket pair. The flow has the other.
+    pub(super) socket: OwnedFd,
+    /// The address of the local task.
+    pub(super) target: Target,
+    pub(super) client: SocketAddrV4,
 }
 
 impl Tcp {
@@ -68,7 +81,12 @@ impl Tcp {
             buffers: BufferPool::new(),
             held_syns: HeldSyns::default(),
             quotas: TaskQuotas::default(),
+            incoming_datagrams: Vec::new(),
         }
+    }
+
+    pub(super) fn take_incoming_datagrams(&mut self) -> Vec<IncomingDatagrams> {
+        std::mem::take(&mut self.incoming_datagrams)
     }
 
     /// Handles an event on one of a flow's sockets.

@@ -21,6 +21,7 @@ use crate::model::protocol::tunnel::{
 };
 use crate::model::service::Protocol;
 use crate::proxy::net::pump::{Pump, Step};
+use crate::proxy::net::socket;
 use crate::proxy::slab::{Key, QueueNode, Queued};
 
 /// Maximum plaintext size of a TLS record.
@@ -368,9 +369,8 @@ impl Tunnel {
                 IoSliceMut::new(space.get_mut(from..).unwrap_or_default())
             });
             let bytes = match readv(source, &mut slices) {
-                // The local task sent an empty datagram, which is not an EOF. Empty datagrams from
-                // clients are dropped before they reach a tunnel.
-                Ok(0) if self.datagrams && !self.is_outgoing() => 0,
+                // An empty datagram is not an EOF.
+                Ok(0) if self.datagrams && !socket::is_closed(source) => 0,
                 Ok(0) => {
                     pump.eof = true;
                     continue;
@@ -442,12 +442,6 @@ impl Tunnel {
             let length = usize::from(u16::from_le_bytes(*length));
             let Some(datagram) = rest.get(..length) else { break };
             *budget = budget.saturating_sub(length.max(STEP_COST_MIN));
-            if datagram.is_empty() && self.is_outgoing() {
-                // Drop the empty datagram: the client's UDP session, which reads the other end of
-                // `sink`, would mistake a zero-length read for EOF.
-                self.data_offset += LENGTH_BYTES;
-                continue;
-            }
             let sent = send(sink.as_raw_fd(), datagram, MsgFlags::MSG_NOSIGNAL);
             self.data_offset += LENGTH_BYTES + length;
             match sent {

@@ -6,15 +6,24 @@
 //! accept new connections. If the client dialled the task's own address, the task only needs to be
 //! running.
 //!
+//! On a network, the task sees the client address in the request only if that is a task of the
+//! requesting node on that network. This node refuses the address of another node's task or of a
+//! service. It replaces any other address with the gateway's, so that a task whose route is late or
+//! already removed can still connect. The client of a published port may have any address except
+//! that of another node's task or of a service.
+//!
 //! A peer's certificate is verified at the handshake, and again at the first OPEN after ten
 //! minutes.
+
+use std::net::SocketAddr;
 
 use super::Tunnels;
 use super::stream::{IncomingStream, Stream, StreamEvent};
 use crate::base::id::NodeId;
+use crate::model::protocol::route::Source;
 use crate::model::protocol::tunnel::{ControlFrame, Open, RefusalReason, StreamTarget};
 use crate::proxy::context::Context;
-use crate::proxy::routing::{Picked, Target};
+use crate::proxy::routing::{Picked, Routes, Target};
 use crate::proxy::slab::Key;
 
 /// Interval for verifying a peer's certificate again, since a tunnel may outlive the certificate or
@@ -30,7 +39,10 @@ impl Tunnels {
         }
         let node = self.tunnels.get(key).and_then(|tunnel| tunnel.node);
         let authorized = open.ok_or(RefusalReason::Version).and_then(|open| {
-            Ok((open, self.authorize(cx, node.ok_or(RefusalReason::NoTask)?, &open)?))
+            let node = node.ok_or(RefusalReason::NoTask)?;
+            let (target, backend) = self.authorize(cx, node, &open)?;
+            let client = open.client.filter(|client| may_claim(&cx.routes, node, target, *client));
+            Ok((Open { client, ..open }, (target, backend)))
         });
         let Some(tunnel) = self.tunnels.get_mut(key) else { return };
         match authorized {
@@ -78,7 +90,10 @@ impl Tunnels {
                 cx.routes.pick_local(port, protocol, open.task).ok_or(RefusalReason::NoTask)
             }
             StreamTarget::Network { network, address, port, .. } => {
-                if !self.network_members.contains(&(network, node)) {
+                let is_foreign = |client: SocketAddr| cx.routes.is_foreign(client.ip(), node);
+                if !self.network_members.contains(&(network, node))
+                    || open.client.is_some_and(is_foreign)
+                {
                     return Err(RefusalReason::NotOnNetwork);
                 }
                 let backend = cx.routes.task_at(network, address, port).filter(|backend| {
@@ -93,5 +108,46 @@ impl Tunnels {
                 ))
             }
         }
+    }
+}
+
+/// Whether the tasks of `target` may see `client` as the source of a stream from `node`.
+fn may_claim(routes: &Routes, node: NodeId, target: Target, client: SocketAddr) -> bool {
+    match (target, client) {
+        (Target::Address { network, .. }, SocketAddr::V4(client)) => routes
+            .task_at(network, *client.ip(), client.port())
+            .is_some_and(|task| task.node == Some(node)),
+        (Target::Address { .. }, SocketAddr::V6(_)) => false,
+        (Target::Port(_), _) => {
+            routes.source(target) != Source::Client || !routes.is_foreign(client.ip(), node)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::{NetworkId, TaskId};
+    use crate::model::protocol::route::{OverlayRoute, RouteTable};
+
+    #[test]
+    fn a_node_may_claim_only_its_own_tasks_on_the_network() {
+        let (node, network) = (NodeId::new(1), NetworkId::new(1));
+        let mut table = RouteTable::new();
+        for (host, network, node) in [
+            (1, network, Some(node)),
+            (2, NetworkId::new(2), Some(node)),
+            (3, network, Some(NodeId::new(2))),
+            (4, network, None),
+        ] {
+            let (address, task) = ([10, 0, 0, host].into(), TaskId::new(host.into()));
+            table.insert_overlay(OverlayRoute::Task { address, network, task, node }).unwrap();
+        }
+        let mut routes = Routes::default();
+        routes.update(table, 1);
+        let target = Target::Address { network, address: [10, 0, 0, 4].into(), port: 53 };
+        let is_allowed =
+            |host: &u8| may_claim(&routes, node, target, ([10, 0, 0, *host], 9).into());
+        assert_eq!((1..=5).filter(is_allowed).collect::<Vec<_>>(), [1]);
     }
 }

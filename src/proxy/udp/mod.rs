@@ -6,13 +6,17 @@
 //! session's task leaves the routing table, the client's next datagram starts a new session.
 //! Datagrams that cannot be sent at once are dropped, never queued. A local task whose datagram is
 //! undeliverable gets ICMP port unreachable.
+//!
+//! [`between_tasks`] describes how datagrams between tasks keep their source address and port.
 
+mod between_tasks;
 mod hosts;
 mod listener;
+mod session;
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, AsRawFd};
 
 use nix::errno::Errno;
 use nix::libc;
@@ -21,20 +25,14 @@ use nix::sys::socket::{MsgFlags, recv, send};
 
 use self::hosts::SessionsByHost;
 use self::listener::Origin;
+use self::session::{Endpoints, IDLE_TIMEOUTS_US, Session, Transport};
 use crate::proxy::context::Context;
 use crate::proxy::net::socket;
 use crate::proxy::poller::Tag;
-use crate::proxy::routing::{BackendSlot, Target};
-use crate::proxy::slab::{Key, QueueNode, Queued, Slab, TimerQueue};
+use crate::proxy::routing::Target;
+use crate::proxy::slab::{Key, Slab, TimerQueue};
 use crate::proxy::tcp::Tcp;
 use crate::proxy::tunnel::Tunnels;
-
-/// Idle timeouts for: a one-off request to a remote task (it holds a tunnel, and is usually a DNS
-/// query), a one-off request to a local task, and an ongoing exchange.
-const IDLE_TIMEOUTS_US: [u64; 3] = [5_000_000, 30_000_000, 90_000_000];
-
-/// Responses after which a session counts as an ongoing exchange.
-const ONGOING_RESPONSES: u8 = 2;
 
 /// Datagrams handled before yielding to other events.
 const BATCH_MAX: usize = 64;
@@ -46,6 +44,8 @@ const DATAGRAM_BYTES_MAX: usize = 65_536;
 pub(super) struct Udp {
     sessions: Slab<Session>,
     by_client: HashMap<(Target, Origin), Key>,
+    /// The session that last injected a packet with these endpoints. One entry per session at most.
+    by_endpoints: HashMap<Endpoints, Key>,
     by_host: SessionsByHost,
     /// One queue for each of [`IDLE_TIMEOUTS_US`].
     idle_timers: [TimerQueue; 3],
@@ -54,61 +54,12 @@ pub(super) struct Udp {
     cmsg_buffer: Vec<u8>,
 }
 
-/// One client and the task that serves it.
-#[derive(Debug)]
-struct Session {
-    target: Target,
-    slot: BackendSlot,
-    origin: Origin,
-    server: OwnedFd,
-    /// The task is on another node, and `server` is one end of a socket pair that feeds the tunnel.
-    is_remote: bool,
-    responses: u8,
-    queue_node: QueueNode,
-}
-
-impl Queued for Session {
-    fn queue_node(&mut self) -> &mut QueueNode {
-        &mut self.queue_node
-    }
-}
-
-impl Session {
-    const fn new(
-        target: Target,
-        slot: BackendSlot,
-        origin: Origin,
-        server: OwnedFd,
-        is_remote: bool,
-    ) -> Self {
-        Self { target, slot, origin, server, is_remote, responses: 0, queue_node: QueueNode::new() }
-    }
-
-    /// The session's index into [`IDLE_TIMEOUTS_US`].
-    const fn timeout_class(&self) -> usize {
-        match self.is_remote {
-            _ if self.responses >= ONGOING_RESPONSES => 2,
-            true => 0,
-            false => 1,
-        }
-    }
-
-    /// The client's address and the address that it sent to, if the client is a local task.
-    const fn redirected_endpoints(&self) -> Option<(SocketAddrV4, SocketAddrV4)> {
-        match (self.origin.client, self.target) {
-            (SocketAddr::V4(client), Target::Address { address, port, .. }) => {
-                Some((client, SocketAddrV4::new(address, port)))
-            }
-            _ => None,
-        }
-    }
-}
-
 impl Udp {
     pub(super) fn new() -> Self {
         Self {
             sessions: Slab::new(),
             by_client: HashMap::new(),
+            by_endpoints: HashMap::new(),
             by_host: SessionsByHost::default(),
             idle_timers: [const { TimerQueue::new() }; 3],
             buffer: Vec::new(),
@@ -153,34 +104,22 @@ impl Udp {
         self.buffer = buffer;
     }
 
-    /// Forwards a datagram that a local task sent to a cluster network address.
-    pub(super) fn on_redirected(
-        &mut self,
-        cx: &mut Context,
-        tcp: &mut Tcp,
-        tunnels: &mut Tunnels,
-        from: SocketAddrV4,
-        to: SocketAddrV4,
-        datagram: &[u8],
-    ) {
-        let Some(target) = cx.routes.reachable(*from.ip(), to) else { return };
-        let origin = Origin { client: from.into(), local: IpAddr::V4(*to.ip()), interface: 0 };
-        let session = self.session_for(cx, tcp, tunnels, target, origin);
-        if !session.is_some_and(|key| self.send_to_task(cx, key, datagram)) {
-            cx.injector.reject_udp(from, to);
-        }
-    }
-
-    /// Forwards a task's responses.
+    /// Forwards a task's responses, or the datagrams of a client on another node.
     pub(super) fn on_session_event(&mut self, cx: &mut Context, key: Key) {
         let mut buffer = self.take_buffer();
         for _ in 0..BATCH_MAX {
             let Some(session) = self.sessions.get(key) else { break };
-            match recv(session.server.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+            let Some(fd) = session.socket().map(AsFd::as_fd) else { break };
+            let is_incoming = matches!(session.transport, Transport::Incoming { .. });
+            match recv(fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 // The tunnel stream closed. Without any response, that means the remote task
                 // refused.
-                Ok(0) if session.is_remote && session.responses == 0 => self.fail(cx, key),
-                Ok(0) if session.is_remote => self.close(cx, key),
+                Ok(0) if socket::is_closed(fd) && session.responses == 0 => self.fail(cx, key),
+                Ok(0) if socket::is_closed(fd) => self.close(cx, key),
+                Ok(_) if session.is_stale(&cx.routes) => self.close(cx, key),
+                Ok(length) if is_incoming => {
+                    self.send_to_task(cx, key, &buffer[..length]);
+                }
                 Ok(length) => self.send_to_client(cx, key, &buffer[..length]),
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => break,
@@ -233,36 +172,41 @@ impl Udp {
         origin: Origin,
     ) -> Option<Key> {
         if let Some(key) = self.by_client.get(&(target, origin)).copied() {
-            if cx.routes.is_listed(target, self.sessions.get(key)?.slot) {
+            let session = self.sessions.get(key)?;
+            if cx.routes.is_listed(target, session.slot) && !session.is_stale(&cx.routes) {
                 return Some(key);
             }
             self.close(cx, key);
         }
-        if self.len() >= cx.limits.sessions {
-            let over_share = self.by_host.oldest_over_share(origin.client.ip(), cx.limits.sessions);
-            if let Some(evicted) = over_share.or_else(|| self.least_recently_used()) {
-                self.close(cx, evicted);
-            }
-        }
+        self.evict_if_full(cx, origin.client.ip());
         let mut tried = Vec::new();
         loop {
             let picked = cx.routes.pick(target, &tried, cx.now)?;
-            let is_remote = picked.node.is_some();
-            let server = if is_remote {
-                tcp.tunnel_datagrams(cx, tunnels, target, &picked, origin.client)
+            let (client, task) = (origin.client, picked.addr);
+            let transport = if picked.node.is_some() {
+                tcp.tunnel_datagrams(cx, tunnels, target, &picked, client).map(Transport::Outgoing)
+            } else if let Some(endpoints) = between_tasks::local_endpoints(cx, target, client, task)
+            {
+                Some(Transport::Local(endpoints))
             } else {
-                socket::dial_udp(
-                    picked.addr,
-                    source_address(cx, target, origin.client.ip(), picked.addr),
-                )
-                .ok()
+                let source = source_address(cx, target, client.ip(), task);
+                socket::dial_udp(task, source).ok().map(Transport::Socket)
             };
-            if let Some(server) = server {
-                return self
-                    .insert(cx, Session::new(target, picked.slot, origin, server, is_remote));
+            if let Some(transport) = transport {
+                return self.insert(cx, Session::new(target, picked.slot, origin, transport));
             }
             tried.push(picked.slot);
             cx.routes.record_failure(target, picked.slot, cx.now);
+        }
+    }
+
+    /// Makes room for a new session of `host`.
+    fn evict_if_full(&mut self, cx: &mut Context, host: IpAddr) {
+        if self.len() >= cx.limits.sessions {
+            let over_share = self.by_host.oldest_over_share(host, cx.limits.sessions);
+            if let Some(evicted) = over_share.or_else(|| self.least_recently_used()) {
+                self.close(cx, evicted);
+            }
         }
     }
 
@@ -276,18 +220,19 @@ impl Udp {
 
     fn insert(&mut self, cx: &mut Context, session: Session) -> Option<Key> {
         let (target, origin) = (session.target, session.origin);
+        let is_incoming = matches!(session.transport, Transport::Incoming { .. });
         let key = self.sessions.insert(session);
-        self.by_client.insert((target, origin), key);
+        if !is_incoming {
+            self.by_client.insert((target, origin), key);
+        }
         self.by_host.add(origin.client.ip(), key);
         self.start_timer(key, cx.now);
         if let Some(counters) = cx.routes.counters(target) {
             counters.active += 1;
             counters.total += 1;
         }
-        if cx
-            .poller
-            .add(&self.sessions.get(key)?.server, EpollFlags::EPOLLIN, Tag::Session(key))
-            .is_err()
+        if let Some(socket) = self.sessions.get(key)?.socket()
+            && cx.poller.add(socket, EpollFlags::EPOLLIN, Tag::Session(key)).is_err()
         {
             self.close(cx, key);
             return None;
@@ -300,11 +245,15 @@ impl Udp {
         self.cancel_timer(key);
         self.start_timer(key, cx.now);
         let Some(session) = self.sessions.get(key) else { return false };
-        if session.is_remote && datagram.is_empty() {
-            // The tunnel would read an empty datagram as EOF.
-            return true;
-        }
-        match send(session.server.as_raw_fd(), datagram, MsgFlags::MSG_NOSIGNAL) {
+        let socket = match &session.transport {
+            Transport::Socket(socket) | Transport::Outgoing(socket) => socket,
+            Transport::Local(endpoints) | Transport::Incoming { endpoints, .. } => {
+                self.by_endpoints.insert(*endpoints, key);
+                cx.injector.send_udp(endpoints.client, endpoints.task, datagram);
+                return true;
+            }
+        };
+        match send(socket.as_raw_fd(), datagram, MsgFlags::MSG_NOSIGNAL) {
             Ok(_) => {
                 if let Some(counters) = cx.routes.counters(session.target) {
                     counters.bytes_in += datagram.len() as u64;
@@ -327,7 +276,14 @@ impl Udp {
         if session.responses == 1 {
             cx.routes.record_success(session.target, session.slot);
         }
-        if let Some((client, destination)) = session.redirected_endpoints() {
+        if let Transport::Incoming { socket, .. } = &session.transport {
+            if let Err(errno) = send(socket.as_raw_fd(), datagram, MsgFlags::MSG_NOSIGNAL) {
+                log::debug!("cannot respond to {}: {errno}", session.origin.client);
+            }
+        } else if let Some((client, destination)) = session.redirected_endpoints() {
+            // The peer has now written to this task's own address, so the task's next datagram must
+            // not return through a session for a virtual IP.
+            self.by_endpoints.remove(&Endpoints { client: destination, task: client });
             cx.injector.send_udp(destination, client, datagram);
         } else if let Some(port) = cx.routes.port(session.target)
             && let Some(socket) = port.socket()
@@ -362,7 +318,14 @@ impl Udp {
     fn remove(&mut self, cx: &mut Context, key: Key) -> Option<Session> {
         self.cancel_timer(key);
         let session = self.sessions.remove(key)?;
-        self.by_client.remove(&(session.target, session.origin));
+        if self.by_client.get(&(session.target, session.origin)) == Some(&key) {
+            self.by_client.remove(&(session.target, session.origin));
+        }
+        if let Some(endpoints) = session.injected_endpoints()
+            && self.by_endpoints.get(&endpoints) == Some(&key)
+        {
+            self.by_endpoints.remove(&endpoints);
+        }
         self.by_host.remove(session.origin.client.ip(), key);
         if let Some(port) = cx.routes.port(session.target) {
             port.counters.active -= 1;
@@ -371,8 +334,8 @@ impl Udp {
             }
         }
         if self.len() == 0 {
-            // Free the map's memory while idle.
-            self.by_client = HashMap::new();
+            // Free the maps' memory while idle.
+            (self.by_client, self.by_endpoints) = (HashMap::new(), HashMap::new());
         }
         Some(session)
     }
@@ -409,10 +372,14 @@ fn source_address(
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::OwnedFd;
+
+    use super::session::ONGOING_RESPONSES;
     use super::*;
     use crate::model::protocol::route::ListenKey;
     use crate::model::service::Protocol;
     use crate::proxy::context::Limits;
+    use crate::proxy::routing::BackendSlot;
 
     fn context() -> Context {
         Context::new(Limits { flows: 4, sessions: 4 }).unwrap()
@@ -423,7 +390,8 @@ mod tests {
         let (server, task) = socket::pair().unwrap();
         let client = SocketAddr::from(([127, 0, 0, 1], client_port));
         let origin = Origin { client, local: client.ip(), interface: 0 };
-        (Session::new(target, BackendSlot(0), origin, server, is_remote), task)
+        let transport = if is_remote { Transport::Outgoing } else { Transport::Socket };
+        (Session::new(target, BackendSlot(0), origin, transport(server)), task)
     }
 
     #[test]

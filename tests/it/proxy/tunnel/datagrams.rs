@@ -58,7 +58,7 @@ fn datagrams_reach_a_task_on_another_node_and_stay_whole() {
 }
 
 #[test]
-fn empty_datagram_does_not_end_the_session() {
+fn empty_datagrams_arrive_and_do_not_end_the_session() {
     in_namespace(|| {
         let mut lan = Lan::new(2);
         lan.enter(1);
@@ -74,8 +74,9 @@ fn empty_datagram_does_not_end_the_session() {
         let client = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         client.connect("127.0.0.1:53").unwrap();
         client.set_read_timeout(Some(TIMEOUT)).unwrap();
-        client.send(b"?").unwrap();
+        client.send(b"").unwrap();
         let mut received = [0; 8];
+        assert_eq!(client.recv(&mut received).unwrap(), 0);
         let length = client.recv(&mut received).unwrap();
         assert_eq!(received[..length], *b"more");
     });

@@ -298,3 +298,37 @@ fn traffic_between_nodes_is_encrypted() {
         assert!(captured > 20 * SECRET.len(), "{captured} bytes passed");
     });
 }
+
+#[test]
+fn a_node_cannot_use_the_address_of_a_task_elsewhere_or_of_a_service() {
+    in_namespace(|| {
+        let mut lan = Lan::new(2);
+        lan.enter(1);
+        let server = echo_task("0.0.0.0:0", "one");
+        lan.publish_everywhere(&[(1, server)]);
+        let task = task_id_for(server);
+        let mut table = routes(server);
+        let (address, node) = ([127, 0, 5, 7].into(), Some(NodeId::new(7)));
+        table.insert_overlay(OverlayRoute::Task { address, network: COMMON, task, node }).unwrap();
+        lan.nodes[1].proxy.dataplane().set_routes(&table).unwrap();
+        lan.enter(0);
+        let member = identity(&lan.authority, NodeId::new(1));
+        let refused = ControlFrame::Refused(RefusalReason::NotOnNetwork);
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let (address, port) = ([127, 0, 5, 1].into(), server.port());
+            let target = StreamTarget::Network { network: COMMON, address, port, protocol };
+            for (client, response) in [
+                ("127.0.5.2:9", ControlFrame::OpenOk),
+                // Another node's task, the receiver's own task, and a virtual IP.
+                ("127.0.5.7:9", refused),
+                ("[::ffff:127.0.5.7]:9", refused),
+                ("127.0.6.1:9", refused),
+                ("127.0.5.9:9", refused),
+            ] {
+                let open = Open { task, target, client: Some(addr(client)), destination: None };
+                let actual = TunnelClient::new(&member).open_stream(open).unwrap();
+                assert_eq!(actual, response, "{protocol:?} from {client}");
+            }
+        }
+    });
+}
