@@ -33,6 +33,7 @@ mod quorum;
 mod recovery;
 mod secrets;
 mod shutdown;
+mod traffic;
 mod transient_faults;
 mod unreadable_records;
 mod volume_archives;
