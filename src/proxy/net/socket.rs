@@ -31,7 +31,7 @@ const BACKLOG: Backlog = Backlog::MAXALLOWABLE;
 const TRANSPARENT_PORTS: RangeInclusive<u16> = 16_384..=*DYNAMIC_PORTS.start() - 1;
 const BIND_TRIES_MAX: usize = 32;
 
-/// Buffer size of the sockets that receive datagrams in bursts. Datagrams that overflow it are lost.
+/// Buffer size of the sockets that receive bursts of datagrams. Any excess is lost.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 20;
 
 /// TCP keepalive settings.

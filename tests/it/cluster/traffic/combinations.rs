@@ -1,6 +1,6 @@
 //! Tests every combination of protocol, publish mode, number of networks, endpoint mode, client
-//! location and way of addressing the server. Each row checks the reply, who sent it, and the source
-//! that the server saw.
+//! location and way of addressing the server. Each row checks the reply, who sent it, and the
+//! source that the server saw.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
