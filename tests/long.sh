@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Runs the checks that are too slow for tests/run.sh, one stage at a time. Each stage writes a dated
 # result file to target/long/.
-#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults timing mesh postgres stack clients dashboard ssh upgrade systemd vm bench soak install release again hybrid deny advisories clone all
+#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults timing mesh postgres stack clients dashboard ssh hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-stages=(sim sabotage kills faults timing mesh postgres stack clients dashboard ssh upgrade systemd bench soak install release again hybrid deny advisories clone vm)
+stages=(sim sabotage kills faults timing mesh postgres stack clients dashboard ssh hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
 [ $# -gt 0 ] || die "usage: tests/long.sh STAGE…    STAGE is one of: ${stages[*]} all"
 [ "$1" != all ] || set -- "${stages[@]}"
 need_root tests/long.sh
@@ -63,6 +63,9 @@ stage_stack() { tests/stack.sh; }
 
 # skep's and Docker's clients through a real sshd.
 stage_ssh() { tests/ssh.sh; }
+
+# Two nodes beside the real firewalld, ufw and dhcpcd.
+stage_hosts() { tests/hosts.sh; }
 
 # The dashboard in headless Chromium: on a mock of 50 nodes and 500 tasks, and on three real nodes.
 stage_dashboard() { tests/dashboard.sh; }

@@ -139,7 +139,7 @@ need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busyb
   strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
   docker-registry:docker-registry openssl:openssl nginx:nginx-light shellcheck:shellcheck \
   dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \
-  pyflakes3:pyflakes3 bsdtar:libarchive-tools zstd:zstd
+  iptables-legacy:iptables pyflakes3:pyflakes3 bsdtar:libarchive-tools zstd:zstd
 need_rust
 need_docker_client
 need_node_modules

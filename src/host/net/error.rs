@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::netns::NetnsError;
 use super::nft::NftError;
+use super::program::ProgramError;
 use super::sysctl::SysctlError;
 use crate::base::id::TaskId;
 use crate::host::netlink::NetlinkError;
@@ -31,6 +32,8 @@ pub enum NetError {
     },
     #[error("cannot change the packet rules")]
     Nft(#[source] NftError),
+    #[error("cannot change the host's firewall")]
+    Firewall(#[source] ProgramError),
     #[error("cannot apply the kernel's network settings")]
     Sysctl(#[source] SysctlError),
     /// A directory or file under the exec root.
@@ -61,8 +64,8 @@ pub enum NetError {
     /// The caller gave no address, too many, or one outside its subnet.
     #[error("task {task} has {detail}")]
     BadTask { task: TaskId, detail: String },
-    /// Cannot spawn the thread that monitors the nft table.
-    #[error("cannot start the thread that monitors the packet rules")]
+    /// The thread that monitors the packet rules cannot start or wait.
+    #[error("cannot monitor the packet rules")]
     Watch(#[source] io::Error),
     /// Cannot spawn the namespace helper thread.
     #[error("cannot start a thread for the namespace of task {task}")]

@@ -14,12 +14,21 @@ use crate::model::node::ROUTES_MAX;
 /// space.
 const PREFIX_MIN: u8 = 8;
 
-/// Returns the IPv4 networks that the host has routes to, excluding skep's own, plus its name
-/// servers, which on a 10/8 LAN are often behind the router. The result is sorted. Nested blocks
-/// are dropped unless the enclosing block is wide (see `WIDE_PREFIX_MAX`). At most [`ROUTES_MAX`]
-/// are returned, preferring the largest.
+/// The prefix of 169.254.0.0/16, which a DHCP client routes to an interface without a server.
+const LINK_LOCAL_PREFIX: u8 = 16;
+
+/// The shared address space of RFC 6598. Tailscale adds a host route in it for every peer. They are
+/// reported as this one block, so that the list does not change when a peer comes or goes.
+const SHARED_SPACE: Subnet = Subnet { base: Ipv4Addr::new(100, 64, 0, 0), prefix: 10 };
+
+/// Returns the IPv4 networks that the host has routes to in any table, excluding skep's own, plus
+/// its name servers, which on a 10/8 LAN are often behind the router. The result is sorted. Nested
+/// blocks are dropped unless the enclosing block is wide (see `WIDE_PREFIX_MAX`). At most
+/// [`ROUTES_MAX`] are returned, preferring the largest.
 pub fn reachable_subnets() -> Result<Vec<Subnet>> {
-    let routes = Socket::open().and_then(|mut socket| socket.routes()).map_err(NetError::Host)?;
+    let routes = Socket::open()
+        .and_then(|mut socket| socket.routes_of_all_tables())
+        .map_err(NetError::Host)?;
     let routes = routes.iter().filter(|route| {
         route.protocol != ROUTE_PROTOCOL
             && route.prefix >= PREFIX_MIN
@@ -34,9 +43,11 @@ pub fn reachable_subnets() -> Result<Vec<Subnet>> {
         IpAddr::V4(address) => Some(Subnet { base: address, prefix: 32 }),
         IpAddr::V6(_) => None,
     });
-    Ok(merge_subnets(
-        routes.map(|route| Subnet { base: route.destination, prefix: route.prefix }).chain(servers),
-    ))
+    let routes = routes.map(|route| match route.prefix {
+        32 if SHARED_SPACE.contains(route.destination) => SHARED_SPACE,
+        prefix => Subnet { base: route.destination, prefix },
+    });
+    Ok(merge_subnets(routes.chain(servers)))
 }
 
 impl Net {
@@ -55,6 +66,22 @@ impl Net {
             ))
         };
         routes.iter().filter_map(|route| warning_for(self.guarded_network(route)?.0)).collect()
+    }
+
+    /// Warns if a DHCP client has configured a task interface. dhcpcd does so with its `nolink`
+    /// option, and for interfaces that an older release created.
+    pub(super) fn foreign_route_warning(&self) -> Option<String> {
+        let mut socket = Socket::open().ok()?;
+        let mut routes = socket.routes().ok()?;
+        routes.retain(|it| it.protocol != ROUTE_PROTOCOL && it.prefix <= LINK_LOCAL_PREFIX);
+        let links = self.task_links(&mut socket).ok()?;
+        links.iter().any(|link| routes.iter().any(|it| it.link == Some(link.index))).then(|| {
+            format!(
+                "another program, probably dhcpcd, has added routes to task interfaces (add the \
+                 line \"denyinterfaces {}*\" at the top of /etc/dhcpcd.conf, and reboot)",
+                self.names.link_prefix
+            )
+        })
     }
 }
 

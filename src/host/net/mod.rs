@@ -13,8 +13,8 @@
 //! - Every host-side interface has the same link-local gateway address and static neighbour
 //!   entries, so a task needs no ARP and learns nothing about its neighbours. As in Docker, tasks
 //!   reach the host at the gateway address but cannot reach its loopback.
-//! - A `drop` in another program's table is final. If one drops all forwarded packets, as Docker's
-//!   does, skep adds accept rules there. Traffic to the host itself needs none (see `ruleset`).
+//! - A `drop` in another program's table is final, so skep adds accept rules to the host's firewall
+//!   (see `firewall`).
 //!
 //! Threads: any thread in the daemon's own network namespace may call, but only one call per task
 //! at a time. Each setup runs on a helper thread that exits with the call. A lock serialises table
@@ -23,7 +23,7 @@
 pub mod address;
 mod error;
 pub mod files;
-mod foreign_chains;
+mod firewall;
 mod forwarding;
 mod host_networks;
 mod names;
@@ -31,6 +31,7 @@ mod netns;
 mod nft;
 mod ports;
 pub mod probe;
+mod program;
 mod ruleset;
 mod steps;
 mod sysctl;
@@ -44,12 +45,14 @@ use std::{fs, thread};
 
 pub use error::NetError;
 pub(crate) use files::NAMESERVERS_DEFAULT;
+pub use firewall::HostFirewall;
 pub use host_networks::reachable_subnets;
 pub(crate) use names::DATA_ROOT_DEFAULT;
 pub use names::Names;
 pub use netns::NetnsError;
 pub(crate) use netns::{enter_or_create, unpin};
 pub use nft::NftError;
+pub use program::ProgramError;
 pub(crate) use ruleset::{NetState, render, render_teardown};
 pub use sysctl::SysctlError;
 
@@ -135,6 +138,7 @@ struct TableState {
     /// This daemon created the table and has not removed it. If it is missing, another program
     /// removed it.
     installed: bool,
+    failed_legacy_change: Option<firewall::FailedChange>,
 }
 
 /// The network of one daemon's tasks.
@@ -177,8 +181,9 @@ impl Net {
     /// shadowed by swarm networks.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.allow_forwarding(&self.lock());
+        let mut warnings = self.reconcile_firewalls(&mut self.lock());
         warnings.extend(self.overlap_warnings());
+        warnings.extend(self.foreign_route_warning());
         warnings.extend(self.transit_warning());
         warnings
     }
@@ -310,12 +315,13 @@ impl Net {
         for route in socket.routes().map_err(NetError::Host)?.iter().filter(|r| self.is_guard(r)) {
             routes = routes.and(socket.delete_route(route).map(|_| ()).map_err(NetError::Host));
         }
+        routes = routes.and(table::reconcile_subnet_rules(&mut socket));
         let restored = self.restore_forwarding();
         let text = render_teardown(&self.names);
         let removed = self.nft.apply("remove the table", &text).map_err(NetError::Nft);
-        let forward_rules = self.remove_forward_rules().map_err(NetError::Nft);
+        let firewall = self.remove_firewall_rules();
         let local_delivery = socket.remove_mark_delivery(self.names.mark).map_err(NetError::Host);
-        tasks.and(routes).and(removed).and(forward_rules).and(local_delivery).and(restored)
+        tasks.and(routes).and(removed).and(firewall).and(local_delivery).and(restored)
     }
 
     /// Restores the table if another program flushed it. Returns true if it was missing.

@@ -23,6 +23,9 @@ const TASK_CHARS: usize = 9;
 /// Third octet of the link-local block that cloud metadata services use (169.254.169.254).
 const CLOUD_BLOCK: u8 = 169;
 
+/// Values of the mark's second byte with which Tailscale masquerades or reroutes a packet.
+const TAILSCALE_MARKS: [u8; 2] = [0x04, 0x08];
+
 /// The names of one daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {
@@ -66,7 +69,12 @@ impl Names {
             guard: [a, b, c],
             udp_log_group: u16::from_be_bytes([a | 0x80, b]),
             syn_log_group: u16::from_be_bytes([a & 0x7f | 0x40, b]),
-            mark: u32::from_be_bytes([0x53, a, b, c]),
+            mark: u32::from_be_bytes([
+                0x53,
+                if TAILSCALE_MARKS.contains(&a) { !a } else { a },
+                b,
+                c,
+            ]),
         }
     }
 
@@ -154,6 +162,14 @@ mod tests {
             (Some(Connectivity::Internal), None)
         );
         assert_ne!(a.mark, b.mark);
+    }
+
+    #[test]
+    fn mark_avoids_the_values_of_tailscale() {
+        for n in 0..5_000 {
+            let mark = Names::new(Path::new(&format!("/{n}/skep"))).mark;
+            assert!(!matches!(mark & 0x00ff_0000, 0x0004_0000 | 0x0008_0000), "{mark:#x}");
+        }
     }
 
     #[test]

@@ -7,14 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use super::program;
 use crate::host::os::child::{self, ChildError};
 
 /// Timeout for one transaction, which blocks other table changes. The first one loads kernel
 /// modules, which is slow on small boards.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Directories searched for `nft` after `PATH`, which may be unset for a daemon.
-const SEARCH_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
 
 /// An error running `nft`.
 #[derive(Debug, thiserror::Error)]
@@ -63,11 +61,7 @@ pub(super) struct Nft {
 impl Nft {
     /// Finds the program.
     pub(super) fn find() -> Result<Self, NftError> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&path)
-            .chain(SEARCH_DIRS.iter().map(PathBuf::from))
-            .map(|dir| dir.join("nft"))
-            .find(|path| path.is_file())
+        program::find("nft")
             .map(|path| Self { path, timeout: TRANSACTION_TIMEOUT })
             .ok_or(NftError::Missing)
     }
@@ -88,6 +82,12 @@ impl Nft {
     /// exist.
     pub(super) fn list(&self, object: &[&str]) -> Result<String, NftError> {
         let output = self.output("list the rules", &[&["-a", "list"], object].concat(), "")?;
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Returns all tables with handles, but without counter values and set elements.
+    pub(super) fn ruleset(&self) -> Result<String, NftError> {
+        let output = self.output("list the rules", &["-a", "-s", "-t", "list", "ruleset"], "")?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 

@@ -9,7 +9,8 @@
 //! has bound transparently go to the proxy. While no proxy is listening, as during a proxy restart,
 //! these packets are dropped and the sender retransmits. Diverted packets are marked, and a routing
 //! rule ([`Socket::deliver_marked`](crate::host::netlink::Socket::deliver_marked)) delivers them
-//! locally regardless of their destination.
+//! locally regardless of their destination. The mark is set after the `mangle` priority, at which
+//! Tailscale overwrites the marks of established connections.
 //!
 //! Packets that start a flow reach the proxy only through nflog groups. A SYN is re-injected over
 //! loopback once a task has accepted the connection. Pings and datagrams of unanswered UDP flows
@@ -73,7 +74,7 @@ table inet {table} {{
 		counter drop
 	}}
 	chain divert {{
-		type filter hook prerouting priority mangle; policy accept;
+		type filter hook prerouting priority mangle + 10; policy accept;
 		iifname "lo" meta mark {mark:#010x} meta l4proto tcp {proxy}
 		iifname "{prefix}*" jump to_proxy
 	}}

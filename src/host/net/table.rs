@@ -6,11 +6,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::thread;
 
+use super::firewall::RuleEvents;
 use super::nft::NftError;
 use super::ruleset::{Elements, NetState, render, render_add, render_remove};
 use super::{Net, NetError, ROUTE_PROTOCOL, Result, TableState, TaskNet};
+use crate::base::error_chain;
 use crate::base::id::TaskId;
-use crate::host::netlink::{Link, NftEvents, Route, RouteKind, Socket};
+use crate::host::netlink::{Link, Route, RouteKind, Socket};
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 use crate::model::network::{Connectivity, Subnet};
@@ -27,6 +29,7 @@ impl Net {
             let guard_route = self.guard_route(address.subnet, address.reach);
             socket
                 .add_route(&guard_route)
+                .and_then(|_| socket.add_subnet_rule(address.subnet))
                 .map_err(|source| NetError::Task { task: task.task, source })?;
         }
         failpoint::hit(Point::NetGuarded);
@@ -47,17 +50,14 @@ impl Net {
 
     /// Spawns a thread that restores the table whenever another program flushes it, as a restart of
     /// nftables.service does. Without the table, tasks are neither isolated nor masqueraded. The
-    /// thread also re-adds the forwarding rules when a firewall starts. It runs until the process
-    /// exits.
+    /// thread also reconciles the rules in the host's firewall when that changes. It runs until the
+    /// process exits.
     pub fn watch_table(self: &Arc<Self>) -> Result<()> {
-        let events = NftEvents::open().map_err(NetError::Host)?;
+        let events = RuleEvents::open()?;
         let net = Arc::clone(self);
         let mut reported = Vec::new();
         let watch = move || loop {
-            let repaired = events
-                .wait_changed(&net.names.table)
-                .map_err(NetError::Host)
-                .and_then(|()| net.repair_table());
+            let repaired = events.wait(&net.names.table).and_then(|()| net.repair_table());
             match repaired {
                 Ok(true) => log::warn!("another program has removed the nft table; restored it"),
                 Ok(false) => {
@@ -65,8 +65,8 @@ impl Net {
                         .iter()
                         .for_each(|it| log::warn!("{it}"));
                 }
-                Err(NetError::Host(error)) => {
-                    log::error!("stopped watching the nft table: {error}");
+                Err(error @ (NetError::Host(_) | NetError::Watch(_))) => {
+                    log::error!("stopped watching the nft table: {}", error_chain::format(&error));
                     return;
                 }
                 Err(error) => log::error!("cannot restore the nft table: {error}"),
@@ -140,10 +140,11 @@ impl Net {
             }
         }
         socket.deliver_marked(self.names.mark).map_err(NetError::Host)?;
+        reconcile_subnet_rules(socket)?;
         let text = render(&self.names, &state) + &self.transit_rules();
         table.installed = true;
         self.nft.apply("create the table", &text).map_err(NetError::Nft)?;
-        self.allow_forwarding(table).iter().for_each(|warning| log::warn!("{warning}"));
+        self.reconcile_firewalls(table).iter().for_each(|warning| log::warn!("{warning}"));
         Ok(())
     }
 
@@ -180,9 +181,8 @@ impl Net {
 
     /// The network that a route guards, if it is a guard route.
     pub(super) fn guarded_network(&self, route: &Route) -> Option<(Subnet, Connectivity)> {
-        let is_guard_route =
-            route.kind == RouteKind::Unreachable && route.protocol == ROUTE_PROTOCOL;
-        let reach = self.names.decode_guard_metric(route.metric).filter(|_| is_guard_route)?;
+        let reach =
+            self.names.decode_guard_metric(route.metric).filter(|_| is_guard_route(route))?;
         Some((subnet_of(route), reach))
     }
 }
@@ -198,13 +198,37 @@ const fn subnet_of(route: &Route) -> Subnet {
     Subnet { base: route.destination, prefix: route.prefix }
 }
 
+/// Whether this is a guard route of any daemon.
+const fn is_guard_route(route: &Route) -> bool {
+    route.protocol == ROUTE_PROTOCOL && matches!(route.kind, RouteKind::Unreachable)
+}
+
 const fn is_task_route(route: &Route) -> bool {
     route.protocol == ROUTE_PROTOCOL && route.prefix == 32 && matches!(route.kind, RouteKind::Link)
 }
 
 fn delete_all(socket: &mut Socket, routes: Vec<&Route>) -> Result<()> {
+    if routes.is_empty() {
+        return Ok(());
+    }
     for route in routes {
         socket.delete_route(route).map_err(NetError::Host)?;
+    }
+    reconcile_subnet_rules(socket)
+}
+
+/// Keeps one routing rule for each subnet that has a guard route of any daemon, so that the subnet
+/// takes precedence over a VPN's routing table. A daemon adds the route before the rule, so reading
+/// them in the opposite order never finds another daemon's new rule without its route.
+pub(super) fn reconcile_subnet_rules(socket: &mut Socket) -> Result<()> {
+    let rules = socket.subnet_rules().map_err(NetError::Host)?;
+    let routes = socket.routes().map_err(NetError::Host)?;
+    let guarded: Vec<Subnet> = routes.iter().filter(|r| is_guard_route(r)).map(subnet_of).collect();
+    for subnet in guarded.iter().filter(|subnet| !rules.contains(subnet)) {
+        socket.add_subnet_rule(*subnet).map_err(NetError::Host)?;
+    }
+    for subnet in rules.iter().filter(|subnet| !guarded.contains(subnet)) {
+        socket.delete_subnet_rule(*subnet).map_err(NetError::Host)?;
     }
     Ok(())
 }

@@ -14,11 +14,11 @@ use super::route::INET;
 use super::{CREATE, EXCLUSIVE, Result, Socket};
 
 /// Rule attributes (`FRA_*`) and the rule action (`FR_ACT_TO_TBL`).
-const RULE_PRIORITY: u16 = 6;
+pub(super) const RULE_PRIORITY: u16 = 6;
 const RULE_MARK: u16 = 10;
 const RULE_TABLE: u16 = 15;
-const RULE_PROTOCOL: u16 = 21;
-const TO_TABLE: u8 = 1;
+pub(super) const RULE_PROTOCOL: u16 = 21;
+pub(super) const TO_TABLE: u8 = 1;
 
 /// Precedes other programs' rules, which may match marks with a bit mask.
 const PRIORITY: u32 = 83;

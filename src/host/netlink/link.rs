@@ -4,8 +4,8 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use nix::libc::{
     IFLA_ADDRESS, IFLA_EXT_MASK, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_DATA, IFLA_INFO_KIND,
-    IFLA_LINK, IFLA_LINKINFO, IFLA_MTU, IFLA_NET_NS_FD, RTM_DELLINK, RTM_GETLINK, RTM_NEWLINK,
-    RTM_SETLINK,
+    IFLA_LINK, IFLA_LINKINFO, IFLA_LINKMODE, IFLA_MTU, IFLA_NET_NS_FD, IFLA_OPERSTATE, RTM_DELLINK,
+    RTM_GETLINK, RTM_NEWLINK, RTM_SETLINK,
 };
 
 use super::message::{Request, Response, attribute, attributes};
@@ -17,6 +17,10 @@ const IFINFOMSG_LEN: usize = 16;
 /// Flags of a link (`IFF_*`).
 const UP: u32 = 1;
 const LOOPBACK: u32 = 8;
+
+/// `IF_LINK_MODE_DORMANT` and `IF_OPER_DORMANT`.
+const MODE_DORMANT: u8 = 1;
+const STATE_DORMANT: u8 = 5;
 
 /// `RTEXT_FILTER_SKIP_STATS`.
 const SKIP_STATS: u32 = 8;
@@ -61,6 +65,9 @@ pub(crate) struct VethPair<'a> {
 impl Socket {
     /// Creates a veth pair. Fails if the name is taken.
     ///
+    /// The end in this namespace is dormant: it carries packets, but never has `IFF_RUNNING`.
+    /// dhcpcd waits for that flag, so it adds no addresses or routes to the interface.
+    ///
     /// # Errors
     /// `EOPNOTSUPP` if the kernel lacks veth support, or any other kernel error.
     pub(crate) fn create_veth(&mut self, pair: &VethPair<'_>) -> Result<()> {
@@ -79,6 +86,8 @@ impl Socket {
             .with(IFLA_IFNAME, pair.name.as_bytes())
             .with(IFLA_ADDRESS, &pair.mac)
             .with_u32(IFLA_MTU, pair.mtu)
+            .with(IFLA_LINKMODE, &[MODE_DORMANT])
+            .with(IFLA_OPERSTATE, &[STATE_DORMANT])
             .with(IFLA_LINKINFO, &kind.concat());
         let operation = format!("create the veth link {}", pair.name);
         self.change(&operation, request, CREATE | EXCLUSIVE)

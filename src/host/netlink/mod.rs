@@ -11,6 +11,7 @@ mod message;
 pub mod nflog;
 mod nft_events;
 mod route;
+mod subnet_rules;
 
 use std::io;
 

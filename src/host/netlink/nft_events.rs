@@ -4,7 +4,7 @@
 //! needed.
 
 use std::io;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket as RawSocket, SocketAddr};
@@ -16,9 +16,11 @@ use super::{NetlinkError, Result, attributes, messages};
 /// `NFNLGRP_NFTABLES`.
 const GROUP: u32 = 7;
 
-/// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_DELTABLE`, `NFT_MSG_NEWCHAIN` and `NFT_MSG_DELRULE`.
+/// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_DELTABLE`, `NFT_MSG_NEWCHAIN`, `NFT_MSG_NEWRULE` and
+/// `NFT_MSG_DELRULE`.
 const TABLE_REMOVED: u16 = 10 << 8 | 2;
 const CHAIN_CHANGED: u16 = 10 << 8 | 3;
+const RULE_ADDED: u16 = 10 << 8 | 6;
 const RULE_REMOVED: u16 = 10 << 8 | 8;
 
 /// Length of the headers of netlink and nfnetlink.
@@ -39,20 +41,20 @@ impl NftEvents {
         let mut raw = RawSocket::new(NETLINK_NETFILTER).map_err(NetlinkError::Open)?;
         raw.bind(&SocketAddr::new(0, 0)).map_err(NetlinkError::Open)?;
         raw.add_membership(GROUP).map_err(NetlinkError::Open)?;
+        raw.set_non_blocking(true).map_err(NetlinkError::Open)?;
         Ok(Self { raw })
     }
 
-    /// Blocks until the table `own_table` is removed, or until a chain of another table is created
-    /// or updated, or one of its rules is removed.
-    /// Also returns if the kernel reports dropped messages. Messages that are already queued are
-    /// coalesced into the same event.
-    pub(crate) fn wait_changed(&self, own_table: &str) -> Result<()> {
+    /// Reads the queued messages without blocking. Returns true if a table was removed, if a chain
+    /// or rule outside `own_table` changed, or if the kernel dropped messages.
+    pub(crate) fn take_changes(&self, own_table: &str) -> Result<bool> {
         loop {
             match self.raw.recv_from_full() {
                 Ok((bytes, _)) if messages(&bytes).any(|m| is_relevant(m, own_table)) => break,
                 Ok(_) => {}
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
                 Err(source) => {
                     let operation = "listen for changes of the nft tables".to_owned();
                     return Err(NetlinkError::Receive { operation, source });
@@ -60,7 +62,13 @@ impl NftEvents {
             }
         }
         while recv(self.raw.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).is_ok() {}
-        Ok(())
+        Ok(true)
+    }
+}
+
+impl AsFd for NftEvents {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.raw.as_fd()
     }
 }
 
@@ -70,8 +78,8 @@ fn is_relevant(message: &[u8], own_table: &str) -> bool {
         kind == NAME_ATTR && value.strip_suffix(b"\0") == Some(own_table.as_bytes())
     });
     match kind {
-        Some(TABLE_REMOVED) => is_own,
-        Some(CHAIN_CHANGED | RULE_REMOVED) => !is_own,
+        Some(TABLE_REMOVED) => true,
+        Some(CHAIN_CHANGED | RULE_ADDED | RULE_REMOVED) => !is_own,
         _ => false,
     }
 }

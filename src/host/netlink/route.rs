@@ -31,7 +31,7 @@ pub(crate) enum RouteKind {
     Other,
 }
 
-/// An IPv4 route of the main table.
+/// An IPv4 route. Changes apply to the main table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     /// Destination. With `prefix` 0 this is the default route.
@@ -93,10 +93,19 @@ impl Socket {
 
     /// The IPv4 routes of the main table.
     pub(crate) fn routes(&mut self) -> Result<Vec<Route>> {
+        self.list_routes(Some(RT_TABLE_MAIN))
+    }
+
+    /// The IPv4 routes of all tables, including those of VPNs.
+    pub(crate) fn routes_of_all_tables(&mut self) -> Result<Vec<Route>> {
+        self.list_routes(None)
+    }
+
+    fn list_routes(&mut self, table: Option<u8>) -> Result<Vec<Route>> {
         let mut header = [0; RTMSG_LEN];
         header[0] = INET;
         let found = self.dump("list the routes", Request::new(RTM_GETROUTE, &header))?;
-        Ok(found.iter().filter_map(parse_route).collect())
+        Ok(found.iter().filter_map(|response| parse_route(response, table)).collect())
     }
 
     /// Sets a permanent neighbour (ARP) entry.
@@ -141,10 +150,11 @@ fn request(message: u16, route: &Route) -> Request {
     request
 }
 
-fn parse_route(response: &Response) -> Option<Route> {
+fn parse_route(response: &Response, wanted_table: Option<u8>) -> Option<Route> {
     let (&[family, prefix, _, _, table, protocol, _, kind, ..], rest) =
         response.body.split_first_chunk::<RTMSG_LEN>()?;
-    if response.kind != RTM_NEWROUTE || family != INET || table != RT_TABLE_MAIN {
+    if response.kind != RTM_NEWROUTE || family != INET || wanted_table.is_some_and(|it| it != table)
+    {
         return None;
     }
     let mut route = Route {

@@ -99,3 +99,16 @@ fn a_firewall_that_is_started_later_lets_tasks_out_too() {
         }
     });
 }
+
+#[test]
+fn task_links_are_dormant_and_foreign_routes_cause_a_warning() {
+    in_new_netns(|root| {
+        let net = root.open();
+        let link = start_task(&net, 2, &[1]).link;
+        assert!(sh(&format!("ip link show {link}")).contains("mode DORMANT"));
+        assert_eq!(net.warnings(), [""; 0]);
+        sh(&format!("ip route add 169.254.0.0/16 dev {link} proto dhcp"));
+        let line = format!("denyinterfaces {}*", net.names().link_prefix);
+        assert!(net.warnings().concat().contains(&line));
+    });
+}

@@ -3,8 +3,10 @@
 
 mod firewall;
 mod forwarding;
+mod host_firewalls;
 mod isolation;
 mod mesh;
+mod tailscale;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
