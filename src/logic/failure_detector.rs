@@ -3,6 +3,9 @@
 //!
 //! Gossip alone never moves a task. A gossip heartbeat counts against Down. A missing one only
 //! shortens a new leader's grace period, during which the node's kernel is probed.
+//!
+//! The kernel of an outbound-only worker cannot be probed, so it is assumed to respond. Such a
+//! worker survives a restart of its daemon or a new NAT mapping, but its loss takes longer to detect.
 
 use std::collections::BTreeMap;
 
@@ -145,6 +148,7 @@ pub struct FailureDetector {
 struct TrackedNode {
     liveness: Liveness,
     has_session: bool,
+    is_outbound_only: bool,
     reported: Option<NodeState>,
 }
 
@@ -154,9 +158,17 @@ impl FailureDetector {
         let new = || TrackedNode {
             liveness: Liveness::new(now, gossip),
             has_session: false,
+            is_outbound_only: false,
             reported: None,
         };
         self.nodes.entry(node).or_insert_with(new);
+    }
+
+    /// Records whether a node accepts no inbound connections.
+    pub(crate) fn set_outbound_only(&mut self, node: NodeId, is_outbound_only: bool) {
+        if let Some(tracked) = self.nodes.get_mut(&node) {
+            tracked.is_outbound_only = is_outbound_only;
+        }
     }
 
     /// Stops tracking a removed node.
@@ -213,8 +225,9 @@ impl FailureDetector {
     fn node_state(tracked: &TrackedNode, now: Time, isolated: bool) -> NodeState {
         // Ignore kernel timeouts while isolated, except for nodes that were already Down.
         let not_down = tracked.reported != Some(NodeState::Down);
+        let assumed_up = (isolated || tracked.is_outbound_only) && not_down;
         let last_probe_response =
-            if isolated && not_down { now } else { tracked.liveness.last_probe_response };
+            if assumed_up { now } else { tracked.liveness.last_probe_response };
         Liveness { last_probe_response, ..tracked.liveness }.node_state(now, tracked.has_session)
     }
 
@@ -267,11 +280,16 @@ impl FailureDetector {
         let isolated = self.detect_isolation(now).is_some();
         let due = |tracked: &TrackedNode| {
             let reported = tracked.reported == Some(Self::node_state(tracked, now, isolated));
-            if reported {
-                tracked.liveness.next_deadline(now, tracked.has_session)
-            } else {
-                Some(now)
+            if !reported {
+                return Some(now);
             }
+            let next = tracked.liveness.next_deadline(now, tracked.has_session);
+            // No probe timer runs for this node, and a longer sleep would count as a stall.
+            let is_waiting =
+                tracked.is_outbound_only && tracked.reported == Some(NodeState::Unknown);
+            next.into_iter()
+                .chain(is_waiting.then(|| self.last_evaluated.unwrap_or(now) + PROBE_AFTER))
+                .min()
         };
         let check_at = self
             .last_evaluated
@@ -286,7 +304,7 @@ impl FailureDetector {
         let idle = move |tracked: &TrackedNode| {
             let idle = now.since(tracked.liveness.last_message);
             let matters = tracked.liveness.daemon_timeout().is_some_and(|timeout| idle <= timeout);
-            matters && (!tracked.has_session || idle > PROBE_AFTER)
+            matters && !tracked.is_outbound_only && (!tracked.has_session || idle > PROBE_AFTER)
         };
         self.nodes.iter().filter(move |(_, tracked)| idle(tracked)).map(|(id, _)| *id)
     }
@@ -298,6 +316,20 @@ mod tests {
 
     fn at(millis: u64) -> Time {
         Time(1_000_000_000) + Span::from_millis(millis)
+    }
+
+    #[test]
+    fn an_outbound_only_node_is_down_after_the_daemon_timeout() {
+        for (is_outbound_only, down_ms) in [(false, 1_200), (true, 10_000)] {
+            let (mut detector, node, mut now) = (FailureDetector::default(), NodeId::new(1), at(0));
+            detector.session_opened(now, node);
+            detector.set_outbound_only(node, is_outbound_only);
+            while !detector.evaluate(now).contains(&(node, NodeState::Down)) {
+                assert!(!is_outbound_only || detector.nodes_to_probe(now).next().is_none());
+                now = detector.deadline(now).unwrap();
+            }
+            assert_eq!(now, at(down_ms) + Span(1));
+        }
     }
 
     #[test]

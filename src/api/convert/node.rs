@@ -60,7 +60,9 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
         },
         status: json::NodeStatus {
             state: state.as_str().to_owned(),
-            message: String::new(),
+            message: description.outbound_only.map_or_else(String::new, |lan| {
+                format!("outbound-only, relayed by the managers; its own address is {}", lan.ip())
+            }),
             addr: node.address.clone(),
         },
         manager_status: node.manager.as_ref().map(|addr| json::ManagerStatus {

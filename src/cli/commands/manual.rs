@@ -36,6 +36,7 @@ pub(crate) static PAGES: &[Page] = &[
     page!("secrets"),
     page!("storage"),
     page!("networking"),
+    page!("nat"),
     page!("monitoring"),
     page!("dashboard"),
     page!("api-access"),

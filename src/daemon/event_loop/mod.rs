@@ -9,7 +9,7 @@ pub(crate) mod wait;
 
 use std::sync::Arc;
 
-use async_channel::Receiver;
+use async_channel::{Receiver, Sender};
 
 use self::wait::Waiter;
 use crate::base::error_chain;
@@ -40,6 +40,7 @@ use crate::host::pki::Authority;
 use crate::host::secrets::vault::Vault;
 use crate::logic::manager::io::{Command, Reply};
 use crate::logic::manager::{self, Manager};
+use crate::logic::mesh;
 use crate::logic::security::admission;
 use crate::logic::security::rotation::Rotation;
 use crate::logic::worker_session::{self, ShutdownReason};
@@ -368,6 +369,9 @@ impl EventLoop {
                 if self.address_of(node).is_some_and(|it| responder.try_send(it).is_err()) {
                     log::debug!("a call to node {node} was cancelled");
                 }
+            }
+            RpcEvent::RelayPaths { node, address, responder } => {
+                self.send_relay_paths((node, address), &responder);
             }
             RpcEvent::LocalStateRequest { epoch, responder } => {
                 self.connection.report_local_state(epoch, self.worker.state(), &responder);
@@ -799,6 +803,13 @@ impl EventLoop {
         let address = session.map(str::to_owned).or_else(|| stored?.manager.clone());
         let address = address.or_else(|| self.discovery.address_of(node).map(|it| it.to_string()));
         address.or_else(|| stored.map(|node| stored_address(node)))
+    }
+
+    fn send_relay_paths(&self, to: (NodeId, String), responder: &Sender<mesh::RpcPaths>) {
+        let paths = mesh::rpc_paths(self.identity.node, to, self.worker.state().mesh_records());
+        if paths.is_some_and(|paths| responder.try_send(paths).is_err()) {
+            log::debug!("a relayed call was cancelled");
+        }
     }
 
     /// Must be called whenever the credentials, the roots or the removed nodes may have changed.

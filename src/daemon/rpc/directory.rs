@@ -28,6 +28,8 @@ pub(super) struct ManagerDirectory {
     pub(super) shutting_down: bool,
     /// The `host:port` that this node advertises.
     pub(super) advertise: String,
+    /// This worker's RPC address on its LAN, if the leader cannot connect to it.
+    pub(super) outbound_only: Option<SocketAddr>,
     pub(super) hints: Hints,
     /// The node description last sent to the leader.
     pub(super) sent_description: Option<Arc<NodeDescription>>,
@@ -40,6 +42,14 @@ pub(super) struct ManagerDirectory {
     pub(super) former: BTreeMap<NodeId, Time>,
     /// The incoming Raft connections of each manager.
     pub(super) incoming: BTreeMap<NodeId, Incoming>,
+}
+
+/// The manager that has accepted a session's connection, and the address at which it did. After a
+/// restore it is not yet in the list of managers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SessionLeader {
+    pub(crate) node: NodeId,
+    pub(crate) address: SocketAddr,
 }
 
 /// Counts a manager's incoming Raft connections. They show when the outgoing one needs a redial.

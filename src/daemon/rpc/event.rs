@@ -11,6 +11,7 @@ use crate::daemon::error::Responder;
 use crate::host::peers::Outbox;
 use crate::logic::dispatcher::io::SessionId;
 use crate::logic::manager::io::{Command, Reply};
+use crate::logic::mesh::RpcPaths;
 use crate::logic::restore::{LocalState, ReturningNode};
 use crate::model::node::Role;
 use crate::model::protocol::peer::{
@@ -84,11 +85,18 @@ pub(crate) enum RpcEvent {
         node: NodeId,
         responder: Sender<String>,
     },
+    /// An outgoing call is about to dial a node at `address`. The responder is dropped if no relay
+    /// is needed.
+    RelayPaths {
+        node: NodeId,
+        address: String,
+        responder: Sender<RpcPaths>,
+    },
     /// An unresponsive node's host answered a probe.
     ProbeAnswered {
         node: NodeId,
     },
-    /// This host's addresses, routes, devices or volumes changed.
+    /// This host's addresses, routes, devices, volumes or reachability changed.
     HostChanged,
     /// The result of a hostname lookup.
     Resolved {

@@ -113,7 +113,7 @@ pub(super) async fn dial(
     manager: &ManagerAddress,
     call: Call,
 ) -> Result<OutgoingCall, CallError> {
-    call_any_address(shared, manager, call == Call::Session, async |address, expected| {
+    call_any_address(shared, manager, false, async |address, expected| {
         shared.endpoint.dial(address, expected, call).await
     })
     .await

@@ -65,6 +65,8 @@ const FIRST_EPOCH: u64 = 1;
 #[derive(Debug)]
 struct Shared {
     node: NodeId,
+    /// The address of the listener.
+    listen: SocketAddr,
     endpoint: Endpoint,
     events: Sink<RpcEvent>,
     clock: Clock,
@@ -83,6 +85,7 @@ struct Shared {
     forwarder: Forwarder,
     runtime: Arc<Runtime>,
     stale_images: StaleImages,
+    awaited_states: calls::local_state::AwaitedStates,
     images: images::ImageState,
     api_socket: PathBuf,
     /// Total size of the reports queued for the event loop.
@@ -158,6 +161,8 @@ impl Rpc {
         let managers = managers.map(|it| (it.node, it.address)).collect();
         let shared = Arc::new(Shared {
             node,
+            listen,
+            awaited_states: Mutex::default(),
             forwarder: Forwarder::new(endpoint.clone()),
             endpoint,
             events,
@@ -323,6 +328,7 @@ impl Rpc {
     /// accepts one only at the start of a session, so the session restarts for it.
     pub(crate) fn describe(&self, description: NodeDescription, session: Option<&Outbox>) {
         let directory = self.shared.directory().clone();
+        let description = NodeDescription { outbound_only: directory.outbound_only, ..description };
         if directory.sent_description.is_none_or(|sent| *sent == description) {
             return;
         }

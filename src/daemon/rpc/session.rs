@@ -8,6 +8,7 @@
 //! keeps their data until the user runs `leave`. A node that the store does not know stops nothing,
 //! because the store may have been restored from an older backup.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,8 @@ use async_channel::Receiver;
 use async_io::Timer;
 use smol::future::or;
 
+use super::calls::{local_state, reachability};
+use super::directory::SessionLeader;
 use super::managers::{self, CallError};
 use super::renewal;
 use super::{LeaderEvent, ManagerDirectory, RpcEvent, Shared};
@@ -22,7 +25,9 @@ use crate::base::error_chain;
 use crate::base::id::NodeId;
 use crate::base::time::{Span, Time};
 use crate::daemon::node_info;
-use crate::host::peers::{Connection, ConnectionError, DialError, Outbox, OutgoingCall};
+use crate::host::peers::{
+    Connection, ConnectionError, DialError, Outbox, OutgoingCall, with_timeout,
+};
 use crate::logic::manager::wire::{self, ASSIGNMENTS_BYTES_MAX};
 use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal, Registration};
 
@@ -41,13 +46,17 @@ const REFUSED_DELAY_MAX: Duration = Duration::from_secs(10);
 const SHORT_SESSION: Span = Span::from_secs(1);
 const SHORT_SESSIONS_MAX: u32 = 5;
 
+/// Limit on the reachability probe before the first registration, which the leader awaits for 5 s.
+const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(4_200);
+
 /// Maximum number of leader redirects per attempt.
 const REDIRECTS_MAX: usize = 4;
 
 /// Encodes the node's description for a new session. If it is too long, the leader rejects the
 /// session with an error.
 fn description(shared: &Shared, level: u32) -> Vec<u8> {
-    let description = node_info::current_description(&shared.description, &shared.runtime);
+    let mut description = node_info::current_description(&shared.description, &shared.runtime);
+    description.outbound_only = shared.directory().outbound_only;
     shared.directory().sent_description = Some(Arc::new(description.clone()));
     wire::encode_description(&description, level).unwrap_or_default()
 }
@@ -125,9 +134,10 @@ async fn run(
     shared: &Shared,
     directory: &ManagerDirectory,
     changes: &Receiver<()>,
-    (leader, connection): (NodeId, Connection),
+    (peer, connection): (SessionLeader, Connection),
     restarted: bool,
 ) -> SessionEnd {
+    let leader = peer.node;
     // A redirect leads back here if this node won the election during the dial. The end of such a
     // session would make the leader mark its own node as lost.
     if leader == shared.node {
@@ -135,6 +145,12 @@ async fn run(
     }
     let number = shared.next_session_number();
     let (outbox, outbox_rx) = Outbox::new(connection.level());
+    // The first description must have the result, or the managers would stop relaying for a moment.
+    let can_probe = !directory.is_manager && outbox.level() >= reachability::LEVEL;
+    let has_probed = can_probe && restarted && probe_before_registering(shared, peer).await;
+    if !can_probe {
+        shared.directory().outbound_only = None;
+    }
     let (description, advertise) =
         (description(shared, outbox.level()), directory.advertise.clone());
     if !outbox.push(&Message::Register(Registration { description, advertise, restarted })) {
@@ -152,7 +168,14 @@ async fn run(
     let stale = async {
         until_stale(shared, leader, directory.renewals, changes, &reset).await.map(|()| false)
     };
-    let end = match or(closed, stale).await {
+    let probes = async {
+        if can_probe {
+            reachability::monitor(shared, peer, has_probed).await
+        } else {
+            pending().await
+        }
+    };
+    let end = match or(or(closed, stale), Box::pin(probes)).await {
         Ok(short) => {
             log::info!("the session with the leader ended");
             SessionEnd::Closed { short }
@@ -160,6 +183,9 @@ async fn run(
         Err(ConnectionError::Refused(refusal)) => {
             log::warn!("the leader refuses this node's session: {refusal}");
             shared.send_event(RpcEvent::SessionRefused(refusal)).await;
+            if can_probe {
+                Box::pin(offer_local_state(shared, peer)).await;
+            }
             SessionEnd::Refused
         }
         Err(err) => {
@@ -169,6 +195,22 @@ async fn run(
     };
     shared.send_event(RpcEvent::Leader(number, LeaderEvent::Disconnected)).await;
     end
+}
+
+/// Returns whether the probe had a result in time.
+async fn probe_before_registering(shared: &Shared, leader: SessionLeader) -> bool {
+    with_timeout(FIRST_PROBE_TIMEOUT, reachability::probe(shared, leader)).await.flatten().is_some()
+}
+
+/// The leader of a restored cluster refuses a session until it has read the node's tasks. It cannot
+/// connect to an outbound-only worker to do so.
+async fn offer_local_state(shared: &Shared, leader: SessionLeader) {
+    reachability::probe(shared, leader).await;
+    if shared.directory().outbound_only.is_some()
+        && let Err(err) = local_state::offer(shared, leader).await
+    {
+        log::debug!("the leader has not read this node's tasks: {err}");
+    }
 }
 
 /// Waits before the next attempt, unless the leader or the hints differ from those in `directory`.
@@ -197,7 +239,7 @@ async fn connect_to_leader(
     shared: &Shared,
     directory: &ManagerDirectory,
     attempt: &mut usize,
-) -> Result<(NodeId, Connection), Refusal> {
+) -> Result<(SessionLeader, Connection), Refusal> {
     let none = || Refusal::NotLeader { leader: None };
     let any = || {
         let (node, address) =
@@ -213,14 +255,16 @@ async fn connect_to_leader(
     *attempt = attempt.wrapping_add(1);
     for _redirect in 0..REDIRECTS_MAX {
         let manager = next.take().ok_or_else(none)?;
-        let dial = managers::dial(shared, &manager, Call::Session);
+        let dial = managers::call_any_address(shared, &manager, true, async |address, expected| {
+            Ok((address, shared.endpoint.dial(address, expected, Call::Session).await?))
+        });
         let dialled =
             shared.unless_obsolete(|now| now.has_new_leader(directory), Box::pin(dial)).await;
         match dialled.ok_or_else(none)? {
-            Ok(OutgoingCall { server, connection }) => {
-                let leader = server.identity.node;
-                log::info!("opened a session with the leader, node {leader}");
-                return Ok((leader, connection));
+            Ok((address, OutgoingCall { server, connection })) => {
+                let node = server.identity.node;
+                log::info!("opened a session with the leader, node {node}");
+                return Ok((SessionLeader { node, address }, connection));
             }
             Err(CallError::Dial(DialError::Refused {
                 refusal: Refusal::NotLeader { leader },

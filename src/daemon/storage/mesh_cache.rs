@@ -6,6 +6,8 @@
 
 use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
+
 use super::node_files;
 use super::writer::StateWriter;
 use crate::base::error_chain;
@@ -13,9 +15,20 @@ use crate::host::dataplane::SOCKET_NAME;
 use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file;
 use crate::logic::mesh::{MeshRecord, MeshRecords, Update};
+use crate::model::encoding::schema::Since;
 use crate::model::encoding::wire::Kind;
 
 const FORMAT_VERSION: u16 = 1;
+
+/// The content of the file.
+#[derive(Default, Serialize, Deserialize)]
+struct Cached {
+    update: Update,
+    /// Raises the file's level, so that it keeps the advisory fields from which the proxy's relay
+    /// route is built. Other clusters keep a file that an older release can read.
+    #[serde(with = "Since::<6>")]
+    has_relays: bool,
+}
 
 /// The cache file. Failures are only logged, since the cache is an optimization.
 #[derive(Debug)]
@@ -29,9 +42,10 @@ impl MeshCache {
     }
 
     pub(crate) fn write(&self, records: &MeshRecords) {
-        let update = records.full_update();
+        let cached =
+            Cached { update: records.full_update(), has_relays: records.has_outbound_only_node() };
         if let Err(err) =
-            state_file::write_unsynced(&self.path, Kind::MESH, FORMAT_VERSION, &update)
+            state_file::write_unsynced(&self.path, Kind::MESH, FORMAT_VERSION, &cached)
         {
             let err = error_chain::format(&err);
             log::warn!("cannot cache the mesh records for the next start: {err}");
@@ -41,8 +55,8 @@ impl MeshCache {
     /// Reads and deletes the cache. Returns `None` if no proxy from an earlier run can exist.
     pub(crate) fn take(&self) -> Option<MeshRecords> {
         let mut records = MeshRecords::default();
-        match state_file::read::<Update>(&self.path, Kind::MESH, FORMAT_VERSION) {
-            Ok(update) => records.apply(update.unwrap_or_default()),
+        match state_file::read::<Cached>(&self.path, Kind::MESH, FORMAT_VERSION) {
+            Ok(cached) => records.apply(cached.unwrap_or_default().update),
             Err(err) => log::warn!("{}", error_chain::format(&err)),
         }
         // Stale data is worse than none, so a cache must only ever come from the previous run.

@@ -124,7 +124,13 @@ impl Dispatcher {
             }
             Input::Closed(id, reason) => self.close(id, reason, out),
             Input::ProbeAnswered(node) => self.detector.record_probe_response(now, node),
-            Input::StoreChanged => self.track_nodes(now, cx, out),
+            Input::StoreChanged => {
+                self.track_nodes(now, cx, out);
+                for node in cx.manager.store().nodes() {
+                    let is_outbound_only = node.description.outbound_only.is_some();
+                    self.detector.set_outbound_only(node.id, is_outbound_only);
+                }
+            }
             Input::ManagersChanged => {
                 self.broadcast(&SessionUpdate::Managers(cx.managers.to_vec()), None, out);
             }

@@ -7,13 +7,13 @@
 //! yields at most one message per node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use super::io::Output;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::logic::mesh::{MeshRecord, MeshRecords, PublishedPort, RecordKey, Update};
+use crate::logic::mesh::{MeshRecord, MeshRecords, NodeAccess, PublishedPort, RecordKey, Update};
 use crate::logic::store::{Applied, Effect, Store, Stored};
 use crate::model::network::{Connectivity, Network};
+use crate::model::node::Node;
 use crate::model::object::ObjectId;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
@@ -176,9 +176,16 @@ impl Mesh {
                 changed.push(key);
             }
         };
-        for id in std::mem::take(&mut self.nodes) {
-            let address = store.node(id).and_then(|node| node.address.parse::<IpAddr>().ok());
-            set(RecordKey::Node(id), address.map(|address| MeshRecord::Node { node: id, address }));
+        if !self.nodes.is_empty() {
+            // The first or last outbound-only worker changes the record of every manager.
+            let needs_relays = store.nodes().any(|node| node.description.outbound_only.is_some());
+            self.nodes.extend(store.nodes().filter(|it| it.manager.is_some()).map(|it| it.id));
+            for id in std::mem::take(&mut self.nodes) {
+                set(
+                    RecordKey::Node(id),
+                    store.node(id).and_then(|it| node_record(it, needs_relays)),
+                );
+            }
         }
         for id in std::mem::take(&mut self.services) {
             for network in store.networks() {
@@ -197,6 +204,15 @@ impl Mesh {
         }
         changed
     }
+}
+
+fn node_record(node: &Node, needs_relays: bool) -> Option<MeshRecord> {
+    let access = match node.description.outbound_only {
+        Some(lan) => NodeAccess::OutboundOnly(lan),
+        None if needs_relays && node.manager.is_some() => NodeAccess::Relay,
+        None => NodeAccess::Direct,
+    };
+    Some(MeshRecord::Node { node: node.id, address: node.address.parse().ok()?, access })
 }
 
 /// A task with each of its networks.

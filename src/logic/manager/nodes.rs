@@ -69,7 +69,15 @@ impl Manager {
                 return Err(CommandError::Precondition(LOSS_OF_QUORUM.to_owned()));
             }
         }
-        if old.spec.role == Role::Worker && spec.role == Role::Manager && self.is_too_old(id) {
+        let is_promotion = old.spec.role == Role::Worker && spec.role == Role::Manager;
+        if is_promotion && old.description.outbound_only.is_some() {
+            return Err(CommandError::Precondition(format!(
+                "node {} cannot be a manager, because the managers cannot connect to it: open or \
+                 forward 2377/tcp, 7946/udp and 7947/tcp to it, and restart its daemon",
+                old.display_name()
+            )));
+        }
+        if is_promotion && self.is_too_old(id) {
             return Err(CommandError::Precondition(format!(
                 "node {} does not support the swarm's feature level {}: upgrade skep on it before \
                  promoting it",

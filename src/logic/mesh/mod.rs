@@ -14,14 +14,18 @@ use std::net::{IpAddr, Ipv4Addr};
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use crate::model::encoding::schema::Advisory;
 use crate::model::protocol::route::{ListenKey, Source};
 use crate::model::service::{Port, PublishMode};
 
+mod relay;
 mod servers;
 mod table;
 #[cfg(test)]
 mod tests;
 
+pub use self::relay::NodeAccess;
+pub(crate) use self::relay::{RpcPaths, rpc_paths};
 pub(crate) use self::servers::name_servers;
 pub use self::table::{LocalTask, table};
 
@@ -44,7 +48,12 @@ pub enum RecordKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MeshRecord {
     /// A node's address.
-    Node { node: NodeId, address: IpAddr },
+    Node {
+        node: NodeId,
+        address: IpAddr,
+        #[serde(with = "Advisory::<6>")]
+        access: NodeAccess,
+    },
     /// A service on a network.
     Service {
         network: NetworkId,
@@ -187,6 +196,12 @@ impl MeshRecords {
     pub fn nodes(&self) -> impl Iterator<Item = &MeshRecord> {
         let all = RecordKey::Node(NodeId::new(0))..=RecordKey::Node(NodeId::new(u128::MAX));
         self.0.range(all).map(|(_, record)| record)
+    }
+
+    /// Whether any node accepts no inbound connections.
+    pub(crate) fn has_outbound_only_node(&self) -> bool {
+        self.nodes()
+            .any(|it| matches!(it, MeshRecord::Node { access: NodeAccess::OutboundOnly(_), .. }))
     }
 
     /// The services that have a virtual IP. A node persists them: without them, it would resolve a

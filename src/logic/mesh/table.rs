@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort};
+use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort, relay};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::protocol::route::{
     BACKENDS_MAX, Backend, DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, ListenKey, Listener,
-    NETWORK_NAME_PREFIX, OverlayRoute, RouteError, RouteTable, Source,
+    NETWORK_NAME_PREFIX, OverlayRoute, RelayRole, RouteError, RouteTable, Source,
 };
 use crate::model::protocol::tunnel;
 use crate::model::service::{Protocol, PublishMode};
@@ -75,8 +75,12 @@ pub fn table(
     builder.add_peers(local_node, records);
     builder.add_listeners(local_node, interfaces, locals, records);
     builder.add_overlay(local_node, locals, records);
-    let is_peer_route = |route: &OverlayRoute| matches!(route, OverlayRoute::Peer { .. });
-    if builder.table.listeners().next().is_none() && builder.table.overlays().all(is_peer_route) {
+    // These routes alone give the proxy no work.
+    let is_passive = |route: &OverlayRoute| match route {
+        OverlayRoute::Relay(relay) => relay.role == RelayRole::Reachable,
+        other => matches!(other, OverlayRoute::Peer { .. }),
+    };
+    if builder.table.listeners().next().is_none() && builder.table.overlays().all(is_passive) {
         builder.table = RouteTable::new();
     }
     (builder.table, builder.first_error)
@@ -170,12 +174,15 @@ impl TableBuilder {
     /// Adds the addresses of the other nodes.
     fn add_peers(&mut self, local_node: NodeId, records: &MeshRecords) {
         for record in records.nodes() {
-            if let MeshRecord::Node { node, address } = record
+            if let MeshRecord::Node { node, address, .. } = record
                 && *node != local_node
             {
                 let address = SocketAddr::new(*address, tunnel::PORT);
                 self.add_route(OverlayRoute::Peer { node: *node, address });
             }
+        }
+        if let Some(route) = relay::route(local_node, records) {
+            self.add_route(OverlayRoute::Relay(route));
         }
     }
 

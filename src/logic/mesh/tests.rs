@@ -29,7 +29,8 @@ fn port(published: u16) -> PublishedPort {
 
 fn node(id: u128) -> MeshRecord {
     let last = u8::try_from(id).unwrap();
-    MeshRecord::Node { node: NodeId::new(id), address: [192, 168, 0, last].into() }
+    let (node, access) = (NodeId::new(id), super::NodeAccess::Direct);
+    MeshRecord::Node { node, address: [192, 168, 0, last].into(), access }
 }
 
 fn service(network: NetworkId, id: u128, name: &str, vip: u8, ports: &[u16]) -> MeshRecord {

@@ -117,7 +117,7 @@ impl Merge {
     fn add_peers(&mut self, state: &LocalState, removed: &[NodeId]) {
         let managers = state.managers.iter().map(|it| (it.node, host_of(&it.address).to_owned()));
         let peers = state.records.iter().filter_map(|record| match record {
-            MeshRecord::Node { node, address } => Some((*node, address.to_string())),
+            MeshRecord::Node { node, address, .. } => Some((*node, address.to_string())),
             MeshRecord::Service { .. } | MeshRecord::Task { .. } => None,
         });
         for (id, address) in peers.chain(managers) {

@@ -201,6 +201,10 @@ impl Kind {
     pub(crate) const PEER_IMAGE_USES: Self = Self(331);
     /// The leader of a restored cluster requests a node's tasks.
     pub(crate) const PEER_LOCAL_STATE_REQUEST: Self = Self(340);
+    /// A worker asks a manager to connect to it.
+    pub(crate) const PEER_DIAL_BACK: Self = Self(370);
+    /// Whether the manager could connect.
+    pub(crate) const PEER_DIAL_BACK_RESULT: Self = Self(371);
 }
 
 /// A frame with its payload not yet decoded.

@@ -25,6 +25,7 @@ mod lease;
 mod load_balancing;
 mod logs;
 mod mesh;
+mod nat;
 mod operator;
 mod private_registry;
 mod prune;

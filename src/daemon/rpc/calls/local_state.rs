@@ -2,13 +2,19 @@
 //!
 //! The caller is a new manager that the node does not know yet. As in a session, the node trusts it
 //! only if its epoch is newer than any that the node has followed.
+//!
+//! An outbound-only worker opens the connection itself after its session was refused. The exchange
+//! is the same.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::base::error_chain;
+use crate::base::id::NodeId;
+use crate::daemon::rpc::directory::SessionLeader;
 use crate::daemon::rpc::{RpcClient, RpcEvent, Shared};
 use crate::host::peers::{
-    AuthorizedCall, ConnectionError, DialError, ExpectedPeer, RESPONSE_TIMEOUT, resolve,
+    AuthorizedCall, Connection, ConnectionError, DialError, ExpectedPeer, RESPONSE_TIMEOUT, resolve,
 };
 use crate::logic::restore::{LOCAL_STATE_BYTES_MAX, LocalState, ReturningNode};
 use crate::model::protocol::peer::{Call, Message, Refusal};
@@ -16,10 +22,30 @@ use crate::model::protocol::peer::{Call, Message, Refusal};
 /// The size of each part of the response.
 const PART_BYTES: usize = 1 << 20;
 
+/// The outbound-only workers whose offer this leader awaits, each with the cluster's epoch.
+pub(crate) type AwaitedStates = Mutex<BTreeMap<NodeId, (Box<ReturningNode>, u64)>>;
+
+/// Maximum size of [`AwaitedStates`]. A further worker evicts one, which retries.
+const AWAITED_MAX: usize = 256;
+
+fn awaited(shared: &Shared) -> MutexGuard<'_, BTreeMap<NodeId, (Box<ReturningNode>, u64)>> {
+    shared.awaited_states.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl RpcClient {
     /// Reads a node's state. The result arrives as [`RpcEvent::NodeReturned`]. After a failure, the
     /// node's next request for a session starts another attempt.
     pub(crate) fn fetch_local_state(&self, mut node: Box<ReturningNode>, epoch: u64) {
+        if node.description.outbound_only.is_some() {
+            self.spawn(async move |shared: Arc<Shared>| {
+                let mut awaited = awaited(&shared);
+                if awaited.len() >= AWAITED_MAX {
+                    awaited.pop_first();
+                }
+                awaited.insert(node.id, (node, epoch));
+            });
+            return;
+        }
         self.spawn(async move |shared: Arc<Shared>| match fetch(&shared, &node, epoch).await {
             Ok(state) => {
                 node.state = state;
@@ -38,7 +64,6 @@ async fn fetch(
     node: &ReturningNode,
     epoch: u64,
 ) -> Result<Option<LocalState>, String> {
-    let text = |err: ConnectionError| error_chain::format(&err);
     let addresses = resolve(&node.address).await.map_err(|err| error_chain::format(&err))?;
     let address = *addresses.first().ok_or("it has no address")?;
     let dial = shared.endpoint.dial(address, ExpectedPeer::Member(node.id), Call::LocalState);
@@ -50,6 +75,11 @@ async fn fetch(
         }
         Err(err) => return Err(error_chain::format(&err)),
     };
+    read_state(&mut connection, epoch).await.map(Some)
+}
+
+async fn read_state(connection: &mut Connection, epoch: u64) -> Result<LocalState, String> {
+    let text = |err: ConnectionError| error_chain::format(&err);
     connection.sender.send(&Message::LocalStateRequest(epoch)).await.map_err(text)?;
     let mut bytes = Vec::new();
     while bytes.len() <= LOCAL_STATE_BYTES_MAX {
@@ -60,29 +90,66 @@ async fn fetch(
             other => return Err(text(ConnectionError::Unexpected(other.kind()))),
         }
     }
-    LocalState::decode(&bytes).map(Some).map_err(|err| error_chain::format(&err))
+    LocalState::decode(&bytes).map_err(|err| error_chain::format(&err))
 }
 
-/// Responds with the encoded state in parts, the last of which is empty.
+/// Reads the state of an outbound-only worker, if this leader awaits it.
+pub(super) async fn accept_offer(
+    shared: &Shared,
+    accepted: AuthorizedCall,
+    caller: NodeId,
+) -> Result<(), ConnectionError> {
+    let Some((mut node, epoch)) = awaited(shared).remove(&caller) else {
+        accepted.refuse(Refusal::Other("it does not need this node's tasks".to_owned())).await;
+        return Ok(());
+    };
+    let mut call = accepted.welcome().await?;
+    match read_state(&mut call.connection, epoch).await {
+        Ok(state) => {
+            node.state = Some(state);
+            shared.send_event(RpcEvent::NodeReturned(node)).await;
+        }
+        Err(err) => log::warn!("cannot read the tasks of node {caller}: {err}"),
+    }
+    Ok(())
+}
+
+/// Lets `leader` read this node's state over a connection that this node opens.
+pub(crate) async fn offer(shared: &Shared, leader: SessionLeader) -> Result<(), String> {
+    let expected = ExpectedPeer::Node(leader.node);
+    let dial = shared.endpoint.dial(leader.address, expected, Call::OfferLocalState);
+    let connection = Box::pin(dial).await.map_err(|err| error_chain::format(&err))?.connection;
+    send_state(shared, connection).await.map_err(|err| error_chain::format(&err))
+}
+
 pub(super) async fn serve(
     shared: &Shared,
     accepted: AuthorizedCall,
 ) -> Result<(), ConnectionError> {
-    let mut call = accepted.welcome().await?;
-    let Message::LocalStateRequest(epoch) = call.receive_request().await? else { return Ok(()) };
+    let call = accepted.welcome().await?;
+    send_state(shared, call.connection).await
+}
+
+/// Responds to a request with the encoded state in parts, the last of which is empty.
+async fn send_state(shared: &Shared, mut connection: Connection) -> Result<(), ConnectionError> {
+    let Message::LocalStateRequest(epoch) = connection.receiver.receive().await? else {
+        return Ok(());
+    };
     let (responder, response) = async_channel::bounded(1);
     shared.send_event(RpcEvent::LocalStateRequest { epoch, responder }).await;
     let Ok(state) = response.recv().await else { return Ok(()) };
     let encode = |state: LocalState| {
-        let encoded = state.encode(call.connection.level());
+        let encoded = state.encode(connection.level());
         encoded.map_err(|err| Refusal::Other(error_chain::format(&err)))
     };
-    let bytes = match state.and_then(encode) {
-        Ok(bytes) => bytes,
-        Err(refusal) => return call.respond(&Message::Refused(refusal)).await,
-    };
-    for part in bytes.chunks(PART_BYTES) {
-        call.connection.sender.send(&Message::Part(part.to_vec())).await?;
+    match state.and_then(encode) {
+        Ok(bytes) => {
+            for part in bytes.chunks(PART_BYTES).chain([&[][..]]) {
+                connection.sender.send(&Message::Part(part.to_vec())).await?;
+            }
+        }
+        Err(refusal) => connection.sender.send(&Message::Refused(refusal)).await?,
     }
-    call.respond(&Message::Part(Vec::new())).await
+    connection.sender.close().await;
+    Ok(())
 }

@@ -203,6 +203,25 @@ calls! {
         exchange: Exchange::Stream,
         origin: CallOrigin::Daemon,
     }
+    /// An outbound-only worker connects to the leader of a restored cluster, which then reads its
+    /// tasks as in [`Call::LocalState`]. Releases before 0.6.0 refuse this call and the next.
+    OfferLocalState {
+        number: 37,
+        access: Access::Member,
+        requests: &[Kind::PEER_PART, Kind::PEER_REFUSED],
+        responses: &[Kind::PEER_LOCAL_STATE_REQUEST],
+        exchange: Exchange::Stream,
+        origin: CallOrigin::Daemon,
+    }
+    /// A worker finds out whether a manager can connect to it.
+    Reachability {
+        number: 36,
+        access: Access::Member,
+        requests: &[Kind::PEER_DIAL_BACK],
+        responses: &[Kind::PEER_DIAL_BACK_RESULT],
+        exchange: Exchange::Single,
+        origin: CallOrigin::Daemon,
+    }
     /// A manager forwards an API request. The HTTP bytes travel as the data of an exec session, and
     /// `Exited` ends the stream. Releases before 0.4.0 refuse the call.
     Api {

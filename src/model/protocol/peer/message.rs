@@ -120,6 +120,10 @@ messages! {
         Pong(u64) = PEER_PONG, SMALL_BYTES_MAX;
         /// The leader of a restored cluster, in this epoch, requests the node's tasks.
         LocalStateRequest(u64) = PEER_LOCAL_STATE_REQUEST, SMALL_BYTES_MAX;
+        /// Asks a manager to connect to the caller, which advertises this `host:port`.
+        DialBack(String) = PEER_DIAL_BACK, SMALL_BYTES_MAX;
+        /// The response to `DialBack`: whether the manager reached the caller.
+        DialBackResult(bool) = PEER_DIAL_BACK_RESULT, SMALL_BYTES_MAX;
         /// A manager's request for logs.
         LogsRequest(LogsRequest) = PEER_LOGS_REQUEST, JOIN_BYTES_MAX;
         /// Log lines in time order. An empty list means that all existing lines were sent.

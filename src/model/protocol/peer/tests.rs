@@ -142,6 +142,20 @@ fn volume_names_have_golden_bytes() {
 }
 
 #[test]
+fn reachability_probes_have_golden_bytes() {
+    let mut text = String::new();
+    for message in [Message::DialBack(":2377".to_owned()), Message::DialBackResult(true)] {
+        let mut bytes = Vec::new();
+        message.encode_into(6, &mut bytes).unwrap();
+        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        let (frame, _rest) = wire::split(&bytes, limit(message.kind())).unwrap();
+        assert_eq!(Message::decode(&frame), Ok(message));
+    }
+    expect_test::expect_file!["../../../../tests/data/wire/reachability-level-6.txt"]
+        .assert_eq(&text);
+}
+
+#[test]
 fn image_use_queries_have_golden_bytes() {
     use crate::model::image::collection::{ImageNames, ImageUses};
     let [id, root] = [1, 2].map(|byte| crate::model::image::digest::Digest([byte; 32]));
@@ -274,6 +288,8 @@ fn every_call_checks_the_callers_authorization() {
         Call::Locate,
         Call::Blob,
         Call::ImageUses,
+        Call::OfferLocalState,
+        Call::Reachability,
     ];
     let table: [(_, &[Call], _); 8] = [
         (None, &[Call::Join], Some(CertificateNeeded)),

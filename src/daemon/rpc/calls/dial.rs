@@ -1,0 +1,119 @@
+//! Opens the connections of calls: finds the other node's address, and a relay if one is needed.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use async_io::Timer;
+use smol::future::or;
+
+use crate::base::error_chain;
+use crate::base::id::NodeId;
+use crate::daemon::rpc::{RpcEvent, Shared, managers};
+use crate::host::peers::{Connection, DialError, ExpectedPeer, resolve};
+use crate::logic::mesh::RpcPaths;
+use crate::model::protocol::peer::{Call, ManagerAddress, Refusal};
+
+/// How long a direct connection is tried alone, if a relay could also reach the node.
+const DIRECT_HEAD_START: Duration = Duration::from_millis(300);
+
+/// Connects to the leader, or to any manager if no leader is known.
+pub(super) async fn dial_manager(shared: &Shared, call: Call) -> Result<Connection, String> {
+    let directory = shared.directory().clone();
+    let any = directory.managers.first_key_value();
+    let any = any.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
+    let manager = directory.last_leader().or(any).ok_or("this node knows no manager")?;
+    match managers::dial(shared, &manager, call).await {
+        Ok(dialled) => Ok(dialled.connection),
+        Err(managers::CallError::Dial(DialError::Refused {
+            refusal: Refusal::NoSuchCall, ..
+        })) => Err(format!("the manager at {} runs an older release", manager.address)),
+        Err(error) => Err(error_chain::format(&error)),
+    }
+}
+
+/// A node's best known `host:port`.
+pub(crate) async fn address_of(shared: &Shared, node: NodeId) -> Option<String> {
+    let (responder, response) = async_channel::bounded(1);
+    shared.send_event(RpcEvent::NodeAddress { node, responder }).await;
+    response.recv().await.ok()
+}
+
+/// Connects to a node at its best known address.
+pub(super) async fn dial(shared: &Shared, node: NodeId, call: Call) -> Result<Connection, String> {
+    dial_at(shared, node, &address_of(shared, node).await.ok_or(NO_ADDRESS)?, call).await
+}
+
+const NO_ADDRESS: &str = "it has no address";
+
+/// Connects to a node at `address`, or through a relay if one of the two is outbound-only.
+pub(super) async fn dial_at(
+    shared: &Shared,
+    node: NodeId,
+    address: &str,
+    call: Call,
+) -> Result<Connection, String> {
+    let (responder, response) = async_channel::bounded(1);
+    shared.send_event(RpcEvent::RelayPaths { node, address: address.to_owned(), responder }).await;
+    let Ok(RpcPaths { direct, relays }) = response.recv().await else {
+        return Box::pin(dial_direct(shared, node, address, call)).await;
+    };
+    let Some(direct) = direct else {
+        return Box::pin(dial_relayed(shared, node, &relays, call)).await;
+    };
+    let mut direct = Box::pin(dial_direct(shared, node, &direct, call));
+    let mut relayed = Box::pin(async {
+        Timer::after(DIRECT_HEAD_START).await;
+        dial_relayed(shared, node, &relays, call).await
+    });
+    let first = or(async { (true, (&mut direct).await) }, async { (false, (&mut relayed).await) });
+    match first.await {
+        (_, Ok(connection)) => Ok(connection),
+        (true, Err(_direct)) => relayed.await,
+        (false, Err(err)) => direct.await.map_err(|_direct| err),
+    }
+}
+
+/// Connects to a node through the first relay that reaches it.
+async fn dial_relayed(
+    shared: &Shared,
+    node: NodeId,
+    relays: &[(NodeId, SocketAddr)],
+    call: Call,
+) -> Result<Connection, String> {
+    let mut failure = None;
+    for (relay, address) in relays {
+        match Box::pin(shared.endpoint.dial_relayed(*address, *relay, node, call)).await {
+            Ok(dialled) => return Ok(dialled.connection),
+            Err(err @ DialError::Refused { .. }) => return Err(error_chain::format(&err)),
+            Err(err) => failure = failure.or_else(|| Some(error_chain::format(&err))),
+        }
+    }
+    Err(failure.unwrap_or_else(|| "no manager relays for it".to_owned()))
+}
+
+/// Connects to a node, trying each IP that `address` resolves to.
+async fn dial_direct(
+    shared: &Shared,
+    node: NodeId,
+    address: &str,
+    call: Call,
+) -> Result<Connection, String> {
+    let mut failure = NO_ADDRESS.to_owned();
+    for address in resolve(address).await.map_err(|err| error_chain::format(&err))? {
+        match Box::pin(shared.endpoint.dial(address, ExpectedPeer::Member(node), call)).await {
+            Ok(dialled) => return Ok(dialled.connection),
+            Err(DialError::Refused { refusal: Refusal::NoSuchCall, .. }) => {
+                return Err("it runs an older release; upgrade it".to_owned());
+            }
+            // The errors' own texts are meant for a call to a manager.
+            Err(DialError::ConnectTimeout { .. }) => {
+                failure = format!("{address} does not respond")
+            }
+            Err(DialError::Connect { source, .. }) => {
+                failure = format!("cannot connect to {address}: {source}");
+            }
+            Err(err) => failure = error_chain::format(&err),
+        }
+    }
+    Err(failure)
+}

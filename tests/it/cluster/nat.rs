@@ -1,0 +1,233 @@
+//! Workers behind masquerading routers, on links with 80 ms of round-trip time and 1 % loss.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+
+use super::{Cluster, address};
+use crate::backup::{path_in, with_passphrase};
+use crate::node::{Node, run_checked};
+
+/// Accepts nothing from outside, and drops the packets of connections that it does not know.
+const ROUTER_RULES: &str = "
+    table ip router {
+      chain nat { type nat hook postrouting priority srcnat; oifname wan masquerade random; }
+      chain input { type filter hook input priority 0; iifname wan drop; }
+      chain forward {
+        type filter hook forward priority 0; policy drop;
+        ct state established,related accept
+        ct state new iifname lan accept
+      }
+    }";
+
+fn ip(netns: &str, line: &str) {
+    run_checked(Command::new("ip").args(["-n", netns]).args(line.split(' ')));
+}
+
+fn inside(netns: &str, args: &[&str]) -> Command {
+    let mut command = Command::new("ip");
+    command.args(["netns", "exec", netns]).args(args);
+    command
+}
+
+fn set_sysctl(netns: &str, name: &str, value: u8) {
+    run_checked(&mut inside(netns, &["sh", "-c", &format!("echo {value} >/proc/sys/net/{name}")]));
+}
+
+/// A router with the public address 10.8.NUMBER.2, and the hosts behind it. Every home has the same
+/// LAN, 192.168.1.0/24.
+struct Home {
+    nodes: Vec<Node>,
+    router: String,
+    number: u8,
+    link: Child,
+}
+
+impl Home {
+    /// The namespace of the cluster's bridge acts as the internet.
+    fn new(cluster: &Cluster, number: u8, hosts: usize) -> Self {
+        let (internet, uplink) = (cluster.bridge.as_str(), format!("home{number}"));
+        let router = format!("{internet}r{number}");
+        run_checked(Command::new("ip").args(["netns", "add", &router]));
+        let wan = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lib/wan.py");
+        let mut link = inside(internet, &["python3", wan, &uplink, "wan", "40", "1"]);
+        let mut link = link.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let ready = BufReader::new(link.stdout.take().unwrap()).lines().next();
+        let mut home = Self { nodes: Vec::new(), router, number, link };
+        assert_eq!(ready.unwrap().unwrap(), "ready");
+        let router = home.router.as_str();
+        ip(internet, "addr replace 10.9.0.254/24 dev br0");
+        ip(internet, &format!("link set wan netns {router}"));
+        ip(internet, &format!("addr add 10.8.{number}.1/24 dev {uplink}"));
+        ip(internet, &format!("link set {uplink} up"));
+        ip(router, "link set wan up");
+        ip(router, "link add lan up type bridge");
+        ip(router, "addr add 192.168.1.1/24 dev lan");
+        set_sysctl(internet, "ipv4/ip_forward", 1);
+        set_sysctl(router, "ipv4/ip_forward", 1);
+        run_checked(&mut inside(router, &["nft", ROUTER_RULES]));
+        set_sysctl(router, "netfilter/nf_conntrack_tcp_loose", 0);
+        home.set_public_address(2);
+        for n in 0..hosts {
+            let node = Node::start();
+            ip(&node.netns, &format!("link add eth0 up type veth peer name p{n} netns {router}"));
+            ip(router, &format!("link set p{n} master lan up"));
+            ip(&node.netns, &format!("addr add 192.168.1.{}/24 dev eth0", 10 + n));
+            ip(&node.netns, "route add default via 192.168.1.1");
+            home.nodes.push(node);
+        }
+        home
+    }
+
+    /// Removing the address makes the router forget all its mappings, even if it gets the same one.
+    fn set_public_address(&self, last: u8) {
+        ip(&self.router, "-4 addr flush dev wan");
+        ip(&self.router, &format!("addr add 10.8.{}.{last}/24 dev wan", self.number));
+        ip(&self.router, "route replace default dev wan");
+    }
+
+    /// The bytes that the router has sent to the internet.
+    fn sent_bytes(&self) -> u64 {
+        let mut read = inside(&self.router, &["cat", "/sys/class/net/wan/statistics/tx_bytes"]);
+        String::from_utf8_lossy(&run_checked(&mut read).stdout).trim().parse().unwrap()
+    }
+}
+
+impl Drop for Home {
+    fn drop(&mut self) {
+        self.nodes.clear();
+        drop(self.link.stdin.take());
+        let removed = Command::new("ip").args(["netns", "del", &self.router]).status();
+        if self.link.wait().is_err() || !removed.is_ok_and(|status| status.success()) {
+            eprintln!("cannot remove the router {}", self.router);
+        }
+    }
+}
+
+/// Joins a worker and waits until the manager shows it as outbound-only. Returns its id.
+fn join(manager: &Node, worker: &Node) -> String {
+    let token = manager.ok(&["join-token", "-q", "worker"]);
+    worker.ok(&["join", "--token", &token, &address(0)]);
+    let id = worker.ok(&["info", "-f", "{{.Swarm.NodeID}}"]);
+    manager.wait("the worker is outbound-only", || {
+        let message = manager.ok(&["node", "inspect", "-f", "{{.Status.Message}}", &id]);
+        message.contains("outbound-only").then_some(())
+    });
+    id
+}
+
+/// Creates a service on `node` that serves its name and a 2 MB file by HTTP.
+fn create(manager: &Node, name: &str, node: &str, port: u16) {
+    let line = format!(
+        "service create -q -d --name {name} --network back -p {port}:80 --stop-grace-period 0s \
+         --constraint node.id=={node} busybox:test sh -c"
+    );
+    let script = format!(
+        "echo {name} | busybox tee /index.html; busybox head -c 2000000 /dev/urandom >/big; \
+         exec busybox httpd -f -h /"
+    );
+    manager.ok(&line.split_whitespace().chain([script.as_str()]).collect::<Vec<_>>());
+}
+
+fn task_id(manager: &Node, service: &str) -> String {
+    manager.wait_running(service, 1)[0]["ID"].as_str().unwrap().to_owned()
+}
+
+/// Waits until the task of `from` fetches the page of `to`. Runs the client through `exec`.
+fn wait_for_page(manager: &Node, from: &str, to: &str) {
+    let url = format!("http://{to}/");
+    manager.wait(&format!("{from} reaches {to}"), || {
+        let output = manager
+            .skep(&["exec", from, "busybox", "timeout", "5", "busybox", "wget", "-qO-", &url]);
+        (output.out.trim() == to).then_some(())
+    });
+}
+
+/// Waits until `node` serves the page of `service` on `port`.
+fn wait_for_port(node: &Node, port: u16, service: &str) {
+    node.wait(&format!("port {port} leads to {service}"), || {
+        node.get(&format!("127.0.0.1:{port}")).filter(|page| page.trim() == service)
+    });
+}
+
+#[test]
+fn workers_behind_nat_are_full_members() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let (manager, public) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (mut first, second) = (Home::new(&cluster, 1, 2), Home::new(&cluster, 2, 1));
+    let ids = std::thread::scope(|scope| {
+        let workers = [&first.nodes[0], &first.nodes[1], &second.nodes[0]];
+        workers
+            .map(|worker| scope.spawn(move || join(manager, worker)))
+            .map(|it| it.join().unwrap())
+    });
+    assert_eq!(manager.ok(&["node", "inspect", "-f", "{{.Status.Message}}", &cluster.id(1)]), "");
+    let refused = manager.fails(&["node", "promote", &ids[0]]);
+    assert!(refused.err.contains("the managers cannot connect to it"), "{refused:?}");
+
+    // Only one worker behind NAT has the image, so all others fetch it from there.
+    first.nodes[0].load_busybox("busybox:test");
+    manager.ok(&["network", "create", "back"]);
+    let services = [
+        ("a", &ids[0], 8001),
+        ("b", &ids[1], 8002),
+        ("c", &ids[2], 8003),
+        ("p", &cluster.id(1), 8004),
+    ];
+    services.iter().for_each(|(name, node, port)| create(manager, name, node, *port));
+    let tasks = services.each_ref().map(|(name, ..)| task_id(manager, name));
+    std::thread::scope(|scope| {
+        for node in [manager, public, &first.nodes[0], &second.nodes[0]] {
+            scope.spawn(|| {
+                services.iter().for_each(|(name, _, port)| wait_for_port(node, *port, name))
+            });
+        }
+        for (from, to) in [("a", "c"), ("c", "a"), ("p", "a"), ("a", "p"), ("a", "b")] {
+            scope.spawn(move || wait_for_page(manager, from, to));
+        }
+    });
+    assert_eq!(manager.ok(&["service", "logs", "--raw", "c"]), "c");
+
+    // Two workers behind one router use their LAN.
+    let before = first.sent_bytes();
+    let size =
+        manager.ok(&["exec", "a", "sh", "-c", "busybox wget -qO- http://b/big | busybox wc -c"]);
+    assert_eq!(size, "2000000");
+    assert!(first.sent_bytes() - before < 1_000_000, "the file crossed the WAN");
+
+    // The mappings change, with and without a new public address.
+    first.set_public_address(3);
+    second.set_public_address(2);
+    cluster.wait_ready_at(0, "10.8.1.3");
+    wait_for_port(public, 8001, "a");
+    wait_for_page(manager, "a", "c");
+    wait_for_page(manager, "c", "a");
+
+    // Service traffic does not depend on the daemon, and the daemon's restart replaces no task.
+    first.nodes[0].stop_daemon();
+    wait_for_page(manager, "c", "a");
+    first.nodes[0].start_daemon();
+    wait_for_page(manager, "a", "c");
+    assert_eq!(services.each_ref().map(|(name, ..)| task_id(manager, name)), tasks);
+}
+
+#[test]
+fn a_worker_behind_nat_returns_to_a_restored_manager() {
+    let cluster = Cluster::swarm(&[]);
+    let manager = &cluster.nodes[0];
+    let home = Home::new(&cluster, 1, 1);
+    let id = join(manager, &home.nodes[0]);
+    let file = path_in(manager, "backup");
+    manager.ok(&with_passphrase(manager, &["backup", &file]).each_ref().map(String::as_str));
+    // Only the worker knows this service after the restore.
+    home.nodes[0].load_busybox("busybox:test");
+    manager.ok(&["network", "create", "back"]);
+    create(manager, "a", &id, 8001);
+    let task = task_id(manager, "a");
+
+    manager.ok(&["leave", "--force"]);
+    let restore = with_passphrase(manager, &["restore", &file]);
+    let restore = restore.each_ref().map(String::as_str);
+    manager.ok(&[&restore[..], &["--detach", "--advertise-addr", &address(0)]].concat());
+    wait_for_port(manager, 8001, "a");
+    assert_eq!(task_id(manager, "a"), task);
+}
