@@ -26,6 +26,8 @@ io_shell! {
     cli,
     daemon,
     demo,
+    #[cfg(any(test, feature = "fuzzing"))]
+    fuzz,
     hello,
     #[allow(unsafe_code, reason = "system calls that nix does not wrap")]
     host,

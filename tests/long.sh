@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Runs the checks that are too slow for tests/run.sh, one stage at a time. Each stage writes a dated
 # result file to target/long/.
-#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim sabotage kills faults timing mesh postgres stack clients dashboard ssh hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
+#   usage: sudo tests/long.sh STAGE…    STAGE is one of: sim fuzz sabotage kills faults timing mesh postgres stack clients dashboard ssh hosts upgrade systemd vm bench soak install release again hybrid deny advisories clone all
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 . tests/lib/stages.sh
 
-stages=(sim sabotage kills faults timing mesh postgres stack clients dashboard ssh hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
+stages=(sim fuzz sabotage kills faults timing mesh postgres stack clients dashboard ssh hosts upgrade systemd bench soak install release again hybrid deny advisories clone vm)
 [ $# -gt 0 ] || die "usage: tests/long.sh STAGE…    STAGE is one of: ${stages[*]} all"
 [ "$1" != all ] || set -- "${stages[@]}"
 need_root tests/long.sh
@@ -20,6 +20,9 @@ trap 'print_summary "${requested[@]}"; give_back' EXIT
 
 # Runs SEEDS seeds of the simulation.
 stage_sim() { SEEDS=${SEEDS:-20000} cargo test --profile sim --quiet --test sim; }
+
+# Coverage-guided fuzzing of skep's own parsers, FUZZ_SECONDS (default 60) for each.
+stage_fuzz() { tests/fuzz.sh; }
 
 # Plants known bugs one at a time, and checks that the simulation finds each.
 stage_sabotage() { tests/sabotage.sh; }

@@ -60,7 +60,7 @@ stage_javascript() {
   "$NODE_MODULES/.bin/tsc" --project .config/tsconfig.json
 }
 
-stage_lints() { gate_cargo clippy --all-targets -- -D warnings; }
+stage_lints() { gate_cargo clippy --all-targets --features skep/fuzzing -- -D warnings; }
 
 stage_simulation() { gate_cargo test --test sim; }
 

@@ -33,4 +33,6 @@ mod tcp;
 mod tunnel;
 mod udp;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use dns::fuzz::dns as fuzz_dns;
 pub use start::run;

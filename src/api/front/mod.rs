@@ -15,6 +15,8 @@ mod body;
 mod chunk;
 mod connection;
 mod duplex;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzz;
 mod head;
 mod transfer;
 mod upstream;

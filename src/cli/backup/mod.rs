@@ -1,6 +1,8 @@
 //! `backup` and `restore`. Encryption happens here, so the passphrase never leaves this process.
 
 mod format;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) mod fuzz;
 mod passphrase;
 mod report;
 

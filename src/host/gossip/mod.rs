@@ -34,6 +34,8 @@ mod compact;
 mod counters;
 mod filter;
 mod fragments;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzz;
 mod generation;
 mod seal;
 pub mod session;

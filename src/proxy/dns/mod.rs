@@ -6,6 +6,8 @@
 
 mod cache;
 mod connections;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) mod fuzz;
 mod message;
 mod names;
 mod servers;

@@ -1,0 +1,172 @@
+//! Fuzz targets for the parsers that skep implements. `tests/fuzz.sh` runs them under libFuzzer,
+//! and a unit test replays the inputs in `tests/data/fuzz/`.
+//!
+//! A target fails by panicking. Those of private parsers are in a module `fuzz` beside the parser.
+
+use std::collections::VecDeque;
+use std::hint::black_box;
+use std::io;
+use std::path::Path;
+
+use serde_json::json;
+
+use crate::archive::{self, TarStream};
+use crate::base::time::Wall;
+use crate::cli::output::template::Template;
+use crate::compose::load::{Options, load};
+use crate::compose::print::{Format, print};
+use crate::compose::project::Files;
+use crate::compose::translate::translate;
+use crate::logic::manager::wire as manager_wire;
+use crate::logic::restore::{self, LocalState};
+use crate::logic::store::Store;
+use crate::logic::{codec, raft, template};
+use crate::model::cluster::FEATURE_LEVEL;
+use crate::model::encoding::wire;
+use crate::model::node::Node;
+use crate::model::protocol::{control, peer, tunnel};
+
+/// A function that checks one input.
+pub type Target = fn(&[u8]);
+
+/// All targets. Each name is also a directory of `tests/data/fuzz/`.
+pub const TARGETS: &[(&str, Target)] = &[
+    ("backup", backup),
+    ("compose", compose),
+    ("dns", dns),
+    ("gossip", crate::host::gossip::fuzz::gossip),
+    ("http", crate::api::front::fuzz::http),
+    ("rpc", rpc),
+    ("tar", tar),
+    ("template", templates),
+    ("tunnel", tunnel),
+];
+
+/// The header of a backup, and the snapshot that it encrypts.
+fn backup(bytes: &[u8]) {
+    crate::cli::fuzz_backup_header(bytes);
+    let Ok(mut store) = Store::restore(bytes) else { return };
+    let (Some(cluster), Some(node)) = (store.cluster().cloned(), store.nodes().next()) else {
+        return;
+    };
+    let manager = Node::clone(node);
+    if restore::rebuild(&mut store, &cluster, manager, Wall(1)).is_ok()
+        && let Ok(snapshot) = store.snapshot()
+    {
+        assert!(Store::restore(&snapshot).is_ok(), "the restored state cannot be read again");
+    }
+}
+
+/// A project whose files are the parts of the input between NUL bytes.
+struct Project<'a>(&'a [u8]);
+
+impl Files for Project<'_> {
+    fn read(&self, path: &Path, _limit: usize) -> io::Result<Vec<u8>> {
+        let names = ["/p/compose.yaml", "/p/.env", "/p/other.yaml"].map(Path::new);
+        let mut files = names.into_iter().zip(self.0.split(|byte| *byte == 0));
+        let (_, content) = files.find(|(name, _)| *name == path).ok_or(io::ErrorKind::NotFound)?;
+        Ok(content.to_vec())
+    }
+}
+
+fn compose(bytes: &[u8]) {
+    let options = Options { working_directory: "/p".into(), ..Options::default() };
+    match load(&options, &Project(bytes)) {
+        (Some(project), _) => {
+            black_box(translate(&project, &Project(bytes)));
+            black_box(print(project, Format::Yaml, true));
+        }
+        (None, diagnostics) => assert!(!diagnostics.errors.is_empty(), "refused without a reason"),
+    }
+}
+
+fn dns(packet: &[u8]) {
+    crate::proxy::fuzz_dns(packet);
+}
+
+/// Frames between daemons, the payloads that they carry, and messages between daemon and proxy.
+fn rpc(bytes: &[u8]) {
+    if let Ok((frame, _rest)) = wire::split(bytes, bytes.len())
+        && let Ok(message) = peer::Message::decode(&frame)
+        && let mut again = Vec::new()
+        && message.encode_into(FEATURE_LEVEL, &mut again).is_ok()
+    {
+        let decoded = wire::split(&again, again.len()).and_then(|it| peer::Message::decode(&it.0));
+        assert_eq!(decoded, Ok(message));
+    }
+    black_box([
+        manager_wire::decode_command(bytes).is_ok(),
+        manager_wire::decode_response(bytes).is_ok(),
+        manager_wire::decode_assignments(bytes).is_ok(),
+        manager_wire::decode_mesh(bytes).is_ok(),
+        manager_wire::decode_report(bytes).is_ok(),
+        manager_wire::decode_description(bytes).is_ok(),
+        raft::codec::decode_message(bytes).is_ok(),
+        codec::decode_entry(bytes).is_ok(),
+        LocalState::decode(bytes).is_ok(),
+        control::Message::decode(bytes).is_ok(),
+    ]);
+}
+
+/// An image layer and a volume archive. Corrects the checksum of each block that has a tar magic,
+/// which no mutation would keep valid.
+fn tar(bytes: &[u8]) {
+    let mut bytes = bytes.to_vec();
+    for block in bytes.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
+        block[148..156].fill(b' ');
+        let sum: u32 = block.iter().copied().map(u32::from).sum();
+        block[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
+    }
+    let mut layer = TarStream::new(&bytes[..]);
+    while let Ok(Some(entry)) = layer.next_entry() {
+        black_box(entry);
+    }
+    black_box(archive::copy_backup(&mut &bytes[..], &mut io::sink()).is_ok());
+}
+
+/// The templates in service specs, and those of `--format`.
+fn templates(bytes: &[u8]) {
+    let Ok(text) = str::from_utf8(bytes) else { return };
+    black_box((template::expand(text, None).is_ok(), template::actions(text).count()));
+    if let Ok(template) = Template::parse(text) {
+        let value = json!({"ID": "é1", "N": -7, "L": [1, "b", null], "M": {"k": {"X": 1.5}}});
+        black_box(template.execute(value, "swarm.Service").is_ok());
+    }
+}
+
+/// Tunnel frames must decode alike wherever the bytes are split.
+fn tunnel(bytes: &[u8]) {
+    let decode = |size: usize| {
+        let (mut decoder, mut data, mut frames) =
+            (tunnel::Decoder::default(), Vec::new(), VecDeque::new());
+        for piece in bytes.chunks(size) {
+            decoder.decode(piece, &mut data, &mut frames)?;
+        }
+        Ok::<_, tunnel::FrameError>((data, frames))
+    };
+    let whole = decode(bytes.len().max(1));
+    assert_eq!(decode(1), whole);
+    for frame in whole.into_iter().flat_map(|(_, frames)| frames) {
+        let mut again = VecDeque::new();
+        let decoded =
+            tunnel::Decoder::default().decode(&frame.encode(), &mut Vec::new(), &mut again);
+        assert_eq!((decoded, again), (Ok(()), [frame].into()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_target_accepts_its_stored_inputs() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/fuzz");
+        assert_eq!(root.read_dir().unwrap().count(), TARGETS.len());
+        for (name, target) in TARGETS {
+            for file in root.join(name).read_dir().unwrap().map(|it| it.unwrap().path()) {
+                let input = std::fs::read(&file).unwrap();
+                assert!(std::panic::catch_unwind(|| target(&input)).is_ok(), "{file:?}");
+            }
+        }
+    }
+}
