@@ -136,6 +136,7 @@ done
 
 need_root tests/run.sh
 need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busybox-static \
+  setcap:libcap2-bin \
   strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
   docker-registry:docker-registry openssl:openssl nginx:nginx-light shellcheck:shellcheck \
   dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \

@@ -116,6 +116,9 @@ pub trait Engine: Send + Sync {
     /// Information about this host and daemon.
     fn host_info(&self) -> &HostInfo;
 
+    /// Whether new containers get the default AppArmor profile.
+    fn applies_apparmor(&self) -> bool;
+
     /// Current warnings about this node.
     fn warnings(&self) -> Vec<String>;
 
@@ -313,6 +316,10 @@ impl Engine for Handle {
 
     fn host_info(&self) -> &HostInfo {
         Self::host_info(self)
+    }
+
+    fn applies_apparmor(&self) -> bool {
+        self.runtime().applies_apparmor()
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// The shim's only argument. Raise it with every change, because the binary on disk can be of
 /// another release than the running daemon.
-pub(crate) const VERSION: &str = "1";
+pub(crate) const VERSION: &str = "2";
 
 /// The shim has entered the container.
 pub(crate) const STARTED: u8 = b'S';
@@ -38,6 +38,7 @@ pub(crate) struct ProbeRequest {
     pub(crate) no_new_privileges: bool,
     /// The instructions of a classic BPF program, or `None` for an unconfined container.
     pub(crate) seccomp_filter: Option<Vec<u64>>,
+    pub(crate) apparmor_profile: Option<String>,
 }
 
 /// A resource limit, with the field names of an OCI bundle.

@@ -114,6 +114,7 @@ pub(crate) fn inspect(
         name: format!("/{}", task::name(task)),
         driver: STORAGE_DRIVER.to_owned(),
         platform: "linux".to_owned(),
+        app_armor_profile: details.apparmor_profile.clone(),
         host_config: host_config(task, spec),
         graph_driver: GraphDriver { name: STORAGE_DRIVER.to_owned(), data: Labels::new() },
         mounts: mount_points(details),
@@ -243,7 +244,9 @@ fn security_opt(spec: &ContainerSpec) -> Vec<String> {
         Confinement::SystemPaths => "systempaths=unconfined",
     });
     let no_new_privileges = spec.no_new_privileges.then_some("no-new-privileges");
-    unconfined.chain(no_new_privileges).map(str::to_owned).collect()
+    let profile = &spec.options.apparmor_profile;
+    let profile = (!profile.is_empty()).then(|| format!("apparmor={profile}"));
+    unconfined.chain(no_new_privileges).map(str::to_owned).chain(profile).collect()
 }
 
 fn mount_points(details: &ContainerDetails) -> Vec<json::MountPoint> {

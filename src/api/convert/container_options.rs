@@ -4,7 +4,10 @@ use super::service_spec::{invalid, parse_non_negative};
 use crate::api::errors::ApiError;
 use crate::model::engine::container_spec as json;
 use crate::model::engine::task::NetworkAttachmentConfig;
-use crate::model::service::{Confinement, ContainerOptions, ContainerSpec, LocalNetwork};
+use crate::model::service::{
+    Confinement, ContainerOptions, ContainerSpec, DEFAULT_APPARMOR_PROFILE, LocalNetwork,
+    check_apparmor_profile,
+};
 
 /// Parses all options except the network.
 pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiError> {
@@ -16,9 +19,16 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
     if !se_linux.disable && se_linux != json::SeLinuxContext::default() {
         return Err(ApiError::unimplemented("SELinux labels"));
     }
+    let is_apparmor_disabled = is_disabled(privileges.app_armor, "AppArmor", "disabled")?;
+    // The mode wins, because a Docker client cannot see or remove the profile.
+    let (is_apparmor_disabled, apparmor_profile) = match privileges.app_armor_profile.as_str() {
+        name if is_apparmor_disabled || name == "unconfined" => (true, ""),
+        "" | "docker-default" | DEFAULT_APPARMOR_PROFILE => (false, ""),
+        name => (false, check_apparmor_profile(name).map(|()| name).map_err(invalid)?),
+    };
     let unconfined = [
         (Confinement::Seccomp, is_disabled(privileges.seccomp, "seccomp", "unconfined")?),
-        (Confinement::AppArmor, is_disabled(privileges.app_armor, "AppArmor", "disabled")?),
+        (Confinement::AppArmor, is_apparmor_disabled),
         (Confinement::SeLinux, se_linux.disable),
         (Confinement::SystemPaths, privileges.system_paths_unconfined),
     ];
@@ -31,6 +41,7 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
         host_ipc: is_host(&spec.ipc_mode, "IPC")?,
         cpu_shares: parse_non_negative(spec.cpu_shares, "CPU shares")?,
         network: None,
+        apparmor_profile: apparmor_profile.to_owned(),
     })
 }
 
@@ -88,6 +99,7 @@ pub(super) fn to_json(spec: &ContainerSpec) -> json::ContainerSpec {
         app_armor: off(Confinement::AppArmor).then(|| mode("disabled")),
         no_new_privileges: spec.no_new_privileges,
         system_paths_unconfined: off(Confinement::SystemPaths),
+        app_armor_profile: options.apparmor_profile.clone(),
     };
     let namespace = |is_host| if is_host { "host" } else { "" }.to_owned();
     json::ContainerSpec {
@@ -184,6 +196,27 @@ mod tests {
             assert!(error.contains(remedy), "{remedy}: {error}");
         }
         parse(request(json!({}), &["bridge"], &[80])).unwrap();
+    }
+
+    #[test]
+    fn an_apparmor_profile_stays_until_an_update_removes_or_disables_it() {
+        let body = |privileges| request(json!({"Privileges": privileges}), &[], &[]);
+        assert!(parse(body(json!({"AppArmorProfile": "a\nb"}))).is_err());
+        let current = parse(body(json!({"AppArmorProfile": "web"}))).unwrap();
+        for (privileges, profile, unconfined) in [
+            (json!({"AppArmor": {"Mode": "default"}}), "web", 0),
+            (json!({"AppArmor": {"Mode": "disabled"}}), "", 1),
+            (json!({"AppArmorProfile": ""}), "", 0),
+        ] {
+            let mut spec = serde_json::from_value(body(privileges.clone())).unwrap();
+            let sent = serde_json::from_value(body(privileges)).unwrap();
+            extensions::preserve(&mut spec, &sent, &current, ApiVersion(46));
+            let options = parse(json!(spec)).unwrap().task.container.options;
+            assert_eq!(
+                (&*options.apparmor_profile, options.unconfined.len()),
+                (profile, unconfined)
+            );
+        }
     }
 
     #[test]

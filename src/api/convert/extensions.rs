@@ -65,11 +65,14 @@ fn preserve_container(new: &mut ContainerSpec, sent: &ContainerExtensions, old: 
     preserve_if_absent(&mut new.pid_mode, &sent.pid_mode, old.pid_mode);
     preserve_if_absent(&mut new.ipc_mode, &sent.ipc_mode, old.ipc_mode);
     preserve_if_absent(&mut new.cpu_shares, &sent.cpu_shares, old.cpu_shares);
+    let (new, sent) = (new.privileges.get_or_insert_default(), &sent.privileges);
+    let old = old.privileges.unwrap_or_default();
     preserve_if_absent(
-        &mut new.privileges.get_or_insert_default().system_paths_unconfined,
-        &sent.privileges.system_paths_unconfined,
-        old.privileges.is_some_and(|it| it.system_paths_unconfined),
+        &mut new.system_paths_unconfined,
+        &sent.system_paths_unconfined,
+        old.system_paths_unconfined,
     );
+    preserve_if_absent(&mut new.app_armor_profile, &sent.app_armor_profile, old.app_armor_profile);
 }
 
 /// Keeps the fields that Docker added after the client's API version.

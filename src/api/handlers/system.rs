@@ -94,6 +94,10 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
     let host = engine.host_info();
     let mut info = base_info(host);
     add_registries(&mut info.registry_config, engine);
+    if engine.applies_apparmor() {
+        info.security_options.insert(0, "name=apparmor".to_owned());
+    }
+    info.debug = log::max_level() >= log::LevelFilter::Debug;
     info.images = engine.images().list().len() as u64;
     info.warnings = engine.warnings().iter().map(|it| format!("WARNING: {it}")).collect();
     count_containers(&mut info, engine);
@@ -127,6 +131,10 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
 fn add_registries(config: &mut RegistryConfig, engine: &dyn Engine) {
     let settings = engine.images().registry_config();
     for name in &settings.insecure {
+        if name.contains('/') {
+            config.insecure_registry_cidrs.push(name.clone());
+            continue;
+        }
         let index = IndexConfig { name: name.clone(), ..IndexConfig::default() };
         config.index_configs.insert(name.clone(), index);
     }

@@ -29,6 +29,8 @@ pub struct ContainerDetails {
     pub started: Option<Wall>,
     pub oom_killed: bool,
     pub log_path: PathBuf,
+    /// The profile in effect, or `unconfined`. Empty on a node without AppArmor.
+    pub apparmor_profile: String,
 }
 
 impl ContainerDetails {
@@ -67,6 +69,7 @@ impl ContainerDetails {
                 .exit_record(task.id)
                 .is_ok_and(|it| it.is_some_and(|it| it.oom)),
             log_path: host.runtime.log_path(task.id),
+            apparmor_profile: host.runtime.apparmor_profile(task.id),
         }
     }
 }

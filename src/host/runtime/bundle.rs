@@ -119,6 +119,7 @@ pub(super) struct BundleInputs<'a> {
     pub(super) user: User,
     pub(super) workdir: &'a Path,
     pub(super) bounding: Vec<String>,
+    pub(super) apparmor_profile: Option<&'a str>,
     pub(super) devices: Vec<DeviceNode>,
     pub(super) mounts: Vec<BindMount>,
     /// Whether to run the init binary as PID 1.
@@ -189,13 +190,14 @@ fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
     // primary group could bypass negative group permissions (CVE-2022-36109).
     let mut groups = vec![user.gid];
     groups.extend(user.groups.iter().filter(|gid| **gid != user.gid));
-    let effective: &[String] = if user.uid == 0 { &parts.bounding } else { &[] };
     let mut rlimits: Vec<Value> = spec.ulimits.iter().map(rlimit).collect::<Result<_, _>>()?;
     if !spec.ulimits.iter().any(|limit| limit.name == "nofile") {
         let hard = parts.host.files_hard;
         rlimits.push(json!({"type": "RLIMIT_NOFILE", "soft": FILES_SOFT.min(hard), "hard": hard}));
     }
-    Ok(json!({
+    // `execve` clears the permitted and effective sets of a user other than root. Until then they
+    // must be full, because with no_new_privs a file capability must already be permitted.
+    let mut process = json!({
         "terminal": spec.tty,
         "user": {"uid": user.uid, "gid": user.gid, "additionalGids": groups},
         "args": argv,
@@ -203,15 +205,19 @@ fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
         "cwd": parts.workdir,
         "capabilities": {
             "bounding": parts.bounding,
-            "effective": effective,
-            "permitted": effective,
+            "effective": parts.bounding,
+            "permitted": parts.bounding,
             "inheritable": [],
             "ambient": [],
         },
         "rlimits": rlimits,
         "noNewPrivileges": spec.no_new_privileges,
         "oomScoreAdj": spec.oom_score_adj.clamp(-1000, 1000),
-    }))
+    });
+    if let Some(profile) = parts.apparmor_profile {
+        process["apparmorProfile"] = json!(profile);
+    }
+    Ok(process)
 }
 
 pub(super) fn rlimit(limit: &Ulimit) -> Result<Value, RuntimeError> {
@@ -408,6 +414,7 @@ mod tests {
             user: User { uid: 33, gid: 34, groups: vec![34, 44] },
             workdir: Path::new("/"),
             bounding: vec!["CAP_CHOWN".to_owned()],
+            apparmor_profile: None,
             devices: Vec::new(),
             mounts: Vec::new(),
             init: false,
@@ -434,7 +441,7 @@ mod tests {
         assert_eq!(resources["cpu"], json!({"period": 100_000, "quota": 50_000}));
         assert_eq!(resources["pids"], json!({"limit": 7}));
         assert_eq!(config["process"]["user"]["additionalGids"], json!([34, 44]));
-        assert_eq!(config["process"]["capabilities"]["effective"], json!([]));
+        assert_eq!(config["process"]["capabilities"]["permitted"], json!(["CAP_CHOWN"]));
         assert_eq!(config["process"]["oomScoreAdj"], json!(0));
     }
 

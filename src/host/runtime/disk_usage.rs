@@ -1,10 +1,12 @@
 //! Measures the writable layers of containers and the volumes, and frees the layers of containers
 //! that have exited.
 
-use super::Runtime;
+use std::path::Path;
+
 use super::error::{IoContext, RuntimeError};
 use super::volume::size::total_bytes;
 use super::volume::{Volume, is_user};
+use super::{Runtime, standard_files};
 use crate::base::id::TaskId;
 use crate::host::os::tree::remove_tree;
 
@@ -20,7 +22,7 @@ pub(crate) struct VolumeUsage {
 impl Runtime {
     /// The size of the files that the container has created or changed.
     pub(crate) fn writable_layer_bytes(&self, task: TaskId) -> u64 {
-        total_bytes(&self.paths(task).upper())
+        layer_bytes(&self.paths(task).upper())
     }
 
     /// Deletes the writable layer of a task that has terminated, and returns its size. Does nothing
@@ -31,7 +33,7 @@ impl Runtime {
             return Ok(0);
         }
         let upper = paths.upper();
-        let bytes = total_bytes(&upper);
+        let bytes = layer_bytes(&upper);
         remove_tree(&upper).context("remove", &upper).map(|()| bytes)
     }
 
@@ -45,4 +47,8 @@ impl Runtime {
         };
         Ok(self.volumes.list()?.into_iter().map(measure).collect())
     }
+}
+
+fn layer_bytes(upper: &Path) -> u64 {
+    total_bytes(upper).saturating_sub(standard_files::bytes_in(upper))
 }

@@ -105,6 +105,7 @@ impl Runtime {
             let text = "the container is paused for a volume export: try again when that has ended";
             return Err(RuntimeError::Unavailable(text.to_owned()).into());
         }
+        self.restore_apparmor_profile(request.task);
         let paths = self.paths(request.task);
         let process = self.exec_process(request, &paths.exec.join("bundle"), &paths.root())?;
         let number = entropy::u128().context("generate an exec ID in", &paths.exec)?;
@@ -166,12 +167,8 @@ impl Runtime {
             let all = ["ALL".to_owned()];
             capabilities["bounding"] = json!(caps::bounding(&all, &[], self.capabilities)?);
         }
-        let is_root = process["user"]["uid"] == 0;
-        let capabilities = &mut process["capabilities"];
-        let bounding = capabilities["bounding"].clone();
-        let effective = if is_root || request.privileged { bounding } else { json!([]) };
-        capabilities["effective"] = effective.clone();
-        capabilities["permitted"] = effective;
+        capabilities["effective"] = capabilities["bounding"].clone();
+        capabilities["permitted"] = capabilities["bounding"].clone();
         Ok(process)
     }
 

@@ -28,6 +28,7 @@ use crate::base::id::TaskId;
 use crate::base::time::Wall;
 
 mod api_mounts;
+pub(crate) mod apparmor;
 mod bundle;
 mod caps;
 pub mod cgroup;
@@ -58,6 +59,7 @@ pub mod runc;
 mod seccomp;
 mod shim_client;
 pub mod signals;
+mod standard_files;
 mod user;
 pub mod volume;
 mod volume_transfer;
@@ -157,6 +159,7 @@ pub struct Runtime {
     volumes: Volumes,
     /// The daemon's capability bounding set.
     capabilities: u64,
+    apparmor: apparmor::DefaultProfile,
     masked: Vec<String>,
     /// The kernel has recursive read-only mounts.
     has_recursive_read_only: bool,
@@ -271,6 +274,7 @@ impl Runtime {
             cgroups,
             volumes,
             capabilities: caps::parse_status(&status),
+            apparmor: apparmor::DefaultProfile::new(),
             masked: prepare::masked_cpu_paths(),
             has_recursive_read_only: mounts::supports_rro(),
             files_hard: crate::host::os::process::nofile_hard_limit(),

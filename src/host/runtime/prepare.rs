@@ -78,6 +78,7 @@ impl Runtime {
             self.volumes.fill(&copy_up.volume, &dir, &copy_up.target)?;
         }
         mounts::set_tmpfs_modes(&inputs.container.mounts, &dir)?;
+        super::standard_files::create(&dir, &mounts)?;
         hit(Point::ContainerFilled);
         self.write_bundle(task, inputs, &paths, &dir, &mut mounts)?;
         hit(Point::ContainerBundled);
@@ -130,6 +131,7 @@ impl Runtime {
             user: resolve_user(inputs.user(), &spec.groups, dir)?,
             workdir: &workdir,
             bounding: caps::container_bounding_set(spec, self.capabilities)?,
+            apparmor_profile: self.select_apparmor_profile(&spec.options)?,
             devices: super::devices::find(spec)?,
             mounts: std::mem::take(mounts),
             init,

@@ -56,6 +56,8 @@ engine! {
             no_new_privileges: bool,
             /// skep's extension: nothing in `/proc` or `/sys` is masked or made read-only.
             system_paths_unconfined: bool,
+            /// skep's extension: the name of a profile that is loaded on the nodes.
+            app_armor_profile: String,
         }
     }
 

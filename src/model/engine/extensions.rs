@@ -33,7 +33,7 @@ engine! {
 
     /// The extensions in `Privileges`.
     PrivilegesExtensions {
-        omit { system_paths_unconfined: Option<bool> }
+        omit { system_paths_unconfined: Option<bool>, app_armor_profile: Option<String> }
     }
 
     /// The extensions in an `EndpointSpec`.

@@ -1,6 +1,7 @@
 //! Parses Docker's `--security-opt` syntax, which Compose files use as `security_opt`.
 
 use super::container_spec::{Privileges, SeLinuxContext, SecurityProfile};
+use crate::model::service::{DEFAULT_APPARMOR_PROFILE, check_apparmor_profile};
 
 impl Privileges {
     /// Applies one option, written as `KEY=VALUE` or `KEY:VALUE`. An option that names a default
@@ -20,8 +21,13 @@ impl Privileges {
             }
             ("seccomp", "unconfined") => self.seccomp = mode("unconfined"),
             ("seccomp", "builtin") => self.seccomp = None,
-            ("apparmor", "unconfined") => self.app_armor = mode("disabled"),
-            ("apparmor", "docker-default") => self.app_armor = None,
+            ("apparmor", "unconfined") => self.set_app_armor(mode("disabled"), ""),
+            ("apparmor", "docker-default" | DEFAULT_APPARMOR_PROFILE) => {
+                self.set_app_armor(None, "")
+            }
+            ("apparmor", name) if check_apparmor_profile(name).is_ok() => {
+                self.set_app_armor(None, name)
+            }
             ("label", "disable") => {
                 self.se_linux_context =
                     Some(SeLinuxContext { disable: true, ..SeLinuxContext::default() });
@@ -40,7 +46,7 @@ impl Privileges {
         match option.split(['=', ':']).next().unwrap_or_default() {
             "no-new-privileges" => self.no_new_privileges = false,
             "seccomp" => self.seccomp = None,
-            "apparmor" => self.app_armor = None,
+            "apparmor" => self.set_app_armor(None, ""),
             "label" => self.se_linux_context = None,
             "systempaths" => self.system_paths_unconfined = false,
             key => return Err(format!("invalid security option {option:?}: {}", remedy(key))),
@@ -48,9 +54,13 @@ impl Privileges {
         Ok(())
     }
 
+    fn set_app_armor(&mut self, mode: Option<SecurityProfile>, profile: &str) {
+        (self.app_armor, self.app_armor_profile) = (mode, profile.to_owned());
+    }
+
     /// The options that differ from the defaults.
     #[must_use]
-    pub fn options(&self) -> Vec<&'static str> {
+    pub fn options(&self) -> Vec<String> {
         let all = [
             (self.no_new_privileges, "no-new-privileges"),
             (self.seccomp.as_ref().is_some_and(|it| it.mode == "unconfined"), "seccomp=unconfined"),
@@ -61,7 +71,13 @@ impl Privileges {
             (self.se_linux_context.as_ref().is_some_and(|it| it.disable), "label=disable"),
             (self.system_paths_unconfined, "systempaths=unconfined"),
         ];
-        all.into_iter().filter_map(|(is_set, option)| is_set.then_some(option)).collect()
+        let profile = &self.app_armor_profile;
+        let profile = (!profile.is_empty()).then(|| format!("apparmor={profile}"));
+        all.into_iter()
+            .filter(|(is_set, _)| *is_set)
+            .map(|it| it.1.to_owned())
+            .chain(profile)
+            .collect()
     }
 }
 
@@ -71,7 +87,9 @@ fn remedy(key: &str) -> &'static str {
         "seccomp" => {
             "custom seccomp profiles are not supported; use seccomp=builtin or seccomp=unconfined"
         }
-        "apparmor" => "AppArmor profiles are not supported; remove it or use apparmor=unconfined",
+        "apparmor" => {
+            "use apparmor=unconfined, or the name of a profile that is loaded on the nodes"
+        }
         "label" => "SELinux labels are not supported; remove it or use label=disable",
         "systempaths" => "remove it or use systempaths=unconfined",
         _ => {
@@ -95,6 +113,8 @@ mod tests {
             ("seccomp=unconfined seccomp=builtin", "{}"),
             ("apparmor=unconfined", r#"{"AppArmor":{"Mode":"disabled"}}"#),
             ("apparmor:unconfined apparmor:docker-default", "{}"),
+            ("apparmor=unconfined apparmor=web", r#"{"AppArmorProfile":"web"}"#),
+            ("apparmor=web apparmor=skep-default", "{}"),
             ("label:disable", r#"{"SELinuxContext":{"Disable":true}}"#),
             ("systempaths=unconfined", r#"{"SystemPathsUnconfined":true}"#),
         ] {
@@ -112,7 +132,7 @@ mod tests {
             ("no-new-privileges=yes", "no-new-privileges=true"),
             ("seccomp=./profile.json", "seccomp=unconfined"),
             ("seccomp", "seccomp=builtin"),
-            ("apparmor:custom", "apparmor=unconfined"),
+            ("apparmor:a b", "apparmor=unconfined"),
             ("label=type:container_t", "label=disable"),
             ("systempaths=confined", "systempaths=unconfined"),
             ("", "use no-new-privileges, "),

@@ -22,6 +22,7 @@ mod port;
 mod update;
 
 pub use self::options::{Confinement, ContainerOptions, LocalNetwork};
+pub(crate) use self::options::{DEFAULT_APPARMOR_PROFILE, check_apparmor_profile};
 pub(crate) use self::options::{DeviceRule, check_tmpfs_option};
 pub use self::port::{Port, Protocol, PublishMode};
 pub use self::update::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};

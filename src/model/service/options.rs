@@ -4,6 +4,14 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::encoding::schema::Since;
+
+/// The name of the AppArmor profile that skep loads.
+pub(crate) const DEFAULT_APPARMOR_PROFILE: &str = "skep-default";
+
+/// A longer profile name is refused.
+const PROFILE_NAME_BYTES_MAX: usize = 255;
+
 /// The options of one container. The default is an ordinary, isolated container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerOptions {
@@ -23,6 +31,9 @@ pub struct ContainerOptions {
     pub cpu_shares: u64,
     /// The built-in network that replaces the cluster's networks.
     pub network: Option<LocalNetwork>,
+    /// The AppArmor profile that replaces the default one, even for a privileged container.
+    #[serde(with = "Since::<6>")]
+    pub apparmor_profile: String,
 }
 
 impl ContainerOptions {
@@ -38,7 +49,7 @@ impl ContainerOptions {
 pub enum Confinement {
     /// The system call filter.
     Seccomp,
-    /// Only recorded: skep applies no AppArmor profile.
+    /// The default AppArmor profile.
     AppArmor,
     /// Only recorded: skep applies no SELinux label.
     SeLinux,
@@ -119,6 +130,21 @@ impl<'a> DeviceRule<'a> {
         let is_access = access.len() <= 3 && access.chars().all(|letter| "rwm".contains(letter));
         is_access.then_some(Self { kinds, major, minor, access })
     }
+}
+
+/// Checks the name of an AppArmor profile.
+///
+/// # Errors
+/// With the characters that are allowed.
+pub(crate) fn check_apparmor_profile(name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./+".contains(c);
+    if (1..=PROFILE_NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
+        return Ok(());
+    }
+    Err(format!(
+        "invalid AppArmor profile {name:?}: use at most {PROFILE_NAME_BYTES_MAX} letters, digits \
+         and characters of -_./+"
+    ))
 }
 
 /// Mount options of a tmpfs that take no value.

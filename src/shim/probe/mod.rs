@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //! - From its first instruction, the probe's process has only the container's privileges, root
-//!   directory and three pipes.
+//!   directory and three pipes. The AppArmor profile applies from `execve` on, as with runc.
 //! - No process has a copy of the daemon's memory or environment.
 //! - `/proc/PID/exe` refers to a detached mount that is read-only and `noexec`, so a probe cannot
 //!   execute or overwrite the host's binary. Until `execve` the processes are not dumpable either.
@@ -147,6 +147,11 @@ fn enter_and_fork(request: &ProbeRequest, container: OwnedFd) -> Result<(), Fail
         .map_err(setup_error("set oom_score_adj"))?;
     for file in &request.cgroup_files {
         std::fs::write(file, "0").map_err(setup_error(&format!("write {}", file.display())))?;
+    }
+    // This needs the host's /proc. The container could have replaced its own.
+    if let Some(profile) = &request.apparmor_profile {
+        privileges::set_apparmor_profile(profile)
+            .map_err(setup_error("set the AppArmor profile"))?;
     }
     setns(container, CloneFlags::from_bits_retain(request.namespaces))
         .map_err(setup_error("join the container's namespaces"))?;

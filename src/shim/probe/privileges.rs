@@ -1,6 +1,7 @@
 //! Reduces a root process to a container's limits, seccomp filter, user and capabilities.
 
 use std::ffi::CString;
+use std::io;
 
 use nix::errno::Errno;
 use nix::libc;
@@ -32,6 +33,11 @@ pub(super) fn restrict(request: &ProbeRequest) -> Result<(), Failure> {
         .map_err(setup_error("limit the bounding set"))?;
     change_user(request).map_err(setup_error("change the user"))?;
     set_capabilities(request.capabilities).map_err(setup_error("set the capabilities"))
+}
+
+/// Makes the next `execve` of this process, or of a later child, switch to an AppArmor profile.
+pub(super) fn set_apparmor_profile(profile: &str) -> io::Result<()> {
+    std::fs::write("/proc/self/attr/apparmor/exec", format!("exec {profile}"))
 }
 
 /// Leaves the daemon's session keyring for the one that runc created for the container.

@@ -233,6 +233,10 @@ impl Engine for FakeEngine {
         Ok(self.view()?.tasks.clone())
     }
 
+    fn applies_apparmor(&self) -> bool {
+        false
+    }
+
     fn warnings(&self) -> Vec<String> {
         Vec::new()
     }

@@ -17,6 +17,7 @@ use skep::model::service::ContainerSpec;
 
 mod bundle;
 mod crash;
+mod environment;
 mod exec;
 mod lease;
 mod lifecycle;

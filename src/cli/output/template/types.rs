@@ -57,6 +57,7 @@ ContainerSpec Devices:[]DeviceMapping Privileged:truth DeviceCgroupRules:[]text 
 ContainerSpec PidMode IpcMode CpuShares:number
 Privileges CredentialSpec:*Empty SELinuxContext:*SeLinuxContext Seccomp:*SecurityProfile
 Privileges AppArmor:*SecurityProfile NoNewPrivileges:truth SystemPathsUnconfined:truth
+Privileges AppArmorProfile
 SeLinuxContext Disable:truth User Role Type Level
 SecurityProfile Mode Profile
 Mount Type Source Target ReadOnly:truth Consistency BindOptions:*BindOptions VolumeOptions:*VolumeOptions

@@ -5,6 +5,7 @@
 //! change the host.
 
 mod memory;
+mod page_size;
 
 use std::fmt::Display;
 use std::io;
@@ -87,6 +88,8 @@ pub fn run_checks(data_root: &Path, with_ports: bool) -> Vec<Finding> {
     }
     check_cgroups(&mut findings);
     check_runc(&mut findings);
+    findings.extend(check_apparmor());
+    findings.extend(page_size::check());
     match probe::probe_kernel(data_root) {
         Ok(ProbeResults { veth, rules, redirection }) => {
             findings.push(Finding::from_result("veth", veth.map(|()| "")));
@@ -219,6 +222,13 @@ fn check_runc(findings: &mut Vec<Finding>) {
         Some(warning) => Finding::new("runc", Verdict::Warning, warning),
         None => Finding::from_result("runc", version.map(|version| version.text)),
     });
+}
+
+fn check_apparmor() -> Option<Finding> {
+    Some(match crate::host::runtime::apparmor::check()? {
+        Ok(profile) => Finding::new("apparmor", Verdict::Passed, format!("profile {profile}")),
+        Err(warning) => Finding::new("apparmor", Verdict::Warning, warning),
+    })
 }
 
 fn check_port((kind, number, purpose): (&str, u16, &str)) -> Finding {

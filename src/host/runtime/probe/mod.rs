@@ -87,6 +87,7 @@ impl Runtime {
         let run = match run {
             Err(reason) if self.is_running(task)? => {
                 self.log_fallback(task, &reason);
+                self.restore_apparmor_profile(task);
                 self.probe_with_runc(task, argv, timeouts)
             }
             run => run,

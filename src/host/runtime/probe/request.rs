@@ -36,6 +36,7 @@ struct Process {
     rlimits: Vec<Rlimit>,
     no_new_privileges: bool,
     oom_score_adj: i32,
+    apparmor_profile: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -129,6 +130,7 @@ impl Bundle {
             capabilities,
             no_new_privileges: process.no_new_privileges,
             seccomp_filter,
+            apparmor_profile: process.apparmor_profile,
         })
     }
 }

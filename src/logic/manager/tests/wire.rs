@@ -156,6 +156,7 @@ fn level_3_container_task() -> Task {
         host_ipc: true,
         cpu_shares: 512,
         network: Some(LocalNetwork::None),
+        ..ContainerOptions::default()
     };
     task
 }
@@ -277,6 +278,16 @@ fn level_3_messages() {
     assert!(wire::encode_assignments(&options, 2).is_err());
     golden.add("container-options", &options, wire::encode_assignments, wire::decode_assignments);
     expect_file!["../../../../tests/data/wire/messages-level-3.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_6_apparmor_profile() {
+    let (mut golden, mut task) = (Golden::new(6), sample::task());
+    task.spec.container.options.apparmor_profile = "web".to_owned();
+    let options = assignments(task);
+    assert!(wire::encode_assignments(&options, 5).is_err());
+    golden.add("apparmor-profile", &options, wire::encode_assignments, wire::decode_assignments);
+    expect_file!["../../../../tests/data/wire/apparmor-level-6.txt"].assert_eq(&golden.text);
 }
 
 #[test]
