@@ -8,11 +8,12 @@ use std::process::ExitCode;
 use skep::api::metrics;
 use skep::base::error_chain;
 use skep::cli::{self, CheckResult, Hooks, StartOptions};
+use skep::daemon::config::{self, Config};
 use skep::daemon::handle::Handle;
 use skep::daemon::options::{EXEC_ROOT_DEFAULT, Options};
 use skep::daemon::{Fatal, StopApi};
 use skep::host;
-use skep::host::install::installed::{RunningDaemon, has_leftover_processes, is_packaged};
+use skep::host::install::installed::{self, RunningDaemon, has_leftover_processes, is_packaged};
 use skep::host::install::prerequisites;
 use skep::host::install::prerequisites::Verdict;
 use skep::host::install::start::{self, DaemonOptions};
@@ -68,8 +69,15 @@ fn main() -> ExitCode {
             "{}\n",
             host::install::stored_level::required(Path::new(data_root))
         )),
+        // For the package's scripts.
+        Some((&"--print-data-root", [])) => match configured_data_root() {
+            Ok(root) => print_and_exit(&format!("{}\n", root.display())),
+            // This prints the error.
+            Err(_) => run_daemon(vec!["--validate".to_owned()]),
+        },
         Some(_) | None => {
             let hooks = Hooks {
+                configured_data_root,
                 start_daemon,
                 check_addresses,
                 check_host,
@@ -119,16 +127,38 @@ fn run_daemon(args: Vec<String>) -> ExitCode {
     skep::daemon::run(&args, start_api, start_metrics)
 }
 
+fn load_config(flags: &[String]) -> Result<Config, String> {
+    Config::load(flags).map_err(|(text, _exit_code)| text)
+}
+
+fn configured_data_root() -> Result<PathBuf, String> {
+    Ok(load_config(&[])?.options.data_root)
+}
+
+/// The arguments with which the daemon of this data root runs, or would run: `daemon` and its flags.
+fn daemon_args(data_root: &Path) -> Vec<String> {
+    installed::daemon_args(data_root).unwrap_or_else(|| {
+        ["daemon", "--data-root", &data_root.to_string_lossy()].map(str::to_owned).into()
+    })
+}
+
+/// The flags after `daemon`.
+fn daemon_flags(args: &[String]) -> &[String] {
+    args.iter().position(|arg| arg == "daemon").map_or(&[], |index| &args[index + 1..])
+}
+
 fn start_daemon(options: &StartOptions) -> Result<(), String> {
     let exe = std::env::current_exe()
         .map_err(|err| format!("cannot find the current executable: {err}"))?;
     let options = DaemonOptions {
         exe,
         host: options.host.clone(),
+        config_file: config::file_from_environment(),
         data_root: options.data_root.clone(),
         exec_root: options.exec_root.clone(),
     };
-    start::start_daemon(&options).map_err(|err| error_chain::format(&err))
+    let data_root = options.data_root.clone().map_or_else(configured_data_root, Ok)?;
+    start::start_daemon(&options, &data_root).map_err(|err| error_chain::format(&err))
 }
 
 /// `advertise` is `None` for a join, where the addresses may only become available later.
@@ -152,15 +182,43 @@ fn check_host(data_root: &Path, with_ports: bool) -> Result<Vec<CheckResult>, St
             },
             detail: it.detail,
         });
-    Ok(results.collect())
+    Ok(results.chain(check_config(data_root)).collect())
+}
+
+/// Checks the configuration file, if there is one.
+fn check_config(data_root: &Path) -> Vec<CheckResult> {
+    let result =
+        |verdict, detail| CheckResult { name: "configuration".to_owned(), verdict, detail };
+    match load_config(daemon_flags(&daemon_args(data_root))) {
+        Err(error) => vec![result(CheckResult::MISSING, error)],
+        Ok(Config { file: Some(file), warnings, .. }) if warnings.is_empty() => {
+            vec![result(CheckResult::OK, file.display().to_string())]
+        }
+        Ok(config) => {
+            config.warnings.into_iter().map(|it| result(CheckResult::WARNING, it)).collect()
+        }
+    }
 }
 
 fn upgrade(file: &Path, data_root: &Path) -> Result<String, String> {
     require_root()?;
     let (daemon, program) = find_installation(data_root)?;
     let level = host::install::stored_level::required(data_root);
-    let upgraded = host::install::upgrade::upgrade(file, &program, daemon.as_ref(), level)
-        .map_err(|err| error_chain::format(&err))?;
+    // The installed release must accept the file too, or a rollback would fail.
+    let args = daemon_args(data_root);
+    let config = load_config(daemon_flags(&args))?;
+    if config.options.data_root.canonicalize().ok() != data_root.canonicalize().ok() {
+        return Err(format!(
+            "the daemon uses the data root {}, but would restart with {}: correct \"data-root\" in \
+             its configuration file",
+            data_root.display(),
+            config.options.data_root.display()
+        ));
+    }
+    let config_args = config.has_settings.then_some(args.as_slice());
+    let upgraded =
+        host::install::upgrade::upgrade(file, &program, daemon.as_ref(), level, config_args)
+            .map_err(|err| error_chain::format(&err))?;
     let Upgraded { old, new } = upgraded;
     let mut message = match daemon {
         Some(_) => {
@@ -207,7 +265,7 @@ fn uninstall(data_root: &Path) -> Result<String, String> {
 /// Returns the running daemon with this data root, if any, and the path of the installed binary.
 fn find_installation(data_root: &Path) -> Result<(Option<RunningDaemon>, PathBuf), String> {
     let exec_root = |arguments: &[String]| {
-        let options = Options::parse(arguments.get(1..).unwrap_or_default());
+        let options = Options::parse(daemon_flags(arguments));
         options.map_or_else(|_| EXEC_ROOT_DEFAULT.into(), |options| options.exec_root)
     };
     let daemon =

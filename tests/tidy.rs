@@ -50,6 +50,7 @@ const DAEMON_LAYERS: &[&str] = &[
     "rpc",
     "executor",
     "host",
+    "config",
     "storage",
     "images",
     "event_log",

@@ -91,6 +91,7 @@ fn start_hint(host: &str) -> &'static str {
     let is_set_up = if host == DEFAULT_HOST {
         // Only root can look into an existing data root.
         Path::new(DATA_ROOT_DEFAULT).join("node/identity").try_exists().unwrap_or(true)
+            || Path::new("/etc/systemd/system/skep.service").exists()
     } else {
         Path::new(host.trim_start_matches("unix://")).parent().is_some_and(Path::exists)
     };

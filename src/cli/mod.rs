@@ -59,6 +59,8 @@ pub(crate) const HOST_VARIABLE: &str = "SKEP_HOST";
 /// Host operations that the CLI delegates to its caller.
 #[derive(Clone, Copy, Debug)]
 pub struct Hooks {
+    /// The data root of a daemon without flags. Fails if the configuration file is invalid.
+    pub configured_data_root: fn() -> Result<PathBuf, String>,
     /// Starts a daemon and waits until it responds.
     pub start_daemon: fn(&StartOptions) -> Result<(), String>,
     /// Validates the advertise address (`None` for a join) and the listen address. Each is empty if

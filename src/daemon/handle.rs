@@ -418,8 +418,10 @@ impl Handle {
         let refusal =
             self.shared.session_rejection.read().unwrap_or_else(PoisonError::into_inner).clone();
         let disk = self.images().disk_space().ok().and_then(image_gc::warning);
-        let network = self.shared.host.net.warnings();
-        network.into_iter().chain(ports).chain(refusal).chain(disk).collect()
+        let mut host = self.shared.host.net.warnings();
+        host.extend(self.runtime().apparmor_warning());
+        let config = self.shared.host.config_warnings.iter().cloned();
+        host.into_iter().chain(ports).chain(refusal).chain(disk).chain(config).collect()
     }
 
     /// Returns the local state of this node's worker and manager. Needs no quorum.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use super::config::Config;
 use super::error::Fatal;
 use super::event_log::EventLog;
 use super::images::Fetcher;
@@ -18,7 +19,7 @@ use super::storage::writer::StateWriter;
 use crate::host::dataplane::DataplaneConfig;
 use crate::host::disk::layout::{DataRoot, ExecRoot};
 use crate::host::disk::lock::RootLock;
-use crate::host::images::{ImageStore, ProxyConfig, RegistryConfig};
+use crate::host::images::{ImageStore, RegistryConfig};
 use crate::host::net::{Net, NetConfig};
 use crate::host::os::clock::Clock;
 use crate::host::os::failpoint::{self, NoSuchPoint};
@@ -34,6 +35,8 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(crate) info: HostInfo,
+    /// The keys of the configuration file that have no effect.
+    pub(crate) config_warnings: Vec<String>,
     pub(crate) images: Arc<ImageStore>,
     pub(crate) fetcher: Arc<Fetcher>,
     pub(crate) runtime: Arc<Runtime>,
@@ -53,7 +56,8 @@ pub(crate) struct Host {
 
 impl Host {
     /// Locks the data and exec roots and opens the host components.
-    pub(crate) fn open(options: &Options) -> Result<Self, Fatal> {
+    pub(crate) fn open(config: &Config) -> Result<Self, Fatal> {
+        let options = &config.options;
         if !nix::unistd::geteuid().is_root() {
             return Err(Fatal::message("the daemon needs root (sudo skep daemon)"));
         }
@@ -88,7 +92,7 @@ impl Host {
         })
         .map_err(|err| Fatal::new("cannot use runc", err))?;
         let info = node_info::read(options, runtime.runc_version());
-        let images = Arc::new(open_images(options, &data, &info)?);
+        let images = Arc::new(open_images(config, &data, &info)?);
         let net = Net::open(NetConfig {
             data_root: data.path().to_owned(),
             exec_root: exec.path().to_owned(),
@@ -107,6 +111,7 @@ impl Host {
         };
         Ok(Self {
             info,
+            config_warnings: config.warnings.clone(),
             fetcher: Arc::new(Fetcher::new(Arc::clone(&images), data.images())),
             images,
             runtime: Arc::new(runtime),
@@ -142,11 +147,12 @@ impl Host {
     }
 }
 
-fn open_images(options: &Options, data: &DataRoot, info: &HostInfo) -> Result<ImageStore, Fatal> {
+fn open_images(config: &Config, data: &DataRoot, info: &HostInfo) -> Result<ImageStore, Fatal> {
+    let options = &config.options;
     let registry = RegistryConfig {
         insecure: options.insecure_registry.clone(),
         mirrors: options.registry_mirrors().map_err(Fatal::message)?,
-        proxy: ProxyConfig::from_environment(&|name| std::env::var(name).ok()),
+        proxy: config.proxy(),
         ca_files: options.registry_ca.iter().cloned().collect(),
         ..RegistryConfig::default()
     };

@@ -16,13 +16,14 @@
 //! discovery                  gossip
 //! rpc                        connections to other nodes
 //! executor                   the worker: containers, health checks, the proxy
-//! host, storage              this host's components, and its state files
+//! host, config, storage      this host's components, its configuration and its state files
 //! images                     fetches the images of tasks
 //! event_log, move_signal     what the API subscribes to: recent events, and volume moves
 //! requests, status, node_info, options, error, sink
 //! ```
 
 pub mod backup;
+pub mod config;
 mod discovery;
 mod error;
 mod event;
@@ -49,12 +50,13 @@ mod storage;
 
 use std::io;
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use nix::sys::stat::{Mode, umask};
 
+use self::config::Config;
 pub use self::error::Fatal;
 use self::handle::{Handle, Shared};
 use self::host::Host;
@@ -81,8 +83,8 @@ pub type StopApi = Box<dyn FnOnce()>;
 /// Runs the daemon in the foreground until it is stopped.
 #[must_use]
 pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) -> ExitCode {
-    let options = match Options::parse(args) {
-        Ok(options) => options,
+    let config = match Config::load(args) {
+        Ok(config) => config,
         Err((text, code)) => {
             let mut text = text;
             text.push('\n');
@@ -90,14 +92,25 @@ pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) ->
             return ExitCode::from(code);
         }
     };
-    if let Some(file) = &options.clock_offset {
+    if config.options.validate {
+        for warning in &config.warnings {
+            os::log::print_plain(&format!("WARNING: {warning}\n"), true);
+        }
+        os::log::print_plain("configuration OK\n", false);
+        return ExitCode::SUCCESS;
+    }
+    if let Some(file) = &config.options.clock_offset {
         os::clock::set_offset_file(file.clone());
     }
     // Use Docker's umask. With one inherited from a hardened shell, only root could read a
     // container's files.
     umask(Mode::from_bits_truncate(0o022));
     os::log::init();
-    match serve(&options, start_api, start_metrics) {
+    config.warnings.iter().for_each(|warning| log::warn!("{warning}"));
+    if let Some(level) = config.log_level {
+        log::set_max_level(level);
+    }
+    match serve(&config, start_api, start_metrics) {
         Ok(()) => ExitCode::SUCCESS,
         Err(fatal) => {
             log::error!("{}", error_chain::format(&fatal));
@@ -106,12 +119,13 @@ pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) ->
     }
 }
 
-fn serve(options: &Options, start_api: StartApi, start_metrics: StartMetrics) -> Result<(), Fatal> {
+fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> Result<(), Fatal> {
+    let options = &config.options;
     if let Err(err) = os::process::raise_nofile_limit() {
         log::warn!("cannot raise the limit of open files: {err}");
     }
     lifecycle::signals::block().map_err(|err| Fatal::new("cannot block signals", err))?;
-    let host = Arc::new(Host::open(options)?);
+    let host = Arc::new(Host::open(config)?);
     let mut metrics_listener = bind_metrics(options)?;
     let (sender, events) = async_channel::bounded(EVENTS_MAX);
     lifecycle::signals::watch(sender.clone())
@@ -136,7 +150,7 @@ fn serve(options: &Options, start_api: StartApi, start_metrics: StartMetrics) ->
             api = Some(start_api(handle, &socket, &options.exec_root.join("api.sock"))?);
             install::upgrade::clean_up_interrupted();
             install::notify::ready();
-            update_systemd_unit();
+            update_systemd_unit(options.data_root.clone());
             log::info!("ready on {}", socket.display());
         }
         Ok(())
@@ -159,7 +173,7 @@ fn serve(options: &Options, start_api: StartApi, start_metrics: StartMetrics) ->
 fn bind_metrics(options: &Options) -> Result<Option<TcpListener>, Fatal> {
     let Some(address) = options.metrics_address().map_err(Fatal::message)? else { return Ok(None) };
     let listener = TcpListener::bind(address).map_err(|err| {
-        let remedy = "set --metrics-addr to an address of this host and a free port";
+        let remedy = "set metrics-addr to an address of this host and a free port";
         Fatal::new(format!("cannot listen for metrics on {address} ({remedy})"), err)
     })?;
     log::info!("serving metrics on http://{address}/metrics");
@@ -168,9 +182,9 @@ fn bind_metrics(options: &Options) -> Result<Option<TcpListener>, Fatal> {
 
 /// Updates the daemon's systemd unit in the background, since an older release may have installed
 /// it.
-fn update_systemd_unit() {
-    let renew = || {
-        if let Err(err) = install::systemd::update_units() {
+fn update_systemd_unit(data_root: PathBuf) {
+    let renew = move || {
+        if let Err(err) = install::systemd::update_units(&data_root) {
             log::warn!("cannot update the daemon's systemd unit: {}", error_chain::format(&err));
         }
     };

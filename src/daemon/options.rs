@@ -1,7 +1,7 @@
 //! Command-line options of `skep daemon`.
 
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 
 use argh::{ArgsInfo, FromArgs};
 
@@ -28,6 +28,12 @@ const GENERIC_BYTES_MAX: usize = 16 << 10;
 #[derive(FromArgs, ArgsInfo, Clone, Debug, PartialEq, Eq)]
 #[argh(name = "skep daemon")]
 pub struct Options {
+    /// configuration file (default $SKEP_CONFIG_FILE, or /etc/skep/daemon.json)
+    #[argh(option)]
+    pub config_file: Option<PathBuf>,
+    /// check the options and the configuration file, then exit
+    #[argh(switch)]
+    pub validate: bool,
     /// directory for persistent state (default /var/lib/skep)
     #[argh(option, default = "PathBuf::from(DATA_ROOT_DEFAULT)")]
     pub data_root: PathBuf,
@@ -37,7 +43,7 @@ pub struct Options {
     /// socket of the API (default unix://EXEC_ROOT/skep.sock)
     #[argh(option, short = 'H')]
     pub host: Option<String>,
-    /// registry HOST[:PORT] to access over plain HTTP; may be repeated
+    /// registry HOST[:PORT] or CIDR to access over plain HTTP; may be repeated
     #[argh(option)]
     pub insecure_registry: Vec<String>,
     /// URL of a mirror of Docker Hub, or REGISTRY=URL for another registry; may be repeated
@@ -99,33 +105,18 @@ impl Options {
     /// Validates values at startup that would otherwise fail only when a task or pull uses them.
     fn check_values(&self) -> Result<(), String> {
         for label in &self.label {
-            if label.split_once('=').is_none_or(|(key, _)| key.trim().is_empty()) {
-                return Err(format!("--label {label:?}: bad attribute format: write KEY=VALUE"));
-            }
+            check_label(label).map_err(|reason| format!("--label {reason}"))?;
         }
         for registry in &self.insecure_registry {
-            if !is_host_and_port(registry) {
-                return Err(format!(
-                    "--insecure-registry {registry:?}: write HOST or HOST:PORT, without a scheme \
-                     and without a path"
-                ));
-            }
+            check_insecure_registry(registry)
+                .map_err(|reason| format!("--insecure-registry {reason}"))?;
         }
         self.registry_mirrors()?;
         self.metrics_address()?;
-        self.generic_resources().map_err(|text| format!("--node-generic-resource: {text}"))?;
-        if self.node_generic_resource.iter().map(String::len).sum::<usize>() > GENERIC_BYTES_MAX {
-            return Err(format!("--node-generic-resource: more than {GENERIC_BYTES_MAX} bytes"));
-        }
+        check_generic_resources(&self.node_generic_resource)
+            .map_err(|reason| format!("--node-generic-resource: {reason}"))?;
         let Some(path) = &self.registry_ca else { return Ok(()) };
-        let advice = "specify a readable file of PEM certificates";
-        match images::certificates(path) {
-            Ok(certificates) if certificates.is_empty() => {
-                Err(format!("--registry-ca {}: no certificate found; {advice}", path.display()))
-            }
-            Ok(_) => Ok(()),
-            Err(error) => Err(format!("--registry-ca: {}; {advice}", error_chain::format(&error))),
-        }
+        check_registry_ca(path).map_err(|reason| format!("--registry-ca: {reason}"))
     }
 
     /// The registry mirrors in order, without duplicates.
@@ -135,11 +126,8 @@ impl Options {
     pub(crate) fn registry_mirrors(&self) -> Result<Vec<images::Mirror>, String> {
         let mut mirrors = Vec::new();
         for text in &self.registry_mirror {
-            let mirror = images::Mirror::parse(text).map_err(|reason| {
-                // The text before an `@` may be a password.
-                let shown = text.rsplit('@').next().unwrap_or_default();
-                format!("--registry-mirror {shown:?}: {reason}")
-            })?;
+            let mirror =
+                parse_mirror(text).map_err(|reason| format!("--registry-mirror {reason}"))?;
             if !mirrors.contains(&mirror) {
                 mirrors.push(mirror);
             }
@@ -167,12 +155,7 @@ impl Options {
                 None => return Ok(None),
             },
         };
-        parse_listen_address(&text).map(Some).ok_or_else(|| {
-            format!(
-                "{source} {text:?}: write an IP address of this host and a port from 1 to 65535, \
-                 such as 127.0.0.1:9323 or 0.0.0.0:9323"
-            )
-        })
+        parse_metrics_address(&text).map(Some).map_err(|reason| format!("{source} {reason}"))
     }
 
     /// Path of the API's socket.
@@ -190,6 +173,67 @@ impl Options {
             },
         }
     }
+}
+
+// The following checks serve both the flags and the configuration file. The caller adds the name of
+// the flag or key to the message.
+
+pub(super) fn check_label(label: &str) -> Result<(), String> {
+    if label.split_once('=').is_none_or(|(key, _)| key.trim().is_empty()) {
+        return Err(format!("{label:?}: bad attribute format: write KEY=VALUE"));
+    }
+    Ok(())
+}
+
+pub(super) fn check_insecure_registry(registry: &str) -> Result<(), String> {
+    let is_subnet = registry.split_once('/').is_some_and(|(address, length)| {
+        matches!(
+            (address.parse(), length.parse::<u8>()),
+            (Ok(IpAddr::V4(_)), Ok(..=32)) | (Ok(IpAddr::V6(_)), Ok(..=128))
+        )
+    });
+    if is_subnet || is_host_and_port(registry) {
+        return Ok(());
+    }
+    Err(format!(
+        "{registry:?}: write HOST, HOST:PORT or a subnet such as 10.0.0.0/8, without a scheme and \
+         without a path"
+    ))
+}
+
+pub(super) fn check_generic_resources(resources: &[String]) -> Result<(), String> {
+    if resources.iter().map(String::len).sum::<usize>() > GENERIC_BYTES_MAX {
+        return Err(format!("more than {GENERIC_BYTES_MAX} bytes"));
+    }
+    Generic::parse(resources).map(drop)
+}
+
+pub(super) fn check_registry_ca(path: &Path) -> Result<(), String> {
+    let reason = match images::certificates(path) {
+        Ok(certificates) if certificates.is_empty() => {
+            format!("{}: no certificate found", path.display())
+        }
+        Ok(_) => return Ok(()),
+        Err(error) => error_chain::format(&error),
+    };
+    Err(format!("{reason}; specify a readable file of PEM certificates"))
+}
+
+pub(super) fn parse_mirror(text: &str) -> Result<images::Mirror, String> {
+    images::Mirror::parse(text).map_err(|reason| {
+        // The text before an `@` may be a password.
+        let shown = text.rsplit('@').next().unwrap_or_default();
+        format!("{shown:?}: {reason}")
+    })
+}
+
+pub(super) fn parse_metrics_address(text: &str) -> Result<SocketAddr, String> {
+    parse_listen_address(text).ok_or_else(|| {
+        format!(
+            "{text:?}: write an IP address of this host and a port from 1 to 65535, such as \
+             127.0.0.1:9323 or 0.0.0.0:9323"
+        )
+    })
 }
 
 /// Rejects unknown flags with Docker's error messages.

@@ -180,6 +180,8 @@ impl DemoHosts {
         let options = DaemonOptions {
             exe: self.exe.clone(),
             host: self.socket(node),
+            // The settings of this host's own daemon do not apply.
+            config_file: Some("/dev/null".into()),
             data_root: Some(self.data_root(node)),
             exec_root: Some(self.exec_root(node)),
         };

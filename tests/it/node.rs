@@ -135,6 +135,7 @@ impl Node {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.netns)).arg("--").arg(program.as_ref());
         command.env("SKEP_HOST", format!("unix://{}", self.socket().display()));
+        command.env("SKEP_CONFIG_FILE", "/dev/null");
         // Only for skep: buildah fails if this variable names a directory without the file.
         if program.as_ref() == SKEP {
             command.env("DOCKER_CONFIG", self.dir.join(".docker"));

@@ -10,7 +10,7 @@ node_start() {
   node_dir=$(mktemp -d "${TMPDIR:-/tmp}/skepnode.XXXXXX")
   ip netns add "$node_ns"
   ip -n "$node_ns" link set lo up
-  export SKEP_HOST=unix://$node_dir/exec/skep.sock
+  export SKEP_HOST=unix://$node_dir/exec/skep.sock SKEP_CONFIG_FILE=/dev/null
   trap node_stop EXIT
   node_daemon
 }

@@ -15,6 +15,8 @@ boot() {
   mount -t tmpfs -o size=2G tmpfs "$mnt"
   mkdir "$mnt"/{upper,layer,root,proc}
   mount -t overlay -o "lowerdir=/,upperdir=$mnt/upper,workdir=$mnt/layer" overlay "$root"
+  # This hides the host's daemon settings. Only the overlay changes.
+  rm -rf "${root:?}/etc/skep"
   # Only the sysctls of the network namespace are writable.
   mount -t proc proc "$root/proc"
   mount -t proc proc "$mnt/proc"

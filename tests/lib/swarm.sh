@@ -17,6 +17,7 @@ swarm_start() {
   swarm_dir=$(mktemp -d "${TMPDIR:-/tmp}/skepswarm.XXXXXX")
   swarm_ns=sks$$
   swarm_pids=()
+  export SKEP_CONFIG_FILE=/dev/null
   trap swarm_stop EXIT
   ip netns add "${swarm_ns}b"
   ip -n "${swarm_ns}b" link add br0 type bridge

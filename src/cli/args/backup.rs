@@ -24,7 +24,8 @@ pub struct Restore {
     /// only check the file and the passphrase
     #[argh(switch)]
     pub check: bool,
-    /// directory of the daemon's persistent state, when restore starts it (default "/var/lib/skep")
+    /// directory of the daemon's persistent state, when restore starts it (default: from
+    /// daemon.json, or "/var/lib/skep")
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
     /// exit immediately instead of waiting for the workers to reconnect

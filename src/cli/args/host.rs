@@ -6,7 +6,7 @@ use argh::{ArgsInfo, FromArgs};
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "check")]
 pub struct Check {
-    /// directory of the daemon's persistent state (default: the running daemon's, or "/var/lib/skep")
+    /// directory of the daemon's persistent state (default: the running daemon's, or from daemon.json)
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
 }
@@ -15,7 +15,7 @@ pub struct Check {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "upgrade", note = "[FILE]")]
 pub struct Upgrade {
-    /// directory of the daemon's persistent state (default "/var/lib/skep")
+    /// directory of the daemon's persistent state (default: from daemon.json, or "/var/lib/skep")
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
     /// end the rollback window and enable the new release's features (on a manager, without FILE)
@@ -30,7 +30,7 @@ pub struct Upgrade {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "uninstall")]
 pub struct Uninstall {
-    /// directory of the daemon's persistent state (default "/var/lib/skep")
+    /// directory of the daemon's persistent state (default: from daemon.json, or "/var/lib/skep")
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
     /// do not prompt for confirmation

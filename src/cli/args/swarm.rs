@@ -47,7 +47,8 @@ pub struct Init {
     /// default address pool subnet mask length (default 24)
     #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
     pub default_addr_pool_mask_length: Option<u64>,
-    /// directory of the daemon's persistent state, when init starts it (default "/var/lib/skep")
+    /// directory of the daemon's persistent state, when init starts it (default: from
+    /// daemon.json, or "/var/lib/skep")
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
     /// directory of the daemon's volatile state, when init starts it (default "/run/skep")
@@ -108,7 +109,8 @@ pub struct Join {
     /// availability of the node ("active", "pause", "drain") (default "active")
     #[argh(option, arg_name = "string")]
     pub availability: Option<String>,
-    /// directory of the daemon's persistent state, when join starts it (default "/var/lib/skep")
+    /// directory of the daemon's persistent state, when join starts it (default: from
+    /// daemon.json, or "/var/lib/skep")
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
     /// directory of the daemon's volatile state, when join starts it (default "/run/skep")

@@ -19,7 +19,9 @@ pub(crate) fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<()
     // A running daemon holds its ports itself.
     let with_ports = matches!(info, Err(CliError::NotRunning { .. }));
     let daemon_root = info.ok().map(|info| info.docker_root_dir).filter(|root| !root.is_empty());
-    let root = data_root(args.data_root.as_deref().or(daemon_root.as_deref()));
+    // An invalid configuration file is one of the results.
+    let root = data_root(args.data_root.as_deref().or(daemon_root.as_deref()), hooks)
+        .unwrap_or_else(|_| DATA_ROOT_DEFAULT.into());
     let results = (hooks.check_host)(&root, with_ports);
     let results = results.map_err(plain)?;
     ctx.print(&format_results(results.iter()))?;
@@ -36,7 +38,7 @@ pub(crate) fn check_before_start(
     hooks: &Hooks,
     flag: Option<&String>,
 ) -> Result<(), CliError> {
-    let root = data_root(flag.map(String::as_str));
+    let root = data_root(flag.map(String::as_str), hooks)?;
     // Errors are ignored: a user who may not run the checks gets a permission error when the daemon
     // starts. Ports are skipped on an existing node, whose proxy keeps its port while the daemon is
     // down.
@@ -68,8 +70,11 @@ fn format_results<'a>(results: impl Iterator<Item = &'a CheckResult>) -> String 
     align(&lines)
 }
 
-fn data_root(flag: Option<&str>) -> PathBuf {
-    PathBuf::from(flag.unwrap_or(DATA_ROOT_DEFAULT))
+fn data_root(flag: Option<&str>, hooks: &Hooks) -> Result<PathBuf, CliError> {
+    match flag {
+        Some(root) => std::path::absolute(root).map_err(|err| plain(format!("--data-root: {err}"))),
+        None => (hooks.configured_data_root)().map_err(plain),
+    }
 }
 
 /// Replaces the daemon's binary on this host, or finalizes an upgrade.
@@ -84,7 +89,9 @@ pub(crate) fn upgrade(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Resul
             ));
         }
     };
-    let root = data_root(args.data_root.as_deref());
+    // The configuration file may have changed since the daemon started.
+    let running = || ctx.client.get::<Info>("/info").ok().map(|info| info.docker_root_dir);
+    let root = data_root(args.data_root.clone().or_else(running).as_deref(), hooks)?;
     let summary = (hooks.upgrade)(Path::new(file), &root).map_err(plain)?;
     ctx.print_line(&summary)
 }
@@ -108,7 +115,7 @@ pub(crate) fn uninstall(
     ctx: &mut Context,
     hooks: &Hooks,
 ) -> Result<(), CliError> {
-    let root = data_root(args.data_root.as_deref());
+    let root = data_root(args.data_root.as_deref(), hooks)?;
     // Leaving the swarm is irreversible, so check all preconditions first.
     let is_running = (hooks.check_uninstall)(&root).map_err(plain)?;
     if let Ok(info) = ctx.client.get::<Info>("/info")

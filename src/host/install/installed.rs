@@ -117,15 +117,7 @@ impl RunningDaemon {
     fn inspect(pid: u32, exec_root: impl Fn(&[String]) -> PathBuf) -> Result<Self, InstalledError> {
         let inspect_error = |source| InstalledError::Inspect { pid, source };
         let program = program_of(pid).map_err(inspect_error)?;
-        let line = fs::read(format!("/proc/{pid}/cmdline")).map_err(inspect_error)?;
-        // The process has exited in the meantime.
-        if line.is_empty() {
-            return Err(inspect_error(io::ErrorKind::NotFound.into()));
-        }
-        let args = line.split(|byte| *byte == 0).skip(1);
-        let mut args: Vec<_> = args.map(|it| String::from_utf8_lossy(it).into_owned()).collect();
-        // Drop the empty string after the final NUL.
-        args.pop();
+        let args = args_of(pid).map_err(inspect_error)?;
         let exec_root = exec_root(&args);
         let starter = match systemd::unit_of(pid) {
             Some(unit) => Starter::Unit(unit),
@@ -173,6 +165,12 @@ impl RunningDaemon {
     pub fn exec_root(&self) -> &Path {
         &self.exec_root
     }
+}
+
+/// The arguments of the running daemon with this data root, whoever started it.
+#[must_use]
+pub fn daemon_args(data_root: &Path) -> Option<Vec<String>> {
+    args_of(lock::holder_of(data_root)?).ok()
 }
 
 /// Whether `program` is a file of the Debian package.
@@ -236,6 +234,20 @@ fn terminate(pid: u32, timeout: Duration) -> Result<(), InstalledError> {
         }
     }
     Err(failed(io::ErrorKind::TimedOut.into()))
+}
+
+/// The arguments of a process, without the program.
+fn args_of(pid: u32) -> io::Result<Vec<String>> {
+    let line = fs::read(format!("/proc/{pid}/cmdline"))?;
+    // The process has exited in the meantime.
+    if line.is_empty() {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    let args = line.split(|byte| *byte == 0).skip(1);
+    let mut args: Vec<_> = args.map(|it| String::from_utf8_lossy(it).into_owned()).collect();
+    // Drop the empty string after the final NUL.
+    args.pop();
+    Ok(args)
 }
 
 /// The binary of a process. Fails once the process is exiting.

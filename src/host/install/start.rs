@@ -56,6 +56,8 @@ pub struct DaemonOptions {
     /// The socket, as `unix:///run/skep/skep.sock`.
     pub host: String,
     /// The daemon's default when absent.
+    pub config_file: Option<PathBuf>,
+    /// The configured data root when absent.
     pub data_root: Option<PathBuf>,
     /// The daemon's default when absent.
     pub exec_root: Option<PathBuf>,
@@ -109,15 +111,13 @@ pub enum StartError {
     },
 }
 
-/// Starts the daemon and waits until it is ready.
-pub fn start_daemon(options: &DaemonOptions) -> Result<(), StartError> {
+/// Starts the daemon and waits until it is ready. `data_root` is the one that it will use.
+pub fn start_daemon(options: &DaemonOptions, data_root: &Path) -> Result<(), StartError> {
     if !nix::unistd::geteuid().is_root() {
         return Err(StartError::NotRoot);
     }
     if systemd::is_booted() {
-        let data_root = options.data_root.as_deref();
-        let (name, command) = (unit_name(data_root), command(options));
-        let data_root = data_root.unwrap_or(Path::new(DATA_ROOT_DEFAULT));
+        let (name, command) = (unit_name(options.data_root.as_deref()), command(options));
         systemd::start(&name, &command, data_root, &options.host).map_err(StartError::Systemd)
     } else {
         start_detached(options)
@@ -276,8 +276,11 @@ fn tail(log: &Path, log_offset: u64) -> String {
 /// The binary and the arguments that differ from the daemon's defaults.
 fn command(options: &DaemonOptions) -> Vec<String> {
     let mut args = vec![options.exe.display().to_string(), "daemon".to_owned()];
-    for (flag, value) in [("--data-root", &options.data_root), ("--exec-root", &options.exec_root)]
-    {
+    for (flag, value) in [
+        ("--data-root", &options.data_root),
+        ("--exec-root", &options.exec_root),
+        ("--config-file", &options.config_file),
+    ] {
         if let Some(value) = value {
             args.extend([flag.to_owned(), value.display().to_string()]);
         }
@@ -289,7 +292,7 @@ fn command(options: &DaemonOptions) -> Vec<String> {
     args
 }
 
-/// The unit name: `skep` for the default data root, otherwise `skep-TAG`.
+/// The unit name: `skep` for the default or configured data root (`None`), otherwise `skep-TAG`.
 pub(in crate::host) fn unit_name(data_root: Option<&Path>) -> String {
     match data_root {
         Some(root) if root != Path::new(DATA_ROOT_DEFAULT) => {
@@ -307,6 +310,7 @@ mod tests {
         DaemonOptions {
             exe: exe.into(),
             host: format!("unix://{}/skep.sock", root.display()),
+            config_file: None,
             data_root: Some(root.join("data")),
             exec_root: Some(root.to_owned()),
         }
@@ -317,6 +321,7 @@ mod tests {
         let plain = DaemonOptions {
             exe: "/usr/bin/skep".into(),
             host: "unix:///run/skep/skep.sock".to_owned(),
+            config_file: None,
             data_root: None,
             exec_root: None,
         };

@@ -119,17 +119,21 @@ fn service_from_cgroups(cgroups: &str) -> Option<String> {
 }
 
 /// Updates this process's unit and the tasks' unit to this release, unless they were edited. Takes
-/// effect at the next start.
+/// effect at the next start. `data_root` may have changed in the configuration file.
 ///
 /// # Errors
 /// If a unit cannot be written or systemd cannot reload.
-pub(crate) fn update_units() -> Result<(), SystemdError> {
+pub(crate) fn update_units(data_root: &Path) -> Result<(), SystemdError> {
     let Some(unit) = unit_of(std::process::id()) else { return Ok(()) };
     let mut changed = false;
     for name in [unit.as_str(), TASKS_NAME] {
         let old = fs::read_to_string(Path::new(UNIT_DIR).join(name)).unwrap_or_default();
         let Some(text) = verify_checksum(&old) else { continue };
-        let new = if name == TASKS_NAME { Some(TASKS_UNIT.to_owned()) } else { regenerate(text) };
+        let new = if name == TASKS_NAME {
+            Some(TASKS_UNIT.to_owned())
+        } else {
+            regenerate(text, data_root)
+        };
         if let Some(new) = new.filter(|new| new != text) {
             write(name, &with_checksum(&new))?;
             log::info!("updated {name} to this release");
@@ -151,13 +155,13 @@ fn verify_checksum(text: &str) -> Option<&str> {
     Some(text)
 }
 
-/// Regenerates a unit for this release, preserving its command, socket and data root.
-fn regenerate(old: &str) -> Option<String> {
+/// Regenerates a unit for this release, preserving its command and socket.
+fn regenerate(old: &str, data_root: &Path) -> Option<String> {
     let value = |key| old.lines().find_map(|line| line.strip_prefix(key));
     let command = value("ExecStart=")?;
     let program = command.get(..first_arg_end(command)?)?;
     let (host, _) = value("ExecStop=")?.split_once(" -H ")?.1.split_once(" system shutdown")?;
-    Some(fill_template(command, program, host, value("RequiresMountsFor=")?))
+    Some(fill_template(command, program, host, data_root))
 }
 
 /// Where the first word of a command line ends, as [`quote`] writes it.
@@ -214,6 +218,12 @@ pub(crate) fn remove(unit: &str) -> Result<(), SystemdError> {
 pub(crate) fn remove_installed(name: &str) -> Result<(), SystemdError> {
     let unit = format!("{name}.service");
     if is_booted() && Path::new(UNIT_DIR).join(&unit).exists() { remove(&unit) } else { Ok(()) }
+}
+
+/// Whether the daemon of this unit was last started with this data root. `name` has no suffix.
+pub(crate) fn uses_data_root(name: &str, data_root: &Path) -> bool {
+    let text = fs::read_to_string(Path::new(UNIT_DIR).join(format!("{name}.service")));
+    text.is_ok_and(|text| text.lines().any(|line| line == mounts_line(data_root)))
 }
 
 /// Whether an administrator's unit starts a daemon from this program.
@@ -296,17 +306,20 @@ fn run(program: &str, args: &[&str]) -> Result<Output, SystemdError> {
 fn unit_text(command: &[String], data_root: &Path, host: &str) -> String {
     let args: Vec<String> = command.iter().map(|arg| quote(arg)).collect();
     let program = args.first().cloned().unwrap_or_default();
-    // This is not a command line, so `$` is not escaped.
-    let mounts = quote(&data_root.display().to_string()).replace("$$", "$");
-    fill_template(&args.join(" "), &program, &quote(host), &mounts)
+    fill_template(&args.join(" "), &program, &quote(host), data_root)
 }
 
-/// Fills in the unit template. The values must already be quoted.
-fn fill_template(command: &str, program: &str, host: &str, mounts: &str) -> String {
+/// Fills in the unit template. The strings must already be quoted.
+fn fill_template(command: &str, program: &str, host: &str, data_root: &Path) -> String {
     UNIT.replace(COMMAND, command)
         .replace(SHUTDOWN, &format!("{program} -H {host} system shutdown"))
         .replace(UPGRADE_CHECK, &format!("' {program}\n"))
-        .replace(MOUNTS, &format!("RequiresMountsFor={mounts}"))
+        .replace(MOUNTS, &mounts_line(data_root))
+}
+
+fn mounts_line(data_root: &Path) -> String {
+    // This is not a command line, so `$` is not escaped.
+    format!("RequiresMountsFor={}", quote(&data_root.display().to_string()).replace("$$", "$"))
 }
 
 /// Quotes an argument for a unit's command line (`systemd.service(5)`, "Command lines").
@@ -350,9 +363,11 @@ mod tests {
         assert!(text.lines().any(|found| found == line), "{text}");
         let args = ["/opt/my \"daemon\" x/skep", "daemon"].map(str::to_owned);
         let odd = unit_text(&args, Path::new("/a"), "unix:///run/x.sock");
-        assert_eq!(regenerate(&odd).as_deref(), Some(&*odd));
+        assert_eq!(regenerate(&odd, Path::new("/a")).as_deref(), Some(&*odd));
         // Regenerating the unit preserves all values.
-        assert_eq!(regenerate(&text).as_deref(), Some(&*text));
+        assert_eq!(regenerate(&text, Path::new("/a%b")).as_deref(), Some(&*text));
+        let moved = regenerate(&text, Path::new("/c")).unwrap();
+        assert!(moved.contains("\nRequiresMountsFor=/c\n"), "{moved}");
         assert_eq!(verify_checksum(&with_checksum(&text)), Some(&*text));
         assert_eq!(
             verify_checksum(&with_checksum(&text).replace("Restart=always", "Restart=no")),

@@ -99,6 +99,10 @@ pub fn uninstall(
         // A unit may still be enabled for the next boot.
         None => {
             systemd::remove_installed(&start::unit_name(Some(data_root)))?;
+            // The data root of the default unit may come from the configuration file.
+            if systemd::uses_data_root(&start::unit_name(None), data_root) {
+                systemd::remove_installed(&start::unit_name(None))?;
+            }
             if data_root.join("node/identity").exists() {
                 teardown_network(data_root);
             }

@@ -36,6 +36,9 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Makes skep print the highest feature level that it supports, or the level that a data root needs.
 pub const LEVEL_FLAG: &str = "--feature-level";
 
+/// The feature level of the first release that reads a configuration file.
+const CONFIG_FILE_LEVEL: u32 = 6;
+
 /// The start of the output of `--version`.
 const VERSION_PREFIX: &str = "skep version ";
 
@@ -67,6 +70,9 @@ pub enum UpgradeError {
         /// The level of the data.
         needed: u32,
     },
+    /// The binary does not accept the daemon's configuration file.
+    #[error("skep {version} cannot use the configuration file, so nothing was changed: {reason}")]
+    Config { version: String, reason: String },
     /// Signals could not be blocked for the critical section.
     #[error("cannot block signals")]
     Signals(#[source] io::Error),
@@ -95,21 +101,23 @@ pub struct Upgraded {
     pub new: String,
 }
 
-/// Replaces `program` with `file` and restarts the daemon if it is running.
+/// Replaces `program` with `file` and restarts the daemon if it is running. `config_args` are the
+/// daemon's arguments if its configuration file has settings.
 ///
 /// # Errors
-/// If `file` is not a skep binary for this host, does not support `data_level`, or does not become
-/// ready.
+/// If `file` is not a skep binary for this host, does not support `data_level` or the configuration
+/// file, or does not become ready.
 pub fn upgrade(
     file: &Path,
     program: &Path,
     daemon: Option<&RunningDaemon>,
     data_level: u32,
+    config_args: Option<&[String]>,
 ) -> Result<Upgraded, UpgradeError> {
     let (staged, old) = (with_suffix(program, NEW_SUFFIX), with_suffix(program, OLD_SUFFIX));
     // Set even if no daemon is running, because systemd may start one at any time.
     let _marker = systemd::is_booted().then(UpgradeMarker::set).transpose()?;
-    let (new, old_version) = match prepare(file, program, &staged, &old, data_level) {
+    let (new, old_version) = match prepare(file, program, &staged, &old, data_level, config_args) {
         Ok(versions) => versions,
         Err(error) => {
             // Free the disk space, but return the original error.
@@ -187,6 +195,7 @@ fn prepare(
     staged: &Path,
     old: &Path,
     needed: u32,
+    config_args: Option<&[String]>,
 ) -> Result<(String, String), UpgradeError> {
     copy(file, staged)?;
     let versions = (version(staged, file)?, version(program, program)?);
@@ -194,9 +203,28 @@ fn prepare(
     if supported < needed {
         return Err(UpgradeError::TooOld { version: versions.0, supported, needed });
     }
+    if let Some(Err(reason)) = config_args.map(|args| validate_config(staged, supported, args)) {
+        return Err(UpgradeError::Config { version: versions.0, reason });
+    }
     remove(old)?;
     fs::hard_link(program, old).map_err(failed("back up", program))?;
     Ok(versions)
+}
+
+/// Lets a binary of feature level `level` check the configuration of a daemon with these arguments.
+fn validate_config(program: &Path, level: u32, args: &[String]) -> Result<(), String> {
+    if level < CONFIG_FILE_LEVEL {
+        return Err("that release would ignore it; move the settings to options of skep daemon, \
+                    and remove the file"
+            .to_owned());
+    }
+    let output =
+        child::run(Command::new(program).args(args).arg("--validate"), b"", VERSION_TIMEOUT)
+            .map_err(|error| error.to_string())?;
+    if output.status.success() {
+        return Ok(());
+    }
+    Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
 }
 
 /// Blocks termination signals. From here on only this process can roll back, so a hangup or Ctrl-C
@@ -286,7 +314,7 @@ mod tests {
     /// Retries on ETXTBSY, which occurs if another test forks while the file is open for writing.
     fn upgrade_with_retry(file: &Path, program: &Path) -> Result<Upgraded, UpgradeError> {
         loop {
-            match upgrade(file, program, None, BASE_LEVEL) {
+            match upgrade(file, program, None, BASE_LEVEL, None) {
                 Err(error) if error.to_string().contains("Text file busy") => {}
                 done => return done,
             }

@@ -8,7 +8,7 @@ use ureq::unversioned::transport::{ConnectProxyConnector, Connector as _};
 
 use super::RegistryConfig;
 use super::connect::RacingConnector;
-use super::proxy::ProxyConfig;
+use super::proxy::{ProxyConfig, is_in_subnet};
 use super::tls::TlsConnector;
 
 /// Whether a registry is insecure: loopback always, as in Docker, and others if listed in `insecure_hosts`.
@@ -19,9 +19,12 @@ pub(super) fn is_insecure(host: &str, insecure_hosts: &[String]) -> bool {
     };
     let address: Option<std::net::IpAddr> =
         name.trim_start_matches('[').trim_end_matches(']').parse().ok();
+    let contains_address = |entry: &str| address.is_some_and(|it| is_in_subnet(it, entry));
     name == "localhost"
         || address.is_some_and(|address| address.is_loopback())
-        || insecure_hosts.iter().any(|entry| entry == host || entry == name)
+        || insecure_hosts
+            .iter()
+            .any(|entry| entry == host || entry == name || contains_address(entry))
 }
 
 /// Connection pools for direct and proxied requests.
@@ -111,6 +114,16 @@ pub(super) fn redirect_target(base: &Uri, location: &str) -> Option<Uri> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn addresses_in_a_listed_subnet_are_insecure() {
+        let subnets = ["10.1.0.0/16".to_owned(), "fd00::/8".to_owned()];
+        for (host, expected) in
+            [("10.1.2.3:5000", true), ("[fd00::1]", true), ("10.2.0.1", false), ("pi", false)]
+        {
+            assert_eq!(is_insecure(host, &subnets), expected, "{host}");
+        }
+    }
 
     #[test]
     fn loopback_and_named_hosts_are_insecure() {

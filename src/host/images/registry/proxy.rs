@@ -23,9 +23,7 @@ impl ProxyConfig {
     pub fn from_environment(variable: &dyn Fn(&str) -> Option<String>) -> Option<Self> {
         let value = |name: &str| variable(name).filter(|value| !value.is_empty());
         let server = VARIABLES.iter().find_map(|name| {
-            let server = Proxy::new(&value(name)?).ok();
-            let protocols = [ProxyProtocol::Http, ProxyProtocol::Https];
-            let server = server.filter(|server| protocols.contains(&server.protocol()));
+            let server = parse_server(&value(name)?);
             if server.is_none() {
                 // The value may contain a password.
                 warn!("ignoring {name}: it is not an http:// or https:// URL");
@@ -34,6 +32,11 @@ impl ProxyConfig {
         })?;
         let no_proxy = value("NO_PROXY").or_else(|| value("no_proxy")).unwrap_or_default();
         Some(Self { server, no_proxy: no_proxy.to_ascii_lowercase() })
+    }
+
+    /// Whether `url` names a proxy that skep can use.
+    pub(crate) fn is_valid_server(url: &str) -> bool {
+        parse_server(url).is_some()
     }
 
     pub(super) fn server(&self) -> Proxy {
@@ -49,13 +52,15 @@ impl ProxyConfig {
     }
 }
 
+fn parse_server(url: &str) -> Option<Proxy> {
+    let protocols = [ProxyProtocol::Http, ProxyProtocol::Https];
+    Proxy::new(url).ok().filter(|server| protocols.contains(&server.protocol()))
+}
+
 fn entry_matches(entry: &str, host: &str, port: u16) -> bool {
     let address = host.parse::<IpAddr>().ok();
-    if let Some((network, length)) = entry.split_once('/') {
-        return match (address, network.parse(), length.parse()) {
-            (Some(address), Ok(network), Ok(length)) => is_in_network(address, network, length),
-            _ => false,
-        };
+    if entry.contains('/') {
+        return address.is_some_and(|address| is_in_subnet(address, entry));
     }
     let name = match entry.rsplit_once(':') {
         Some((name, suffix)) if name.ends_with(']') || !name.contains(':') => {
@@ -79,7 +84,12 @@ fn entry_matches(entry: &str, host: &str, port: u16) -> bool {
     address.is_none() && !domain.is_empty() && is_label_boundary
 }
 
-fn is_in_network(address: IpAddr, network: IpAddr, length: u32) -> bool {
+/// Whether `subnet` is in CIDR notation and contains `address`.
+pub(super) fn is_in_subnet(address: IpAddr, subnet: &str) -> bool {
+    let Some((network, length)) = subnet.split_once('/') else { return false };
+    let (Ok(network), Ok(length)) = (network.parse::<IpAddr>(), length.parse::<u32>()) else {
+        return false;
+    };
     let common_bits = match (address, network) {
         (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
         (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
