@@ -91,6 +91,8 @@ stage_vm() {
   tests/vm.sh --rounds "${ROUNDS:-20}"
   tests/vm.sh --arch arm64 --rounds 2
   tests/vm.sh --storage
+  tests/vm.sh --apparmor
+  tests/vm.sh --config
 }
 
 # Every benchmark, against its peer.

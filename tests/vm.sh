@@ -4,9 +4,10 @@
 # round, and after each boot the service must run and every acknowledged change must be there; at the end an
 # upgrade, and nothing is left of it all.
 #
-#   sudo tests/vm.sh [--arch amd64|arm64] [--rounds N] [--seed N] [--keep] [--storage]
+#   sudo tests/vm.sh [--arch amd64|arm64] [--rounds N] [--seed N] [--keep] [--storage|--apparmor|--config]
 #
-# With --storage it tests NFS and CIFS volumes instead (tests/vm/storage.sh).
+# Each of the last options runs its script in tests/vm instead: --storage tests NFS and CIFS volumes, --apparmor the
+# containers' profiles, and --config the configuration file under systemd.
 #
 # Takes about 2 GB below target/vm. The processor is emulated; where KVM works, VM_ACCEL=kvm VM_CPU=host makes the
 # boots quicker. The binary is $SKEP_BIN, or that of
@@ -26,7 +27,8 @@ while [ $# -gt 0 ]; do
   --rounds) rounds=$2; shift 2 ;;
   --seed) seed=$2; shift 2 ;;
   --keep) keep=1; shift ;;
-  --storage) variant=-storage servers=,nfs-kernel-server,samba; shift ;;
+  --apparmor | --config) variant=${1#--}; shift ;;
+  --storage) variant=storage servers=,nfs-kernel-server,samba; shift ;;
   *) die "unknown argument: $1" ;;
   esac
 done
@@ -47,7 +49,9 @@ bin=${SKEP_BIN:-$(ls dist/skep-*-"$processor" 2>/dev/null | head -n 1 || :)}
 [ -x "$bin" ] || die "no binary: cross/build.sh $processor, or set SKEP_BIN"
 
 cache=$top/target/vm boot_seconds_max=${VM_BOOT_SECONDS:-600} disk_mib=1024
-work=$cache/run-$$ system=$cache/system-$arch$variant.tar
+packages=systemd,systemd-sysv,dbus,udev,runc,nftables,iproute2,curl,kmod,apparmor
+# The name of the cached system changes with its packages.
+work=$cache/run-$$ system=$cache/system-$arch-$(cksum <<<"$packages$servers" | cut -d" " -f1).tar
 mkdir -p "$work"
 qemu= foreign= mounted=
 cleanup() {
@@ -58,13 +62,13 @@ cleanup() {
 }
 trap cleanup EXIT
 
-# A minimal Debian with systemd, runc and nft.
+# A minimal Debian with systemd, runc, nft and AppArmor.
 system() {
   [ -e "$system" ] && return 0
   say "making the system (a few minutes, once)"
   [ "$arch" = "$(dpkg --print-architecture)" ] || run_foreign
   mmdebstrap --quiet --variant=minbase --architectures="$arch" --skip=check/qemu \
-    --include=systemd,systemd-sysv,dbus,udev,runc,nftables,iproute2,curl,kmod"$servers" \
+    --include="$packages$servers" \
     "$(. /etc/os-release && echo "${VERSION_CODENAME:-bookworm}")" "$system.new.tar"
   mv "$system.new.tar" "$system"
 }
@@ -101,7 +105,7 @@ disk() {
   cp -a "$machine"/root/lib/modules "$root/lib/"
   install -m 755 "$bin" "$root/usr/local/bin/skep"
   install -m 755 tests/vm/guest.sh "$root/usr/local/bin/vmtest"
-  install -m 755 tests/vm/storage.sh "$root/usr/local/bin/vmtest-storage"
+  install -m 755 -D -t "$root/usr/local/lib/vmtest" tests/vm/{lib,storage,apparmor,config}.sh
   install -m 755 "$machine/root/bin/busybox" "$root/usr/local/bin/busybox"
   printf '%s\n' '/dev/vda / ext4 rw,noatime 0 1' >"$root/etc/fstab"
   echo vm >"$root/etc/hostname"
@@ -218,8 +222,8 @@ initramfs
 disk
 RANDOM=$seed boots=0
 if [ -n "$variant" ]; then
-  lives storage
-  echo "vm: passed: $arch, NFS and CIFS volumes ($((SECONDS / 60)) min $((SECONDS % 60)) s)"
+  lives "$variant"
+  echo "vm: passed: $arch, $variant ($((SECONDS / 60)) min $((SECONDS % 60)) s)"
   exit
 fi
 say "vm: seed $seed, $rounds power cuts, binary $bin ($(stat -c %s "$bin") bytes)"

@@ -26,6 +26,8 @@ answers() { # answers SECONDS: the published port answers within that time
 }
 containers() { runc --root "$(find /run/skep -maxdepth 2 -name runc -type d | head -1)" list -q 2>/dev/null | sort; }
 pids() { for p in /sys/fs/cgroup/system.slice/skep-tasks.service/*/*/cgroup.procs; do cat "$p"; done | sort -n; }
+# The daemon loads the AppArmor profile in every boot.
+confined() { grep -qsx 'skep-default (enforce)' /proc/[0-9]*/attr/apparmor/current || fail "no task has the AppArmor profile"; }
 
 phase=$(sed -n 's/.*vmtest=\([a-z]*\).*/\1/p' /proc/cmdline)
 modprobe virtio_net
@@ -57,6 +59,7 @@ first() {
     fail "service create"
   answers 300 || fail "no answer on port 80"
   tell "answers"
+  confined
   tasks=/sys/fs/cgroup/system.slice/skep-tasks.service
   [ "$(find $tasks -mindepth 2 -maxdepth 2 -type d | wc -l)" = 2 ] || fail "not two tasks in $tasks"
   grep -qx 67108864 $tasks/*/*/memory.max || fail "the memory limit is not set"
@@ -85,6 +88,7 @@ again() {
   local from=$SECONDS
   answers 300 || fail "the service does not run again"
   tell "answers again after $(cut -d' ' -f1 /proc/uptime) s of uptime"
+  confined
   until skep node ls >/dev/null 2>&1; do [ $SECONDS -lt 600 ] || fail "the daemon does not answer"; done
   local have name must
   have=$(skep service ls --format '{{.Name}}') || fail "service ls"
@@ -131,7 +135,7 @@ churn() {
 case $phase in
 poor) poor ;;
 first) first ;;
-storage) vmtest-storage || fail "NFS and CIFS volumes" ;;
+storage | apparmor | config) "/usr/local/lib/vmtest/$phase.sh" || fail "$phase" ;;
 again) again; churn ;;
 last) again; gone ;;
 esac

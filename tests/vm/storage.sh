@@ -2,22 +2,9 @@
 # Runs in the virtual machine of `tests/vm.sh --storage`. Tests NFS and CIFS volumes against the
 # kernel's NFS server and Samba, both on loopback.
 set -eu
+# shellcheck source=tests/vm/lib.sh
+. /usr/local/lib/vmtest/lib.sh
 password=hunter2
-
-# await DESCRIPTION COMMAND…: fails unless the command succeeds within two minutes.
-await() {
-  local what=$1 deadline=$((SECONDS + 120))
-  shift
-  until "$@" >/dev/null 2>&1; do
-    if [ $SECONDS -ge $deadline ]; then
-      echo "timed out: $what"
-      skep service ls -q | xargs -r skep service ps --no-trunc
-      exit 1
-    fi
-    sleep 0.5
-  done
-  echo "VMTEST $what"
-}
 
 # writer SERVICE VOLUME [MOUNT_OPTIONS]: creates a service that writes the file SERVICE to the volume.
 writer() {
@@ -25,7 +12,6 @@ writer() {
     /busybox sh -c "trap exit TERM; echo written >/data/$1; /busybox sleep 1000 & wait"
 }
 reports() { skep service ps --no-trunc "$1" | grep -q "$2"; }
-is_running() { skep service ps --format '{{.CurrentState}}' "$1" | grep -q ^Running; }
 is_unmounted() { ! grep -q " /run/skep/volumes/" /proc/mounts; }
 
 start_servers() {
@@ -40,22 +26,6 @@ start_servers() {
     '[share]' 'path = /srv/smb' 'read only = no' >/etc/samba/smb.conf
   printf '%s\n' $password $password | smbpasswd -s -a root
   smbd -D
-}
-
-# An image with busybox, and with a file for empty volumes.
-load_image() {
-  local digest
-  mkdir -p /tmp/image/root/data
-  cd /tmp/image
-  cp /usr/local/bin/busybox root/
-  echo seed >root/data/seed
-  tar -C root -cf layer.tar .
-  digest=$(sha256sum layer.tar | cut -d' ' -f1)
-  printf '{"architecture":"%s","os":"linux","config":{},"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
-    "$(dpkg --print-architecture)" "$digest" >config.json
-  echo '[{"Config":"config.json","RepoTags":["box:1"],"Layers":["layer.tar"]}]' >manifest.json
-  tar -cf image.tar manifest.json config.json layer.tar
-  skep image load -q -i image.tar
 }
 
 start_servers
