@@ -135,7 +135,7 @@ fn configured_data_root() -> Result<PathBuf, String> {
     Ok(load_config(&[])?.options.data_root)
 }
 
-/// The arguments with which the daemon of this data root runs, or would run: `daemon` and its flags.
+/// The arguments with which the daemon of this data root runs or would run, including `daemon`.
 fn daemon_args(data_root: &Path) -> Vec<String> {
     installed::daemon_args(data_root).unwrap_or_else(|| {
         ["daemon", "--data-root", &data_root.to_string_lossy()].map(str::to_owned).into()

@@ -6,7 +6,8 @@ use argh::{ArgsInfo, FromArgs};
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "check")]
 pub struct Check {
-    /// directory of the daemon's persistent state (default: the running daemon's, or from daemon.json)
+    /// directory of the daemon's persistent state (default: the running daemon's, or from
+    /// daemon.json)
     #[argh(option, arg_name = "string")]
     pub data_root: Option<String>,
 }
