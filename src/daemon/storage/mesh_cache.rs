@@ -24,10 +24,10 @@ const FORMAT_VERSION: u16 = 1;
 #[derive(Default, Serialize, Deserialize)]
 struct Cached {
     update: Update,
-    /// Raises the file's level, so that it keeps the advisory fields from which the proxy's relay
-    /// route is built. Other clusters keep a file that an older release can read.
+    /// Raises the file's level, so that it keeps the advisory fields for the relay route and the
+    /// hostnames of tasks. Other clusters keep a file that an older release can read.
     #[serde(with = "Since::<6>")]
-    has_relays: bool,
+    has_advisory_fields: bool,
 }
 
 /// The cache file. Failures are only logged, since the cache is an optimization.
@@ -42,8 +42,10 @@ impl MeshCache {
     }
 
     pub(crate) fn write(&self, records: &MeshRecords) {
-        let cached =
-            Cached { update: records.full_update(), has_relays: records.has_outbound_only_node() };
+        let cached = Cached {
+            update: records.full_update(),
+            has_advisory_fields: records.has_outbound_only_node() || records.has_hostnames(),
+        };
         if let Err(err) =
             state_file::write_unsynced(&self.path, Kind::MESH, FORMAT_VERSION, &cached)
         {

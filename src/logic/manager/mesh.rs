@@ -10,8 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::io::Output;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::logic::mesh::{MeshRecord, MeshRecords, NodeAccess, PublishedPort, RecordKey, Update};
+use crate::logic::mesh::{
+    MeshRecord, MeshRecords, NodeAccess, PublishedPort, RecordKey, Update, task_hostname,
+};
 use crate::logic::store::{Applied, Effect, Store, Stored};
+use crate::logic::template::Context;
 use crate::model::network::{Connectivity, Network};
 use crate::model::node::Node;
 use crate::model::object::ObjectId;
@@ -199,7 +202,7 @@ impl Mesh {
             let record = store
                 .network(network_id)
                 .zip(task)
-                .and_then(|(network_id, task)| task_record(network_id, task));
+                .and_then(|(network, task)| task_record(store, network, task));
             set(RecordKey::Task(network_id, id), record);
         }
         changed
@@ -251,7 +254,7 @@ fn service_record(network: &Network, service: &Service) -> Option<MeshRecord> {
 
 /// A task's record on a network. On ingress, only serving tasks have one. Elsewhere, starting and
 /// stopping tasks do too, because peers that they call may look them up.
-fn task_record(network: &Network, task: &Task) -> Option<MeshRecord> {
+fn task_record(store: &Store, network: &Network, task: &Task) -> Option<MeshRecord> {
     let address = task.addresses.iter().find(|address| address.network == network.id)?;
     let state = task.status.state;
     let serves = state == TaskState::Running && task.should_run();
@@ -264,6 +267,10 @@ fn task_record(network: &Network, task: &Task) -> Option<MeshRecord> {
                 && !state.is_terminal()
         }
     };
+    // A replacement that waits for its turn must not take the hostname from its predecessor.
+    let is_named = !network.ingress && task.desired > TaskState::Ready;
+    let node = task.node.and_then(|node| store.node(node)).filter(|_| is_named);
+    let context = node.map(|node| Context { task, node: node.id, description: &node.description });
     has_record.then_some(MeshRecord::Task {
         network: network.id,
         task: task.id,
@@ -273,5 +280,6 @@ fn task_record(network: &Network, task: &Task) -> Option<MeshRecord> {
         address: address.address,
         serving: serves,
         ports: if network.ingress { ports } else { Vec::new() },
+        hostname: context.as_ref().map(task_hostname).unwrap_or_default(),
     })
 }

@@ -18,12 +18,14 @@ use crate::model::encoding::schema::Advisory;
 use crate::model::protocol::route::{ListenKey, Source};
 use crate::model::service::{Port, PublishMode};
 
+mod hostnames;
 mod relay;
 mod servers;
 mod table;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::hostnames::task_hostname;
 pub use self::relay::NodeAccess;
 pub(crate) use self::relay::{RpcPaths, rpc_paths};
 pub(crate) use self::servers::name_servers;
@@ -80,6 +82,9 @@ pub enum MeshRecord {
         serving: bool,
         /// Ports published on every node; only on the ingress network.
         ports: Vec<PublishedPort>,
+        /// The DNS name for the hostname that its service sets; empty if there is none.
+        #[serde(with = "Advisory::<6>")]
+        hostname: String,
     },
 }
 
@@ -210,6 +215,12 @@ impl MeshRecords {
         self.iter().filter(
             |it| matches!(it, MeshRecord::Service { vip: Some(_), ports, .. } if ports.is_empty()),
         )
+    }
+
+    /// Whether any task has a hostname.
+    pub(crate) fn has_hostnames(&self) -> bool {
+        self.iter()
+            .any(|it| matches!(it, MeshRecord::Task { hostname, .. } if !hostname.is_empty()))
     }
 
     /// The records of one network: services first, then tasks.

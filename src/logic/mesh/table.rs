@@ -1,9 +1,10 @@
 //! Builds a node's proxy route table from local task state and the leader's mesh records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use super::hostnames::Hostnames;
 use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort, relay};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::protocol::route::{
@@ -30,6 +31,8 @@ pub struct LocalTask {
     pub has_external_access: bool,
     /// The service's custom name servers, which the resolver queries for it.
     pub servers: Vec<Ipv4Addr>,
+    /// The DNS name for its hostname; see [`super::task_hostname`].
+    pub hostname: String,
     /// It is in rotation: connections may go to it.
     pub serving: bool,
 }
@@ -40,6 +43,7 @@ impl PartialEq for LocalTask {
         Arc::ptr_eq(&self.task, &other.task)
             && self.advertised_id == other.advertised_id
             && self.has_external_access == other.has_external_access
+            && self.hostname == other.hostname
             && self.servers == other.servers
             && self.serving == other.serving
             && self.ports == other.ports
@@ -54,6 +58,8 @@ struct Service {
     aliases: Vec<String>,
     vip: Option<Ipv4Addr>,
     backends: Vec<Backend>,
+    /// The addresses of all its tasks, including those out of rotation.
+    task_addresses: BTreeSet<Ipv4Addr>,
 }
 
 /// A table under construction. Routes that do not fit are omitted.
@@ -238,17 +244,8 @@ impl TableBuilder {
 
     /// Adds overlay routes and DNS names.
     fn add_overlay(&mut self, local_node: NodeId, locals: &[LocalTask], records: &MeshRecords) {
-        let mut services: BTreeMap<(NetworkId, ServiceId), Service> = BTreeMap::new();
-        let mut names = DnsNames::default();
-        for record in records.iter() {
-            if let MeshRecord::Service { network, service, name, aliases, vip, ports } = record
-                && ports.is_empty()
-            {
-                let (name, aliases) = (name.clone(), aliases.clone());
-                let new = Service { name, aliases, vip: *vip, backends: Vec::new() };
-                services.insert((*network, *service), new);
-            }
-        }
+        let mut services = overlay_services(records);
+        let (mut names, mut hostnames) = (DnsNames::default(), Hostnames::default());
         for local in locals {
             let LocalTask { task, advertised_id, attached, servers, serving, .. } = local;
             for (Address { network, address }, name) in attached {
@@ -268,6 +265,7 @@ impl TableBuilder {
                 self.add_task(&location, *serving, service);
                 let container = TaskAddress { task: task.id, ..location };
                 names.add_container(&container, service, task.slot, local_node);
+                hostnames.add(*network, &local.hostname, *address, *serving);
                 if !local.has_external_access {
                     names.add(*network, ISOLATED_TASKS_NAME, &[*address]);
                 }
@@ -279,8 +277,17 @@ impl TableBuilder {
             }
         }
         for record in records.iter() {
-            if let MeshRecord::Task { network, task, service, slot, node, address, serving, ports } =
-                record
+            if let MeshRecord::Task {
+                network,
+                task,
+                service,
+                slot,
+                node,
+                address,
+                serving,
+                ports,
+                hostname,
+            } = record
                 && ports.is_empty()
                 && *node != local_node
             {
@@ -289,17 +296,25 @@ impl TableBuilder {
                 let location = TaskAddress { network, address, task, node: Some(*node) };
                 self.add_task(&location, *serving, service);
                 names.add_container(&location, service, *slot, *node);
+                hostnames.add(network, hostname, address, *serving);
             }
         }
         for ((network, _), service) in services {
-            names.add_service(network, &service);
+            names.add_service(network, &service, &hostnames);
             if let Some(address) = service.vip {
                 let mut backends = service.backends;
                 backends.truncate(BACKENDS_MAX);
                 self.add_route(OverlayRoute::Service { address, network, backends });
             }
         }
-        for ((network, name), mut addresses) in names.0 {
+        self.add_names(names, hostnames);
+    }
+
+    /// Other names take precedence over hostnames, which are also dropped first on overflow.
+    fn add_names(&mut self, names: DnsNames, hostnames: Hostnames) {
+        let hostnames: Vec<_> =
+            hostnames.into_names().filter(|(name, _)| !names.0.contains_key(name)).collect();
+        for ((network, name), mut addresses) in names.0.into_iter().chain(hostnames) {
             addresses.sort_unstable();
             addresses.dedup();
             addresses.truncate(BACKENDS_MAX);
@@ -310,11 +325,27 @@ impl TableBuilder {
     fn add_task(&mut self, location: &TaskAddress, serving: bool, service: &mut Service) {
         let TaskAddress { network, address, task, node } = *location;
         self.add_route(OverlayRoute::Task { address, network, task, node });
+        service.task_addresses.insert(address);
         if serving {
             let addr = SocketAddr::new(IpAddr::V4(address), 0);
             service.backends.push(Backend { task, addr, node });
         }
     }
+}
+
+/// The services on user-defined networks, without their backends.
+fn overlay_services(records: &MeshRecords) -> BTreeMap<(NetworkId, ServiceId), Service> {
+    let mut services = BTreeMap::new();
+    for record in records.iter() {
+        if let MeshRecord::Service { network, service, name, aliases, vip, ports } = record
+            && ports.is_empty()
+        {
+            let (name, aliases) = (name.clone(), aliases.clone());
+            let new = Service { name, aliases, vip: *vip, ..Service::default() };
+            services.insert((*network, *service), new);
+        }
+    }
+    services
 }
 
 /// A task's location on a network.
@@ -358,7 +389,7 @@ impl DnsNames {
     }
 
     /// Adds a service's names. They exist even if no task runs.
-    fn add_service(&mut self, network: NetworkId, service: &Service) {
+    fn add_service(&mut self, network: NetworkId, service: &Service, hostnames: &Hostnames) {
         if service.name.is_empty() {
             return;
         }
@@ -373,7 +404,17 @@ impl DnsNames {
             service.aliases.iter().filter(|alias| !alias.starts_with(NETWORK_NAME_PREFIX));
         for name in std::iter::once(&service.name).chain(aliases) {
             self.add(network, &format!("tasks.{name}"), &tasks);
-            self.add(network, name, &addresses);
+            // `stack deploy` also makes `hostname` an alias, for nodes below feature level 6. Such an
+            // alias means the task, unless it is the service's name with or without its stack.
+            let mut named = hostnames.get(network, name).to_vec();
+            named.retain(|address| service.task_addresses.contains(address));
+            let is_service_name =
+                *name == service.name || service.name.ends_with(&format!("_{name}"));
+            self.add(
+                network,
+                name,
+                if is_service_name || named.is_empty() { &addresses } else { &named },
+            );
         }
     }
 }

@@ -56,6 +56,7 @@ fn task(network: NetworkId, id: u8, on: u128, serving: bool, ports: &[u16]) -> M
         address: [10, 0, third, id].into(),
         serving,
         ports: ports.iter().copied().map(port).collect(),
+        hostname: String::new(),
     }
 }
 
@@ -70,6 +71,7 @@ fn local(id: u8, serving: bool, ports: &[u16], attached: bool) -> LocalTask {
         advertised_id: task.id,
         has_external_access: true,
         servers: Vec::new(),
+        hostname: String::new(),
         attached: attached.then(|| (task.addresses[1], "Front".to_owned())).into_iter().collect(),
         task: Arc::new(task),
         ports: ports.iter().copied().map(port).collect(),
@@ -378,6 +380,7 @@ fn local_backends_survive_truncation() {
         address: [10, 0, 0, 9].into(),
         serving: true,
         ports: vec![port(80)],
+        hostname: String::new(),
     });
     let (table, first_error) =
         table(LOCAL_NODE, &interfaces(), &[local(50, true, &[80], false)], &records(put.collect()));
@@ -398,6 +401,7 @@ fn peer_routes_survive_table_overflow() {
         address: (0x0a00_0000 + n).into(),
         serving: false,
         ports: Vec::new(),
+        hostname: String::new(),
     });
     let (table, first_error) =
         table(LOCAL_NODE, &interfaces(), &[], &records(many.chain([node(2)]).collect()));
@@ -441,4 +445,82 @@ fn update_encoding_is_frozen() {
         bytes.chunks(32).map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect());
     let lines: Vec<String> = lines.collect();
     expect_file!["../../../tests/data/wire/mesh-1.hex"].assert_eq(&(lines.join("\n") + "\n"));
+}
+
+/// Task `id` on node 2 with a hostname.
+fn named_task(id: u8, name: &str, serving: bool) -> MeshRecord {
+    let mut record = task(NET, id, 2, serving, &[]);
+    if let MeshRecord::Task { hostname, .. } = &mut record {
+        name.clone_into(hostname);
+    }
+    record
+}
+
+/// The lines that these hostnames add to the table. Fails if they change any other line.
+fn hostname_routes(hostnames: &[(&str, bool)]) -> String {
+    let render = |with_names: bool| {
+        let name = |name| if with_names { name } else { "" };
+        let tasks = (10..).zip(hostnames).map(|(id, it)| named_task(id, name(it.0), it.1));
+        let put = tasks.chain([service(NET, 1, "web", 9, &[])]).collect();
+        let local = LocalTask { hostname: name("local").to_owned(), ..local(5, true, &[], true) };
+        let (table, first_error) = table(LOCAL_NODE, &interfaces(), &[local], &records(put));
+        assert_eq!(first_error, None);
+        format_table(&table)
+    };
+    let (without, with) = (render(false), render(true));
+    let (kept, added): (Vec<_>, Vec<_>) =
+        with.lines().partition(|line| without.lines().any(|it| it == *line));
+    assert_eq!(kept.len(), without.lines().count(), "{with}");
+    added.join("\n")
+}
+
+#[test]
+fn a_hostname_resolves_to_the_tasks_that_match_best() {
+    expect![[r#"
+        name db: [10.0.1.15]
+        name db.lan: [10.0.1.14]
+        name local: [10.0.1.5]
+        name mail: [10.0.1.16]
+        name mail.example.org: [10.0.1.16]
+        name shared: [10.0.1.11, 10.0.1.12]
+        name starting: [10.0.1.13]"#]]
+    .assert_eq(&hostname_routes(&[
+        ("shared", false),
+        ("shared", true),
+        ("SHARED", true),
+        ("starting", false),
+        ("db.lan", true),
+        ("db", false),
+        ("mail.example.org.", true),
+    ]));
+}
+
+#[test]
+fn invalid_and_taken_hostnames_add_no_names() {
+    let long = ["a".repeat(64), "a.".repeat(200)];
+    let invalid = [".", "..", ".front", "..10.0.1.5", "a..b", "a b", "é", &long[0], &long[1]];
+    let names = invalid.into_iter().chain(["localhost", "web"]);
+    let names: Vec<_> = names.map(|name| (name, true)).collect();
+    assert_eq!(hostname_routes(&names), "name local: [10.0.1.5]");
+}
+
+#[test]
+fn a_hostname_replaces_only_an_extra_alias_of_its_own_service() {
+    for (id, name, expected) in [(1, "web", 10), (1, "stack_Alias", 9), (2, "other", 9)] {
+        let put = vec![service(NET, id, name, 9, &[]), named_task(10, "alias", false)];
+        let text = format_table(&table(LOCAL_NODE, &interfaces(), &[], &records(put)).0);
+        assert!(text.contains(&format!("name alias: [10.0.1.{expected}]\n")), "{name}: {text}");
+    }
+}
+
+#[test]
+fn hostnames_are_sent_from_level_6() {
+    let update = |name| Update { put: vec![named_task(3, name, true)], ..Update::default() };
+    let encode = |name, level| wire::encode_mesh(&update(name), level).unwrap();
+    assert_eq!(encode("db", 5), encode("", 1));
+    let bytes = encode("db", 6);
+    assert_eq!(wire::decode_mesh(&bytes).unwrap(), update("db"));
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    expect_file!["../../../tests/data/wire/hostnames-level-6.txt"]
+        .assert_eq(&format!("mesh.task {hex}\n"));
 }

@@ -400,7 +400,7 @@ impl Worker {
             self.routes.assign_dynamic_ports(state);
             self.routes.await_interface(state, now);
         }
-        self.routes.update(self.config.node, &self.tasks, &self.networks, &self.chains, out);
+        self.routes.update(&self.config, &self.tasks, &self.networks, &self.chains, out);
         let generation = self.routes.generation();
         for state in self.tasks.values_mut() {
             if let Some(stopping) = &mut state.stopping

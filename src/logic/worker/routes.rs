@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::chain::RestartChain;
-use super::io::{Output, RefusedPort};
+use super::io::{Config, Output, RefusedPort};
 use super::next_step::INTERFACE_TIMEOUT;
 use super::task_machine::{Desired, HostState, TaskMachine};
-use crate::base::id::{NetworkId, NodeId, TaskId};
+use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::Now;
 use crate::logic::mesh::{self, InterfaceAddresses, LocalTask, MeshRecords, PublishedPort, Update};
+use crate::logic::template::Context;
 use crate::model::network::{Connectivity, Network};
 use crate::model::protocol::route::{ListenKey, Listener, RouteTable};
 use crate::model::service::{Port, PublishMode};
@@ -121,7 +122,7 @@ impl Routes {
     /// Rebuilds the table if its inputs changed, and sends it if it differs.
     pub(super) fn update(
         &mut self,
-        local_node: NodeId,
+        config: &Config,
         tasks: &BTreeMap<TaskId, TaskMachine>,
         networks: &BTreeMap<NetworkId, Arc<Network>>,
         chains: &BTreeMap<TaskId, RestartChain>,
@@ -134,7 +135,7 @@ impl Routes {
         let locals: Vec<LocalTask> = states
             .map(|state| {
                 let advertised = advertised.get(&state.task.id).copied();
-                local_task(state, advertised.unwrap_or(state.task.id), networks)
+                local_task(state, advertised.unwrap_or(state.task.id), networks, config)
             })
             .collect();
         let stale = std::mem::take(&mut self.stale);
@@ -142,7 +143,7 @@ impl Routes {
             return;
         }
         let (table, first_error) =
-            mesh::table(local_node, &self.interfaces, &locals, &self.records);
+            mesh::table(config.node, &self.interfaces, &locals, &self.records);
         self.locals = locals;
         if stale || table != *self.table {
             self.generation += 1;
@@ -238,6 +239,7 @@ fn local_task(
     state: &TaskMachine,
     advertised_id: TaskId,
     networks: &BTreeMap<NetworkId, Arc<Network>>,
+    config: &Config,
 ) -> LocalTask {
     let is_running = state.host == HostState::Running;
     let attached_network = |address: &Address| {
@@ -252,7 +254,10 @@ fn local_task(
     let dns = state.task.spec.container.dns.as_ref();
     let attachment =
         state.task.addresses.iter().filter_map(|attachment| networks.get(&attachment.network));
+    let context =
+        Context { task: &state.task, node: config.node, description: &config.description };
     LocalTask {
+        hostname: mesh::task_hostname(&context),
         task: Arc::clone(&state.task),
         advertised_id,
         has_external_access: !state.task.addresses.iter().all(is_internal),

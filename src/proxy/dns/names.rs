@@ -81,8 +81,8 @@ fn find<'a>(routes: &'a Routes, network: NetworkId, name: &str) -> Option<&'a [I
     }
 }
 
-/// Maps each address to the longest name that resolves only to it. For a task that is its container
-/// name, which ends in its id.
+/// Maps each address to a name that resolves only to it: a task's container name, which ends in its
+/// id, or else the longest name.
 fn reverse_names(table: &RouteTable) -> BTreeMap<Ipv4Addr, String> {
     let mut names: BTreeMap<Ipv4Addr, String> = BTreeMap::new();
     for route in table.overlays() {
@@ -91,9 +91,14 @@ fn reverse_names(table: &RouteTable) -> BTreeMap<Ipv4Addr, String> {
             && !name.starts_with("tasks.")
             && !name.starts_with(NETWORK_NAME_PREFIX)
         {
-            let longest = names.entry(address).or_default();
-            if name.len() > longest.len() {
-                longest.clone_from(name);
+            let task_id = match table.overlay(&OverlayKey::Task(address)) {
+                Some(OverlayRoute::Task { task, .. }) => task.to_string(),
+                _ => String::new(),
+            };
+            let rank = |name: &str| (name.ends_with(&task_id), name.len());
+            let best = names.entry(address).or_default();
+            if rank(name) > rank(best) {
+                best.clone_from(name);
             }
         }
     }

@@ -17,6 +17,7 @@ mod discovery;
 mod events;
 mod exec;
 mod failover;
+mod hostnames;
 mod image_gc;
 mod image_transfer;
 mod isolated_worker;

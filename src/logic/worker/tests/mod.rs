@@ -385,6 +385,7 @@ impl Harness {
             address: task.addresses[0].address,
             serving: true,
             ports,
+            hostname: String::new(),
         };
         self.step(Input::Mesh(Update { put: vec![record], ..Update::default() }));
     }
