@@ -139,6 +139,7 @@ need_packages gcc:gcc make:make ip:iproute2 nft:nftables runc:runc busybox:busyb
   setcap:libcap2-bin \
   strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
   docker-registry:docker-registry openssl:openssl nginx:nginx-light shellcheck:shellcheck \
+  dnsmasq:dnsmasq-base \
   dig:bind9-dnsutils htpasswd:apache2-utils unshare:util-linux prlimit:util-linux tar:tar \
   iptables-legacy:iptables pyflakes3:pyflakes3 bsdtar:libarchive-tools zstd:zstd
 need_rust

@@ -64,7 +64,8 @@ fn a_container_has_an_address_and_a_route_on_each_of_its_networks() {
     assert!(at(&found[0].2) < at(&found[1].2) && at(&found[0].2).is_some(), "{log}");
     let gateway = log.lines().find_map(|line| line.strip_prefix("default via "));
     let gateway = gateway.expect("a default route").split(' ').next().expect("a gateway");
-    assert!(log.contains(&format!("nameserver {gateway}\noptions ndots:0\n")), "{log}");
+    assert!(log.contains(&format!("nameserver {gateway}\noptions ")), "{log}");
+    assert!(log.contains(" ndots:0\n"), "{log}");
 
     let log = network_config(&node, "inner", &["back"]);
     assert!(!log.contains("default"), "an internal network has no default route: {log}");

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::ExecutorEvent;
 use super::actions::{ActionRunner, RecoveredTasks};
+use super::host_settings::WatchGuard;
 use super::pool::ActionPool;
 use super::proxy_client::ProxyClient;
 use crate::base::error_chain;
@@ -37,6 +38,7 @@ pub(crate) struct LocalWorker {
     inputs: VecDeque<Input>,
     actions: ActionPool,
     proxy: ProxyClient,
+    _host_watch: WatchGuard,
     mesh_cache: MeshCache,
     mesh_cache_due: Option<Time>,
     virtual_ips: VirtualIps,
@@ -78,6 +80,9 @@ impl LocalWorker {
         let worker = Worker::new(config, now);
         let proxy = ProxyClient::start(host.proxy_config.clone(), events.clone())
             .map_err(|err| Fatal::new("cannot start the proxy thread", err))?;
+        let host_watch = Arc::clone(&runner.host_settings)
+            .watch(proxy.address_notifier())
+            .map_err(|err| Fatal::new("cannot start the thread that watches the host", err))?;
         Ok(Self {
             worker,
             inputs: VecDeque::from([
@@ -86,6 +91,7 @@ impl LocalWorker {
             ]),
             actions: ActionPool::new(runner, unrecorded, events),
             proxy,
+            _host_watch: host_watch,
             mesh_cache,
             mesh_cache_due: None,
             virtual_ips,

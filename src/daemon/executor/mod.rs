@@ -3,6 +3,7 @@
 pub(super) mod actions;
 pub mod execs;
 mod health;
+mod host_settings;
 pub mod inspect;
 mod lanes;
 pub(super) mod local_worker;
@@ -10,6 +11,7 @@ pub mod logs;
 mod mount_waits;
 pub(super) mod pool;
 pub(super) mod proxy_client;
+mod shared_ports;
 mod task_net;
 
 use std::sync::Arc;

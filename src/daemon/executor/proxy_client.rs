@@ -17,9 +17,12 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::ExecutorEvent;
+use super::shared_ports::SharedPorts;
 use crate::base::error_chain;
 use crate::daemon::sink::Sink;
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
+use crate::host::net::address::all_addresses;
+use crate::host::net::listeners::listening_sockets;
 use crate::logic::worker::io::RefusedPort;
 use crate::model::protocol::control::Identity;
 use crate::model::protocol::route::{ListenKey, RouteError, RouteTable};
@@ -40,6 +43,8 @@ enum ProxyRequest {
         table: Arc<RouteTable>,
     },
     Identity(Identity),
+    /// The host's addresses may have changed.
+    AddressesChanged,
     /// The proxy with this process id exited.
     Exited(u32),
     Stop,
@@ -71,6 +76,7 @@ impl ProxyClient {
             retry_at: None,
             backoff: RETRY_MIN,
             refused: BTreeSet::new(),
+            shared_ports: SharedPorts::default(),
         };
         let thread = Builder::new()
             .name("plane".to_owned())
@@ -102,6 +108,16 @@ impl ProxyClient {
         }
     }
 
+    /// Returns a function to call when the host's addresses may have changed.
+    pub(crate) fn address_notifier(&self) -> impl Fn() + Send + use<> {
+        let requests = self.requests.clone();
+        move || {
+            if requests.send(ProxyRequest::AddressesChanged).is_err() {
+                log::debug!("an address changed after the proxy client thread stopped");
+            }
+        }
+    }
+
     /// Stops the thread. The proxy keeps running with its last table.
     pub(crate) fn stop(self) {
         if self.requests.send(ProxyRequest::Stop).is_err() || self.thread.join().is_err() {
@@ -129,6 +145,7 @@ struct ProxyClientThread {
     backoff: Duration,
     /// Ports whose failure has already been logged.
     refused: BTreeSet<ListenKey>,
+    shared_ports: SharedPorts,
 }
 
 impl ProxyClientThread {
@@ -159,6 +176,9 @@ impl ProxyClientThread {
                         }
                     }
                     ProxyRequest::Exited(_) => {}
+                    ProxyRequest::AddressesChanged => {
+                        changed |= self.shared_ports.is_active() && self.dataplane.is_some();
+                    }
                     ProxyRequest::Identity(identity) => {
                         if self.identity.as_ref() != Some(&identity) {
                             self.identity = Some(identity);
@@ -213,10 +233,26 @@ impl ProxyClientThread {
             } else {
                 Some(Dataplane::connect_or_spawn(self.config.clone())?)
             };
+            if self.table.listeners().next().is_some()
+                && let Some(stats) = Dataplane::read_stats(self.config.clone())?
+            {
+                self.shared_ports.recover(&self.table, &stats.routes);
+            }
         }
         let Some(dataplane) = &mut self.dataplane else { return Ok(Vec::new()) };
         dataplane.set_identity(self.identity.clone());
-        let applied = dataplane.set_routes(&self.table)?;
+        let find_sockets = |key: ListenKey| listening_sockets(key.port, key.protocol);
+        self.shared_ports.update(&self.table);
+        let applied = loop {
+            let applied = if self.shared_ports.is_active() {
+                dataplane.set_routes(&self.shared_ports.expand(&self.table, &all_addresses()))?
+            } else {
+                dataplane.set_routes(&self.table)?
+            };
+            if !self.shared_ports.share_on_conflict(&self.table, &applied.errors, &find_sockets) {
+                break applied;
+            }
+        };
         let pid = dataplane.welcome().map(|welcome| welcome.pid);
         self.watch(pid);
         if applied.omitted > 0 {
@@ -225,11 +261,12 @@ impl ProxyClientThread {
         // Retry, since a port in use may be released. For a port without a local task, only the log
         // shows the error.
         self.retry_at = (!applied.errors.is_empty()).then(|| Instant::now() + RETRY_MAX);
-        for error in applied.errors.iter().filter(|error| !self.refused.contains(&error.key)) {
-            log::warn!("{error}");
+        let refused = self.shared_ports.refused(&applied.errors, &find_sockets);
+        for port in refused.iter().filter(|port| !self.refused.contains(&port.key)) {
+            log::warn!("{}", port.reason);
         }
-        self.refused = applied.errors.iter().map(|error| error.key).collect();
-        Ok(applied.errors.iter().map(|error| refused(&error.key, error.to_string())).collect())
+        self.refused = refused.iter().map(|port| port.key).collect();
+        Ok(refused)
     }
 
     /// Spawns a thread that waits for the proxy to exit.

@@ -4,10 +4,14 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use crate::base::id::TaskId;
 use crate::host::net::{TaskAddress, TaskNet, files};
+use crate::logic::mesh;
 use crate::logic::worker::io::Prepare;
 use crate::model::network::{GWBRIDGE, Network};
 use crate::model::service::HOST_GATEWAY;
-use crate::model::task::Address;
+use crate::model::task::{Address, Task};
+
+pub(super) const HOSTS_FILE: &str = "/etc/hosts";
+pub(super) const RESOLV_CONF_FILE: &str = "/etc/resolv.conf";
 
 fn network<'a>(prepare: &'a Prepare, address: &Address) -> Option<&'a Network> {
     prepare.networks.iter().find(|network| network.id == address.network)
@@ -34,28 +38,37 @@ pub(crate) fn task_net(task: TaskId, prepare: &Prepare) -> Option<TaskNet> {
     })
 }
 
-/// Renders a task's `/etc/hosts`. A spec line is `IP name [alias…]`, where the IP may be
-/// `host-gateway` for this node. Invalid lines were rejected at service creation and are skipped.
-/// On the host network, the host's own file comes first.
+/// Renders a task's `/etc/hosts`.
 pub(crate) fn hosts(prepare: &Prepare, hostname: &str, gateway: Ipv4Addr) -> String {
-    let on_host = prepare.task.spec.uses_host_network();
-    let node = IpAddr::V4(if on_host { Ipv4Addr::LOCALHOST } else { gateway });
+    if prepare.task.spec.uses_host_network() {
+        return host_network_hosts(&prepare.task);
+    }
+    let extra = extra_hosts(&prepare.task, gateway);
+    files::render_hosts(hostname, &hostname_addresses(prepare), &extra)
+}
+
+/// Renders `/etc/hosts` on the host network, where the host's own file comes first.
+pub(super) fn host_network_hosts(task: &Task) -> String {
+    let extra = extra_hosts(task, Ipv4Addr::LOCALHOST);
+    let lines = extra.iter().map(|(name, address)| format!("{address}\t{name}\n"));
+    lines.fold(read(HOSTS_FILE), |text, line| text + &line)
+}
+
+/// The service's extra hosts. A spec line is `IP name [alias…]`, where the IP may be `host-gateway`
+/// for `node`. Invalid lines were rejected at service creation and are skipped.
+fn extra_hosts(task: &Task, node: Ipv4Addr) -> Vec<(String, IpAddr)> {
     let mut extra = Vec::new();
-    for line in &prepare.container.hosts {
+    for line in &task.spec.container.hosts {
         let mut fields = line.split_whitespace();
         let address = match fields.next() {
-            Some(HOST_GATEWAY) => Some(node),
+            Some(HOST_GATEWAY) => Some(node.into()),
             field => field.and_then(|field| field.parse().ok()),
         };
         if let Some(address) = address {
             extra.extend(fields.map(|name| (name.to_owned(), address)));
         }
     }
-    if on_host {
-        let lines = extra.iter().map(|(name, address)| format!("{address}\t{name}\n"));
-        return lines.fold(read("/etc/hosts"), |text, line| text + &line);
-    }
-    files::render_hosts(hostname, &hostname_addresses(prepare), &extra)
+    extra
 }
 
 /// The addresses that the task's hostname resolves to. Programs advertise the first one, so the
@@ -78,23 +91,30 @@ fn hostname_addresses(prepare: &Prepare) -> Vec<Ipv4Addr> {
 /// and tasks and forwards other queries to the host's or the service's servers. Servers that only
 /// the task may query are listed directly. On the host network, the host's own servers are
 /// reachable.
-pub(crate) fn resolv_conf(prepare: &Prepare, gateway: Ipv4Addr) -> String {
-    let mut host = read("/etc/resolv.conf");
-    let on_host = prepare.task.spec.uses_host_network();
-    if on_host && prepare.container.dns.is_none() {
-        return host;
+pub(crate) fn resolv_conf(task: &Task, networks: &[Network], gateway: Ipv4Addr) -> String {
+    let mut host = read(RESOLV_CONF_FILE);
+    let (on_host, dns) = (task.spec.uses_host_network(), task.spec.container.dns.as_ref());
+    if on_host && dns.is_none() {
+        // An empty text would not be mounted, and so could not be updated later.
+        return if host.is_empty() { "\n".to_owned() } else { host };
     }
-    if files::only_loopback_servers(&host) {
-        host = read(files::RESOLVED_FILE);
-    }
-    let dns = prepare.container.dns.clone().unwrap_or_default();
+    let has_forwarded_servers = !mesh::name_servers(dns, networks.iter()).is_empty();
+    let dns = dns.cloned().unwrap_or_default();
     let mut resolver =
         files::DnsConfig { nameservers: dns.servers, search: dns.search, options: dns.options };
-    let uses_node_resolver = resolver.nameservers.is_empty() || !prepare.servers.is_empty();
-    if !on_host && !prepare.task.spec.networks.is_empty() && uses_node_resolver {
+    let inherits_servers = resolver.nameservers.is_empty();
+    if on_host && inherits_servers {
+        let servers = files::values(&host, "nameserver");
+        resolver.nameservers = servers.filter_map(|server| server.parse().ok()).collect();
+    } else if files::only_loopback_servers(&host) {
+        host = std::fs::read_to_string(files::RESOLVED_FILE).unwrap_or(host);
+    }
+    if !on_host && !task.spec.networks.is_empty() && (inherits_servers || has_forwarded_servers) {
         resolver.nameservers = vec![gateway.into()];
         if resolver.options.is_empty() {
-            resolver.options.push("ndots:0".to_owned());
+            // With `ndots:0`, service names are tried before the search domains.
+            let inherited = files::values(&host, "options").filter(|it| !it.starts_with("ndots:"));
+            resolver.options = inherited.chain(["ndots:0"]).map(str::to_owned).collect();
         }
     }
     files::render_resolv_conf(&host, &resolver)

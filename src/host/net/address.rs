@@ -197,15 +197,28 @@ fn parse(text: &str) -> Option<SocketAddr> {
 #[must_use]
 pub(crate) fn interface_addresses() -> BTreeMap<String, Vec<IpAddr>> {
     let mut by_interface: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-    for entry in nix::ifaddrs::getifaddrs().into_iter().flatten() {
-        let Some(address) = entry.address else { continue };
-        let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
+    for (interface, ip) in interface_entries() {
         // Skip IPv6 addresses that need a scope id.
-        let v6 = address.as_sockaddr_in6().map(nix::sys::socket::SockaddrIn6::ip);
-        let v6 = v6.filter(|ip| !ip.is_unicast_link_local()).map(IpAddr::V6);
-        by_interface.entry(entry.interface_name).or_default().extend(v4.or(v6));
+        let ip = ip.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+        by_interface.entry(interface).or_default().extend(ip);
     }
     by_interface
+}
+
+/// This host's addresses, including link-local ones, each with the name of its interface.
+#[must_use]
+pub(crate) fn all_addresses() -> Vec<(String, IpAddr)> {
+    interface_entries().filter_map(|(interface, ip)| Some((interface, ip?))).collect()
+}
+
+/// An interface appears once for each IP address, and once for its hardware address.
+fn interface_entries() -> impl Iterator<Item = (String, Option<IpAddr>)> {
+    nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
+        let address = entry.address?;
+        let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
+        let v6 = address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
+        Some((entry.interface_name, v4.or(v6)))
+    })
 }
 
 /// Whether an address is one of this machine's interfaces.

@@ -94,7 +94,7 @@ pub(crate) fn render_resolv_conf(host: &str, config: &DnsConfig) -> String {
 }
 
 /// The values of all lines that start with `keyword`.
-pub(super) fn values<'a>(text: &'a str, keyword: &'a str) -> impl Iterator<Item = &'a str> {
+pub(crate) fn values<'a>(text: &'a str, keyword: &'a str) -> impl Iterator<Item = &'a str> {
     text.lines().flat_map(move |line| {
         let mut fields = line.split_whitespace();
         let matches = fields.next() == Some(keyword);

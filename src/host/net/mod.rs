@@ -26,6 +26,8 @@ pub mod files;
 mod firewall;
 mod forwarding;
 mod host_networks;
+pub(crate) mod listeners;
+mod mtu;
 mod names;
 mod netns;
 mod nft;
@@ -40,6 +42,7 @@ mod table;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, thread};
 
@@ -147,7 +150,8 @@ pub struct Net {
     config: NetConfig,
     names: Names,
     nft: Nft,
-    mtu: u32,
+    /// The MTU for new tasks.
+    mtu: AtomicU32,
     /// Held while table and guard routes change.
     table: Mutex<TableState>,
 }
@@ -170,7 +174,7 @@ impl Net {
             })?;
         }
         let mut socket = Socket::open().map_err(NetError::Host)?;
-        let mtu = steps::uplink_mtu(&mut socket).map_err(NetError::Host)?.min(MTU_MAX);
+        let mtu = mtu::uplink_mtu(&mut socket).map_err(NetError::Host)?.unwrap_or(MTU_MAX).into();
         let net = Self { config, names, nft, mtu, table: Mutex::default() };
         net.recover_forwarding()?;
         net.replace_table(&mut socket, &mut net.lock())?;
@@ -225,7 +229,8 @@ impl Net {
         };
         let mut host = Socket::open().map_err(NetError::Host)?;
         self.enable_forwarding(&mut host)?;
-        let setup = steps::Setup { task, endpoint: &endpoint, mtu: self.mtu, last };
+        let mtu = self.mtu.load(Ordering::Relaxed);
+        let setup = steps::Setup { task, endpoint: &endpoint, mtu, last };
         let helper_socket = Socket::open().map_err(NetError::Host)?;
         thread::scope(|scope| {
             let helper = thread::Builder::new()

@@ -39,13 +39,19 @@ fn failed(operation: &'static str, path: &Path, source: impl Into<io::Error>) ->
 /// Moves the calling thread into the namespace pinned at `path`, creating and pinning it if
 /// necessary. Call only from a short-lived thread.
 pub(crate) fn enter_or_create(path: &Path) -> Result<File, NetnsError> {
-    if let Some(file) = open_pinned(path)? {
-        setns(&file, CloneFlags::CLONE_NEWNET)
-            .map_err(|e| failed("enter the network namespace", path, e))?;
+    if let Some(file) = enter(path)? {
         return Ok(file);
     }
     create(path)?;
     open_pinned(path)?.ok_or_else(|| failed("pin the network namespace", path, Errno::ENOENT))
+}
+
+/// Like [`enter_or_create`], but returns `None` if no namespace is pinned at `path`.
+pub(super) fn enter(path: &Path) -> Result<Option<File>, NetnsError> {
+    let Some(file) = open_pinned(path)? else { return Ok(None) };
+    setns(&file, CloneFlags::CLONE_NEWNET)
+        .map_err(|e| failed("enter the network namespace", path, e))?;
+    Ok(Some(file))
 }
 
 /// Removes the pin. Returns false if there was none. The namespace is destroyed when its last

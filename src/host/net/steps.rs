@@ -13,7 +13,7 @@ use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
 
 /// Name of the task's end of the veth.
-const TASK_LINK: &str = "eth0";
+pub(super) const TASK_LINK: &str = "eth0";
 
 /// Parameters for setting up one task.
 pub(super) struct Setup<'a> {
@@ -21,15 +21,6 @@ pub(super) struct Setup<'a> {
     pub(super) endpoint: &'a TaskEndpoint,
     pub(super) mtu: u32,
     pub(super) last: Step,
-}
-
-/// The smallest MTU among the interfaces that have a default route.
-pub(super) fn uplink_mtu(host: &mut Socket) -> std::result::Result<u32, NetlinkError> {
-    let links = host.links()?;
-    let routes = host.routes()?;
-    let uplinks = routes.iter().filter(|route| route.prefix == 0).filter_map(|route| route.link);
-    let mtus = uplinks.filter_map(|index| links.iter().find(|link| link.index == index));
-    Ok(mtus.map(|link| link.mtu).min().unwrap_or(u32::MAX))
 }
 
 impl Setup<'_> {

@@ -16,6 +16,9 @@ use nix::sys::socket::{
 /// included because they can appear long after their address.
 const GROUPS: u32 = 0x10 | 0x40 | 0x100 | 0x400;
 
+/// `RTMGRP_LINK`.
+const LINK_GROUP: u32 = 0x1;
+
 /// A subscription to these changes in the namespace of the thread that opened it.
 #[derive(Debug)]
 pub(crate) struct AddressEvents {
@@ -25,10 +28,19 @@ pub(crate) struct AddressEvents {
 impl AddressEvents {
     /// Subscribes to changes.
     pub(crate) fn open() -> io::Result<Self> {
+        Self::subscribe(GROUPS)
+    }
+
+    /// Also subscribes to changes of interfaces, such as their MTU.
+    pub(crate) fn open_with_links() -> io::Result<Self> {
+        Self::subscribe(GROUPS | LINK_GROUP)
+    }
+
+    fn subscribe(groups: u32) -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let protocol = SockProtocol::NetlinkRoute;
         let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
-        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, GROUPS))?;
+        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
         Ok(Self { socket: Async::new(socket)? })
     }
 

@@ -125,6 +125,13 @@ impl Socket {
         self.change(&operation, request, 0)
     }
 
+    /// Sets an interface's MTU.
+    pub(crate) fn set_mtu(&mut self, link: &Link, mtu: u32) -> Result<()> {
+        let request =
+            Request::new(RTM_SETLINK, &ifinfomsg(link.index, 0, 0)).with_u32(IFLA_MTU, mtu);
+        self.change(&format!("set the MTU of the link {}", link.name), request, 0)
+    }
+
     /// Sets an interface's alias.
     pub(crate) fn set_alias(&mut self, link: &Link, alias: &str) -> Result<()> {
         let request = Request::new(RTM_SETLINK, &ifinfomsg(link.index, 0, 0))

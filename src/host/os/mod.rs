@@ -7,6 +7,7 @@ pub mod clock;
 pub mod device_events;
 pub mod entropy;
 pub mod failpoint;
+pub(crate) mod file_events;
 pub mod heap;
 pub mod log;
 pub mod mount_table;

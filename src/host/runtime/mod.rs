@@ -38,6 +38,7 @@ pub mod devices;
 mod discovery;
 mod disk_usage;
 mod error;
+mod etc_files;
 pub mod exec;
 mod files;
 mod fs_timeout;

@@ -13,7 +13,7 @@ use super::writers::StoppingWriters;
 use crate::base::id::{NetworkId, TaskId};
 use crate::base::time::{Now, Time};
 use crate::logic::manager::io::Fence;
-use crate::logic::{mesh, template};
+use crate::logic::template;
 use crate::model::network::Network;
 use crate::model::resource::Generic;
 use crate::model::task::{Task, TaskState};
@@ -289,7 +289,6 @@ fn prepare(
     state.exit = None;
     let networks = networks_of(&task, networks);
     Some(Action::Prepare(Box::new(Prepare {
-        servers: mesh::name_servers(container.dns.as_ref(), networks.iter()),
         networks,
         task: task.as_ref().clone(),
         credentials: task_files.credentials(&container.image),

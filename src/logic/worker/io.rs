@@ -9,7 +9,6 @@
 //! ends with [`Input::SessionLost`]. Reports are sent only during a session. Changes between
 //! sessions are reported at the start of the next.
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use super::health::HealthCheck;
@@ -257,8 +256,6 @@ pub struct Prepare {
     pub credentials: Option<Content>,
     /// The networks that the task is attached to.
     pub networks: Vec<Network>,
-    /// The service's custom DNS servers, if the node's resolver forwards queries to them.
-    pub servers: Vec<Ipv4Addr>,
     /// Fence of the assignment, persisted with the task.
     pub fence: Fence,
     /// Set if the worker created the task while disconnected and no manager has adopted it: its

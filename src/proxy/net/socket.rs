@@ -43,7 +43,7 @@ const KEEPALIVE_PROBES: u32 = 4;
 /// the kernel lacks IPv6.
 pub(crate) fn open(key: &ListenKey) -> Result<OwnedFd, PortFault> {
     let result = match key.ip {
-        Some(ip) => open_at(SocketAddr::new(ip, key.port), key.protocol, true),
+        Some(ip) => open_at(scoped_addr(ip, key.port), key.protocol, true),
         None => {
             let wildcard = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), key.port);
             match open_at(wildcard, key.protocol, false) {
@@ -61,6 +61,19 @@ pub(crate) fn open(key: &ListenKey) -> Result<OwnedFd, PortFault> {
         Errno::EACCES | Errno::EPERM => PortFault::Forbidden,
         other => PortFault::Errno(other as i32),
     })
+}
+
+/// A link-local IPv6 address can be bound only together with the index of its interface.
+fn scoped_addr(ip: IpAddr, port: u16) -> SocketAddr {
+    match ip {
+        IpAddr::V6(ip) if ip.is_unicast_link_local() => {
+            let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+            let mut addresses = interfaces.filter_map(|it| it.address?.as_sockaddr_in6().copied());
+            let scope = addresses.find(|it| it.ip() == ip).map_or(0, |it| it.scope_id());
+            SocketAddrV6::new(ip, port, 0, scope).into()
+        }
+        IpAddr::V4(_) | IpAddr::V6(_) => SocketAddr::new(ip, port),
+    }
 }
 
 /// Opens the tunnel port on all addresses, with `SO_REUSEPORT` because both proxies hold it during

@@ -15,6 +15,7 @@ use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::base::time::Time;
 use crate::daemon::executor::health;
+use crate::daemon::executor::host_settings::HostSettings;
 use crate::daemon::executor::lanes::MissingImage;
 use crate::daemon::executor::task_net::{hosts, resolv_conf, task_net};
 use crate::daemon::host::Host;
@@ -44,6 +45,7 @@ pub(crate) struct ActionRunner {
     pub(crate) runtime: Arc<Runtime>,
     net: Arc<Net>,
     pub(crate) sealed: Arc<SealedCopies>,
+    pub(super) host_settings: Arc<HostSettings>,
     description: NodeDescription,
     clock: Clock,
     boot_id: String,
@@ -95,6 +97,7 @@ impl ActionRunner {
             runtime: Arc::clone(&host.runtime),
             net: Arc::clone(&host.net),
             sealed: Arc::clone(&host.sealed),
+            host_settings: Arc::new(HostSettings::new(host)),
             description: host.info.description.clone(),
             clock: host.clock,
             boot_id,
@@ -267,6 +270,8 @@ impl ActionRunner {
             created.map(|()| None).map_err(StepError::starting)
         })?;
         drop(lease);
+        // The host's files may have changed before the task had a record.
+        self.host_settings.update_files(&prepare.task, &prepare.networks);
         if !prepare.files.is_empty() {
             // A task that has run must find its files after a power failure.
             self.sealed.flush();
@@ -317,7 +322,11 @@ impl ActionRunner {
                 Netns::Pinned(self.net.netns_path(task))
             },
             etc_hosts,
-            etc_resolv_conf: resolv_conf(prepare, self.net.names().gateway),
+            etc_resolv_conf: resolv_conf(
+                &prepare.task,
+                &prepare.networks,
+                self.net.names().gateway,
+            ),
             lease: shim_grace(&prepare.task),
             ..ContainerInputs::default()
         })

@@ -1,0 +1,206 @@
+//! Publishes a port beside a program that listens on only some addresses, such as a stub resolver.
+//!
+//! Linux lets no TCP listener on the wildcard address coexist with one on a single address. Such a
+//! port is *shared*: before a table goes to the proxy, its wildcard listener is replaced by one
+//! listener for each address of the host. A port becomes shared when its wildcard address turns
+//! out to be in use. Port 53 is shared from the start, so that a stub resolver can start later.
+//!
+//! An address that was in use is not tried again while the port is published. Otherwise the proxy
+//! could take it while the other program restarts.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::host::net::listeners::ListeningSocket;
+use crate::logic::worker::EPHEMERAL_PORTS;
+use crate::logic::worker::io::RefusedPort;
+use crate::model::protocol::control::{PortError, PortFault, RouteStats};
+use crate::model::protocol::route::{ListenKey, Listener, RouteTable};
+use crate::model::service::PublishMode;
+
+const DNS_PORT: u16 = 53;
+
+/// Maximum addresses on which a shared port listens. IPv6 addresses are dropped first.
+const ADDRESSES_MAX: usize = 64;
+
+/// Name prefixes of the bridges on which libvirt, LXC, LXD and Incus run dnsmasq. They start it
+/// shortly after they add the address, so the proxy must not take port 53 there.
+const DNSMASQ_BRIDGES: [&str; 4] = ["virbr", "lxcbr", "lxdbr", "incusbr"];
+
+/// Lists the sockets that listen on a key's port and protocol.
+pub(super) type FindSockets<'a> = &'a dyn Fn(ListenKey) -> Vec<ListeningSocket>;
+
+/// How the proxy listens on the ports that are published on all addresses. All keys of the maps
+/// and sets are wildcard keys, except in `conflicts` and `programs`.
+#[derive(Debug, Default)]
+pub(super) struct SharedPorts {
+    shared: BTreeSet<ListenKey>,
+    /// Ports for which a proxy of an earlier release holds the wildcard socket. Closing it would
+    /// interrupt the service.
+    inherited: BTreeSet<ListenKey>,
+    /// The addresses of shared ports that are left to another program, with the warning for each.
+    conflicts: BTreeMap<ListenKey, String>,
+    /// The program found for each refused port, with its socket. The search reads all of `/proc`.
+    programs: BTreeMap<ListenKey, (ListeningSocket, Option<String>)>,
+}
+
+const fn wildcard(key: ListenKey) -> ListenKey {
+    ListenKey::any(key.port, key.protocol)
+}
+
+impl SharedPorts {
+    /// Whether the table for the proxy depends on the host's addresses.
+    pub(super) fn is_active(&self) -> bool {
+        !self.shared.is_empty()
+    }
+
+    /// Adopts the choices of an earlier daemon from the ports of the running proxy.
+    pub(super) fn recover(&mut self, table: &RouteTable, ports: &[RouteStats]) {
+        self.inherited.clear();
+        for RouteStats { key, .. } in ports.iter().filter(|port| port.fault.is_none()) {
+            if key.ip.is_none() {
+                self.inherited.extend((key.port == DNS_PORT).then_some(*key));
+            } else if !key.is_none() && table.listener(&wildcard(*key)).is_some() {
+                self.shared.insert(wildcard(*key));
+            }
+        }
+    }
+
+    /// Forgets the ports that `table` no longer has, and shares port 53.
+    pub(super) fn update(&mut self, table: &RouteTable) {
+        let is_published = |key: &ListenKey| table.listener(&wildcard(*key)).is_some();
+        self.shared.retain(is_published);
+        self.inherited.retain(is_published);
+        self.conflicts.retain(|key, _| is_published(key));
+        let keys = table.listeners().map(|listener| listener.key);
+        let dns = keys.filter(|key| key.port == DNS_PORT && key.ip.is_none());
+        self.shared.extend(dns.filter(|key| !self.inherited.contains(key)));
+    }
+
+    /// The table for the proxy. `addresses` has the host's addresses with their interface names.
+    pub(super) fn expand(
+        &mut self,
+        table: &RouteTable,
+        addresses: &[(String, IpAddr)],
+    ) -> RouteTable {
+        self.conflicts.retain(|key, _| addresses.iter().any(|(_, ip)| key.ip == Some(*ip)));
+        let mut expanded = table.clone();
+        for key in &self.shared {
+            let Some(listener) = expanded.remove(key) else { continue };
+            let is_reserved = |interface: &str| {
+                key.port == DNS_PORT && DNSMASQ_BRIDGES.iter().any(|it| interface.starts_with(it))
+            };
+            let usable = addresses.iter().filter(|(interface, _)| !is_reserved(interface));
+            let keys: BTreeSet<ListenKey> =
+                usable.map(|(_, ip)| ListenKey { ip: Some(*ip), ..*key }).collect();
+            let free = keys.into_iter().filter(|key| !self.conflicts.contains_key(key));
+            // The key without an address serves other nodes even if no address is free.
+            for key in free.take(ADDRESSES_MAX).chain([ListenKey::none(key.port, key.protocol)]) {
+                if let Err(err) = expanded.insert(Listener { key, ..listener.clone() }) {
+                    log::error!("the proxy cannot serve all published ports: {err}");
+                }
+            }
+        }
+        expanded
+    }
+
+    /// Shares the ports whose wildcard address failed because of listeners on single addresses.
+    /// Returns whether there are any, in which case the table must be applied again.
+    pub(super) fn share_on_conflict(
+        &mut self,
+        table: &RouteTable,
+        errors: &[PortError],
+        find_sockets: FindSockets<'_>,
+    ) -> bool {
+        let count = self.shared.len();
+        for PortError { key, fault } in errors {
+            // The worker picks another number for a dynamic port that is refused.
+            let may_be_dynamic = EPHEMERAL_PORTS.contains(&key.port)
+                && table.listener(key).is_some_and(|it| it.mode == PublishMode::Host);
+            if *fault == PortFault::InUse && key.ip.is_none() && !may_be_dynamic {
+                let sockets = find_sockets(*key);
+                if !sockets.is_empty() && sockets.iter().all(|it| !it.address.is_unspecified()) {
+                    self.shared.insert(*key);
+                }
+            }
+        }
+        self.shared.len() > count
+    }
+
+    /// Converts the proxy's errors into those of the worker's table. A wildcard key means that the
+    /// whole port is refused.
+    pub(super) fn refused(
+        &mut self,
+        errors: &[PortError],
+        find_sockets: FindSockets<'_>,
+    ) -> Vec<RefusedPort> {
+        let mut refused = BTreeMap::new();
+        self.programs
+            .retain(|key, _| errors.iter().any(|it| *key == it.key || *key == wildcard(it.key)));
+        for error in errors {
+            let (key, is_shared) = (error.key, self.shared.contains(&wildcard(error.key)));
+            match error.fault {
+                // The address has just been removed, or IPv6 is still checking it for duplicates.
+                PortFault::NoSuchAddress if is_shared => {}
+                PortFault::InUse if refused.contains_key(&wildcard(key)) => {}
+                PortFault::InUse => {
+                    let sockets = find_sockets(key);
+                    let on_all = sockets.iter().find(|it| it.address.is_unspecified());
+                    let on_one = sockets.iter().find(|it| key.ip.is_none_or(|ip| ip == it.address));
+                    match (is_shared, on_all, on_one) {
+                        (true, None, Some(socket)) => {
+                            let warning = self.describe(key, Some(*socket), true);
+                            self.conflicts.insert(key, warning);
+                        }
+                        (true, Some(socket), _) => {
+                            let key = wildcard(key);
+                            refused.insert(key, self.describe(key, Some(*socket), false));
+                        }
+                        _ => {
+                            let socket = on_all.or(on_one).copied();
+                            refused.insert(key, self.describe(key, socket, false));
+                        }
+                    }
+                }
+                PortFault::NoSuchAddress | PortFault::Forbidden | PortFault::Errno(_) => {
+                    refused.insert(key, error.to_string());
+                }
+            }
+        }
+        // A stub resolver on loopback is normal, and no client of the port is affected.
+        let is_stub =
+            |key: &ListenKey| key.port == DNS_PORT && key.ip.is_some_and(|it| it.is_loopback());
+        let conflicts = self.conflicts.iter().filter(|(key, _)| !is_stub(key));
+        refused.extend(conflicts.map(|(key, warning)| (*key, warning.clone())));
+        refused.into_iter().map(|(key, reason)| RefusedPort { key, reason }).collect()
+    }
+
+    /// The cause and remedy for a key that `socket` occupies.
+    fn describe(
+        &mut self,
+        key: ListenKey,
+        socket: Option<ListeningSocket>,
+        is_partial: bool,
+    ) -> String {
+        let Some(socket) = socket else {
+            return PortError { key, fault: PortFault::InUse }.to_string();
+        };
+        if self.programs.get(&key).is_none_or(|(known, _)| *known != socket) {
+            self.programs.insert(key, (socket, socket.program()));
+        }
+        let program = self.programs.get(&key).and_then(|(_, program)| program.as_deref());
+        let remedy = if is_partial {
+            "; the node's other addresses are not affected. Choose the addresses with interface= \
+             or host_ip=, or stop that program and restart the skep daemon"
+        } else if socket.address.is_unspecified() {
+            ", which listens on all addresses; stop it, make it listen on a loopback address only, \
+             or publish another port"
+        } else {
+            "; stop it, choose another address with interface= or host_ip=, or publish another port"
+        };
+        format!("port {key} is already in use by {}{remedy}", program.unwrap_or("another program"))
+    }
+}

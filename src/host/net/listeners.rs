@@ -1,0 +1,90 @@
+//! Finds the sockets and programs that listen on a port of this host, from `/proc`.
+
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::Path;
+
+use crate::model::service::Protocol;
+
+/// A listening TCP socket or an unconnected UDP socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ListeningSocket {
+    pub(crate) address: IpAddr,
+    pub(crate) inode: u64,
+}
+
+/// The sockets that listen on `port` in this network namespace.
+pub(crate) fn listening_sockets(port: u16, protocol: Protocol) -> Vec<ListeningSocket> {
+    // The states are `TCP_LISTEN`, and `TCP_CLOSE` for an unconnected UDP socket.
+    let (tables, state) = match protocol {
+        Protocol::Tcp => (["tcp", "tcp6"], "0A"),
+        Protocol::Udp => (["udp", "udp6"], "07"),
+    };
+    let mut sockets = Vec::new();
+    for table in tables {
+        // A kernel without IPv6 lacks the second table.
+        let Ok(file) = File::open(Path::new("/proc/net").join(table)) else { continue };
+        let lines = BufReader::new(file).lines().map_while(Result::ok);
+        sockets.extend(lines.filter_map(|line| parse_line(&line, port, state)));
+    }
+    sockets
+}
+
+fn parse_line(line: &str, port: u16, state: &str) -> Option<ListeningSocket> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let (address, local_port) = fields.get(1)?.split_once(':')?;
+    if u16::from_str_radix(local_port, 16) != Ok(port) || *fields.get(3)? != state {
+        return None;
+    }
+    // The kernel prints an address as 32-bit words in host byte order.
+    let mut bytes = Vec::new();
+    for start in (0..address.len()).step_by(8) {
+        bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    }
+    let address = match <[u8; 4]>::try_from(&bytes[..]) {
+        Ok(v4) => IpAddr::from(v4),
+        Err(_) => Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
+    };
+    Some(ListeningSocket { address, inode: fields.get(9)?.parse().ok()? })
+}
+
+impl ListeningSocket {
+    /// Describes a process that has the socket open, as in `nginx (pid 4711)`.
+    pub(crate) fn program(self) -> Option<String> {
+        let target = format!("socket:[{}]", self.inode);
+        fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
+            let pid: u32 = process.file_name().to_str()?.parse().ok()?;
+            let mut descriptors = fs::read_dir(process.path().join("fd")).ok()?.flatten();
+            descriptors
+                .find(|fd| fs::read_link(fd.path()).is_ok_and(|it| it == Path::new(&target)))?;
+            let name = fs::read_to_string(process.path().join("comm")).ok()?;
+            // A process chooses its own name, which may contain control characters.
+            Some(format!("{} (pid {pid})", name.trim_end().escape_default()))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream, UdpSocket};
+
+    use super::*;
+
+    #[test]
+    fn finds_listeners_and_their_program_but_no_connections() {
+        let tcp = TcpListener::bind("127.0.0.53:0").unwrap();
+        let udp = UdpSocket::bind("127.0.0.53:0").unwrap();
+        let _connection = TcpStream::connect(tcp.local_addr().unwrap()).unwrap();
+        for (local, protocol) in
+            [(tcp.local_addr(), Protocol::Tcp), (udp.local_addr(), Protocol::Udp)]
+        {
+            let local = local.unwrap();
+            let mut found = listening_sockets(local.port(), protocol);
+            found.retain(|socket| socket.address == local.ip());
+            assert_eq!(found.len(), 1, "{protocol:?}: {found:?}");
+            let program = found[0].program().unwrap();
+            assert!(program.ends_with(&format!(" (pid {})", std::process::id())), "{program}");
+        }
+    }
+}
