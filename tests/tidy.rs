@@ -40,6 +40,7 @@ const DAEMON_LAYERS: &[&str] = &[
     "lifecycle",
     "event_loop",
     "image_gc",
+    "diagnosis",
     "backup",
     "handle",
     "event",

@@ -65,6 +65,8 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::ContainerStats(_)
         | Route::ContainerTop(_)
         | Route::Usage
+        | Route::Warnings
+        | Route::CheckMembers
         | Route::Networks
         | Route::Network(_)
         | Route::Images
@@ -77,6 +79,7 @@ const fn required(route: &Route<'_>) -> Access {
 
         Route::ArchiveGet(_)
         | Route::ArchivePut(_)
+        | Route::CheckProbes
         | Route::VolumeTransfer
         | Route::VolumeExport(_)
         | Route::VolumeImport(_)

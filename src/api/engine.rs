@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::errors::ApiError;
 use crate::base::id::{NodeId, TaskId};
 use crate::daemon::backup::Backups;
+use crate::daemon::diagnosis::Diagnosis;
 use crate::daemon::event_log::EventLog;
 use crate::daemon::executor::execs::ExecClient;
 use crate::daemon::executor::inspect::ContainerDetails;
@@ -121,6 +122,11 @@ pub trait Engine: Send + Sync {
 
     /// Current warnings about this node.
     fn warnings(&self) -> Vec<String>;
+
+    /// Diagnoses this node for a manager. `None` if the engine has no host.
+    fn diagnosis(&self) -> Option<Diagnosis<'_>> {
+        None
+    }
 
     /// The local state of this node's worker and manager, for metrics.
     ///
@@ -323,7 +329,11 @@ impl Engine for Handle {
     }
 
     fn warnings(&self) -> Vec<String> {
-        Self::warnings(self)
+        Self::warnings(self).into_iter().map(|warning| warning.text).collect()
+    }
+
+    fn diagnosis(&self) -> Option<Diagnosis<'_>> {
+        Some(Diagnosis(self))
     }
 
     fn status(&self) -> Result<NodeStatus, RequestError> {

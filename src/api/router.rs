@@ -105,6 +105,12 @@ pub(crate) enum Route<'a> {
     ContainerTop(&'a str),
     /// `GET /skep/usage`, which Docker does not have
     Usage,
+    /// `GET /skep/warnings`, which Docker does not have
+    Warnings,
+    /// `GET /skep/check`, which Docker does not have
+    CheckMembers,
+    /// `POST /skep/check`
+    CheckProbes,
     /// `GET` or `HEAD /containers/{name}/archive`
     ArchiveGet(&'a str),
     /// `PUT /containers/{name}/archive`
@@ -261,6 +267,8 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "tasks") => Route::LocalTasks,
         ("skep", "pulls") => Route::Pulls,
         ("skep", "usage") => Route::Usage,
+        ("skep", "warnings") => Route::Warnings,
+        ("skep", "check") => Route::CheckMembers,
         ("networks", "") => Route::Networks,
         ("volumes", "") => Route::Volumes,
         ("skep", "volumes") => Route::ClusterVolumes,
@@ -305,6 +313,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "restore") => Route::Restore,
         ("skep", "shutdown") => Route::Shutdown,
         ("skep", "volume-transfer") => Route::VolumeTransfer,
+        ("skep", "check") => Route::CheckProbes,
         ("skep", "services/check") => Route::ServiceCheck,
         ("services", "create") => Route::ServiceCreate,
         ("images", "create") => Route::ImagePull,

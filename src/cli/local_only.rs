@@ -11,7 +11,7 @@ pub(super) fn check(command: &Command, host: Option<&str>) -> Result<(), CliErro
         return Ok(());
     }
     let name = match command {
-        Command::Check(_) => "check",
+        Command::Check(check) if !check.cluster => "check",
         Command::Daemon(_) => "daemon",
         Command::Demo(_) => "demo",
         Command::Uninstall(_) => "uninstall",

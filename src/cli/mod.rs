@@ -6,6 +6,7 @@
 pub mod args;
 mod backup;
 pub mod client;
+mod cluster_check;
 pub mod commands;
 pub mod completion;
 mod container;
@@ -15,6 +16,7 @@ mod dashboard;
 pub mod error;
 pub(crate) mod input;
 mod local_only;
+mod node_warnings;
 pub mod output;
 pub mod parse;
 pub mod service;
@@ -193,6 +195,10 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         }
         Command::Backup(args) => backup::backup(&args, ctx),
         Command::Restore(args) => backup::restore(&args, ctx, hooks),
+        Command::Check(check) if check.cluster => match check.data_root {
+            Some(_) => Err(error::plain("--cluster cannot be combined with --data-root")),
+            None => cluster_check::run(ctx),
+        },
         Command::Check(check) => host::check(&check, ctx, hooks),
         Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
         Command::Config(config) => payload::config(config.command, ctx),

@@ -42,9 +42,11 @@ use crate::logic::images::Survey;
 pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View};
 use crate::logic::worker::Containers;
 use crate::logic::worker::io::RefusedPort;
+use crate::model::engine::diagnosis::{KIND_DISK, KIND_NETWORK, KIND_OTHER, KIND_PORT, Warning};
 use crate::model::image::digest::Digest;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest, ManagerAddress};
+use crate::model::protocol::route::ListenKey;
 use crate::model::security::unlock_key::UnlockKey;
 use crate::model::task::Task;
 
@@ -410,18 +412,26 @@ impl Handle {
 
     /// This node's current problems, as user-facing warnings.
     #[must_use]
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<Warning> {
         let refused = self.shared.refused_ports.read().unwrap_or_else(PoisonError::into_inner);
-        let ports = refused.iter().map(|port| {
-            format!("port {} is not published on this node: {}", port.key, port.reason)
+        let ports = refused.iter().map(|RefusedPort { key, reason }| Warning {
+            kind: KIND_PORT.to_owned(),
+            text: format!("port {key} is not published on this node: {reason}"),
+            port: ListenKey::any(key.port, key.protocol).to_string(),
         });
+        // Releases the lock, which the event loop needs, before the slow calls below.
+        let ports: Vec<Warning> = ports.collect();
+        drop(refused);
         let refusal =
             self.shared.session_rejection.read().unwrap_or_else(PoisonError::into_inner).clone();
         let disk = self.images().disk_space().ok().and_then(image_gc::warning);
-        let mut host = self.shared.host.net.warnings();
-        host.extend(self.runtime().apparmor_warning());
+        let network = self.shared.host.net.warnings();
+        let network = network.into_iter().map(|text| Warning::new(KIND_NETWORK, text));
         let config = self.shared.host.config_warnings.iter().cloned();
-        host.into_iter().chain(ports).chain(refusal).chain(disk).chain(config).collect()
+        let other = refusal.into_iter().chain(self.runtime().apparmor_warning()).chain(config);
+        let other = other.map(|text| Warning::new(KIND_OTHER, text));
+        let disk = disk.map(|text| Warning::new(KIND_DISK, text));
+        network.chain(ports).chain(other).chain(disk).collect()
     }
 
     /// Returns the local state of this node's worker and manager. Needs no quorum.

@@ -10,6 +10,7 @@
 //! lifecycle                  init, join, restore, unlock, leave, shutdown
 //! event_loop                 routes events between the components
 //! image_gc                   removes images under disk pressure
+//! diagnosis                  probes other nodes for `skep check --cluster`
 //! backup, handle, event      the interface for API threads, and the loop's queue
 //! manager                    the manager, its Raft log and pending commands
 //! sessions, security         sessions between nodes; the CA and autolock
@@ -24,6 +25,7 @@
 
 pub mod backup;
 pub mod config;
+pub mod diagnosis;
 mod discovery;
 mod error;
 mod event;

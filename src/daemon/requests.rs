@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::error::{RequestError, Responder, reply};
-use super::status::NodeStatus;
+use super::status::{NodeStatus, ProbeTargets, ProxyStatus};
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::manager::io::{Command, Reply};
@@ -28,6 +28,8 @@ pub(crate) enum Request {
     LocalTasks { reply_tx: Responder<Vec<Arc<Task>>> },
     Containers { reply_tx: Responder<Containers> },
     Status { reply_tx: Responder<NodeStatus> },
+    ProxyStatus { reply_tx: Responder<ProxyStatus> },
+    ProbeTargets { reply_tx: Responder<ProbeTargets> },
     Init { request: InitRequest, reply_tx: Responder<NodeId> },
     Join { request: JoinRequest, reply_tx: Responder<Role> },
     Restore { request: Box<RestoreRequest>, reply_tx: Responder<NodeId> },
@@ -54,6 +56,8 @@ impl Request {
             Self::LocalTasks { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Containers { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Status { reply_tx } => reply(&reply_tx, Err(error)),
+            Self::ProxyStatus { reply_tx } => reply(&reply_tx, Err(error)),
+            Self::ProbeTargets { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Init { reply_tx, .. } | Self::Restore { reply_tx, .. } => {
                 reply(&reply_tx, Err(error))
             }

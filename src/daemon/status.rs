@@ -1,12 +1,14 @@
-//! A snapshot of this node's worker and manager, for metrics.
+//! A snapshot of this node's worker and manager, for metrics and diagnosis.
 //!
 //! The event loop builds it from local state, so it needs neither a quorum nor a round trip to the
 //! leader. A follower's snapshot may therefore lag behind the leader.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
+use crate::host::gossip::Keys;
 use crate::logic::manager::Manager;
 use crate::logic::manager::io::View;
 use crate::logic::worker::Worker;
@@ -30,6 +32,33 @@ pub struct ManagerStatus {
     pub commit_index: u64,
     pub is_leader: bool,
     pub view: View,
+}
+
+/// The state of the route table that the worker has sent to the proxy.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ProxyStatus {
+    /// The table has routes, so a proxy should be running.
+    pub(crate) is_needed: bool,
+    /// The ingress ports, such as `80/tcp`. Empty until the proxy has applied the newest table.
+    pub(crate) applied_ports: Vec<String>,
+}
+
+/// What this node needs in order to probe the others.
+#[derive(Clone, Debug)]
+pub(crate) struct ProbeTargets {
+    /// This node's own RPC port; 0 if it has no address.
+    pub(crate) rpc_port: u16,
+    /// The RPC address of each other node.
+    pub(crate) peers: BTreeMap<NodeId, SocketAddr>,
+    pub(crate) gossip_keys: Option<Keys>,
+}
+
+impl ProxyStatus {
+    pub(super) fn new(worker: &Worker) -> Self {
+        let ports = worker.applied_ingress_ports().into_iter();
+        let applied_ports = ports.map(|key| key.to_string()).collect();
+        Self { is_needed: worker.has_routes(), applied_ports }
+    }
 }
 
 impl NodeStatus {

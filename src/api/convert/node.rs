@@ -75,6 +75,7 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
             .to_owned(),
             addr: addr.clone(),
         }),
+        warnings: Vec::new(),
     }
 }
 

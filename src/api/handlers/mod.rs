@@ -4,6 +4,7 @@ mod archive;
 mod backup;
 mod cluster_volume;
 pub(super) mod container;
+mod diagnosis;
 mod disk_usage;
 mod events;
 mod exec;
@@ -94,6 +95,9 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ContainerStats(name) => stats::get(api, name, request),
         Route::ContainerTop(name) => top::get(engine, name, request),
         Route::Usage => usage::get(engine, request),
+        Route::Warnings => diagnosis::warnings(engine),
+        Route::CheckMembers => diagnosis::membership(engine),
+        Route::CheckProbes => diagnosis::probe(engine),
         Route::ArchiveGet(name) => archive::get(engine, name, request),
         Route::ArchivePut(name) => archive::put(engine, name, request),
         Route::ExecCreate(name) => exec::create(api, name, request),

@@ -6,6 +6,9 @@ use argh::{ArgsInfo, FromArgs};
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "check")]
 pub struct Check {
+    /// on a manager: check all nodes and the connections between them instead
+    #[argh(switch)]
+    pub cluster: bool,
     /// directory of the daemon's persistent state (default: the running daemon's, or from
     /// daemon.json)
     #[argh(option, arg_name = "string")]

@@ -207,6 +207,16 @@ impl Client {
         self.send("POST", &self.target(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()
     }
 
+    /// Posts an empty body and decodes the response, with the timeout of [`Self::get_within`].
+    pub(crate) fn post_within<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        timeout_secs: u64,
+    ) -> Result<T, CliError> {
+        let response = self.send("POST", &self.target(path), Payload::None, Some(timeout_secs))?;
+        serde_json::from_str(&response.text()?).map_err(CliError::BadJson)
+    }
+
     /// Sends a `DELETE` and returns the response text.
     pub(crate) fn delete(&self, path: &str) -> Result<String, CliError> {
         self.send("DELETE", &self.target(path), Payload::None, Some(RESPONSE_TIMEOUT_SECS))?.text()

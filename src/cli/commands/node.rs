@@ -11,6 +11,7 @@ use crate::cli::client::query::{Filters, capitalize, resolve_node};
 use crate::cli::client::{encode, retry_on_conflict};
 use crate::cli::context::{Context, error_line};
 use crate::cli::error::{CliError, plain};
+use crate::cli::node_warnings;
 use crate::cli::output::age;
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row};
@@ -204,6 +205,11 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
             Err(error) => return Err(error),
         }
     }
+    // Scripts that read one field do not wait for the nodes.
+    let shows_warnings = |it: &str| ["Warnings", "json"].iter().any(|word| it.contains(word));
+    if is_pretty || args.format.as_deref().is_none_or(shows_warnings) {
+        node_warnings::add_to_json(&ctx.client, &mut found)?;
+    }
     if is_pretty {
         if let Some(first) = missing.first() {
             return Err(plain(format!("Error: {first}")));
@@ -246,6 +252,9 @@ fn write_pretty(out: &mut String, node: &Node) -> fmt::Result {
     writeln!(out, " Availability:         \t{}", capitalize(&node.spec.availability))?;
     if !node.status.addr.is_empty() {
         writeln!(out, " Address:\t\t{}", node.status.addr)?;
+    }
+    if !node.warnings.is_empty() {
+        writeln!(out, "Warnings:\n - {}", node.warnings.join("\n - "))?;
     }
     if let Some(status) = &node.manager_status {
         writeln!(out, "Manager Status:\n Address:\t\t{}", status.addr)?;

@@ -1,13 +1,14 @@
-//! Polls the resource usage of all ready nodes, and converts the CPU counters to rates.
+//! Polls the resource usage and warnings of all ready nodes, and converts the CPU counters to rates.
 
 use std::collections::BTreeMap;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
 
 use super::feed::{Feed, Resource};
 use crate::cli::client::Client;
+use crate::cli::node_warnings;
 use crate::cli::output::age;
 use crate::model::engine::usage::Usage;
 
@@ -16,6 +17,9 @@ const SAMPLE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The further delay between two polls, once every node has a rate.
 const POLL_DELAY: Duration = Duration::from_secs(2);
+
+/// Warnings are polled less often, because a node runs `nft` to find them.
+const WARNINGS_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A node that takes longer is shown without usage.
 const TIMEOUT_SECS: u64 = 4;
@@ -30,11 +34,18 @@ type Samples = BTreeMap<String, Usage>;
 /// Runs until the feed is closed.
 pub(super) fn poll(client: &Client, feed: &Feed) {
     let mut previous = Samples::new();
+    let mut warnings_due = Instant::now();
     feed.wait_until_stale(Resource::Usage, POLL_DELAY);
     while feed.is_open() {
-        let samples = fetch(client, feed);
+        let samples: Samples = fetch(feed, &feed.ready_nodes(), &|id| {
+            client.on_node(id).get_within("/skep/usage", TIMEOUT_SECS).ok()
+        });
         let nodes = samples.iter().map(|(id, now)| (id.clone(), summarize(now, previous.get(id))));
         feed.publish("usage", &Value::Object(nodes.collect()));
+        if Instant::now() >= warnings_due && !samples.is_empty() {
+            publish_warnings(client, feed, &samples);
+            warnings_due = Instant::now() + WARNINGS_INTERVAL;
+        }
         let has_all_rates = samples.keys().all(|id| previous.contains_key(id));
         previous = samples;
         feed.sleep(SAMPLE_PAUSE);
@@ -44,12 +55,24 @@ pub(super) fn poll(client: &Client, feed: &Feed) {
     }
 }
 
-fn fetch(client: &Client, feed: &Feed) -> Samples {
-    let nodes = feed.ready_nodes();
-    let fetch_one = |id: &String| {
-        Some((id.clone(), client.on_node(id).get_within("/skep/usage", TIMEOUT_SECS).ok()?))
-    };
-    let fetch_all = |ids: &[String]| -> Samples {
+/// Asks only the nodes that have just responded, so that a hanging node does not delay the usage.
+fn publish_warnings(client: &Client, feed: &Feed, samples: &Samples) {
+    let nodes: Vec<String> = samples.keys().cloned().collect();
+    let warnings = fetch(feed, &nodes, &|id| {
+        let response = node_warnings::fetch(&client.on_node(id), TIMEOUT_SECS).ok()?;
+        Some(response.warnings.into_iter().map(|it| it.text).collect::<Value>())
+    });
+    feed.publish("warnings", &Value::Object(warnings.into_iter().collect()));
+}
+
+/// The response of each node for which `request` returns one, by ID.
+fn fetch<T: Send>(
+    feed: &Feed,
+    nodes: &[String],
+    request: &(dyn Fn(&str) -> Option<T> + Sync),
+) -> BTreeMap<String, T> {
+    let fetch_one = |id: &String| Some((id.clone(), request(id)?));
+    let fetch_all = |ids: &[String]| -> Vec<(String, T)> {
         ids.iter().take_while(|_| feed.is_open()).filter_map(fetch_one).collect()
     };
     thread::scope(|scope| {

@@ -8,6 +8,7 @@ use crate::cli::args::create::Create;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth::requested_header;
 use crate::cli::error::plain;
+use crate::cli::node_warnings;
 use crate::cli::parse::value;
 use crate::model::engine::container_spec::{ContainerSpec, DnsConfig, Mount};
 use crate::model::engine::service::{
@@ -41,7 +42,7 @@ pub(crate) fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {
     update::warn(ctx, &created.warnings)?;
     ctx.print_line(&created.id)?;
     if detach {
-        return Ok(());
+        return node_warnings::report_service(ctx, &created.id, true);
     }
     progress::wait(ctx, &created.id, &created.id, quiet)
 }

@@ -23,6 +23,7 @@ use super::args::service::{Rm, Rollback, ServiceCommand};
 use super::client::{Client, encode};
 use super::context::Context;
 use super::error::plain;
+use super::node_warnings;
 use crate::model::engine::service::Service;
 
 /// Runs one command.
@@ -80,7 +81,7 @@ fn rollback(args: &Rollback, ctx: &mut Context) -> Result<(), CliError> {
     .and_then(|warnings| update::warn(ctx, &warnings))?;
     ctx.print_line(&args.service)?;
     if args.detach {
-        return Ok(());
+        return node_warnings::report_service(ctx, &service.id, true);
     }
     progress::wait(ctx, &service.id, &args.service, args.quiet)
 }

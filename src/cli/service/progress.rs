@@ -19,6 +19,7 @@ use crate::cli::client::query::Filters;
 use crate::cli::commands::tasks::NameResolver;
 use crate::cli::context::{Context, columns};
 use crate::cli::error::plain;
+use crate::cli::node_warnings;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
@@ -65,6 +66,9 @@ fn watch(
             if ctx.is_terminal {
                 screen.drawn.clear();
             }
+        }
+        if outcome.is_some() {
+            node_warnings::report_service(ctx, id, false)?;
         }
         match outcome {
             Some(WaitOutcome::Converged) => return Ok(()),

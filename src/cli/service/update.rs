@@ -9,6 +9,7 @@ use crate::cli::client::{Client, retry_on_conflict};
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth::requested_header;
 use crate::cli::error::plain;
+use crate::cli::node_warnings;
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse, UpdateConfig};
 use crate::model::engine::task::TaskSpec;
@@ -64,7 +65,7 @@ pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
     warn(ctx, &warnings)?;
     ctx.print_line(&args.service)?;
     if args.detach {
-        return Ok(());
+        return node_warnings::report_service(ctx, &id, true);
     }
     progress::wait(ctx, &id, &args.service, args.quiet)
 }

@@ -3,16 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use super::cluster;
 use super::deploy::failed_to;
 use super::plan::Plan;
 use super::progress::{self, Progress, Snapshot};
 use super::services::{ServicePlan, image_of};
 use crate::cli::CliError;
 use crate::cli::args::stack::Deploy;
-use crate::cli::client::query::ellipsis;
+use crate::cli::client::query::{Filters, ellipsis};
 use crate::cli::client::{encode, retry_on_conflict};
 use crate::cli::context::{Context, columns};
 use crate::cli::error::plain;
+use crate::cli::node_warnings;
 use crate::cli::output::task_pull;
 use crate::cli::service::progress::Screen;
 use crate::cli::service::{self, update};
@@ -81,7 +83,15 @@ impl<'a> Rollout<'a> {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
+        self.report_node_warnings(ctx)?;
         self.result()
+    }
+
+    fn report_node_warnings(&self, ctx: &mut Context) -> Result<(), CliError> {
+        let stack = &self.plan.stack;
+        let services = cluster::list(&ctx.client, "/services", stack).unwrap_or_default();
+        let tasks = Filters::default().with("label", &cluster::label_filter(stack));
+        node_warnings::report(ctx, &services, &tasks, !self.attached)
     }
 
     fn step(&mut self, ctx: &Context, now: u64, snapshot: &Snapshot) {

@@ -33,13 +33,10 @@ use crate::daemon::host::Host;
 use crate::daemon::rpc::{Hints, Rpc};
 use crate::daemon::storage::identity::Identity;
 use crate::daemon::storage::node_files::{self, StoredGossip};
-use crate::host::gossip::{AdmittedNodes, Config, Gossip, Member};
+use crate::host::gossip::{AdmittedNodes, Config, Gossip, Keys, Member, PORT};
 use crate::logic::store::Store;
 use crate::model::address::host_of;
 use crate::model::protocol::peer::ManagerAddress;
-
-/// The gossip port, the same on every node.
-const PORT: u16 = 7946;
 
 /// Delay before retrying a failed start.
 const START_RETRY_DELAY: Span = Span::from_secs(30);
@@ -146,6 +143,11 @@ impl Discovery {
     /// The RPC address advertised by a live node.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
         self.values(ADDRESS_ENTRY).remove(&node)
+    }
+
+    /// The gossip keys in use.
+    pub(crate) fn keys(&self) -> Option<Keys> {
+        self.keyring.active()
     }
 
     /// Installs and persists new gossip keys, primary first.

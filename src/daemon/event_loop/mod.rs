@@ -7,6 +7,8 @@
 
 pub(crate) mod wait;
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
@@ -32,7 +34,7 @@ use crate::daemon::security::autolock::{self, KeyStore};
 use crate::daemon::sessions::leader::{Effect, LeaderSessions};
 use crate::daemon::sessions::worker::WorkerConnection;
 use crate::daemon::sink::Sink;
-use crate::daemon::status::{ManagerStatus, NodeStatus};
+use crate::daemon::status::{ManagerStatus, NodeStatus, ProbeTargets, ProxyStatus};
 use crate::daemon::storage::identity::{self, Identity};
 use crate::daemon::storage::log_thread::LogEvent;
 use crate::host::net::address;
@@ -40,12 +42,12 @@ use crate::host::pki::Authority;
 use crate::host::secrets::vault::Vault;
 use crate::logic::manager::io::{Command, Reply};
 use crate::logic::manager::{self, Manager};
-use crate::logic::mesh;
+use crate::logic::mesh::{self, MeshRecord, NodeAccess};
 use crate::logic::security::admission;
 use crate::logic::security::rotation::Rotation;
 use crate::logic::worker_session::{self, ShutdownReason};
 use crate::logic::{dispatcher, worker};
-use crate::model::address::stored_address;
+use crate::model::address::{RPC_PORT, port_of, stored_address};
 use crate::model::cluster::{BootstrapOptions, FEATURE_LEVEL};
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ManagerAddress, Refusal};
@@ -268,6 +270,10 @@ impl EventLoop {
                 let manager = self.manager().map(|manager| ManagerStatus::new(manager, states));
                 reply(&reply_tx, Ok(NodeStatus::new(self.worker.state(), manager)));
             }
+            Request::ProxyStatus { reply_tx } => {
+                reply(&reply_tx, Ok(ProxyStatus::new(self.worker.state())));
+            }
+            Request::ProbeTargets { reply_tx } => reply(&reply_tx, Ok(self.probe_targets())),
             Request::Init { request, reply_tx } => match self.force_new_cluster(&request) {
                 Ok(epoch) => self.init = Some(PendingInit::new(reply_tx, epoch)),
                 Err(error) => reply(&reply_tx, Err(error)),
@@ -810,6 +816,29 @@ impl EventLoop {
         if paths.is_some_and(|paths| responder.try_send(paths).is_err()) {
             log::debug!("a relayed call was cancelled");
         }
+    }
+
+    /// The other nodes, at the addresses that the leader announced. Without mesh records, as after
+    /// a reboot without a quorum, the managers are still known.
+    fn probe_targets(&self) -> ProbeTargets {
+        let mut peers = BTreeMap::new();
+        for record in self.worker.state().mesh_records().nodes() {
+            // The address of an outbound-only worker is its router's.
+            if let MeshRecord::Node { node, address, access } = record
+                && !matches!(access, NodeAccess::OutboundOnly(_))
+            {
+                let port = self.address_of(*node).map_or(RPC_PORT, |it| port_of(&it));
+                peers.insert(*node, SocketAddr::new(*address, port));
+            }
+        }
+        for manager in self.connection.session().managers() {
+            if let Ok(address) = manager.address.parse() {
+                peers.insert(manager.node, address);
+            }
+        }
+        peers.remove(&self.identity.node);
+        let rpc_port = self.discovery.local_address().map_or(0, |address| address.port());
+        ProbeTargets { rpc_port, peers, gossip_keys: self.discovery.keys() }
     }
 
     /// Must be called whenever the credentials, the roots or the removed nodes may have changed.

@@ -37,6 +37,7 @@ mod fragments;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod generation;
+mod ping;
 mod seal;
 pub mod session;
 mod shared;
@@ -46,9 +47,13 @@ mod window;
 mod wire;
 
 pub use counters::{Counter, Counters};
+pub(crate) use ping::ping;
 pub use seal::{Key, Keys, Salt};
 pub use shared::AdmittedNodes;
 use shared::SharedState;
+
+/// The gossip port, the same on every node.
+pub(crate) const PORT: u16 = 7946;
 
 /// Maximum message size (chitchat's own limit).
 pub(crate) const MESSAGE_BYTES_MAX: usize = 65_507;

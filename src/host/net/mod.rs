@@ -34,6 +34,7 @@ mod nft;
 mod ports;
 pub mod probe;
 mod program;
+pub(crate) mod reachability;
 mod ruleset;
 mod steps;
 mod sysctl;

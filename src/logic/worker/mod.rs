@@ -212,6 +212,18 @@ impl Worker {
         self.routes.records()
     }
 
+    /// Whether this node needs a proxy.
+    #[must_use]
+    pub fn has_routes(&self) -> bool {
+        !self.routes.is_empty()
+    }
+
+    /// The ingress ports that the proxy has opened or refused. Empty while it applies a change.
+    #[must_use]
+    pub fn applied_ingress_ports(&self) -> Vec<crate::model::protocol::route::ListenKey> {
+        self.routes.applied_ingress_ports()
+    }
+
     /// The networks of this node's tasks.
     pub(crate) fn networks(&self) -> impl Iterator<Item = &Network> {
         self.networks.values().map(AsRef::as_ref)

@@ -65,6 +65,23 @@ impl Routes {
         self.applied
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.table.is_empty()
+    }
+
+    /// The services' ingress ports, without addresses. Empty until the proxy has applied a table
+    /// that was built from the current records.
+    pub(super) fn applied_ingress_ports(&self) -> Vec<ListenKey> {
+        let mut keys = Vec::new();
+        for record in self.records.iter().filter(|_| !self.dirty && self.applied == self.generation)
+        {
+            if let mesh::MeshRecord::Service { ports, .. } = record {
+                keys.extend(ports.iter().map(|port| ListenKey { ip: None, ..port.key }));
+            }
+        }
+        keys
+    }
+
     /// Records that the proxy applied a table.
     pub(super) fn mark_applied(&mut self, generation: u64) {
         self.applied = self.applied.max(generation.min(self.generation));

@@ -8,6 +8,7 @@ pub mod archive;
 pub mod container;
 pub mod container_spec;
 mod decode;
+pub mod diagnosis;
 pub mod disk_usage;
 pub mod event;
 pub mod exec;

@@ -19,6 +19,8 @@ engine! {
         omit {
             /// Only on managers.
             manager_status: Option<ManagerStatus>,
+            /// skep's extension. `skep node inspect` adds it from the node's `/skep/warnings`.
+            warnings: Vec<String>,
         }
     }
 

@@ -31,6 +31,7 @@ fn restricted_sockets_allow_only_their_routes() {
         ("GET /containers/x/logs?stdout=1", "404", "404"),
         ("POST /containers/x/kill", "403", "404"),
         ("GET /containers/x/archive?path=/", "403", "404"),
+        ("POST /skep/check", "403", "404"),
         ("GET /swarm", "403", "403"),
         ("GET /v1.24/%73warm", "403", "403"),
         ("GET /swarm/unlockkey", "403", "403"),

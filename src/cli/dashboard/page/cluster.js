@@ -46,7 +46,8 @@ export function buildCluster(state) {
   const nodes = index(
     (state.nodes ?? []).map((node) => {
       const usage = node.state === "ready" ? state.usage?.[node.id] : undefined;
-      return { ...node, ...nodeHealth(node, usage), usage, tasks: /** @type {Task[]} */ ([]) };
+      const warnings = state.warnings?.[node.id] ?? [];
+      return { ...node, ...nodeHealth(node, usage, warnings), usage, tasks: /** @type {Task[]} */ ([]) };
     }),
   );
   const owners = new Map(
@@ -92,13 +93,15 @@ function health(level, label, reason = "") {
 /**
  * @param {NodeSummary} node
  * @param {NodeUsage | undefined} usage
+ * @param {string[]} warnings
  */
-function nodeHealth(node, usage) {
+function nodeHealth(node, usage, warnings) {
   if (node.state === "down") return health("bad", "Down", capitalize(node.message) || "No contact with the leader.");
   if (node.state !== "ready") return health("warn", capitalize(node.state), node.message);
   if (node.reachability === "unreachable") {
     return health("warn", "Unreachable", "The leader cannot reach this manager.");
   }
+  if (warnings.length > 0) return health("warn", "Warning", warnings.map((text) => `${capitalize(text)}.`).join(" "));
   if (usage) {
     const disk = Math.round((100 * usage.diskUsed) / usage.diskTotal);
     const memory = Math.round((100 * usage.memoryUsed) / usage.memoryTotal);

@@ -80,6 +80,7 @@
  * @property {NodeSummary[]} [nodes]
  * @property {{services: ServiceSummary[], tasks: TaskSummary[]}} [workload] Newest task first.
  * @property {Record<string, NodeUsage>} [usage] By node ID.
+ * @property {Record<string, string[]>} [warnings] By node ID.
  * @property {ClusterEvent[]} [events] Newest first.
  * @property {Outage | null} [nodesError]
  * @property {Outage | null} [workloadError]

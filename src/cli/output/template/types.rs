@@ -76,7 +76,7 @@ PayloadSpec Annotations:@ Name Labels:{}text Data:bytes Driver:*Driver Templatin
 Ulimit Name Hard:number Soft:number
 DeviceMapping PathOnHost PathInContainer CgroupPermissions
 Node Meta:@ ID Version:Version CreatedAt:time UpdatedAt:time Spec:NodeSpec Description:NodeDescription
-Node Status:NodeStatus ManagerStatus:*ManagerStatus
+Node Status:NodeStatus ManagerStatus:*ManagerStatus Warnings:[]text
 NodeSpec Annotations:@ Name Labels:{}text Role Availability
 NodeDescription Hostname Platform:Platform Resources:Resources Engine:EngineDescription TLSInfo:TlsInfo
 NodeDescription CSIInfo:[]Empty

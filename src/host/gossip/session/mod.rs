@@ -131,6 +131,11 @@ impl SessionLayer {
         self.send_hello(now, to).into_iter().collect()
     }
 
+    /// Whether the peer has responded with its salt.
+    pub(super) fn is_established(&self, peer: SocketAddr) -> bool {
+        self.peers.get(&peer).is_some_and(|peer| peer.salt.is_some())
+    }
+
     /// Processes a datagram. Returns the message it completes, if any, and the datagrams to send in
     /// response.
     pub fn receive(

@@ -1,0 +1,68 @@
+//! `/skep/warnings` and `/skep/check`: what a manager's client needs to diagnose the cluster.
+
+use std::sync::Arc;
+
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::respond::Reply;
+use crate::daemon::diagnosis::Diagnosis;
+use crate::daemon::handle::{RequestError, SwarmState};
+use crate::model::engine::diagnosis::{Member, Membership};
+use crate::model::node::{Node, NodeState};
+
+/// `GET /skep/warnings`.
+pub(super) fn warnings(engine: &dyn Engine) -> Result<Reply, ApiError> {
+    Ok(Reply::json(&diagnosis(engine)?.warnings()))
+}
+
+/// `POST /skep/check`.
+pub(super) fn probe(engine: &dyn Engine) -> Result<Reply, ApiError> {
+    Ok(Reply::json(&diagnosis(engine)?.probe()?))
+}
+
+/// `GET /skep/check`. Without a quorum, lists the nodes in this manager's own copy of the state.
+pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
+    let unavailable = |text: &str| Err(ApiError::new(503, text));
+    let local = match engine.swarm() {
+        SwarmState::Active { node, manager: true, .. } => node,
+        SwarmState::Active { .. } => {
+            return unavailable(
+                "This node is a worker. Run 'skep check --cluster' on a manager; 'skep info' \
+                 lists the managers and this node's warnings.",
+            );
+        }
+        SwarmState::Inactive => {
+            return unavailable(
+                "This node is not part of a swarm. Run 'skep check' to check this host, then \
+                 'skep init' or 'skep join'.",
+            );
+        }
+        SwarmState::Locked => return Err(RequestError::Locked.into()),
+    };
+    let current = engine.view_if_quorum()?;
+    let has_quorum = current.is_some();
+    let view = match current {
+        Some(view) => view,
+        None => Arc::new(engine.status()?.manager.ok_or(RequestError::NotManager)?.view),
+    };
+    let member = |(node, state): &(Arc<Node>, NodeState)| Member {
+        id: node.id.to_string(),
+        hostname: node.description.hostname.clone(),
+        addr: node.address.clone(),
+        is_down: *state == NodeState::Down,
+        is_manager: node.manager.is_some(),
+        is_local: node.id == local,
+        is_outbound_only: node.description.outbound_only.is_some(),
+        version: node.description.engine_version.clone(),
+        feature_level: node.feature_level(),
+    };
+    Ok(Reply::json(&Membership {
+        has_quorum,
+        feature_level: view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level),
+        members: view.nodes.iter().map(member).collect(),
+    }))
+}
+
+fn diagnosis(engine: &dyn Engine) -> Result<Diagnosis<'_>, ApiError> {
+    engine.diagnosis().ok_or_else(ApiError::page_not_found)
+}

@@ -1,0 +1,189 @@
+//! Turns the nodes' results into findings. No I/O.
+
+use super::findings::Verdict::{Failed, Info, NotChecked, Warning};
+use super::findings::{Findings, count_nodes};
+use super::{CheckedNode, Report, Unchecked, ports};
+use crate::base::duration::format_duration;
+use crate::base::units::human_size_3;
+use crate::cli::output::table::natural_cmp;
+use crate::model::engine::diagnosis::{KIND_DISK, KIND_PORT, Membership};
+
+/// A clock that differs by more than this from the reference fails.
+const CLOCK_OFFSET_SECS_MAX: i64 = 5;
+
+/// A node that sent its results.
+pub(super) type Responder<'a> = (&'a CheckedNode, &'a Report);
+
+pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings {
+    let mut findings = Findings::new(nodes.len());
+    let responders: Vec<Responder<'_>> =
+        nodes.iter().filter_map(|node| Some((node, node.report.as_ref().ok()?))).collect();
+    quorum(&mut findings, cluster, nodes);
+    availability(&mut findings, cluster, nodes);
+    versions(&mut findings, cluster, nodes);
+    if !responders.is_empty() {
+        ports::evaluate(&mut findings, &responders);
+        clocks(&mut findings, &responders);
+        disks(&mut findings, &responders);
+        name_servers(&mut findings, &responders);
+        warnings(&mut findings, &responders);
+    }
+    findings
+}
+
+fn quorum(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) {
+    let managers = || nodes.iter().filter(|node| node.member.is_manager);
+    let (count, up) = (managers().count(), managers().filter(|it| !is_unreachable(it)).count());
+    let text = format!("{up} of {count} managers respond");
+    if cluster.has_quorum {
+        return findings.pass("quorum", &format!("the cluster has a leader; {text}"));
+    }
+    let text = format!("this manager knows no leader; {text}, and {} are needed", count / 2 + 1);
+    let remedy = "Start or unlock the other managers and allow 2377/tcp between them. If they are \
+                  lost for good, see 'skep help clusters'.";
+    findings.add("quorum", Failed, "", &text, remedy);
+}
+
+const fn is_unreachable(node: &CheckedNode) -> bool {
+    matches!(node.report, Err(Unchecked::Unreachable(_)))
+}
+
+fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) {
+    for node in nodes {
+        let mut add = |verdict, text: &str, remedy: &str| {
+            findings.add("nodes", verdict, &node.name, text, remedy);
+        };
+        let is_down = cluster.has_quorum && node.member.is_down;
+        match &node.report {
+            Err(Unchecked::Unreachable(_)) if is_down => add(
+                Failed,
+                "down, so nothing was checked",
+                "Start the machine and its daemon ('systemctl start skep'), or remove the node \
+                 with 'skep node rm'.",
+            ),
+            Err(Unchecked::Unreachable(reason)) => add(
+                Failed,
+                &format!("unreachable from this manager, so nothing was checked: {reason}"),
+                "Start its daemon ('systemctl start skep'), unlock it if it is a locked manager, \
+                 and allow inbound 2377/tcp in its firewall.",
+            ),
+            _ if is_down => add(
+                Failed,
+                "down, although its daemon responds",
+                "Allow its outbound 2377/tcp to the managers, and read its log with \
+                 'journalctl -u skep'.",
+            ),
+            _ => {}
+        }
+        if node.report.as_ref().is_err_and(|why| *why == Unchecked::OlderRelease) {
+            add(NotChecked, "an older release cannot run the checks", UPGRADE);
+        }
+    }
+    findings.pass("nodes", &format!("{} checked", count_nodes(nodes.len())));
+    for node in nodes.iter().filter(|node| node.member.is_outbound_only) {
+        let text = "outbound-only, so inbound ports are expected to be closed; only 2377/tcp and \
+                    7947/tcp to the managers are needed";
+        findings.add("nodes", Info, &node.name, text, "");
+    }
+}
+
+const UPGRADE: &str = "Run 'skep upgrade FILE' on each of these nodes.";
+
+fn versions(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) {
+    let live = || nodes.iter().filter(|node| !is_unreachable(node));
+    let Some(newest) = live().map(|it| &it.member.version).max_by(|a, b| natural_cmp(a, b)) else {
+        return;
+    };
+    for node in live().filter(|node| node.member.version != *newest) {
+        let text = format!("version {}, while other nodes have {newest}", node.member.version);
+        findings.add("versions", Failed, &node.name, &text, UPGRADE);
+    }
+    let level = cluster.feature_level;
+    let supported = nodes.iter().map(|node| node.member.feature_level).min().unwrap_or(level);
+    if supported > level {
+        let text =
+            format!("the cluster is at feature level {level}; all nodes support {supported}");
+        let remedy = "Run 'skep upgrade --finalize' to enable the new features. It ends rollbacks.";
+        findings.add("versions", Warning, "", &text, remedy);
+    }
+    let count = count_nodes(live().count());
+    findings.pass("versions", &format!("{newest} on {count}, feature level {level}"));
+}
+
+/// Compares each clock with the median, so that a wrong clock on this manager is reported as such.
+/// Of two medians, the one closer to this manager's clock is the reference.
+fn clocks(findings: &mut Findings, nodes: &[Responder<'_>]) {
+    const LIMIT: i64 = CLOCK_OFFSET_SECS_MAX * 1_000_000;
+    if nodes.len() < 2 {
+        return;
+    }
+    let mut clocks: Vec<_> = nodes.iter().map(|(_, report)| report.clock).collect();
+    clocks.sort_by_key(|clock| clock.micros);
+    let (low, high) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
+    let local = nodes.iter().find(|(node, _)| node.member.is_local);
+    let is_ahead = local.is_some_and(|(_, report)| report.clock.micros >= high.micros);
+    let reference = if is_ahead { high } else { low };
+    for (node, Report { clock, .. }) in nodes {
+        let (offset, error) = (clock.micros - reference.micros, clock.error + reference.error);
+        if offset.abs() - error > LIMIT {
+            let secs = (offset.abs() + 500_000) / 1_000_000;
+            let amount = format_duration(secs.saturating_mul(1_000_000_000));
+            let name =
+                format!("{} ({amount} {})", node.name, if offset > 0 { "ahead" } else { "behind" });
+            let remedy =
+                "Enable time synchronization, for example with 'timedatectl set-ntp true'.";
+            findings.add("clocks", Failed, &name, "the clock differs from the others", remedy);
+        } else if offset.abs() + error > LIMIT && offset != 0 {
+            let text = "the response was too slow to compare the clock";
+            findings.add("clocks", NotChecked, &node.name, text, "Run the check again.");
+        }
+    }
+    let count = count_nodes(nodes.len());
+    findings.pass("clocks", &format!("{count} within {CLOCK_OFFSET_SECS_MAX} s of the median"));
+}
+
+fn disks(findings: &mut Findings, nodes: &[Responder<'_>]) {
+    for (node, report) in nodes {
+        if report.warnings.iter().any(|warning| warning.kind == KIND_DISK) {
+            let name = format!("{} ({} free)", node.name, human_size_3(report.disk_available));
+            let remedy = "On the node, see 'skep system df -v', and free space with \
+                          'skep image prune -a' or 'skep volume prune'.";
+            findings.add("disk space", Failed, &name, "low disk space in the data root", remedy);
+        }
+    }
+    if let Some((node, report)) = nodes.iter().min_by_key(|(_, report)| report.disk_available) {
+        let free = human_size_3(report.disk_available);
+        findings.pass("disk space", &format!("{} has the least: {free} free", node.name));
+    }
+}
+
+fn name_servers(findings: &mut Findings, nodes: &[Responder<'_>]) {
+    for (node, report) in nodes {
+        let servers = &report.probes.name_servers;
+        if servers.is_empty() {
+            let remedy = "Add a 'nameserver' line if tasks or image pulls need outside names.";
+            findings.add("DNS", Warning, &node.name, "no name server in /etc/resolv.conf", remedy);
+        }
+        for server in servers.iter().filter(|server| !server.error.is_empty()) {
+            let text = format!("name server {}: {}", server.addr, server.error);
+            let remedy = "Start that server, allow 53/udp to it, or replace it in /etc/resolv.conf \
+                          or in the DHCP settings.";
+            findings.add("DNS", Failed, &node.name, &text, remedy);
+        }
+    }
+    findings.pass("DNS", &format!("the name servers of {} respond", count_nodes(nodes.len())));
+}
+
+/// The text of a warning includes its remedy.
+fn warnings(findings: &mut Findings, nodes: &[Responder<'_>]) {
+    for (check, is_port) in [("published ports", true), ("node warnings", false)] {
+        for (node, report) in nodes {
+            let warnings = report.warnings.iter().filter(|it| it.kind != KIND_DISK);
+            for warning in warnings.filter(|it| (it.kind == KIND_PORT) == is_port) {
+                findings.add(check, Failed, &node.name, &warning.text, "");
+            }
+        }
+        let none = if is_port { "none refused" } else { "none" };
+        findings.pass(check, &format!("{none} on {}", count_nodes(nodes.len())));
+    }
+}

@@ -1,0 +1,259 @@
+//! Asks nodes for their warnings, and prints those that affect a service.
+//!
+//! Warnings are never stored: each node computes them when a manager forwards the request. Nothing
+//! here makes a command fail, and all requests of a command share one deadline.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use super::client::Client;
+use super::client::nodes::{NodeClient, request_all};
+use super::client::query::{Filters, ellipsis};
+use super::context::Context;
+use super::error::{CliError, plain};
+use super::output::table::natural_cmp;
+use crate::base::escape;
+use crate::model::engine::diagnosis::{KIND_NETWORK, KIND_PORT, NodeWarnings};
+use crate::model::engine::node::Node;
+use crate::model::engine::service::{PortConfig, Service};
+use crate::model::engine::task::Task;
+
+/// How long a command that does not wait for its tasks waits for warnings.
+const DETACHED_TIMEOUT_SECS: u64 = 1;
+
+/// How long other commands wait for warnings.
+const TIMEOUT_SECS: u64 = 2;
+
+/// Interval between requests to a node that has not yet tried to open a new port.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A node's further warnings are dropped, and longer text is cut.
+const WARNINGS_MAX: usize = 64;
+const TEXT_CHARS_MAX: usize = 1_000;
+
+/// Text from a node, as one line of bounded length without control characters.
+pub(super) fn sanitize(text: &str) -> String {
+    ellipsis(&escape::single_line(text), TEXT_CHARS_MAX)
+}
+
+/// A name for each of these host names and addresses. A shared host name gets the address added.
+pub(super) fn labels(nodes: &[(&str, &str)]) -> Vec<String> {
+    let label = |(name, addr): &(&str, &str)| {
+        let is_shared = nodes.iter().filter(|(other, _)| other == name).count() > 1;
+        sanitize(&if is_shared { format!("{name}@{addr}") } else { (*name).to_owned() })
+    };
+    nodes.iter().map(label).collect()
+}
+
+/// Requests the warnings of the node that `client` is for.
+pub(super) fn fetch(client: &Client, timeout_secs: u64) -> Result<NodeWarnings, CliError> {
+    let mut response: NodeWarnings = client.get_within("/skep/warnings", timeout_secs)?;
+    response.warnings.truncate(WARNINGS_MAX);
+    response.warnings.iter_mut().for_each(|it| it.text = sanitize(&it.text));
+    Ok(response)
+}
+
+/// Adds the field `Warnings` to the JSON of each node that has any.
+pub(super) fn add_to_json(client: &Client, documents: &mut [String]) -> Result<(), CliError> {
+    let (mut nodes, mut asked) = (Vec::new(), Vec::new());
+    for json in documents {
+        let node: Node = serde_json::from_str(json).map_err(CliError::BadJson)?;
+        if node.status.state != "down" {
+            let hostname = node.description.hostname;
+            nodes.push(NodeClient { client: client.on_node(&node.id), id: node.id, hostname });
+            asked.push(json);
+        }
+    }
+    let responses = request_all(&nodes, |client| fetch(client, TIMEOUT_SECS));
+    for (json, response) in asked.into_iter().zip(responses) {
+        let texts: Vec<String> = match response {
+            Ok(response) => response.warnings.into_iter().map(|it| it.text).collect(),
+            Err(error) if error.is_not_found() => {
+                vec!["this node runs an older release: run 'skep info' on it".to_owned()]
+            }
+            Err(_) => vec!["this node does not respond: run 'skep check --cluster'".to_owned()],
+        };
+        // Appended as text, which keeps the order of the other fields.
+        if let Some(fields) = json.strip_suffix('}').filter(|_| !texts.is_empty()) {
+            let texts = serde_json::to_string(&texts).map_err(CliError::BadJson)?;
+            *json = format!("{fields},\"Warnings\":{texts}}}");
+        }
+    }
+    Ok(())
+}
+
+/// Prints the warnings that affect the service with this ID. A detached command prints them only
+/// for a service with published ports, because its tasks have no nodes yet.
+pub(super) fn report_service(ctx: &mut Context, id: &str, detached: bool) -> Result<(), CliError> {
+    let Ok(service) = ctx.client.get::<Service>(&format!("/services/{id}")) else { return Ok(()) };
+    if detached && ingress_ports(&service).is_empty() {
+        return Ok(());
+    }
+    report(ctx, &[service], &Filters::default().with("service", id), detached)
+}
+
+/// Prints the warnings that affect these services, whose tasks `tasks` selects.
+pub(super) fn report(
+    ctx: &mut Context,
+    services: &[Service],
+    tasks: &Filters,
+    detached: bool,
+) -> Result<(), CliError> {
+    ctx.flush()?;
+    let timeout_secs = if detached { DETACHED_TIMEOUT_SECS } else { TIMEOUT_SECS };
+    let lines = collect(&ctx.client, services, tasks, timeout_secs).unwrap_or_default();
+    lines.iter().try_for_each(|line| ctx.print_error(line))
+}
+
+fn collect(
+    client: &Client,
+    services: &[Service],
+    tasks: &Filters,
+    timeout_secs: u64,
+) -> Result<Vec<String>, CliError> {
+    let ports: BTreeSet<String> = services.iter().flat_map(ingress_ports).collect();
+    let tasks = tasks.clone().with("desired-state", "running").append_to("/tasks")?;
+    let tasks: Vec<Task> = client.get_within(&tasks, timeout_secs)?;
+    let has_tasks = |id: &str| tasks.iter().any(|task| task.node_id == id);
+    let all: Vec<Node> = client.get_within("/nodes", timeout_secs)?;
+    let names: Vec<_> =
+        all.iter().map(|it| (&*it.description.hostname, &*it.status.addr)).collect();
+    let mut nodes = Vec::new();
+    for (node, hostname) in all.iter().zip(labels(&names)) {
+        if node.status.state == "ready" && (!ports.is_empty() || has_tasks(&node.id)) {
+            let (id, client) = (node.id.clone(), client.on_node(&node.id));
+            nodes.push(NodeClient { id, hostname, client });
+        }
+    }
+    nodes.sort_by(|a, b| natural_cmp(&a.hostname, &b.hostname));
+    let deadline = Instant::now() + Duration::from_secs(timeout_secs);
+    let responses = request_all(&nodes, |client| fetch_when_applied(client, &ports, deadline));
+    let mut nodes_by_text: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for (node, response) in nodes.iter().zip(responses) {
+        for text in relevant(response, &ports, has_tasks(&node.id)) {
+            nodes_by_text.entry(text).or_default().push(&node.hostname);
+        }
+    }
+    let line = |(text, nodes): (String, Vec<&str>)| {
+        let noun = if nodes.len() == 1 { "node" } else { "nodes" };
+        format!("WARNING: {noun} {}: {text}", nodes.join(", "))
+    };
+    Ok(nodes_by_text.into_iter().map(line).collect())
+}
+
+/// Repeats the request until the node has tried to open all `ports`, or until the deadline.
+fn fetch_when_applied(
+    client: &Client,
+    ports: &BTreeSet<String>,
+    deadline: Instant,
+) -> Result<NodeWarnings, CliError> {
+    let mut last = Err(plain("timeout"));
+    while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+        let response = fetch(client, left.as_secs() + 1)?;
+        if is_applied(&response, ports) {
+            return Ok(response);
+        }
+        last = Ok(response);
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    last
+}
+
+fn is_applied(response: &NodeWarnings, ports: &BTreeSet<String>) -> bool {
+    ports.iter().all(|port| response.applied_ports.contains(port))
+}
+
+/// What to print about one node for services that publish `ports`.
+fn relevant(
+    response: Result<NodeWarnings, CliError>,
+    ports: &BTreeSet<String>,
+    has_tasks: bool,
+) -> BTreeSet<String> {
+    const UNCONFIRMED: &str =
+        "no confirmation yet that the published ports are open; run 'skep check --cluster'";
+    let (is_confirmed, warnings) = match response {
+        Ok(response) => (is_applied(&response, ports), response.warnings),
+        // An older release cannot confirm anything, and `skep check --cluster` says so.
+        Err(error) => (ports.is_empty() || error.is_not_found(), Vec::new()),
+    };
+    let warnings = warnings.into_iter().filter(|it| match it.kind.as_str() {
+        KIND_PORT => ports.contains(&it.port),
+        KIND_NETWORK => has_tasks,
+        _ => false,
+    });
+    warnings.map(|it| it.text).chain((!is_confirmed).then(|| UNCONFIRMED.to_owned())).collect()
+}
+
+/// The ports that a service publishes on every node. A refused host-mode port fails its task
+/// instead. The endpoint lags behind the spec, so it only supplies the numbers of dynamic ports.
+fn ingress_ports(service: &Service) -> Vec<String> {
+    let specified = service.spec.endpoint_spec.iter().flat_map(|spec| &spec.ports);
+    let name = |port: &PortConfig| {
+        let is_same =
+            |it: &&PortConfig| (it.target_port, &it.protocol) == (port.target_port, &port.protocol);
+        let number = match port.published_port {
+            0 => service.endpoint.ports.iter().find(is_same)?.published_port,
+            number => number,
+        };
+        Some(format!("{number}/{}", port.protocol))
+    };
+    specified.filter(|port| port.publish_mode != "host").filter_map(name).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_warnings_that_affect_the_service_are_printed() {
+        let response = || {
+            let warnings = json!([
+                {"Kind": "port", "Port": "80/tcp", "Text": "tcp"},
+                {"Kind": "port", "Port": "80/udp", "Text": "udp"},
+                {"Kind": "network", "Text": "firewall"},
+                {"Kind": "other", "Text": "other"},
+            ]);
+            let json =
+                json!({"Warnings": warnings, "AppliedPorts": ["80/tcp", "80/udp", "81/tcp"]});
+            Ok(serde_json::from_value(json).unwrap())
+        };
+        let error = |status| Err(CliError::Daemon { status, message: String::new() });
+        for (response, port, has_tasks, expected) in [
+            (response(), Some("80/tcp"), false, "tcp"),
+            (response(), Some("80/udp"), true, "firewall udp"),
+            (response(), Some("81/tcp"), false, ""),
+            (response(), Some("82/tcp"), false, "no"),
+            (response(), None, true, "firewall"),
+            (error(503), Some("80/tcp"), true, "no"),
+            (error(503), None, true, ""),
+            (error(404), Some("80/tcp"), true, ""),
+        ] {
+            let texts =
+                relevant(response, &port.map(str::to_owned).into_iter().collect(), has_tasks);
+            let first_words: Vec<_> = texts.iter().filter_map(|it| it.split(' ').next()).collect();
+            assert_eq!(first_words.join(" "), expected, "{port:?} {has_tasks}");
+        }
+    }
+
+    #[test]
+    fn ingress_ports_include_dynamic_but_not_host_mode_or_removed_ports() {
+        let port = |target, published, mode| json!({"Protocol": "tcp", "TargetPort": target, "PublishedPort": published, "PublishMode": mode});
+        let specified = [port(1, 80, "ingress"), port(2, 0, "ingress"), port(3, 81, "host")];
+        let service = json!({
+            "Spec": {"EndpointSpec": {"Ports": specified}},
+            "Endpoint": {"Ports": [port(1, 79, "ingress"), port(2, 30_000, "ingress")]},
+        });
+        assert_eq!(
+            ingress_ports(&serde_json::from_value(service).unwrap()),
+            ["80/tcp", "30000/tcp"]
+        );
+    }
+
+    #[test]
+    fn labels_are_distinct_and_escaped() {
+        let nodes = [("pi", "10.0.0.1"), ("pi", "10.0.0.2"), ("a\x1b[2J\n", "10.0.0.3")];
+        assert_eq!(labels(&nodes), ["pi@10.0.0.1", "pi@10.0.0.2", r"a\u001b[2J\n"]);
+    }
+}
