@@ -2,6 +2,7 @@
 //! namespace.
 
 mod control;
+mod relay;
 mod tcp;
 mod tunnel;
 mod udp;
