@@ -166,6 +166,8 @@ fn check_addresses(advertise: Option<&str>, listen: &str) -> Result<(), String> 
     if advertise.is_none() && address::interface_without_address(listen).is_some() {
         return Ok(());
     }
+    // The daemon resolves a `.local` name.
+    let advertise = advertise.filter(|it| host::mdns::split_local_name(it).is_none());
     let (_, listen) = address::choose(advertise.unwrap_or("127.0.0.1"), listen)?;
     address::check_free(&listen)
 }

@@ -5,6 +5,7 @@ use super::handle::{CommandError, Handle, RequestError};
 use super::requests::{Request, RestoreRequest};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
+use crate::host::mdns;
 use crate::logic::restore;
 use crate::logic::store::Store;
 use crate::model::engine::restore::RestoreStatus;
@@ -62,6 +63,8 @@ impl Backups<'_> {
             ))
         })?;
         drop(snapshot);
+        let advertise =
+            mdns::resolve_advertise_address(&advertise).map_err(RequestError::Invalid)?;
         let request = Box::new(RestoreRequest { store, advertise, listen, force });
         self.0.send_request_with_timeout(RESTORE_TIMEOUT_SECS, |reply_tx| Request::Restore {
             request,

@@ -34,6 +34,7 @@ use crate::base::error_chain;
 use crate::base::id::{ClusterId, NodeId, TaskId};
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneStats};
 use crate::host::images::{ImageStore, InUse};
+use crate::host::mdns;
 use crate::host::net::address;
 use crate::host::pki::Credentials;
 use crate::host::runtime::Runtime;
@@ -246,7 +247,9 @@ impl Handle {
     /// # Errors
     /// [`RequestError::AlreadySwarm`], [`RequestError::Invalid`] for an unusable address, or
     /// [`RequestError::Host`].
-    pub(crate) fn init(&self, request: InitRequest) -> Result<NodeId, RequestError> {
+    pub(crate) fn init(&self, mut request: InitRequest) -> Result<NodeId, RequestError> {
+        request.advertise =
+            mdns::resolve_advertise_address(&request.advertise).map_err(RequestError::Invalid)?;
         self.send_request(|reply_tx| Request::Init { request, reply_tx })
     }
 
@@ -255,7 +258,10 @@ impl Handle {
     /// # Errors
     /// [`RequestError::AlreadySwarm`], [`RequestError::Invalid`] for invalid input, or [`RequestError::Join`] if
     /// the managers are unreachable or reject the request. A failed join leaves no state behind.
-    pub(crate) fn join(&self, request: JoinRequest) -> Result<Role, RequestError> {
+    pub(crate) fn join(&self, mut request: JoinRequest) -> Result<Role, RequestError> {
+        // The error is retryable, because avahi-daemon may not have started yet.
+        request.advertise =
+            mdns::resolve_advertise_address(&request.advertise).map_err(RequestError::Join)?;
         self.send_request(|reply_tx| Request::Join { request, reply_tx })
     }
 

@@ -5,6 +5,7 @@ pub mod disk;
 pub mod gossip;
 pub mod images;
 pub mod install;
+pub mod mdns;
 pub mod net;
 pub mod netlink;
 pub mod os;

@@ -46,13 +46,24 @@ pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String>
 /// Candidate advertise addresses with their interfaces. As in Docker, Docker's own bridges are
 /// excluded. Task interfaces drop out because their addresses are link-local.
 fn advertise_candidates() -> Vec<(String, IpAddr)> {
+    global_addresses(InterfaceFlags::IFF_UP)
+}
+
+/// The candidate advertise addresses on interfaces that support broadcast and multicast.
+pub(crate) fn lan_addresses() -> Vec<(String, IpAddr)> {
+    global_addresses(
+        InterfaceFlags::IFF_UP | InterfaceFlags::IFF_BROADCAST | InterfaceFlags::IFF_MULTICAST,
+    )
+}
+
+fn global_addresses(required: InterfaceFlags) -> Vec<(String, IpAddr)> {
     let found = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
         let (name, address) = (entry.interface_name, entry.address?);
         let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
         let v6 = address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
-        let is_up = entry.flags.contains(InterfaceFlags::IFF_UP);
+        let has_flags = entry.flags.contains(required);
         Some((name, v4.or(v6)?))
-            .filter(|(name, ip)| is_up && !is_docker_bridge(name) && is_global(*ip))
+            .filter(|(name, ip)| has_flags && !is_docker_bridge(name) && is_global(*ip))
     });
     found.collect()
 }
@@ -65,7 +76,7 @@ fn is_docker_bridge(interface: &str) -> bool {
 }
 
 /// Whether this is a unicast address that is valid beyond its link.
-const fn is_global(ip: IpAddr) -> bool {
+pub(crate) const fn is_global(ip: IpAddr) -> bool {
     if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() {
         return false;
     }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::{PORT, with_timeout};
+use crate::host::mdns;
 
 /// DNS lookup timeout.
 pub(crate) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,9 +40,14 @@ pub(crate) async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError>
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
     let name = host.to_owned();
-    let Some(found) = with_timeout(RESOLVE_TIMEOUT, smol::net::resolve((host, port))).await else {
-        return Err(ResolveError::Timeout { name });
+    let found = if mdns::is_local_name(host) {
+        let host = name.clone();
+        let found = smol::unblock(move || mdns::lookup(&host, RESOLVE_TIMEOUT)).await;
+        Some(found.map(|ips| ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect()))
+    } else {
+        with_timeout(RESOLVE_TIMEOUT, smol::net::resolve((host, port))).await
     };
+    let Some(found) = found else { return Err(ResolveError::Timeout { name }) };
     match found {
         Ok(mut addresses) if !addresses.is_empty() => {
             addresses.truncate(ADDRESSES_MAX);

@@ -3,12 +3,12 @@
 
 use ureq::Agent;
 use ureq::http::Uri;
-use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{ConnectProxyConnector, Connector as _};
 
 use super::RegistryConfig;
 use super::connect::RacingConnector;
 use super::proxy::{ProxyConfig, is_in_subnet};
+use super::resolver::MdnsResolver;
 use super::tls::TlsConnector;
 
 /// Whether a registry is insecure: loopback always, as in Docker, and others if listed in `insecure_hosts`.
@@ -55,7 +55,7 @@ impl<'a> Agents<'a> {
                 ().chain(ConnectProxyConnector::default())
                     .chain(RacingConnector)
                     .chain(tls.clone());
-            Agent::with_parts(settings, connector, DefaultResolver::default())
+            Agent::with_parts(settings, connector, MdnsResolver::default())
         };
         Self { direct: build(None), proxied: proxy.map(|proxy| (proxy, build(Some(proxy)))) }
     }
@@ -71,7 +71,7 @@ impl<'a> Agents<'a> {
     }
 }
 
-fn port(uri: &Uri) -> u16 {
+pub(super) fn port(uri: &Uri) -> u16 {
     uri.port_u16().unwrap_or(if uri.scheme_str() == Some("http") { 80 } else { 443 })
 }
 

@@ -14,6 +14,7 @@ mod connect;
 mod endpoint;
 mod mirror;
 mod proxy;
+mod resolver;
 mod response;
 mod tls;
 

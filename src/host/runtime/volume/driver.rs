@@ -3,10 +3,12 @@
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::Path;
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::mount::MsFlags;
 
+use crate::host::mdns;
 use crate::host::runtime::error::RuntimeError;
 use crate::host::runtime::overlay::unmount;
 use crate::model::volume_options::MountOptions;
@@ -133,8 +135,13 @@ fn mount_arguments(
 
 /// Prefers IPv4, as Docker does.
 fn resolve(host: &str) -> io::Result<IpAddr> {
-    let addresses = (host, 0).to_socket_addrs()?.map(|it| it.ip());
-    addresses.min_by_key(IpAddr::is_ipv6).ok_or_else(|| io::ErrorKind::NotFound.into())
+    let addresses = if mdns::is_local_name(host) {
+        // Waiting longer for DNS would exceed the timeout of the mount and hide the cause.
+        mdns::lookup(host, Duration::ZERO)?
+    } else {
+        (host, 0).to_socket_addrs()?.map(|it| it.ip()).collect()
+    };
+    addresses.into_iter().min_by_key(IpAddr::is_ipv6).ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
 #[cfg(test)]
