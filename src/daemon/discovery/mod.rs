@@ -11,9 +11,11 @@
 //!
 //! A node that was offline during a key rotation cannot decrypt gossip. The leader therefore
 //! periodically opens an empty connection to each node without a session. A node that has no
-//! manager connects back to that address and verifies the certificate.
+//! manager connects back to that address and verifies the certificate. Managers do the same for the
+//! source of a beacon, in case the node's address has changed too.
 
 mod address;
+mod beacons;
 mod hostnames;
 mod keys;
 mod memory;
@@ -24,6 +26,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use self::address::LocalAddress;
+use self::beacons::BeaconSchedule;
+pub(crate) use self::beacons::LeaderContact;
 use self::hostnames::HostnameLookups;
 use self::keys::{Keyring, key_id};
 use crate::base::error_chain;
@@ -82,6 +86,7 @@ pub(crate) struct Discovery {
     /// The addresses from the last hostname lookup.
     resolved: Vec<IpAddr>,
     lookups: HostnameLookups,
+    beacons: BeaconSchedule,
     retry_at: Option<Time>,
     next_memory_sample: Option<Time>,
     /// The memory usage that this node last published.
@@ -107,6 +112,7 @@ impl Discovery {
             peers,
             resolved: Vec::new(),
             lookups: HostnameLookups::default(),
+            beacons: BeaconSchedule::default(),
             retry_at: None,
             next_memory_sample: None,
             memory_tenths: None,
@@ -115,7 +121,8 @@ impl Discovery {
 
     pub(crate) fn deadline(&self) -> Option<Time> {
         let (key, lookup) = (self.keyring.deadline(), self.lookups.deadline());
-        [self.retry_at, key, lookup, self.next_memory_sample].into_iter().flatten().min()
+        let beacon = self.beacons.deadline();
+        [self.retry_at, key, lookup, beacon, self.next_memory_sample].into_iter().flatten().min()
     }
 
     /// A channel of coalesced change notifications. Call [`Self::apply_changes`] for each.
@@ -184,6 +191,7 @@ impl Discovery {
         }
         if let Some(gossip) = self.gossip.take() {
             gossip.stop();
+            self.beacons = BeaconSchedule::default();
             (self.next_memory_sample, self.memory_tenths) = (None, None);
         }
         self.advertised = advertise;
@@ -191,6 +199,20 @@ impl Discovery {
         if self.retry_at.is_none_or(|at| at <= now) {
             self.start(now, identity, advertise);
             self.update_peers(known);
+        }
+    }
+
+    /// Broadcasts a beacon if one is due.
+    pub(crate) fn send_beacon(&mut self, now: Time, contact: LeaderContact, known: KnownNodes<'_>) {
+        let Some(gossip) = &self.gossip else { return };
+        let has_missing_nodes = || {
+            let alive = gossip.members().iter().filter(|member| member.alive).count();
+            known.store.is_some_and(|store| store.nodes().count() > alive + 1)
+        };
+        if self.beacons.poll(now, contact, has_missing_nodes)
+            && let Err(err) = gossip.send_beacon()
+        {
+            log::debug!("cannot broadcast a beacon: {err}");
         }
     }
 
@@ -220,14 +242,15 @@ impl Discovery {
 
     /// Handles the result of a hostname lookup, ignoring this host's own addresses.
     pub(crate) fn set_resolved(&mut self, mut resolved: Vec<IpAddr>, known: KnownNodes<'_>) {
-        resolved.retain(|ip| !crate::host::net::address::is_local(*ip));
+        resolved.retain(|ip| !ip.is_loopback() && !crate::host::net::address::is_local(*ip));
         if self.resolved != resolved {
             self.resolved = resolved;
             self.update_peers(known);
         }
     }
 
-    /// Passes gossip's hints about the managers to `rpc`. A worker also persists its peers.
+    /// Passes gossip's hints about the managers to `rpc`. A worker also persists its peers, and a
+    /// manager announces itself to the sources of beacons.
     pub(crate) fn apply_changes(&mut self, known: KnownNodes<'_>, rpc: &Rpc) {
         let Some(members) = self.gossip.as_ref().map(Gossip::members) else { return };
         let is_manager = |node: &NodeId| known.managers.iter().any(|it| it.node == *node);
@@ -236,8 +259,11 @@ impl Discovery {
         let claims = claims.filter(|(node, term)| is_manager(node) && *term > 0);
         let leader = claims.max_by_key(|(_, term)| *term).map(|(node, _)| node);
         rpc.set_hints(Hints { addresses: addresses.collect(), leader });
+        let sources = self.gossip.as_ref().map(Gossip::take_beacon_sources).unwrap_or_default();
         if known.store.is_none() {
             self.remember_peers(&members);
+        } else if !sources.is_empty() {
+            rpc.announce(sources.iter().map(ToString::to_string).collect());
         }
     }
 
@@ -283,6 +309,7 @@ impl Discovery {
                 log::debug!("gossip has started as {advertise}");
                 (self.gossip, self.retry_at) = (Some(gossip), None);
                 self.lookups = HostnameLookups::starting_at(now);
+                self.beacons = BeaconSchedule::starting_at(now);
                 self.next_memory_sample = Some(now);
                 self.publish(ADDRESS_ENTRY, self.address);
                 self.publish(KEY_ID_ENTRY, self.keyring.newest_id());

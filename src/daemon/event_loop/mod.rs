@@ -18,7 +18,7 @@ use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time};
-use crate::daemon::discovery::{Discovery, KnownNodes};
+use crate::daemon::discovery::{Discovery, KnownNodes, LeaderContact};
 use crate::daemon::error::{RequestError, Responder, reply};
 use crate::daemon::event::Event;
 use crate::daemon::executor::local_worker::LocalWorker;
@@ -439,6 +439,12 @@ impl EventLoop {
         }
         let known = known_nodes(self.manager.as_ref(), &self.connection);
         self.discovery.reconcile(now.mono, &self.identity, known, &self.rpc);
+        let contact = match (&self.sessions, self.connection.session().leader()) {
+            (Some(_), _) => LeaderContact::IsLeader,
+            (None, Some(_)) => LeaderContact::Connected,
+            (None, None) => LeaderContact::Disconnected,
+        };
+        self.discovery.send_beacon(now.mono, contact, known);
         let Some(manager) = &mut self.manager else { return };
         manager.flush();
         if let Some(sessions) = &mut self.sessions {

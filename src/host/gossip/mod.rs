@@ -17,7 +17,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -30,6 +30,7 @@ use crate::base::time::Time;
 use crate::host::net::address;
 use crate::host::os::clock::Clock;
 
+mod beacon;
 mod compact;
 mod counters;
 mod filter;
@@ -225,6 +226,17 @@ impl Gossip {
     /// heals a partition after both sides have forgotten each other.
     pub fn set_seeds(&self, addresses: Vec<SocketAddr>) {
         self.shared.set_addresses(addresses);
+    }
+
+    /// Broadcasts this node's address on its LAN, so that members contact it. Does not block.
+    pub(crate) fn send_beacon(&self) -> io::Result<()> {
+        beacon::broadcast(&self.shared.config.cluster, self.shared.config.advertise)
+    }
+
+    /// The sources of the beacons received since the last call, which [`Gossip::changes`] signals.
+    /// They are unverified.
+    pub(crate) fn take_beacon_sources(&self) -> Vec<IpAddr> {
+        self.shared.take_unreported_beacons()
     }
 
     /// Traffic and drop counters.

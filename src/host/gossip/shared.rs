@@ -1,12 +1,13 @@
 //! State shared between the gossip thread and its owner.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_channel::{Receiver, Sender, bounded};
 use chitchat::ChitchatId;
 
+use super::beacon::{ACCEPTED_MAX, BeaconFilter};
 use super::counters::Counters;
 use super::seal::Keys;
 use super::{Config, Member};
@@ -73,6 +74,11 @@ struct ObservedState {
     /// When this chitchat run started, and when peers first reported newer state for it.
     started_at: Time,
     superseded_at: Option<Time>,
+    beacon_filter: BeaconFilter,
+    /// Beacon sources that the thread has yet to contact, and that the owner has yet to read. Each
+    /// list has at most [`ACCEPTED_MAX`] entries; further ones are dropped.
+    uncontacted_beacons: Vec<IpAddr>,
+    unreported_beacons: Vec<IpAddr>,
 }
 
 impl SharedState {
@@ -159,6 +165,31 @@ impl SharedState {
 
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
         self.desired().addresses.clone()
+    }
+
+    /// Queues the source of a valid beacon, unless it is this node or a live member.
+    pub(super) fn receive_beacon(&self, source: IpAddr, datagram: &[u8]) {
+        let (now, observed) = (self.config.clock.mono(), &mut *self.observed());
+        let is_known = source == self.config.advertise.ip()
+            || observed.members.iter().any(|it| it.alive && it.address.ip() == source);
+        if is_known || !observed.beacon_filter.accept(now, &self.config.cluster, source, datagram) {
+            return;
+        }
+        for sources in [&mut observed.uncontacted_beacons, &mut observed.unreported_beacons] {
+            if sources.len() < ACCEPTED_MAX && !sources.contains(&source) {
+                sources.push(source);
+            }
+        }
+        self.wake_thread();
+        wake(&self.changed);
+    }
+
+    pub(super) fn take_uncontacted_beacons(&self) -> Vec<IpAddr> {
+        std::mem::take(&mut self.observed().uncontacted_beacons)
+    }
+
+    pub(super) fn take_unreported_beacons(&self) -> Vec<IpAddr> {
+        std::mem::take(&mut self.observed().unreported_beacons)
     }
 
     /// Records a loop iteration, for stall detection.

@@ -14,13 +14,12 @@ use async_io::Async;
 use chitchat::{Chitchat, ChitchatId};
 use tokio::net::{Boxed, Datagram};
 
-use super::MESSAGE_BYTES_MAX;
 use super::compact::{self, DecodedMessage, TaggedDigest};
 use super::counters::Counter;
 use super::filter::{FilteredMessage, MessageFilter};
 use super::session::{DATAGRAM_BYTES_MAX, SessionLayer};
 use super::shared::SharedState;
-use super::wire;
+use super::{MESSAGE_BYTES_MAX, beacon, wire};
 
 /// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(10);
@@ -177,6 +176,10 @@ impl Datagram for GossipTransport {
                     continue;
                 };
                 let from = SocketAddr::new(from.ip().to_canonical(), from.port());
+                if beacon::is_beacon(&datagram[..len]) {
+                    self.shared.receive_beacon(from.ip(), &datagram[..len]);
+                    continue;
+                }
                 let Some(message) = self.decrypt(from, &mut datagram[..len]) else { continue };
                 let Some(message) = self.validate(from, &message).await else { continue };
                 if let Some(target) = buffer.get_mut(..message.len()) {

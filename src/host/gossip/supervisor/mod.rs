@@ -142,7 +142,7 @@ enum RunExit {
 
 /// Why [`ChitchatRun`] woke up.
 enum WakeReason {
-    /// The desired state changed.
+    /// The desired state changed, or a beacon arrived.
     ConfigChanged,
     /// The live peers or their values changed.
     MembersChanged,
@@ -226,6 +226,7 @@ impl ChitchatRun {
                 WakeReason::ConfigChanged => {
                     self.transport.link().rotate(self.shared.keys());
                     self.set_values().await;
+                    self.contact_beacon_sources();
                     self.publish_members().await;
                 }
                 WakeReason::MembersChanged => self.publish_members().await,
@@ -275,6 +276,16 @@ impl ChitchatRun {
             }
         }
         self.shared.publish_members(members.into_values().collect());
+    }
+
+    /// Starts one round with each source of a beacon. If it fails, the source sends another beacon.
+    fn contact_beacon_sources(&self) {
+        for source in self.shared.take_uncontacted_beacons() {
+            let address = SocketAddr::new(source, self.local_id.gossip_advertise_addr.port());
+            if let Err(error) = self.handle.gossip(address) {
+                log::debug!("cannot contact the source of a beacon: {error}");
+            }
+        }
     }
 
     /// Contacts one address that has no live member.
