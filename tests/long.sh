@@ -108,6 +108,7 @@ stage_bench() {
   tests/bench/proposals.sh
   tests/bench/schedule.sh
   tests/bench/swarm.sh
+  tests/bench/floating_ip.sh
   tests/bench/update.sh
   tests/bench/probe.sh
   tests/bench/transfer.sh

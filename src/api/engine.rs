@@ -1,6 +1,7 @@
 //! The interface between the API and the daemon. Tests substitute a fake.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use crate::daemon::handle::{
 };
 use crate::daemon::handle::{MoveSignal, NodeAddresses, NodeStatus, PendingConnection};
 use crate::model::engine::Labels;
+use crate::model::floating_ip::ProbeReport;
 use crate::model::image::digest::Digest;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest};
@@ -179,6 +181,16 @@ pub trait Engine: Send + Sync {
     /// The result omits nodes that could not be asked; an engine without nodes asks none.
     fn stale_images(&self, _tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
         BTreeMap::new()
+    }
+
+    /// Asks each node who uses an address on its subnet. The report is `None` for a node on another
+    /// subnet. The result omits nodes that do not respond; an engine without nodes asks none.
+    fn probe_address(
+        &self,
+        _nodes: &[NodeId],
+        _address: Ipv4Addr,
+    ) -> Vec<(NodeId, Option<ProbeReport>)> {
+        Vec::new()
     }
 
     /// The volumes of this node.
@@ -408,6 +420,14 @@ impl Engine for Handle {
 
     fn stale_images(&self, tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
         Self::stale_images(self, tasks)
+    }
+
+    fn probe_address(
+        &self,
+        nodes: &[NodeId],
+        address: Ipv4Addr,
+    ) -> Vec<(NodeId, Option<ProbeReport>)> {
+        Self::probe_address(self, nodes, address)
     }
 
     fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient {

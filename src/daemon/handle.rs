@@ -5,7 +5,7 @@
 //! when it is full.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -33,6 +33,7 @@ use super::storage::{node_files, records};
 use crate::base::error_chain;
 use crate::base::id::{ClusterId, NodeId, TaskId};
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneStats};
+use crate::host::floating_ip;
 use crate::host::images::{ImageStore, InUse};
 use crate::host::mdns;
 use crate::host::net::address;
@@ -44,6 +45,7 @@ pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View}
 use crate::logic::worker::Containers;
 use crate::logic::worker::io::RefusedPort;
 use crate::model::engine::diagnosis::{KIND_DISK, KIND_NETWORK, KIND_OTHER, KIND_PORT, Warning};
+use crate::model::floating_ip::ProbeReport;
 use crate::model::image::digest::Digest;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest, ManagerAddress};
@@ -358,6 +360,16 @@ impl Handle {
         stale
     }
 
+    /// Asks each node who uses `address` on its subnet. The result omits nodes that do not respond.
+    #[must_use]
+    pub(crate) fn probe_address(
+        &self,
+        nodes: &[NodeId],
+        address: Ipv4Addr,
+    ) -> Vec<(NodeId, Option<ProbeReport>)> {
+        self.rpc().map(|rpc| rpc.probe_address(nodes, address)).unwrap_or_default()
+    }
+
     /// The IDs of this node's untagged images that the current or previous spec of a service refers
     /// to. Empty if no manager responds.
     #[must_use]
@@ -432,7 +444,9 @@ impl Handle {
             self.shared.session_rejection.read().unwrap_or_else(PoisonError::into_inner).clone();
         let disk = self.images().disk_space().ok().and_then(image_gc::warning);
         let network = self.shared.host.net.warnings();
-        let network = network.into_iter().map(|text| Warning::new(KIND_NETWORK, text));
+        let floating_ip = floating_ip::read_warning(&self.shared.host.proxy_config.exec_root);
+        let network =
+            network.into_iter().chain(floating_ip).map(|text| Warning::new(KIND_NETWORK, text));
         let config = self.shared.host.config_warnings.iter().cloned();
         let other = refusal.into_iter().chain(self.runtime().apparmor_warning()).chain(config);
         let other = other.map(|text| Warning::new(KIND_OTHER, text));

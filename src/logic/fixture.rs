@@ -109,6 +109,7 @@ pub(crate) fn cluster(task_history_limit: i64) -> Cluster {
         epoch: 1,
         feature_level: 1,
         rebalance: false,
+        floating_ip: None,
         as_written: Default::default(),
     }
 }

@@ -18,6 +18,7 @@ pub mod failover;
 pub mod failure_detector;
 #[cfg(test)]
 mod fixture;
+pub(crate) mod floating_ip;
 pub mod image_gc;
 pub mod images;
 pub mod manager;

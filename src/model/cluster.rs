@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::as_written::AsWritten;
-use super::encoding::schema::Advisory;
+use super::encoding::schema::{Advisory, Since};
+use super::floating_ip::FloatingIp;
 use super::network::Subnet;
 use super::node::Availability;
 use super::object::Meta;
@@ -40,6 +41,8 @@ pub struct Cluster {
     /// The written values that the other fields do not preserve.
     #[serde(with = "Advisory::<4>")]
     pub as_written: AsWritten,
+    #[serde(with = "Since::<6>")]
+    pub floating_ip: Option<FloatingIp>,
 }
 
 /// The user-editable cluster settings.
@@ -53,6 +56,8 @@ pub struct ClusterSpec {
     /// The written values that the other fields do not preserve.
     #[serde(with = "Advisory::<4>")]
     pub as_written: AsWritten,
+    #[serde(with = "Since::<6>")]
+    pub floating_ip: Option<FloatingIp>,
 }
 
 impl Cluster {
@@ -65,6 +70,7 @@ impl Cluster {
             task_history_limit: *task_history_limit,
             rebalance: *rebalance,
             as_written: as_written.clone(),
+            floating_ip: self.floating_ip,
         }
     }
 }

@@ -202,6 +202,7 @@ fn cluster() -> Cluster {
         epoch: 2,
         feature_level: 3,
         rebalance: true,
+        floating_ip: None,
         as_written: Default::default(),
     }
 }

@@ -13,6 +13,7 @@ pub mod entry;
 pub mod event;
 #[cfg(test)]
 pub(crate) mod fixture;
+pub mod floating_ip;
 pub mod image;
 pub mod name;
 pub mod network;

@@ -20,6 +20,7 @@ use crate::model::service::Protocol;
 use crate::proxy::context::Context;
 use crate::proxy::control::{Command, Control, Inherited, MESSAGES_MAX};
 use crate::proxy::dns::{self, Dns};
+use crate::proxy::floating_ip::FloatingIp;
 use crate::proxy::poller::{RedirectSocket, Tag};
 use crate::proxy::redirect::{Redirect, Traffic};
 use crate::proxy::slab::{Key, earliest};
@@ -39,6 +40,7 @@ pub(super) struct Engine {
     tunnels: Tunnels,
     redirect: Redirect,
     control: Control,
+    floating_ip: FloatingIp,
     /// Exit after this iteration.
     stopped: bool,
 }
@@ -53,7 +55,17 @@ impl Engine {
         inherited: Option<Inherited>,
     ) -> Self {
         let (tcp, udp, tunnels) = (Tcp::new(), Udp::new(), Tunnels::new());
-        let mut engine = Self { cx, tcp, udp, dns, tunnels, redirect, control, stopped: false };
+        let mut engine = Self {
+            cx,
+            tcp,
+            udp,
+            dns,
+            tunnels,
+            redirect,
+            control,
+            floating_ip: FloatingIp::default(),
+            stopped: false,
+        };
         if let Some(inherited) = inherited {
             engine.inherit(inherited);
         }
@@ -91,6 +103,7 @@ impl Engine {
         path: &Path,
         deadline: Deadline,
     ) -> nix::Result<()> {
+        self.floating_ip.set_exec_root(path.parent());
         self.control.listen(&self.cx, listener, path, deadline)
     }
 
@@ -153,6 +166,7 @@ impl Engine {
             Tag::Redirect(socket) => self.dispatch_redirected(socket),
             Tag::ControlListener => self.control.accept(cx),
             Tag::Control(key) => self.dispatch_control(key),
+            Tag::FloatingIp => self.floating_ip.on_event(cx, self.control.is_connected()),
         }
         self.tcp.handle_stream_events(&mut self.cx, &mut self.tunnels);
     }
@@ -224,13 +238,22 @@ impl Engine {
                 );
             }
             Command::Drain => {
+                if self.control.is_replaced() {
+                    // The new proxy adopts the address.
+                    self.floating_ip = FloatingIp::default();
+                } else {
+                    self.floating_ip.stop(&self.cx);
+                }
                 self.cx.draining = true;
                 self.redirect.close(&self.cx);
                 self.udp.close_injected(&mut self.cx);
                 self.tunnels.drain(&self.cx);
                 self.cx.routes.ports.drain(&self.cx.poller);
             }
-            Command::Stop => self.stopped = true,
+            Command::Stop => {
+                self.floating_ip.stop(&self.cx);
+                self.stopped = true;
+            }
         }
     }
 
@@ -242,7 +265,10 @@ impl Engine {
             cx.routes.ports.remove(&cx.poller, port);
         }
         cx.routes.update(table, version);
-        let mut errors = cx.routes.ports.open(&cx.poller, cx.admission.client_interest());
+        let floating_ip = cx.routes.table().floating_ip().map(|route| route.address.into());
+        let mut errors =
+            cx.routes.ports.open(&cx.poller, cx.admission.client_interest(), floating_ip);
+        self.floating_ip.on_routes_changed(cx, !errors.is_empty());
         self.redirect.open(cx);
         self.dns.on_routes_changed(cx);
         self.tunnels.reconcile(cx);
@@ -269,6 +295,7 @@ impl Engine {
             udp.add_incoming(cx, incoming);
         }
         cx.admission.on_timers(cx.now);
+        self.floating_ip.on_timers(cx, self.control.is_connected());
     }
 
     /// The time until the next timer.
@@ -282,6 +309,7 @@ impl Engine {
             self.dns.next_deadline(),
             self.tunnels.next_deadline(),
             self.cx.admission.next_deadline(),
+            self.floating_ip.next_deadline(),
         ];
         let Some(deadline) = deadlines.into_iter().fold(None, earliest) else {
             return EpollTimeout::NONE;

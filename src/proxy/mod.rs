@@ -13,6 +13,7 @@
 //! | [`tunnel`] | TLS connections to the proxies of other nodes, and relaying | |
 //! | [`dns`] | the resolver for tasks | |
 //! | [`redirect`] | the sockets that receive traffic from local tasks | |
+//! | [`floating_ip`] | the ARP socket and the address of the floating IP | |
 //! | [`control`] | the daemon's control socket, and takeover | |
 //!
 //! Components have private state and borrow a shared [`context::Context`], which holds the clock,
@@ -23,6 +24,7 @@ mod context;
 mod control;
 mod dns;
 mod engine;
+mod floating_ip;
 mod net;
 mod poller;
 mod redirect;

@@ -76,6 +76,8 @@ pub(super) enum Tag {
     ControlListener,
     /// A control connection.
     Control(Key),
+    /// The ARP socket of the floating IP.
+    FloatingIp,
     /// A socket for redirected task traffic.
     Redirect(RedirectSocket),
     /// A task's DNS connection over TCP.
@@ -103,6 +105,7 @@ impl From<Tag> for u64 {
             Tag::Session(key) => (3, key),
             Tag::ControlListener => (4, none),
             Tag::Control(key) => (5, key),
+            Tag::FloatingIp => (15, none),
             Tag::Tunnel(key) => (6, key),
             Tag::TunnelListener => (7, none),
             Tag::Relay(key) => (14, key),
@@ -126,6 +129,7 @@ impl From<u64> for Tag {
             3 => Self::Session(key),
             4 => Self::ControlListener,
             5 => Self::Control(key),
+            15 => Self::FloatingIp,
             6 => Self::Tunnel(key),
             7 => Self::TunnelListener,
             14 => Self::Relay(key),
@@ -153,6 +157,7 @@ mod tests {
             Tag::Session(key),
             Tag::ControlListener,
             Tag::Control(key),
+            Tag::FloatingIp,
             Tag::Tunnel(key),
             Tag::TunnelListener,
             Tag::Relay(key),

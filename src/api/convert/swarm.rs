@@ -27,6 +27,7 @@ pub(crate) fn swarm(cluster: &Cluster, dispatcher: Dispatcher) -> Swarm {
             task_history_retention_limit: Some(cluster.task_history_limit),
             rebalance: cluster.rebalance.then_some(true),
         },
+        floating_ip: cluster.floating_ip.map(|it| it.address.to_string()),
         ..written_spec(cluster)
     };
     let period = &mut spec.dispatcher.heartbeat_period;

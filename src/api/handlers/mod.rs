@@ -8,6 +8,7 @@ mod diagnosis;
 mod disk_usage;
 mod events;
 mod exec;
+mod floating_ip;
 mod image;
 mod image_filter;
 mod image_save;

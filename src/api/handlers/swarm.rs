@@ -60,7 +60,7 @@ pub(super) fn join(
 }
 
 /// `POST /swarm/update`: rotates join tokens or the root CA, and sets the certificate lifetime,
-/// autolock, labels and task history limit.
+/// autolock, labels, task history limit and floating IP.
 pub(super) fn update(
     engine: &dyn Engine,
     http_request: &mut ApiRequest<'_>,
@@ -96,6 +96,8 @@ pub(super) fn update(
         spec.task_history_limit = limit;
     }
     spec.rebalance = body.orchestration.rebalance.unwrap_or(spec.rebalance);
+    spec.floating_ip =
+        super::floating_ip::resolve(engine, &view, cluster, body.floating_ip.as_deref())?;
     // Always run this first. Its version check covers the whole request, including the autolock and
     // certificate changes, so the second of two concurrent updates is rejected.
     engine.command(Command::UpdateCluster { version, spec: Box::new(spec) })?;
@@ -234,6 +236,11 @@ pub(super) fn init(
     let body: json::InitRequest = http_request.json()?;
     check_data_path(&body.data_path_addr, &body.advertise_addr, body.data_path_port)?;
     reject_unsupported(&body.spec)?;
+    if body.spec.floating_ip.as_ref().is_some_and(|it| !it.is_empty()) {
+        return Err(ApiError::invalid(
+            "set the floating IP after init, with 'skep update --floating-ip'",
+        ));
+    }
     let (pools, subnet_prefix) = pools(&body)?;
     let cert_lifetime = parse_cert_lifetime(&body.spec.ca_config)?;
     let dispatcher = dispatcher(&body.spec, Dispatcher::default())?;

@@ -269,6 +269,7 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
             Vec::new()
         },
         remote_managers: managers,
+        floating_ip_holder: super::floating_ip::holder(engine, view),
         cluster,
     }
 }

@@ -188,6 +188,9 @@ pub struct Update {
     /// after three missed heartbeats
     #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
     pub dispatcher_heartbeat: Option<i64>,
+    /// unused IPv4 address that one healthy node on its subnet holds at a time, or "none"
+    #[argh(option, arg_name = "ip")]
+    pub floating_ip: Option<String>,
     /// number of additional Raft snapshots to retain (stored, but has no effect)
     #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
     pub max_snapshots: Option<u64>,

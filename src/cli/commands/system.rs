@@ -255,6 +255,10 @@ fn cluster(out: &mut String, swarm: &SwarmInfo, cluster: &Swarm) -> fmt::Result 
         writeln!(out, "  Data Path Port: {}", cluster.data_path_port)?;
     }
     let spec = &cluster.spec;
+    if let Some(address) = &spec.floating_ip {
+        let holder = Some(swarm.floating_ip_holder.as_str()).filter(|it| !it.is_empty());
+        writeln!(out, "  Floating IP: {address}\n   Holder: {}", holder.unwrap_or("none"))?;
+    }
     let retained = spec.orchestration.task_history_retention_limit.unwrap_or(0);
     writeln!(out, "  Orchestration:\n   Task History Retention Limit: {retained}\n  Raft:")?;
     writeln!(out, "   Snapshot Interval: {}", spec.raft.snapshot_interval)?;

@@ -10,6 +10,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::input::prompt;
 use crate::model::engine::swarm::{Swarm, UnlockKey};
 use crate::model::engine::system::Info;
+use crate::model::floating_ip;
 
 /// Unlocks this manager with a key from the terminal or from standard input.
 pub(crate) fn unlock(ctx: &mut Context) -> Result<(), CliError> {
@@ -68,6 +69,7 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         autolock,
         cert_expiry,
         dispatcher_heartbeat,
+        floating_ip,
         max_snapshots,
         rebalance,
         snapshot_interval,
@@ -77,6 +79,7 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     let switches = [autolock, rebalance];
     let has_raft_flags = max_snapshots.is_some() || snapshot_interval.is_some();
     if !has_raft_flags
+        && floating_ip.is_none()
         && numbers.iter().all(|it| it.is_none())
         && switches.iter().all(|it| it.is_none())
     {
@@ -98,10 +101,19 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     spec.raft.keep_old_snapshots = max_snapshots.or(spec.raft.keep_old_snapshots);
     spec.raft.snapshot_interval = snapshot_interval.unwrap_or(spec.raft.snapshot_interval);
     spec.orchestration.rebalance = rebalance.or(spec.orchestration.rebalance);
+    spec.floating_ip = floating_ip.clone().map(|it| if it == "none" { String::new() } else { it });
     spec.encryption_config.auto_lock_managers = autolock.unwrap_or(locked_before);
     let locked = spec.encryption_config.auto_lock_managers;
     let path = format!("/swarm/update?version={}", swarm.version.index);
     super::node::print_warnings(&ctx.client.post(&path, &swarm.spec)?)?;
+    // An older daemon ignores the field.
+    if swarm.spec.floating_ip.is_some_and(|it| !it.is_empty())
+        && swarm.feature_level < floating_ip::LEVEL
+    {
+        return Err(plain(
+            "the daemon does not support a floating IP: upgrade skep on the managers",
+        ));
+    }
     ctx.print_line("Swarm updated.")?;
     if locked && !locked_before {
         ctx.print_line("")?;

@@ -65,7 +65,15 @@ impl LocalWorker {
         }
         let mesh_cache = host.mesh_cache();
         let virtual_ips = VirtualIps::load(&host.data, host.state_writer.clone());
-        let persisted = || (!recorded.is_empty()).then(|| virtual_ips.records());
+        let persisted = || {
+            let records = virtual_ips.records();
+            (!recorded.is_empty() || records.floating_ip().is_some()).then_some(records)
+        };
+        // The cache is empty if the previous daemon exited before it wrote one.
+        let previous_mesh = match mesh_cache.take() {
+            Some(cached) if cached.iter().next().is_none() => Some(virtual_ips.records()),
+            cached => cached.or_else(persisted),
+        };
         let config = Config {
             node,
             description: host.info.description.clone(),
@@ -74,7 +82,7 @@ impl LocalWorker {
             fence,
             // A node that joined a cluster has peers that can take over its tasks.
             single_manager: host.read_managers()?.is_empty(),
-            previous_mesh: mesh_cache.take().or_else(persisted),
+            previous_mesh,
             sealed: host.sealed.load(),
         };
         let worker = Worker::new(config, now);

@@ -245,7 +245,11 @@ impl ProxyClientThread {
         self.shared_ports.update(&self.table);
         let applied = loop {
             let applied = if self.shared_ports.is_active() {
-                dataplane.set_routes(&self.shared_ports.expand(&self.table, &all_addresses()))?
+                // A standby listens on the floating IP too.
+                let mut addresses = all_addresses();
+                addresses
+                    .extend(self.table.floating_ip().map(|it| (String::new(), it.address.into())));
+                dataplane.set_routes(&self.shared_ports.expand(&self.table, &addresses))?
             } else {
                 dataplane.set_routes(&self.table)?
             };

@@ -2,7 +2,7 @@
 //! remove remote tasks from this node's published ports.
 //!
 //! The cache is in the exec root, which, like the proxy, does not survive a reboot. Only the
-//! virtual IPs of services do, in the data root.
+//! virtual IPs of services and the floating IP do, in the data root.
 
 use std::path::{Path, PathBuf};
 
@@ -96,8 +96,10 @@ impl VirtualIps {
     /// Persists the virtual IPs in `records` if they have changed.
     pub(crate) fn update(&mut self, records: &MeshRecords) {
         if !records.virtual_ips().eq(&self.written) {
+            // The other records are hints, but a stale floating IP could belong to another host.
+            let sync = records.floating_ip().is_some() || self.records().floating_ip().is_some();
             self.written = records.virtual_ips().cloned().collect();
-            self.writer.queue_virtual_ips(self.written.clone());
+            self.writer.queue_virtual_ips(self.written.clone(), sync);
         }
     }
 }

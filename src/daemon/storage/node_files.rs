@@ -81,23 +81,20 @@ fn virtual_ips_path(data: &DataRoot) -> PathBuf {
     data.node().join("virtual-ips")
 }
 
-/// Reads the service records that [`write_virtual_ips`] wrote.
+/// Reads the records that [`write_virtual_ips`] wrote.
 pub(crate) fn read_virtual_ips(data: &DataRoot) -> Result<Vec<MeshRecord>, StateFileError> {
     let stored = state_file::read(&virtual_ips_path(data), Kind::VIRTUAL_IPS, VIRTUAL_IPS_VERSION)?;
     Ok(stored.unwrap_or_default())
 }
 
-/// Writes the records of the services that have a virtual IP. They are hints, so it does not sync.
+/// Writes the records of the floating IP and of the services that have a virtual IP.
 pub(crate) fn write_virtual_ips(
     data: &DataRoot,
     records: &[MeshRecord],
+    sync: bool,
 ) -> Result<(), StateFileError> {
-    state_file::write_unsynced(
-        &virtual_ips_path(data),
-        Kind::VIRTUAL_IPS,
-        VIRTUAL_IPS_VERSION,
-        records,
-    )
+    let write = if sync { state_file::write } else { state_file::write_unsynced };
+    write(&virtual_ips_path(data), Kind::VIRTUAL_IPS, VIRTUAL_IPS_VERSION, records)
 }
 
 /// Removes the credentials, keys and addresses.

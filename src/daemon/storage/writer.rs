@@ -20,6 +20,7 @@ struct PendingWrites {
     /// The gossip keys changed, so the write must be synced.
     keys_changed: bool,
     virtual_ips: Option<Vec<MeshRecord>>,
+    sync_virtual_ips: bool,
 }
 
 /// The background writer. Clones share their state.
@@ -52,8 +53,11 @@ impl StateWriter {
     }
 
     /// Queues a write of the services' virtual IPs.
-    pub(crate) fn queue_virtual_ips(&self, records: Vec<MeshRecord>) {
-        lock(&self.pending).virtual_ips = Some(records);
+    pub(crate) fn queue_virtual_ips(&self, records: Vec<MeshRecord>, sync: bool) {
+        let mut pending = lock(&self.pending);
+        pending.virtual_ips = Some(records);
+        pending.sync_virtual_ips |= sync;
+        drop(pending);
         self.spawn_flush();
     }
 
@@ -65,7 +69,7 @@ impl StateWriter {
     /// Flushes the pending writes, blocking until they are done.
     pub(crate) fn flush(&self) {
         let _guard = lock(&self.writing);
-        let PendingWrites { managers, gossip, keys_changed, virtual_ips } =
+        let PendingWrites { managers, gossip, keys_changed, virtual_ips, sync_virtual_ips } =
             std::mem::take(&mut *lock(&self.pending));
         if let Some(managers) = managers
             && let Err(err) = node_files::write_managers(&self.data, &managers)
@@ -78,7 +82,8 @@ impl StateWriter {
         if let Some(Err(err)) = written {
             log::warn!("cannot persist the gossip state: {}", error_chain::format(&err));
         }
-        if let Some(Err(err)) = virtual_ips.map(|it| node_files::write_virtual_ips(&self.data, &it))
+        if let Some(Err(err)) =
+            virtual_ips.map(|it| node_files::write_virtual_ips(&self.data, &it, sync_virtual_ips))
         {
             log::warn!("cannot persist the virtual IPs: {}", error_chain::format(&err));
         }

@@ -12,6 +12,8 @@ use nix::sys::socket::{
     sockopt,
 };
 
+use crate::host::netlink::is_floating_label;
+
 /// Default port for node-to-node traffic.
 const PORT_DEFAULT: u16 = 2377;
 
@@ -43,6 +45,12 @@ pub fn choose(advertise: &str, listen: &str) -> Result<(String, String), String>
     Ok((advertise.to_string(), listen.to_string()))
 }
 
+/// This host's addresses, without the floating IP, which moves between nodes.
+pub(crate) fn own_addresses() -> impl Iterator<Item = nix::ifaddrs::InterfaceAddress> {
+    let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    all.filter(|entry| !is_floating_label(&entry.interface_name))
+}
+
 /// Candidate advertise addresses with their interfaces. As in Docker, Docker's own bridges are
 /// excluded. Task interfaces drop out because their addresses are link-local.
 fn advertise_candidates() -> Vec<(String, IpAddr)> {
@@ -57,7 +65,7 @@ pub(crate) fn lan_addresses() -> Vec<(String, IpAddr)> {
 }
 
 fn global_addresses(required: InterfaceFlags) -> Vec<(String, IpAddr)> {
-    let found = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
+    let found = own_addresses().filter_map(|entry| {
         let (name, address) = (entry.interface_name, entry.address?);
         let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
         let v6 = address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
@@ -224,7 +232,7 @@ pub(crate) fn all_addresses() -> Vec<(String, IpAddr)> {
 
 /// An interface appears once for each IP address, and once for its hardware address.
 fn interface_entries() -> impl Iterator<Item = (String, Option<IpAddr>)> {
-    nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
+    own_addresses().filter_map(|entry| {
         let address = entry.address?;
         let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
         let v6 = address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
@@ -235,8 +243,7 @@ fn interface_entries() -> impl Iterator<Item = (String, Option<IpAddr>)> {
 /// Whether an address is one of this machine's interfaces.
 #[must_use]
 pub(crate) fn is_local(ip: IpAddr) -> bool {
-    let Ok(mut found) = nix::ifaddrs::getifaddrs() else { return false };
-    found.any(|entry| {
+    own_addresses().any(|entry| {
         let Some(address) = entry.address else { return false };
         match ip {
             IpAddr::V4(ip) => address.as_sockaddr_in().is_some_and(|it| it.ip() == ip),

@@ -1,7 +1,7 @@
 //! Netlink notifications of address and route changes on the host, such as DHCP or a cable being
 //! plugged in.
 //!
-//! The messages are not parsed. The caller re-reads the current addresses.
+//! The caller re-reads the current addresses. Renewals of the floating IP are not reported.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,6 +11,8 @@ use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, socket,
 };
+
+use super::floating_ip::is_floating_notification;
 
 /// `RTMGRP_IPV4_IFADDR | RTMGRP_IPV4_ROUTE | RTMGRP_IPV6_IFADDR | RTMGRP_IPV6_ROUTE`. Routes are
 /// included because they can appear long after their address.
@@ -46,14 +48,24 @@ impl AddressEvents {
 
     /// Waits until something has changed.
     pub(crate) async fn changed(&self) -> io::Result<()> {
-        self.socket.readable().await?;
-        // Drain the socket and report a single change. Long messages are truncated.
-        let mut buffer = [0; 4096];
+        loop {
+            self.socket.readable().await?;
+            if self.drain()? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads all notifications and returns whether one is a change. Long messages are truncated.
+    fn drain(&self) -> io::Result<bool> {
+        let (mut buffer, mut changed) = ([0; 4096], false);
         loop {
             match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
-                // `ENOBUFS` means that the kernel dropped messages.
-                Ok(_) | Err(Errno::ENOBUFS | Errno::EINTR) => {}
-                Err(Errno::EAGAIN) => return Ok(()),
+                Ok(length) => changed |= !is_floating_notification(&buffer[..length]),
+                // The kernel dropped messages.
+                Err(Errno::ENOBUFS) => changed = true,
+                Err(Errno::EINTR) => {}
+                Err(Errno::EAGAIN) => return Ok(changed),
                 Err(errno) => return Err(errno.into()),
             }
         }

@@ -6,6 +6,7 @@
 
 mod address_events;
 mod delivery;
+mod floating_ip;
 mod link;
 mod message;
 pub mod nflog;
@@ -22,6 +23,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike as _};
 
 pub(crate) use address_events::AddressEvents;
+pub(crate) use floating_ip::is_floating_label;
 pub use link::Link;
 pub(crate) use link::{Mac, VethPair};
 use message::{HEADER_LEN, Request, Response, attributes, messages};

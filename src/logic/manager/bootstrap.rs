@@ -79,6 +79,7 @@ impl Manager {
             epoch: 1,
             feature_level: self.config.feature_level,
             rebalance: self.bootstrap_options.rebalance,
+            floating_ip: None,
             as_written: Default::default(),
         };
         let spec = NodeSpec {
@@ -121,9 +122,15 @@ impl Manager {
             return Err(CommandError::OutOfSequence);
         }
         let id = ObjectId::Cluster(old.id);
-        let ClusterSpec { labels, task_history_limit, rebalance, as_written } = spec;
-        let cluster =
-            Cluster { labels, task_history_limit, rebalance, as_written, ..old.as_ref().clone() };
+        let ClusterSpec { labels, task_history_limit, rebalance, as_written, floating_ip } = spec;
+        let cluster = Cluster {
+            labels,
+            task_history_limit,
+            rebalance,
+            as_written,
+            floating_ip,
+            ..old.as_ref().clone()
+        };
         self.put(
             now,
             request,

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::io::Output;
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::logic::mesh::{
-    MeshRecord, MeshRecords, NodeAccess, PublishedPort, RecordKey, Update, task_hostname,
+    FloatingIpRecord, MeshRecord, MeshRecords, NodeAccess, PublishedPort, RecordKey, Update,
+    task_hostname,
 };
 use crate::logic::store::{Applied, Effect, Store, Stored};
 use crate::logic::template::Context;
@@ -37,6 +38,7 @@ pub(super) struct Mesh {
     /// Objects whose records may have changed.
     nodes: BTreeSet<NodeId>,
     services: BTreeSet<ServiceId>,
+    cluster_changed: bool,
     /// Tasks, paired with each current or former network.
     tasks: BTreeSet<(TaskId, NetworkId)>,
     /// Nodes whose set of networks may have changed.
@@ -103,8 +105,8 @@ impl Mesh {
                 Effect::Remove(ObjectId::Service(id)) => {
                     self.services.insert(*id);
                 }
-                Effect::Cluster(_)
-                | Effect::Secret(_)
+                Effect::Cluster(_) => self.cluster_changed = true,
+                Effect::Secret(_)
                 | Effect::Config(_)
                 | Effect::Resource(_)
                 | Effect::Remove(
@@ -142,6 +144,7 @@ impl Mesh {
             if complete {
                 session.networks.clear();
                 update.put.extend(self.records.nodes().cloned());
+                update.put.extend(self.records.get(RecordKey::FloatingIp(())).cloned());
             } else {
                 let is_subscribed =
                     |key: &RecordKey| key.network().is_none_or(|it| session.networks.contains(&it));
@@ -179,6 +182,10 @@ impl Mesh {
                 changed.push(key);
             }
         };
+        if std::mem::take(&mut self.cluster_changed) || !self.nodes.is_empty() {
+            let record = FloatingIpRecord::from_store(store).map(MeshRecord::FloatingIp);
+            set(RecordKey::FloatingIp(()), record);
+        }
         if !self.nodes.is_empty() {
             // The first or last outbound-only worker changes the record of every manager.
             let needs_relays = store.nodes().any(|node| node.description.outbound_only.is_some());

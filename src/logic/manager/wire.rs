@@ -169,6 +169,10 @@ pub(crate) fn decode_assignments(bytes: &[u8]) -> Result<Assignments, CodecError
 /// # Errors
 /// When it is longer than [`ASSIGNMENTS_BYTES_MAX`].
 pub(crate) fn encode_mesh(update: &mesh::Update, level: u32) -> Result<Vec<u8>, CodecError> {
+    if level < crate::model::floating_ip::LEVEL {
+        let update = update.clone().without_floating_ip();
+        return encode(Kind::MESH, &update, level, ASSIGNMENTS_BYTES_MAX);
+    }
     encode(Kind::MESH, update, level, ASSIGNMENTS_BYTES_MAX)
 }
 

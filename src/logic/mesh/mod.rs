@@ -14,10 +14,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::model::encoding::schema::Advisory;
+use crate::model::encoding::schema::{Advisory, Since};
 use crate::model::protocol::route::{ListenKey, Source};
 use crate::model::service::{Port, PublishMode};
 
+mod floating_ip;
 mod hostnames;
 mod relay;
 mod servers;
@@ -25,6 +26,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use self::floating_ip::FloatingIpRecord;
 pub(crate) use self::hostnames::task_hostname;
 pub use self::relay::NodeAccess;
 pub(crate) use self::relay::{RpcPaths, rpc_paths};
@@ -44,6 +46,8 @@ pub enum RecordKey {
     Service(NetworkId, ServiceId),
     /// A task on a network.
     Task(NetworkId, TaskId),
+    /// The cluster's floating IP.
+    FloatingIp(#[serde(serialize_with = "Since::<6>::variant")] ()),
 }
 
 /// A mesh record.
@@ -86,6 +90,8 @@ pub enum MeshRecord {
         #[serde(with = "Advisory::<6>")]
         hostname: String,
     },
+    /// The cluster's floating IP. Nodes below its feature level do not receive it.
+    FloatingIp(#[serde(serialize_with = "Since::<6>::variant")] FloatingIpRecord),
 }
 
 /// A published port of a service or task.
@@ -128,7 +134,7 @@ impl RecordKey {
     #[must_use]
     pub const fn network(self) -> Option<NetworkId> {
         match self {
-            Self::Node(_) => None,
+            Self::Node(_) | Self::FloatingIp(()) => None,
             Self::Service(network, _) | Self::Task(network, _) => Some(network),
         }
     }
@@ -141,6 +147,7 @@ impl MeshRecord {
             Self::Node { node, .. } => RecordKey::Node(*node),
             Self::Service { network, service, .. } => RecordKey::Service(*network, *service),
             Self::Task { network, task, .. } => RecordKey::Task(*network, *task),
+            Self::FloatingIp(_) => RecordKey::FloatingIp(()),
         }
     }
 }
@@ -184,6 +191,14 @@ impl Update {
             && self.removed.is_empty()
             && self.put.is_empty()
     }
+
+    /// This update for a node whose release has no floating IP.
+    #[must_use]
+    pub(crate) fn without_floating_ip(mut self) -> Self {
+        self.removed.retain(|key| *key != RecordKey::FloatingIp(()));
+        self.put.retain(|record| record.key() != RecordKey::FloatingIp(()));
+        self
+    }
 }
 
 impl MeshRecords {
@@ -209,12 +224,21 @@ impl MeshRecords {
             .any(|it| matches!(it, MeshRecord::Node { access: NodeAccess::OutboundOnly(_), .. }))
     }
 
-    /// The services that have a virtual IP. A node persists them: without them, it would resolve a
-    /// name to a task after a reboot, and a client such as nginx keeps that address for good.
+    /// The records that a node persists: the floating IP, and the services that have a virtual IP.
+    /// Without the latter, it would resolve a name to a task after a reboot, and a client such as
+    /// nginx keeps that address for good.
     pub(crate) fn virtual_ips(&self) -> impl Iterator<Item = &MeshRecord> {
-        self.iter().filter(
+        let services = self.iter().filter(
             |it| matches!(it, MeshRecord::Service { vip: Some(_), ports, .. } if ports.is_empty()),
-        )
+        );
+        services.chain(self.get(RecordKey::FloatingIp(())))
+    }
+
+    pub(crate) fn floating_ip(&self) -> Option<&FloatingIpRecord> {
+        match self.get(RecordKey::FloatingIp(())) {
+            Some(MeshRecord::FloatingIp(record)) => Some(record),
+            _ => None,
+        }
     }
 
     /// Whether any task has a hostname.

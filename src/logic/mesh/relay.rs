@@ -44,7 +44,9 @@ impl NodeRecord {
     const fn new(record: &MeshRecord) -> Option<Self> {
         match *record {
             MeshRecord::Node { node, address, access } => Some(Self { node, address, access }),
-            MeshRecord::Service { .. } | MeshRecord::Task { .. } => None,
+            MeshRecord::Service { .. } | MeshRecord::Task { .. } | MeshRecord::FloatingIp(_) => {
+                None
+            }
         }
     }
 

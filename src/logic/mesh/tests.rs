@@ -111,6 +111,7 @@ fn format_table(table: &RouteTable) -> String {
                 writeln!(text, "name {name}: {addresses:?}").unwrap();
             }
             OverlayRoute::Relay(relay) => writeln!(text, "{relay:?}").unwrap(),
+            OverlayRoute::FloatingIp(route) => writeln!(text, "{route:?}").unwrap(),
             OverlayRoute::Peer { node, address } => {
                 writeln!(text, "node {} {address}", node.0.0).unwrap();
             }

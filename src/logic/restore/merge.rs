@@ -118,7 +118,9 @@ impl Merge {
         let managers = state.managers.iter().map(|it| (it.node, host_of(&it.address).to_owned()));
         let peers = state.records.iter().filter_map(|record| match record {
             MeshRecord::Node { node, address, .. } => Some((*node, address.to_string())),
-            MeshRecord::Service { .. } | MeshRecord::Task { .. } => None,
+            MeshRecord::Service { .. } | MeshRecord::Task { .. } | MeshRecord::FloatingIp(_) => {
+                None
+            }
         });
         for (id, address) in peers.chain(managers) {
             let is_new = self.store.node(id).is_none() && !removed.contains(&id);

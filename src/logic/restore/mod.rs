@@ -85,10 +85,12 @@ impl LocalState {
     #[must_use]
     pub(crate) fn new(worker: &Worker, managers: &[ManagerAddress]) -> Self {
         let records = worker.mesh_records().iter();
+        let records =
+            records.filter(|it| matches!(it, MeshRecord::Node { .. } | MeshRecord::Service { .. }));
         Self {
             tasks: worker.tasks().iter().map(|task| Task::clone(task)).collect(),
             networks: worker.networks().cloned().collect(),
-            records: records.filter(|it| !matches!(it, MeshRecord::Task { .. })).cloned().collect(),
+            records: records.cloned().collect(),
             managers: managers.to_vec(),
         }
     }

@@ -412,6 +412,7 @@ impl Worker {
             self.routes.assign_dynamic_ports(state);
             self.routes.await_interface(state, now);
         }
+        self.routes.set_connected(self.session.is_open());
         self.routes.update(&self.config, &self.tasks, &self.networks, &self.chains, out);
         let generation = self.routes.generation();
         for state in self.tasks.values_mut() {

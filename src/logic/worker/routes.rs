@@ -20,7 +20,7 @@ use crate::base::time::Now;
 use crate::logic::mesh::{self, InterfaceAddresses, LocalTask, MeshRecords, PublishedPort, Update};
 use crate::logic::template::Context;
 use crate::model::network::{Connectivity, Network};
-use crate::model::protocol::route::{ListenKey, Listener, RouteTable};
+use crate::model::protocol::route::{ListenKey, Listener, OverlayRoute, RouteTable};
 use crate::model::service::{Port, PublishMode};
 use crate::model::task::{Address, TaskState};
 
@@ -40,7 +40,9 @@ pub(super) struct Routes {
     locals: Vec<LocalTask>,
     records: MeshRecords,
     interfaces: InterfaceAddresses,
-    /// `records` or `interfaces` changed since the table was built.
+    /// The worker has a session with a leader.
+    connected: bool,
+    /// An input other than `locals` changed since the table was built.
     dirty: bool,
     /// The proxy may hold a table of an earlier run.
     stale: bool,
@@ -97,6 +99,12 @@ impl Routes {
     pub(super) fn set_interfaces(&mut self, interfaces: InterfaceAddresses) {
         self.dirty |= interfaces != self.interfaces;
         self.interfaces = interfaces;
+    }
+
+    /// Sets whether the worker has a session, which only the route of a floating IP depends on.
+    pub(super) fn set_connected(&mut self, connected: bool) {
+        self.dirty |= connected != self.connected && self.records.floating_ip().is_some();
+        self.connected = connected;
     }
 
     /// The addresses on which this node listens for a task.
@@ -159,8 +167,16 @@ impl Routes {
         if !std::mem::take(&mut self.dirty) && !stale && locals == self.locals {
             return;
         }
-        let (table, first_error) =
-            mesh::table(config.node, &self.interfaces, &locals, &self.records);
+        let floating_ip = self.records.floating_ip();
+        let floating_ip =
+            floating_ip.and_then(|it| it.route(config.node, self.connected, &self.interfaces));
+        let interfaces = floating_ip.as_ref().map_or(&self.interfaces, |(_, extended)| extended);
+        let (mut table, mut first_error) =
+            mesh::table(config.node, interfaces, &locals, &self.records);
+        if let Some((route, _)) = floating_ip {
+            first_error =
+                first_error.or(table.insert_overlay(OverlayRoute::FloatingIp(route)).err());
+        }
         self.locals = locals;
         if stale || table != *self.table {
             self.generation += 1;

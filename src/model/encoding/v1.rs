@@ -97,6 +97,7 @@ impl From<Cluster> for now::Cluster {
             epoch: old.epoch,
             feature_level: old.feature_level,
             rebalance: false,
+            floating_ip: None,
             as_written: Default::default(),
         }
     }

@@ -201,6 +201,10 @@ impl Kind {
     pub(crate) const PEER_IMAGE_USES: Self = Self(331);
     /// The leader of a restored cluster requests a node's tasks.
     pub(crate) const PEER_LOCAL_STATE_REQUEST: Self = Self(340);
+    /// A manager asks a node who uses an address.
+    pub(crate) const PEER_PROBE_ADDRESS: Self = Self(360);
+    /// The response to [`Self::PEER_PROBE_ADDRESS`].
+    pub(crate) const PEER_ADDRESS_PROBED: Self = Self(361);
     /// A worker asks a manager to connect to it.
     pub(crate) const PEER_DIAL_BACK: Self = Self(370);
     /// Whether the manager could connect.

@@ -49,6 +49,9 @@ engine! {
             raft: RaftConfig,
             dispatcher: DispatcherConfig,
             ca_config: CaConfig = "CAConfig",
+            /// skep's extension: the floating IP. An update without it keeps the address, and an
+            /// empty string removes it.
+            floating_ip: Option<String> = "FloatingIP",
         }
         always { task_defaults: TaskDefaults, encryption_config: EncryptionConfig }
     }

@@ -141,7 +141,14 @@ engine! {
             error: String,
             remote_managers: Vec<Peer>,
         }
-        omit { nodes: u64, managers: u64, cluster: Option<Swarm>, warnings: Vec<String> }
+        omit {
+            nodes: u64,
+            managers: u64,
+            cluster: Option<Swarm>,
+            warnings: Vec<String>,
+            /// skep's extension: the node that holds the floating IP.
+            floating_ip_holder: String = "FloatingIPHolder",
+        }
     }
 
     /// The response to `POST /auth`.

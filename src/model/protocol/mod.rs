@@ -1,5 +1,6 @@
 //! Messages between nodes, between proxies, and between the daemon and its proxy.
 
+pub(crate) mod arp;
 pub mod control;
 pub mod delivery;
 pub mod peer;

@@ -89,6 +89,16 @@ impl Control {
         self.refused
     }
 
+    /// Whether a control connection is open. A running daemon always has one.
+    pub(super) fn is_connected(&self) -> bool {
+        self.connections.len() > 0
+    }
+
+    /// Whether another proxy has taken over.
+    pub(super) const fn is_replaced(&self) -> bool {
+        self.lock.is_none()
+    }
+
     /// Starts accepting on `listener`, which is bound to `path`. After [`Self::take_over`], also
     /// lets the previous proxy drain, waiting until `deadline` for its response.
     pub(super) fn listen(

@@ -16,7 +16,7 @@ use crate::model::protocol::control::parts::{Reassembler, changes};
 use crate::model::protocol::control::{
     HANDOVER_SOCKETS_MAX, Hello, Identity, Message, RefusalReason, SocketHandover,
 };
-use crate::model::protocol::route::{ListenKey, RouteTable};
+use crate::model::protocol::route::{ListenKey, OverlayRoute, RouteTable};
 use crate::proxy::context::Context;
 use crate::proxy::slab::Key;
 
@@ -118,7 +118,9 @@ impl Control {
         let send = |message: &Message, descriptors: &[BorrowedFd<'_>]| {
             connection.channel.send_with_fds(message, descriptors, deadline)
         };
-        let delta = cx.routes.table().delta_from(&RouteTable::new());
+        let mut delta = cx.routes.table().delta_from(&RouteTable::new());
+        // An older release cannot decode this route. The daemon sends it before the address expires.
+        delta.overlay_set.retain(|route| !matches!(route, OverlayRoute::FloatingIp(_)));
         for change in changes(true, 0, cx.routes.version(), delta) {
             send(&Message::Change(change), &[])?;
         }

@@ -41,7 +41,10 @@ const KEEPALIVE_PROBES: u32 = 4;
 
 /// Opens a listener's socket. The wildcard address uses one dual-stack socket, or an IPv4 socket if
 /// the kernel lacks IPv6.
-pub(crate) fn open(key: &ListenKey) -> Result<OwnedFd, PortFault> {
+pub(crate) fn open(key: &ListenKey, floating_ip: Option<IpAddr>) -> Result<OwnedFd, PortFault> {
+    let open_at = |addr: SocketAddr, protocol, v6_only| {
+        open_at(addr, protocol, v6_only, Some(addr.ip()) == floating_ip)
+    };
     let result = match key.ip {
         Some(ip) => open_at(scoped_addr(ip, key.port), key.protocol, true),
         None => {
@@ -118,8 +121,17 @@ pub(crate) fn socket_addr(storage: &SockaddrStorage) -> Option<SocketAddr> {
     storage.as_sockaddr_in6().map(|v6| SocketAddrV6::from(*v6).into())
 }
 
-fn open_at(addr: SocketAddr, protocol: Protocol, v6_only: bool) -> nix::Result<OwnedFd> {
+/// With `free_bind`, the host need not have the address.
+fn open_at(
+    addr: SocketAddr,
+    protocol: Protocol,
+    v6_only: bool,
+    free_bind: bool,
+) -> nix::Result<OwnedFd> {
     let fd = socket(family_of(addr), type_of(protocol), FLAGS, None)?;
+    if free_bind {
+        setsockopt(&fd, sockopt::IpFreebind, &true)?;
+    }
     if addr.is_ipv6() {
         setsockopt(&fd, sockopt::Ipv6V6Only, &v6_only)?;
     }

@@ -88,7 +88,10 @@ impl Routes {
             OverlayRoute::Service { network, .. } | OverlayRoute::Task { network, .. } => {
                 Some(*network)
             }
-            OverlayRoute::Name { .. } | OverlayRoute::Peer { .. } | OverlayRoute::Relay(_) => None,
+            OverlayRoute::Name { .. }
+            | OverlayRoute::Peer { .. }
+            | OverlayRoute::Relay(_)
+            | OverlayRoute::FloatingIp(_) => None,
         }
     }
 

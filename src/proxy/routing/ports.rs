@@ -1,6 +1,7 @@
 //! The published ports: their listening sockets, backends and traffic counters.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
@@ -161,13 +162,19 @@ impl Ports {
         key
     }
 
-    /// Opens the missing sockets. Returns the failures in address order.
-    pub(crate) fn open(&mut self, poller: &Poller, tcp_interest: EpollFlags) -> Vec<PortError> {
+    /// Opens the missing sockets. Returns the failures in address order. A port can listen on
+    /// `floating_ip` while another node holds that address.
+    pub(crate) fn open(
+        &mut self,
+        poller: &Poller,
+        tcp_interest: EpollFlags,
+        floating_ip: Option<IpAddr>,
+    ) -> Vec<PortError> {
         let mut errors = Vec::new();
         for (address, key) in &self.by_address {
             let Some(port) = self.ports.get_mut(*key) else { continue };
             if port.socket.is_none() && !address.is_none() {
-                match socket::open(address) {
+                match socket::open(address, floating_ip) {
                     Ok(socket) => port.register(poller, tcp_interest, *key, socket),
                     Err(fault) => port.fault = Some(fault),
                 }

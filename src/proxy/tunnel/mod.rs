@@ -214,7 +214,10 @@ impl Tunnels {
                 OverlayRoute::Service { backends, .. } => {
                     with_tasks.extend(backends.iter().filter_map(|backend| backend.node));
                 }
-                OverlayRoute::Task { .. } | OverlayRoute::Name { .. } | OverlayRoute::Relay(_) => {}
+                OverlayRoute::Task { .. }
+                | OverlayRoute::Name { .. }
+                | OverlayRoute::Relay(_)
+                | OverlayRoute::FloatingIp(_) => {}
             }
         }
         for node in with_tasks {

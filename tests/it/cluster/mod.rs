@@ -18,6 +18,7 @@ mod discovery;
 mod events;
 mod exec;
 mod failover;
+mod floating_ip;
 mod hostnames;
 mod image_gc;
 mod image_transfer;

@@ -8,6 +8,7 @@ mod api;
 mod blobs;
 mod dial;
 mod exec;
+mod floating_ip;
 mod image_uses;
 mod images;
 pub(super) mod inventory;
@@ -54,6 +55,7 @@ pub(super) async fn serve(
         Call::Reachability => Box::pin(reachability::serve(&shared, accepted, caller)).await,
         Call::Logs if is_manager => logs::serve(shared, accepted).await,
         Call::Images if is_manager => images::serve(&shared, accepted).await,
+        Call::ProbeAddress if is_manager => Box::pin(floating_ip::serve(accepted)).await,
         Call::Exec if is_manager => exec::serve(shared, accepted, tasks).await,
         Call::Api if is_manager => api::serve(&shared, accepted).await,
         _ => {

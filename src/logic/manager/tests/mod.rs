@@ -21,6 +21,7 @@ mod delivery;
 mod disk_full;
 mod disk_full_cluster;
 mod feature_level;
+mod floating_ip;
 mod mesh;
 mod networks;
 mod volume_moves;

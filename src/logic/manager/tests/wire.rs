@@ -94,6 +94,7 @@ fn commands() -> Vec<Command> {
         labels: labels(),
         task_history_limit: -1,
         rebalance: true,
+        floating_ip: None,
         as_written: Default::default(),
     };
     let network = NetworkSpec {

@@ -194,6 +194,16 @@ calls! {
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
+    /// A manager asks who uses an address on a node's subnet, to validate a floating IP or to find
+    /// its holder. Releases before 0.6.0 refuse the call.
+    ProbeAddress {
+        number: 34,
+        access: Access::Manager,
+        requests: &[Kind::PEER_PROBE_ADDRESS],
+        responses: &[Kind::PEER_ADDRESS_PROBED],
+        exchange: Exchange::Single,
+        origin: CallOrigin::User,
+    }
     /// The leader of a restored cluster reads a node's tasks. Releases before 0.5.0 refuse the call.
     LocalState {
         number: 30,

@@ -1,6 +1,7 @@
 //! The messages of the peer protocol, with their encoding and size limits.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use super::{
     BlobRequest, ExecMessage, ExecRequest, Hello, ImageCommand, ImageRequest, ImageResponse, Join,
@@ -9,6 +10,7 @@ use super::{
 use crate::base::id::TaskId;
 use crate::model::encoding::wire;
 use crate::model::encoding::wire::{Frame, Kind, WireError};
+use crate::model::floating_ip::ProbeReport;
 use crate::model::image::collection::{ImageNames, ImageUses};
 use crate::model::image::inventory::Inventory;
 
@@ -142,6 +144,10 @@ messages! {
         CheckImages(Vec<TaskId>) = PEER_CHECK_IMAGES, JOIN_BYTES_MAX;
         /// The response to `CheckImages`.
         ImagesStale(bool) = PEER_IMAGES_STALE, SMALL_BYTES_MAX;
+        /// Asks a node to send ARP probes for an address.
+        ProbeAddress(Ipv4Addr) = PEER_PROBE_ADDRESS, SMALL_BYTES_MAX;
+        /// The response to `ProbeAddress`; `None` if the node is not on the address's subnet.
+        AddressProbed(Option<ProbeReport>) = PEER_ADDRESS_PROBED, SMALL_BYTES_MAX;
         /// A manager's request about a node's images.
         ImageCommand(ImageCommand) = PEER_IMAGE_COMMAND, SMALL_BYTES_MAX;
         /// The response to `ImageCommand`.

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::overlay::{DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX};
 pub use self::overlay::{
-    ISOLATED_TASKS_NAME, OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole, RelayRoute,
+    FloatingIpRoute, ISOLATED_TASKS_NAME, OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole,
+    RelayRoute,
 };
 use crate::base::id::{NodeId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
@@ -279,6 +280,14 @@ impl RouteTable {
     #[must_use]
     pub fn overlay(&self, key: &OverlayKey) -> Option<&OverlayRoute> {
         self.overlay.get(key)
+    }
+
+    /// The route of the floating IP, if this node can hold one.
+    pub(crate) fn floating_ip(&self) -> Option<FloatingIpRoute> {
+        match self.overlay(&OverlayKey::FloatingIp(())) {
+            Some(OverlayRoute::FloatingIp(route)) => Some(*route),
+            _ => None,
+        }
     }
 
     /// All overlay routes in the order of their keys.

@@ -39,6 +39,8 @@ pub enum OverlayKey {
     Peer(NodeId),
     /// The one [`RelayRoute`].
     Relay(#[serde(serialize_with = "Since::<6>::variant")] ()),
+    /// The one [`FloatingIpRoute`].
+    FloatingIp(#[serde(serialize_with = "Since::<6>::variant")] ()),
 }
 
 /// One overlay destination.
@@ -80,6 +82,18 @@ pub enum OverlayRoute {
     },
     /// Present only while the cluster has a worker that accepts no inbound connections.
     Relay(#[serde(serialize_with = "Since::<6>::variant")] RelayRoute),
+    /// Present only on the nodes on the subnet of the cluster's floating IP.
+    FloatingIp(#[serde(serialize_with = "Since::<6>::variant")] FloatingIpRoute),
+}
+
+/// Makes the proxy take part in the election for a floating IP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FloatingIpRoute {
+    pub address: Ipv4Addr,
+    /// This node's availability is `drain`.
+    pub drained: bool,
+    /// This node has a session with a leader.
+    pub connected: bool,
 }
 
 /// How this node exchanges traffic with outbound-only workers, such as those behind NAT.
@@ -123,6 +137,7 @@ impl OverlayRoute {
             Self::Name { network, name, .. } => OverlayKey::Name(*network, name.clone()),
             Self::Peer { node, .. } => OverlayKey::Peer(*node),
             Self::Relay(_) => OverlayKey::Relay(()),
+            Self::FloatingIp(_) => OverlayKey::FloatingIp(()),
         }
     }
 
@@ -146,7 +161,7 @@ impl OverlayRoute {
                 if is_valid { Ok(()) } else { Err(RouteError::Name(name.clone())) }
             }
             Self::Peer { node, address } if address.port() == 0 => Err(RouteError::Peer(*node)),
-            Self::Task { .. } | Self::Peer { .. } | Self::Relay(_) => Ok(()),
+            Self::Task { .. } | Self::Peer { .. } | Self::Relay(_) | Self::FloatingIp(_) => Ok(()),
         }
     }
 }
