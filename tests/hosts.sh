@@ -109,6 +109,18 @@ assert_firewall_holds() {
   [ "$(net 1 nft --handle --stateless list ruleset 2>&1)" = "$rules" ] || die "the rules keep changing $1"
 }
 
+# Closes the tunnel port with the given command, and opens it with the one from `check --cluster`.
+assert_remedy_opens_port() {
+  "$@" >/dev/null
+  local remedy
+  remedy=$({ on 1 check --cluster || :; } | tr -s ' \n' ' ' |
+    sed -n "s|.*Allow 7947/tcp on [^']*'\([^']*\)'.*|\1|p")
+  [ -n "$remedy" ] || die "check --cluster has no command that opens 7947/tcp"
+  "${host[@]}" sh -c "$remedy" >/dev/null 2>&1
+  net 2 socat -u /dev/null TCP:10.9.1.1:7947,connect-timeout=20
+  say "ok: $remedy"
+}
+
 stop_daemon() { kill "${swarm_pids[1]}" && { wait "${swarm_pids[1]}" || :; }; }
 
 assert_no_rules_left() {
@@ -153,6 +165,7 @@ XML
   stop_daemon
   machine_start 1
   assert_firewall_holds "after a daemon restart"
+  assert_remedy_opens_port firewall-cmd --remove-port=7947/tcp
 
   # If firewall-cmd fails, the warning has the command that helps.
   stop_daemon
@@ -190,6 +203,7 @@ check_ufw() {
   "${host[@]}" ufw default reject routed >/dev/null
   "${host[@]}" ufw reload >/dev/null
   assert_firewall_holds "after a reload of ufw that rejects routed traffic"
+  assert_remedy_opens_port "${host[@]}" ufw delete allow 7947/tcp
   "${host[@]}" ufw route deny to 10.9.1.254 >/dev/null
   ! from_task 1 10.9.1.254 || die "tasks bypass a rule of ufw"
   assert_no_rules_left

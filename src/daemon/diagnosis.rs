@@ -13,7 +13,7 @@ use super::handle::{Handle, SwarmState};
 use super::requests::Request;
 use super::status::{ProbeTargets, ProxyStatus};
 use crate::host::gossip;
-use crate::host::net::reachability;
+use crate::host::net::{active_firewall, reachability};
 use crate::model::engine::diagnosis::{
     GOSSIP, NO_RESPONSE, NameServerProbe, NodeProbes, NodeWarnings, PortProbe, REFUSED, RPC, TUNNEL,
 };
@@ -57,7 +57,8 @@ impl Diagnosis<'_> {
             return Err(RequestError::NoSwarm);
         };
         let (cluster, needs_proxy) = (cluster.to_string(), self.proxy_status()?.is_needed);
-        let mut result = NodeProbes { rpc_port, needs_proxy, ..NodeProbes::default() };
+        let firewall = active_firewall().map(|it| it.to_string()).unwrap_or_default();
+        let mut result = NodeProbes { rpc_port, needs_proxy, firewall, ..NodeProbes::default() };
         let mut probes: Vec<Probe<'_>> = Vec::new();
         for server in reachability::name_servers() {
             let addr = server.to_string();

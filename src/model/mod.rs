@@ -11,6 +11,7 @@ pub mod encoding;
 pub mod engine;
 pub mod entry;
 pub mod event;
+pub mod firewall;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod floating_ip;

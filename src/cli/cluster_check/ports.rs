@@ -3,6 +3,7 @@
 use super::evaluate::Responder;
 use super::findings::{Findings, Verdict, count_nodes};
 use crate::model::engine::diagnosis::{GOSSIP, REFUSED, RPC, TUNNEL};
+use crate::model::firewall::HostFirewall;
 
 /// The name of each check, and the purpose of its probes.
 const CHECKS: [(&str, &str); 3] =
@@ -82,7 +83,7 @@ fn report_closed_targets(
             continue;
         };
         let text = format!("no other node reaches {}: {}", port_name(check, first), first.error);
-        findings.add(check, Verdict::Failed, &target.name, &text, &remedy(check, first));
+        findings.add(check, Verdict::Failed, &target.name, &text, &remedy(check, nodes, first));
         failures.iter_mut().for_each(|list| list.retain(|it| it.to != to));
     }
 }
@@ -103,7 +104,8 @@ fn report_by_source(
             let targets = if is_all { "any other node".to_owned() } else { targets.join(", ") };
             let (port, error) = (port_name(check, failure), failure.error);
             let text = format!("cannot reach {port} on {targets}: {error}");
-            findings.add(check, Verdict::Failed, &source.name, &text, &remedy(check, failure));
+            let remedy = remedy(check, nodes, failure);
+            findings.add(check, Verdict::Failed, &source.name, &text, &remedy);
         }
     }
 }
@@ -113,8 +115,18 @@ fn port_name(check: &str, failure: &Failure<'_>) -> String {
     format!("{}/{}", failure.port, check.rsplit('/').next().unwrap_or_default())
 }
 
-fn remedy(check: &str, failure: &Failure<'_>) -> String {
+fn remedy(check: &str, nodes: &[Responder<'_>], failure: &Failure<'_>) -> String {
     let port = port_name(check, failure);
+    let (target, report) = nodes[failure.to];
+    if let Some(firewall) = HostFirewall::parse(&report.probes.firewall) {
+        let protocol = check.rsplit('/').next().unwrap_or_default();
+        return format!(
+            "Allow {port} on {}: run '{}' there as root. If it is allowed, check the other \
+             firewalls on the path.",
+            target.name,
+            firewall.open_port_command(failure.port, protocol)
+        );
+    }
     let remedy = format!(
         "Allow {port} in the firewalls of both ends and between them, for example with \
          'ufw allow {port}'."

@@ -28,6 +28,7 @@ impl Fixture {
             let probes = NodeProbes {
                 rpc_port: 2377,
                 needs_proxy: true,
+                firewall: String::new(),
                 ports: (0..count).filter(|to| *to != index).flat_map(probes).collect(),
                 name_servers: vec![NameServerProbe { addr: "10.0.0.1".into(), error: "".into() }],
             };

@@ -49,7 +49,7 @@ use std::{fs, thread};
 
 pub use error::NetError;
 pub(crate) use files::NAMESERVERS_DEFAULT;
-pub use firewall::HostFirewall;
+pub use firewall::active_firewall;
 pub use host_networks::reachable_subnets;
 pub(crate) use names::DATA_ROOT_DEFAULT;
 pub use names::Names;

@@ -74,6 +74,10 @@ engine! {
             ports: Vec<PortProbe>,
             name_servers: Vec<NameServerProbe>,
         }
+        omit {
+            /// The node's firewall, if it blocks inbound connections by default.
+            firewall: String,
+        }
     }
 
     /// The result of a probe of another node's port.

@@ -3,8 +3,8 @@
 
 use std::process::Stdio;
 
-use skep::host::net::HostFirewall;
-use skep::model::service::Protocol;
+use skep::host::net::active_firewall;
+use skep::model::firewall::HostFirewall;
 
 use super::mesh::{Node, tcp_request, two_networks, udp_request};
 use super::*;
@@ -73,7 +73,7 @@ fn check_backend(iptables: &str, expected: &HostFirewall) {
         let [task, ..] = two_networks(&mut node);
         let load = |rules: &str| sh(&format!("echo '{rules}' | {iptables}-restore -w"));
         let listing = || sh(&format!("{iptables}-save -t filter | grep '^[-:]' | cut -d[ -f1"));
-        assert_eq!(HostFirewall::detect(), None);
+        assert_eq!(active_firewall(), None);
         wait_until("access without a firewall", || reaches(&task, 8) && reaches(&task, 1));
         load(REJECT_RULES);
         let original = listing();
@@ -102,9 +102,9 @@ fn check_backend(iptables: &str, expected: &HostFirewall) {
         net.teardown_all().unwrap();
         assert_eq!(listing(), original);
 
-        assert_eq!(HostFirewall::detect().as_ref(), Some(expected));
-        let command = expected.open_port_command(80, Protocol::Tcp);
-        sh(&command.replacen(expected.name(), &format!("{iptables} -w"), 1));
+        assert_eq!(active_firewall().as_ref(), Some(expected));
+        let command = expected.open_port_command(80, "tcp");
+        sh(&command.replacen(&expected.to_string(), &format!("{iptables} -w"), 1));
         in_netns(&outside, || tcp_request(NODE, 80)).unwrap();
     });
 }

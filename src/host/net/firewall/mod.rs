@@ -23,7 +23,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::Inotify;
 
-pub use self::active::HostFirewall;
+pub use self::active::active_firewall;
 use self::chains::{Hook, Syntax, Table, accept_rules};
 use self::legacy::Iptables;
 use super::{Net, NetError, Result, TableState};
