@@ -1,7 +1,7 @@
 //! The rows of the cluster check. Equal findings on several nodes share a row.
 
 use crate::cli::node_warnings::sanitize;
-use crate::cli::output::table::align;
+use crate::cli::output::table::{align, natural_cmp};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -64,7 +64,8 @@ impl Findings {
         }
         let nodes = &mut self.rows[index].nodes;
         if !node.is_empty() && !nodes.iter().any(|it| it == node) {
-            nodes.push(node.to_owned());
+            nodes
+                .insert(nodes.partition_point(|it| natural_cmp(it, node).is_lt()), node.to_owned());
         }
     }
 

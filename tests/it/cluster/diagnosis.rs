@@ -210,6 +210,17 @@ fn check_without_a_quorum_still_checks_the_remaining_nodes() {
     cluster.wait_state(0, 1, "ready");
 }
 
+#[test]
+fn outbound_only_worker_needs_no_inbound_ports() {
+    let nodes = vec![Node::start(), Node::start()];
+    add_rule(&nodes[1], "input", "iifname eth0 ct state new drop");
+    let (cluster, _name_server) = swarm(nodes, "worker");
+    let nodes = &cluster.nodes;
+    let expected = ["nodes info 10.9.0.2: outbound-only", "7947/tcp ok open on 1 node"];
+    expect_check(&nodes[0], 0, &expected);
+    remove_rules(nodes);
+}
+
 /// Repeats a command until its standard error contains `text`: a busy node may miss the deadline.
 fn expect_warning(manager: &Node, args: &[&str], text: &str) -> String {
     manager.wait(&format!("{args:?} prints {text:?}"), || {
