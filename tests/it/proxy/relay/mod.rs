@@ -80,17 +80,25 @@ fn burst_between_two_homes_is_served_over_slow_lossy_links() {
 }
 
 #[test]
-fn new_connections_succeed_after_the_nat_mapping_changes() {
+fn changed_nat_mapping_resets_old_connections_and_admits_new_ones() {
     in_namespace(|| {
         let internet = Internet::new(&[Manager, Home(0), Home(1)], SLOW);
+        let mut broken = [(0, 1), (2, 1), (1, 2)].map(|(from, to)| internet.open(from, to));
         // Leave idle tunnels behind, which the change breaks without a reset.
         for_each_pair(3, |from, to| drop([(); 3].map(|()| internet.open(from, to))));
         internet.change_public_address(0);
+        // Keepalive does not run while data is in flight.
+        broken.iter_mut().for_each(|stream| stream.write_all(b"lost").unwrap());
         let started = Instant::now();
         for_each_pair(3, |from, to| {
             assert_echoes(&mut internet.open(from, to), 100);
             println!("node {from} reached node {to} after {:?}", started.elapsed());
         });
+        for mut stream in broken {
+            stream.set_read_timeout(Some(3 * TIMEOUT)).unwrap();
+            assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+            println!("a broken connection was reset within {:?}", started.elapsed());
+        }
     });
 }
 
