@@ -112,9 +112,9 @@ impl Udp {
             let Some(fd) = session.socket().map(AsFd::as_fd) else { break };
             let is_incoming = matches!(session.transport, Transport::Incoming { .. });
             match recv(fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
-                // The tunnel stream closed. Without any response, that means the remote task
-                // refused.
-                Ok(0) if socket::is_closed(fd) && session.responses == 0 => self.fail(cx, key),
+                Ok(0) if socket::is_closed(fd) && session.may_be_refused(cx.now) => {
+                    self.fail(cx, key)
+                }
                 Ok(0) if socket::is_closed(fd) => self.close(cx, key),
                 Ok(_) if session.is_stale(&cx.routes) => self.close(cx, key),
                 Ok(length) if is_incoming => {
@@ -218,7 +218,8 @@ impl Udp {
         candidates.min_by_key(|(used_at, _)| *used_at).map(|(_, key)| key)
     }
 
-    fn insert(&mut self, cx: &mut Context, session: Session) -> Option<Key> {
+    fn insert(&mut self, cx: &mut Context, mut session: Session) -> Option<Key> {
+        session.opened_at = cx.now;
         let (target, origin) = (session.target, session.origin);
         let is_incoming = matches!(session.transport, Transport::Incoming { .. });
         let key = self.sessions.insert(session);
@@ -410,6 +411,15 @@ mod tests {
         assert_eq!(are_open(&cx), [true, false]);
         udp.close(&mut cx, key);
         assert_eq!(are_open(&cx), [false, false]);
+    }
+
+    #[test]
+    fn only_a_new_session_without_responses_counts_as_refused() {
+        let (mut session, _task) = session(Target::Port(Key { index: 0, generation: 0 }), 1, true);
+        assert!(session.may_be_refused(1_000_000));
+        assert!(!session.may_be_refused(60_000_000));
+        session.responses = 1;
+        assert!(!session.may_be_refused(1_000_000));
     }
 
     #[test]

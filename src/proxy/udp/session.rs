@@ -8,6 +8,9 @@ use crate::base::id::NodeId;
 use crate::proxy::routing::{BackendSlot, Routes, Target};
 use crate::proxy::slab::{QueueNode, Queued};
 
+/// A refusal of a new session arrives within this time, which includes the dial.
+const REFUSAL_WINDOW_US: u64 = 10_000_000;
+
 /// Idle timeouts for: a one-off request to a remote task (it holds a tunnel, and is usually a DNS
 /// query), a one-off request to a local task, and an ongoing exchange.
 pub(super) const IDLE_TIMEOUTS_US: [u64; 3] = [5_000_000, 30_000_000, 90_000_000];
@@ -22,6 +25,7 @@ pub(super) struct Session {
     pub(super) origin: Origin,
     pub(super) transport: Transport,
     pub(super) responses: u8,
+    pub(super) opened_at: u64,
     queue_node: QueueNode,
 }
 
@@ -58,7 +62,21 @@ impl Session {
         origin: Origin,
         transport: Transport,
     ) -> Self {
-        Self { target, slot, origin, transport, responses: 0, queue_node: QueueNode::new() }
+        Self {
+            target,
+            slot,
+            origin,
+            transport,
+            responses: 0,
+            opened_at: 0,
+            queue_node: QueueNode::new(),
+        }
+    }
+
+    /// Whether the end of its tunnel stream means that the remote task refused. A sender that gets
+    /// no responses, as for syslog, also loses its stream later, to an eviction or an upgrade.
+    pub(super) const fn may_be_refused(&self, now: u64) -> bool {
+        self.responses == 0 && now.saturating_sub(self.opened_at) < REFUSAL_WINDOW_US
     }
 
     /// The session's index into [`IDLE_TIMEOUTS_US`].
