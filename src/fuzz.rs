@@ -24,7 +24,7 @@ use crate::logic::{codec, raft, template};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::encoding::wire;
 use crate::model::node::Node;
-use crate::model::protocol::{control, peer, tunnel};
+use crate::model::protocol::{control, peer, relay, tunnel};
 
 /// A function that checks one input.
 pub type Target = fn(&[u8]);
@@ -80,7 +80,9 @@ fn compose(bytes: &[u8]) {
     }
 }
 
+/// Unicast and multicast DNS.
 fn dns(packet: &[u8]) {
+    black_box(crate::host::mdns::message::parse_response(packet));
     crate::proxy::fuzz_dns(packet);
 }
 
@@ -134,7 +136,7 @@ fn templates(bytes: &[u8]) {
     }
 }
 
-/// Tunnel frames must decode alike wherever the bytes are split.
+/// Relay and tunnel frames. The latter must decode alike wherever the bytes are split.
 fn tunnel(bytes: &[u8]) {
     let decode = |size: usize| {
         let (mut decoder, mut data, mut frames) =
@@ -144,6 +146,9 @@ fn tunnel(bytes: &[u8]) {
         }
         Ok::<_, tunnel::FrameError>((data, frames))
     };
+    if let Some(frame) = bytes.first_chunk().copied().map(relay::Frame::decode) {
+        assert_eq!(relay::Frame::decode(frame.encode()), frame);
+    }
     let whole = decode(bytes.len().max(1));
     assert_eq!(decode(1), whole);
     for frame in whole.into_iter().flat_map(|(_, frames)| frames) {

@@ -13,11 +13,11 @@ pub(crate) fn dns(packet: &[u8]) {
         for answer in [addresses, Answer::Pointer("web.back".to_owned()), Answer::NoData] {
             let response = query.response(&answer, 5, query.udp_size_max());
             assert!(response.len() <= query.udp_size_max());
-            assert!(message::is_response_to(&response, query.id, packet));
+            assert!(message::is_response_to(&response, query.id, &packet[2..]));
         }
     }
     black_box((message::rcode(packet), message::has_answer(packet), message::is_truncated(packet)));
-    black_box(message::is_response_to(packet, 1, packet));
+    black_box(message::is_response_to(packet, 1, packet.get(2..).unwrap_or_default()));
     if message::min_ttl(packet).is_some() {
         message::reduce_ttls(&mut packet.to_vec(), 7);
     }
