@@ -125,6 +125,7 @@ impl EventLoop {
         let Node { worker, manager, rpc } = node;
         let NodeConfig { identity, request_ids, managers, bootstrap_ca, vault } = config;
         let id = identity.node;
+        rpc.set_outbound_only(worker.state().mesh_records().outbound_only_address(id));
         let event_loop = Self {
             proposals: Proposals::new(id, request_ids),
             sessions: None,

@@ -346,6 +346,11 @@ impl Rpc {
         }
     }
 
+    /// Restores the last result of the reachability probe after a restart of the daemon.
+    pub(crate) fn set_outbound_only(&self, lan_address: Option<SocketAddr>) {
+        self.shared.directory().outbound_only = lan_address;
+    }
+
     /// Sets the hints from gossip.
     pub(crate) fn set_hints(&self, hints: Hints) {
         if self.shared.directory().hints != hints {

@@ -145,12 +145,15 @@ async fn run(
     }
     let number = shared.next_session_number();
     let (outbox, outbox_rx) = Outbox::new(connection.level());
-    // The first description must have the result, or the managers would stop relaying for a moment.
     let can_probe = !directory.is_manager && outbox.level() >= reachability::LEVEL;
-    let has_probed = can_probe && restarted && probe_before_registering(shared, peer).await;
     if !can_probe {
         shared.directory().outbound_only = None;
     }
+    // Without an earlier result, the first description awaits one. Otherwise the managers would
+    // stop relaying for a moment after each reboot.
+    let is_outbound_only = reachability::refresh_lan_address(shared, peer);
+    let has_probed =
+        can_probe && restarted && !is_outbound_only && probe_before_registering(shared, peer).await;
     let (description, advertise) =
         (description(shared, outbox.level()), directory.advertise.clone());
     if !outbox.push(&Message::Register(Registration { description, advertise, restarted })) {

@@ -9,7 +9,7 @@
 //! connections to a task that is out of rotation, however stale the sender's records are.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -216,6 +216,14 @@ impl MeshRecords {
     pub fn nodes(&self) -> impl Iterator<Item = &MeshRecord> {
         let all = RecordKey::Node(NodeId::new(0))..=RecordKey::Node(NodeId::new(u128::MAX));
         self.0.range(all).map(|(_, record)| record)
+    }
+
+    /// The RPC address that `node` has on its LAN, if it accepts no inbound connections.
+    pub(crate) fn outbound_only_address(&self, node: NodeId) -> Option<SocketAddr> {
+        match self.get(RecordKey::Node(node))? {
+            MeshRecord::Node { access: NodeAccess::OutboundOnly(lan), .. } => Some(*lan),
+            _ => None,
+        }
     }
 
     /// Whether any node accepts no inbound connections.

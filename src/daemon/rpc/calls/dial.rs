@@ -54,9 +54,12 @@ pub(super) async fn dial_at(
 ) -> Result<Connection, String> {
     let (responder, response) = async_channel::bounded(1);
     shared.send_event(RpcEvent::RelayPaths { node, address: address.to_owned(), responder }).await;
-    let Ok(RpcPaths { direct, relays }) = response.recv().await else {
+    let Ok(RpcPaths { direct, mut relays }) = response.recv().await else {
         return Box::pin(dial_direct(shared, node, address, call)).await;
     };
+    // This node and the leader are known to be up, while a dead relay would cost a timeout.
+    let leader = shared.directory().last_leader().map(|it| it.node);
+    relays.sort_by_key(|(relay, _)| (*relay != shared.node, Some(*relay) != leader));
     let Some(direct) = direct else {
         return Box::pin(dial_relayed(shared, node, &relays, call)).await;
     };

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_io::Timer;
+use nix::libc;
 
 use crate::base::error_chain;
 use crate::base::id::NodeId;
@@ -23,23 +24,43 @@ use crate::model::protocol::peer::{Call, Message, Refusal};
 /// The first feature level with this call.
 pub(crate) const LEVEL: u32 = 6;
 
-/// Delay of the probe in a later session. It keeps the handshakes out of a leader's failover.
-const REPEAT_DELAY: Duration = Duration::from_secs(3);
+/// Delay of a session's first probe. It keeps the handshakes out of a leader's failover.
+const DELAY_MIN: Duration = Duration::from_secs(3);
 
-/// An outbound-only worker probes at this interval, to notice that its port has been opened.
-const RETRY_INTERVAL: Duration = Duration::from_secs(600);
+/// The delay grows by this factor, up to [`DELAY_MAX`], until the leader has reached the worker.
+const DELAY_FACTOR: u32 = 4;
+const DELAY_MAX: Duration = Duration::from_secs(600);
 
-/// Probes once during a session, and periodically while this worker is outbound-only. Never returns.
-pub(crate) async fn monitor<T>(shared: &Shared, leader: SessionLeader, has_probed: bool) -> T {
-    let mut delay = if has_probed { None } else { Some(REPEAT_DELAY) };
-    loop {
-        delay = delay.or(shared.directory().outbound_only.map(|_| RETRY_INTERVAL));
-        let Some(wait) = delay.take() else { return std::future::pending().await };
-        Timer::after(wait).await;
-        if probe(shared, leader).await == Some(true) {
+/// Probes during a session until the leader has reached this worker. Repeats correct a result from
+/// a moment of packet loss, and notice that a port has been opened. Never returns.
+pub(crate) async fn monitor<T>(shared: &Shared, leader: SessionLeader, mut has_result: bool) -> T {
+    let mut delay = DELAY_MIN;
+    while !has_result || shared.directory().outbound_only.is_some() {
+        Timer::after(delay).await;
+        delay = (delay * DELAY_FACTOR).min(DELAY_MAX);
+        let has_changed = probe(shared, leader).await;
+        has_result = has_changed.is_some();
+        if has_changed == Some(true) {
             shared.send_event(RpcEvent::HostChanged).await;
         }
     }
+    std::future::pending().await
+}
+
+/// Updates the LAN address of an outbound-only worker, which DHCP may have changed. Returns whether
+/// the worker is outbound-only.
+pub(crate) fn refresh_lan_address(shared: &Shared, leader: SessionLeader) -> bool {
+    let Some(known) = shared.directory().outbound_only else { return false };
+    let current = lan_address(shared, leader).unwrap_or(known);
+    shared.directory().outbound_only = Some(current);
+    true
+}
+
+fn lan_address(shared: &Shared, leader: SessionLeader) -> Option<SocketAddr> {
+    if !shared.listen.ip().is_unspecified() {
+        return Some(shared.listen);
+    }
+    Some(SocketAddr::new(address::source_ip_for([leader.address.ip()])?, shared.listen.port()))
 }
 
 /// Asks `leader` to connect to this worker and records the result. Returns whether the result has
@@ -71,16 +92,13 @@ async fn request(shared: &Shared, leader: SessionLeader) -> Result<Option<Socket
     let dialled = Box::pin(dial).await;
     let mut connection = dialled.map_err(|err| error_chain::format(&err))?.connection;
     match connection.request(&Message::DialBack(advertise), RESPONSE_TIMEOUT).await {
-        Ok(Message::DialBackResult(true)) => return Ok(None),
-        Ok(Message::DialBackResult(false)) => {}
-        Ok(other) => return Err(ConnectionError::Unexpected(other.kind()).to_string()),
-        Err(err) => return Err(error_chain::format(&err)),
+        Ok(Message::DialBackResult(true)) => Ok(None),
+        Ok(Message::DialBackResult(false)) => {
+            Ok(Some(lan_address(shared, leader).ok_or("this node has no address")?))
+        }
+        Ok(other) => Err(ConnectionError::Unexpected(other.kind()).to_string()),
+        Err(err) => Err(error_chain::format(&err)),
     }
-    if !shared.listen.ip().is_unspecified() {
-        return Ok(Some(shared.listen));
-    }
-    let ip = address::source_ip_for([leader.address.ip()]);
-    Ok(Some(SocketAddr::new(ip.ok_or("this node has no address")?, shared.listen.port())))
 }
 
 /// Connects to the caller at the address that the leader stores for it.
@@ -111,6 +129,15 @@ async fn is_reachable(shared: &Shared, node: NodeId, address: &str) -> Result<bo
     let dial = shared.endpoint.dial(address, ExpectedPeer::Member(node), Call::Reachability);
     match Box::pin(dial).await {
         Ok(_) | Err(DialError::Refused { .. }) => Ok(true),
+        // The failure is this manager's own.
+        Err(DialError::Connect { source, .. })
+            if matches!(
+                source.raw_os_error(),
+                Some(libc::EMFILE | libc::ENFILE | libc::ENOBUFS)
+            ) =>
+        {
+            Err(source.to_string())
+        }
         Err(
             DialError::ConnectTimeout { .. }
             | DialError::Connect { .. }
