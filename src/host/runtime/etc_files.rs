@@ -7,14 +7,19 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
+
+use nix::libc::O_NONBLOCK;
 
 use super::Runtime;
 use crate::base::id::TaskId;
 
 /// Separates the two texts in `NAME.generated`.
 const SEPARATOR: u8 = 0;
+
+/// A larger file is not read. The container controls both its size and its modification time.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 impl Runtime {
     /// Sets the text of the container's `/etc/NAME`. Writes nothing if the file is up to date, was
@@ -29,15 +34,15 @@ impl Runtime {
 }
 
 fn update(path: &Path, bundle: &Path, text: &[u8]) -> io::Result<()> {
-    let file = OpenOptions::new().read(true).write(true).open(path)?;
+    // A blocking open would wait for 45 s if the container holds a lease on the file.
+    let file = OpenOptions::new().read(true).write(true).custom_flags(O_NONBLOCK).open(path)?;
     let metadata = file.metadata()?;
+    if metadata.len() > FILE_BYTES_MAX {
+        return Ok(());
+    }
     let history_path = path.with_added_extension("generated");
     let history = fs::read(&history_path).unwrap_or_default();
     let is_original = metadata.modified()? <= fs::metadata(bundle)?.modified()?;
-    // The container controls the size of an edited file, so that is not read.
-    if !is_original && metadata.len() > history.len() as u64 {
-        return Ok(());
-    }
     let mut current = Vec::new();
     (&file).take(metadata.len()).read_to_end(&mut current)?;
     let is_current = |it: &[u8]| it.trim_ascii_end() == current.trim_ascii_end();
@@ -99,6 +104,17 @@ mod tests {
             fs::write(&path, after_crash).unwrap();
             assert_eq!(updated("next\n"), "next\n");
         }
+        fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn an_oversized_file_with_an_old_timestamp_is_not_updated() {
+        let (dir, path, bundle) = create("oversized", "first\n");
+        let file = OpenOptions::new().write(true).open(&path).unwrap();
+        file.set_len(FILE_BYTES_MAX + 1).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        update(&path, &bundle, b"next\n").unwrap();
+        assert_eq!(file.metadata().unwrap().len(), FILE_BYTES_MAX + 1);
         fs::remove_dir_all(dir).unwrap();
     }
 
