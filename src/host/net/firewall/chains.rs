@@ -185,7 +185,12 @@ impl Table {
         match self.evaluate(base, base, accept, JUMP_DEPTH_MAX) {
             Outcome::Accepted => None,
             Outcome::Blocked(chain, before) => Some((chain, before)),
-            Outcome::Returned => base.drops.then_some((base, None)),
+            Outcome::Returned => {
+                // No packet reaches a rule after an unconditional `return`.
+                let end =
+                    base.rules.iter().find(|it| it.matches_all && it.verdict == Verdict::Return);
+                base.drops.then_some((base, end.map(|rule| rule.id)))
+            }
         }
     }
 

@@ -63,6 +63,14 @@ fn a_chain_that_does_not_block_by_default_is_left_alone() {
 }
 
 #[test]
+fn rules_go_before_a_return_to_a_drop_policy() {
+    assert_eq!(
+        legacy_commands(":FORWARD DROP [0:0]\n-A FORWARD -j RETURN\n"),
+        "-I FORWARD 1 -i skabcd+ -j ACCEPT\n-I FORWARD 1 -o skabcd+ -j ACCEPT\n"
+    );
+}
+
+#[test]
 fn rules_go_into_a_subchain_unless_another_hook_shares_it() {
     let listing = ":INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n:OUTPUT DROP [0:0]\n:last - [0:0]\n\
         -A FORWARD -j LOG\n-A FORWARD -j last\n-A OUTPUT -d 192.0.2.8/32 -j ACCEPT\n\
