@@ -105,6 +105,10 @@ impl Net {
                 let unbound = firewalld::change_binding(&self.names, "remove");
                 result = result.and(unbound.map_err(NetError::Firewall));
             }
+            if table.is_owned {
+                // Only the administrator can have added the rules to this table.
+                continue;
+            }
             let commands = nftables::delete_commands(table, &rules);
             let deleted = self.nft.apply("remove rules from the firewall", &commands);
             result = result.and(deleted.map_err(NetError::Nft));
