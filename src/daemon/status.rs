@@ -37,7 +37,7 @@ pub struct ManagerStatus {
 /// The state of the route table that the worker has sent to the proxy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProxyStatus {
-    /// The table has routes, so a proxy should be running.
+    /// The table has routes to other nodes, so a proxy should listen for tunnels.
     pub(crate) is_needed: bool,
     /// The ingress ports, such as `80/tcp`. Empty until the proxy has applied the newest table.
     pub(crate) applied_ports: Vec<String>,
@@ -57,7 +57,7 @@ impl ProxyStatus {
     pub(super) fn new(worker: &Worker) -> Self {
         let ports = worker.applied_ingress_ports().into_iter();
         let applied_ports = ports.map(|key| key.to_string()).collect();
-        Self { is_needed: worker.has_routes(), applied_ports }
+        Self { is_needed: worker.has_peer_routes(), applied_ports }
     }
 }
 

@@ -212,10 +212,10 @@ impl Worker {
         self.routes.records()
     }
 
-    /// Whether this node needs a proxy.
+    /// Whether the route table names other nodes. Only then does the proxy listen for tunnels.
     #[must_use]
-    pub fn has_routes(&self) -> bool {
-        !self.routes.is_empty()
+    pub fn has_peer_routes(&self) -> bool {
+        self.routes.has_peers()
     }
 
     /// The ingress ports that the proxy has opened or refused. Empty while it applies a change.

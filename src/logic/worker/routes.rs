@@ -67,8 +67,8 @@ impl Routes {
         self.applied
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.table.is_empty()
+    pub(super) fn has_peers(&self) -> bool {
+        self.table.overlays().any(|route| matches!(route, OverlayRoute::Peer { .. }))
     }
 
     /// The services' ingress ports, without addresses. Empty until the proxy has applied a table
