@@ -86,7 +86,13 @@ pub(super) fn run(ctx: &mut Context) -> Result<(), CliError> {
     let reports = request_all(&clients, |client| fetch_report(client, start));
     let mut nodes = Vec::new();
     for ((member, client), report) in members.into_iter().zip(clients).zip(reports) {
-        let report = report.map_err(|error| Unchecked::new(error, &member));
+        let report = match report {
+            // The read-only socket does not allow probes.
+            Err(error @ CliError::Daemon { status: 403, .. }) if member.is_local => {
+                return Err(error);
+            }
+            report => report.map_err(|error| Unchecked::new(error, &member)),
+        };
         nodes.push(CheckedNode { name: client.hostname, member, report });
     }
     nodes.sort_by(|a, b| natural_cmp(&a.name, &b.name));
