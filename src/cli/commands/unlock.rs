@@ -75,6 +75,9 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         snapshot_interval,
         task_history_limit,
     } = args;
+    if floating_ip.as_deref() == Some("") {
+        return Err(plain("--floating-ip is empty: specify an IPv4 address, or 'none'"));
+    }
     let numbers = [cert_expiry, dispatcher_heartbeat, task_history_limit];
     let switches = [autolock, rebalance];
     let has_raft_flags = max_snapshots.is_some() || snapshot_interval.is_some();
