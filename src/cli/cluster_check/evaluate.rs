@@ -64,8 +64,13 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
             Err(Unchecked::Unreachable(reason)) => add(
                 Failed,
                 &format!("unreachable from this manager, so nothing was checked: {reason}"),
-                "Start its daemon ('systemctl start skep'), unlock it if it is a locked manager, \
-                 and allow inbound 2377/tcp in its firewall.",
+                if node.member.is_outbound_only {
+                    "Start its daemon ('systemctl start skep'), and allow 2377/tcp and 7947/tcp \
+                     from it to each manager."
+                } else {
+                    "Start its daemon ('systemctl start skep'), unlock it if it is a locked \
+                     manager, and allow inbound 2377/tcp in its firewall."
+                },
             ),
             _ if is_down => add(
                 Failed,
