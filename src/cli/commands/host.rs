@@ -13,6 +13,9 @@ use crate::model::engine::system::Info;
 /// The daemon's default state directory.
 pub(crate) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
+/// How long `upgrade` waits for the daemon's data root before it uses the configured one.
+const INFO_TIMEOUT_SECS: u64 = 10;
+
 /// Checks this host against skep's requirements and prints the results.
 pub(crate) fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
     let info = ctx.client.get::<Info>("/info");
@@ -90,7 +93,10 @@ pub(crate) fn upgrade(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Resul
         }
     };
     // The configuration file may have changed since the daemon started.
-    let running = || ctx.client.get::<Info>("/info").ok().map(|info| info.docker_root_dir);
+    let running = || {
+        let info: Info = ctx.client.get_within("/info", INFO_TIMEOUT_SECS).ok()?;
+        Some(info.docker_root_dir).filter(|root| !root.is_empty())
+    };
     let root = data_root(args.data_root.clone().or_else(running).as_deref(), hooks)?;
     let summary = (hooks.upgrade)(Path::new(file), &root).map_err(plain)?;
     ctx.print_line(&summary)
