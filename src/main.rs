@@ -10,7 +10,7 @@ use skep::base::error_chain;
 use skep::cli::{self, CheckResult, Hooks, StartOptions};
 use skep::daemon::config::{self, Config};
 use skep::daemon::handle::Handle;
-use skep::daemon::options::{EXEC_ROOT_DEFAULT, Options};
+use skep::daemon::options::{DATA_ROOT_DEFAULT, EXEC_ROOT_DEFAULT, Options};
 use skep::daemon::{Fatal, StopApi};
 use skep::host;
 use skep::host::install::installed::{self, RunningDaemon, has_leftover_processes, is_packaged};
@@ -138,6 +138,11 @@ fn configured_data_root() -> Result<PathBuf, String> {
 /// The arguments with which the daemon of this data root runs or would run, including `daemon`.
 fn daemon_args(data_root: &Path) -> Vec<String> {
     installed::daemon_args(data_root).unwrap_or_else(|| {
+        // `check` falls back to the default root if the file is invalid. The flag would override
+        // the file's `data-root` and hide an error about it.
+        if data_root == Path::new(DATA_ROOT_DEFAULT) && configured_data_root().is_err() {
+            return vec!["daemon".to_owned()];
+        }
         ["daemon", "--data-root", &data_root.to_string_lossy()].map(str::to_owned).into()
     })
 }

@@ -10,7 +10,7 @@ use crate::host::images;
 use crate::model::resource::Generic;
 
 /// Default directory for persistent state.
-pub(crate) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
+pub const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
 /// Default directory for runtime state, which must not survive a reboot.
 pub const EXEC_ROOT_DEFAULT: &str = "/run/skep";
