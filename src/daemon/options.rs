@@ -195,6 +195,10 @@ pub(super) fn check_insecure_registry(registry: &str) -> Result<(), String> {
     if is_subnet || is_host_and_port(registry) {
         return Ok(());
     }
+    // The text before an `@` may be a password.
+    if let Some((_, host)) = registry.rsplit_once('@') {
+        return Err(format!("{host:?}: remove the user name and password"));
+    }
     Err(format!(
         "{registry:?}: write HOST, HOST:PORT or a subnet such as 10.0.0.0/8, without a scheme and \
          without a path"

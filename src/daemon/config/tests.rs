@@ -77,6 +77,7 @@ fn errors_name_the_line_and_key() {
         {"labels": [|"a=b",|"c"]} => 3: "labels": "c": bad attribute format
         {"registry-mirrors": ["https://me:secret@m"]} => 1: "registry-mirrors": "m": the URL must not
         {"insecure-registries": ["10.0.0.0/33"]} => 1: "insecure-registries": "10.0.0.0/33": write
+        {"insecure-registries": ["http://me:secret@pi"]} => 1: "insecure-registries": "pi": remove the user
         {"metrics-addr": "9323"} => 1: "metrics-addr": "9323": write an IP address
         {"node-generic-resources": ["gpu"]} => 1: "node-generic-resources": could not parse
         {"log-level": "loud"} => 1: "log-level": "loud": use debug
