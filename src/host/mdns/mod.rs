@@ -19,6 +19,9 @@ use crate::host::net::address::is_global;
 /// How long the system resolver runs before the first mDNS query.
 const SYSTEM_HEAD_START: Duration = Duration::from_millis(500);
 
+/// Minimum time for the system resolver. It matters on a host that cannot send mDNS queries.
+const SYSTEM_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+
 /// The lookup fails after this many queries without a usable response.
 const QUERIES_MAX: usize = 3;
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +66,7 @@ pub(crate) fn resolve_advertise_address(address: &str) -> Result<String, String>
 /// Returns at least one address of a `.local` name. Blocks for the duration of the mDNS queries, or
 /// for `dns_timeout` if that is longer and the system resolver has not finished.
 pub(crate) fn lookup(name: &str, dns_timeout: Duration) -> io::Result<Vec<IpAddr>> {
-    let deadline = Instant::now() + dns_timeout;
+    let deadline = Instant::now() + dns_timeout.max(SYSTEM_TIMEOUT_MIN);
     let encoded = message::encode_name(name)
         .ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "it is not a valid host name"))?;
     let mut system = SystemLookup::start(name)?;
