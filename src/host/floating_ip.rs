@@ -140,8 +140,8 @@ fn link_address(index: u32, [a, b, c, d, e, f]: Mac) -> nix::Result<LinkAddr> {
     unsafe { LinkAddr::from_raw((&raw const address).cast(), None) }.ok_or(Errno::EINVAL)
 }
 
-/// Finds out who uses `address`, with up to `requests` ARP probes. Blocks until a holder responds or
-/// the last request times out. Returns `None` if this host is not on the subnet.
+/// Finds out who uses `address`, with up to `requests` ARP probes. Blocks until a holder responds
+/// or the last request times out. Returns `None` if this host is not on the subnet.
 pub(crate) fn probe(address: Ipv4Addr, requests: u8) -> nix::Result<Option<ProbeReport>> {
     let Some(interface) = Interface::find(address, None)? else { return Ok(None) };
     let Interface { subnet, address: node_address, local_usage: mut usage, .. } = interface;

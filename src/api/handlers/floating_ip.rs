@@ -25,8 +25,8 @@ pub(super) fn resolve(
     };
     let address: Ipv4Addr = text.parse().map_err(|_invalid| {
         ApiError::invalid(format!(
-            "invalid floating IP {text:?}: specify an IPv4 address without a prefix length, such as \
-             192.168.1.50, or 'none'"
+            "invalid floating IP {text:?}: specify an IPv4 address without a prefix length, such \
+             as 192.168.1.50, or 'none'"
         ))
     })?;
     if cluster.floating_ip.is_some_and(|current| current.address == address) {
@@ -98,8 +98,8 @@ fn check_reports(
     Err(format!("no node has an Ethernet or Wi-Fi interface on its subnet{note}; {REMEDY}"))
 }
 
-/// The holder as `NAME (ADDRESS)`, or only its address if it advertises another one. Empty if no node
-/// responds for the floating IP.
+/// The holder as `NAME (ADDRESS)`, or only its address if it advertises another one. Empty if no
+/// node responds for the floating IP.
 pub(super) fn holder(engine: &dyn Engine, view: &View) -> String {
     let Some(FloatingIp { address, .. }) = view.cluster.as_ref().and_then(|it| it.floating_ip)
     else {

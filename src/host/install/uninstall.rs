@@ -26,11 +26,12 @@ const LOCK: &str = "lock";
 
 /// The entries of a data root and of an exec root.
 const DATA_ROOT_ENTRIES: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
-const EXEC_ROOT_ENTRIES: [&str; 22] = [
+const EXEC_ROOT_ENTRIES: [&str; 23] = [
     "api.sock",
     "boot-id",
     "daemon.log",
     "daemon.log.1",
+    "floating-ip.warning",
     "lease",
     "lock",
     "net",

@@ -3,9 +3,9 @@
 //!
 //! - A **standby** probes the holder by unicast. Any ARP from the address counts as a response, so
 //!   the holder's kernel keeps responding while its proxy is slow or restarts.
-//! - After [`MISSED_PROBES_MAX`] probes without a response, or a release, it becomes a **candidate**
-//!   and broadcasts [`CLAIMS`] claims. It returns to standby on a response, or on a claim with a
-//!   lower rank. Timeouts count probes, not time, so a stalled standby does not take over.
+//! - After [`MISSED_PROBES_MAX`] probes without a response, or a release, it becomes a
+//!   **candidate** and broadcasts [`CLAIMS`] claims. It returns to standby on a response, or on a
+//!   claim with a lower rank. Timeouts count probes, so a stalled standby does not take over.
 //! - The **holder** adds the address with a short lifetime, renews it and announces it.
 //!
 //! If two holders receive each other's announcements, the lower rank keeps the address. A standby

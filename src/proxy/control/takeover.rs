@@ -119,7 +119,7 @@ impl Control {
             connection.channel.send_with_fds(message, descriptors, deadline)
         };
         let mut delta = cx.routes.table().delta_from(&RouteTable::new());
-        // An older release cannot decode this route. The daemon sends it before the address expires.
+        // An older release cannot decode this route. The daemon resends it after the takeover.
         delta.overlay_set.retain(|route| !matches!(route, OverlayRoute::FloatingIp(_)));
         for change in changes(true, 0, cx.routes.version(), delta) {
             send(&Message::Change(change), &[])?;

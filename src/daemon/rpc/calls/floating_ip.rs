@@ -31,8 +31,8 @@ pub(super) async fn serve(accepted: AuthorizedCall) -> Result<(), ConnectionErro
 }
 
 impl RpcClient {
-    /// Has `nodes` probe for `address`. Blocks. Yields the report of each node that responds in time:
-    /// `None` if it is not on the subnet.
+    /// Has `nodes` probe for `address`. Blocks. Yields the report of each node that responds in
+    /// time: `None` if it is not on the subnet.
     pub(crate) fn probe_address(
         &self,
         nodes: &[NodeId],
