@@ -118,8 +118,8 @@ fn join(manager: &Node, worker: &Node) -> String {
 /// Creates a service on `node` that serves its name and a 2 MB file by HTTP.
 fn create(manager: &Node, name: &str, node: &str, port: u16) {
     let line = format!(
-        "service create -q -d --name {name} --network back -p {port}:80 --stop-grace-period 0s \
-         --constraint node.id=={node} busybox:test sh -c"
+        "service create -q -d --no-resolve-image --name {name} --network back -p {port}:80 \
+         --stop-grace-period 0s --constraint node.id=={node} busybox:test sh -c"
     );
     let script = format!(
         "echo {name} | busybox tee /index.html; busybox head -c 2000000 /dev/urandom >/big; \
