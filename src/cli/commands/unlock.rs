@@ -107,20 +107,19 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     spec.floating_ip = floating_ip.clone().map(|it| if it == "none" { String::new() } else { it });
     spec.encryption_config.auto_lock_managers = autolock.unwrap_or(locked_before);
     let locked = spec.encryption_config.auto_lock_managers;
+    let sets_floating_ip = spec.floating_ip.as_ref().is_some_and(|it| !it.is_empty());
     let path = format!("/swarm/update?version={}", swarm.version.index);
     super::node::print_warnings(&ctx.client.post(&path, &swarm.spec)?)?;
-    // An older daemon ignores the field.
-    if swarm.spec.floating_ip.is_some_and(|it| !it.is_empty())
-        && swarm.feature_level < floating_ip::LEVEL
-    {
-        return Err(plain(
-            "the daemon does not support a floating IP: upgrade skep on the managers",
-        ));
-    }
     ctx.print_line("Swarm updated.")?;
     if locked && !locked_before {
         ctx.print_line("")?;
         print_key(ctx)?;
+    }
+    // An older daemon ignores the field.
+    if sets_floating_ip && swarm.feature_level < floating_ip::LEVEL {
+        return Err(plain(
+            "the daemon does not support a floating IP: upgrade skep on the managers",
+        ));
     }
     Ok(())
 }
