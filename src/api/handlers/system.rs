@@ -89,8 +89,8 @@ const TWO_MANAGERS_WARNING: &str = "WARNING: Running Swarm in a two-manager conf
     no fault tolerance, and poses a high risk to lose control over the cluster.\n         \
     Add another manager, or demote one of the two.";
 
-/// `GET /info`.
-pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
+/// `GET /info`. Finding the holder of the floating IP can take seconds, so the client must ask for it.
+pub(super) fn info(engine: &dyn Engine, wants_holder: bool) -> Result<Reply, ApiError> {
     let host = engine.host_info();
     let mut info = base_info(host);
     add_registries(&mut info.registry_config, engine);
@@ -107,6 +107,9 @@ pub(super) fn info(engine: &dyn Engine) -> Result<Reply, ApiError> {
             match engine.view() {
                 Ok(view) => {
                     info.swarm = swarm(engine, &view);
+                    if wants_holder {
+                        info.swarm.floating_ip_holder = super::floating_ip::holder(engine, &view);
+                    }
                     info.warnings.extend_from_slice(&info.swarm.warnings);
                     info.warnings.extend(super::backup::held_warning(&view));
                 }
@@ -269,7 +272,7 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
             Vec::new()
         },
         remote_managers: managers,
-        floating_ip_holder: super::floating_ip::holder(engine, view),
+        floating_ip_holder: String::new(),
         cluster,
     }
 }

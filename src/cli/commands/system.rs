@@ -118,7 +118,7 @@ fn write_server_version(out: &mut String, server: &SystemVersion) -> fmt::Result
 
 /// Prints information about the daemon and its host.
 pub(crate) fn info(args: &InfoArgs, ctx: &mut Context) -> Result<(), CliError> {
-    let text = ctx.client.get_text("/info")?;
+    let text = ctx.client.get_text("/info?floatingIpHolder=1")?;
     if let Some(format) = args.format.as_deref() {
         let value: Value = serde_json::from_str(&text).map_err(CliError::BadJson)?;
         return print_template(ctx, format, value, "Info");

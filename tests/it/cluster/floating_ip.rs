@@ -284,7 +284,8 @@ fn unusable_addresses_are_refused_and_the_setting_can_change() {
 
     cluster.set_floating_ip("10.8.0.50");
     manager.wait("the worker holds only the new address", || {
-        let reported = manager.api("/info")["Swarm"]["FloatingIPHolder"] == "10.8.0.2";
+        let reported =
+            manager.api("/info?floatingIpHolder=1")["Swarm"]["FloatingIPHolder"] == "10.8.0.2";
         (reported && cluster.holders(IP).is_empty() && !has_warning()).then_some(())
     });
     cluster.set_floating_ip("none");
