@@ -26,7 +26,10 @@ background=()
 swarm_start "$SKEP" 2
 stop_all() {
   [ $? = 0 ] || tail -n 30 "$work/log" "$swarm_dir/1/log" >&2
-  [ ${#background[@]} = 0 ] || kill "${background[@]}" 2>/dev/null || :
+  set +e
+  [ ${#background[@]} = 0 ] || kill "${background[@]}" 2>/dev/null
+  # Only a running daemon can remove its tasks.
+  kill -0 "${swarm_pids[1]}" 2>/dev/null || machine_start 1
   swarm_stop
   rm -rf "$work"
 }
