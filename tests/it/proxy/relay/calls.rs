@@ -90,9 +90,17 @@ fn worker_dials_back_only_to_a_manager() {
         internet.nodes[0].identity = internet.issue(internet.nodes[0].id, Role::Worker);
         internet.apply_routes(0);
         internet.open(1, 0);
-        assert_eq!(internet.try_open(0, 1).unwrap_err().kind(), ErrorKind::ConnectionReset);
-        internet.nodes[0].identity = manager;
+        internet.enter(0);
+        // The worker redials its uplink several times in this period.
+        let (worker, end) = (internet.nodes[1].id, Instant::now() + Duration::from_secs(2));
+        while Instant::now() < end {
+            let error = relay_error(call(&internet, &manager, worker));
+            assert!(matches!(error, RelayError::Refused(_)), "{error:?}");
+        }
+        internet.nodes[0].identity = manager.clone();
         internet.apply_routes(0);
-        eventually("the worker dials back", || internet.try_open(0, 1).is_ok());
+        eventually("the worker dials back", || {
+            matches!(relay_error(call(&internet, &manager, worker)), RelayError::NoDaemon)
+        });
     });
 }
