@@ -47,9 +47,10 @@ pub(crate) fn busybox_archive_with(
 pub(crate) fn archive(tarball: &Path, name: &str, root: &Path, config: &serde_json::Value) {
     let stage = root.with_extension("image");
     fs::create_dir_all(&stage).expect("stage");
-    run_checked(
-        Command::new("tar").arg("-C").arg(root).arg("-cf").arg(stage.join("layer.tar")).arg("."),
-    );
+    // The same files must give the same digest on every node.
+    let mut tar = Command::new("tar");
+    tar.args(["--sort=name", "--mtime=2020-01-01", "-C"]).arg(root);
+    run_checked(tar.arg("-cf").arg(stage.join("layer.tar")).arg("."));
     let sum = Command::new("sha256sum").arg(stage.join("layer.tar")).output().expect("sha256sum");
     let digest = String::from_utf8_lossy(&sum.stdout).split(' ').next().expect("digest").to_owned();
     let config = serde_json::json!({
