@@ -44,9 +44,9 @@ use crate::cli::commands::unlock;
 use crate::cli::commands::volume;
 use crate::cli::input::join_file;
 use args::{Command, Skep};
-use context::{Context, columns, error_line};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use backup::fuzz::header as fuzz_backup_header;
+use context::{Context, columns, error_line};
 pub(crate) use error::CliError;
 
 /// The daemon's default socket.
