@@ -134,10 +134,10 @@ fn task_id(manager: &Node, service: &str) -> String {
 
 /// Waits until the task of `from` fetches the page of `to`. Runs the client through `exec`.
 fn wait_for_page(manager: &Node, from: &str, to: &str) {
-    let url = format!("http://{to}/");
+    let (task, url) = (task_id(manager, from), format!("http://{to}/"));
     manager.wait(&format!("{from} reaches {to}"), || {
         let output = manager
-            .skep(&["exec", from, "busybox", "timeout", "5", "busybox", "wget", "-qO-", &url]);
+            .skep(&["exec", &task, "busybox", "timeout", "5", "busybox", "wget", "-qO-", &url]);
         (output.out.trim() == to).then_some(())
     });
 }
@@ -189,10 +189,21 @@ fn workers_behind_nat_are_full_members() {
 
     // Two workers behind one router use their LAN.
     let before = first.sent_bytes();
-    let size =
-        manager.ok(&["exec", "a", "sh", "-c", "busybox wget -qO- http://b/big | busybox wc -c"]);
+    let size = manager.ok(&[
+        "exec",
+        &tasks[0],
+        "sh",
+        "-c",
+        "busybox wget -qO- http://b/big | busybox wc -c",
+    ]);
     assert_eq!(size, "2000000");
     assert!(first.sent_bytes() - before < 1_000_000, "the file crossed the WAN");
+
+    second.nodes[0].ok(&["volume", "create", "data"]);
+    manager.wait("the volume has moved between the homes", || {
+        (manager.skep(&["volume", "move", "data", &ids[1]]).code == 0).then_some(())
+    });
+    assert_eq!(first.nodes[1].ok(&["volume", "ls", "-q"]), "data");
 
     // The mappings change, with and without a new public address.
     first.set_public_address(3);
