@@ -206,6 +206,10 @@ force_snapshot() {
   die "no snapshot after $round large services"
 }
 
+has_floating_ip_holder() {
+  api_of 1 '/info?floatingIpHolder=1' | jq -e '.Swarm.FloatingIPHolder | length > 0' >/dev/null
+}
+
 # Starts with all nodes at the released commit and ends with all upgraded and finalized.
 enable_new_features() {
   local last=${managers[-1]}
@@ -219,7 +223,11 @@ enable_new_features() {
     die "no warning about a setting that is not stored"
   on 1 volume create movable >/dev/null
   assert_refused "run 'skep upgrade --finalize'" on 1 volume move movable "pi$last"
+  assert_refused "run 'skep upgrade --finalize'" on 1 update --floating-ip 10.9.1.200
   on "$last" upgrade --finalize
+  on 1 update --floating-ip 10.9.1.200 >/dev/null
+  wait_for "a manager to hold the floating IP" has_floating_ip_holder
+  on 1 update --floating-ip none >/dev/null
   assert_refused "pi$worker runs an older release" on 1 volume move movable "pi$worker"
   on 1 volume move movable "pi$last" >/dev/null
   prints movable on "$last" volume ls || die "the volume did not move"
