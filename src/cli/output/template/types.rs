@@ -90,7 +90,7 @@ Info ClusterStore ClusterAdvertise ProductLicense DefaultAddressPools:[]Empty Fi
 Info CDISpecDirs:[]text DiscoveredDevices:[]Empty Containerd:*Empty NRI:*Empty ClientInfo:ClientVersion
 Info ServerErrors:[]text ClientErrors:[]text
 SwarmInfo NodeID NodeAddr LocalNodeState ControlAvailable:truth Error RemoteManagers:[]Peer Nodes:number
-SwarmInfo Managers:number Cluster:*Swarm Warnings:[]text
+SwarmInfo Managers:number Cluster:*Swarm Warnings:[]text FloatingIPHolder
 Peer NodeID Addr Name IP
 Runtime Path RuntimeArgs:[]text Status:{}text
 Swarm Meta:@ ID Version:Version CreatedAt:time UpdatedAt:time Spec:SwarmSpec TLSInfo:TlsInfo
@@ -98,7 +98,7 @@ Swarm RootRotationInProgress:truth DefaultAddrPool:[]text SubnetSize:number Data
 Swarm FeatureLevel:number
 SwarmSpec Annotations:@ Name Labels:{}text Orchestration:OrchestrationConfig Raft:RaftConfig
 SwarmSpec Dispatcher:DispatcherConfig CAConfig:CaConfig TaskDefaults:TaskDefaults
-SwarmSpec EncryptionConfig:EncryptionConfig
+SwarmSpec EncryptionConfig:EncryptionConfig FloatingIP:*text
 OrchestrationConfig TaskHistoryRetentionLimit:*number Rebalance:*truth
 RaftConfig SnapshotInterval:number KeepOldSnapshots:*number LogEntriesForSlowFollowers:number
 RaftConfig ElectionTick:number HeartbeatTick:number
