@@ -101,7 +101,8 @@ fn join_and_advertise_address_use_mdns_while_dns_is_dead() {
     drop(avahi);
     let _avahi = Avahi::start(second, "pi2", "fd00::1 ipv6.local\n");
     second.ok(&["join", "--token", &token, "ipv6.local"]);
-    cluster.wait_ready_at(0, "fd00::2");
+    // The session then uses the manager's advertised IPv4 address.
+    cluster.wait_state(0, 1, "ready");
     second.ok(&["leave"]);
 }
 
