@@ -191,6 +191,7 @@ impl Manager {
         let can_propose = self.leadership == Leadership::Active && self.raft.accepts_proposals();
         if can_propose && self.is_blocked(now) {
             if self.has_reserve() {
+                self.flush_reports(now, true);
                 self.reconcile_services(now);
             }
         } else if can_propose {

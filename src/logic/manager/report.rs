@@ -216,17 +216,21 @@ impl Manager {
 
     /// Logs the due reports, together with all others except early states. With `piggyback`, flushes
     /// even if nothing is due, because another write is going out. Returns whether anything was
-    /// written.
+    /// written. While the disk is full, logs only the reports that free space.
     pub(super) fn flush_reports(&mut self, now: Now, piggyback: bool) -> bool {
         let due = self.leader.reports.due().is_some_and(|at| piggyback || at <= now.mono);
         if self.leader.in_flight.is_full() || !self.raft.accepts_proposals() || !due {
             return false;
         }
+        let blocked = self.is_blocked(now);
         let mut services = BTreeSet::new();
         let mut changes = Vec::new();
         let (LeaderState { planned, reports, .. }, committed) = (&mut self.leader, &self.committed);
         reports.pending.retain(|id, pending| {
             if pending.proposed || (pending.is_early() && pending.due > now.mono) {
+                return true;
+            }
+            if blocked && planned.task(*id).is_some_and(|task| task.should_run()) {
                 return true;
             }
             pending.proposed = true;

@@ -263,6 +263,19 @@ fn duplicate_task_is_stopped_on_a_full_disk() {
 }
 
 #[test]
+fn removed_task_is_deleted_on_a_full_disk_while_other_reports_wait() {
+    let mut harness = Harness::new();
+    let (web, db) = (harness.newest_task("web"), harness.newest_task("db"));
+    harness.disk = Disk::Full;
+    harness.report_state(WORKER, db.id, TaskState::Failed);
+    harness.send_command(10, Command::RemoveService { id: web.service });
+    let report = Report { removed: vec![web.id], ..Report::default() };
+    harness.step(Input::Report { node: WORKER, report });
+    assert!(harness.manager.store().task(web.id).is_none());
+    assert_eq!(harness.newest_task("db").status.state, TaskState::Running, "it needs space");
+}
+
+#[test]
 fn rejected_write_is_not_retried_on_every_report() {
     for disk in [Disk::Full, Disk::Exhausted] {
         let mut harness = Harness::new();
