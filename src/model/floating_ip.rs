@@ -29,7 +29,7 @@ pub struct ProbeReport {
     pub usage: Usage,
 }
 
-/// Who uses an address.
+/// The result of an ARP probe: which host, if any, has the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Usage {
     Unused,

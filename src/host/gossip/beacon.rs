@@ -5,7 +5,7 @@
 //! version 4 bits, kind 4 bits | nonce 15 | HMAC-SHA256 of nonce and source address 32
 //! ```
 //! The HMAC key is the cluster id, not the gossip key, because the sender may have been off during a
-//! key rotation. The id is no secret, so a beacon only tells clusters apart and proves nothing. The
+//! key rotation. The id is not secret, so the HMAC identifies the cluster but not the sender. The
 //! gossip handshake and the certificates that follow do the authentication.
 //!
 //! A beacon is valid only from its own source address, duplicates are dropped, and a rate limit
