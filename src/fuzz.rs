@@ -24,15 +24,17 @@ use crate::logic::{codec, raft, template};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::encoding::wire;
 use crate::model::node::Node;
-use crate::model::protocol::{control, peer, relay, tunnel};
+use crate::model::protocol::{arp, control, peer, relay, tunnel};
 
 /// A function that checks one input.
 pub type Target = fn(&[u8]);
 
 /// All targets. Each name is also a directory of `tests/data/fuzz/`.
 pub const TARGETS: &[(&str, Target)] = &[
+    ("arp", arp),
     ("backup", backup),
     ("compose", compose),
+    ("config", crate::daemon::config::fuzz::config),
     ("dns", dns),
     ("gossip", crate::host::gossip::fuzz::gossip),
     ("http", crate::api::front::fuzz::http),
@@ -41,6 +43,16 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("template", templates),
     ("tunnel", tunnel),
 ];
+
+/// The election of the floating IP's holder.
+fn arp(packet: &[u8]) {
+    let address = [192, 168, 1, 50].into();
+    if let Some(decoded @ arp::Packet { from, message: Some((kind, rank)) }) =
+        arp::decode(address, packet)
+    {
+        assert_eq!(arp::decode(address, &arp::encode(address, from, kind, rank)), Some(decoded));
+    }
+}
 
 /// The header of a backup, and the snapshot that it encrypts.
 fn backup(bytes: &[u8]) {

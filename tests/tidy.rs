@@ -32,7 +32,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("demo", &["base", "host"]),
     ("api", &["base", "model", "archive", "daemon"]),
     ("cli", &["base", "model", "compose", "archive"]),
-    ("fuzz", &["base", "model", "compose", "logic", "archive", "host", "proxy", "api", "cli"]),
+    (
+        "fuzz",
+        &["base", "model", "compose", "logic", "archive", "host", "daemon", "proxy", "api", "cli"],
+    ),
 ];
 
 /// The modules of `daemon`. Each may use only those after it, so they form no import cycle.

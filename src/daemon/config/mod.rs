@@ -4,6 +4,8 @@
 //! startup. skep never writes it.
 
 mod docker_keys;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzz;
 mod json;
 mod settings;
 #[cfg(test)]
