@@ -34,6 +34,8 @@ skep stack rm probed >/dev/null || failed "stack rm"
 echo "a health probe runs without runc"
 
 kill -9 $daemon
+# The data root stays locked until the process has exited.
+wait $daemon
 skep daemon >/tmp/again.log 2>&1 &
 within 60 runs web || failed "the log was not recovered after a kill"
 echo "the log is recovered after a kill"
