@@ -8,9 +8,7 @@ use super::node::Location;
 use crate::model::engine::Labels;
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::ServiceSpec;
-
-/// Docker's label for the stack that an object belongs to.
-pub(crate) const LABEL_NAMESPACE: &str = "com.docker.stack.namespace";
+pub(crate) use crate::model::local_data::LABEL_NAMESPACE;
 
 /// Docker's label for a service's image as the file names it.
 pub(crate) const LABEL_IMAGE: &str = "com.docker.stack.image";

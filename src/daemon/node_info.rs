@@ -46,8 +46,8 @@ const DEVICES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX / 2;
 /// The most bytes that volumes take in a description.
 const VOLUMES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX * 3 / 8;
 
-/// The encoded size of a volume without its name: the name's length and a flag.
-const VOLUME_HEAD_BYTES: usize = 3;
+/// The encoded size of a volume without its name and path: their lengths, a flag and the stamp.
+const VOLUME_HEAD_BYTES: usize = 18;
 
 /// The encoding overhead of a path.
 const PATH_HEAD_BYTES: usize = 2;
@@ -85,6 +85,7 @@ pub(super) fn read(options: &Options, runc: &str) -> HostInfo {
             feature_level: Some(FEATURE_LEVEL),
             volumes: None,
             outbound_only: None,
+            removed_copies: Vec::new(),
         },
         kernel,
         os: os_name(),
@@ -110,7 +111,9 @@ pub(super) fn current_description(
         description.routes.clone()
     });
     let volumes = bounded_volumes(runtime.volumes().index().named());
-    NodeDescription { routes, devices: devices(Path::new("/dev")), volumes, ..description.clone() }
+    let (devices, removed_copies) =
+        (devices(Path::new("/dev")), runtime.volumes().removed_copies());
+    NodeDescription { routes, devices, volumes, removed_copies, ..description.clone() }
 }
 
 /// The first [`NODE_VOLUMES_MAX`] volumes. Returns `None` if their names are too long, because a
@@ -119,7 +122,8 @@ fn bounded_volumes(mut volumes: Vec<NodeVolume>) -> Option<Vec<NodeVolume>> {
     static WARNED: Once = Once::new();
     let count = volumes.len();
     volumes.truncate(NODE_VOLUMES_MAX);
-    let bytes: usize = volumes.iter().map(|volume| volume.name.len() + VOLUME_HEAD_BYTES).sum();
+    let bytes: usize =
+        volumes.iter().map(|it| it.name.len() + it.image_path.len() + VOLUME_HEAD_BYTES).sum();
     let fits = bytes <= VOLUMES_BYTES_MAX;
     if !fits || count > NODE_VOLUMES_MAX {
         WARNED.call_once(|| {
@@ -279,7 +283,9 @@ mod tests {
     #[test]
     fn the_volume_list_is_bounded() {
         let volumes = |count: usize, width: usize| -> Vec<NodeVolume> {
-            (0..count).map(|n| NodeVolume { name: format!("{n:0width$}"), local: true }).collect()
+            (0..count)
+                .map(|n| NodeVolume { name: format!("{n:0width$}"), local: true, ..<_>::default() })
+                .collect()
         };
         assert_eq!(bounded_volumes(Vec::new()), Some(Vec::new()));
         assert_eq!(bounded_volumes(volumes(600, 40)), Some(volumes(NODE_VOLUMES_MAX, 40)));

@@ -26,7 +26,6 @@ use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::model::node::{Node, NodeState};
 use crate::model::task::{Task, TaskState};
-use crate::model::volume::NODE_VOLUMES_MAX;
 use crate::model::volume_move::{Phase, VolumeMove};
 
 /// How long a task may take to stop and be cleaned up, in addition to its stop grace period.
@@ -173,8 +172,5 @@ pub(crate) fn mounted_volume(current: &VolumeMove, task: &Task) -> Option<String
 
 /// Whether the node's report is complete and omits one of the move's volumes.
 pub(crate) fn lacks_volumes(node: &Node, current: &VolumeMove) -> bool {
-    let complete = node.description.volumes.as_ref().filter(|all| all.len() < NODE_VOLUMES_MAX);
-    let is_missing =
-        |name: &String| complete.is_some_and(|all| all.iter().all(|it| it.name != *name));
-    current.volumes.iter().any(is_missing)
+    current.volumes.iter().any(|name| node.lacks_volume(name))
 }

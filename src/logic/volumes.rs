@@ -1,11 +1,14 @@
-//! How a service uses its named volumes: which ones pin its tasks, and which allow one writer.
+//! How a service uses its local data: which volumes and bind sources pin its tasks, which allow one
+//! writer, and whether a claimed copy is safe to use.
 
 use crate::base::id::NodeId;
 use crate::logic::template::{self, Context};
-use crate::model::node::NodeDescription;
-use crate::model::service::{Labels, Mode, Mount, MountKind, TaskSpec};
+use crate::model::local_data::DataLabels;
+use crate::model::node::{Node, NodeDescription};
+use crate::model::service::{Labels, Mode, Mount, MountKind, ServiceSpec, TaskSpec};
 use crate::model::task::Task;
-use crate::model::volume::{self, LABEL_PINNED, LABEL_SHAREABLE};
+use crate::model::volume::{self, LABEL_PINNED, LABEL_SHAREABLE, VolumeRecord};
+use crate::model::volume_copy::{LEVEL, Mismatch};
 
 /// Which tasks of a service see the same data under a volume name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +48,88 @@ pub(crate) fn exclusive_volume(spec: &TaskSpec, mode: Mode) -> Option<&str> {
     named_mounts(spec).find(|mount| mount.is_exclusive(mode)).map(|mount| mount.name)
 }
 
+/// A volume or bind source that pins a task to the node that has it.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalData {
+    /// The name of its record.
+    pub name: String,
+    /// False for a volume that the task only reads. Such a task follows the claims of others.
+    pub makes_claim: bool,
+}
+
+/// The local data of a task whose service has this spec.
+#[must_use]
+pub(crate) fn local_data(spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
+    let volumes = named_mounts(&task.spec).filter(|mount| mount.pins(spec.mode));
+    let mut data: Vec<_> = volumes
+        .map(|mount| LocalData { name: mount.name_for(task), makes_claim: mount.is_writable() })
+        .collect();
+    if !spec.mode.is_global() {
+        let paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
+        let claimed = paths.filter(|path| DataLabels::read(&spec.labels).binds.contains(path));
+        data.extend(claimed.map(|name| LocalData { name, makes_claim: true }));
+    }
+    data
+}
+
+/// The volume names and host paths through which a service belongs to a group on one node.
+#[must_use]
+pub(crate) fn shared_data(spec: &ServiceSpec) -> Vec<String> {
+    if spec.mode.is_global() {
+        return Vec::new();
+    }
+    let is_shared = |mount: &NamedMount<'_>| {
+        !mount.name.contains("{{") && (mount.pins(spec.mode) || mount.is_shared_tmpfs(spec.mode))
+    };
+    let DataLabels { binds, group, .. } = DataLabels::read(&spec.labels);
+    let volumes = named_mounts(&spec.task).filter(is_shared).map(|mount| mount.name.to_owned());
+    volumes.chain(binds).chain(group).collect()
+}
+
+/// Why no task may use the claimed copy on `node`, with the remedy. `nodes` are all nodes.
+pub(crate) fn copy_problem<'a>(
+    name: &str,
+    record: &VolumeRecord,
+    node: &Node,
+    mut nodes: impl Iterator<Item = &'a Node>,
+) -> Option<String> {
+    let claim = record.claims.iter().find(|claim| claim.node == node.id)?;
+    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
+    let found = node.volume(name).map(|volume| volume.stamp);
+    let mismatch = match claimed {
+        _ if record.is_missing(claim) && found.is_none() => Some(Mismatch::Missing),
+        Some(claimed) if found.is_some() || node.lacks_volume(name) => {
+            claimed.check(found, &node.description.removed_copies).err()
+        }
+        Some(_) | None => None,
+    };
+    // Only a leader issues generations, so such a copy was in use at a time that the store has lost.
+    let is_newer = |other: &&Node| {
+        let generation = other.volume(name).map_or(0, |volume| volume.stamp.generation);
+        let own = claimed.map_or(0, |it| it.generation).max(found.map_or(0, |it| it.generation));
+        let is_known = record.released.contains(&other.id) && generation <= record.generation;
+        generation >= own.max(1) && !is_known && !record.is_claimed_on(other.id)
+    };
+    let host = node.display_name();
+    let Some(newer) = nodes.find(is_newer).map(Node::display_name) else {
+        return mismatch.map(|it| it.explain(name, &host));
+    };
+    Some(format!(
+        "volume {name:?} is claimed on {host}, but {newer} has a copy that may be newer: choose one, \
+         as with 'skep volume release --to {newer} {name}'"
+    ))
+}
+
 impl NamedMount<'_> {
+    /// Whether the volume is in a node's memory, where only tasks of that node can share it.
+    #[must_use]
+    pub(crate) fn is_shared_tmpfs(&self, mode: Mode) -> bool {
+        let kind = self.mount.driver_options.get("type");
+        kind.is_some_and(|it| matches!(it.as_str(), "tmpfs" | "ramfs"))
+            && self.scope(mode) == Scope::Slot
+            && !self.has_label(LABEL_PINNED, "false")
+    }
+
     /// Whether the task may write to the volume.
     #[must_use]
     pub(crate) const fn is_writable(&self) -> bool {

@@ -392,6 +392,7 @@ mod tests {
             removed: Vec::new(),
             networks: Vec::new(),
             delivery: Default::default(),
+            claims: None,
         };
         Input::Assignments(1, assignments)
     }

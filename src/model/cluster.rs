@@ -12,7 +12,7 @@ use super::service::Labels;
 use crate::base::id::ClusterId;
 
 /// The highest feature level that this release supports ([`super::encoding::schema`]).
-pub const FEATURE_LEVEL: u32 = 6;
+pub const FEATURE_LEVEL: u32 = 7;
 
 /// The cluster as the store holds it; there is exactly one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +43,17 @@ pub struct Cluster {
     pub as_written: AsWritten,
     #[serde(with = "Since::<6>")]
     pub floating_ip: Option<FloatingIp>,
+}
+
+/// A fencing token that orders assignments by epoch, then term, then index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Fence {
+    /// Epoch of the cluster.
+    pub epoch: u64,
+    /// Term of the leader.
+    pub term: u64,
+    /// Index of the entry that caused the change.
+    pub index: u64,
 }
 
 /// The user-editable cluster settings.

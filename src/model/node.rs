@@ -9,7 +9,7 @@ use super::network::Subnet;
 use super::object::Meta;
 use super::resource::Generic;
 use super::service::Labels;
-use super::volume::NodeVolume;
+use super::volume::{NODE_VOLUMES_MAX, NodeVolume, is_bind};
 use crate::base::id::NodeId;
 
 /// Maximum number of device paths that a node reports; the last in sort order are omitted.
@@ -39,6 +39,20 @@ impl Node {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.description.feature_level.unwrap_or(BASE_LEVEL)
+    }
+
+    /// The node's entry for a named volume, if it reports one.
+    #[must_use]
+    pub(crate) fn volume(&self, name: &str) -> Option<&NodeVolume> {
+        self.description.volumes.iter().flatten().find(|volume| volume.name == name)
+    }
+
+    /// Whether the node's complete report does not list the volume. Nodes report no bind sources.
+    #[must_use]
+    pub(crate) fn lacks_volume(&self, name: &str) -> bool {
+        let all = self.description.volumes.as_ref();
+        let is_complete = all.is_some_and(|all| all.len() < NODE_VOLUMES_MAX);
+        is_complete && !is_bind(name) && self.volume(name).is_none()
     }
 
     /// The host name with control characters escaped, or the id if there is no host name.
@@ -169,7 +183,7 @@ pub struct NodeDescription {
     /// the cluster is at level 1.
     #[serde(with = "Advisory::<2>")]
     pub feature_level: Option<u32>,
-    /// Its named volumes, sorted by name; at most [`super::volume::NODE_VOLUMES_MAX`]. `None` if the
+    /// Its named volumes, sorted by name; at most [`NODE_VOLUMES_MAX`]. `None` if the
     /// node has not reported them.
     #[serde(with = "Advisory::<2>")]
     pub volumes: Option<Vec<NodeVolume>>,
@@ -177,6 +191,9 @@ pub struct NodeDescription {
     /// that the worker has on its own LAN.
     #[serde(with = "Advisory::<6>")]
     pub outbound_only: Option<SocketAddr>,
+    /// The IDs of the copies of volumes that the user has recently removed or replaced.
+    #[serde(with = "Advisory::<7>")]
+    pub removed_copies: Vec<u64>,
 }
 
 /// Operating system and architecture, using Docker's names.

@@ -136,7 +136,7 @@ impl Task {
             return false;
         }
         let (current, desired) = (&self.spec, &service.spec.task);
-        let same = current.container == desired.container
+        let same = current.container.is_equivalent(&desired.container)
             && current.resources == desired.resources
             && current.restart == desired.restart
             && current.log == desired.log

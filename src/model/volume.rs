@@ -1,12 +1,15 @@
-//! Named volumes as the cluster knows them: their options, and the nodes that hold their data.
+//! Named volumes as the cluster knows them: their options, and the nodes that hold their data. A
+//! claimed bind source has the same record as a volume, with its path as the name.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::encoding::schema::{Advisory, Since};
 use super::encoding::wire;
 use super::encoding::wire::{Kind, WireError};
 use super::service::Labels;
+use super::volume_copy::{ClaimedCopy, Stamp};
 use crate::base::id::{NodeId, TaskId};
 
 /// With the value `false`, this volume label of a mount lets the task move without its data.
@@ -43,13 +46,30 @@ pub(crate) fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Whether the name of a record is the path of a bind source.
+#[must_use]
+pub fn is_bind(name: &str) -> bool {
+    name.starts_with('/')
+}
+
+/// Names a volume or a bind source in a message.
+#[must_use]
+pub(crate) fn describe(name: &str) -> String {
+    format!("{} {name:?}", if is_bind(name) { "bind source" } else { "volume" })
+}
+
 /// A named volume that exists on a node, as the node reports it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeVolume {
     /// The volume's name.
     pub name: String,
     /// The result of [`is_node_local`] for its options.
     pub local: bool,
+    #[serde(with = "Advisory::<7>")]
+    pub stamp: Stamp,
+    /// The path that the volume keeps because an image declares it as `VOLUME`, or empty.
+    #[serde(with = "Advisory::<7>")]
+    pub image_path: String,
 }
 
 /// Where the data of a volume name is. It outlives tasks and services.
@@ -61,6 +81,25 @@ pub struct VolumeRecord {
     /// Nodes whose copy the user has given up. It no longer attracts or holds up tasks. For a
     /// node that also has a claim, see [`VolumeRecord::is_missing`].
     pub released: BTreeSet<NodeId>,
+    /// The copy that the claims on each node refer to, once the node has reported it.
+    #[serde(with = "Since::<7>")]
+    pub copies: BTreeMap<NodeId, ClaimedCopy>,
+    /// The highest generation that this store has issued or taken into account.
+    #[serde(with = "Since::<7>")]
+    pub generation: u64,
+    /// As in [`NodeVolume::image_path`].
+    #[serde(with = "Since::<7>")]
+    pub image_path: String,
+}
+
+/// A request to set the node of a volume or bind source.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClaimCommand {
+    /// Makes this node's copy the one that services use, and gives up the others.
+    Choose { name: String, node: NodeId },
+    /// Sets the claim of a service, which need not exist yet, on a bind source. Without a node, it
+    /// drops the claim. The node may create the path until a task has used it.
+    Bind { path: String, service: String, node: Option<NodeId> },
 }
 
 /// One service keeps its data in the volume on one node.
@@ -78,6 +117,18 @@ pub struct Claim {
 }
 
 impl VolumeRecord {
+    /// Whether a service has claimed this node's copy.
+    #[must_use]
+    pub fn is_claimed_on(&self, node: NodeId) -> bool {
+        self.claims.iter().any(|claim| claim.node == node)
+    }
+
+    /// Requires the copy with this stamp on a node, and gives it the next generation.
+    pub(crate) fn issue_generation(&mut self, node: NodeId, stamp: Stamp) {
+        self.generation = self.generation.max(stamp.generation).saturating_add(1);
+        self.copies.insert(node, ClaimedCopy { stamp, generation: self.generation });
+    }
+
     /// Whether a restore found that the claim's node no longer has the volume. Tasks then wait
     /// until the user releases the claim or the node reports the volume again.
     #[must_use]
@@ -116,7 +167,7 @@ mod tests {
             provisional,
         };
         let claims = vec![claim("db", None), claim("backup", Some(TaskId::new(7)))];
-        let record = VolumeRecord { claims, released: [NodeId::new(3)].into() };
+        let record = VolumeRecord { claims, released: [NodeId::new(3)].into(), ..<_>::default() };
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../tests/data/wire/volume-record-1.hex"]

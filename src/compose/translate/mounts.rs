@@ -8,6 +8,7 @@ use crate::base::units::parse_ram;
 use crate::compose::stack::Origin;
 use crate::model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
 use crate::model::engine::{Driver, Labels};
+use crate::model::local_data::path_volume_name;
 use crate::model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
 /// Returns the mounts, and the relative paths among their sources in resolved form.
@@ -116,9 +117,8 @@ impl Builder<'_> {
             // Compose keeps an anonymous volume when it replaces a container. A task would get a
             // new one, so the volume needs a name.
             None => {
-                let path = path_as_name(&mount.target);
                 let service = self.scope.service_name(self.service);
-                mount.source = format!("{service}_{path}_{{{{.Task.Slot}}}}");
+                mount.source = path_volume_name(&service, &mount.target, "{{.Task.Slot}}");
                 options.labels.extend(self.scope.labels(None));
             }
         }
@@ -156,17 +156,6 @@ impl Builder<'_> {
             options.driver_config = Some(driver);
         }
     }
-}
-
-/// Encodes a path for a volume's name, so that different paths get different names. Existing
-/// volumes depend on this encoding.
-fn path_as_name(path: &str) -> String {
-    let encode = |byte: u8| match byte {
-        b'/' => "-".to_owned(),
-        _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
-        _ => format!(".{byte:02x}"),
-    };
-    path.trim_matches('/').bytes().map(encode).collect()
 }
 
 /// Parses `PATH[:OPTION,…]`.

@@ -48,7 +48,7 @@ use crate::logic::security::rotation::Rotation;
 use crate::logic::worker_session::{self, ShutdownReason};
 use crate::logic::{dispatcher, worker};
 use crate::model::address::{RPC_PORT, port_of, stored_address};
-use crate::model::cluster::{BootstrapOptions, FEATURE_LEVEL};
+use crate::model::cluster::BootstrapOptions;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ManagerAddress, Refusal};
 use crate::model::security::unlock_key::UnlockKey;
@@ -126,6 +126,7 @@ impl EventLoop {
         let NodeConfig { identity, request_ids, managers, bootstrap_ca, vault } = config;
         let id = identity.node;
         rpc.set_outbound_only(worker.state().mesh_records().outbound_only_address(id));
+        rpc.set_fence(worker.state().fence());
         let event_loop = Self {
             proposals: Proposals::new(id, request_ids),
             sessions: None,
@@ -438,6 +439,7 @@ impl EventLoop {
                 }
             }
         }
+        self.rpc.set_fence(self.worker.state().fence());
         let known = known_nodes(self.manager.as_ref(), &self.connection);
         self.discovery.reconcile(now.mono, &self.identity, known, &self.rpc);
         let contact = match (&self.sessions, self.connection.session().leader()) {
@@ -712,8 +714,11 @@ impl EventLoop {
         self.step_session(worker_session::Input::Reset);
         self.shared.set_session_rejection(None);
         self.refresh_address();
-        let (description, feature_level) = (self.worker.description(), FEATURE_LEVEL);
-        self.send_to_manager(manager::io::Input::WorkerJoined { node, description, feature_level });
+        let admit =
+            |it: &Manager| it.admit_own_worker(self.worker.state(), self.worker.description());
+        for input in self.manager().map(admit).unwrap_or_default() {
+            self.send_to_manager(input);
+        }
     }
 
     /// Handles a renewed certificate, which may carry a new role.

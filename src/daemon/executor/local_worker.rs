@@ -57,6 +57,7 @@ impl LocalWorker {
         let boot_id = clock::boot_id().map_err(|err| Fatal::new("cannot read the boot id", err))?;
         let runner = Arc::new(ActionRunner::new(host, boot_id));
         let now = host.clock.now();
+        host.runtime.volumes().load_claims(node, &host.data.node());
         let RecoveredTasks { tasks, unrecorded, fence } = runner.recover_tasks(stored_task)?;
         let recorded: BTreeSet<TaskId> = tasks.iter().map(|it| it.task.id).collect();
         match host.net.retain(&(&recorded | &unrecorded)) {
@@ -186,6 +187,7 @@ impl LocalWorker {
                 Output::Probe { task, probe } => self.actions.probe(task, probe),
                 Output::Lease { until } => self.actions.renew_lease(until),
                 Output::Seal(contents) => self.actions.seal(contents),
+                Output::Claims(claims) => self.actions.set_claims(claims),
                 Output::Waiting { task, reason } => log::warn!("task {task}: {reason}"),
                 Output::PersistFence { fence } => self.actions.persist_fence(fence),
                 Output::Routes { generation, table, first_error } => {

@@ -170,6 +170,14 @@ impl ActionPool {
         smol::unblock(move || sealed.flush()).detach();
     }
 
+    /// Applies the claims to every later action, and persists them in the background.
+    pub(crate) fn set_claims(&self, claims: crate::model::volume_copy::Claims) {
+        let runtime = Arc::clone(&self.steps.runtime);
+        if runtime.volumes().set_claims(claims) {
+            smol::unblock(move || runtime.volumes().persist_claims()).detach();
+        }
+    }
+
     /// Renews the shims' lease. This only writes a few bytes in memory, so it does not block.
     pub(crate) fn renew_lease(&self, until: Option<Time>) {
         self.steps.renew_lease(until);

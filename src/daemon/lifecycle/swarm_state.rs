@@ -128,6 +128,7 @@ impl Host {
         }
         self.net.teardown_all().map_err(|err| Fatal::new("cannot remove the network", err))?;
         self.runtime.purge();
+        self.runtime.volumes().forget_claims(&self.data.node());
         for dir in [self.data.raft(), self.data.tasks()] {
             empty_dir(&dir)?;
         }

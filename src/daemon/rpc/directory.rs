@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use crate::base::id::NodeId;
 use crate::base::time::Time;
+use crate::model::cluster::Fence;
 use crate::model::node::NodeDescription;
 use crate::model::protocol::peer::ManagerAddress;
 
@@ -31,6 +32,8 @@ pub(super) struct ManagerDirectory {
     /// This worker's RPC address on its LAN, if the leader cannot connect to it.
     pub(super) outbound_only: Option<SocketAddr>,
     pub(super) hints: Hints,
+    /// The highest fence that this node's worker has accepted.
+    pub(super) fence: Fence,
     /// The node description last sent to the leader.
     pub(super) sent_description: Option<Arc<NodeDescription>>,
     /// The source of the last connection without a valid handshake. It may be a manager that has

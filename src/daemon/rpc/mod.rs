@@ -334,8 +334,8 @@ impl Rpc {
         }
         let sent = session.filter(|outbox| outbox.level() > BASE_LEVEL).is_some_and(|outbox| {
             wire::encode_description(&description, outbox.level()).is_ok_and(|description| {
-                let registration =
-                    Registration { description, advertise: directory.advertise, restarted: false };
+                let (advertise, fence) = (directory.advertise, directory.fence);
+                let registration = Registration { description, advertise, restarted: false, fence };
                 outbox.push(&Message::Register(registration))
             })
         });
@@ -349,6 +349,11 @@ impl Rpc {
     /// Restores the last result of the reachability probe after a restart of the daemon.
     pub(crate) fn set_outbound_only(&self, lan_address: Option<SocketAddr>) {
         self.shared.directory().outbound_only = lan_address;
+    }
+
+    /// Sets the fence that the next session reports.
+    pub(crate) fn set_fence(&self, fence: crate::model::cluster::Fence) {
+        self.shared.directory().fence = fence;
     }
 
     /// Sets the hints from gossip.

@@ -156,7 +156,8 @@ async fn run(
         can_probe && restarted && !is_outbound_only && probe_before_registering(shared, peer).await;
     let (description, advertise) =
         (description(shared, outbox.level()), directory.advertise.clone());
-    if !outbox.push(&Message::Register(Registration { description, advertise, restarted })) {
+    let fence = shared.directory().fence;
+    if !outbox.push(&Message::Register(Registration { description, advertise, restarted, fence })) {
         return SessionEnd::Failed;
     }
     shared.directory().session_leader = Some(leader);

@@ -155,7 +155,7 @@ impl LeaderSessions {
 
     fn request_session(&mut self, id: SessionId, session: IncomingSession) {
         let IncomingSession { role, certificate, registration, source, outbox } = session;
-        let Registration { description, advertise, restarted } = registration;
+        let Registration { description, advertise, restarted, fence } = registration;
         let (description, feature_level) = match wire::decode_description(&description) {
             Ok(decoded) => decoded,
             Err(err) => {
@@ -173,6 +173,7 @@ impl LeaderSessions {
             description,
             feature_level,
             restarted,
+            fence,
         })));
     }
 }

@@ -129,7 +129,7 @@ impl WorkerConnection {
         (outputs, done)
     }
 
-    /// Reports this node's tasks to the leader of a restored cluster, if its epoch is new.
+    /// Reports this node's tasks to a leader whose store may be older, unless its epoch has ended.
     pub(crate) fn report_local_state(
         &self,
         epoch: u64,
@@ -138,7 +138,7 @@ impl WorkerConnection {
     ) {
         let outdated = "the node has followed a newer epoch, such as that of a later restore. If \
             the clock of the restored manager is behind, set it, leave the swarm and restore again";
-        let response = (epoch > worker.fence().epoch)
+        let response = LocalState::is_disclosed(worker.fence(), epoch)
             .then(|| LocalState::new(worker, self.session().managers()))
             .ok_or_else(|| Refusal::Other(outdated.to_owned()));
         if responder.try_send(response).is_err() {

@@ -66,6 +66,9 @@ pub enum RuntimeError {
         /// The source.
         path: PathBuf,
     },
+    /// A claimed volume or bind source is missing or outdated.
+    #[error("{}", .mismatch.explain(.name, "this node"))]
+    WrongData { name: String, mismatch: crate::model::volume_copy::Mismatch },
     /// The shim failed to start, sent an invalid response or exited.
     #[error("the container's shim {0}")]
     Shim(String),
@@ -100,6 +103,7 @@ impl RuntimeError {
             Self::NoRunc { .. }
             | Self::OldRunc { .. }
             | Self::Mount { .. }
+            | Self::WrongData { .. }
             | Self::Spec(_)
             | Self::Volume(_) => false,
         }

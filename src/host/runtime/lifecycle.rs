@@ -40,8 +40,10 @@ impl Runtime {
         let Some(client) = self.connect(&paths)? else {
             return self.exited_or_missing(task).map(Some);
         };
-        // A move may have fenced a volume since `prepare`.
-        self.volumes.check_transfers(task, &super::volume::read_list(&paths.volumes())?)?;
+        // A volume may have been lost, or fenced by a move, since `prepare`.
+        let volumes = super::volume::read_list(&paths.volumes())?;
+        self.volumes.check_transfers(task, &volumes)?;
+        self.volumes.check_claims(&volumes)?;
         client.hello()?;
         // A shim that does not report its state will not complete the start either.
         if self.kill_on_error(task, &paths, client.wait_state(SHIM_TIMEOUT, |_| true))?.is_none() {

@@ -50,13 +50,15 @@ impl Runtime {
             return Ok(());
         }
         signals::parse(inputs.stop_signal())?;
+        let volumes = volume_names(inputs, task);
+        self.volumes.check_claims(&volumes)?;
+        self.volumes.check_claimed_binds(&inputs.container.mounts)?;
         create_dir(&paths.exec, 0o700)?;
         create_dir(&paths.data.join("log"), 0o700)?;
         for stale in [paths.exit_record(), paths.lost_marker(), paths.shutdown_marker()] {
             ignore_not_found(std::fs::remove_file(&stale)).context("remove", &stale)?;
         }
         hit(Point::ContainerFolders);
-        let volumes = volume_names(inputs, task);
         volume::write_list(&paths.volumes(), &volumes)?;
         self.volumes.check_transfers(task, &volumes)?;
         let api = self.api_mounts(&paths);

@@ -72,12 +72,22 @@ impl Runtime {
         Ok(())
     }
 
-    /// Removes a volume that no task uses, and returns the bytes that its files took.
+    /// Removes a volume that only exited containers use, if any, and returns the bytes that its files took.
     ///
     /// # Errors
     /// If the volume does not exist, is in use, or cannot be deleted.
     pub fn remove_volume(&self, name: &str) -> Result<u64, RuntimeError> {
-        self.volumes.remove(name, || self.volume_users())
+        self.volumes.remove(name, || self.live_volume_users())
+    }
+
+    /// The tasks whose containers are being prepared or have not exited, and their volumes.
+    pub(super) fn live_volume_users(&self) -> Result<Vec<VolumeUser>, RuntimeError> {
+        let is_live = |task: &TaskId| {
+            let paths = self.paths(*task);
+            paths.exec.exists() && !paths.exit_record().exists()
+        };
+        let tasks = self.tasks()?.into_iter().filter(is_live);
+        tasks.map(|task| Ok((task, volume::read_list(&self.paths(task).volumes())?))).collect()
     }
 
     /// The names of the volumes that no task uses.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use crate::base::id::NodeId;
 use crate::base::time::Time;
-use crate::logic::manager::io::{Command, Report};
+use crate::logic::manager::io::{Command, Fence, Report};
 use crate::logic::manager::{self, Manager};
 use crate::logic::restore::ReturningNode;
 use crate::logic::security::trust::TrustRecord;
@@ -55,6 +55,8 @@ pub struct SessionRequest {
     pub feature_level: u32,
     /// This is the first session since the node's daemon started.
     pub restarted: bool,
+    /// The highest fence that the node has accepted. An older release reports none.
+    pub fence: Fence,
 }
 
 /// An input to [`super::Dispatcher::step`]. Messages from a replaced session are ignored.

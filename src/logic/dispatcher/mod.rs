@@ -94,7 +94,7 @@ impl Dispatcher {
     /// Handles one input.
     pub fn step(&mut self, now: Time, input: Input, cx: Context<'_>, out: &mut Vec<Output>) {
         match input {
-            Input::Open(request) if restore::needs_merge(cx.manager.store(), request.id.node) => {
+            Input::Open(request) if cx.manager.needs_merge(request.id.node, request.fence) => {
                 defer_until_merged(*request, out);
             }
             Input::Open(request) => match self.admit(now, &request, cx.manager) {
@@ -200,6 +200,12 @@ impl Dispatcher {
                 "node {node} at {source} requested a session, but is not a member of this swarm"
             );
             return Err("this swarm does not know the node (leave it there, and join again)".into());
+        }
+        if request.fence.epoch > manager.raft().epoch() {
+            log::warn!(
+                "node {node} ignores this manager, because it has followed a later recovery of the \
+                 swarm; if no other manager runs, run 'skep init --force-new-cluster' here"
+            );
         }
         let refusal = manager.session_refusal(node, request.feature_level).or_else(|| {
             let current = self.sessions.get(&node)?.source;
@@ -400,13 +406,14 @@ pub fn is_sole_manager(manager: &Manager) -> bool {
         && manager.store().nodes().filter(|node| node.spec.role == Role::Manager).count() <= 1
 }
 
-/// Refuses a node's first session after a restore and fetches its tasks. The node then retries.
+/// Refuses the session of a node that may be ahead of the store, and fetches its tasks. The node
+/// then retries.
 fn defer_until_merged(request: SessionRequest, out: &mut Vec<Output>) {
-    let SessionRequest { id, advertise, source, description, .. } = request;
+    let SessionRequest { id, advertise, source, description, fence, .. } = request;
     let address = advertised_or_source(&advertise, source);
-    let node = ReturningNode { id: id.node, address, description, state: None };
-    let reason = "the swarm was restored from a backup, and its leader must first read this \
-        node's tasks";
+    let node = ReturningNode { id: id.node, address, description, state: None, fence };
+    let reason = "the swarm's state may be older than this node, as after a restore, so its leader \
+        must first read this node's tasks";
     out.push(Output::FetchLocalState(Box::new(node)));
     out.push(Output::Refuse(id, Refusal::Other(reason.to_owned())));
 }

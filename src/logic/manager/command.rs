@@ -111,6 +111,7 @@ impl Manager {
             Command::FinalizeUpgrade(level) => self.finalize_upgrade(now, request, level),
             Command::ReleaseVolume(name) => self.release_volume(now, request, &name),
             Command::MoveVolume(command) => self.move_volume(now, request, command),
+            Command::ClaimData(command) => self.claim_data(now, request, &command),
             Command::Read => Ok(None),
         }
     }

@@ -7,6 +7,7 @@
 //! A joining worker waits until all previously planned entries are committed. It may have been away
 //! so long that one of those entries abandons its task and starts a replacement.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -14,10 +15,14 @@ use super::delivery::{self, DeliverySettings, Recipient};
 use super::io::{Assignments, Fence, Output};
 use super::report::Reports;
 use crate::base::id::{NetworkId, NodeId, TaskId};
+use crate::logic::restore::FenceRecord;
 use crate::logic::store::{Effect, Store};
 use crate::model::cluster::FEATURE_LEVEL;
+use crate::model::object::ObjectId;
 use crate::model::protocol::delivery::{Delivery, Key, LEVEL};
 use crate::model::task::TaskState;
+use crate::model::volume;
+use crate::model::volume_copy::{self, Claims};
 
 /// What has been sent to one worker.
 #[derive(Debug, Default)]
@@ -33,6 +38,7 @@ struct Session {
     recipient: Recipient,
     /// Its delivery may have changed, even if its tasks have not.
     recheck: bool,
+    sent_claims: Claims,
 }
 
 /// The sessions of all workers.
@@ -42,6 +48,8 @@ pub(super) struct Dispatch {
     /// Some session has a pending update. When false, a step's cost does not depend on the number
     /// of workers.
     has_pending: bool,
+    /// A volume record may have changed since the last flush.
+    has_changed_claims: bool,
     /// The epoch of the last assignments sent.
     epoch: u64,
 }
@@ -114,6 +122,12 @@ impl Dispatch {
             }
             None => {}
         }
+        let changes_claims = match effect {
+            Effect::Resource(resource) => resource.kind == volume::RESOURCE_KIND,
+            other => matches!(other, Effect::Remove(ObjectId::Resource(_))),
+        };
+        self.has_changed_claims |= changes_claims;
+        self.has_pending |= changes_claims;
         if delivery::affects_all_nodes(effect) {
             self.sessions.values_mut().for_each(|session| session.recheck = true);
             self.has_pending = true;
@@ -139,6 +153,9 @@ impl Dispatch {
             return;
         }
         let settings = DeliverySettings::read(store);
+        let term = term.saturating_add(FenceRecord::read(store).term_offset);
+        let (has_changed_claims, all_claims) =
+            (std::mem::take(&mut self.has_changed_claims), LazyCell::new(|| claims_by_node(store)));
         for (node, session) in &mut self.sessions {
             if store.index() < session.wait_for_index {
                 self.has_pending = true;
@@ -153,7 +170,14 @@ impl Dispatch {
             } else {
                 (Delivery::default(), false)
             };
-            if !has_tasks && !is_new {
+            let may_differ =
+                session.level >= volume_copy::LEVEL && (complete || has_changed_claims);
+            let claims = may_differ.then(|| (*all_claims).get(node).cloned().unwrap_or_default());
+            let claims = claims.filter(|claims| complete || *claims != session.sent_claims);
+            if let Some(claims) = &claims {
+                session.sent_claims.clone_from(claims);
+            }
+            if !has_tasks && !is_new && claims.is_none() {
                 continue;
             }
             let (mut tasks, mut removed) = (Vec::new(), Vec::new());
@@ -187,8 +211,20 @@ impl Dispatch {
             let network_ids: BTreeSet<NetworkId> = network_ids.collect();
             let networks =
                 store.networks().filter(|it| network_ids.contains(&it.id)).cloned().collect();
-            let assignments = Assignments { fence, complete, tasks, removed, networks, delivery };
+            let assignments =
+                Assignments { fence, complete, tasks, removed, networks, delivery, claims };
             out.push(Output::Assign { node: *node, assignments });
         }
     }
+}
+
+/// The copies that services have claimed on each node.
+fn claims_by_node(store: &Store) -> BTreeMap<NodeId, Claims> {
+    let mut all: BTreeMap<NodeId, Claims> = BTreeMap::new();
+    for (name, record) in store.volumes() {
+        for (node, copy) in record.copies.iter().filter(|(node, _)| record.is_claimed_on(**node)) {
+            all.entry(*node).or_default().insert(name.clone(), *copy);
+        }
+    }
+    all
 }

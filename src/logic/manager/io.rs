@@ -17,6 +17,7 @@ use crate::logic::mesh;
 use crate::logic::raft::io as raft;
 use crate::logic::raft::io::{Snapshot, Ticket, Write};
 use crate::model::as_written::AsWritten;
+pub use crate::model::cluster::Fence;
 use crate::model::cluster::{Cluster, ClusterSpec};
 use crate::model::dispatcher::Dispatcher;
 use crate::model::encoding::schema::{Advisory, Since};
@@ -28,7 +29,8 @@ use crate::model::resource::Resource;
 use crate::model::service::{Labels, Service};
 use crate::model::spec_check::ValidSpec;
 use crate::model::task::{Task, TaskStatus};
-use crate::model::volume::VolumeRecord;
+use crate::model::volume::{ClaimCommand, VolumeRecord};
+use crate::model::volume_copy::Claims;
 use crate::model::volume_move::{MoveCommand, VolumeMove};
 
 /// An event for the manager.
@@ -94,7 +96,7 @@ pub enum Input {
     NodeShutDown { node: NodeId },
     /// A node's next session is the first since its daemon started.
     NodeRestarted { node: NodeId },
-    /// A node asked for its first session since a restore, and the leader has read its tasks.
+    /// The leader has read the tasks of a node that may be ahead of the store.
     NodeReturned(Box<crate::logic::restore::ReturningNode>),
     /// A worker reports on its tasks.
     Report { node: NodeId, report: Report },
@@ -194,17 +196,9 @@ pub struct Assignments {
     /// Secrets, configs and registry credentials.
     #[serde(with = "Advisory::<3>")]
     pub delivery: Delivery,
-}
-
-/// A fencing token that orders assignments by epoch, then term, then index.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Fence {
-    /// Epoch of the cluster.
-    pub epoch: u64,
-    /// Term of the leader.
-    pub term: u64,
-    /// Index of the entry that caused the change.
-    pub index: u64,
+    /// All claims on the node's copies, in a complete set and whenever they have changed.
+    #[serde(with = "Advisory::<7>")]
+    pub claims: Option<Claims>,
 }
 
 /// A request to a manager.
@@ -303,6 +297,8 @@ pub enum Command {
     ReleaseVolume(#[serde(serialize_with = "Since::<2>::variant")] String),
     /// Starts a volume move, or changes its phase.
     MoveVolume(#[serde(serialize_with = "Since::<5>::variant")] MoveCommand),
+    /// Sets the node of a volume or bind source.
+    ClaimData(#[serde(serialize_with = "Since::<7>::variant")] ClaimCommand),
 }
 
 /// A secret or config to create.

@@ -64,6 +64,9 @@ impl Manager {
         self.raise_level(now);
         self.write_descriptions(now);
         self.settle_restore(now);
+        if self.leader.checks_absent_nodes {
+            self.record_absent_nodes(now);
+        }
         for (node, adopted) in std::mem::take(&mut self.leader.pending_adoptions) {
             self.adopt(now, node, adopted);
         }

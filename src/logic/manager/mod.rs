@@ -47,7 +47,7 @@ use self::dispatch::Dispatch;
 use self::feature_level::ScheduledRaise;
 pub use self::feature_level::TooOld;
 use self::inflight::InFlightQueue;
-use self::io::{Adopted, Command, Config, Input, Output};
+use self::io::{Adopted, Command, Config, Fence, Input, Output};
 use self::mesh::Mesh;
 pub use self::recover::RecoverError;
 use self::report::Reports;
@@ -167,6 +167,12 @@ struct LeaderState {
     last_move: Option<LastMove>,
     /// When to check for rebalancing next.
     rebalance_at: Option<Time>,
+    /// The highest fence that an earlier leader with this log can have sent.
+    inherited_fence: Fence,
+    /// The nodes that have had a session with this leader.
+    joined: BTreeSet<NodeId>,
+    /// The record of absent nodes may be out of date.
+    checks_absent_nodes: bool,
     /// When to stop waiting for the workers after a restore.
     restore_deadline: Option<Time>,
     /// When to reconcile Raft membership with node roles.
@@ -267,7 +273,7 @@ impl Manager {
             Input::Load { node, tenths } => self.leader.nodes.set_memory(node, tenths),
             Input::Health { node, state } => self.on_health_changed(now, node, state),
             Input::NodeShutDown { node } => self.node_shut_down(now, node),
-            Input::NodeReturned(node) => self.merge_node(now, &node),
+            Input::NodeReturned(node) => self.merge_node(now, *node),
             Input::NodeRestarted { node } => self.leader.failover.restarted(node),
             Input::Report { node, mut report } => {
                 self.leader.dispatch.request(node, std::mem::take(&mut report.requested));
@@ -357,15 +363,15 @@ impl Manager {
             let Some(id) = leader.dirty.pop_first() else { break };
             leader.timers.remove(&id);
             leader.waiting.remove(&id);
-            if restore::is_suspended(&leader.planned, id) {
-                continue;
-            }
+            let is_suspended = restore::is_suspended(&leader.planned, id);
             let before =
                 blocked.then(|| leader.service_states.get(&id).cloned().unwrap_or_default());
             let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now)
                 .with_last_contact(&leader.last_contact)
                 .with_deferred(&leader.deferred_descriptions);
-            if let Some(service) = leader.planned.service(id) {
+            if let Some(service) = leader.planned.service(id).filter(|_| is_suspended) {
+                orchestrator::stop_unsafe_tasks(&mut tx, service);
+            } else if let Some(service) = leader.planned.service(id) {
                 let state = leader.service_states.entry(id).or_default();
                 let outcome = orchestrator::reconcile(&mut tx, service, state);
                 if let Some(at) = outcome.wake.time() {

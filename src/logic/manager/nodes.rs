@@ -155,6 +155,9 @@ impl Manager {
             return;
         }
         self.leader.last_contact.insert(id, now.mono);
+        // The record must change before the node receives a fence of this leader.
+        self.leader.joined.insert(id);
+        self.record_absent_nodes(now);
         self.leader.dispatch.join(id, self.leader.planned.index(), feature_level);
         self.leader.mesh.join(id);
         self.leader.descriptions.insert(id, description);
@@ -172,11 +175,12 @@ impl Manager {
 
     /// Writes changed node descriptions to the log, retaining each until it is committed.
     pub(super) fn write_descriptions(&mut self, now: Now) {
-        let mut changes = Vec::new();
+        let (mut changes, mut described) = (Vec::new(), Vec::new());
         let (level, committed) = (self.log_level(), &self.committed);
-        let LeaderState { descriptions, deferred_descriptions, planned, .. } = &mut self.leader;
+        let LeaderState { descriptions, deferred_descriptions, planned, dirty, .. } =
+            &mut self.leader;
         descriptions.retain(|id, reported| {
-            deferred_descriptions.remove(id);
+            let was_deferred = deferred_descriptions.remove(id);
             let Some(node) = planned.node(*id) else { return false };
             let downgraded = schema::downgraded(reported, level);
             if downgraded.is_some() {
@@ -187,11 +191,15 @@ impl Manager {
                 let mut node = node.as_ref().clone();
                 node.description = description.clone();
                 changes.push(Change::Put(Object::Node(Box::new(node))));
+                described.push(*id);
+            } else if downgraded.is_some() && was_deferred.as_ref() != Some(reported) {
+                dirty.extend(planned.tasks_of_node(*id).map(|task| task.service));
             }
             committed.node(*id).is_none_or(|node| node.description != *description)
         });
-        let claims = self.obsolete_claims(now, &changes);
-        self.write_internal(now, [changes, claims].concat());
+        if self.write_internal(now, changes) && !described.is_empty() {
+            self.update_volume_records(now, &described);
+        }
     }
 
     /// Handles a change in a node's health.
@@ -280,6 +288,7 @@ impl Manager {
         let leader = &mut self.leader;
         if state == NodeState::Down {
             leader.down.entry(id).or_insert(now.mono + timeout);
+            leader.checks_absent_nodes = true;
         } else {
             leader.down.remove(&id);
         }

@@ -131,8 +131,14 @@ impl Manager {
                 }
             }
         }
-        self.committed_term = term;
+        let previous_term = std::mem::replace(&mut self.committed_term, term);
         if self.leadership == Leadership::Elected(index) {
+            // A sole voter leads without writing an entry.
+            if term == self.raft.term() {
+                self.inherit_fence(previous_term, index - 1);
+            } else {
+                self.inherit_fence(self.raft.durable_term(), index);
+            }
             self.activate_leader(now, out);
         }
     }
@@ -225,6 +231,7 @@ impl Manager {
         out.push(Output::Leader { term, leader: Some(self.config.node) });
         self.leadership = Leadership::Elected(index);
         if self.committed.index() >= index {
+            self.inherit_fence(self.raft.durable_term(), self.committed.index());
             self.activate_leader(now, out);
         }
     }

@@ -1,13 +1,13 @@
-//! Changes volume claims: releases and moves volumes, and drops the claims on deleted ones.
+//! Changes claims: releases, assigns and moves data, and follows what nodes report about their copies.
 
 use super::Manager;
 use super::command::CommandOutcome;
 use super::io::CommandError;
-use crate::base::id::RequestId;
+use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Now;
 use crate::logic::orchestrator::{self, Transaction};
-use crate::model::entry::Change;
-use crate::model::object::Object;
+use crate::model::volume::ClaimCommand;
+use crate::model::volume_copy;
 use crate::model::volume_move::{LEVEL, MoveCommand};
 
 impl Manager {
@@ -45,14 +45,31 @@ impl Manager {
         Ok(None)
     }
 
-    /// The changes that drop the claims which these new node descriptions make obsolete.
-    pub(super) fn obsolete_claims(&mut self, now: Now, described: &[Change]) -> Vec<Change> {
-        let mut tx = Transaction::new(&self.leader.planned, &self.leader.nodes, &mut self.rng, now);
-        for change in described {
-            if let Change::Put(Object::Node(node)) = change {
-                orchestrator::drop_obsolete_claims(&mut tx, node);
-            }
+    pub(super) fn claim_data(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        command: &ClaimCommand,
+    ) -> CommandOutcome {
+        if self.log_level() < volume_copy::LEVEL {
+            return Err(self.level_too_low(volume_copy::LEVEL));
         }
-        tx.into_changes()
+        let leader = &self.leader;
+        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now);
+        orchestrator::execute_claim_command(&mut tx, command, |node| leader.failover.is_down(node))
+            .map_err(CommandError::Conflict)?;
+        let changes = tx.into_changes();
+        self.write_request(now, request, Vec::new(), changes)?;
+        self.leader.dirty.extend(self.leader.planned.services().map(|service| service.id));
+        Ok(None)
+    }
+
+    /// Updates the volume records after the descriptions of these nodes were written.
+    pub(super) fn update_volume_records(&mut self, now: Now, described: &[NodeId]) {
+        let mut tx = Transaction::new(&self.leader.planned, &self.leader.nodes, &mut self.rng, now);
+        let affected = orchestrator::update_records(&mut tx, described);
+        let changes = tx.into_changes();
+        self.leader.dirty.extend(affected);
+        self.write_internal(now, changes);
     }
 }

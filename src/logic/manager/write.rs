@@ -13,12 +13,14 @@ use crate::logic::codec::{self, CodecError};
 use crate::logic::orchestrator;
 use crate::logic::raft::io::ProposeError;
 use crate::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Store};
+use crate::logic::volumes::named_mounts;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::encoding::schema;
 use crate::model::encoding::wire::{SNAPSHOT_BYTES_MAX, WireError};
 use crate::model::entry::{Change, ENTRY_CHANGES_MAX, Entry, Precondition};
 use crate::model::object::ObjectId;
-use crate::model::service::ServiceSpec;
+use crate::model::service::{Service, ServiceSpec};
+use crate::model::task::{Task, TaskState};
 use crate::model::volume_move;
 
 /// Size limit of an entry of the manager's own changes. A single change may exceed it.
@@ -146,6 +148,10 @@ impl Manager {
                 leader.dirty.extend(&leader.waiting);
             }
             Effect::Task(task) => {
+                // The services that share a tmpfs with the task follow it.
+                if task.is_active() && task.status.state == TaskState::Assigned {
+                    leader.dirty.extend(tmpfs_users(&leader.planned, task));
+                }
                 if task.status.state.is_terminal() || task.addresses.is_empty() {
                     leader.dirty.extend(&leader.waiting);
                 }
@@ -199,6 +205,17 @@ impl Manager {
         leader.dirty.extend(orchestrator::affected_services(&leader.planned, id));
         leader.dirty.extend(&leader.waiting);
     }
+}
+
+/// The services that mount a tmpfs volume, if the task does so too.
+fn tmpfs_users(store: &Store, task: &Task) -> Vec<ServiceId> {
+    let has_tmpfs = |service: &&Arc<Service>| {
+        named_mounts(&service.spec.task).any(|mount| mount.is_shared_tmpfs(service.spec.mode))
+    };
+    if store.service(task.service).filter(has_tmpfs).is_none() {
+        return Vec::new();
+    }
+    store.services().filter(has_tmpfs).map(|service| service.id).collect()
 }
 
 /// Swarm's error for a removal that would lose quorum.

@@ -35,7 +35,9 @@ pub use self::reaper::limit as history_limit;
 pub(crate) use self::restart::{BACKOFF_MAX, is_early_exit};
 pub use self::transaction::Transaction;
 pub(crate) use self::transaction::{satisfies_constraints, status};
-pub(crate) use self::volumes::{drop_obsolete_claims, lacks_volume, release as release_volume};
+pub(crate) use self::volumes::{
+    execute as execute_claim_command, release as release_volume, stop_unsafe_tasks, update_records,
+};
 
 use crate::base::id::{ServiceId, TaskId};
 use crate::base::time::Time;

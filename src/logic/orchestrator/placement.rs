@@ -68,7 +68,9 @@ impl SlotHints {
         let Some(task) = tx.task(id) else {
             return Self { volume_node: None, replaced: Vec::new() };
         };
-        let writes = named_mounts(&task.spec).any(|mount| mount.is_writable());
+        // The previous task's node may not have reported its image volumes yet.
+        let writes = named_mounts(&task.spec).any(|mount| mount.is_writable())
+            || volumes::keeps_image_volumes(&tx.service().spec);
         let volume_node =
             slot_tasks.iter().rev().filter(|_| writes).find_map(|id| tx.task(*id)?.node);
         let volume_node = volume_node.map(|node| volumes::node_after_move(tx, task, node));
@@ -175,6 +177,12 @@ fn choose_node(
     if let Some(location) = location {
         let placed = tx.nodes().place_among(&location.nodes, task, &slot.replaced);
         return placed.map_err(|reason| location.explain(tx, task, &reason));
+    }
+    let preferred = volumes::group_nodes(tx);
+    if !preferred.is_empty()
+        && let Ok(node) = tx.nodes().place_among(&preferred, task, &slot.replaced)
+    {
+        return Ok(node);
     }
     tx.nodes().place(task).or_else(|reason| {
         let nodes: Vec<_> = slot.replaced.iter().filter_map(|id| tx.task(*id)?.node).collect();

@@ -7,7 +7,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::jobs;
+use super::{jobs, volumes};
 use crate::base::id::{NodeId, ResourceId, ServiceId, TaskId};
 use crate::base::rng::Rng;
 use crate::base::time::{Now, Span, Time, Wall};
@@ -24,6 +24,7 @@ use crate::model::resource::Resource;
 use crate::model::service::{Labels, Mode, Service};
 use crate::model::task::{Task, TaskState, TaskStatus};
 use crate::model::volume::{self, NodeVolume, VolumeRecord};
+use crate::model::volume_copy;
 use crate::model::volume_move::{self, VolumeMove};
 
 /// Identifies a task's slot: a number, or a node in a global service.
@@ -115,9 +116,19 @@ impl<'a> Transaction<'a> {
 
     /// The node's entry for a named volume, if it reports one.
     pub(super) fn reported_volume(&self, node: NodeId, name: &str) -> Option<&'a NodeVolume> {
+        self.reported_volumes(node).iter().find(|volume| volume.name == name)
+    }
+
+    /// The named volumes that the node reports.
+    pub(super) fn reported_volumes(&self, node: NodeId) -> &'a [NodeVolume] {
         let deferred = self.deferred.and_then(|all| all.get(&node));
-        let description = deferred.or(self.store.node(node).map(|node| &node.description))?;
-        description.volumes.iter().flatten().find(|volume| volume.name == name)
+        let description = deferred.or(self.store.node(node).map(|node| &node.description));
+        description.and_then(|it| it.volumes.as_deref()).unwrap_or_default()
+    }
+
+    /// Whether claims may name a copy and cover bind sources.
+    pub(super) fn identifies_copies(&self) -> bool {
+        self.store.cluster().is_some_and(|cluster| cluster.feature_level >= volume_copy::LEVEL)
     }
 
     /// Whether managers of the first release may still lead the cluster.
@@ -285,7 +296,7 @@ impl<'a> Transaction<'a> {
             SlotKey::Slot(slot) => (slot, None),
             SlotKey::Node(node) => (0, Some(node)),
         };
-        Task {
+        let mut task = Task {
             id,
             meta: Meta { version: 0, created: wall, updated: wall },
             service: service.id,
@@ -303,7 +314,9 @@ impl<'a> Transaction<'a> {
             not_before: (delay > Span::ZERO).then(|| Wall(wall.0.saturating_add(delay.0))),
             generic: Vec::new(),
             adopted_from: None,
-        }
+        };
+        volumes::prepare_task(self, &mut task);
+        task
     }
 
     /// The nodes with this transaction's tasks applied, as of the first call, plus later

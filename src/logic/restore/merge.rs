@@ -1,4 +1,4 @@
-//! Merges what a surviving node runs into a restored store.
+//! Merges what a surviving node runs into a store that is older, such as a restored backup.
 //!
 //! | After the backup                  | Result                                                   |
 //! |-----------------------------------|----------------------------------------------------------|
@@ -12,7 +12,7 @@
 //! | A node joined                     | It is added as a worker                                  |
 //!
 //! A task that conflicts with an object of the backup is not stored, so its node stops it. The
-//! record lists it for the user.
+//! record lists it for the user, and its service is held if it has local data.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,9 +23,9 @@ use super::{
 use crate::base::id::{NodeId, ResourceId, ServiceId};
 use crate::base::time::Wall;
 use crate::logic::mesh::MeshRecord;
-use crate::logic::orchestrator::{lacks_volume, satisfies_constraints, status};
+use crate::logic::orchestrator::{satisfies_constraints, status};
 use crate::logic::store::{Lease, Store};
-use crate::logic::volumes::named_mounts;
+use crate::logic::volumes::local_data;
 use crate::model::address::host_of;
 use crate::model::encoding::schema;
 use crate::model::name::Name;
@@ -39,7 +39,7 @@ use crate::model::service::{
     UpdateStatus,
 };
 use crate::model::task::{Address, Task, TaskState};
-use crate::model::volume::{Claim, VolumeRecord};
+use crate::model::volume::{self, Claim, VolumeRecord, is_bind};
 
 /// Maximum number of stopped tasks that the record lists. Further ones are only logged.
 const STOPPED_MAX: usize = 64;
@@ -47,10 +47,15 @@ const STOPPED_MAX: usize = 64;
 /// Nodes that other nodes report are added only while fewer than this many are pending.
 const PENDING_MAX: usize = 1_024;
 
-const CHANGED: &str = "it was changed after the backup";
-const CREATED: &str = "it was created after the backup";
-const MOVED: &str = "it was moved after the backup";
-const STOPPED: &str = "its task with a volume was stopped after the backup";
+const CHANGED: &str = "its tasks are newer than the definition that the managers have";
+const CREATED: &str = "the managers have lost its definition, and rebuilt it from its tasks";
+const MOVED: &str = "it runs on a node that the managers have as drained";
+const STOPPED: &str =
+    "its task with local data has ended, so the data may be newer than its definition";
+const CONFLICT: &str = "its newer task with local data could not be kept";
+
+/// The value of [`STOPPED`] in earlier releases.
+const STOPPED_BEFORE: &str = "its task with a volume was stopped after the backup";
 
 /// Returns the objects to write, in order. The last is the record, which admits the node. Empty if
 /// the node needs no merge.
@@ -72,6 +77,7 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
             };
             if let Err(reason) = result {
                 merge.record_stopped(&stored, task, &reason);
+                merge.hold_conflicting(&stored, task);
             }
         }
     }
@@ -108,7 +114,12 @@ impl Merge {
         let description = schema::downgraded(&node.description, self.level);
         let description = description.unwrap_or_else(|| node.description.clone());
         let mut new = worker(node.id, host_of(&node.address).to_owned(), description);
-        new.spec = self.store.node(node.id).map(|it| it.spec.clone()).unwrap_or_default();
+        if let Some(old) = self.store.node(node.id) {
+            (new.spec, new.manager) = (old.spec.clone(), old.manager.clone());
+            if new.address.is_empty() {
+                new.address.clone_from(&old.address);
+            }
+        }
         self.put(Object::Node(Box::new(new.clone())));
         new
     }
@@ -159,16 +170,31 @@ impl Merge {
         }
     }
 
-    /// Holds the service of an ended task that wrote to a volume, until a successor is found.
+    /// Holds the service of an ended task that had local data, until a successor is found.
     fn hold_if_stateful(&mut self, task: &Task) {
         let Some(service) = self.store.service(task.service) else { return };
-        let (mode, is_held) = (service.spec.mode, hold_reason(service).is_some());
-        let writes = named_mounts(&task.spec).any(|it| it.is_writable() && it.pins(mode));
-        let is_replaced =
-            self.store.tasks_of_slot(task.service, task.slot).any(|it| it.is_active());
-        if task.is_active() && writes && !is_replaced && !is_held {
+        let is_stateful = !claimed_data(&service.spec, task).is_empty();
+        // A replacement that waits for this node has the old definition too.
+        let is_placed = |it: &Arc<Task>| it.is_active() && it.is_assigned();
+        let is_replaced = self.store.tasks_of_slot(task.service, task.slot).any(is_placed);
+        if task.is_active() && is_stateful && !is_replaced && hold_reason(service).is_none() {
             self.set_hold(task.service, Some(STOPPED));
         }
+    }
+
+    /// Holds the service of a task that cannot be kept, if the task has written to local data.
+    fn hold_conflicting(&mut self, node: &Node, task: &Task) {
+        let Some(service) = self.service_of(task) else { return };
+        if !claimed_data(&service.spec, task).is_empty() {
+            self.set_hold(service.id, Some(CONFLICT));
+            self.move_claims(node, &Task { service: service.id, ..task.clone() }, &service.spec);
+        }
+    }
+
+    /// A reported task's service. One that was removed and created again has another id.
+    fn service_of(&self, task: &Task) -> Option<Arc<Service>> {
+        let known = self.store.service(task.service);
+        known.or_else(|| self.store.service_named(&task.service_name)).cloned()
     }
 
     fn end_task(&mut self, old: &Task) {
@@ -201,10 +227,7 @@ impl Merge {
                 self.free_address(*address)?;
             }
         }
-        // A service that was removed and created again has another id.
-        let known = self.store.service(task.service);
-        let known = known.or_else(|| self.store.service_named(&task.service_name)).cloned();
-        let service = match known {
+        let service = match self.service_of(&task) {
             Some(service) => service,
             None => Arc::new(self.reconstruct_service(&task, state)?),
         };
@@ -227,10 +250,12 @@ impl Merge {
             self.set_hold(service.id, Some(CHANGED));
         } else if node.spec.availability == Availability::Drain {
             self.set_hold(service.id, Some(MOVED));
-        } else if hold_reason(&service) == Some(STOPPED) && slots == replicas {
+        } else if matches!(hold_reason(&service), Some(STOPPED | STOPPED_BEFORE))
+            && slots == replicas
+        {
             self.set_hold(service.id, None);
         }
-        self.move_claims(node, &task, service.spec.mode);
+        self.move_claims(node, &task, &service.spec);
         Ok(())
     }
 
@@ -267,6 +292,11 @@ impl Merge {
             Some(Lease::Service(_)) => None,
             Some(Lease::Task(id)) => self.store.task(id).cloned(),
         };
+        if let Some(waiting) = holder.as_deref().filter(|task| !task.is_assigned()) {
+            // It gets other addresses when it is placed.
+            self.put(Object::Task(Box::new(Task { addresses: Vec::new(), ..waiting.clone() })));
+            return Ok(());
+        }
         let is_stale = |task: &Arc<Task>| {
             let is_unconfirmed = task.node.is_none_or(|it| self.record.pending.contains(&it));
             task.meta.version < self.record.index && is_unconfirmed
@@ -340,32 +370,44 @@ impl Merge {
         self.put(Object::Service(Box::new(Service { update_status, ..Service::clone(old) })));
     }
 
-    /// Points the service's claims at the node on which a newer task writes to the volumes.
-    fn move_claims(&mut self, node: &Node, task: &Task, mode: Mode) {
-        for mount in named_mounts(&task.spec).filter(|it| it.is_writable() && it.pins(mode)) {
-            let name = mount.name_for(task);
+    /// Points the service's claims at the node on which a newer task uses the data.
+    fn move_claims(&mut self, node: &Node, task: &Task, spec: &ServiceSpec) {
+        for name in claimed_data(spec, task) {
             let mut record = self.store.volume(&name);
+            let generation = node.volume(&name).map_or(0, |it| it.stamp.generation);
+            let is_newer = generation > record.generation;
             let mut claims = record.claims.iter_mut();
             let claim = claims.find(|it| it.service == task.service_name.as_str());
             let Some(claim) = claim.filter(|it| it.node != node.id) else { continue };
-            let is_writer = |it: &Arc<Task>| {
-                let mut writable = named_mounts(&it.spec).filter(|mount| mount.is_writable());
+            let is_writer = |it: &&Arc<Task>| {
                 it.service == task.service
                     && it.is_active()
-                    && writable.any(|mount| mount.name_for(it) == name)
+                    && claimed_data(spec, it).contains(&name)
             };
-            let has_writer = self.store.tasks_of_node(claim.node).any(is_writer);
-            if has_writer && !self.record.pending.contains(&claim.node) {
-                let (volume, other) = (&name, &claim.node_name);
-                let reason = format!(
-                    "volume {volume:?} is in use on both {other} and {}",
-                    node.display_name()
-                );
+            let (old, data) = (claim.node, volume::describe(&name));
+            let writers: Vec<_> =
+                self.store.tasks_of_node(old).filter(is_writer).cloned().collect();
+            if !writers.is_empty() && !self.record.pending.contains(&old) {
+                let (other, host) = (&claim.node_name, node.display_name());
+                if !is_newer {
+                    let reason = format!("{data} is in use on both {other} and {host}");
+                    self.set_hold(task.service, Some(&reason));
+                    continue;
+                }
+                let reason =
+                    format!("{data} is on {host}, but an older copy on {other} was in use too");
                 self.set_hold(task.service, Some(&reason));
-                continue;
+                for writer in writers {
+                    let desired = TaskState::Shutdown;
+                    self.put(Object::Task(Box::new(Task { desired, ..Task::clone(&writer) })));
+                }
             }
             (claim.node, claim.node_name, claim.provisional) = (node.id, node.display_name(), None);
             record.released.remove(&node.id);
+            if !record.is_claimed_on(old) && record.copies.remove(&old).is_some() && !is_bind(&name)
+            {
+                record.released.insert(old);
+            }
             self.put_volume(&name, &record);
         }
     }
@@ -373,7 +415,7 @@ impl Merge {
     /// Marks the claimed volumes that have left the node since the backup. Unlike a hold, the mark
     /// survives an update of the service ([`VolumeRecord::is_missing`]).
     fn mark_missing_volumes(&mut self, node: &Node) {
-        let missing = self.store.volumes().filter(|(name, _)| lacks_volume(node, name));
+        let missing = self.store.volumes().filter(|(name, _)| node.lacks_volume(name));
         for (name, mut record) in missing.collect::<Vec<_>>() {
             // The task of a provisional claim may have written before it ended.
             let has_ended = |id| self.store.task(id).is_none_or(|it| !it.is_active());
@@ -409,6 +451,11 @@ impl Merge {
             self.record.stopped.push(text);
         }
     }
+}
+
+/// The volumes and bind sources that the task claims.
+fn claimed_data(spec: &ServiceSpec, task: &Task) -> Vec<String> {
+    local_data(spec, task).into_iter().filter(|it| it.makes_claim).map(|it| it.name).collect()
 }
 
 fn worker(id: NodeId, address: String, description: NodeDescription) -> Node {

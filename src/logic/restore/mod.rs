@@ -1,4 +1,5 @@
-//! Restores a cluster from a backup that may be older than the state of its surviving nodes.
+//! Recovers from a store that is older than its nodes: a restored backup, a manager that was behind
+//! when it forced a new cluster, or an old disk image. [`fences`] detects the last two.
 //!
 //! [`rebuild`] turns the backup into the store of a new epoch. The restoring machine is a new node
 //! and the only manager. The old managers become workers and keep their volume claims, so their
@@ -12,6 +13,7 @@
 //! **Invariant:** no task is created from a spec that a node reported, and no secret is delivered
 //! for one, until the user has updated the service.
 
+mod fences;
 mod merge;
 #[cfg(test)]
 mod tests;
@@ -20,6 +22,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::fences::{FenceRecord, exceeds};
 pub(crate) use self::merge::merge;
 use crate::base::id::{NodeId, ResourceId};
 use crate::base::time::{Span, Wall};
@@ -27,9 +30,10 @@ use crate::logic::codec::{self, CodecError};
 use crate::logic::mesh::MeshRecord;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::logic::store::{INTERNAL_REQUEST, Store};
+use crate::logic::volumes::copy_problem;
 use crate::logic::worker::Worker;
 use crate::model::address::stored_address;
-use crate::model::cluster::{Cluster, FEATURE_LEVEL};
+use crate::model::cluster::{Cluster, FEATURE_LEVEL, Fence};
 use crate::model::encoding::wire::{Kind, WireError};
 use crate::model::engine::restore::{HeldService, MissingNode, RestoreStatus};
 use crate::model::entry::{Change, Entry};
@@ -69,7 +73,7 @@ pub struct LocalState {
     pub managers: Vec<ManagerAddress>,
 }
 
-/// A node that asks for its first session since the restore.
+/// A node that asks for a session, and may be ahead of the store.
 #[derive(Clone, Debug)]
 pub struct ReturningNode {
     pub id: NodeId,
@@ -78,12 +82,14 @@ pub struct ReturningNode {
     pub description: NodeDescription,
     /// `None` if its release cannot report it. The node then gets the tasks in the backup.
     pub state: Option<LocalState>,
+    /// The highest fence that it has accepted. An older release reports none.
+    pub fence: Fence,
 }
 
 impl LocalState {
     /// The state of this node, whose last known managers are `managers`.
     #[must_use]
-    pub(crate) fn new(worker: &Worker, managers: &[ManagerAddress]) -> Self {
+    pub fn new(worker: &Worker, managers: &[ManagerAddress]) -> Self {
         let records = worker.mesh_records().iter();
         let records =
             records.filter(|it| matches!(it, MeshRecord::Node { .. } | MeshRecord::Service { .. }));
@@ -93,6 +99,13 @@ impl LocalState {
             records: records.cloned().collect(),
             managers: managers.to_vec(),
         }
+    }
+
+    /// Whether a node with this fence reports its state to a leader of this epoch. A manager of an
+    /// earlier epoch was left behind by a recovery.
+    #[must_use]
+    pub const fn is_disclosed(fence: Fence, epoch: u64) -> bool {
+        epoch >= fence.epoch
     }
 
     /// Encodes the state for a manager at feature level `level`.
@@ -115,7 +128,7 @@ impl LocalState {
 ///
 /// # Errors
 /// If the backup has too many nodes for the record.
-pub(crate) fn rebuild(
+pub fn rebuild(
     store: &mut Store,
     cluster: &Cluster,
     manager: Node,
@@ -224,7 +237,7 @@ pub(crate) fn missing_managers(store: &Store) -> Vec<ManagerAddress> {
 
 /// Why a service is held, if it is.
 #[must_use]
-pub(crate) fn hold_reason(service: &Service) -> Option<&str> {
+pub fn hold_reason(service: &Service) -> Option<&str> {
     let status = service.update_status.as_ref().filter(|it| it.state == UpdateState::Paused)?;
     status.message.strip_prefix(HELD_PREFIX)
 }
@@ -252,8 +265,8 @@ fn warnings(store: &Store, service: &Service) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     for (name, record) in store.volumes() {
         let claims = record.claims.iter().filter(|it| it.service == service.spec.name.as_str());
-        for claim in claims.filter(|it| record.is_missing(it)) {
-            warnings.insert(format!("volume {name:?} is no longer on {}", claim.node_name));
+        for node in claims.filter_map(|claim| store.node(claim.node)) {
+            warnings.extend(copy_problem(&name, &record, node, store.nodes().map(AsRef::as_ref)));
         }
     }
     let active = store.tasks_of_service(service.id).filter(|it| it.is_active());

@@ -49,13 +49,18 @@ fn restored(extra: Vec<Object>) -> Store {
 
 /// Merges a node that runs `tasks`, and has the volume if it runs any.
 fn reconnect(store: &mut Store, id: u128, tasks: Vec<Task>) {
-    let volumes = tasks.first().map(|_| NodeVolume { name: "data".to_owned(), local: true });
+    let volumes = tasks.first().map(|_| NodeVolume {
+        name: "data".to_owned(),
+        local: true,
+        ..<_>::default()
+    });
     let volumes = Some(volumes.into_iter().collect());
     let node = ReturningNode {
         id: NodeId::new(id),
         address: format!("10.1.0.{id}:2377"),
         description: NodeDescription { volumes, ..NodeDescription::default() },
         state: Some(LocalState { tasks, ..LocalState::default() }),
+        fence: Fence::default(),
     };
     let objects = merge(store, &node, FEATURE_LEVEL, NOW);
     apply(store, objects, NOW);
@@ -66,7 +71,12 @@ fn claimed(id: u128, name: &str, released: &[u128]) -> Object {
     let (service, node_name) = ("web".to_owned(), "two".to_owned());
     let claims = vec![Claim { service, node: NodeId::new(2), node_name, provisional: None }];
     let released = released.iter().map(|id| NodeId::new(*id)).collect();
-    resource(id, volume::RESOURCE_KIND, name, VolumeRecord { claims, released }.encode().unwrap())
+    resource(
+        id,
+        volume::RESOURCE_KIND,
+        name,
+        VolumeRecord { claims, released, ..<_>::default() }.encode().unwrap(),
+    )
 }
 
 fn active(store: &Store) -> Vec<TaskId> {

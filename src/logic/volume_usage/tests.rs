@@ -25,7 +25,8 @@ fn view(services: Vec<Service>) -> View {
     let node = |id| {
         let mut node = fixture::node(id);
         node.description.hostname = format!("pi{id}");
-        node.description.volumes = Some(vec![NodeVolume { name: "data".into(), local: true }]);
+        node.description.volumes =
+            Some(vec![NodeVolume { name: "data".into(), local: true, ..<_>::default() }]);
         (Arc::new(node), NodeState::Ready)
     };
     let task = |service: &Service| {

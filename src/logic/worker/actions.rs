@@ -17,6 +17,7 @@ use crate::logic::template;
 use crate::model::network::Network;
 use crate::model::resource::Generic;
 use crate::model::task::{Task, TaskState};
+use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 
 impl Worker {
     /// Issues each task's next action. Returns true if one could not be issued and another pass is
@@ -138,6 +139,13 @@ impl Worker {
                 // After a reboot the state is already `running`, and states never go back.
                 let state = task_machine.status.state.max(TaskState::Preparing);
                 task_machine.set_err(state, now.wall, "preparing", err);
+                task_machine.status.pid = 0;
+            }
+            Outcome::AwaitsData { err } => {
+                task_machine.host = HostState::Partial;
+                task_machine.schedule_retry(now);
+                let state = task_machine.status.state.max(TaskState::Preparing);
+                task_machine.set_err(state, now.wall, MESSAGE_AWAITS_DATA, err);
                 task_machine.status.pid = 0;
             }
             Outcome::Failed { err, temporary, starting } => {

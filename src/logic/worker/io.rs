@@ -22,6 +22,7 @@ use crate::model::protocol::delivery::{Content, Contents, TaskFile};
 use crate::model::protocol::route::{ListenKey, RouteError, RouteTable};
 use crate::model::service::ContainerSpec;
 use crate::model::task::Task;
+use crate::model::volume_copy::Claims;
 
 /// An input to the worker.
 #[derive(Clone, Debug)]
@@ -101,6 +102,12 @@ pub enum Outcome {
         /// The mount point.
         point: String,
         /// The reason, for the user.
+        err: String,
+    },
+    /// The task cannot be prepared, because the node lacks its claimed data. The worker retries
+    /// without a time limit.
+    AwaitsData {
+        /// The cause and the remedy, for the user.
         err: String,
     },
     /// The action failed.
@@ -184,6 +191,8 @@ pub enum Output {
     },
     /// Replace the encrypted copies on disk with these. Comes before an action that uses them.
     Seal(Contents),
+    /// Check these claims before every later start, and persist them. Has no response.
+    Claims(Claims),
     /// Log why a task cannot start.
     Waiting {
         task: TaskId,

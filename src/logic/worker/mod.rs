@@ -26,6 +26,9 @@
 //! only manager. The fence is stored in each task record, and also separately when the leader
 //! changes. The worker does not wait for that write.
 //!
+//! **Claims.** The host checks a task's data against the node's claims before each start
+//! ([`crate::model::volume_copy`]). A task whose data is missing or outdated waits.
+//!
 //! **Images** are pulled only when missing, because the digest was resolved at service creation.
 //!
 //! **Invariants:** a task has one action at a time; reported states never move backwards; nothing
@@ -66,6 +69,7 @@ use crate::logic::mesh::{MeshRecords, Update};
 use crate::model::network::Network;
 use crate::model::protocol::delivery::Contents;
 use crate::model::task::TaskState;
+use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 
 pub(crate) use self::chain::CHAIN_MAX;
 pub use self::containers::{Container, ContainerExit, Containers};
@@ -264,6 +268,13 @@ impl Worker {
         }
         self.fence = assignments.fence;
         self.files.receive(&mut assignments);
+        if let Some(claims) = assignments.claims.take() {
+            out.push(Output::Claims(claims));
+            let waiting = self.tasks.values_mut();
+            waiting
+                .filter(|it| it.status.message == MESSAGE_AWAITS_DATA)
+                .for_each(|it| it.retry = None);
+        }
         let leader = (self.fence.epoch, self.fence.term);
         // A sole manager has no other leader to fence off.
         if leader > self.persisted_fence && !self.session.is_single_manager() {

@@ -56,6 +56,10 @@ impl Kind {
     pub(crate) const VOLUME: Self = Self(69);
     /// The driver options of one volume.
     pub(crate) const VOLUME_OPTIONS: Self = Self(82);
+    /// The ID and generation of a node's copy of a volume.
+    pub(crate) const VOLUME_STAMP: Self = Self(110);
+    /// The claims on a node's copies, and the copies that the user removed.
+    pub(crate) const NODE_CLAIMS: Self = Self(111);
     /// The latest move of one volume from or to this node.
     pub(crate) const VOLUME_TRANSFER: Self = Self(97);
     /// Names of the volumes that a task uses.
@@ -124,6 +128,8 @@ impl Kind {
     pub(crate) const RESTORE_RECORD: Self = Self(230);
     /// What a node runs, for the leader of a restored cluster.
     pub(crate) const LOCAL_STATE: Self = Self(231);
+    /// The highest fences that a store can have sent to absent nodes.
+    pub(crate) const FENCE_RECORD: Self = Self(232);
     /// A move of volumes between nodes.
     pub(crate) const VOLUME_MOVE: Self = Self(215);
     /// The virtual IPs of the services on a node's networks.

@@ -40,6 +40,7 @@ const fn worker_fail_point(output: &wio::Output) -> &'static str {
         wio::Output::Lease { .. } => "lease",
         wio::Output::PersistFence { .. } => "persist fence",
         wio::Output::Seal(_) => "seal",
+        wio::Output::Claims(_) => "claims",
         wio::Output::Waiting { .. } => "waiting",
     }
 }
@@ -279,6 +280,7 @@ impl World {
             wio::Output::Report(report) => self.send_report(machine, report),
             wio::Output::Lease { until } => self.renew_lease(machine, until),
             wio::Output::Seal(contents) => self.machines[machine].runtime.sealed = contents,
+            wio::Output::Claims(_) => {}
             wio::Output::Waiting { .. } => count(&mut self.counts, "waits for files", 1),
             wio::Output::PersistFence { fence } => {
                 let stored = &mut self.machines[machine].runtime.fence;

@@ -49,6 +49,7 @@ impl World {
             advertise: it.address().to_string(),
             description: it.description(),
             feature_level: it.feature_level,
+            fence: mio::Fence::default(),
             restarted: !std::mem::replace(&mut it.daemon.has_registered, true),
         };
         self.send_on(number, Side::Worker, Message::Register(Box::new(request)));

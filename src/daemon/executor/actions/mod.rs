@@ -32,7 +32,7 @@ use crate::logic::worker::io::{Action, Exit, Outcome, PersistedTask, Prepare};
 use crate::logic::worker::shim_grace;
 use crate::model::image::reference::Reference;
 use crate::model::node::NodeDescription;
-use crate::model::protocol::delivery::Content;
+use crate::model::protocol::delivery::{Content, clean_path};
 use crate::model::security::registry_auth::RegistryAuth;
 use crate::model::service::RestartCondition;
 
@@ -232,7 +232,7 @@ impl ActionRunner {
         };
         // The directory is enough to find a task's resources, so only the outcome has to wait for
         // the record write on a slow SD card. The same applies to nft, since nothing runs yet.
-        let missing_mount = std::thread::scope(|scope| {
+        let waiting = std::thread::scope(|scope| {
             let recorded = spawn_scoped(scope, || record.write(&self.data))?;
             let net = Arc::new(task_net(task, prepare));
             let spawn_net_step = |step: fn(&Net, &TaskNet) -> Result<(), NetError>| {
@@ -254,6 +254,10 @@ impl ActionRunner {
             if let Err(err @ RuntimeError::NotMounted { point, .. }) = &prepared_bundle {
                 let point = point.to_string_lossy().into_owned();
                 return Ok(Some(Outcome::AwaitsMount { point, err: err.to_string() }));
+            }
+            if let Err(RuntimeError::WrongData { name, mismatch }) = &prepared_bundle {
+                let err = mismatch.explain(name, &self.description.hostname);
+                return Ok(Some(Outcome::AwaitsData { err }));
             }
             prepared_bundle?;
             self.ensure_open()?;
@@ -278,7 +282,7 @@ impl ActionRunner {
         }
         let prepared =
             || Outcome::Prepared { check: health::resolve_check(&prepare.task, Some(&image)) };
-        Ok(missing_mount.unwrap_or_else(prepared))
+        Ok(waiting.unwrap_or_else(prepared))
     }
 
     /// A failure does not reject the task: most servers work without the redirection, and kernels
@@ -302,6 +306,13 @@ impl ActionRunner {
         image: &ImageRecord,
     ) -> Result<ContainerInputs, StepError> {
         let mut container = prepare.container.clone();
+        let kept = image.config.volumes.iter().filter(|_| prepare.task.keeps_image_volumes());
+        for mount in kept.filter_map(|path| prepare.task.image_mount(path)) {
+            // The image may name a path twice, and a mount's target may be a template.
+            if container.mounts.iter().all(|it| clean_path(&it.target) != mount.target) {
+                container.mounts.push(mount);
+            }
+        }
         let on_host = prepare.task.spec.uses_host_network();
         if container.hostname.is_empty() {
             container.hostname =

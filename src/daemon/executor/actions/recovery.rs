@@ -17,7 +17,7 @@ use crate::logic::manager::io::{Assignments, Fence};
 use crate::logic::worker::HealthCheck;
 use crate::logic::worker::io::{RecoveredContainer, RecoveredTask};
 use crate::model::network::Network;
-use crate::model::task::Task;
+use crate::model::task::{Task, TaskState};
 
 /// The result of task recovery.
 #[derive(Debug, Default)]
@@ -57,6 +57,7 @@ impl ActionRunner {
                     let rebooted = record.boot_id != self.boot_id;
                     let TaskRecord { task, networks, local_sequence, image, .. } = record;
                     self.record_grace(&task, &container);
+                    self.adopt_image_volumes(&task, &image.to_string(), &container);
                     let check = self.recover_health_check(&task, &image.to_string(), &container);
                     recovered.tasks.push(RecoveredTask {
                         task,
@@ -178,6 +179,22 @@ impl ActionRunner {
         }
         let check = self.recover_health_check(&task, image, &container);
         RecoveredTask { task, networks, chain_index: None, container, rebooted: !running, check }
+    }
+
+    /// Earlier releases kept the paths that an image declares in anonymous volumes of the task.
+    fn adopt_image_volumes(&self, task: &Task, image: &str, container: &RecoveredContainer) {
+        // The volumes of a task that has not started are empty, and its predecessor has the data.
+        let is_current =
+            task.desired == TaskState::Running && !matches!(container, RecoveredContainer::Created);
+        if !is_current || !task.keeps_image_volumes() {
+            return;
+        }
+        let Ok(image) = self.images.resolve_for_task(image) else { return };
+        for mount in image.config.volumes.iter().filter_map(|path| task.image_mount(path)) {
+            if let Err(err) = self.runtime.adopt_volume(task.id, &mount) {
+                log::error!("task {} may lose {}: {}", task.id, mount.target, err.full_text());
+            }
+        }
     }
 
     /// The first release started containers without recording their grace period.

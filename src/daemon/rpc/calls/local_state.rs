@@ -1,7 +1,7 @@
-//! The RPC with which the leader of a restored cluster reads the tasks of a returning node.
+//! The RPC with which a leader whose store may be older than a node reads that node's tasks.
 //!
-//! The caller is a new manager that the node does not know yet. As in a session, the node trusts it
-//! only if its epoch is newer than any that the node has followed.
+//! After a restore, the caller is a new manager that the node does not know yet. As in a session,
+//! the node refuses it if it has followed a later epoch.
 //!
 //! An outbound-only worker opens the connection itself after its session was refused. The exchange
 //! is the same.

@@ -97,16 +97,15 @@ impl Volumes {
     /// the volume is new.
     fn publish_import(&self, name: &str, staging: &Path) -> Result<bool, RuntimeError> {
         let (volume_dir, data) = (self.root.join(name), self.data_dir(name));
-        if self.get(name).is_none() {
+        if !volume_dir.exists() {
             fs::set_permissions(staging, fs::Permissions::from_mode(0o701))
                 .and_then(|()| fs::rename(staging, &volume_dir))
                 .context("create the volume", &volume_dir)?;
-            self.index.insert(name, true);
             return HostDisk.sync_dir(&self.root).context("sync", &self.root).map(|()| true);
         }
         let staged = staging.join(DATA_DIR);
         // Some file systems cannot exchange directories, but all can replace an empty one.
-        let replaced = if is_empty(&data)? {
+        let replaced = if !data.exists() || is_empty(&data)? {
             fs::rename(&staged, &data)
         } else {
             renameat_with(CWD, &staged, CWD, &data, RenameFlags::EXCHANGE).map_err(io::Error::from)
@@ -151,9 +150,13 @@ impl Runtime {
         archive::restore(&mut archive::decompress(source).map_err(ArchiveError::Read)?, root)?;
         copyup::sync(staging)?;
         // A task lists the volume and then takes this lock, before it mounts the data directory.
-        let _guard = self.volumes.guard();
+        let guard = self.volumes.guard();
         self.check_import(name, may_replace)?;
-        Ok(self.volumes.publish_import(name, staging)?)
+        let is_new = self.volumes.publish_import(name, staging)?;
+        self.volumes.restamp_imported(name);
+        drop(guard);
+        self.volumes.persist_claims();
+        Ok(is_new)
     }
 
     fn check_import(&self, name: &str, may_replace: bool) -> Result<(), ImportError> {
@@ -166,14 +169,11 @@ impl Runtime {
         if volumes.get(name).is_none() {
             return Ok(());
         }
-        for user in self.volume_users()?.iter().filter(|user| is_user(user, name)) {
-            let (task, paths) = (user.0, self.paths(user.0));
-            if paths.exec.exists() && !paths.exit_record().exists() {
-                return Err(ImportError::Conflict(format!(
-                    "volume {name} is in use by task {task}: stop its service with 'skep service \
-                     scale SERVICE=0', or import under another name"
-                )));
-            }
+        if let Some((task, _)) = self.live_volume_users()?.iter().find(|it| is_user(it, name)) {
+            return Err(ImportError::Conflict(format!(
+                "volume {name} is in use by task {task}: stop its service with 'skep service scale \
+                 SERVICE=0', or import under another name"
+            )));
         }
         fill::resume(&volumes.root.join(name))?;
         let data = volumes.data_dir(name);

@@ -6,42 +6,40 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_channel::{Receiver, Sender};
 
-use crate::model::volume::{NodeVolume, is_anonymous};
+use crate::model::volume::NodeVolume;
 
-/// The names of all volumes that are not anonymous.
+/// All volumes that are not anonymous.
 #[derive(Debug)]
 pub(crate) struct Index {
-    /// Whether each volume keeps its data on this node.
-    local: Mutex<BTreeMap<String, bool>>,
+    volumes: Mutex<BTreeMap<String, NodeVolume>>,
     /// Holds one notification, which stands for all changes since the last one was received.
     changes: (Sender<()>, Receiver<()>),
 }
 
 impl Index {
     pub(super) fn new() -> Self {
-        Self { local: Mutex::default(), changes: async_channel::bounded(1) }
+        Self { volumes: Mutex::default(), changes: async_channel::bounded(1) }
     }
 
     /// The named volumes, sorted by name.
     #[must_use]
     pub(crate) fn named(&self) -> Vec<NodeVolume> {
-        let all = self.lock();
-        all.iter().map(|(name, local)| NodeVolume { name: name.clone(), local: *local }).collect()
+        self.lock().values().cloned().collect()
     }
 
-    /// Waits until a named volume is created or removed. Supports one waiter.
+    /// Waits until a named volume is created, changed or removed. Supports one waiter.
     pub(crate) async fn changed(&self) {
         let received = self.changes.1.recv().await;
         debug_assert!(received.is_ok(), "the index owns the sender");
     }
 
-    /// Adds the volumes that exist at startup, without a notification.
-    pub(super) fn load(&self, volumes: impl Iterator<Item = (String, bool)>) {
-        self.lock().extend(volumes.filter(|(name, _)| !is_anonymous(name)));
+    /// Sets all volumes before a session reports them, without a notification.
+    pub(super) fn load(&self, volumes: Vec<NodeVolume>) {
+        *self.lock() = volumes.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
     }
 
-    pub(super) fn insert(&self, name: &str, local: bool) {
-        if !is_anonymous(name) && self.lock().insert(name.to_owned(), local) != Some(local) {
+    pub(super) fn insert(&self, volume: &NodeVolume) {
+        if self.lock().insert(volume.name.clone(), volume.clone()).as_ref() != Some(volume) {
             self.notify();
         }
     }
@@ -57,8 +55,8 @@ impl Index {
         debug_assert!(sent.is_ok(), "the index owns the receiver");
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, bool>> {
-        self.local.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, NodeVolume>> {
+        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,12 +2,15 @@
 //! options is a mount instead; see `options` and `mounter`.
 //!
 //! A volume is created by an atomic rename. One lock serializes creation and removal. `fill`
-//! populates a volume from an image, and `transfer` moves it between nodes.
+//! populates a volume from an image, `transfer` moves it between nodes, and `claims` checks that it
+//! is the copy that a service has claimed.
 //!
 //! Removal renames the volume to `.-NUMBER` before deleting its content. At startup the daemon
 //! deletes such leftovers, and partially created `.NAME` directories.
 
+mod adopt;
 pub(crate) mod archive;
+mod claims;
 mod driver;
 mod fill;
 mod index;
@@ -40,7 +43,6 @@ use crate::host::os::failpoint::{Point, hit};
 use crate::host::os::tree;
 use crate::model::encoding::wire::Kind;
 use crate::model::service::Labels;
-use crate::model::volume::is_node_local;
 use crate::model::volume_options::MountOptions;
 
 /// The file system's limit on the length of a directory name.
@@ -67,6 +69,7 @@ pub struct Volumes {
     /// Counter for the names of temporary directories.
     trash_counter: AtomicU64,
     index: Index,
+    claims: claims::NodeClaims,
     mounter: Mounter,
     transfers: Arc<Transfers>,
 }
@@ -152,13 +155,12 @@ impl Volumes {
             lock: Mutex::new(()),
             trash_counter: AtomicU64::new(0),
             index: Index::new(),
+            claims: claims::NodeClaims::default(),
             mounter,
         };
         volumes.clear_leftovers()?;
         volumes.recover_transfers();
-        volumes.index.load(
-            volumes.list()?.into_iter().map(|volume| (volume.name, is_node_local(&volume.options))),
-        );
+        volumes.reindex_all()?;
         Ok(volumes)
     }
 
@@ -238,6 +240,7 @@ impl Volumes {
             let entry = entry.context("list the volumes in", &self.root)?;
             if let Some(name) = entry.file_name().to_str()
                 && check_name(name).is_ok()
+                && !self.is_adopted(name)
             {
                 all.extend(self.get(name));
             }
@@ -337,7 +340,7 @@ impl Volumes {
             requested.clone()
         };
         // An existing directory may have been restored from a backup while the daemon was running.
-        self.index.insert(name, is_node_local(&options));
+        self.reindex(name);
         if !requested.is_empty() && *requested != options {
             return Err(RuntimeError::Volume(format!(
                 "volume {name} exists on this node with other driver options: use another name, or \
@@ -348,6 +351,12 @@ impl Volumes {
     }
 
     fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), RuntimeError> {
+        let volume_dir = self.root.join(name);
+        if options.is_empty() && volume_dir.is_dir() {
+            // Only the content is gone. The directory may hold files that the user has set aside.
+            self.write_stamp(&volume_dir, claims::new_stamp())?;
+            return create_dir(&volume_dir.join(DATA_DIR), 0o755);
+        }
         let staging = self.root.join(format!(".{name}"));
         if staging.exists() {
             // Left by a failed attempt. After the rename, a failure to delete it is harmless.
@@ -367,7 +376,6 @@ impl Volumes {
         let metadata =
             VolumeMetadata { labels: labels.clone(), created_us: to_wall(SystemTime::now()).0 };
         metadata.write(&staging)?;
-        let volume_dir = self.root.join(name);
         std::fs::rename(&staging, &volume_dir).context("create the volume", &volume_dir)?;
         if !options.is_empty() {
             // After a power cut, a task would create a plain volume in place of a lost one.
@@ -397,18 +405,24 @@ impl Volumes {
             let text = format!("remove {name}: volume is in use - [{}]", users.join(", "));
             return Err(RuntimeError::Volume(text));
         }
+        self.record_removal(name);
         let trash = self.detach(name, guard)?;
         let bytes = size::total_bytes(&trash.join(DATA_DIR));
-        remove_tree(&trash).map(|()| bytes)
+        // Deleting first makes room for the record on a full disk.
+        let removed = remove_tree(&trash);
+        self.persist_claims();
+        removed.map(|()| bytes)
     }
 
     /// Removes the anonymous volumes of a task.
     pub(super) fn remove_anonymous(&self, task: TaskId) -> Result<(), RuntimeError> {
-        for volume in self.list()?.iter().filter(|volume| is_anonymous_of(task, &volume.name)) {
+        let entries = std::fs::read_dir(&self.root).context("list the volumes in", &self.root)?;
+        let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        for name in names.filter(|name| is_anonymous_of(task, name)).collect::<Vec<_>>() {
             let guard = self.guard();
-            // It may have been removed concurrently.
-            if self.get(&volume.name).is_some() {
-                remove_tree(&self.detach(&volume.name, guard)?)?;
+            // It may have been removed concurrently. Of an adopted volume, only the link is left.
+            if self.root.join(&name).symlink_metadata().is_ok() {
+                remove_tree(&self.detach(&name, guard)?)?;
             }
         }
         Ok(())

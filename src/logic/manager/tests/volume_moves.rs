@@ -45,7 +45,11 @@ impl Swarm {
     }
 
     fn connect(&mut self, id: u128, volumes: &[&str], feature_level: u32) {
-        let volumes = volumes.iter().map(|name| NodeVolume { name: (*name).into(), local: true });
+        let volumes = volumes.iter().map(|name| NodeVolume {
+            name: (*name).into(),
+            local: true,
+            ..<_>::default()
+        });
         let description = NodeDescription {
             hostname: format!("pi{id}"),
             feature_level: Some(feature_level),

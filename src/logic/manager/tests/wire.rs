@@ -165,7 +165,8 @@ fn level_3_container_task() -> Task {
 fn level_2_node() -> Node {
     let mut node = sample::node();
     node.description.feature_level = Some(2);
-    node.description.volumes = Some(vec![NodeVolume { name: "data".to_owned(), local: true }]);
+    node.description.volumes =
+        Some(vec![NodeVolume { name: "data".to_owned(), local: true, ..<_>::default() }]);
     node
 }
 
@@ -215,6 +216,7 @@ fn assignments(task: Task) -> Assignments {
         removed: vec![TaskId::new(9)],
         networks: vec![Arc::new(sample::network())],
         delivery: Delivery::default(),
+        claims: None,
     }
 }
 

@@ -7,6 +7,7 @@ use crate::base::id::NodeId;
 use crate::logic::manager::io::CommandError;
 use crate::logic::orchestrator::transaction::Transaction;
 use crate::logic::volume_moves::{blocks_final_copy, lacks_volumes};
+use crate::model::volume_copy::{self, Stamp};
 use crate::model::volume_move::{
     EPOCH_SHIFT, ERROR_BYTES_MAX, HISTORY_MAX, MOVES_MAX, MoveCommand, Phase, SERVICES_MAX,
     VolumeMove,
@@ -110,6 +111,7 @@ fn advance(tx: &mut Transaction<'_>, mut current: VolumeMove) -> Result<(), Comm
                 return Err(CommandError::OutOfSequence);
             }
             move_claims(tx, &current.volumes, current.from, current.to);
+            require_moved_copies(tx, &current);
             Phase::Committed
         }
         Phase::Committed => Phase::Published,
@@ -189,6 +191,21 @@ fn restore_source(tx: &mut Transaction<'_>, current: &VolumeMove) {
     for name in &current.volumes {
         let mut record = tx.volume(name);
         record.released.remove(&current.from);
+        tx.set_volume(name, record);
+    }
+}
+
+/// Ties the claims on the target to the copies that it will publish, whose ID is that of the move.
+fn require_moved_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
+    let level = tx.store.node(current.to).map_or(0, |node| node.feature_level());
+    if !tx.identifies_copies() || level < volume_copy::LEVEL {
+        return;
+    }
+    for name in &current.volumes {
+        let mut record = tx.volume(name);
+        let source = tx.reported_volume(current.from, name).map(|it| it.stamp.generation);
+        record.generation = record.generation.max(source.unwrap_or(0));
+        record.issue_generation(current.to, Stamp { id: current.id, generation: 0 });
         tx.set_volume(name, record);
     }
 }

@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::orchestrator::transaction::{SlotKey, Transaction, satisfies_constraints};
-use crate::logic::orchestrator::volumes::{copies, is_remote};
-use crate::logic::volumes::{NamedMount, named_mounts};
+use crate::logic::orchestrator::volumes::{copies, is_remote, problem};
+use crate::logic::volumes::{NamedMount, named_mounts, shared_data};
+use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, path_volume_name};
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
+use crate::model::volume::is_bind;
 use crate::model::volume_move::{GROUP_MAX, LEVEL};
 
 /// Volumes that must be on one node.
@@ -30,6 +32,9 @@ pub(super) fn find_source(
     name: &str,
     requested: Option<NodeId>,
 ) -> Result<NodeId, String> {
+    if is_bind(name) {
+        return Err(format!("it is a host path: {}", copy_bind_advice(name, "NODE")));
+    }
     let mut nodes: BTreeSet<NodeId> = tx.volume(name).claims.iter().map(|it| it.node).collect();
     if nodes.is_empty() {
         nodes.extend(copies(tx, name));
@@ -58,12 +63,14 @@ pub(super) fn find_group(
         if is_remote(tx, from, &name) {
             return Err(has_driver_options(&name));
         }
+        // The move would give a copy that is not the claimed one a new generation.
+        problem(tx, &name, from).map_or(Ok(()), Err)?;
         if group.volumes.len() > GROUP_MAX {
             return Err(format!("more than {GROUP_MAX} volumes would have to move together"));
         }
-        let store = tx.store;
+        let (store, image_path) = (tx.store, tx.volume(&name).image_path);
         for service in store.services() {
-            for slot in candidate_slots(service, &name) {
+            for slot in candidate_slots(service, &name, &image_path) {
                 group.add_slot(tx, service, slot, &name)?;
             }
         }
@@ -84,22 +91,53 @@ impl Group {
         tx.set_service(service.clone());
         let task = tx.new_task(SlotKey::Slot(slot), TaskState::Running, Span::ZERO);
         let task = Task { node: Some(self.from), ..task };
-        let mounts = || named_mounts(&service.spec.task).map(|it| (it, it.name_for(&task)));
+        let mounts = || named_mounts(&task.spec).map(|it| (it, it.name_for(&task)));
         if !mounts().any(|(_, other)| other == name) || !uses_copy(tx, service, name, self.from) {
             return Ok(());
         }
         for (mount, other) in mounts() {
-            let is_on_source = tx.volume(&other).claims.iter().any(|it| it.node == self.from)
-                || copies(tx, &other).any(|node| node == self.from);
-            let pins = mount.pins(service.spec.mode) && !is_remote(tx, self.from, &other);
             if other == name {
                 check_mount(service, &mount, name)?;
-            } else if pins && is_on_source && !self.volumes.contains(&other) {
-                self.volumes.push(other);
+            } else if mount.pins(service.spec.mode) {
+                self.add_volume(tx, other);
             }
         }
+        // The group may be connected through a tmpfs or a bind source.
+        let shared = DataLabels::read(&service.spec.labels).group.into_iter();
+        shared.filter(|other| !is_bind(other)).for_each(|other| self.add_volume(tx, other));
         if !self.tasks.iter().any(|it| (it.service, it.slot) == (service.id, slot)) {
             self.tasks.push(Task { node: None, ..task });
+        }
+        Ok(())
+    }
+
+    /// Adds a volume if the source has its data.
+    fn add_volume(&mut self, tx: &Transaction<'_>, name: String) {
+        let is_on_source = tx.volume(&name).is_claimed_on(self.from)
+            || copies(tx, &name).any(|node| node == self.from);
+        if is_on_source && !is_remote(tx, self.from, &name) && !self.volumes.contains(&name) {
+            self.volumes.push(name);
+        }
+    }
+
+    /// Checks that the node has the bind sources of the group. skep does not copy host paths.
+    fn check_binds(&self, tx: &Transaction<'_>, to: NodeId) -> Result<(), String> {
+        for service in self.tasks.iter().filter_map(|task| tx.store.service(task.service)) {
+            let is_left_behind = |name: &String| {
+                let record = tx.volume(name);
+                is_bind(name) && record.is_claimed_on(self.from) && !record.is_claimed_on(to)
+            };
+            if let Some(path) = shared_data(&service.spec).into_iter().find(is_left_behind) {
+                let (name, host) = (&service.spec.name, node_name(tx, self.from));
+                let advice = copy_bind_advice(&path, &node_name(tx, to));
+                return Err(format!("service {name} also needs {path:?} on {host}: {advice}"));
+            }
+            if service.spec.labels.get(LABEL_PINNED_NODE) == Some(&self.from.to_string()) {
+                return Err(format!(
+                    "an earlier deploy has pinned service {} to its node: deploy its stack again",
+                    service.spec.name
+                ));
+            }
         }
         Ok(())
     }
@@ -129,6 +167,7 @@ impl Group {
                 "{host} accepts no tasks: run 'skep node update --availability active {host}'"
             ));
         }
+        self.check_binds(tx, to)?;
         for name in &self.volumes {
             let mounts =
                 |task: &Task| named_mounts(&task.spec).any(|it| it.name_for(task) == *name);
@@ -204,8 +243,10 @@ pub(super) fn node_name(tx: &Transaction<'_>, id: NodeId) -> String {
 }
 
 /// The slots of the service that may mount a volume of this name.
-fn candidate_slots(service: &Service, name: &str) -> BTreeSet<u64> {
-    let mut slots = BTreeSet::new();
+fn candidate_slots(service: &Service, name: &str, image_path: &str) -> BTreeSet<u64> {
+    let prefix = path_volume_name(service.spec.name.as_str(), image_path, "");
+    let image_slot = name.strip_prefix(&prefix).and_then(|slot| slot.parse().ok());
+    let mut slots: BTreeSet<u64> = image_slot.into_iter().collect();
     for mount in named_mounts(&service.spec.task) {
         if mount.is_per_slot() {
             // The slot number may follow a digit of the template, as in `db2{{.Task.Slot}}`.
@@ -244,6 +285,13 @@ fn check_mount(service: &Service, mount: &NamedMount<'_>, name: &str) -> Result<
          with 'skep volume export' and 'skep volume import'",
         service.spec.name
     ))
+}
+
+fn copy_bind_advice(path: &str, to: &str) -> String {
+    format!(
+        "scale its services to zero, copy the files to {to}, and run 'skep volume release --to {to} \
+         {path}'"
+    )
 }
 
 fn has_driver_options(name: &str) -> String {

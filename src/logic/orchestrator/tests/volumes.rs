@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::{Harness, letter, node_id};
-use crate::logic::orchestrator::{Transaction, drop_obsolete_claims, release_volume};
+use crate::logic::orchestrator::{Transaction, release_volume, update_records};
 use crate::logic::scheduler::NodeTable;
 use crate::model::object::Object;
 use crate::model::resource::Resource;
@@ -36,10 +36,11 @@ impl Harness {
     pub(super) fn report_volume(&mut self, text: &str) {
         let args: Vec<&str> = text.split(' ').collect();
         let mut node = self.store.node(node_id(args[0])).unwrap().as_ref().clone();
-        let volume = NodeVolume { name: args[1].to_owned(), local: args.len() == 2 };
+        let volume =
+            NodeVolume { name: args[1].to_owned(), local: args.len() == 2, ..<_>::default() };
         node.description.volumes = Some(Vec::from_iter((args[1] != "-").then_some(volume)));
-        self.edit(|tx| drop_obsolete_claims(tx, &node));
         self.put(Object::Node(Box::new(node)));
+        self.edit(|tx| update_records(tx, &[node_id(args[0])]));
     }
 
     pub(super) fn log_claims(&mut self, resource: &Resource) {

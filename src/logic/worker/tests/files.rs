@@ -69,6 +69,7 @@ impl Node {
             removed,
             networks,
             delivery,
+            claims: None,
         }))
     }
 

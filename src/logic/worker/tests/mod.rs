@@ -190,6 +190,7 @@ impl Harness {
                 Output::CancelPrepare { task } => {
                     writeln!(self.output, "{}: unwanted", name(task)).unwrap();
                 }
+                Output::Claims(_) => unreachable!("no assignment here has claims"),
                 Output::Seal(_) | Output::Waiting { .. } => unreachable!("no task here has files"),
                 Output::PersistFence { fence } => {
                     writeln!(self.output, "keep fence {}.{}", fence.epoch, fence.term).unwrap();
@@ -260,8 +261,15 @@ impl Harness {
         let tasks = tasks.iter().map(|id| Arc::new(self.tasks[id].clone())).collect();
         let networks = vec![Arc::new(network()), Arc::new(fixture::network(2, "back", 24))];
         let fence = self.fence;
-        let assignments =
-            Assignments { fence, complete, tasks, removed, networks, delivery: Default::default() };
+        let assignments = Assignments {
+            fence,
+            complete,
+            tasks,
+            removed,
+            networks,
+            delivery: Default::default(),
+            claims: None,
+        };
         self.step(Input::Assignments(assignments));
     }
 

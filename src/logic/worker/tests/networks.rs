@@ -35,6 +35,7 @@ fn removed_network_is_kept_while_a_local_task_uses_it() {
                 removed: Vec::new(),
                 networks: networks.map(Arc::new).collect(),
                 delivery: Default::default(),
+                claims: None,
             }),
             &mut Vec::new(),
         );

@@ -133,6 +133,7 @@ impl World {
                 Output::Probe { task, .. } => self.probe(task),
                 // No preparation in this test waits for an image.
                 Output::CancelPrepare { .. } => {}
+                Output::Claims(_) => unreachable!("no assignment here has claims"),
                 Output::Seal(_) | Output::Waiting { .. } => unreachable!("no task here has files"),
                 Output::PersistFence { fence } => assert!(fence.term <= 1, "{fence:?}"),
                 Output::Lease { until } => {
@@ -288,8 +289,15 @@ impl World {
         self.terminated.extend(is_terminated.map(|task| task.id));
         let networks = vec![Arc::new(network())];
         let fence = fence(self.index);
-        let assignments =
-            Assignments { fence, complete, tasks, removed, networks, delivery: Default::default() };
+        let assignments = Assignments {
+            fence,
+            complete,
+            tasks,
+            removed,
+            networks,
+            delivery: Default::default(),
+            claims: None,
+        };
         self.step(Input::Assignments(assignments));
     }
 

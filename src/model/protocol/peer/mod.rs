@@ -259,6 +259,9 @@ pub struct Registration {
     /// for the node's absence.
     #[serde(with = "Advisory::<2>")]
     pub restarted: bool,
+    /// The highest fence that the node has accepted. It shows whether the store is older.
+    #[serde(with = "Advisory::<7>")]
+    pub fence: crate::model::cluster::Fence,
 }
 
 /// A session update from the leader, other than assignments.

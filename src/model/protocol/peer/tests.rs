@@ -92,6 +92,7 @@ fn messages() -> Vec<Message> {
             description: vec![3],
             advertise: ":2377".into(),
             restarted: false,
+            fence: Default::default(),
         }),
         Message::Part(vec![10]),
         Message::Restarting,
@@ -237,6 +238,7 @@ fn the_restart_flag_reaches_only_peers_at_level_2() {
             description: vec![3],
             advertise: ":2377".into(),
             restarted,
+            fence: Default::default(),
         })
     };
     let mut text = String::new();

@@ -17,6 +17,7 @@ use crate::host::runtime::volume::{
     DATA_DIR, VolumeMetadata, Volumes, has_options, is_empty, remove_tree,
 };
 use crate::host::transfer::{self, Channel, Message, PassError, Space};
+use crate::model::volume_copy::Stamp;
 
 const STAGING_DIR: &str = "volume";
 const SCRATCH_DIR: &str = "links";
@@ -97,9 +98,10 @@ impl Session<'_> {
             (volumes.transfers.staging(self.name), volumes.root.join(self.name));
         let guard = volumes.guard();
         self.check_name_is_free()?;
+        volumes.write_stamp(&staging, Stamp { id: self.id, generation: 0 })?;
         let empty = volume_dir.exists().then(|| volumes.move_to_trash(&volume_dir)).transpose()?;
         std::fs::rename(&staging, &volume_dir).context("publish the volume", &volume_dir)?;
-        volumes.index.insert(self.name, true);
+        volumes.reindex(self.name);
         drop(guard);
         let synced = sync_dir(&volumes.root);
         let published = self.state(Phase::Published);

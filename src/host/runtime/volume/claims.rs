@@ -1,0 +1,256 @@
+//! Keeps a task from starting on a missing or outdated copy of its data, also without a manager
+//! ([`crate::model::volume_copy`]).
+//!
+//! ```text
+//! volumes/NAME/stamp    the copy's ID and generation; a missing or damaged one gets a new ID
+//! node/claims           the claims that the leader last sent, and the copies that the user removed
+//! ```
+//!
+//! The claims are outside `volumes`, so that they outlive the loss of that directory. The leader
+//! sends them again in each session.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Volume, Volumes, failed};
+use crate::base::error_chain;
+use crate::base::id::NodeId;
+use crate::host::disk::{Disk as _, HostDisk, state_file};
+use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::host::runtime::fs_timeout;
+use crate::host::runtime::mounts::require_mounted;
+use crate::model::encoding::wire::Kind;
+use crate::model::local_data::LABEL_IMAGE_PATH;
+use crate::model::service::Mount;
+use crate::model::volume::{NodeVolume, is_anonymous, is_node_local};
+use crate::model::volume_copy::{self, Claims, Mismatch, Stamp};
+
+const STAMP_FILE: &str = "stamp";
+const CLAIMS_FILE: &str = "claims";
+const VERSION: u16 = 1;
+
+/// The claims of a node that is in a swarm.
+#[derive(Debug, Default)]
+pub(super) struct NodeClaims {
+    /// Never held during I/O, because the event loop takes it.
+    current: Mutex<Record>,
+    /// The file and its content. The lock keeps writes in order.
+    persisted: Mutex<Option<(PathBuf, Record)>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    /// `None` outside a swarm.
+    node: Option<NodeId>,
+    claims: Claims,
+    removed: Vec<u64>,
+}
+
+/// A generation counts only on the node that received it. After `leave`, or if the directory is
+/// copied to another node, it could otherwise outrank the copies of an unrelated service.
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredStamp {
+    stamp: Stamp,
+    node: Option<NodeId>,
+}
+
+/// The stamp of a copy that no service has claimed yet.
+pub(super) fn new_stamp() -> Stamp {
+    Stamp { id: getrandom::u64().unwrap_or(0), generation: 0 }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Volumes {
+    /// Loads the claims of `node` from `directory`, before any of its tasks starts.
+    pub(crate) fn load_claims(&self, node: NodeId, directory: &Path) {
+        let path = directory.join(CLAIMS_FILE);
+        let stored = state_file::read::<Record>(&path, Kind::NODE_CLAIMS, VERSION);
+        let stored = stored.unwrap_or_else(|err| {
+            log::error!("{}: the leader will send the claims again", error_chain::format(&err));
+            None
+        });
+        let empty = Record { node: Some(node), ..Record::default() };
+        let record = stored.filter(|it| it.node == Some(node)).unwrap_or(empty);
+        self.replace_record(record.clone(), Some((path, record)));
+    }
+
+    /// Drops the claims of a node that leaves its swarm.
+    pub(crate) fn forget_claims(&self, directory: &Path) {
+        self.replace_record(Record::default(), None);
+        if let Err(err) = state_file::remove(&directory.join(CLAIMS_FILE)) {
+            log::warn!("{}", error_chain::format(&err));
+        }
+    }
+
+    fn replace_record(&self, record: Record, persisted: Option<(PathBuf, Record)>) {
+        *lock(&self.claims.persisted) = persisted;
+        *lock(&self.claims.current) = record;
+        if let Err(err) = self.reindex_all() {
+            log::error!("{}", err.full_text());
+        }
+    }
+
+    /// Replaces the claims in memory. Returns whether [`Self::persist_claims`] has work to do.
+    pub(crate) fn set_claims(&self, claims: Claims) -> bool {
+        let has_work = !claims.is_empty();
+        let previous = std::mem::replace(&mut lock(&self.claims.current).claims, claims);
+        has_work || !previous.is_empty()
+    }
+
+    /// Writes the claims and the generations that they issue, if they have changed. After a failure,
+    /// the next session tries again.
+    pub(crate) fn persist_claims(&self) {
+        let mut persisted = lock(&self.claims.persisted);
+        let record = lock(&self.claims.current).clone();
+        if let Some((path, stored)) = persisted.as_mut().filter(|(_, stored)| *stored != record) {
+            match state_file::write(path, Kind::NODE_CLAIMS, VERSION, &record) {
+                Ok(()) => *stored = record.clone(),
+                Err(err) => log::warn!("cannot persist the claims: {}", error_chain::format(&err)),
+            }
+        }
+        drop(persisted);
+        for volume in self.index.named() {
+            if record.claims.get(&volume.name).and_then(|it| it.raise(volume.stamp)).is_some() {
+                let _guard = self.guard();
+                self.refresh(&volume.name);
+            }
+        }
+    }
+
+    /// The IDs of the copies that the user has recently removed or replaced.
+    #[must_use]
+    pub(crate) fn removed_copies(&self) -> Vec<u64> {
+        lock(&self.claims.current).removed.clone()
+    }
+
+    /// Fails unless each of these volumes is unclaimed, or is the claimed copy.
+    pub(in crate::host::runtime) fn check_claims(
+        &self,
+        names: &[String],
+    ) -> Result<(), RuntimeError> {
+        for name in names {
+            if !lock(&self.claims.current).claims.contains_key(name) {
+                continue;
+            }
+            let _guard = self.guard();
+            let found = self.refresh(name);
+            let record = lock(&self.claims.current);
+            if let Some(Err(mismatch)) =
+                record.claims.get(name).map(|it| it.check(found, &record.removed))
+            {
+                return Err(RuntimeError::WrongData { name: name.clone(), mismatch });
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a claimed host path is gone, because a short-syntax bind would create an empty one.
+    pub(in crate::host::runtime) fn check_claimed_binds(
+        &self,
+        mounts: &[Mount],
+    ) -> Result<(), RuntimeError> {
+        let is_claimed = |path: &String| lock(&self.claims.current).claims.contains_key(path);
+        for name in mounts.iter().filter_map(Mount::host_path).filter(is_claimed) {
+            let path = PathBuf::from(&name);
+            let exists = move || {
+                require_mounted(&path)?;
+                path.try_exists().context("inspect the bind source", &path)
+            };
+            if !fs_timeout::run(Path::new(&name), &format!("the file system of {name}"), exists)? {
+                return Err(RuntimeError::WrongData { name, mismatch: Mismatch::Missing });
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes in memory that the user removes a volume. The caller holds the lock.
+    pub(super) fn record_removal(&self, name: &str) {
+        if let Some(stamp) = self.read_stamp(name) {
+            let record = &mut *lock(&self.claims.current);
+            volume_copy::record_removal(&mut record.removed, &record.claims, name, stamp);
+        }
+    }
+
+    /// Makes a volume that was just imported a new copy, which satisfies the claim on this node. The
+    /// caller holds the lock, and calls [`Self::persist_claims`] afterwards.
+    pub(super) fn restamp_imported(&self, name: &str) {
+        self.record_removal(name);
+        let mut guard = lock(&self.claims.current);
+        let record = &mut *guard;
+        if let Some(claimed) = record.claims.get(name) {
+            volume_copy::record_removal(&mut record.removed, &record.claims, name, claimed.stamp);
+        }
+        drop(guard);
+        if let Err(err) = self.write_stamp(&self.root.join(name), new_stamp()) {
+            log::warn!("{}", err.full_text());
+        }
+        self.reindex(name);
+    }
+
+    /// Reads a volume's stamp, after storing the generation that its claim issues.
+    fn refresh(&self, name: &str) -> Option<Stamp> {
+        let found = self.reindex(name)?;
+        let raised = lock(&self.claims.current).claims.get(name).and_then(|it| it.raise(found));
+        let Some(raised) = raised else { return Some(found) };
+        if let Err(err) = self.write_stamp(&self.root.join(name), raised) {
+            log::warn!("cannot store the generation of volume {name}: {}", err.full_text());
+        }
+        self.reindex(name)
+    }
+
+    /// Updates the index from the disk. Returns the stamp if a named volume exists.
+    pub(super) fn reindex(&self, name: &str) -> Option<Stamp> {
+        let Some(volume) = self.get(name).and_then(|volume| self.describe(volume)) else {
+            self.index.remove(name);
+            return None;
+        };
+        self.index.insert(&volume);
+        Some(volume.stamp)
+    }
+
+    pub(super) fn reindex_all(&self) -> Result<(), RuntimeError> {
+        let _guard = self.guard();
+        self.index.load(self.list()?.into_iter().filter_map(|it| self.describe(it)).collect());
+        Ok(())
+    }
+
+    /// What the node reports about a named volume. Gives the volume a stamp if it has none.
+    fn describe(&self, Volume { name, mut labels, options, .. }: Volume) -> Option<NodeVolume> {
+        if is_anonymous(&name) {
+            return None;
+        }
+        let stamp = self.read_stamp(&name).unwrap_or_else(|| {
+            let stamp = new_stamp();
+            // A claim on a volume that a power cut has undone would make its task wait.
+            let written = self.write_stamp(&self.root.join(&name), stamp);
+            let synced =
+                written.and_then(|()| HostDisk.sync_dir(&self.root).context("sync", &self.root));
+            synced.map(|()| stamp).unwrap_or_else(|err| {
+                log::warn!("cannot store the ID of volume {name}: {}", err.full_text());
+                Stamp::default()
+            })
+        });
+        let image_path = labels.remove(LABEL_IMAGE_PATH).unwrap_or_default();
+        Some(NodeVolume { name, local: is_node_local(&options), stamp, image_path })
+    }
+
+    fn read_stamp(&self, name: &str) -> Option<Stamp> {
+        let path = self.root.join(name).join(STAMP_FILE);
+        let stored = state_file::read::<StoredStamp>(&path, Kind::VOLUME_STAMP, VERSION);
+        let stored = stored.inspect_err(|err| log::error!("{}", error_chain::format(err)));
+        let StoredStamp { stamp, node } = stored.ok()??;
+        let is_own = node.is_some() && node == lock(&self.claims.current).node;
+        Some(if is_own { stamp } else { Stamp { generation: 0, ..stamp } })
+    }
+
+    pub(super) fn write_stamp(&self, volume_dir: &Path, stamp: Stamp) -> Result<(), RuntimeError> {
+        let (path, node) = (volume_dir.join(STAMP_FILE), lock(&self.claims.current).node);
+        state_file::write(&path, Kind::VOLUME_STAMP, VERSION, &StoredStamp { stamp, node })
+            .map_err(|err| failed(&path, err))
+    }
+}

@@ -1,0 +1,209 @@
+//! Changes claims at the user's request. Errors are messages for the user.
+
+use std::collections::BTreeSet;
+
+use super::{
+    add_claim, copies, highest_generation, identity, is_available, is_remote, node_name,
+    tasks_using,
+};
+use crate::base::id::NodeId;
+use crate::logic::orchestrator::moves;
+use crate::logic::orchestrator::transaction::Transaction;
+use crate::model::name::Name;
+use crate::model::protocol::delivery::clean_path;
+use crate::model::task::Task;
+use crate::model::volume::{Claim, ClaimCommand, VolumeRecord, describe, is_bind};
+use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
+use crate::model::volume_move::Phase;
+
+/// The longest claimed path in bytes, as in Linux. A longer one is refused.
+const PATH_BYTES_MAX: usize = 4_096;
+
+/// Gives up copies of a volume: the claimed ones that cannot be used if there are any, and otherwise
+/// those that no task uses. Unclaimed copies on unavailable nodes go with them. `is_down` also covers
+/// nodes whose tasks are not being replaced yet.
+///
+/// # Errors
+/// If there is nothing to give up, or if several copies would remain to choose from.
+pub(crate) fn release(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    is_down: impl Fn(NodeId) -> bool,
+) -> Result<(), String> {
+    check_not_moving(tx, name)?;
+    let mut record = tx.volume(name);
+    let unavailable = |node: &NodeId| is_down(*node) || !is_available(tx, *node);
+    let mut nodes = replaceable_nodes(tx, name, &record, None, unavailable)?;
+    let claimed = nodes.clone();
+    nodes.extend(copies(tx, name).filter(unavailable));
+    if nodes.is_empty() {
+        return Err(format!(
+            "{} has no claim, and no copy on an unavailable node: see 'skep volume ls --cluster'",
+            describe(name)
+        ));
+    }
+    let has_problem = |node: &NodeId| identity::problem(tx, name, *node).is_some();
+    let is_candidate = |node: &NodeId| {
+        let is_kept = record.is_claimed_on(*node) && !claimed.contains(node);
+        let is_given_up = nodes.contains(node) && !has_problem(node);
+        tx.reported_volume(*node, name).is_some()
+            && !(is_kept || is_given_up || unavailable(node) || is_remote(tx, *node, name))
+    };
+    let candidates: Vec<_> = tx.store.nodes().map(|it| it.id).filter(is_candidate).collect();
+    if candidates.len() > 1 && !claimed.is_empty() {
+        let hosts: Vec<_> = candidates.iter().map(|node| node_name(tx, *node, name)).collect();
+        return Err(format!(
+            "volume {name:?} has copies on {}: choose one with 'skep volume release --to NODE {name}'",
+            hosts.join(", ")
+        ));
+    }
+    record.claims.retain(|claim| !nodes.contains(&claim.node));
+    record.copies.retain(|node, _| !nodes.contains(node));
+    record.released.extend(&nodes);
+    record.released.retain(|node| claimed.is_empty() || !candidates.contains(node));
+    finish(tx, name, record, &nodes);
+    Ok(())
+}
+
+/// Validates a command, and writes its changes to the transaction.
+///
+/// # Errors
+/// If the node lacks the volume, or a task uses the copy that would be given up.
+pub(crate) fn execute(
+    tx: &mut Transaction<'_>,
+    command: &ClaimCommand,
+    is_down: impl Fn(NodeId) -> bool,
+) -> Result<(), String> {
+    match command {
+        ClaimCommand::Choose { name, node } => choose(tx, name, *node, is_down),
+        ClaimCommand::Bind { path, service, node } => claim_bind(tx, path, service, *node),
+    }
+}
+
+fn choose(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    to: NodeId,
+    is_down: impl Fn(NodeId) -> bool,
+) -> Result<(), String> {
+    check_not_moving(tx, name)?;
+    let node = tx.store.node(to).ok_or_else(|| format!("node {to} not found"))?;
+    let (mut record, host) = (tx.volume(name), node.display_name());
+    if is_bind(name) && record.claims.is_empty() {
+        return Err(format!("no service has claimed {}", describe(name)));
+    }
+    if node.lacks_volume(name) {
+        return Err(format!(
+            "{host} has no volume {name:?}: import or create it there first, or see 'skep volume ls \
+             --cluster' for its copies"
+        ));
+    }
+    let unavailable = |node: &NodeId| is_down(*node) || !is_available(tx, *node);
+    let mut nodes = replaceable_nodes(tx, name, &record, Some(to), unavailable)?;
+    for claim in record.claims.iter_mut().filter(|claim| nodes.contains(&claim.node)) {
+        (claim.node, claim.provisional) = (to, None);
+        claim.node_name.clone_from(&host);
+    }
+    let others = tx.store.nodes().filter(|it| it.volume(name).is_some()).map(|it| it.id);
+    nodes.extend(others.filter(|node| !record.is_claimed_on(*node)));
+    nodes.remove(&to);
+    record.released.extend(&nodes);
+    record.released.remove(&to);
+    // The chosen copy gets the next generation.
+    record.copies.retain(|node, _| *node != to && !nodes.contains(node));
+    finish(tx, name, record, &nodes);
+    Ok(())
+}
+
+fn claim_bind(
+    tx: &mut Transaction<'_>,
+    path: &str,
+    service: &str,
+    node: Option<NodeId>,
+) -> Result<(), String> {
+    if path.len() > PATH_BYTES_MAX || path != clean_path(path) {
+        return Err(format!(
+            "a bind source must be an absolute path of at most {PATH_BYTES_MAX} bytes, without a \
+             repeated or trailing slash"
+        ));
+    }
+    Name::new(service).map_err(|error| error.to_string())?;
+    if let Some(node) = node.filter(|node| tx.store.node(*node).is_none()) {
+        return Err(format!("node {node} not found"));
+    }
+    let mut record = tx.volume(path);
+    let is_leaving = |claim: &&Claim| claim.service == service && Some(claim.node) != node;
+    if let Some(claim) = record.claims.iter().filter(is_leaving).find(|it| is_in_use(tx, path, it))
+    {
+        return Err(in_use_error(path, claim));
+    }
+    record.claims.retain(|claim| claim.service != service);
+    if let Some(node) = node {
+        add_claim(tx, &mut record, service, node, None);
+        record.copies.remove(&node);
+    }
+    tx.set_volume(path, record);
+    identity::update_record(tx, path);
+    Ok(())
+}
+
+fn check_not_moving(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
+    let Some(current) = tx.move_of(name).filter(|it| it.phase < Phase::Published) else {
+        return Ok(());
+    };
+    Err(format!("{}: first run 'skep volume move --cancel {name}'", current.describe(name)))
+}
+
+/// The claimed nodes other than `kept` whose copies cannot be used, or else those that no task uses.
+fn replaceable_nodes(
+    tx: &Transaction<'_>,
+    name: &str,
+    record: &VolumeRecord,
+    kept: Option<NodeId>,
+    unavailable: impl Fn(&NodeId) -> bool,
+) -> Result<BTreeSet<NodeId>, String> {
+    let is_unusable =
+        |node: &NodeId| unavailable(node) || identity::problem(tx, name, *node).is_some();
+    let others = || record.claims.iter().filter(|claim| Some(claim.node) != kept);
+    let mut nodes: BTreeSet<NodeId> = others().map(|it| it.node).filter(is_unusable).collect();
+    if !nodes.is_empty() || kept.is_some_and(|node| record.is_claimed_on(node)) {
+        return Ok(nodes);
+    }
+    let used: Vec<&Claim> = others().filter(|claim| is_in_use(tx, name, claim)).collect();
+    nodes.extend(others().map(|it| it.node).filter(|node| used.iter().all(|it| it.node != *node)));
+    match used.first() {
+        Some(claim) if nodes.is_empty() => Err(in_use_error(name, claim)),
+        Some(_) | None => Ok(nodes),
+    }
+}
+
+fn is_in_use(tx: &Transaction<'_>, name: &str, claim: &Claim) -> bool {
+    let is_waiting = |task: &Task| task.status.message == MESSAGE_AWAITS_DATA;
+    tasks_using(tx, name, claim).any(|task| task.should_run() && !is_waiting(task))
+}
+
+fn in_use_error(name: &str, Claim { service, node_name, .. }: &Claim) -> String {
+    format!(
+        "{} is in use by service {service} on {node_name}: drain that node or scale the service to \
+         zero first",
+        describe(name)
+    )
+}
+
+/// Stores a record in which the copies on `given_up` are released.
+fn finish(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    mut record: VolumeRecord,
+    given_up: &BTreeSet<NodeId>,
+) {
+    // A bind source has no copies that could attract a task.
+    record.released.retain(|node| tx.store.node(*node).is_some() && !is_bind(name));
+    record.generation = highest_generation(tx, name);
+    let aborted = tx.move_of(name).filter(|it| given_up.contains(&it.to)).cloned();
+    tx.set_volume(name, record);
+    identity::update_record(tx, name);
+    if let Some(current) = aborted {
+        moves::abort_released(tx, current);
+    }
+}

@@ -1,0 +1,77 @@
+//! Mounts the volumes that keep the paths which an image declares as `VOLUME`.
+//!
+//! The leader does not read images. A node creates such a volume for the slot's first task and
+//! reports it ([`crate::model::local_data`]). The leader then adds the mount to the slot's tasks,
+//! but not to the service's spec, and from there on it is claimed like any named volume.
+
+use crate::base::id::TaskId;
+use crate::logic::orchestrator::transaction::Transaction;
+use crate::model::local_data::{LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE, path_volume_name};
+use crate::model::service::{Mode, Mount, ServiceSpec};
+use crate::model::task::Task;
+use crate::model::volume::{self, VolumeRecord};
+
+/// Whether the service keeps the paths that its image declares: it is a single replica of a stack.
+pub(in crate::logic::orchestrator) fn keeps_image_volumes(spec: &ServiceSpec) -> bool {
+    spec.labels.contains_key(LABEL_NAMESPACE) && spec.mode == Mode::Replicated { replicas: 1 }
+}
+
+/// Whether a task of the service mounts more volumes than its spec names.
+pub(in crate::logic::orchestrator) fn has_image_volumes(tx: &Transaction<'_>) -> bool {
+    let service = tx.service();
+    let has_more = |task: &Task| {
+        task.spec.container.mounts.iter().any(Mount::keeps_image_path) && task.is_active()
+    };
+    service.spec.labels.contains_key(LABEL_NAMESPACE)
+        && tx.tasks_of(service.id).into_iter().filter_map(|id| tx.task(id)).any(has_more)
+}
+
+/// Gives a new task the image volumes of its slot, and says whether its node keeps further ones.
+pub(in crate::logic::orchestrator) fn prepare_task(tx: &Transaction<'_>, task: &mut Task) {
+    let spec = &tx.service().spec;
+    if !spec.labels.contains_key(LABEL_NAMESPACE) {
+        return;
+    }
+    let keeps = keeps_image_volumes(spec);
+    task.service_labels.insert(LABEL_KEEPS_IMAGE_VOLUMES.to_owned(), keeps.to_string());
+    let service = spec.name.as_str();
+    // A claim also counts if its node was removed or has lost the volume.
+    let resources = tx.store.resources().filter(|it| it.kind == volume::RESOURCE_KIND);
+    for resource in resources.filter(|it| it.name.starts_with(service)) {
+        if let Ok(record) = VolumeRecord::decode(&resource.payload)
+            && record.claims.iter().any(|claim| claim.service == service)
+        {
+            add_mount(task, &resource.name, &record.image_path);
+        }
+    }
+    for node in tx.store.nodes().filter(|_| keeps) {
+        for volume in tx.reported_volumes(node.id) {
+            add_mount(task, &volume.name, &volume.image_path);
+        }
+    }
+}
+
+/// Adds the image volumes that the nodes of these tasks have created or adopted for them.
+pub(super) fn add_reported(tx: &mut Transaction<'_>, ids: &[TaskId]) {
+    if !keeps_image_volumes(&tx.service().spec) {
+        return;
+    }
+    let uses_them = |task: &&Task| task.is_active() && task.keeps_image_volumes();
+    let tasks = || ids.iter().filter_map(|id| tx.task(*id)).filter(uses_them);
+    let nodes = tasks().filter(|task| task.is_assigned()).filter_map(|task| task.node);
+    let volumes: Vec<_> = nodes.flat_map(|node| tx.reported_volumes(node)).collect();
+    for mut task in tasks().cloned().collect::<Vec<_>>() {
+        volumes.iter().for_each(|volume| add_mount(&mut task, &volume.name, &volume.image_path));
+        if tx.task(task.id) != Some(&task) {
+            tx.insert(task);
+        }
+    }
+}
+
+/// Mounts the volume `name` if it keeps `path` for the task's slot.
+fn add_mount(task: &mut Task, name: &str, path: &str) {
+    if !path.is_empty() && name == path_volume_name(task.service_name.as_str(), path, task.slot) {
+        let mount = task.image_mount(path);
+        task.spec.container.mounts.extend(mount);
+    }
+}

@@ -1,0 +1,246 @@
+//! Finds the nodes on which a task has its local data.
+//!
+//! Services that share local data, directly or through others, form a group that runs on one node.
+//! A task's own data comes first. Without any, it goes to the data of its group, or else to the
+//! group's tasks. The first task of a group prefers a node that suits all members.
+
+use std::collections::BTreeSet;
+
+use super::{
+    copies, generation_on, identity, is_available, is_on_claimed_node, is_remote, local_data,
+    node_name, service_claim,
+};
+use crate::base::id::{NodeId, TaskId};
+use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};
+use crate::logic::volumes::{LocalData, named_mounts, shared_data};
+use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, overlaps};
+use crate::model::node::{Availability, NodeState};
+use crate::model::service::Service;
+use crate::model::task::{Task, TaskState};
+use crate::model::volume::{self, Claim};
+
+/// The nodes that have data which a task needs. The task may run only on one of them.
+#[derive(Debug)]
+pub(in crate::logic::orchestrator) struct Location {
+    /// Says which data is on the first node.
+    description: String,
+    /// Never empty.
+    pub nodes: Vec<NodeId>,
+}
+
+/// The services that share local data with one service, and all their data.
+struct Group<'a> {
+    others: Vec<&'a Service>,
+    data: BTreeSet<String>,
+}
+
+/// Where the task's data is, or `None` if the task is free to run anywhere.
+///
+/// # Errors
+/// The text for the task's status, if no node has all of the data, or if a copy is not safe to use.
+pub(in crate::logic::orchestrator) fn locate(
+    tx: &Transaction<'_>,
+    task: &Task,
+) -> Result<Option<Location>, String> {
+    let mut location: Option<Location> = None;
+    let own = local_data(tx, task);
+    for data in &own {
+        let Some(next) = Location::of(tx, &data.name, nodes_with_data(tx, data, task)?) else {
+            continue;
+        };
+        match &mut location {
+            None => location = Some(next),
+            Some(first) => {
+                if !first.narrow(&next.nodes) {
+                    return Err(format!("{}, but {}", first.description, next.description));
+                }
+            }
+        }
+    }
+    if location.as_ref().is_some_and(|it| it.nodes.len() == 1) {
+        return Ok(location);
+    }
+    let group = Group::of(tx, tx.service());
+    let shared = group.data.iter().filter(|name| own.iter().all(|data| data.name != **name));
+    let shared = shared.filter_map(|name| Location::of(tx, name, shared_nodes(tx, name, task)));
+    for next in pinned_node(tx).into_iter().chain(shared).chain(group.running(tx, task)) {
+        match &mut location {
+            None => location = Some(next),
+            Some(first) => drop(first.narrow(&next.nodes)),
+        }
+    }
+    Ok(location)
+}
+
+/// The nodes that satisfy the constraints of all services in the task's group, if it has any.
+pub(in crate::logic::orchestrator) fn group_nodes(tx: &Transaction<'_>) -> Vec<NodeId> {
+    let mut constraints = DataLabels::read(&tx.service().spec.labels).constraints;
+    for other in Group::of(tx, tx.service()).others {
+        constraints.extend_from_slice(&other.spec.task.placement.constraints);
+    }
+    let nodes = tx.store.nodes().filter(|_| !constraints.is_empty());
+    nodes.filter(|node| satisfies_constraints(node, &constraints)).map(|node| node.id).collect()
+}
+
+/// Stops the tasks that share only a tmpfs with a group that now runs on another node. Returns
+/// whether there were any.
+pub(super) fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
+    let mode = tx.service().spec.mode;
+    let accepts_tasks = |id: &NodeId| {
+        let is_active =
+            tx.store.node(*id).is_some_and(|it| it.spec.availability == Availability::Active);
+        is_active && tx.node_state(*id) == NodeState::Ready
+    };
+    let is_separated = |task: &Task| {
+        task.is_active()
+            && task.is_assigned()
+            && !tx.is_lost(task)
+            && !tx.is_outdated(task)
+            && named_mounts(&task.spec).any(|mount| mount.is_shared_tmpfs(mode))
+            && !is_on_claimed_node(tx, task)
+            && locate(tx, task).ok().flatten().is_some_and(|location| {
+                location.nodes.iter().all(|node| Some(*node) != task.node && accepts_tasks(node))
+            })
+    };
+    let stopped: Vec<_> = ids.iter().filter(|id| tx.task(**id).is_some_and(is_separated)).collect();
+    stopped.iter().for_each(|id| tx.set_desired(**id, TaskState::Shutdown));
+    !stopped.is_empty()
+}
+
+impl Location {
+    fn of(tx: &Transaction<'_>, name: &str, nodes: Vec<NodeId>) -> Option<Self> {
+        let host = node_name(tx, *nodes.first()?, name);
+        Some(Self { description: format!("{} is on {host}", volume::describe(name)), nodes })
+    }
+
+    /// Keeps only the nodes that are also in `nodes`. Returns false, and keeps all, if none is.
+    fn narrow(&mut self, nodes: &[NodeId]) -> bool {
+        let has_common = self.nodes.iter().any(|node| nodes.contains(node));
+        self.nodes.retain(|node| !has_common || nodes.contains(node));
+        has_common
+    }
+
+    /// Why the task waits. `scheduler_error` is the scheduler's explanation.
+    pub(in crate::logic::orchestrator) fn explain(
+        &self,
+        tx: &Transaction<'_>,
+        task: &Task,
+        scheduler_error: &str,
+    ) -> String {
+        let description = &self.description;
+        let Some(node) = tx.store.node(self.nodes[0]) else {
+            return format!("{description}, which was removed");
+        };
+        let reason = match (tx.node_state(node.id), node.spec.availability) {
+            (NodeState::Down, _) => "is down",
+            (_, Availability::Drain) => "is drained",
+            (_, Availability::Pause) => "is paused",
+            (NodeState::Unknown, _) => "is not connected",
+            _ if !satisfies_constraints(node, &task.spec.placement.constraints) => {
+                "does not satisfy the constraints"
+            }
+            _ => &format!(
+                "cannot run the task{}",
+                scheduler_error.trim_start_matches("no suitable node")
+            ),
+        };
+        format!("{description}, which {reason}")
+    }
+}
+
+impl<'a> Group<'a> {
+    fn of(tx: &Transaction<'a>, service: &Service) -> Self {
+        let mut group =
+            Self { others: Vec::new(), data: shared_data(&service.spec).into_iter().collect() };
+        let others = tx.store.services().filter(|it| !group.data.is_empty() && it.id != service.id);
+        let mut rest: Vec<_> = others.map(|it| (it.as_ref(), shared_data(&it.spec))).collect();
+        rest.retain(|(_, data)| !data.is_empty());
+        while let Some(at) = rest.iter().position(|(_, data)| group.shares(data)) {
+            let (other, data) = rest.swap_remove(at);
+            group.others.push(other);
+            group.data.extend(data);
+        }
+        group
+    }
+
+    fn shares(&self, data: &[String]) -> bool {
+        data.iter().any(|name| self.data.iter().any(|other| overlaps(name, other)))
+    }
+
+    /// The available nodes that run other services of the group.
+    fn running(&self, tx: &Transaction<'_>, task: &Task) -> Option<Location> {
+        let tasks = self.others.iter().flat_map(|service| tx.store.tasks_of_service(service.id));
+        let placed = tasks.filter(|it| it.is_active() && it.is_assigned());
+        let placed = placed.filter_map(|it| Some((it.node?, &it.service_name)));
+        let placed: Vec<_> =
+            placed.filter(|(node, _)| is_available(tx, *node) && allows(tx, task, *node)).collect();
+        let (first, service) = placed.first()?;
+        let host = node_name(tx, *first, "");
+        let description = format!("it shares data with service {service} on {host}");
+        Some(Location { description, nodes: placed.iter().map(|(node, _)| *node).collect() })
+    }
+}
+
+/// The node to which a deploy has pinned the service with a constraint that the user did not write.
+fn pinned_node(tx: &Transaction<'_>) -> Option<Location> {
+    let spec = &tx.service().spec;
+    let text = spec.labels.get(LABEL_PINNED_NODE)?;
+    spec.task.placement.constraints.iter().find(|it| **it == format!("node.id=={text}"))?;
+    let node: NodeId = text.parse().ok()?;
+    let host = tx.store.node(node).map_or_else(|| format!("node {node}"), |it| it.display_name());
+    Some(Location { description: format!("the service's files are on {host}"), nodes: vec![node] })
+}
+
+/// Whether the task's constraints admit the node. They can separate services that use one name.
+fn allows(tx: &Transaction<'_>, task: &Task, id: NodeId) -> bool {
+    let constraints = &task.spec.placement.constraints;
+    tx.store.node(id).map_or(constraints.is_empty(), |it| satisfies_constraints(it, constraints))
+}
+
+/// The first claim of another service that the task can follow.
+fn other_claim(tx: &Transaction<'_>, name: &str, task: &Task) -> Option<Claim> {
+    let mut claims = tx.volume(name).claims.into_iter();
+    claims.find(|it| allows(tx, task, it.node) && !is_remote(tx, it.node, name))
+}
+
+/// The nodes with data of the task's group that the task itself does not mount.
+fn shared_nodes(tx: &Transaction<'_>, name: &str, task: &Task) -> Vec<NodeId> {
+    if let Some(claim) = other_claim(tx, name, task) {
+        return vec![claim.node];
+    }
+    let is_usable =
+        |id: &NodeId| is_available(tx, *id) && allows(tx, task, *id) && !is_remote(tx, *id, name);
+    copies(tx, name).filter(is_usable).collect()
+}
+
+/// The nodes on which the task finds the data. Empty if it may start with a new volume.
+fn nodes_with_data(
+    tx: &Transaction<'_>,
+    data: &LocalData,
+    task: &Task,
+) -> Result<Vec<NodeId>, String> {
+    let name = &data.name;
+    if let Some(claim) = service_claim(tx, name, task).or_else(|| other_claim(tx, name, task)) {
+        return identity::problem(tx, name, claim.node).map_or(Ok(vec![claim.node]), Err);
+    }
+    // A remote volume has to be defined on the task's node, or the task gets an empty local one.
+    let allowed = copies(tx, name).filter(|node| allows(tx, task, *node));
+    let (remote, mut local): (Vec<_>, Vec<_>) =
+        allowed.partition(|node| is_remote(tx, *node, name));
+    match (remote.first(), local.first()) {
+        (Some(remote), Some(local)) => {
+            let [remote, local] = [remote, local].map(|node| node_name(tx, *node, name));
+            return Err(format!(
+                "volume {name:?} is local on {local}, but remote or a tmpfs on {remote}: remove \
+                 one of them, or add a constraint"
+            ));
+        }
+        (Some(_), None) => return Ok(remote),
+        (None, _) => {}
+    }
+    // A reader fails over. A writer waits rather than start without data that exists.
+    local.retain(|node| data.makes_claim || is_available(tx, *node));
+    let newest = local.iter().map(|node| generation_on(tx, *node, name)).max();
+    local.retain(|node| Some(generation_on(tx, *node, name)) == newest);
+    Ok(local)
+}
