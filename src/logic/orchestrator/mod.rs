@@ -37,6 +37,7 @@ pub use self::transaction::Transaction;
 pub(crate) use self::transaction::{satisfies_constraints, status};
 pub(crate) use self::volumes::{drop_obsolete_claims, lacks_volume, release as release_volume};
 
+use self::update::Progress;
 use crate::base::id::{ServiceId, TaskId};
 use crate::base::time::Time;
 use crate::model::service::{Mode, Service};
@@ -99,23 +100,13 @@ pub fn reconcile(
     let wake = &mut outcome.wake;
     tx.set_service(service.clone());
     service_state.start_times.retain(|id, _| tx.task(*id).is_some());
-    jobs::stop_previous_runs(tx);
-    nodes::evict(tx);
-    nodes::cancel_failed_moves(tx, service_state);
-    nodes::reconcile_lost(tx, service_state);
-    restart::replace_exited(tx, service_state, wake);
-    moves::stop_tasks(tx);
-    match service.spec.mode {
-        Mode::Replicated { replicas } => replicated::scale(tx, replicas),
-        Mode::Global => global::reconcile_global(tx),
-        Mode::ReplicatedJob { max_concurrent, total } => {
-            jobs::reconcile_replicated(tx, max_concurrent, total)
-        }
-        Mode::GlobalJob => jobs::reconcile_global(tx),
-    }
-    volumes::reconcile_claims(tx);
+    reconcile_slots(tx, service_state, wake);
     if !service.spec.mode.is_job() {
-        update::advance(tx, &mut service_state.update, wake);
+        // A rollback changes which tasks are outdated, and so which ones each slot keeps. This
+        // repeats at most once, because a rollback is never rolled back.
+        while update::advance(tx, &mut service_state.update, wake) == Progress::RolledBack {
+            reconcile_slots(tx, service_state, wake);
+        }
         restart::retry(tx);
         handover::discard_successors(tx);
     }
@@ -126,6 +117,29 @@ pub fn reconcile(
     reaper::reap(tx);
     tx.delete_removed(service.id);
     outcome
+}
+
+/// Decides, for the current spec, which slots exist and which tasks they keep or need.
+fn reconcile_slots(
+    tx: &mut Transaction<'_>,
+    service_state: &mut ServiceState,
+    wake: &mut WakeTime,
+) {
+    jobs::stop_previous_runs(tx);
+    nodes::evict(tx);
+    nodes::cancel_failed_moves(tx, service_state);
+    nodes::reconcile_lost(tx, service_state);
+    restart::replace_exited(tx, service_state, wake);
+    moves::stop_tasks(tx);
+    match tx.service().spec.mode {
+        Mode::Replicated { replicas } => replicated::scale(tx, replicas),
+        Mode::Global => global::reconcile_global(tx),
+        Mode::ReplicatedJob { max_concurrent, total } => {
+            jobs::reconcile_replicated(tx, max_concurrent, total)
+        }
+        Mode::GlobalJob => jobs::reconcile_global(tx),
+    }
+    volumes::reconcile_claims(tx);
 }
 
 /// Removes the tasks of a deleted service.

@@ -51,17 +51,26 @@ struct ActiveSlot {
     done_at: Option<Time>,
 }
 
+/// The result of [`advance`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// The service's spec is unchanged.
+    SameSpec,
+    /// The update failed and the previous spec was restored. The next call starts the rollback.
+    RolledBack,
+}
+
 /// Advances the service's update, if any.
 pub(super) fn advance(
     tx: &mut Transaction<'_>,
     update: &mut Option<RollingUpdate>,
     wake: &mut WakeTime,
-) {
+) -> Progress {
     let state = tx.service().update_status.as_ref().map(|status| status.state);
     let is_rollback = match state {
         Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
             *update = None;
-            return;
+            return Progress::SameSpec;
         }
         Some(UpdateState::RollbackStarted) => true,
         Some(UpdateState::Updating | UpdateState::Completed | UpdateState::RollbackCompleted)
@@ -76,13 +85,13 @@ pub(super) fn advance(
             if in_progress {
                 complete(tx, is_rollback);
             }
-            return;
+            return Progress::SameSpec;
         }
         if state.is_some() && !in_progress {
             if tx.service().spec.mode.is_global() {
                 catch_up(tx, outdated_ids);
             }
-            return;
+            return Progress::SameSpec;
         }
         *update = Some(RollingUpdate::new(tx, outdated_ids.len()));
         if !in_progress {
@@ -92,14 +101,10 @@ pub(super) fn advance(
         // An unrelated write cleared the status, but the update continues.
         set_status(tx, UpdateState::Updating, "update in progress".to_owned());
     }
-    let Some(current) = update else { return };
+    let Some(current) = update else { return Progress::SameSpec };
     if let Some(task) = current.monitor(tx, config) {
         *update = None;
-        let rolled_back = handle_failure(tx, config, is_rollback, task);
-        if rolled_back {
-            advance(tx, update, wake);
-        }
-        return;
+        return handle_failure(tx, config, is_rollback, task);
     }
     current.finish_slots(tx, config, wake);
     current.admit_parked(tx, config, wake);
@@ -121,6 +126,7 @@ pub(super) fn advance(
             wake.at(end);
         }
     }
+    Progress::SameSpec
 }
 
 /// Parks the slots whose new task found no node, and admits parked ones that found one. To be called
@@ -417,13 +423,13 @@ fn config(tx: &Transaction<'_>, is_rollback: bool) -> UpdateConfig {
     if is_rollback { spec.rollback } else { spec.update }.unwrap_or_default()
 }
 
-/// Pauses or rolls back. Returns true if the previous spec was restored.
+/// Pauses or rolls back.
 fn handle_failure(
     tx: &mut Transaction<'_>,
     config: UpdateConfig,
     is_rollback: bool,
     task: TaskId,
-) -> bool {
+) -> Progress {
     let cause = format!("due to failure or early termination of task {task}");
     let mut rollback_error = String::new();
     if !is_rollback && config.on_failure == FailureAction::Rollback {
@@ -431,7 +437,7 @@ fn handle_failure(
             Ok(()) => {
                 let message = format!("update rolled back {cause}");
                 set_status(tx, UpdateState::RollbackStarted, message);
-                return true;
+                return Progress::RolledBack;
             }
             Err(error) => rollback_error = format!("; no rollback: {error}"),
         }
@@ -441,7 +447,7 @@ fn handle_failure(
     } else {
         set_status(tx, UpdateState::Paused, format!("update paused {cause}{rollback_error}"));
     }
-    false
+    Progress::SameSpec
 }
 
 /// Restores the previous spec. Fails if there is none, or if something that it needs is no longer
