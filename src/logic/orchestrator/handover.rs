@@ -5,6 +5,9 @@
 //! successor reports `Ready`. With start-first, the successor may start as soon as it has a node.
 //! All of this follows from the tasks in the store, so a new leader continues a handover.
 //!
+//! Outside a stop-first update, a task that shares nothing with a stopping task of its slot does
+//! not wait out that task's stop grace period ([`may_overlap`]).
+//!
 //! **Invariant:** a successor that fails to prepare never causes the old task to stop.
 
 use super::transaction::Transaction;
@@ -13,6 +16,7 @@ use crate::base::id::TaskId;
 use crate::logic::store::Store;
 use crate::logic::volumes::exclusive_volume;
 use crate::model::node::NodeState;
+use crate::model::service::{MountKind, OnDisconnect, PublishMode, TaskSpec};
 use crate::model::task::{Task, TaskState};
 
 /// Whether an update keeps this outdated task until its successor is prepared.
@@ -81,4 +85,34 @@ pub(super) fn take_over(tx: &mut Transaction<'_>, task: &Task, old: &[TaskId]) -
         old.iter().for_each(|id| tx.set_desired(*id, TaskState::Shutdown));
     }
     prepared
+}
+
+/// Whether `task` may start while `other`, an undesired task of its slot, is still stopping.
+pub(super) fn may_overlap(tx: &Transaction<'_>, task: &Task, other: &Task) -> bool {
+    let shares_nothing = |it: &Task| !has_local_data(&it.spec) && !has_exclusive_resource(it);
+    let stops_first = other.spec_version != task.spec_version && !update::starts_first(tx);
+    // A job limits how many of its tasks run at once.
+    let is_job = tx.service().spec.mode.is_job();
+    !other.should_run() && !stops_first && !is_job && shares_nothing(task) && shares_nothing(other)
+}
+
+/// Whether a task may write data that outlives its container. Network volumes count too.
+fn has_local_data(spec: &TaskSpec) -> bool {
+    spec.container.mounts.iter().any(|mount| match mount.kind {
+        MountKind::Volume { .. } | MountKind::Bind { .. } => !mount.read_only,
+        MountKind::BindReadOnly { .. } | MountKind::Tmpfs { .. } => false,
+    })
+}
+
+/// Whether the task may hold something that only one task can have: a lease, a port of its node, a
+/// device or a generic resource.
+fn has_exclusive_resource(task: &Task) -> bool {
+    let (spec, container) = (&task.spec, &task.spec.container);
+    spec.on_disconnect == OnDisconnect::Stop
+        || spec.uses_host_network()
+        || task.ports.iter().any(|port| port.mode == PublishMode::Host)
+        || !container.devices.is_empty()
+        || !container.options.device_rules.is_empty()
+        || container.options.privileged
+        || !spec.resources.reserve_generic.is_empty()
 }

@@ -1,7 +1,7 @@
 //! Handles tasks whose node is drained, no longer suitable, removed, down or back.
 //!
-//! * **Drained or unsuitable:** the task is shut down, and its successor waits for that. A drain
-//!   leaves a task to the move of its volume, if there is one.
+//! * **Drained or unsuitable:** the task is shut down, and its successor waits for that unless the
+//!   two may overlap. A drain leaves a task to the move of its volume, if there is one.
 //! * **Removed:** the task is orphaned and replaced immediately.
 //! * **Paused or Unknown:** nothing changes; the containers still run.
 //!

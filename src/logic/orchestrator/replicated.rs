@@ -18,7 +18,7 @@ pub(super) fn scale(tx: &mut Transaction<'_>, replicas: u64) {
     if current < replicas {
         let free = (1..).map(SlotKey::Slot).filter(|key| !slots.contains_key(key));
         for key in free.take(usize::try_from(replicas - current).unwrap_or(0)) {
-            // It waits for any previous task of the slot to stop.
+            // It may have to wait for a previous task of the slot to stop.
             tx.create(key, TaskState::Ready, Span::ZERO);
         }
     } else if current > replicas {

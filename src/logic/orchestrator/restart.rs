@@ -2,11 +2,12 @@
 //!
 //! The successor is created immediately with desired state `Ready`, so its image and container are
 //! prepared during the delay. It is promoted to `Running` once the delay has passed and the
-//! previous task has stopped (swarmkit `orchestrator/restart`).
+//! previous task has stopped (swarmkit `orchestrator/restart`), unless the two may overlap
+//! ([`handover::may_overlap`]).
 //!
-//! Swarm's delay is constant. Here a slot whose tasks repeatedly fail soon after starting backs
-//! off: after [`FAILURES_BEFORE_BACKOFF`] the delay doubles up to [`BACKOFF_MAX`], so that a crash loop does
-//! not wear out an SD card.
+//! Swarm's delay is constant. Here a slot whose tasks repeatedly exit soon after starting backs
+//! off: after [`FAILURES_BEFORE_BACKOFF`] the delay doubles up to [`BACKOFF_MAX`], so that a restart
+//! loop does not wear out an SD card. [`is_early_exit`] says which exits count.
 //!
 //! Attempts are counted in the slot's history, which is kept long enough for that, so they survive
 //! a manager restart. The window uses the tasks' wall-clock exit times; a clock jump can only lower
@@ -18,17 +19,17 @@ use super::{ServiceState, WakeTime, handover, jobs, reaper, update};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time, Wall};
 use crate::logic::volumes::exclusive_volume;
-use crate::model::service::{RestartCondition, Service};
+use crate::model::service::{RestartCondition, RestartPolicy, Service};
 use crate::model::task::{Task, TaskState};
 
 /// How long a successor waits for its predecessor to stop. There is no limit if it needs that
 /// task's volume, ports or reservations.
 pub(super) const PREDECESSOR_STOP_TIMEOUT: Span = Span::from_secs(60);
 
-/// A task that ran this long does not count as a startup failure.
+/// A task that ran this long does not count as an early exit.
 const STABLE_AFTER: Span = Span::from_secs(10);
 
-/// Consecutive failures before the backoff starts.
+/// Consecutive early exits before the backoff starts.
 pub(super) const FAILURES_BEFORE_BACKOFF: usize = 3;
 
 /// Shortest delay that is doubled.
@@ -168,7 +169,7 @@ fn delay(tx: &Transaction<'_>, task: &Task, slot: &[TaskId]) -> Span {
         .filter(|task| task.status.state.is_terminal())
         .take_while(|task| {
             let exit_time = std::mem::replace(&mut exited, task.meta.created);
-            failed_early(task, service, exit_time)
+            exited_early(task, service, exit_time)
         })
         .count();
     let cluster_limit = tx.store.cluster().map_or(0, |cluster| cluster.task_history_limit);
@@ -180,21 +181,25 @@ fn delay(tx: &Transaction<'_>, task: &Task, slot: &[TaskId]) -> Span {
     Span(last.0.saturating_mul(2)).min(BACKOFF_MAX.max(base_delay))
 }
 
-fn failed_early(task: &Task, service: &Service, exited: Wall) -> bool {
-    if task.is_outdated(service) || nodes::was_unfit(task) {
+fn exited_early(task: &Task, service: &Service, exited: Wall) -> bool {
+    let is_job_result = service.spec.mode.is_job() && task.status.state == TaskState::Complete;
+    if is_job_result || task.is_outdated(service) || nodes::was_unfit(task) {
         return false;
     }
     let started_at = task.not_before.unwrap_or_default().max(task.meta.created);
     let ran = exited.0.saturating_sub(started_at.0);
-    is_early_exit(task.status.state, Some(Span(ran)))
+    is_early_exit(&task.spec.restart, task.status.state, Some(Span(ran)))
 }
 
 /// Whether exiting in `state` after running for `ran` (`None`: never started) counts toward the
-/// backoff.
-pub(crate) fn is_early_exit(state: TaskState, ran: Option<Span>) -> bool {
+/// backoff. A service with a longer delay than the default runs periodically, so its successful
+/// exits do not count.
+pub(crate) fn is_early_exit(policy: &RestartPolicy, state: TaskState, ran: Option<Span>) -> bool {
+    let is_early = ran.is_none_or(|ran| ran < STABLE_AFTER);
     match state {
         TaskState::Rejected => true,
-        TaskState::Failed => ran.is_none_or(|ran| ran < STABLE_AFTER),
+        TaskState::Failed => is_early,
+        TaskState::Complete => is_early && policy.delay <= RestartPolicy::default().delay,
         TaskState::New
         | TaskState::Pending
         | TaskState::Assigned
@@ -203,7 +208,6 @@ pub(crate) fn is_early_exit(state: TaskState, ran: Option<Span>) -> bool {
         | TaskState::Ready
         | TaskState::Starting
         | TaskState::Running
-        | TaskState::Complete
         | TaskState::Shutdown
         | TaskState::Remove
         | TaskState::Orphaned => false,
@@ -264,10 +268,14 @@ pub(super) fn promote(
                 }
             }
             let removing = slots.removing.get(key).into_iter().flatten();
-            let others: Vec<TaskId> = removing.chain(ids).copied().filter(|it| it != id).collect();
+            let mut others: Vec<TaskId> =
+                removing.chain(ids).copied().filter(|it| it != id).collect();
+            let conflicts = !others.is_empty() && conflicts_with_slot(tx, &task);
+            let may_overlap = |other: &Task| !conflicts && handover::may_overlap(tx, &task, other);
+            others.retain(|it| !tx.task(*it).is_some_and(may_overlap));
             match nodes::start_blocker(tx, service_state, &others) {
                 StartBlocker::Stopping { exclusive: true } => {}
-                StartBlocker::Stopping { exclusive: false } if conflicts_with_slot(tx, &task) => {}
+                StartBlocker::Stopping { exclusive: false } if conflicts => {}
                 StartBlocker::Stopping { exclusive: false }
                     if now < start_at + PREDECESSOR_STOP_TIMEOUT =>
                 {

@@ -3,7 +3,7 @@
 //! session. The base is the last task of the slot that the managers know.
 //!
 //! The manager's rules apply (`orchestrator::restart`): the policy's condition, delay, attempts and
-//! window, and a delay that doubles while tasks fail soon after starting. In-memory counts are lost
+//! window, and a delay that doubles while tasks exit soon after starting. In-memory counts are lost
 //! when the daemon restarts, which can only undercount attempts.
 //!
 //! A successor has its base's slot, address and mounts, and the id that the managers would also
@@ -40,7 +40,7 @@ pub(crate) const CHAIN_MAX: usize = 5;
 /// at this.
 const EXIT_TIMES_MAX: usize = 64;
 
-/// Consecutive failures that use the policy's delay before backoff starts.
+/// Consecutive early exits that use the policy's delay before backoff starts.
 const FAILURES_BEFORE_BACKOFF: u32 = 3;
 
 /// Minimum base delay for the backoff.
@@ -398,11 +398,11 @@ fn successor(task: &Task, status: &TaskStatus, root: TaskId, n: u32, now: Now) -
 /// Number of consecutive early exits, including this task's.
 fn failures(state: &TaskMachine, chain: Option<&RestartChain>) -> u32 {
     let ran = state.started_at.map(|time| state.ended_at.unwrap_or(time).since(time));
-    let early = is_early_exit(state.status.state, ran);
+    let early = is_early_exit(&state.task.spec.restart, state.status.state, ran);
     if early { chain.map_or(0, |chain| chain.failures).saturating_add(1) } else { 0 }
 }
 
-/// The restart delay after this many consecutive failures.
+/// The restart delay after this many consecutive early exits.
 fn delay(policy: &RestartPolicy, failures: u32) -> Span {
     let doublings = failures.saturating_sub(FAILURES_BEFORE_BACKOFF).min(u64::BITS - 1);
     if doublings == 0 {

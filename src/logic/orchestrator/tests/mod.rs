@@ -24,6 +24,7 @@
 
 mod args;
 mod invariants;
+mod overlap;
 mod placement;
 mod property;
 mod volumes;
@@ -544,6 +545,6 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adoption, attempts, failure, global, history, home, global_port, host_port, jobs, lease, nodes, rollback, rollout, scale, update_health,
+    adoption, attempts, backoff, failover, failure, global, history, home, global_port, host_port, jobs, lease, nodes, rollback, rollout, scale, update_health,
     update_nodes, handover, unplaced, update_failed, volumes, volumes_scale, volumes_shared
 }

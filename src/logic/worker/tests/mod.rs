@@ -516,7 +516,7 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adopt, chain, cutoff, exits, fencing, health, health_found, lease, life, mesh, mounts, offline, once, policy, ports, removed, replaced,
+    adopt, backoff, chain, cutoff, exits, fencing, health, health_found, lease, life, mesh, mounts, offline, once, policy, ports, removed, replaced,
     retries, stop, writers
 }
 
