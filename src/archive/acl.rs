@@ -1,21 +1,24 @@
 //! Converts POSIX ACLs between the kernel's extended attributes and the text in PAX records, which
 //! `tar --acls` and bsdtar use.
 
+pub(crate) const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+pub(crate) const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+
 /// The PAX key and the attribute name of each kind of ACL.
-pub(super) const ACL_NAMES: [(&[u8], &[u8]); 2] = [
-    (b"SCHILY.acl.access", b"system.posix_acl_access"),
-    (b"SCHILY.acl.default", b"system.posix_acl_default"),
-];
+pub(super) const ACL_NAMES: [(&[u8], &[u8]); 2] =
+    [(b"SCHILY.acl.access", ACCESS_ACL), (b"SCHILY.acl.default", DEFAULT_ACL)];
 
 /// An attribute is this version, followed by a tag, permissions and an ID for each entry.
 const VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
 
+const OWNING_GROUP: u16 = 0x04;
+
 /// Each tag's number and name, and whether its entries have an ID.
 const TAGS: [(u16, &str, bool); 6] = [
     (0x01, "user", false),
     (0x02, "user", true),
-    (0x04, "group", false),
+    (OWNING_GROUP, "group", false),
     (0x08, "group", true),
     (0x10, "mask", false),
     (0x20, "other", false),
@@ -36,6 +39,15 @@ pub(super) fn to_text(attribute: &[u8]) -> Option<String> {
         text.push('\n');
     }
     Some(text)
+}
+
+/// The mode for a file that cannot keep its access ACL `attribute`. The group bits of `mode` are
+/// the ACL's mask, which may allow more than the owning group had.
+pub(crate) fn mode_without_acl(mode: u32, attribute: &[u8]) -> u32 {
+    let entries = attribute.strip_prefix(&VERSION.to_le_bytes()).unwrap_or_default();
+    let mut entries = entries.chunks_exact(ENTRY_BYTES);
+    let group = entries.find(|entry| entry.starts_with(&OWNING_GROUP.to_le_bytes()));
+    mode & (!0o070 | group.map_or(0, |entry| u32::from(entry[2]) << 3))
 }
 
 /// The attribute for a text. User and group names are an error, because only the machine that

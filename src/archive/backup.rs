@@ -3,31 +3,36 @@
 //! tar has no checksum of file contents, so a backup ends with one more block, which has the CRC-32
 //! of the archive. Other programs stop at the end marker before it. Their archives have no such
 //! block and are restored without the check.
+//!
+//! Damage can remove that block, and zeros read as an end marker. A backup therefore starts with a
+//! mark, which makes the checksum mandatory. Release 0.6.0 wrote the checksum but no mark.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Chain, Cursor, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::error::{ArchiveError, Result};
-use super::extract::extract_exactly;
+use super::extract::{Extracted, extract_exactly};
 use super::header;
 use super::pack::Packer;
-use super::reader::{BLOCK, Entry, Kind, TarStream};
+use super::reader::{BLOCK, Entry, Kind, Origin, TarStream};
 use super::tree::{DEPTH_MAX, Symlinks, Tree};
 
 const CHECKSUM_PREFIX: &str = "skep-crc32 ";
+
+const END_MARKER_BLOCKS: u64 = 2;
 
 /// The usual size of an entry's headers: one PAX header with one block of records, and its own.
 const HEADER_BYTES: u64 = 3 * BLOCK as u64;
 
 /// The entries of a backup. The caller appends [`Backup::trailer`] if it accepts the result.
 #[derive(Debug)]
-pub(crate) struct Backup(Checksummed<Packer>);
+pub(crate) struct Backup(Checksummed<Chain<Cursor<Vec<u8>>, Packer>>);
 
 impl Backup {
     pub(crate) fn new(root: File) -> Result<Self> {
-        Packer::exact(root).map(Checksummed::new).map(Self)
+        Ok(Self(Checksummed::new(Cursor::new(header::backup_mark()).chain(Packer::exact(root)?))))
     }
 
     /// Estimates the size of the backup of `directory`. Skips what it cannot read.
@@ -73,38 +78,67 @@ fn checksum_block(checksum: u32) -> Vec<u8> {
 ///
 /// # Errors
 /// If the archive is empty, truncated or damaged. The caller must then discard the directory.
-pub(crate) fn restore(source: &mut dyn Read, root: File) -> Result<()> {
+pub(crate) fn restore(source: &mut dyn Read, root: File) -> Result<Extracted> {
     let mut source = Checksummed::new(source);
     let mut tar = TarStream::new(&mut source as &mut dyn Read).with_sparse_files();
-    let entries = extract_exactly(&mut tar, &Tree::new(root, Symlinks::Refuse))?;
-    if entries == 0 {
+    let extracted = extract_exactly(&mut tar, &Tree::new(root, Symlinks::Refuse))?;
+    let (origin, has_end_marker) = (tar.origin(), tar.has_end_marker());
+    let is_empty = extracted.entries == 0;
+    if has_end_marker || !is_empty {
+        check_end(origin, has_end_marker, source)?;
+    }
+    if is_empty {
         return Err(ArchiveError::invalid(b"", "it is empty"));
     }
-    let has_end_marker = tar.has_end_marker();
-    check_end(has_end_marker, source)
+    Ok(extracted)
 }
 
-/// Reads the rest of the stream, which may contain only padding and the right checksum.
-fn check_end(has_end_marker: bool, source: Checksummed<&mut dyn Read>) -> Result<()> {
+/// Reads the rest of the stream, which may contain only zeros and the right checksum.
+fn check_end(
+    origin: Origin,
+    has_end_marker: bool,
+    source: Checksummed<&mut dyn Read>,
+) -> Result<()> {
     if !has_end_marker {
-        return Err(ArchiveError::invalid(b"", "it is truncated: the end marker is missing"));
+        return Err(damaged("it is truncated: the end marker is missing"));
     }
     let (expected, mut block) = (checksum_block(source.hasher.finalize()), Vec::new());
+    // The reader has consumed the first block of the end marker.
+    let (mut blocks, mut has_checksum) = (1_u64, false);
     loop {
         block.clear();
         let read = (&mut *source.inner).take(BLOCK as u64).read_to_end(&mut block);
         if read.map_err(ArchiveError::from_stream)? == 0 {
-            return Ok(());
+            break;
         }
-        if block != expected && block.iter().any(|byte| *byte != 0) {
-            let reason = if block.starts_with(CHECKSUM_PREFIX.as_bytes()) {
-                "it is damaged: its checksum does not match"
-            } else {
-                "data follows its end marker: it is damaged, or several archives were concatenated"
-            };
-            return Err(ArchiveError::invalid(b"", reason));
+        if blocks == END_MARKER_BLOCKS && block == expected {
+            has_checksum = true;
+        } else if block.starts_with(CHECKSUM_PREFIX.as_bytes()) {
+            return Err(damaged("it is damaged: its checksum does not match"));
+        } else if block.iter().any(|byte| *byte != 0) {
+            return Err(damaged(
+                "data follows its end marker: it is damaged, or several archives were concatenated",
+            ));
         }
+        blocks += 1;
     }
+    let needs_checksum = match origin {
+        Origin::Backup => true,
+        // skep never pads an archive, so further zeros have replaced something.
+        Origin::Skep => blocks > END_MARKER_BLOCKS,
+        Origin::Unknown => false,
+    };
+    if needs_checksum && !has_checksum {
+        return Err(damaged("its checksum is missing: its end was cut off or overwritten"));
+    }
+    Ok(())
+}
+
+fn damaged(cause: &str) -> ArchiveError {
+    ArchiveError::invalid(
+        b"",
+        format!("{cause}; use another copy, or extract what is left with tar"),
+    )
 }
 
 /// Copies a backup and verifies it. If `source` fails after a whole block, the output ends inside
@@ -118,7 +152,7 @@ pub(crate) fn copy_backup(source: &mut dyn Read, output: &mut dyn Write) -> Resu
     let mut tar = TarStream::new(&mut source as &mut dyn Read).with_sparse_files();
     let copied = skip_entries(&mut tar);
     let (has_end_marker, is_inside_entry) = (tar.has_end_marker(), tar.has_unread_data());
-    let copied = copied.and_then(|()| check_end(has_end_marker, source));
+    let copied = copied.and_then(|()| check_end(Origin::Backup, has_end_marker, source));
     if copied.is_err()
         && !is_inside_entry
         && let Err(error) = tee.output.write_all(&truncated_entry())

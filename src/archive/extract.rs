@@ -15,6 +15,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::acl::{ACCESS_ACL, mode_without_acl};
 use super::error::{ArchiveError, Result};
 use super::exact;
 use super::reader::{Entry, Kind, TarStream};
@@ -78,17 +79,26 @@ pub(crate) fn extract(
     Ok(skipped_devices)
 }
 
-/// Extracts an exact copy into the root of `tree`, up to the end marker. Returns the number of
-/// entries.
-pub(super) fn extract_exactly(tar: &mut Source<'_>, tree: &Tree) -> Result<u64> {
+/// What an exact extraction found in the archive.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Extracted {
+    pub entries: u64,
+    /// Whether an entry described the root directory.
+    pub has_root: bool,
+}
+
+/// Extracts an exact copy into the root of `tree`, up to the end marker.
+pub(super) fn extract_exactly(tar: &mut Source<'_>, tree: &Tree) -> Result<Extracted> {
     let (rename, owner) = (Rename::default(), Owner::Archive);
     let options = ExtractOptions { directory: b".", rename, owner, may_change_type: true };
-    let (mut extractor, mut entries) = (Extractor::new(tree, options, true)?, 0);
+    let (mut extractor, mut extracted) =
+        (Extractor::new(tree, options, true)?, Extracted::default());
     while let Some(entry) = tar.next_entry()? {
         extractor.extract(&entry, tar)?;
-        entries += 1;
+        extracted.entries += 1;
+        extracted.has_root |= extractor.components(&entry.path, &entry)?.is_empty();
     }
-    Ok(entries)
+    Ok(extracted)
 }
 
 struct Extractor<'a> {
@@ -228,9 +238,8 @@ impl<'a> Extractor<'a> {
         if self.is_exact {
             return exact::apply_metadata(&file, entry);
         }
-        self.set_owner_and_xattrs(&file, entry)?;
+        let mode = self.set_owner_and_xattrs(&file, entry)?;
         let path = [path, b"/"].concat();
-        let mode = self.mode(entry);
         self.directories.push(OpenDirectory { file, path, mode, mtime: entry.mtime });
         Ok(())
     }
@@ -305,22 +314,24 @@ impl<'a> Extractor<'a> {
         if self.is_exact {
             return exact::apply_metadata(&file, entry);
         }
-        self.set_owner_and_xattrs(&file, entry)?;
+        let mode = self.set_owner_and_xattrs(&file, entry)?;
         if entry.kind != Kind::Symlink {
-            fs::chmod(descriptor_path(&file), Mode::from_raw_mode(self.mode(entry)))?;
+            fs::chmod(descriptor_path(&file), Mode::from_raw_mode(mode))?;
         }
         Ok(set_mtime(&file, entry.mtime)?)
     }
 
-    /// Sets the owner first, because that clears capabilities and set-ID bits.
-    fn set_owner_and_xattrs(&self, file: &File, entry: &Entry) -> io::Result<()> {
+    /// Sets the owner first, because that clears capabilities and set-ID bits. Returns the mode
+    /// that the file must get.
+    fn set_owner_and_xattrs(&self, file: &File, entry: &Entry) -> io::Result<u32> {
+        let mut mode = self.mode(entry);
         match self.options.owner {
             Owner::Archive => set_owner(file, entry.uid, entry.gid)?,
             Owner::Fixed(uid, gid) => set_owner(file, uid, gid)?,
             Owner::Caller => {}
         }
         if !matches!(entry.kind, Kind::Regular | Kind::Directory) {
-            return Ok(());
+            return Ok(mode);
         }
         for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_portable_xattr(name)) {
             let is_capability = name.starts_with(b"security.");
@@ -328,12 +339,13 @@ impl<'a> Extractor<'a> {
                 continue;
             }
             match fs::setxattr(descriptor_path(file), &name[..], value, XattrFlags::empty()) {
+                Err(Errno::NOTSUP) if name == ACCESS_ACL => mode = mode_without_acl(mode, value),
                 // User attributes and ACLs are optional, but capabilities are required.
                 Err(Errno::NOTSUP) if !is_capability => {}
                 result => result?,
             }
         }
-        Ok(())
+        Ok(mode)
     }
 }
 

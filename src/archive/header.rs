@@ -5,6 +5,19 @@ use std::ops::Range;
 use super::acl::ACL_NAMES;
 use super::reader::{BLOCK, Entry, Kind};
 
+/// The name of every PAX header that skep writes. Other programs add the file's name to it.
+pub(super) const PAX_NAME: &[u8] = b"PaxHeader";
+
+/// The name of the global PAX header that starts a backup.
+pub(super) const BACKUP_MARK_NAME: &[u8] = b"skep-backup";
+
+/// Encodes the start of a backup. tar programs ignore a global header that has only a comment.
+pub(super) fn backup_mark() -> Vec<u8> {
+    let mut header = Header::new();
+    header.record(b"comment", b"Written by skep. A CRC-32 follows the end marker.");
+    extended_header(BACKUP_MARK_NAME, b'g', &header.records)
+}
+
 /// Encodes the header blocks of `entry`. Its data and [`padding`] must follow.
 pub(super) fn encode(entry: &Entry) -> Vec<u8> {
     encode_with(Header::new(), entry, &entry.path)
@@ -46,7 +59,7 @@ fn encode_with(mut header: Header, entry: &Entry, path: &[u8]) -> Vec<u8> {
     }
     let mut bytes = Vec::new();
     if !header.records.is_empty() {
-        bytes.extend(extended_header(b"PaxHeader", b'x', &header.records));
+        bytes.extend(extended_header(PAX_NAME, b'x', &header.records));
     }
     bytes.append(&mut header.long_names);
     bytes.extend(header.finish(match entry.kind {

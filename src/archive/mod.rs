@@ -22,11 +22,12 @@ mod sparse;
 mod tests;
 mod tree;
 
+pub(crate) use acl::{ACCESS_ACL, DEFAULT_ACL, mode_without_acl};
 pub(crate) use backup::{Backup, copy_backup, restore};
 pub(crate) use decompress::decompress;
 pub use error::ArchiveError;
 pub(crate) use extract::{ExtractOptions, Owner, Rename, extract};
-pub(crate) use pack::Packer;
+pub(crate) use pack::{Packer, read_xattrs};
 pub(crate) use reader::{Entry, Kind, TarStream};
 pub(crate) use tree::{Symlinks, Tree, is_portable_xattr};
 pub(crate) use tree::{descriptor_path, open_child_on_same_mount};

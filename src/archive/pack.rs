@@ -262,7 +262,11 @@ fn entry_of(metadata: &Metadata, path: &[u8]) -> Option<Entry> {
     })
 }
 
-fn read_xattrs(file: &File, is_kept: fn(&[u8]) -> bool) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+/// The names and values of a file's attributes. `file` may be an `O_PATH` descriptor.
+pub(crate) fn read_xattrs(
+    file: &File,
+    is_kept: fn(&[u8]) -> bool,
+) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let path = descriptor_path(file);
     // Most files have no attributes, so try a tiny buffer before allocating.
     if matches!(listxattr(&path, &mut [0u8; 1][..]), Ok(0) | Err(Errno::NOTSUP)) {

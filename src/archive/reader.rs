@@ -9,6 +9,7 @@ use std::io::{self, Read};
 
 use super::acl::ACL_NAMES;
 use super::error::{ArchiveError, Result};
+use super::header::{BACKUP_MARK_NAME, PAX_NAME};
 use super::sparse::{self, SparseMap};
 
 /// Maximum total size of the extended headers (PAX, GNU long names) before one entry, including
@@ -69,6 +70,16 @@ struct SparseRecords {
     numbers: Vec<u64>,
 }
 
+/// What the extended headers reveal about the program that wrote an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Unknown,
+    /// `skep cp`, or a backup of release 0.6.0, wrote the latest PAX header.
+    Skep,
+    /// The archive has the mark of a backup.
+    Backup,
+}
+
 /// The stream; reading from it reads the current entry's data.
 pub(crate) struct TarStream<R> {
     inner: R,
@@ -78,12 +89,20 @@ pub(crate) struct TarStream<R> {
     /// The map of the current entry, if it is a sparse file.
     sparse_map: Option<SparseMap>,
     has_end_marker: bool,
+    origin: Origin,
 }
 
 impl<R: Read> TarStream<R> {
     pub(crate) fn new(inner: R) -> Self {
-        let (allows_sparse_files, sparse_map, has_end_marker) = (false, None, false);
-        Self { inner, remaining: 0, padding: 0, allows_sparse_files, sparse_map, has_end_marker }
+        Self {
+            inner,
+            remaining: 0,
+            padding: 0,
+            allows_sparse_files: false,
+            sparse_map: None,
+            has_end_marker: false,
+            origin: Origin::Unknown,
+        }
     }
 
     /// Accepts sparse files. Their data is only their extents: see [`Self::take_sparse_map`].
@@ -98,6 +117,10 @@ impl<R: Read> TarStream<R> {
     /// Whether the entries ended with a zero block, and not with the stream.
     pub(super) const fn has_end_marker(&self) -> bool {
         self.has_end_marker
+    }
+
+    pub(super) const fn origin(&self) -> Origin {
+        self.origin
     }
 
     pub(super) const fn has_unread_data(&self) -> bool {
@@ -116,6 +139,13 @@ impl<R: Read> TarStream<R> {
             let invalid = |reason: &str| ArchiveError::invalid(&name, reason);
             let size = parse_number(&block[124..136])
                 .ok_or_else(|| invalid("its size is not a number"))?;
+            self.origin = match block[156] {
+                _ if self.origin == Origin::Backup => Origin::Backup,
+                b'g' if name == BACKUP_MARK_NAME => Origin::Backup,
+                b'x' if name == PAX_NAME => Origin::Skep,
+                b'x' => Origin::Unknown,
+                _ => self.origin,
+            };
             match block[156] {
                 b'L' => {
                     extended.path =
@@ -234,7 +264,7 @@ impl<R: Read> TarStream<R> {
         if !is_checksum_valid(&block) {
             return Err(ArchiveError::invalid(
                 b"",
-                "a header's checksum is wrong: not a tar archive",
+                "a header's checksum is wrong: it is damaged, or not a tar archive",
             ));
         }
         Ok(Some(block))

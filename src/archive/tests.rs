@@ -5,6 +5,8 @@ use std::io::Read;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
+use proptest::prelude::*;
+
 use super::*;
 
 /// A temporary directory with an empty subdirectory `root`.
@@ -23,6 +25,30 @@ impl Scratch {
         let options =
             ExtractOptions { directory: b".", rename, owner: Owner::Caller, may_change_type: true };
         extract(tar, &tree, options).map_err(|error| error.full_text())
+    }
+
+    /// Restores an archive into the new directory `restored`.
+    fn restore(&self, mut tar: &[u8]) -> Result<(), String> {
+        let path = self.0.join("restored");
+        if path.exists() {
+            fs::remove_dir_all(&path).unwrap();
+        }
+        fs::create_dir(&path).unwrap();
+        restore(&mut tar, File::open(path).unwrap()).map(drop).map_err(|error| error.full_text())
+    }
+
+    /// Writes these files into `root`, and returns its backup.
+    fn backup(&self, files: &[Vec<u8>]) -> Vec<u8> {
+        for (index, content) in files.iter().enumerate() {
+            fs::write(self.0.join("root").join(index.to_string()), content).unwrap();
+        }
+        let (mut backup, mut bytes) = (Backup::new(self.root()).unwrap(), Vec::new());
+        backup.read_to_end(&mut bytes).unwrap();
+        [bytes, backup.trailer()].concat()
+    }
+
+    fn root(&self) -> File {
+        File::open(self.0.join("root")).unwrap()
     }
 }
 
@@ -149,4 +175,74 @@ fn a_backup_that_is_cut_after_any_block_ends_inside_an_entry() {
     let mut copy = Vec::new();
     copy_backup(&mut &bytes[..], &mut copy).unwrap();
     assert_eq!(copy, bytes);
+}
+
+#[test]
+fn other_archives_need_no_checksum() {
+    let scratch = Scratch::new("unmarked");
+    fs::write(scratch.0.join("root/f"), "content").unwrap();
+    let mut copied = Vec::new();
+    Packer::new(scratch.root(), b".").unwrap().read_to_end(&mut copied).unwrap();
+    assert_eq!(scratch.restore(&copied), Ok(()), "the output of skep cp");
+    let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+    let mut padded = header::encode(&Entry { uid, gid, ..entry(Kind::Regular, "f", "") });
+    padded.resize(20 * reader::BLOCK, 0);
+    assert_eq!(scratch.restore(&padded), Ok(()), "GNU tar pads an archive");
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Damage {
+    ZeroEnd,
+    ZeroStart,
+    ZeroBlock,
+    CutEnd,
+    CutStart,
+    DropBlock,
+    Flip(u8),
+}
+
+impl Damage {
+    fn apply(self, bytes: &mut Vec<u8>, offset: usize) {
+        let block = offset..bytes.len().min(offset + reader::BLOCK);
+        match self {
+            Self::ZeroEnd => bytes[offset..].fill(0),
+            Self::ZeroStart => bytes[..offset].fill(0),
+            Self::ZeroBlock => bytes[block].fill(0),
+            Self::CutEnd => bytes.truncate(offset),
+            Self::CutStart => drop(bytes.drain(..offset)),
+            Self::DropBlock => drop(bytes.drain(block)),
+            Self::Flip(bits) => bytes[offset] ^= bits,
+        }
+    }
+}
+
+fn damage() -> impl Strategy<Value = Damage> {
+    use Damage::{CutEnd, CutStart, DropBlock, Flip, ZeroBlock, ZeroEnd, ZeroStart};
+    let kinds = vec![ZeroEnd, ZeroStart, ZeroBlock, CutEnd, CutStart, DropBlock];
+    prop_oneof![3 => prop::sample::select(kinds), 1 => (1..=u8::MAX).prop_map(Flip)]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 64,
+        failure_persistence: None,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn any_damage_to_a_backup_is_detected(
+        files in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..1_500), 0..4),
+        damage in damage(),
+        within_block in prop_oneof![Just(0), 0..reader::BLOCK],
+    ) {
+        let scratch = Scratch::new("damage");
+        let intact = scratch.backup(&files);
+        prop_assert_eq!(scratch.restore(&intact), Ok(()));
+        for offset in (within_block..intact.len()).step_by(reader::BLOCK) {
+            let mut bytes = intact.clone();
+            damage.apply(&mut bytes, offset);
+            prop_assert!(bytes == intact || scratch.restore(&bytes).is_err(), "at {offset}");
+        }
+    }
 }
