@@ -1,16 +1,16 @@
 //! Populates an empty volume from a directory of the image, preserving contents, owners, modes,
-//! times, extended attributes, links and device nodes.
+//! ACLs, times, extended attributes, links and device nodes.
 //!
 //! The copy cannot escape the image: nothing runs in its tree during the copy, and symlinks are
 //! never followed.
 
 use std::collections::HashMap;
-use std::ffi::{CString, OsStr};
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{
+    FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown, symlink,
+};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -18,12 +18,11 @@ use nix::fcntl::OFlag;
 use nix::libc;
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::time::TimeSpec;
+use rustix::fs::{XattrFlags, removexattr, setxattr};
 
 use super::error::{IoContext, RuntimeError};
 use super::rootdir::RootDir;
-
-/// The kernel's limit for both an xattr name list and an xattr value.
-const XATTR_BYTES_MAX: usize = 64 * 1024;
+use crate::archive::{ACCESS_ACL, DEFAULT_ACL, is_portable_xattr, mode_without_acl, read_xattrs};
 
 /// A source directory in an image.
 #[derive(Debug)]
@@ -50,9 +49,9 @@ impl Source {
         Ok(fs::read_dir(&self.path).context("list", &self.path)?.next().is_none())
     }
 
-    /// Copies the directory's owner and mode to `to`.
-    pub(super) fn copy_owner_and_mode(&self, to: &Path) -> Result<(), RuntimeError> {
-        copy_owner_and_mode(&self.path, to)
+    /// Copies the directory's owner, mode and attributes to `to`.
+    pub(super) fn copy_metadata(&self, to: &Path) -> Result<(), RuntimeError> {
+        copy_metadata(&self.path, to)
     }
 
     /// Copies the directory's contents recursively.
@@ -107,14 +106,11 @@ fn copy_entry(source: &Path, copy: &Path, meta: &Metadata) -> Result<(), Runtime
         };
         mknod(copy, flag, Mode::S_IRUSR, meta.rdev()).context("create", copy)?;
     }
-    lchown(copy, Some(meta.uid()), Some(meta.gid())).context("change the owner of", copy)?;
     if kind.is_symlink() {
-        return Ok(());
+        return lchown(copy, Some(meta.uid()), Some(meta.gid()))
+            .context("change the owner of", copy);
     }
-    // This must follow chown, which clears set-id bits and capabilities.
-    fs::set_permissions(copy, fs::Permissions::from_mode(meta.mode() & 0o7777))
-        .context("change the mode of", copy)?;
-    copy_xattrs(source, copy).context("copy the attributes of", source)?;
+    copy_metadata(source, copy)?;
     copy_times(copy, meta).context("set the time of", copy)
 }
 
@@ -133,56 +129,65 @@ fn timespec(seconds: i64, nanos: i64) -> TimeSpec {
     TimeSpec::new(seconds.try_into().unwrap_or(0), nanos.try_into().unwrap_or(0))
 }
 
-/// Copies user attributes and file capabilities, skipping those that the target file system does
-/// not support.
-fn copy_xattrs(source: &Path, copy: &Path) -> io::Result<()> {
-    let (source, copy) = (c_path(source)?, c_path(copy)?);
-    let mut names = vec![0u8; XATTR_BYTES_MAX];
-    // SAFETY: the path is NUL-terminated, and the length passed is that of the buffer.
-    let len = unsafe { libc::llistxattr(source.as_ptr(), names.as_mut_ptr().cast(), names.len()) };
-    let Ok(len) = usize::try_from(len) else { return ignore_unsupported() };
-    let mut value = vec![0u8; XATTR_BYTES_MAX];
-    for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        if !name.starts_with(b"user.") && name != b"security.capability" {
-            continue;
-        }
-        let name = CString::new(name).map_err(io::Error::from)?;
-        let (pointer, size) = (value.as_mut_ptr().cast(), value.len());
-        // SAFETY: both strings are NUL-terminated, and the length passed is that of the buffer.
-        let len = unsafe { libc::lgetxattr(source.as_ptr(), name.as_ptr(), pointer, size) };
-        let Ok(len) = usize::try_from(len) else { continue };
-        let pointer = value.as_ptr().cast();
-        // SAFETY: both strings end with a NUL and `len` bytes of the buffer were just written.
-        if unsafe { libc::lsetxattr(copy.as_ptr(), name.as_ptr(), pointer, len, 0) } < 0 {
-            ignore_unsupported()?;
+/// Copies the owner, mode, ACLs, capabilities and user attributes. Neither path may be a symlink.
+pub(super) fn copy_metadata(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+    copy_metadata_with(from, to, is_portable_xattr)
+}
+
+/// Copies the owner and mode of directory `from` to `to`, with the ACLs that the mode summarizes.
+pub(super) fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+    copy_metadata_with(from, to, |name| name == ACCESS_ACL || name == DEFAULT_ACL)
+}
+
+fn copy_metadata_with(
+    from: &Path,
+    to: &Path,
+    is_copied: fn(&[u8]) -> bool,
+) -> Result<(), RuntimeError> {
+    let source = File::options().read(true).custom_flags(libc::O_PATH).open(from);
+    let source = source.context("open", from)?;
+    let meta = source.metadata().context("inspect", from)?;
+    let xattrs = read_xattrs(&source, is_copied).context("read the attributes of", from)?;
+    let set_mode = |mode: u32| {
+        fs::set_permissions(to, fs::Permissions::from_mode(mode & 0o7777))
+            .context("change the mode of", to)
+    };
+    // The owner is first, because chown clears set-ID bits and capabilities.
+    lchown(to, Some(meta.uid()), Some(meta.gid())).context("change the owner of", to)?;
+    // A new file inherits the default ACL of its directory.
+    for name in [ACCESS_ACL].into_iter().chain(meta.is_dir().then_some(DEFAULT_ACL)) {
+        if_supported(removexattr(to, name)).context("remove the ACL of", to)?;
+    }
+    set_mode(meta.mode())?;
+    for (name, value) in &xattrs {
+        let is_set = if_supported(setxattr(to, &name[..], value, XattrFlags::empty()));
+        if !is_set.context("set the attributes of", to)? && name == ACCESS_ACL {
+            log::warn!("{} loses its ACL, which the file system does not support", to.display());
+            set_mode(mode_without_acl(meta.mode(), value))?;
         }
     }
     Ok(())
 }
 
-/// Returns the last OS error, unless it means that xattrs are unsupported.
-fn ignore_unsupported() -> io::Result<()> {
-    match Errno::last() {
-        Errno::ENOTSUP | Errno::EPERM => Ok(()),
-        err => Err(err.into()),
+/// Whether an operation on an attribute had an effect. A file system may lack the attribute's kind.
+fn if_supported(result: rustix::io::Result<()>) -> io::Result<bool> {
+    use rustix::io::Errno;
+    match result {
+        Ok(()) => Ok(true),
+        Err(Errno::NOTSUP | Errno::PERM | Errno::NODATA) => Ok(false),
+        Err(err) => Err(err.into()),
     }
 }
 
-fn c_path(path: &Path) -> io::Result<CString> {
-    CString::new(OsStr::as_bytes(path.as_os_str())).map_err(io::Error::from)
-}
-
-/// Copies the owner and mode of directory `from` to `to`.
-pub(super) fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), RuntimeError> {
-    let meta = fs::metadata(from).context("inspect", from)?;
-    lchown(to, Some(meta.uid()), Some(meta.gid())).context("change the owner of", to)?;
-    fs::set_permissions(to, fs::Permissions::from_mode(meta.mode() & 0o7777))
-        .context("change the mode of", to)
+/// Whether a directory still has the owner and mode with which skep creates it.
+pub(super) fn has_default_permissions(directory: &Path) -> Result<bool, RuntimeError> {
+    let meta = fs::metadata(directory).context("inspect", directory)?;
+    Ok((meta.uid(), meta.gid(), meta.mode() & 0o7777) == (0, 0, 0o755))
 }
 
 /// Makes the whole file system that holds `directory` durable.
 pub(super) fn sync(directory: &Path) -> Result<(), RuntimeError> {
-    let fd = fs::File::open(directory).context("open", directory)?;
+    let fd = File::open(directory).context("open", directory)?;
     // SAFETY: syncfs only reads the descriptor, which is open.
     Errno::result(unsafe { libc::syncfs(fd.as_raw_fd()) }).map(drop).context("sync", directory)
 }

@@ -61,6 +61,7 @@ mod seccomp;
 mod shim_client;
 pub mod signals;
 mod standard_files;
+mod subpath;
 mod user;
 pub mod volume;
 mod volume_transfer;

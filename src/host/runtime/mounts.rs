@@ -15,6 +15,7 @@ use super::error::{IoContext, RuntimeError};
 use super::fs_timeout;
 use super::inputs::ContainerInputs;
 use super::rootdir::RootDir;
+use super::subpath::Subpath;
 use super::volume::Volumes;
 use crate::base::id::TaskId;
 use crate::host::os::mount_table;
@@ -32,6 +33,8 @@ pub(super) struct BindMount {
     pub(super) source: PathBuf,
     options: Vec<String>,
     propagation: Propagation,
+    /// Set if `source` is inside a volume. It may not exist yet.
+    pub(super) subpath: Option<Subpath>,
 }
 
 /// A volume that may have to be filled from the image before the start.
@@ -51,6 +54,7 @@ impl BindMount {
             source: source.to_owned(),
             options: vec!["rbind".to_owned(), "rprivate".to_owned(), access.to_owned()],
             propagation: Propagation::Rprivate,
+            subpath: None,
         }
     }
 
@@ -165,19 +169,15 @@ fn user_mount(
             let anonymous = name.is_empty();
             let name =
                 if anonymous { Volumes::anonymous_name(task, &target) } else { name.clone() };
-            let mut source = volumes.ensure(&name, labels, &mount.driver_options)?;
+            let source = volumes.ensure(&name, labels, &mount.driver_options)?;
             if subpath.is_empty() {
                 if !no_copy {
                     copy_ups.push(VolumeCopyUp { volume: name, target: target.clone() });
                 }
             } else {
-                let inside = RootDir::open(&source)?.resolve(Path::new(subpath))?;
-                let full = source.join(inside.strip_prefix("/").unwrap_or(&inside));
-                if std::fs::symlink_metadata(&full).is_err() {
-                    let reason = format!("cannot access path {subpath} in volume {name}");
-                    return Err(invalid("volume", reason));
-                }
-                source = full;
+                let subpath = Subpath::resolve(mount, name, source, subpath)?;
+                let bind = BindMount::bind(&subpath.host_path(), &target, mount.read_only);
+                return Ok(BindMount { subpath: Some(subpath), ..bind });
             }
             Ok(BindMount::bind(&source, &target, mount.read_only))
         }
@@ -194,7 +194,7 @@ fn user_mount(
                 options.push("ro".to_owned());
             }
             let (source, propagation) = (PathBuf::from("tmpfs"), Propagation::Rprivate);
-            Ok(BindMount { target, kind: "tmpfs", source, options, propagation })
+            Ok(BindMount { target, kind: "tmpfs", source, options, propagation, subpath: None })
         }
     }
 }
@@ -296,7 +296,14 @@ fn bind_mount(
     };
     let bind = if non_recursive { "bind" } else { "rbind" };
     let options = vec![bind.to_owned(), name.to_owned(), access.to_owned()];
-    BindMount { target, kind: "bind", source: PathBuf::from(source), options, propagation }
+    BindMount {
+        target,
+        kind: "bind",
+        source: PathBuf::from(source),
+        options,
+        propagation,
+        subpath: None,
+    }
 }
 
 #[cfg(test)]

@@ -77,6 +77,7 @@ impl Runtime {
         for copy_up in &copy_ups {
             self.volumes.fill(&copy_up.volume, &dir, &copy_up.target)?;
         }
+        super::subpath::prepare(&mounts, &dir)?;
         mounts::set_tmpfs_modes(&inputs.container.mounts, &dir)?;
         super::standard_files::create(&dir, &mounts)?;
         hit(Point::ContainerFilled);

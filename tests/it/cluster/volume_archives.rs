@@ -166,6 +166,9 @@ fn a_failed_import_leaves_the_volume_unchanged() {
         ("head -c -1536 a.tar", "end marker is missing"),
         ("gzip -c a.tar | head -c -4", "nothing was imported"),
         ("sed 0,/MARKER/s//marker/ a.tar", "checksum does not match"),
+        ("head -c -512 a.tar", "checksum is missing"),
+        ("{ head -c 4096 a.tar; head -c 200000 /dev/zero; }", "checksum is missing"),
+        ("{ head -c 4096 /dev/zero; tail -c +4097 a.tar; }", "it is damaged"),
         ("cat a.tar a.tar", "concatenated"),
         ("true", "it is empty"),
         ("tar -c big", "No space left"),
@@ -190,6 +193,52 @@ fn a_failed_import_leaves_the_volume_unchanged() {
     node.wait("the staging directory to go", || (shell(&node, state).out == before).then_some(()));
 }
 
+#[test]
+fn an_archive_of_release_0_6_imports_unless_it_is_damaged() {
+    let node = Node::start();
+    let archive = include_bytes!("../../data/released/volume-0.6.0.tar");
+    let import =
+        |bytes: &[u8]| node.skep_with_input(&["volume", "import", "--replace", "old"], bytes);
+    assert_eq!(import(archive).code, 0);
+    let state = "cd data/volumes/old/_data; stat -c '%u:%g %a' .; cat version base/table";
+    let expected = "999:998 700\nwritten by 0.6.0\nrows\n";
+    assert_eq!(ok(&node, state).out, expected);
+    // Without its first two blocks, nothing shows that skep wrote the archive.
+    for offset in (1024..archive.len()).step_by(512) {
+        let (mut zeroed_end, mut zeroed_start, mut flipped) = (*archive, *archive, *archive);
+        zeroed_end[offset..].fill(0);
+        zeroed_start[..offset].fill(0);
+        flipped[offset] ^= 1;
+        for damaged in [zeroed_end, zeroed_start, flipped] {
+            assert!(import(&damaged).err.contains("nothing was imported"), "at {offset}");
+        }
+    }
+    assert_eq!(ok(&node, state).out, expected);
+}
+
+#[test]
+fn an_imported_root_without_an_entry_takes_after_the_image() {
+    let node = Node::swarm();
+    let www = node.dir.join("busybox-root/www");
+    ok(&node, &format!("install -d -o 999 -g 998 -m 700 {}", www.display()));
+    node.load_busybox("box");
+    ok(
+        &node,
+        "mkdir in; touch in/f; chown 999 in/f; skep volume create existing
+         for name in new existing chosen; do tar -C in -c f | skep volume import $name; done
+         tar -C in -c . | skep volume import described; chown 5:5 data/volumes/chosen/_data",
+    );
+    let mut roots = Vec::new();
+    for name in ["new", "existing", "chosen", "described"] {
+        let options = format!("--name {name} --stop-signal KILL --mount src={name},dst=/www");
+        ok(&node, &format!("skep service create -d --no-resolve-image {options} box sleep 600"));
+        node.wait_running(name, 1);
+        let script = format!("cd data/volumes/{name}/_data; echo $(stat -c '%u:%g %a' .) *");
+        roots.push(ok(&node, &script).out);
+    }
+    assert_eq!(roots, ["999:998 700 f\n", "999:998 700 f\n", "5:5 755 f\n", "0:0 755 f\n"]);
+}
+
 /// Starts an export that blocks, because only the start of its output is read.
 fn stalled_export(node: &Node) -> (Child, Vec<u8>) {
     let mut command = node.command(SKEP);
@@ -205,7 +254,8 @@ fn assert_export_fails(node: &Node, (child, start): (Child, Vec<u8>), expected: 
     fs::write(node.dir.join("failed.tar"), [start, output.stdout.clone()].concat()).unwrap();
     let CommandOutput { code, err, .. } = CommandOutput::from_output(output);
     assert!(code == 1 && err.contains(expected), "{code}: {err}");
-    fails(node, "tar -tf failed.tar", "Unexpected EOF");
+    // A listing that seeks misses the cut if the entry would end at a multiple of 10 KiB.
+    fails(node, "tar --no-seek -tf failed.tar", "Unexpected EOF");
 }
 
 /// The freezer file of the process's cgroup.

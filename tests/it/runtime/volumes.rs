@@ -1,8 +1,11 @@
-//! Volumes with driver options. `tests/vm.sh --storage` covers NFS and CIFS.
+//! Volumes with ACLs, subpaths and driver options. `tests/vm.sh --storage` covers NFS and CIFS.
 
 use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::Path;
 
 use nix::mount::{MsFlags, mount, umount};
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 use skep::host::os::mount_table;
 use skep::host::runtime::ContainerInputs;
 use skep::model::service::{Labels, Mount, MountKind};
@@ -89,4 +92,109 @@ fn a_read_only_recursive_bind_leaves_the_mounts_of_the_host() {
     let still_mounted = umount(&inner);
     umount(&device).unwrap();
     assert_eq!((text.as_str(), still_mounted), ("inner\nread-only\n", Ok(())));
+}
+
+const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
+
+/// Sets the ACL `u::rwx,u:1000:rwx,g::---,m::rwx,o::--x`.
+fn set_acl(path: &Path, name: &str) {
+    let entries =
+        [(1, 7, u32::MAX), (2, 7, 1000), (4, 0, u32::MAX), (16, 7, u32::MAX), (32, 1, u32::MAX)];
+    let entries = entries.map(|(tag, bits, id)| [[tag, 0, bits, 0], id.to_le_bytes()].concat());
+    let acl = [vec![2, 0, 0, 0], entries.concat()].concat();
+    setxattr(path, name, &acl, XattrFlags::empty()).unwrap();
+}
+
+/// The mode and both ACLs of a file.
+fn permissions(path: &Path) -> (u32, [Option<Vec<u8>>; 2]) {
+    let read = |name| {
+        let mut value = [0; 256];
+        getxattr(path, name, &mut value[..]).ok().map(|length| value[..length].to_vec())
+    };
+    (path.metadata().unwrap().mode(), ACLS.map(read))
+}
+
+#[test]
+fn a_new_volume_has_exactly_the_acls_of_the_image() {
+    let fixture = RuntimeFixture::new();
+    let image = fixture.image().join("data");
+    for name in ["plain", "empty"] {
+        fs::create_dir(image.join(name)).unwrap();
+    }
+    nix::unistd::mkfifo(&image.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    for name in ["", "sub", "empty", "file", "fifo"] {
+        set_acl(&image.join(name), ACLS[0]);
+    }
+    for name in ["", "sub", "empty"] {
+        set_acl(&image.join(name), ACLS[1]);
+    }
+    let mut inputs = with_volume(&fixture, &[], "cat /data/file");
+    inputs.image.volumes = vec!["/data/empty".to_owned()];
+    inputs.container.user = "1000:1000".to_owned();
+    assert_eq!(fixture.output(task(1), &inputs), "from the image\n");
+    let volumes = fixture.runtime().volumes().list().unwrap();
+    let (named, anonymous): (Vec<_>, Vec<_>) = volumes.iter().partition(|it| it.name == "vol");
+    for name in ["", "sub", "sub/deep", "plain", "file", "fifo"] {
+        let copy = named[0].mountpoint.join(name);
+        assert_eq!(permissions(&copy), permissions(&image.join(name)), "{name}");
+    }
+    assert_eq!(permissions(&anonymous[0].mountpoint), permissions(&image.join("empty")));
+}
+
+#[test]
+fn the_group_gains_no_access_on_a_file_system_without_acls() {
+    let fixture = RuntimeFixture::new();
+    set_acl(&fixture.image().join("data/file"), ACLS[0]);
+    let options = [("type", "ramfs"), ("device", "ramfs")];
+    let inputs = with_volume(&fixture, &options, "stat -c %a /data/file");
+    assert_eq!(fixture.output(task(1), &inputs), "701\n");
+}
+
+/// A mount of `subpath` in the volume `vol`.
+fn subpath_mount(subpath: &str, target: &str, read_only: bool) -> Mount {
+    let (name, labels, subpath) = ("vol".to_owned(), Labels::new(), subpath.to_owned());
+    let kind = MountKind::Volume { name, labels, no_copy: false, subpath };
+    Mount::new(target.to_owned(), read_only, kind)
+}
+
+#[test]
+fn a_writable_mount_creates_its_subpath_with_the_owner_of_the_image() {
+    let fixture = RuntimeFixture::new();
+    let mut inputs = fixture.shell("echo written >/data/new; cat /view/new");
+    inputs.container.user = "web".to_owned();
+    inputs.container.mounts =
+        vec![subpath_mount("one/two", "/view", true), subpath_mount("one/two", "/data", false)];
+    assert_eq!(fixture.output(task(1), &inputs), "written\n");
+    let volume = fixture.runtime().volumes().get("vol").unwrap().mountpoint;
+    assert!(volume.join("one/two/new").is_file());
+
+    for (mount, expected) in [
+        (subpath_mount("missing", "/data", true), "a read-only mount does not create it"),
+        (subpath_mount("missing", "/etc/passwd", false), "put the file into the volume first"),
+        (subpath_mount("one/two/new/x", "/data", false), "not a directory"),
+    ] {
+        inputs.container.mounts = vec![mount];
+        let error = fixture.launch(task(2), &inputs).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    assert!(!volume.join("missing").exists());
+    let mut inputs = fixture.shell("cat /data/file");
+    inputs.container.mounts = vec![subpath_mount("one/two/new", "/data/file", false)];
+    assert_eq!(fixture.output(task(3), &inputs), "written\n");
+}
+
+#[test]
+fn a_subpath_is_created_after_the_fill_and_inside_the_volume() {
+    let fixture = RuntimeFixture::new();
+    let outside = fixture.base.join("outside");
+    fs::create_dir(&outside).unwrap();
+    symlink(&outside, fixture.image().join("data/out")).unwrap();
+    let mut inputs = with_volume(&fixture, &[], "touch /mnt/new; cat /data/file");
+    inputs.container.mounts.insert(0, subpath_mount("out/one", "/mnt", false));
+    let error = fixture.launch(task(1), &inputs).unwrap_err().to_string();
+    assert!(error.contains("symbolic links"), "the fill has added the link: {error}");
+    assert_eq!(fixture.output(task(2), &inputs), "from the image\n");
+    let volume = fixture.runtime().volumes().get("vol").unwrap().mountpoint;
+    assert!(volume.join(outside.strip_prefix("/").unwrap()).join("one/new").is_file());
+    assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
 }

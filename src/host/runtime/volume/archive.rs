@@ -148,7 +148,10 @@ impl Runtime {
     ) -> Result<bool, ImportError> {
         let root = self.volumes.stage(name, staging)?;
         let source = io::BufReader::with_capacity(64 << 10, source);
-        archive::restore(&mut archive::decompress(source).map_err(ArchiveError::Read)?, root)?;
+        let mut source = archive::decompress(source).map_err(ArchiveError::Read)?;
+        if !archive::restore(&mut source, root)?.has_root {
+            fill::mark_default_root(staging);
+        }
         copyup::sync(staging)?;
         // A task lists the volume and then takes this lock, before it mounts the data directory.
         let _guard = self.volumes.guard();

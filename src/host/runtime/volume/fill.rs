@@ -5,14 +5,19 @@
 //! volume's next user resumes an interrupted move. Nothing is ever deleted from the data directory,
 //! which other containers may already be writing to.
 //!
+//! An imported archive may not describe its root directory. An attribute then marks that root, and
+//! the root alone takes after the image's directory. Moves and exports keep the attribute.
+//!
 //! The lock is per volume, so a fill does not block other volumes.
 
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 
 use super::{DATA_DIR, Volumes, has_options, is_empty, remove_tree};
 use crate::host::runtime::copyup::{self, Source};
@@ -20,6 +25,9 @@ use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::rootdir::RootDir;
 
 const FILLED: &str = "filled";
+
+/// Marks a data directory that has content, but still needs the image's owner and mode.
+const DEFAULT_ROOT_XATTR: &str = "trusted.skep.default-root";
 
 impl Volumes {
     /// Fills an empty volume with what the image has at `target`.
@@ -42,11 +50,11 @@ impl Volumes {
             });
         }
         if !is_empty(&data)? {
-            return Ok(());
+            return fill_default_root(&data, root, target);
         }
         let Some(source) = Source::open(root, Path::new(target))? else { return Ok(()) };
         if source.is_empty()? {
-            return source.copy_owner_and_mode(&data);
+            return source.copy_metadata(&data);
         }
         if device(&data)? != device(&volume_dir)? {
             // The user mounted a disk there, so rename would not work.
@@ -68,6 +76,27 @@ impl Volumes {
         drop(fill_lock);
         Ok(())
     }
+}
+
+/// Makes the root of the volume in `volume_dir` take after the first image directory that it is
+/// mounted on.
+pub(super) fn mark_default_root(volume_dir: &Path) {
+    let data = volume_dir.join(DATA_DIR);
+    if let Err(err) = setxattr(&data, DEFAULT_ROOT_XATTR, b"1", XattrFlags::empty()) {
+        log::warn!("the root of an imported volume cannot take the image's owner and mode: {err}");
+    }
+}
+
+/// Gives a marked root the metadata of the image's directory, unless the user has chosen its own.
+fn fill_default_root(data: &Path, root: &RootDir, target: &str) -> Result<(), RuntimeError> {
+    if getxattr(data, DEFAULT_ROOT_XATTR, &mut [0_u8; 1][..]).is_err() {
+        return Ok(());
+    }
+    let Some(source) = Source::open(root, Path::new(target))? else { return Ok(()) };
+    if copyup::has_default_permissions(data)? {
+        source.copy_metadata(data)?;
+    }
+    removexattr(data, DEFAULT_ROOT_XATTR).map_err(io::Error::from).context("unmark", data)
 }
 
 /// Copies directly, because files cannot be renamed into another mount.
@@ -103,7 +132,7 @@ fn device(path: &Path) -> Result<u64, RuntimeError> {
 }
 
 fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {
-    source.copy_owner_and_mode(to)?;
+    source.copy_metadata(to)?;
     source.copy_into(to)?;
     copyup::sync(to)
 }
@@ -112,7 +141,7 @@ fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {
 /// could preserve the container's writes but lose the initial content.
 fn move_into_data(volume_dir: &Path) -> Result<(), RuntimeError> {
     let (filled, data) = (volume_dir.join(FILLED), volume_dir.join(DATA_DIR));
-    copyup::copy_owner_and_mode(&filled, &data)?;
+    copyup::copy_metadata(&filled, &data)?;
     let entries: Result<Vec<_>, _> = fs::read_dir(&filled).context("list", &filled)?.collect();
     for entry in entries.context("list", &filled)? {
         let to = data.join(entry.file_name());
