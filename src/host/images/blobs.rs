@@ -71,10 +71,14 @@ impl Inner {
         Ok(())
     }
 
-    /// Removes the blob if it does not match its digest, so that a pull downloads it again.
+    /// Removes the blob if it is unreadable or does not match its digest, so that a pull downloads
+    /// it again.
     pub(super) fn remove_if_damaged(&self, digest: &Digest) -> Result<()> {
         let _claimed = self.claim(Claim::Blob(*digest));
-        let Err(ImageError::Damaged { path, .. }) = self.verify_blob(digest) else { return Ok(()) };
+        if !self.has_blob(digest) || self.verify_blob(digest).is_ok() {
+            return Ok(());
+        }
+        let path = self.blob_path(digest);
         warn!("{} is damaged: downloading it again", path.display());
         fs::remove_file(&path).map_err(|e| ImageError::io("remove", &path, e))
     }

@@ -15,6 +15,7 @@ use serde_json::json;
 use super::decode::{HashingReader, digest_of};
 use super::error::{ImageError, Result};
 use super::manifest::read_configuration;
+use super::pull::PullEvent;
 use super::record::{ImageRecord, LayerRecord, StoredImage};
 use super::store::{Claim, ImageStore};
 use crate::base::time::Wall;
@@ -37,6 +38,7 @@ struct BinaryVersion {
     mtime: i64,
 }
 
+const PROGRAM: &str = "/proc/self/exe";
 const TAR_BLOCK_BYTES: u64 = 512;
 
 impl ImageStore {
@@ -45,7 +47,26 @@ impl ImageStore {
     /// # Errors
     /// The program cannot be read, or the disk is full.
     pub(crate) fn ensure_hello(&self) -> Result<ImageRecord> {
-        self.ensure_hello_from(Path::new("/proc/self/exe"))
+        self.ensure_hello_from(Path::new(PROGRAM))
+    }
+
+    /// Builds the image again, and compares its layer with the running binary.
+    pub(super) fn repair_hello(&self, progress: &mut dyn FnMut(PullEvent)) -> Result<()> {
+        *self.inner.hello.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        let image = self.ensure_hello()?;
+        let _lease = self.lease(image.id)?;
+        let open = || {
+            let tar = File::open(PROGRAM).and_then(|file| {
+                let bytes = file.metadata()?.len();
+                Ok(layer_tar(file, bytes))
+            });
+            tar.map_err(|e| ImageError::io("read the program", Path::new(PROGRAM), e))
+        };
+        for layer in &image.layers {
+            let _claimed = self.inner.claim(Claim::Layer(layer.diff_id));
+            self.inner.repair_layer_from(layer.diff_id, open, progress)?;
+        }
+        Ok(())
     }
 
     /// Builds the image from the binary at `path`, if needed.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use log::warn;
@@ -12,7 +13,7 @@ use nix::unistd::syncfs;
 use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::record::{self, LayerRecord, StoredLayer};
-use super::store::{Claim, Inner, ignore_missing, not_found};
+use super::store::{Claim, Inner, TempPath, ignore_missing, not_found};
 use super::unpack::unpack;
 use crate::host::os::failpoint;
 use crate::host::os::failpoint::Point;
@@ -57,6 +58,23 @@ impl Inner {
         source: &mut dyn Read,
         limits: &Limits,
     ) -> Result<StoredLayer> {
+        let (temp, layer) = self.stage_layer(expected, source, limits)?;
+        // Leftovers of a layer whose files are gone would block the rename.
+        let path = self.root.join("layers").join(expected.hex());
+        let leftovers = self.temp("remains");
+        let moved = ignore_missing(fs::rename(&path, &leftovers.0));
+        moved.map_err(|e| ImageError::io("move away", &path, e))?;
+        self.publish(&temp.0, &path)?;
+        Ok(layer)
+    }
+
+    /// Builds a layer's directory in `tmp`, verifies its diff id and syncs it.
+    pub(super) fn stage_layer(
+        &self,
+        expected: Digest,
+        source: &mut dyn Read,
+        limits: &Limits,
+    ) -> Result<(TempPath, StoredLayer)> {
         let temp = self.temp("layer");
         let fs_path = temp.0.join("fs");
         fs::create_dir_all(&fs_path).map_err(|e| ImageError::io("create", &fs_path, e))?;
@@ -73,13 +91,7 @@ impl Inner {
         let sync = || -> io::Result<()> { Ok(syncfs(File::open(&temp.0)?)?) };
         sync().map_err(|e| ImageError::io("sync", &temp.0, e))?;
         failpoint::hit(Point::ImageSynced);
-        // Leftovers of a layer whose files are gone would block the rename.
-        let path = self.root.join("layers").join(diff_id.hex());
-        let leftovers = self.temp("remains");
-        let moved = ignore_missing(fs::rename(&path, &leftovers.0));
-        moved.map_err(|e| ImageError::io("move away", &path, e))?;
-        self.publish(&temp.0, &path)?;
-        Ok(layer)
+        Ok((temp, layer))
     }
 
     /// Unpacks a layer again whose directory is gone.
@@ -112,17 +124,17 @@ fn set_mode(path: &Path, mode: u32) -> Result<()> {
         .map_err(|e| ImageError::io("set the mode of", path, e))
 }
 
-/// Bytes of the regular files below a directory.
+/// Bytes of the regular files below a directory. A file with several links counts once.
 fn directory_size(path: &Path) -> io::Result<u64> {
     let mut pending = vec![path.to_owned()];
-    let mut bytes = 0;
+    let (mut bytes, mut linked) = (0, BTreeSet::new());
     while let Some(directory) = pending.pop() {
         for item in fs::read_dir(directory)? {
             let item = item?;
             let meta = item.metadata()?;
             if meta.is_dir() {
                 pending.push(item.path());
-            } else if meta.is_file() {
+            } else if meta.is_file() && (meta.nlink() == 1 || linked.insert(meta.ino())) {
                 bytes += meta.len();
             }
         }

@@ -41,8 +41,13 @@ impl std::fmt::Display for LoadedName {
     }
 }
 
-/// Layer blobs with the diff ID that they are known to have.
-type VerifiedBlobs = BTreeMap<Digest, Digest>;
+/// What a load need not check again.
+struct Verified {
+    /// Layer blobs with the diff ID that they are known to have.
+    blobs: BTreeMap<Digest, Digest>,
+    /// The layers that this load has unpacked or compared with their blobs.
+    layers: BTreeSet<Digest>,
+}
 
 /// The platform of an image that gets the record on this node.
 struct LocalVariant {
@@ -89,7 +94,7 @@ impl Inner {
         }
         // Unpack all images before tagging any.
         let mut variants = Vec::new();
-        let mut verified = self.verified_blobs();
+        let mut verified = Verified { blobs: self.verified_blobs(), layers: BTreeSet::new() };
         for image in &images {
             variants.push(self.prepare_variant(image, &mut pins, &mut verified, progress)?);
         }
@@ -111,7 +116,7 @@ impl Inner {
         &self,
         image: &ArchiveImage<'_>,
         pins: &mut Pins,
-        verified: &mut VerifiedBlobs,
+        verified: &mut Verified,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<LocalVariant> {
         // The store may have further platforms of the same image.
@@ -140,29 +145,39 @@ impl Inner {
         pins.add(diff_ids.iter().copied());
         let mut layers = Vec::new();
         for (diff_id, blob) in diff_ids.into_iter().zip(blobs) {
-            let is_verified = *blob == diff_id || verified.insert(*blob, diff_id) == Some(diff_id);
-            let bytes = self.load_layer(diff_id, blob, fits, is_verified, progress)?;
+            let bytes = self.load_layer(diff_id, blob, fits, verified, progress)?;
             layers.push(LayerRecord { diff_id, blob: Some(*blob), bytes });
         }
         Ok(LocalVariant { id: *id, manifest: best.manifest, layers })
     }
 
     /// Checks that the blob has the diff ID, unpacks it if `unpack` is set, and returns its size.
+    /// Repairs a layer that is already unpacked.
     fn load_layer(
         &self,
         diff_id: Digest,
         blob: &Digest,
         unpack: bool,
-        is_verified: bool,
+        verified: &mut Verified,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<u64> {
         let _claimed = self.claim(Claim::Layer(diff_id));
         let path = self.blob_path(blob);
         let open = || File::open(&path).map_err(|e| ImageError::io("open", &path, e));
+        let is_verified =
+            *blob == diff_id || verified.blobs.insert(*blob, diff_id) == Some(diff_id);
+        let is_first_use = verified.layers.insert(diff_id);
         match self.layer(&diff_id)? {
-            Some(layer) if is_verified => Ok(layer.bytes),
-            // Other nodes will unpack this blob, so it must match although this node has the layer.
-            Some(layer) => self.measure_layer(diff_id, open()?).map(|_| layer.bytes),
+            Some(layer) => {
+                // The blob must match although this node has the layer: other nodes unpack it.
+                if !is_verified {
+                    self.measure_layer(diff_id, open()?)?;
+                }
+                if is_first_use {
+                    self.repair_layer(diff_id, blob, progress)?;
+                }
+                Ok(layer.bytes)
+            }
             None if unpack => {
                 progress(PullEvent::new(Some(diff_id.short()), "Loading layer"));
                 Ok(self.unpack_layer(diff_id, open()?)?.bytes)
@@ -171,7 +186,7 @@ impl Inner {
         }
     }
 
-    fn verified_blobs(&self) -> VerifiedBlobs {
+    fn verified_blobs(&self) -> BTreeMap<Digest, Digest> {
         let state = self.lock();
         let layers = state.images.values().flat_map(|image| &image.layers);
         layers.filter_map(|layer| Some((layer.blob?, layer.diff_id))).collect()

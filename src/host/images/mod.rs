@@ -5,7 +5,8 @@
 //! devices that only containers may reach):
 //!
 //! - `blobs/sha256/<hex>`: manifests, configurations and compressed layers as received;
-//! - `layers/<diff id>/fs`: unpacked layers, each next to a small state file `layer`;
+//! - `layers/<diff id>/fs`: unpacked layers, each next to a small state file `layer`, and to the
+//!   damaged files that `repair` has replaced;
 //! - `records/<image id>`, `names` and `roots` (with previous versions `*.prev`): state files;
 //! - `partial/<hex>`: unfinished downloads, unverified, kept for the next pull;
 //! - `tmp/`: files being created or removed; emptied at startup.
@@ -20,6 +21,7 @@
 mod active_pulls;
 mod auth;
 mod blobs;
+mod compare;
 mod decode;
 mod distribution;
 mod documents;
@@ -43,6 +45,7 @@ mod pull;
 mod record;
 mod recover;
 mod registry;
+mod repair;
 mod roots;
 mod save;
 mod service_tags;

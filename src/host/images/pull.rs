@@ -1,6 +1,7 @@
 //! Pulls an image from other nodes or its registry: first the documents, then the missing layers,
 //! and finally the record and names.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, PoisonError};
 
@@ -15,7 +16,7 @@ use super::platform::Platform;
 use super::record::{ImageRecord, LayerRecord, Origin, StoredImage};
 use super::registry::Session;
 use super::sources::{PeerCopies, Sources};
-use super::store::{ImageStore, Inner};
+use super::store::{Claim, ImageStore, Inner};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 
@@ -41,7 +42,8 @@ struct Request<'a> {
     reference: &'a Reference,
     platform: Option<&'a Platform>,
     copies: Option<&'a PeerCopies<'a>>,
-    /// Verify the layer blobs that are already stored. Tasks skip this, so that they start sooner.
+    /// Verify and repair the blobs and layers that are already stored. Tasks skip this, so that
+    /// they start sooner.
     verify_stored: bool,
     credentials: Option<&'a Credentials>,
     cancelled: &'a AtomicBool,
@@ -131,6 +133,9 @@ impl ImageStore {
     ) -> Result<ImageRecord> {
         let reference = &request.reference.clone().with_default_tag();
         if reference.is_hello() {
+            if request.verify_stored {
+                self.repair_hello(progress)?;
+            }
             return self.pull_hello(request.platform, reference, progress);
         }
         // The registry most likely lacks a loaded image, so do not wait long for it.
@@ -208,15 +213,20 @@ impl Inner {
             check_platform(platform, &configuration.platform, reference)?;
         }
         pins.add(configuration.diff_ids.iter().copied());
-        if request.verify_stored {
-            manifest.layers.iter().try_for_each(|blob| self.remove_if_damaged(&blob.digest))?;
-        }
         let layers = manifest.layers.iter().zip(configuration.diff_ids.iter().copied());
         let layers: Vec<_> = layers.collect();
+        let mut unpacked = BTreeMap::new();
+        if request.verify_stored {
+            for (blob, diff_id) in &layers {
+                self.remove_if_damaged(&blob.digest)?;
+                unpacked.extend(self.layer(diff_id)?.map(|_| (*diff_id, blob.digest)));
+            }
+        }
         let fetched = fetch_layers(self, sources, &layers, progress);
         let digests = layers.iter().flat_map(|(blob, diff_id)| [blob.digest, *diff_id]);
         self.set_interrupted(digests, fetched.as_ref().is_err_and(is_resumable));
         fetched?;
+        self.repair_layers(unpacked, sources, progress)?;
 
         self.store_blob(&id, &config_bytes)?;
         self.store_blob(&manifest_digest, &manifest_bytes)?;
@@ -234,6 +244,30 @@ impl Inner {
         };
         progress(PullEvent::new(None, status));
         Ok(record)
+    }
+
+    /// Repairs the layers, given as diff ID and blob, that were unpacked before the pull.
+    fn repair_layers(
+        &self,
+        layers: BTreeMap<Digest, Digest>,
+        sources: &Sources<'_>,
+        progress: &mut dyn FnMut(PullEvent),
+    ) -> Result<()> {
+        for (diff_id, blob) in layers {
+            sources.check_aborted(blob)?;
+            if self.has_blob(&blob) {
+                let _claimed = self.claim(Claim::Layer(diff_id));
+                self.repair_layer(diff_id, &blob, progress)?;
+            } else {
+                let warning = format!(
+                    "WARNING: layer {} was not checked for damage, because its download failed or \
+                     did not fit. The daemon's log has the cause.",
+                    blob.short()
+                );
+                progress(PullEvent::new(None, warning));
+            }
+        }
+        Ok(())
     }
 
     /// Builds the record of an image whose layers are all stored.

@@ -181,8 +181,12 @@ pub(super) fn read<T: Stored>(path: &Path) -> Result<Option<T>> {
 
 /// Reads a state file, falling back to its backup. The string says why the fallback was needed.
 pub(super) fn read_with_backup<T: Stored>(path: &Path) -> Result<Option<(T, Option<String>)>> {
-    let found = state_file::read_with_backup(path, T::KIND, T::VERSION)?;
-    Ok(found.map(|found| (found.value, found.primary_error)))
+    if let Some(found) = state_file::read_with_backup(path, T::KIND, T::VERSION)? {
+        return Ok(Some((found.value, found.primary_error)));
+    }
+    // The store never removes such a file, so a backup without it means that it was lost.
+    let backup = read(&path.with_extension("prev"))?;
+    Ok(backup.map(|value| (value, Some(format!("{} is missing", path.display())))))
 }
 
 /// Makes renames and new names in a directory durable.

@@ -1,7 +1,7 @@
 //! Loads the store's state files at startup and recovers corrupt ones: records from the image's
 //! blobs, names from the backup. An unrecoverable file is renamed and logged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,34 +9,48 @@ use std::sync::Arc;
 use log::{error, warn};
 
 use super::decode::digest_of;
-use super::error::{ImageError, Result};
+use super::error::Result;
 use super::manifest::{self, Document};
 use super::record::{self, LayerRecord, StoredImage, StoredNames};
 use super::store::{Inner, State, ignore_missing, not_found};
 use crate::model::image::digest::Digest;
 
 impl Inner {
-    pub(super) fn read_records(&self) -> Result<BTreeMap<Digest, Arc<StoredImage>>> {
+    /// Reads all records. An image is removed after its names, so a name without a record means
+    /// that the record was lost. Rebuilding it keeps the layers of running containers.
+    pub(super) fn read_records(
+        &self,
+        names: &BTreeMap<String, Digest>,
+    ) -> BTreeMap<Digest, Arc<StoredImage>> {
         let directory = self.root.join("records");
-        let io = |e| ImageError::io("read", &directory, e);
+        let mut ids: BTreeSet<Digest> = names.values().copied().collect();
+        let listed = fs::read_dir(&directory).and_then(|items| {
+            for item in items {
+                let path = item?.path();
+                match path.file_name().and_then(|name| Digest::from_hex(name.to_str()?)) {
+                    Some(id) => ids.extend([id]),
+                    None => remove_leftover(&path),
+                }
+            }
+            Ok(())
+        });
+        if let Err(e) = listed {
+            error!("cannot read {}: {e}: images without a name may be gone", directory.display());
+        }
         let mut images = BTreeMap::new();
-        for item in fs::read_dir(&directory).map_err(io)? {
-            let path = item.map_err(io)?.path();
-            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            let Some(id) = Digest::from_hex(name) else {
-                remove_leftover(&path);
-                continue;
-            };
+        for id in ids {
+            let path = directory.join(id.hex());
             let image = match record::read::<StoredImage>(&path) {
                 Ok(Some(image)) if image.id == id => Some(image),
-                Ok(_) => self.rebuild(id, &path, "it belongs to another image"),
+                Ok(None) => self.rebuild(id, &path, "it is missing"),
+                Ok(Some(_)) => self.rebuild(id, &path, "it belongs to another image"),
                 Err(e) => self.rebuild(id, &path, &e.corruption_reason()),
             };
             if let Some(image) = image {
                 images.insert(id, Arc::new(image));
             }
         }
-        Ok(images)
+        images
     }
 
     /// Rebuilds a corrupt record from its blobs, or renames it to `*.damaged`.
@@ -112,18 +126,17 @@ impl Inner {
         Ok(None)
     }
 
-    pub(super) fn read_names(
-        &self,
-        images: &BTreeMap<Digest, Arc<StoredImage>>,
-    ) -> Result<BTreeMap<String, Digest>> {
+    pub(super) fn read_names(&self) -> BTreeMap<String, Digest> {
         let path = self.root.join("names");
-        let mut names = match record::read_with_backup::<StoredNames>(&path) {
-            Ok(None) => return Ok(BTreeMap::new()),
+        match record::read_with_backup::<StoredNames>(&path) {
+            Ok(None) => BTreeMap::new(),
             Ok(Some((stored, None))) => stored.names,
             Ok(Some((stored, Some(reason)))) => {
                 warn!("{reason}: using the names before the last change");
                 quarantine(&path);
-                record::write(&path, &stored)?;
+                if let Err(e) = record::write(&path, &stored) {
+                    error!("cannot write {} again: {e}", path.display());
+                }
                 stored.names
             }
             Err(e) => {
@@ -135,9 +148,7 @@ impl Inner {
                 quarantine(&path);
                 BTreeMap::new()
             }
-        };
-        names.retain(|_, id| images.contains_key(id));
-        Ok(names)
+        }
     }
 
     /// Drops the names of images that a previous binary pulled and this one cannot run, so that the
@@ -156,7 +167,8 @@ impl Inner {
     }
 }
 
-fn quarantine(path: &Path) {
+/// Renames a damaged file to `*.damaged`.
+pub(super) fn quarantine(path: &Path) {
     let target = path.with_extension("damaged");
     if let Err(e) = ignore_missing(fs::rename(path, &target)) {
         warn!("cannot rename {} to {}: {e}", path.display(), target.display());

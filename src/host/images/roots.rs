@@ -52,6 +52,13 @@ pub(super) struct Roots {
 }
 
 impl Roots {
+    pub(super) fn to_stored(&self) -> StoredRoots {
+        let entries = self.by_digest.iter();
+        let entries =
+            entries.map(|(root, it)| (*root, StoredRoot { id: it.id, origin: it.origin }));
+        StoredRoots { roots: entries.collect(), tags: self.by_tag.clone() }
+    }
+
     /// Whether `digest` is the root of a loaded image.
     pub(super) fn is_loaded(&self, digest: &Digest) -> bool {
         self.by_digest.get(digest).is_some_and(Root::is_loaded)
@@ -151,11 +158,7 @@ impl Inner {
         if roots == state.roots {
             return Ok(());
         }
-        let entries = roots.by_digest.iter();
-        let entries =
-            entries.map(|(root, it)| (*root, StoredRoot { id: it.id, origin: it.origin }));
-        let stored = StoredRoots { roots: entries.collect(), tags: roots.by_tag.clone() };
-        record::write_with_backup(&self.root.join("roots"), &stored)?;
+        record::write_with_backup(&self.root.join("roots"), &roots.to_stored())?;
         state.roots = roots;
         Ok(())
     }

@@ -20,11 +20,13 @@ use super::layers::top_first;
 use super::limits::Limits;
 use super::platform::Platform;
 use super::record::{self, ImageRecord, LayerRecord, Origin, StoredImage, StoredNames, StoredRoot};
+use super::recover::quarantine;
 use super::registry::RegistryConfig;
 use super::roots::Roots;
-use crate::host::os::failpoint;
+use crate::base::error_chain;
 use crate::host::os::failpoint::Point;
 use crate::host::os::tree::remove_tree;
+use crate::host::os::{entropy, failpoint};
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 
@@ -93,15 +95,19 @@ impl ImageStore {
     /// Opens the store under `root` for images of `platform`, creating it if missing.
     ///
     /// # Errors
-    /// The directories cannot be created or read. Corrupt files are recovered or renamed, and
-    /// logged.
+    /// The directories cannot be created. Damaged files are recovered or renamed, and logged.
     pub fn open(root: &Path, platform: Platform, registry: RegistryConfig) -> Result<Self> {
-        for name in ["blobs/sha256", "layers", "records", super::partial::DIRECTORY] {
+        let (temp, mut first_temp) = (root.join("tmp"), 0);
+        if let Err(e) = remove_tree(&temp) {
+            warn!("cannot clear {}: {e}", temp.display());
+            // New temporary names must differ from the leftovers.
+            let random = entropy::bytes().map_err(|e| ImageError::io("clear", &temp, e))?;
+            first_temp = u64::from_ne_bytes(random) >> 1;
+        }
+        for name in ["blobs", "blobs/sha256", "layers", "records", super::partial::DIRECTORY, "tmp"]
+        {
             create_directory(&root.join(name))?;
         }
-        let temp = root.join("tmp");
-        remove_tree(&temp).map_err(|e| ImageError::io("clear", &temp, e))?;
-        create_directory(&temp)?;
         let inner = Arc::new(Inner {
             root: root.to_owned(),
             platform: platform.with_oci_names(),
@@ -111,10 +117,11 @@ impl ImageStore {
             credentials: Mutex::default(),
             state: Mutex::new(State::default()),
             changed: Condvar::new(),
-            temp_counter: AtomicU64::new(0),
+            temp_counter: AtomicU64::new(first_temp),
         });
-        let images = inner.read_records()?;
-        let names = inner.read_names(&images)?;
+        let mut names = inner.read_names();
+        let images = inner.read_records(&names);
+        names.retain(|_, id| images.contains_key(id));
         let roots = inner.read_roots(&images, &names);
         {
             let mut state = inner.lock();
@@ -123,10 +130,15 @@ impl ImageStore {
             state.names = names;
             inner.drop_blocked_names(&mut state);
         }
-        let store = Self { inner };
-        store.inner.keep_unfinished_pulls()?;
-        store.inner.collect_orphans()?;
-        Ok(store)
+        // Cleaning up is optional, and may fail on a damaged or full disk.
+        for clean in
+            [Inner::keep_unfinished_pulls, Inner::collect_orphans, Inner::remove_replaced_layers]
+        {
+            if let Err(e) = clean(&inner) {
+                warn!("{}", error_chain::format(&e));
+            }
+        }
+        Ok(Self { inner })
     }
 
     /// Resolves a reference, an ID or a unique ID prefix. Builds the built-in image on demand.
@@ -354,6 +366,7 @@ impl Inner {
             state.roots = previous;
         }
         written?;
+        self.repair_state_files(&state, id)?;
         self.mark_used(&id);
         state.record(&id).ok_or_else(|| not_found(&id.to_string()))
     }
@@ -499,7 +512,12 @@ pub(super) fn not_found(name: &str) -> ImageError {
     ImageError::NotFound { name: name.to_owned() }
 }
 
+/// Creates a directory of the store, also in place of another kind of file.
 fn create_directory(path: &Path) -> Result<()> {
+    if path.metadata().is_ok_and(|meta| !meta.is_dir()) {
+        warn!("{} is damaged (it is not a directory): creating it again", path.display());
+        quarantine(path);
+    }
     let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     created.map_err(|e| ImageError::io("create the directory", path, e))
 }

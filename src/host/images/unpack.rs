@@ -28,7 +28,9 @@ use super::limits::{LimitedReader, Limits, SpaceGuard};
 use super::pipe::{PipeReader, pipe};
 use super::writeback::{EarlySync, Writeback};
 use super::xattr;
-use crate::archive::{Entry, Kind, TarStream, decompress, is_portable_xattr};
+use crate::archive::{
+    ACCESS_ACL, Entry, Kind, TarStream, decompress, is_portable_xattr, mode_without_acl,
+};
 use crate::host::os::tree::remove_tree;
 use crate::model::image::digest::Digest;
 
@@ -43,9 +45,12 @@ const TIME_BYTES: u64 = 96;
 const RESOLVE_RETRIES_MAX: u32 = 128;
 
 const COPY_BYTES: usize = 64 * 1024;
-const WHITEOUT: &[u8] = b".wh.";
-const WHITEOUT_META: &[u8] = b".wh..wh.";
-const WHITEOUT_OPAQUE: &[u8] = b".wh..wh..opq";
+pub(super) const WHITEOUT: &[u8] = b".wh.";
+pub(super) const WHITEOUT_META: &[u8] = b".wh..wh.";
+pub(super) const WHITEOUT_OPAQUE: &[u8] = b".wh..wh..opq";
+
+/// The attribute with which a directory hides the lower layers.
+pub(super) const OPAQUE_XATTR: (&[u8], &[u8]) = (b"trusted.overlay.opaque", b"y");
 
 /// The result of unpacking a layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -431,6 +436,10 @@ impl LayerWriter {
                 continue;
             }
             match xattr::set(fd, name, value) {
+                Err(Errno::ENOTSUP) if name == ACCESS_ACL => {
+                    let mode = Mode::from_bits_truncate(mode_without_acl(entry.mode, value));
+                    fchmod(fd, mode).map_err(|e| self.io(entry, e))?;
+                }
                 // User xattrs and ACLs are optional, but file capabilities are required.
                 Err(Errno::ENOTSUP) if !name.starts_with(b"security.") => {}
                 result => result.map_err(|e| self.io(entry, e))?,
@@ -443,7 +452,7 @@ impl LayerWriter {
         let flags = OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let readable =
             openat(directory, ".", flags, Mode::empty()).map_err(|e| self.io(entry, e))?;
-        xattr::set(&readable, b"trusted.overlay.opaque", b"y").map_err(|e| self.io(entry, e))
+        xattr::set(&readable, OPAQUE_XATTR.0, OPAQUE_XATTR.1).map_err(|e| self.io(entry, e))
     }
 
     fn set_directory_times(self) -> Result<()> {
@@ -495,7 +504,7 @@ enum Replaced {
 
 /// Splits a path into components. Absolute paths are treated as relative to the root, and `..` is
 /// rejected.
-fn components<'a>(path: &'a [u8], entry: &[u8]) -> Result<Vec<&'a [u8]>> {
+pub(super) fn components<'a>(path: &'a [u8], entry: &[u8]) -> Result<Vec<&'a [u8]>> {
     if path.len() > PATH_BYTES_MAX {
         return Err(ImageError::archive(&path[..64], "its name is too long"));
     }

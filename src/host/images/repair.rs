@@ -1,0 +1,134 @@
+//! Repairs unpacked layers and state files when the user pulls or loads an image again. Starting a
+//! task never reads a layer's files for this.
+//!
+//! A damaged layer is unpacked again and exchanged with the old files. Running containers still
+//! have those mounted, so they stay in the layer's directory as `damaged-<boot id>-<random>`. They
+//! are removed with the layer, or when the store opens after a reboot.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::Path;
+
+use log::warn;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+
+use super::compare::differences;
+use super::error::{ImageError, Result};
+use super::pull::PullEvent;
+use super::record::{self, Stored, StoredNames, StoredRoots};
+use super::store::{Inner, State};
+use crate::host::os::tree::remove_tree;
+use crate::host::os::{clock, entropy};
+use crate::model::image::digest::Digest;
+
+const DAMAGED_PREFIX: &str = "damaged-";
+
+impl Inner {
+    /// Replaces the files of an unpacked layer if they differ from its blob. The caller must hold
+    /// the layer's claim.
+    pub(super) fn repair_layer(
+        &self,
+        diff_id: Digest,
+        blob: &Digest,
+        progress: &mut dyn FnMut(PullEvent),
+    ) -> Result<()> {
+        let path = self.blob_path(blob);
+        let open = || File::open(&path).map_err(|e| ImageError::io("open", &path, e));
+        self.repair_layer_from(diff_id, open, progress)
+    }
+
+    /// Like `repair_layer`. Each call of `open` returns the layer's tar stream from its start.
+    pub(super) fn repair_layer_from<R: Read>(
+        &self,
+        diff_id: Digest,
+        open: impl Fn() -> Result<R>,
+        progress: &mut dyn FnMut(PullEvent),
+    ) -> Result<()> {
+        let (current, limits) = (self.layer_fs(&diff_id), self.limits());
+        let found = differences(&mut open()?, &current, limits)?;
+        if found.is_empty() {
+            return Ok(());
+        }
+        let (temp, _) = self.stage_layer(diff_id, &mut open()?, limits)?;
+        let fresh = temp.0.join("fs");
+        // Entries that later ones replace differ in a fresh copy too.
+        if differences(&mut open()?, &fresh, limits)? == found {
+            return Ok(());
+        }
+        replace_files(&fresh, &current).map_err(|e| ImageError::io("replace", &current, e))?;
+        record::sync_directory(current.parent().unwrap_or(&self.root))?;
+        warn!("{} was damaged: unpacked it again", current.display());
+        let notice = format!(
+            "Repaired layer {}. Running tasks keep the damaged files: replace them with 'skep \
+             service update --force SERVICE'.",
+            diff_id.short()
+        );
+        progress(PullEvent::new(None, notice));
+        Ok(())
+    }
+
+    /// Removes the damaged files that were replaced before the last reboot.
+    pub(super) fn remove_replaced_layers(&self) -> Result<()> {
+        let directory = self.root.join("layers");
+        let remove = || -> io::Result<()> {
+            let current = damaged_prefix()?;
+            let layers = fs::read_dir(&directory)?.flatten();
+            for item in layers.flat_map(|layer| fs::read_dir(layer.path())).flatten().flatten() {
+                let name = item.file_name().to_string_lossy().into_owned();
+                if name.starts_with(DAMAGED_PREFIX) && !name.starts_with(&current) {
+                    remove_tree(&item.path())?;
+                }
+            }
+            Ok(())
+        };
+        remove().map_err(|e| ImageError::io("remove damaged files from", &directory, e))
+    }
+
+    /// Writes the record of image `id`, the names and the roots from memory if their files have
+    /// been damaged since the store was opened.
+    pub(super) fn repair_state_files(&self, state: &State, id: Digest) -> Result<()> {
+        if let Some(image) = state.images.get(&id) {
+            rewrite_if_damaged(&self.root.join("records").join(id.hex()), || (**image).clone())?;
+        }
+        if !state.names.is_empty() {
+            rewrite_if_damaged(&self.root.join("names"), || StoredNames {
+                names: state.names.clone(),
+            })?;
+        }
+        if !state.roots.by_digest.is_empty() {
+            rewrite_if_damaged::<StoredRoots>(&self.root.join("roots"), || {
+                state.roots.to_stored()
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn rewrite_if_damaged<T: Stored>(path: &Path, value: impl FnOnce() -> T) -> Result<()> {
+    if matches!(record::read::<T>(path), Ok(Some(_))) {
+        return Ok(());
+    }
+    warn!("{} is missing or damaged: writing it again", path.display());
+    record::write(path, &value())
+}
+
+/// The start of the name of files that were replaced during this boot.
+fn damaged_prefix() -> io::Result<String> {
+    Ok(format!("{DAMAGED_PREFIX}{}-", clock::boot_id()?))
+}
+
+/// Moves the synced directory `fresh` to `current`, and keeps the old one beside it.
+fn replace_files(fresh: &Path, current: &Path) -> io::Result<()> {
+    let kept = current.with_file_name(format!("{}{:x}", damaged_prefix()?, entropy::u128()?));
+    // Exchanging inside the layer's directory keeps the old files out of `tmp`, even in a crash.
+    fs::rename(fresh, &kept)?;
+    match renameat_with(CWD, &kept, CWD, current, RenameFlags::EXCHANGE) {
+        // The file system cannot exchange. A layer that a crash leaves missing is unpacked again.
+        Err(Errno::INVAL) => {
+            fs::rename(current, kept.with_extension("old"))?;
+            fs::rename(&kept, current)
+        }
+        result => Ok(result?),
+    }
+}
