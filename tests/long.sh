@@ -76,8 +76,13 @@ stage_dashboard() { tests/dashboard.sh; }
 # Docker's CLI in three versions, the Python SDK, Prometheus, Traefik and Ansible, on three nodes.
 stage_clients() { tests/clients/run.sh; }
 
-# Rolling upgrades from the released commit, and rollbacks to it. Run this after any change of a format.
-stage_upgrade() { tests/upgrade/rolling.sh; }
+# Rolling upgrades from each released commit, and rollbacks to it. Run this after any change of a format.
+# RELEASES selects commits, each with an optional prebuilt binary: RELEASES="c287b62e=/path/to/skep".
+stage_upgrade() {
+  local releases
+  read -ra releases <<<"${RELEASES:-}"
+  tests/upgrade/rolling.sh "${releases[@]}"
+}
 
 # The units and an upgrade under systemd, in namespaces.
 stage_systemd() {

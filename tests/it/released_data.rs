@@ -1,26 +1,45 @@
-//! A data root that release 0.1.0 wrote opens with all its objects and data.
+//! The data roots and backups that releases wrote open with all their objects and data.
 //!
-//! `tests/upgrade/record-data-root.sh` recorded the archive. Its keys belong to a throwaway cluster.
+//! `tests/upgrade/record-data-root.sh` recorded them. Their keys belong to throwaway clusters.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 use serde_json::Value;
 use skep::host::install::stored_level;
 use skep::model::cluster::FEATURE_LEVEL;
 
+use crate::backup::with_passphrase;
 use crate::node::{Node, run_checked};
 use crate::readback::{assert_contains, update};
 
-const ARCHIVE: &str = "tests/data/released/data-root-0.1.0.tar.gz";
+const DATA_ROOT_0_1: &str = "tests/data/released/data-root-0.1.0.tar.gz";
+
+/// Has the service `web` with the claimed volume `pages`, and the stack `app`. Its service `bind`
+/// is pinned to the node for a relative bind, and the image of `store` declares a `VOLUME`.
+const DATA_ROOT_0_6: &str = "tests/data/released/data-root-0.6.0.tar.gz";
+
+/// A backup of the cluster in [`DATA_ROOT_0_6`].
+const BACKUP_0_6: &str = "tests/data/released/backup-0.6.0.skep";
+
+fn extract(archive: &str, dir: &Path) {
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
+    run_checked(Command::new("tar").arg("-xzpf").arg(archive).arg("-C").arg(dir));
+}
+
+/// The API's responses at the time of the recording, by path.
+fn recorded_responses(node: &Node) -> serde_json::Map<String, Value> {
+    serde_json::from_slice(&fs::read(node.dir.join("responses.json")).unwrap()).unwrap()
+}
 
 fn assert_intact(node: &Node) {
     node.wait("the page from the volume", || {
         node.get("127.0.0.1:8080").filter(|page| page.contains("written by 0.1.0"))
     });
-    let recorded = fs::read(node.dir.join("responses.json")).unwrap();
-    let mut recorded: serde_json::Map<String, Value> = serde_json::from_slice(&recorded).unwrap();
+    let mut recorded = recorded_responses(node);
     assert_eq!(recorded.len(), 6);
     // The cluster stores no heartbeat period, and 0.1.0 reported a default that it did not use.
     recorded["/swarm"]["Spec"]["Dispatcher"]["HeartbeatPeriod"] = 400_000_000.into();
@@ -53,10 +72,7 @@ fn assert_write_back_replaces_no_task(node: &Node) {
 
 #[test]
 fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
-    let mut node = Node::start_prepared(&[], |dir| {
-        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(ARCHIVE);
-        run_checked(Command::new("tar").arg("-xzpf").arg(archive).arg("-C").arg(dir));
-    });
+    let mut node = Node::start_prepared(&[], |dir| extract(DATA_ROOT_0_1, dir));
     assert_intact(&node);
     assert_eq!(node.api("/swarm")["FeatureLevel"], 1);
     assert_eq!(stored_level::required(&node.data_root()), 1, "a rollback is still possible");
@@ -89,6 +105,67 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
         assert_eq!(restored.pointer(field).unwrap(), task.pointer(field).unwrap());
     }
     assert_write_back_replaces_no_task(&node);
+}
+
+/// Runs `test` on a node with [`DATA_ROOT_0_6`]. The stack was deployed from `/srv/project`, so the
+/// test gets a mount namespace in which `/srv` is the node's directory.
+fn with_data_root_0_6(test: impl FnOnce(&mut Node) + Send) {
+    let run = || {
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        let none = None::<&str>;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none).unwrap();
+        test(&mut Node::start_prepared(&[], |dir| {
+            extract(DATA_ROOT_0_6, dir);
+            mount(Some(dir), "/srv", none, MsFlags::MS_BIND, none).unwrap();
+        }));
+    };
+    std::thread::scope(|scope| scope.spawn(run).join().unwrap());
+}
+
+fn assert_0_6_is_intact(node: &Node) {
+    for (port, page) in [(8080, "written by"), (8081, "bind of"), (8082, "image volume of")] {
+        let served = node.wait(page, || node.get(&format!("127.0.0.1:{port}")));
+        assert_eq!(served, format!("{page} 0.6.0\n"));
+    }
+    let recorded = recorded_responses(node);
+    assert_eq!(recorded.len(), 9);
+    for (path, response) in &recorded {
+        assert_contains(&node.api(path), response, path);
+    }
+    let format = "{{.Name}} {{.Services}}";
+    let claims = node.ok(&["volume", "ls", "--cluster", "-f", "claimed=true", "--format", format]);
+    assert!(claims.lines().any(|line| line == "pages web"), "{claims}");
+}
+
+#[test]
+fn a_data_root_of_0_6_keeps_its_volume_its_bind_and_its_image_volume() {
+    with_data_root_0_6(|node| {
+        assert_0_6_is_intact(node);
+        assert_eq!(stored_level::required(&node.data_root()), 6, "a rollback is still possible");
+        node.ok(&["upgrade", "--finalize"]);
+        node.stop_daemon();
+        node.start_daemon();
+        assert_0_6_is_intact(node);
+        assert_eq!(node.api("/swarm")["FeatureLevel"], FEATURE_LEVEL);
+    });
+}
+
+#[test]
+fn a_backup_of_0_6_restores_its_objects() {
+    let node = Node::start_prepared(&[], |dir| {
+        extract(DATA_ROOT_0_6, dir);
+        fs::remove_dir_all(dir.join("data")).unwrap();
+    });
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(BACKUP_0_6);
+    let restore = with_passphrase(&node, &["restore", file.to_str().unwrap()]);
+    let restore = restore.each_ref().map(String::as_str);
+    node.ok(&[&restore[..], &["--advertise-addr", "127.0.0.1"]].concat());
+    let recorded = recorded_responses(&node);
+    for path in ["/services/web", "/services/app_bind", "/services/app_store", "/secrets/password"]
+    {
+        assert_contains(&node.api(path)["Spec"], &recorded[path]["Spec"], path);
+    }
+    assert_eq!(node.api("/swarm")["JoinTokens"], recorded["/swarm"]["JoinTokens"]);
 }
 
 #[test]

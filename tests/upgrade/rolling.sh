@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Upgrades a cluster from the released commit to this tree and rolls it back, node by node and under
+# Upgrades a cluster from a released commit to this tree and rolls it back, node by node and under
 # load, with `skep upgrade`. No container may restart, no request may fail, no object may change.
-#   usage: sudo tests/upgrade/rolling.sh
-# OLD and NEW name binaries to use instead of debug builds of the released commit and of this tree.
+#   usage: sudo tests/upgrade/rolling.sh [COMMIT[=BINARY]]…
+# The default is every released commit. BINARY replaces a debug build of its commit, and the
+# variable NEW replaces one of this tree.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 cd "$top"
@@ -10,7 +11,8 @@ cd "$top"
 . tests/lib/swarm.sh
 . tests/upgrade/lib.sh
 
-RELEASED=f7b53ac
+# Releases 0.1.0 and 0.6.0.
+[ $# -gt 0 ] || set -- f7b53ac c287b62e
 
 need_root "$0"
 need_packages git:git ip:iproute2 nft:nftables runc:runc curl:curl jq:jq nginx:nginx-light \
@@ -23,13 +25,15 @@ build() {
     jq -r '.executable // empty'
 }
 
-if [ -z "${OLD:-}" ]; then
-  git cat-file -e "$RELEASED" || die "this clone lacks commit $RELEASED: run 'git fetch --unshallow'"
-  mkdir -p "target/released/$RELEASED"
-  git archive "$RELEASED" | tar -x -C "target/released/$RELEASED"
-  OLD=$(build "target/released/$RELEASED")
-fi
-NEW=${NEW:-$(build .)}
+build_release() {
+  git cat-file -e "$1" || die "this clone lacks commit $1: run 'git fetch --unshallow'"
+  mkdir -p "target/released/$1"
+  git archive "$1" | tar -x -C "target/released/$1"
+  build "target/released/$1"
+}
+
+NEW=$(realpath "${NEW:-$(build .)}")
+new_level=$("$NEW" --feature-level)
 
 # Each node has its own host name and its own installed binary. `skep upgrade` restarts a daemon
 # that logs to its exec root, as one started by `skep init` does.
@@ -123,7 +127,7 @@ generate_load() {
 state() {
   local n pid
   for n in "${managers[@]}"; do
-    # The released binary reports a default heartbeat period that it does not use. It omits empty
+    # Release 0.1.0 reports a default heartbeat period that it does not use. It omits empty
     # sections of the swarm's spec, and a service's address on the ingress network.
     api_of "$n" /swarm | jq -S '{ID, Spec, JoinTokens, TLSInfo} | del(.Spec.Dispatcher.HeartbeatPeriod) |
       .Spec.TaskDefaults //= {} | .Spec.EncryptionConfig //= {AutoLockManagers: false}'
@@ -159,7 +163,7 @@ assert_refused() {
 
 prints() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
 
-# The released binary records no claims, so the new leader must derive this one from the task.
+# Release 0.1.0 records no claims, so the new leader must derive this one from the task.
 assert_volume_claimed() {
   local node
   node=$(on 1 service ps db -f desired-state=running --format '{{.Node}}')
@@ -211,12 +215,43 @@ has_floating_ip_holder() {
 }
 
 # Starts with all nodes at the released commit and ends with all upgraded and finalized.
-enable_new_features() {
+finalize_upgrade() {
+  local last=${managers[-1]}
+  if [ "$old_level" = "$new_level" ]; then
+    say "both binaries have feature level $new_level, so there is no upgrade to finalize"
+    switch_to "$NEW" "${nodes[@]}"
+    return
+  fi
+  switch_to "$NEW" "${managers[@]:0:${#managers[@]}-1}"
+  assert_refused "upgrade skep on manager pi$last" on 1 upgrade --finalize
+  if [ "$old_level" = 1 ]; then
+    enable_features_after_level_1
+  else
+    switch_to "$NEW" "$last"
+    has_level "$old_level" || die "the feature level rose before the upgrade was finalized"
+    on "$last" upgrade --finalize
+  fi
+  wait_for "feature level $new_level" has_level "$new_level"
+  assert_refused "upgrade skep on it" on 1 node promote "pi$worker"
+  # The old worker still reconnects and runs other tasks.
+  switch_to "$OLD" "$worker"
+  switch_to "$NEW" "$worker"
+  # A rollback after the window is refused, and the node keeps running the new release.
+  assert_refused "rollback window has ended" replace_binary 1 "$OLD"
+  if [ "$old_level" = 1 ]; then
+    wait_for "the new setting on all nodes" is_running new ${#nodes[@]}
+    assert_refused "rollback window has ended" replace_binary "$worker" "$OLD"
+  fi
+  assert_undisturbed
+}
+
+has_level() { [ "$(api_of 1 /swarm | jq .FeatureLevel)" = "$1" ]; }
+
+# Upgrades the last manager and finalizes. Settings that release 0.1.0 lacks work only afterwards.
+enable_features_after_level_1() {
   local last=${managers[-1]}
   local service=(--name new --mode global --mount "type=bind,src=$swarm_dir/created,dst=/new,bind-create-src" nginx:local)
-  switch_to "$NEW" "${managers[@]:0:${#managers[@]}-1}"
   assert_refused "upgrade skep on manager pi$last" create 1 "${service[@]}"
-  assert_refused "upgrade skep on manager pi$last" on 1 upgrade --finalize
   switch_to "$NEW" "$last"
   assert_refused "run 'skep upgrade --finalize'" create "$last" "${service[@]}"
   prints "not stored below feature level" create "$last" --name early --replicas 0 --log-driver journald nginx:local ||
@@ -239,15 +274,6 @@ enable_new_features() {
   create "$last" "${service[@]}" >/dev/null
   wait_for "the new setting on the managers" is_running new ${#managers[@]}
   wait_for "the old worker to be named" prints "upgrade skep on pi$worker" on 1 service ps --no-trunc new
-  assert_refused "upgrade skep on it" on 1 node promote "pi$worker"
-  # The old worker still reconnects and runs other tasks.
-  switch_to "$OLD" "$worker"
-  switch_to "$NEW" "$worker"
-  wait_for "the new setting on all nodes" is_running new ${#nodes[@]}
-  # A rollback after the window is refused, and the node keeps running the new release.
-  assert_refused "rollback window has ended" replace_binary 1 "$OLD"
-  assert_refused "rollback window has ended" replace_binary "$worker" "$OLD"
-  assert_undisturbed
 }
 
 start_nodes() {
@@ -282,7 +308,7 @@ rolling_upgrade() {
   switch_to "$OLD" "${nodes[@]}"
   switch_to "$NEW" "${reversed[@]}"
   switch_to "$OLD" "${reversed[@]}"
-  enable_new_features
+  finalize_upgrade
   assert_volume_claimed
 
   touch "$swarm_dir/stop"
@@ -303,16 +329,28 @@ mixed_joins() {
   # An upgraded manager could answer the worker's query in place of the leader.
   on 1 node demote pi2 >/dev/null
   on 3 volume create spare >/dev/null
-  wait_for "pi3 to ask the old manager" prints "runs an older release" on 3 volume ls -f dangling=true
-  assert_refused "runs an older release" on 3 volume prune --all --force
+  if [ "$old_level" = 1 ]; then
+    wait_for "pi3 to ask the old manager" prints "runs an older release" on 3 volume ls -f dangling=true
+    assert_refused "runs an older release" on 3 volume prune --all --force
+  else
+    wait_for "pi3 to prune its unused volume" prints spare on 3 volume prune --all --force
+  fi
   swarm_reset
 
   on 2 init --advertise-addr 10.9.1.2 >/dev/null
-  assert_refused "feature level" on 1 join --token "$(on 2 join-token -q manager)" 10.9.1.2
+  if [ "$old_level" != "$new_level" ]; then
+    assert_refused "feature level" on 1 join --token "$(on 2 join-token -q manager)" 10.9.1.2
+  fi
   on 1 join --token "$(on 2 join-token -q worker)" 10.9.1.2
   swarm_ready 2 2
 }
 
-(mixed_joins)
-(rolling_upgrade false manager worker)
-(rolling_upgrade true manager manager worker)
+for release in "$@"; do
+  if [[ $release == *=* ]]; then OLD=$(realpath "${release#*=}"); else OLD=$(build_release "$release"); fi
+  # Release 0.1.0 lacks this option.
+  old_level=$("$OLD" --feature-level 2>/dev/null) || old_level=1
+  say "== from ${release%%=*} at feature level $old_level to level $new_level"
+  (mixed_joins)
+  (rolling_upgrade false manager worker)
+  (rolling_upgrade true manager manager worker)
+done
