@@ -152,7 +152,7 @@ fn disks(findings: &mut Findings, nodes: &[Responder<'_>]) {
         if report.warnings.iter().any(|warning| warning.kind == KIND_DISK) {
             let name = format!("{} ({} free)", node.name, human_size_3(report.disk_available));
             let remedy = "On the node, see 'skep system df -v', and free space with \
-                          'skep image prune -a' or 'skep volume prune'.";
+                          'skep system prune -a' or 'skep volume prune'.";
             findings.add("disk space", Failed, &name, "low disk space in the data root", remedy);
         }
     }

@@ -43,7 +43,7 @@ pub enum WalError {
     #[error(transparent)]
     Io(#[from] FileError),
     /// The disk is full. The append had no effect and can be retried once there is space.
-    #[error("no space left for the log {} (free some space: skep image prune)", path.display())]
+    #[error("no space left for the log {} (see 'skep system df', and free some space with 'skep system prune')", path.display())]
     Full {
         /// The file that could not grow.
         path: PathBuf,

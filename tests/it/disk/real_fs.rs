@@ -56,6 +56,7 @@ fn full_tmpfs_rejects_writes_and_recovers() {
         };
         assert!(last >= 10, "{last} entries fit");
         assert!(error.is_full() && error.to_string().contains("no space left for the log"));
+        assert!(error.to_string().contains("'skep system prune'"), "{error}");
         // The reserve is only for operations that free space.
         assert_eq!(wal.reserve(), RESERVE_BYTES);
         let before = last;
