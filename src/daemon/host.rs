@@ -127,10 +127,22 @@ impl Host {
         })
     }
 
-    /// The last known manager addresses. Empty on a node that has always been the only manager.
+    /// The last known manager addresses. Empty on a node that has always been the only manager,
+    /// and if the file is damaged: the store or the next session replaces it.
     pub(crate) fn read_managers(&self) -> Result<Vec<ManagerAddress>, Fatal> {
-        node_files::read_managers(&self.data)
-            .map_err(|err| Fatal::new("cannot read the manager addresses", err))
+        let managers = match node_files::read_managers(&self.data) {
+            Err(err) if err.is_damage() => {
+                log::warn!("{err}: looking for the managers");
+                node_files::remove_managers(&self.data).map(|()| Vec::new())
+            }
+            read => read,
+        };
+        managers.map_err(|err| Fatal::new("cannot read the manager addresses", err))
+    }
+
+    /// Whether the directory of the Raft log has any file.
+    pub(crate) fn has_raft_log(&self) -> bool {
+        std::fs::read_dir(self.data.raft()).is_ok_and(|mut files| files.next().is_some())
     }
 
     /// Deletes this node's Raft log.

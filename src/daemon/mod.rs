@@ -64,6 +64,7 @@ use self::handle::{Handle, Shared};
 use self::host::Host;
 use self::lifecycle::Lifecycle;
 use self::options::Options;
+use self::storage::damage::Remedy;
 use self::storage::identity::Identity;
 use crate::base::error_chain;
 use crate::host::{install, os};
@@ -136,7 +137,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
     image_gc::install(&host, &shared);
     let socket = options.socket().map_err(Fatal::message)?;
     let mut identity = Identity::read(&options.data_root)
-        .map_err(|err| Fatal::new("cannot read the node identity", err))?;
+        .map_err(|err| Remedy::ResetNode.wrap(&host.data, "cannot read the node identity", err))?;
     if identity.as_ref().is_none_or(|identity| identity.leaving) {
         host.remove_leftovers(identity.is_some())?;
         identity = None;

@@ -253,7 +253,10 @@ impl Discovery {
     /// manager announces itself to the sources of beacons.
     pub(crate) fn apply_changes(&mut self, known: KnownNodes<'_>, rpc: &Rpc) {
         let Some(members) = self.gossip.as_ref().map(Gossip::members) else { return };
-        let is_manager = |node: &NodeId| known.managers.iter().any(|it| it.node == *node);
+        // A worker that has lost its list of managers tries any node that claims to lead.
+        let is_manager = |node: &NodeId| {
+            known.managers.is_empty() || known.managers.iter().any(|it| it.node == *node)
+        };
         let addresses = self.values(ADDRESS_ENTRY).into_iter().filter(|(node, _)| is_manager(node));
         let claims = self.values::<u64>(LEADER_ENTRY).into_iter();
         let claims = claims.filter(|(node, term)| is_manager(node) && *term > 0);

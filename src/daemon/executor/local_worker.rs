@@ -18,6 +18,7 @@ use crate::daemon::event_log::EventLog;
 use crate::daemon::host::{Host, random_seed};
 use crate::daemon::sink::Sink;
 use crate::daemon::storage::mesh_cache::{MeshCache, VirtualIps};
+use crate::daemon::storage::records;
 use crate::host::net::address;
 use crate::host::os::clock;
 use crate::logic::manager::io::Report;
@@ -80,8 +81,9 @@ impl LocalWorker {
             seed: random_seed()?,
             recovered: tasks,
             fence,
-            // A node that joined a cluster has peers that can take over its tasks.
-            single_manager: host.read_managers()?.is_empty(),
+            // A node that joined a cluster has peers that can take over its tasks. Its fence
+            // shows that even if it has lost their addresses.
+            single_manager: host.read_managers()?.is_empty() && !records::has_fence(&host.data),
             previous_mesh,
             sealed: host.sealed.load(),
         };

@@ -172,7 +172,7 @@ fn write_state(
         let state = store.snapshot().map_err(|err| Fatal::new("cannot encode the state", err))?;
         let snapshot = codec::to_snapshot(&Members::sole(node), &state)
             .map_err(|err| Fatal::new("cannot encode the state", err))?;
-        let (mut wal, _empty) = log_thread::open(&host.data.raft(), &vault)?;
+        let mut wal = log_thread::open(&host.data, node, &vault)?.wal;
         if let Some(cluster) = store.cluster() {
             wal.set_feature_level(cluster.feature_level);
         }

@@ -15,11 +15,14 @@ use crate::daemon::options::PEER_SOCKET;
 use crate::daemon::rpc::{Rpc, RpcConfig};
 use crate::daemon::security::certificates;
 use crate::daemon::sink::Sink;
+use crate::daemon::storage::damage::{ReadError as _, Remedy};
 use crate::daemon::storage::identity::Identity;
+use crate::daemon::storage::node_files;
 use crate::host::peers::{Clocks, Endpoint};
-use crate::host::pki::{Authority, Credentials, Trust};
+use crate::host::pki::{Authority, Credentials, CredentialsError, Trust};
 use crate::host::secrets::vault::Vault;
 use crate::logic::manager::wire;
+use crate::logic::store::Store;
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::Role;
 
@@ -55,15 +58,26 @@ impl UnlockedState {
         if let Err(err) = vault.finish_transition() {
             log::error!("{} (will retry)", error_chain::format(&err));
         }
-        let (credentials, bootstrap_ca) = load_credentials(identity, &vault)?;
         let (managers, request_ids) = (host.read_managers()?, Rng::from_entropy(random_seed()?));
-        let manager = match credentials.verified().identity.role {
-            Role::Manager => {
-                Some(LocalManager::open(host, identity, &vault, Sink::new(&shared.events))?)
-            }
-            Role::Worker => {
+        let open_manager = || open_manager(host, shared, identity, &vault);
+        let (credentials, bootstrap_ca, manager) = match load_credentials(host, identity, &vault)? {
+            Ok(credentials) if credentials.verified().identity.role == Role::Worker => {
                 host.clear_raft_log()?;
-                None
+                (credentials, None, None)
+            }
+            Ok(credentials) => (credentials, None, Some(open_manager()?)),
+            // Only a manager can issue a certificate.
+            Err(problem) if node_files::has_seen_cluster(&host.data) && !host.has_raft_log() => {
+                return Err(Remedy::ResetNode.refuse(&host.data, problem));
+            }
+            Err(problem) => {
+                let manager = open_manager()?;
+                let (credentials, bootstrap_ca) =
+                    issue_credentials(host, identity, manager.state().store(), &problem)?;
+                vault
+                    .persist_credentials(&credentials)
+                    .map_err(|err| Fatal::new("cannot persist this node's certificate", err))?;
+                (credentials, bootstrap_ca, Some(manager))
             }
         };
         let config =
@@ -95,26 +109,66 @@ impl UnlockedState {
     }
 }
 
-/// Loads the node's credentials. A node that created its cluster and has none yet (including
-/// one upgraded from a release without certificates) generates them, along with a root CA for
-/// the store.
-fn load_credentials(
+/// Opens the manager, unless it has lost its cluster's state and no other manager can send it. It
+/// would then lead an empty cluster in place of its own.
+fn open_manager(
+    host: &Host,
+    shared: &Shared,
     identity: &Identity,
     vault: &Vault,
+) -> Result<LocalManager, Fatal> {
+    let manager = LocalManager::open(host, identity, vault, Sink::new(&shared.events))?;
+    let (raft, remedy) = (manager.state().raft(), Remedy::for_log(&host.data, identity.node));
+    let is_alone = raft.is_sole_voter() || raft.members().is_empty() && remedy == Remedy::ResetNode;
+    if is_alone && !manager.state().is_bootstrapped() && node_files::has_seen_cluster(&host.data) {
+        let log = host.data.raft().join("wal-*.seg");
+        let problem = format!("the Raft log {} is missing, empty or zeroed", log.display());
+        return Err(remedy.refuse(&host.data, problem));
+    }
+    Ok(manager)
+}
+
+/// Loads the node's credentials. The inner error says why the node needs new ones.
+fn load_credentials(
+    host: &Host,
+    identity: &Identity,
+    vault: &Vault,
+) -> Result<Result<Credentials, String>, Fatal> {
+    let path = Credentials::path(host.data.path());
+    Ok(match vault.credentials() {
+        Ok(Some(found)) if found.verified().identity.node == identity.node => Ok(found),
+        Ok(Some(_)) => Err(format!("{} belongs to another node", path.display())),
+        Ok(None) => Err(format!("{} is missing", path.display())),
+        // Without the vault, the log with the cluster's CA is unreadable too.
+        Err(err) if err.is_damage() && !matches!(err, CredentialsError::Sealed { .. }) => {
+            Err(error_chain::format(&err))
+        }
+        Err(err) => {
+            let operation = "cannot read this node's certificate";
+            return Err(Remedy::ResetNode.wrap(&host.data, operation, err));
+        }
+    })
+}
+
+/// Issues credentials to a manager that has none, with the CA in its store. A node that creates its
+/// cluster, or comes from a release without certificates, also generates the root CA for the store.
+fn issue_credentials(
+    host: &Host,
+    identity: &Identity,
+    store: &Store,
+    problem: &str,
 ) -> Result<(Credentials, Option<Authority>), Fatal> {
-    let found = vault
-        .credentials()
-        .map_err(|err| Fatal::new("cannot read this node's certificate", err))?;
-    if let Some(found) = found.filter(|it| it.verified().identity.node == identity.node) {
-        return Ok((found, None));
+    if let Ok(credentials) = certificates::restored_credentials(store, identity.node) {
+        log::warn!("{problem}: issuing a new certificate");
+        return Ok((credentials, None));
+    }
+    if node_files::has_seen_cluster(&host.data) {
+        return Err(Remedy::ResetNode.refuse(&host.data, problem));
     }
     let failed = |err| Fatal::new("cannot create this node's certificate", err);
     let authority = certificates::new_authority(identity.cluster).map_err(failed)?;
     let generated =
         certificates::bootstrap_credentials(&authority, identity.node).map_err(failed)?;
-    vault
-        .persist_credentials(&generated)
-        .map_err(|err| Fatal::new("cannot persist this node's certificate", err))?;
     Ok((generated, Some(authority)))
 }
 

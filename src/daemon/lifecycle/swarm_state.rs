@@ -7,10 +7,12 @@ use crate::base::id::{ClusterId, NodeId};
 use crate::daemon::error::{Fatal, RequestError};
 use crate::daemon::host::{Host, empty_dir};
 use crate::daemon::requests::{InitRequest, check_certificate_lifetime};
+use crate::daemon::storage::damage::Remedy;
 use crate::daemon::storage::identity::{self, Identity};
 use crate::daemon::storage::{node_files, records};
 use crate::host::dataplane::Dataplane;
 use crate::host::os::entropy;
+use crate::host::pki::Credentials;
 
 impl Host {
     /// Removes the kernel network state of a daemon that is not in a swarm.
@@ -24,16 +26,15 @@ impl Host {
     /// was interrupted.
     ///
     /// # Errors
-    /// If there is a Raft log but no identity. Only an operator can decide to remove it.
+    /// If the node has lost its identity. Only an operator can decide to remove the rest.
     pub(crate) fn remove_leftovers(&self, leaving: bool) -> Result<(), Fatal> {
-        let raft = self.data.raft();
-        if !leaving && std::fs::read_dir(&raft).is_ok_and(|mut files| files.next().is_some()) {
-            return Err(Fatal::message(format!(
-                "{} is missing but a Raft log exists in {} (restore it from a backup; or, to abandon the \
-                 swarm, remove the log)",
-                Identity::path(self.data.path()).display(),
-                raft.display()
-            )));
+        // An interrupted join leaves a certificate too, but no fence.
+        let was_worker =
+            Credentials::path(self.data.path()).exists() && records::has_fence(&self.data);
+        if !leaving && (self.has_raft_log() || was_worker) {
+            let path = Identity::path(self.data.path());
+            let problem = format!("{} is missing, but this node is in a swarm", path.display());
+            return Err(Remedy::ResetNode.refuse(&self.data, problem));
         }
         let is_clean = self.runtime.discover().is_ok_and(|found| found.is_empty())
             && records::task_ids(&self.data).is_ok_and(|tasks| tasks.is_empty());
@@ -41,13 +42,27 @@ impl Host {
             return Ok(());
         }
         log::info!("removing the leftovers of this node's previous swarm");
-        if let Err(err) = self.remove_swarm() {
+        let detached = if leaving { Ok(()) } else { self.remove_tasks_but_not_volumes() };
+        if let Err(err) = detached.and_then(|()| self.remove_swarm()) {
             log::error!(
                 "leave: {} (the next start or init tries again)",
                 error_chain::format(&err)
             );
         }
         Ok(())
+    }
+
+    /// Removes the tasks of a node that was reset without a `leave`. Their anonymous volumes stay,
+    /// as [`Remedy::ResetNode`] promises.
+    fn remove_tasks_but_not_volumes(&self) -> Result<(), Fatal> {
+        let tasks = records::task_ids(&self.data)
+            .map_err(|err| Fatal::new("cannot list the task directories", err))?;
+        for task in tasks {
+            self.runtime
+                .clean(task)
+                .map_err(|err| Fatal::new(format!("cannot remove task {task}"), err))?;
+        }
+        empty_dir(&self.data.tasks())
     }
 
     /// Creates the identity of a new cluster's first node.

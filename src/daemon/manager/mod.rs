@@ -14,8 +14,11 @@ use crate::base::time::{Now, Span, Time};
 use crate::daemon::error::Fatal;
 use crate::daemon::host::{Host, random_seed};
 use crate::daemon::sink::Sink;
+use crate::daemon::storage::damage::Remedy;
 use crate::daemon::storage::identity::Identity;
-use crate::daemon::storage::log_thread::{self, LogEvent, LogRequest, LogThread, Persist};
+use crate::daemon::storage::log_thread::{
+    self, LogEvent, LogRequest, LogThread, OpenedLog, Persist,
+};
 use crate::host::secrets::vault::Vault;
 use crate::logic::cluster_events::{ClusterEvents, Context};
 use crate::logic::manager::Manager;
@@ -48,13 +51,17 @@ pub(crate) struct LocalManager {
 
 impl LocalManager {
     /// Recovers a manager from its Raft log. With an empty log it waits for the leader's state.
+    ///
+    /// # Errors
+    /// Also if the log has lost writes and this manager would lead alone with the rest.
     pub(crate) fn open(
         host: &Host,
         identity: &Identity,
         vault: &Vault,
         events: Sink<LogEvent>,
     ) -> Result<Self, Fatal> {
-        let (wal, recovered) = log_thread::open(&host.data.raft(), vault)?;
+        let OpenedLog { wal, recovered, lost_writes } =
+            log_thread::open(&host.data, identity.node, vault)?;
         let config = Config {
             node: identity.node,
             cluster: identity.cluster,
@@ -67,6 +74,9 @@ impl LocalManager {
         };
         let manager = Manager::new(config, recovered, host.clock.now())
             .map_err(|err| Fatal::new("cannot decode the Raft log", err))?;
+        if let Some(problem) = lost_writes.filter(|_| manager.raft().is_sole_voter()) {
+            return Err(Remedy::for_log(&host.data, identity.node).refuse(&host.data, problem));
+        }
         let log = LogThread::start(wal, host.data.raft(), events)
             .map_err(|err| Fatal::new("cannot start the log thread", err))?;
         let events = ClusterEvents::new(identity.node);

@@ -107,6 +107,18 @@ impl ManagerDirectory {
         }
     }
 
+    /// Where a worker that knows no manager may find one: at the leader that gossip names, or at the
+    /// source of the last announcement. That source has no known ID, so `local` stands in for it,
+    /// and the dial falls back to any manager that answers there.
+    pub(super) fn guess_manager(&self, local: NodeId, use_gossip: bool) -> Option<ManagerAddress> {
+        let by_gossip = self.hints.leader.filter(|_| use_gossip);
+        let by_gossip = by_gossip.and_then(|node| Some((node, *self.hints.addresses.get(&node)?)));
+        let port = crate::model::address::port_of(&self.advertise);
+        let announced = self.announced_from.map(|ip| (local, SocketAddr::new(ip, port)));
+        let (node, address) = by_gossip.or(announced)?;
+        Some(ManagerAddress { node, address: address.to_string() })
+    }
+
     /// Whether a node other than `node` is known to lead.
     pub(super) fn has_other_leader(&self, node: NodeId) -> bool {
         self.leader.is_some_and(|leader| leader != node)

@@ -68,7 +68,8 @@ pub(super) async fn maintain(shared: Arc<Shared>, changes: Receiver<()>) {
     loop {
         let directory = shared.directory().clone();
         restarted &= !directory.is_leader;
-        if directory.shutting_down || directory.is_leader || directory.managers.is_empty() {
+        let is_only_manager = directory.is_manager && directory.managers.is_empty();
+        if directory.shutting_down || directory.is_leader || is_only_manager {
             if changes.recv().await.is_err() {
                 return;
             }
@@ -255,6 +256,9 @@ async fn connect_to_leader(
         Some(ManagerAddress { node, address: directory.managers.get(&node)?.clone() })
     });
     let mut next = directory.leader().or(hinted).or_else(any);
+    if directory.managers.is_empty() {
+        next = directory.guess_manager(shared.node, attempt.is_multiple_of(2));
+    }
     *attempt = attempt.wrapping_add(1);
     for _redirect in 0..REDIRECTS_MAX {
         let manager = next.take().ok_or_else(none)?;

@@ -12,9 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{Builder, JoinHandle};
 
+use super::damage::Remedy;
 use crate::base::error_chain;
+use crate::base::id::NodeId;
 use crate::daemon::error::Fatal;
 use crate::daemon::sink::Sink;
+use crate::host::disk::layout::DataRoot;
+use crate::host::disk::newest_segment;
 use crate::host::disk::wal::{APPEND_BYTES_MAX, Wal, WalError};
 use crate::host::install::stored_level;
 use crate::host::secrets::vault::Vault;
@@ -122,13 +126,29 @@ impl LogThread {
     }
 }
 
-/// Opens the Raft log in `dir` and reads its contents.
-pub(crate) fn open(dir: &Path, vault: &Vault) -> Result<(Wal, Recovered), Fatal> {
-    let key = vault.log_key().map_err(|err| Fatal::new("cannot load the Raft log's key", err))?;
-    let (wal, found) =
-        Wal::open(dir, &key).map_err(|err| Fatal::new("cannot open the log", err))?;
-    if let Some(truncation) = &found.torn_tail {
-        log::warn!("{truncation}");
+/// The Raft log and its contents.
+pub(crate) struct OpenedLog {
+    pub(crate) wal: Wal,
+    pub(crate) recovered: Recovered,
+    /// Names the damage if acknowledged writes are missing from the end of the log.
+    pub(crate) lost_writes: Option<String>,
+}
+
+/// Opens the Raft log of `node` and reads its contents.
+pub(crate) fn open(data: &DataRoot, node: NodeId, vault: &Vault) -> Result<OpenedLog, Fatal> {
+    let (dir, remedy) = (data.raft(), Remedy::for_log(data, node));
+    let key = vault.log_key().map_err(|err| remedy.wrap(data, "cannot open the log", err))?;
+    let (mut wal, mut found) =
+        Wal::open(&dir, &key).map_err(|err| remedy.wrap(data, "cannot open the log", err))?;
+    let newest = newest_segment::read(&dir);
+    let lost_writes = if wal.sequence() < newest {
+        found.truncated_after = Some(wal.mark_truncated());
+        Some(format!("{}/wal-{newest:08}-*.seg is missing, empty or zeroed", dir.display()))
+    } else {
+        found.torn_tail.as_ref().filter(|it| it.exceeds_one_write).map(ToString::to_string)
+    };
+    if let Some(warning) = lost_writes.clone().or(found.torn_tail.map(|it| it.to_string())) {
+        log::warn!("{warning}");
     }
     for damaged in &found.damaged_snapshots {
         log::warn!("{damaged}");
@@ -145,10 +165,11 @@ pub(crate) fn open(dir: &Path, vault: &Vault) -> Result<(Wal, Recovered), Fatal>
         entries: entries.collect::<Result<_, _>>().map_err(unreadable)?,
         truncated_after: found.truncated_after,
     };
-    Ok((wal, recovered))
+    Ok(OpenedLog { wal, recovered, lost_writes })
 }
 
 fn run(wal: Wal, dir: &Path, queue: &Receiver<LogRequest>, events: &Sink<LogEvent>) {
+    let mut sequence = wal.sequence();
     let mut writer = Writer { wal, failed: false };
     let mut next = queue.recv().ok();
     while let Some(request) = next.take() {
@@ -179,6 +200,11 @@ fn run(wal: Wal, dir: &Path, queue: &Receiver<LogRequest>, events: &Sink<LogEven
                 Vec::new()
             }
         };
+        if std::mem::replace(&mut sequence, writer.wal.sequence()) != sequence
+            && let Err(err) = newest_segment::write(dir, sequence)
+        {
+            log::warn!("{}", error_chain::format(&err));
+        }
         for event in results {
             if !events.send_blocking(event) {
                 return;

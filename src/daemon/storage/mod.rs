@@ -1,5 +1,6 @@
 //! What a node persists: its identity, task records, the Raft log and cached cluster data.
 
+pub(super) mod damage;
 pub(super) mod identity;
 pub(super) mod log_thread;
 pub(super) mod mesh_cache;

@@ -54,6 +54,11 @@ pub(crate) fn write_managers(
     state_file::write(&managers_path(data), Kind::MANAGERS, MANAGERS_VERSION, managers)
 }
 
+/// Removes the manager addresses.
+pub(crate) fn remove_managers(data: &DataRoot) -> Result<(), StateFileError> {
+    state_file::remove(&managers_path(data))
+}
+
 fn gossip_path(data: &DataRoot) -> PathBuf {
     data.node().join("gossip")
 }
@@ -97,10 +102,16 @@ pub(crate) fn write_virtual_ips(
     write(&virtual_ips_path(data), Kind::VIRTUAL_IPS, VIRTUAL_IPS_VERSION, records)
 }
 
+/// Whether this node's cluster has existed, which is not so during an unfinished `init`. These
+/// files come from a join or from committed state, so even a damaged one proves it.
+pub(crate) fn has_seen_cluster(data: &DataRoot) -> bool {
+    [gossip_path(data), managers_path(data), virtual_ips_path(data)].iter().any(|it| it.exists())
+}
+
 /// Removes the credentials, keys and addresses.
 pub(crate) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::remove(&gossip_path(data))?;
-    state_file::remove(&managers_path(data))?;
+    remove_managers(data)?;
     state_file::remove(&virtual_ips_path(data))?;
     state_file::remove(&Credentials::path(data.path()))?;
     vault::remove(data)

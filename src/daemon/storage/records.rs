@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::node_files;
 use crate::base::id::TaskId;
 use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file::{self, StateFileError};
@@ -140,9 +141,25 @@ pub(crate) fn read_fence(data: &DataRoot) -> Result<Fence, StateFileError> {
     Ok(stored.unwrap_or_default())
 }
 
+/// Whether a fence was ever persisted. A node that has always been the only manager has none.
+pub(crate) fn has_fence(data: &DataRoot) -> bool {
+    fence_path(data).exists()
+}
+
 /// Persists the fence.
 pub(crate) fn write_fence(data: &DataRoot, fence: Fence) -> Result<(), StateFileError> {
     state_file::write(&fence_path(data), Kind::WORKER, FENCE_VERSION, &fence)
+}
+
+/// Replaces a damaged or missing fence with `recovered`, the newest one in the task records. A node
+/// that has always been the only manager needs none.
+pub(crate) fn repair_fence(data: &DataRoot, recovered: Fence) -> Result<(), StateFileError> {
+    let is_lost = match read_fence(data) {
+        Ok(_) if has_fence(data) || recovered == Fence::default() => false,
+        Ok(_) => !node_files::read_managers(data)?.is_empty(),
+        Err(err) => err.is_damage(),
+    };
+    if is_lost { write_fence(data, recovered) } else { Ok(()) }
 }
 
 /// Removes the fence, since another cluster's epochs and terms start over.

@@ -30,10 +30,10 @@ pub enum KeyError {
     #[error(transparent)]
     Io(#[from] FileError),
     /// A log exists but its key file does not.
-    #[error("{} is missing, so the Raft log cannot be decrypted (restore it from a backup; or, if other managers are running, move the data root away and join again)", path.display())]
+    #[error("{} is missing, so the Raft log cannot be decrypted", path.display())]
     Missing { path: PathBuf },
     /// The key is encrypted and no available secret decrypts it.
-    #[error("{} is sealed, and the secret in node/vault does not decrypt it (restore both from the same backup; or, if other managers are running, move the data root away and join again)", path.display())]
+    #[error("{} is sealed, and node/vault is missing or does not decrypt it", path.display())]
     Sealed { path: PathBuf },
 }
 

@@ -8,6 +8,7 @@ mod crypto;
 pub mod key;
 pub mod layout;
 pub mod lock;
+pub(crate) mod newest_segment;
 mod recover;
 mod replay;
 pub mod sealed;

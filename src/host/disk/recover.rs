@@ -45,12 +45,17 @@ pub struct TornTail {
     pub bytes: u64,
     /// The last index in the log before it.
     pub index: u64,
+    /// The part is longer than one append, so it is damage and held acknowledged writes.
+    pub exceeds_one_write: bool,
 }
 
 impl fmt::Display for TornTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { path, offset, bytes, index } = self;
+        let Self { path, offset, bytes, index, exceeds_one_write } = self;
         let path = path.display();
+        if *exceeds_one_write {
+            return write!(f, "{path} is damaged from byte {offset} on: {bytes} bytes are lost");
+        }
         write!(f, "cut {bytes} torn bytes off {path} at byte {offset}: ")?;
         write!(f, "an incomplete write; the log ends at index {index}")
     }
@@ -277,7 +282,9 @@ impl<D: Disk> Reader<'_, D> {
                 );
                 return Err(damaged(&raw.path, offset, damage));
             }
-            log.torn_tail = torn_tail_at(raw, offset, &log.replay).or(log.torn_tail.take());
+            let torn_tail = torn_tail_at(raw, offset, &log.replay)
+                .map(|torn| TornTail { exceeds_one_write: end.exceeds_one_write, ..torn });
+            log.torn_tail = torn_tail.or(log.torn_tail.take());
         }
         log.sequence = header.sequence;
         log.end = end.previous;
@@ -315,7 +322,7 @@ impl<D: Disk> Reader<'_, D> {
         let (last_index, last_term) = log.replay.tail.last;
         let previous = PreviousSegment { length, last_index, last_term, tag: frames.chain() };
         debug_assert!(header.sequence == raw.sequence);
-        Ok(SegmentEnd { previous, torn })
+        Ok(SegmentEnd { previous, torn, exceeds_one_write: frames.rest_exceeds_one_frame() })
     }
 
     /// Returns the newest intact snapshot that connects to the log, the positions of all intact
@@ -381,6 +388,8 @@ impl<D: Disk> Reader<'_, D> {
 struct SegmentEnd {
     previous: PreviousSegment,
     torn: Option<(usize, Corruption)>,
+    /// See [`TornTail::exceeds_one_write`].
+    exceeds_one_write: bool,
 }
 
 /// A crash during segment creation leaves no intact frame. Any other damage is real corruption.
@@ -393,7 +402,8 @@ fn torn_tail_at(raw: &RawSegment, offset: usize, replay: &Replay) -> Option<Torn
     let bytes = u64::try_from(raw.bytes.len().saturating_sub(offset)).unwrap_or(u64::MAX);
     let offset = u64::try_from(offset).unwrap_or(u64::MAX);
     let index = replay.tail.last.0;
-    (bytes > 0).then(|| TornTail { path: raw.path.clone(), offset, bytes, index })
+    let path = raw.path.clone();
+    (bytes > 0).then_some(TornTail { path, offset, bytes, index, exceeds_one_write: false })
 }
 
 fn source_of(error: &WalError) -> String {

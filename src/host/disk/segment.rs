@@ -260,6 +260,19 @@ impl<'a> Frames<'a> {
         frame_at(self.bytes, self.at).map(|_range| ())
     }
 
+    /// Whether the bytes from the next frame on are more than one append can have written. The
+    /// length in a damaged frame is trusted if the fields on both sides of it are as expected.
+    pub(super) fn rest_exceeds_one_frame(&self) -> bool {
+        let rest = self.bytes.get(self.at..).unwrap_or_default();
+        let Some((head, body)) = rest.split_at_checked(FRAME_HEADER_BYTES) else { return false };
+        let length = if head.starts_with(MARKER) && u64_at(head, 8) == self.counter + 1 {
+            usize::try_from(u32_at(head, 4)).unwrap_or(usize::MAX)
+        } else {
+            FRAME_BYTES_MAX + TAG_BYTES
+        };
+        body.len() > length
+    }
+
     /// The records of the next frame.
     pub(super) fn read_frame(&mut self) -> Result<Vec<LogRecord>, Corruption> {
         let range = frame_at(self.bytes, self.at)?;

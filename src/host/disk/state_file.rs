@@ -57,6 +57,12 @@ impl StateFileError {
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Io(io_error) if io_error.is_full())
     }
+
+    /// Whether the file is corrupt, as opposed to inaccessible or from a newer release.
+    #[must_use]
+    pub(crate) const fn is_damage(&self) -> bool {
+        matches!(self, Self::Damaged { .. })
+    }
 }
 
 /// A value that was read.

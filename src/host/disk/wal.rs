@@ -52,7 +52,7 @@ pub enum WalError {
     #[error("the log {} is closed: the disk failed to persist a write (look for I/O errors in dmesg, then restart skep)", dir.display())]
     Poisoned { dir: PathBuf },
     /// A file is corrupt.
-    #[error("{} is damaged at byte {offset} ({})", path.display(), REPAIR_HINT)]
+    #[error("{} is damaged at byte {offset}", path.display())]
     Damaged {
         path: PathBuf,
         offset: u64,
@@ -68,10 +68,10 @@ pub enum WalError {
         what: Corruption,
     },
     /// A segment is missing.
-    #[error("{} is missing a part of the log: segment {sequence} ({})", dir.display(), REPAIR_HINT)]
+    #[error("{} is missing a part of the log: segment {sequence}", dir.display())]
     Missing { dir: PathBuf, sequence: u64 },
     /// No intact snapshot connects to the start of the log.
-    #[error("the log in {} starts after index {floor}, and no intact snapshot covers the gap ({})", dir.display(), REPAIR_HINT)]
+    #[error("the log in {} starts after index {floor}, and no intact snapshot covers the gap", dir.display())]
     SnapshotGap {
         dir: PathBuf,
         /// Where the log begins.
@@ -81,7 +81,7 @@ pub enum WalError {
         newest: Option<Box<Self>>,
     },
     /// The log ends before its commit index.
-    #[error("the log in {} ends at index {last}, but {committed} were committed ({})", dir.display(), REPAIR_HINT)]
+    #[error("the log in {} ends at index {last}, but {committed} were committed", dir.display())]
     MissingCommitted { dir: PathBuf, last: u64, committed: u64 },
     /// The caller's records do not follow what is in the log.
     #[error("record {position} of this append does not follow the log, which ends at index {last}")]
@@ -106,9 +106,6 @@ pub enum WalError {
         newest: u64,
     },
 }
-
-const REPAIR_HINT: &str = "restore it from a backup; or, if other managers are running, move the \
-                      data root away and join again";
 
 impl WalError {
     /// Whether the cause is a full disk, which is transient.
@@ -325,6 +322,21 @@ impl<D: Disk> Wal<D> {
             failpoint::hit(Point::WalBetweenRemoves);
         }
         Ok(old)
+    }
+
+    /// The newest segment's sequence number, or 0 if there is none.
+    #[must_use]
+    pub(crate) const fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Records with the next append that entries after the last one may be lost, and returns its
+    /// index. See [`Recovered::truncated_after`](super::Recovered::truncated_after).
+    pub(crate) fn mark_truncated(&mut self) -> u64 {
+        let index = self.tail.last.0;
+        self.pending.push(LogRecord::Truncated { index });
+        self.tail.truncated_after = Some(index);
+        index
     }
 
     /// Segments on disk. The first append after each start adds one; compaction removes them.

@@ -36,14 +36,14 @@ pub enum CredentialsError {
     #[error("cannot use the node's certificate")]
     StateFile(#[from] StateFileError),
     /// The file is intact, but its key, certificate and roots do not match.
-    #[error("{} holds no certificate of this node (leave the swarm and join again)", path.display())]
+    #[error("{} holds no certificate of this node", path.display())]
     Unusable {
         path: PathBuf,
         #[source]
         source: PkiError,
     },
     /// The private key is sealed, and no available secret decrypts it.
-    #[error("the key in {} is sealed, and the secret in node/vault does not decrypt it (leave the swarm and join again)", path.display())]
+    #[error("the key in {} is sealed, and node/vault is missing or does not decrypt it", path.display())]
     Sealed { path: PathBuf },
 }
 

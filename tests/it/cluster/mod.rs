@@ -13,6 +13,7 @@ use crate::budgets::time_budget;
 mod address_change;
 mod backup;
 mod containers;
+mod damaged_files;
 mod diagnosis;
 mod discovery;
 mod events;

@@ -78,7 +78,7 @@ impl RecoveryChecker<'_> {
         let (wal, recovered) = match open(&disk) {
             Ok(opened) => opened,
             Err(error) if error.contains(path.to_str().unwrap()) => {
-                let has_offset = error.contains("at byte") && error.contains("join again");
+                let has_offset = error.contains("at byte");
                 return if has_offset { Ok("refused") } else { Err(error) };
             }
             Err(error) => return Err(format!("another file is named: {error}")),
@@ -212,6 +212,28 @@ fn corrupt_frame_before_a_valid_one_is_not_a_torn_tail() {
     bytes[from..to].fill(0);
     let error = open(&MemDisk::with_files(&changed, 1)).unwrap_err();
     assert!(error.contains(path.to_str().unwrap()) && error.contains("at byte"), "{error}");
+}
+
+#[test]
+fn a_zeroed_tail_is_damage_only_if_it_exceeds_one_write() {
+    let (files, _) = history();
+    let path = *segments(&files).last().unwrap();
+    let bytes = &files[path];
+    let starts: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"SkeF")).collect();
+    let exceeds_one_write = |zeroed: std::ops::Range<usize>| {
+        let mut changed = files.clone();
+        changed.get_mut(path).unwrap()[zeroed].fill(0);
+        let (_, recovered) = open(&MemDisk::with_files(&changed, 1)).unwrap();
+        recovered.torn_tail.is_some_and(|torn| torn.exceeds_one_write)
+    };
+    // A crash can lose the first or the last sectors of the last write.
+    for at in starts[3]..bytes.len() {
+        assert!(!exceeds_one_write(at..bytes.len()) && !exceeds_one_write(starts[3]..at), "{at}");
+    }
+    // The 20 bytes of a frame's header must survive, because they hold its length.
+    for at in starts[2] + 20..starts[3] - 8 {
+        assert!(exceeds_one_write(at..bytes.len()), "{at}");
+    }
 }
 
 #[test]

@@ -86,6 +86,9 @@ impl ActionRunner {
                 recovered.unrecorded.insert(id);
             }
         }
+        if let Err(err) = records::repair_fence(&self.data, recovered.fence) {
+            log::warn!("{}", error_chain::format(&err));
+        }
         Ok(recovered)
     }
 

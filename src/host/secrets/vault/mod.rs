@@ -131,7 +131,8 @@ pub(crate) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
 }
 
 impl Vault {
-    /// Loads the vault of a node that is in a swarm.
+    /// Loads the vault of a node that is in a swarm. A damaged file counts as none: the store has
+    /// the autolock setting, and a key that is sealed reports the loss when it is read.
     ///
     /// # Errors
     /// When a file cannot be read.
@@ -139,7 +140,14 @@ impl Vault {
         let open = |state| {
             VaultStatus::Open(Self { data: data.clone(), state: Arc::new(Mutex::new(state)) })
         };
-        match state_file::read(&path(data), Kind::VAULT, VERSION)? {
+        let file = match state_file::read(&path(data), Kind::VAULT, VERSION) {
+            Err(err) if err.is_damage() => {
+                log::warn!("{err}");
+                None
+            }
+            read => read?,
+        };
+        match file {
             None => Ok(open(State::default())),
             Some(VaultFile::Off { version, secret: None }) => {
                 Ok(open(State { version, ..State::default() }))
@@ -149,7 +157,8 @@ impl Vault {
                 Ok(open(State { version, secret, key: None, transition_pending: true }))
             }
             Some(VaultFile::On { version, secret }) => {
-                let summary = Credentials::read_summary(data.path())?;
+                // An unreadable certificate is replaced or reported after the unlock.
+                let summary = Credentials::read_summary(data.path()).ok().flatten();
                 let worker = summary
                     .is_some_and(|it| !it.sealed && it.verified.identity.role == Role::Worker);
                 if worker {

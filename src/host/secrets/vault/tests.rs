@@ -210,15 +210,15 @@ fn failed_write_is_completed_by_the_next_call() {
 }
 
 #[test]
-fn truncated_vault_is_an_error() {
+fn truncated_vault_is_named_when_a_sealed_key_is_read() {
     let root = TestRoot::new("torn");
     root.open().set_autolock(5, Some(&unlock_key(1))).unwrap();
     let file = root.data.path().join(VAULT);
     let original = std::fs::read(&file).unwrap();
     for length in 0..original.len() {
         std::fs::write(&file, &original[..length]).unwrap();
-        let message = Vault::load(&root.data).unwrap_err().to_string();
-        assert!(message.contains("vault"), "{message}");
+        let message = root.open().credentials().unwrap_err().to_string();
+        assert!(message.contains("node/vault"), "{message}");
     }
     std::fs::write(&file, &original).unwrap();
     root.check(&root.locked().unlock(&unlock_key(1)).unwrap());
