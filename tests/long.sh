@@ -58,8 +58,12 @@ stage_mesh() {
   done
 }
 
-# PostgreSQL loses no acknowledged row in ROUNDS (default 100) random faults, updates and moves.
-stage_postgres() { tests/postgres.sh; }
+# PostgreSQL loses no acknowledged row in renames, restores and disk accidents, and in ROUNDS
+# (default 100) random faults, updates and moves.
+stage_postgres() {
+  tests/postgres_accidents.sh
+  tests/postgres.sh
+}
 
 # One Compose file with nginx, a private image, Redis and PostgreSQL, through moves, a restore and removal.
 stage_stack() { tests/stack.sh; }

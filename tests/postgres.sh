@@ -12,25 +12,13 @@ cd "$top"
 . tests/lib/swarm.sh
 . tests/lib/boards.sh
 . tests/upgrade/lib.sh
+. tests/lib/postgres.sh
 
 rounds=${ROUNDS:-100}
 seed=${SEED:-$RANDOM}
 read -ra faults <<<"${FAULTS:-link_drop reboot power_cut drain bad_image bad_command start_first \
   rollback scale_to_zero kill_daemon kill_shim move move_drain move_kill_source move_kill_target \
   move_kill_leader move_link_cut move_full_disk}"
-nodes=(1 2 3)
-client_node=3
-
-need_root "$0"
-need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq busybox:busybox-static pgrep:procps
-compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || apt_get postgresql
-version=$(find /usr/lib/postgresql -path '*/bin/postgres' | cut -d/ -f5 | sort -n | tail -n 1)
-postgres=/usr/lib/postgresql/$version
-if [ -z "${SKEP:-}" ]; then
-  need_rust
-  cargo build --quiet
-  SKEP=$(built_skep debug)
-fi
 
 clean_up() {
   local status=$?
@@ -46,50 +34,13 @@ clean_up() {
   exit $status
 }
 
-load_image() {
-  local root=$swarm_dir/image n
-  local programs=(/usr/bin/flock "$postgres"/bin/{postgres,initdb,psql,pg_isready} "$postgres"/lib/{plpgsql,dict_snowball}.so)
-  mkdir -p "$root"/{etc,data,usr/share/{postgresql,zoneinfo}}
-  install_programs "$root" "${programs[@]}"
-  cp -rL "/usr/share/postgresql/$version" "$root/usr/share/postgresql"
-  echo 'postgres:x:999:999::/data:/bin/sh' >"$root/etc/passwd"
-  chown 999:999 "$root/data"
-  # Like the official image, this one initialises an empty volume.
-  cat >"$root/server" <<'SCRIPT'
-set -e
-exec 9>/data/lock
-flock -n 9 || echo "a second server started on the volume" >>/shared/events
-if [ ! -e "$PGDATA" ]; then
-  echo initdb >>/shared/events
-  initdb --no-locale --auth trust
-  echo 'host all all all trust' >>"$PGDATA/pg_hba.conf"
-  echo 'CREATE TABLE tokens (token uuid DEFAULT gen_random_uuid())' | postgres --single postgres
-fi
-exec postgres -c listen_addresses='*' -c unix_socket_directories= -c shared_buffers=16MB
-SCRIPT
-  # psql prints a token after its commit. The timeout ends a connection that a fault left hanging.
-  cat >"$root/client" <<'SCRIPT'
-while :; do
-  echo 'INSERT INTO tokens DEFAULT VALUES RETURNING token \watch 0.02' |
-    timeout -s KILL 2 psql -h db -qAt >>/shared/acknowledged
-  sleep 0.1
-done
-SCRIPT
-  pack_image "$root" postgres:local \
-    '{"User": "999", "StopSignal": "SIGINT", "Env": ["PGDATA=/data/pg", "PATH=/bin:/usr/bin:'"$postgres"'/bin"]}' \
-    "$(api_of 1 /version | jq -r .Arch)"
-  for n in "${nodes[@]}"; do on "$n" image load -i "$root.tar"; done
-}
-
 deploy() {
   local create=(service create -d --no-resolve-image --network back --restart-delay 100ms
     --mount "type=bind,src=$shared,dst=/shared")
-  install -d -m 777 "$shared"
-  install -m 666 /dev/null "$shared/acknowledged"
   load_image
   on 1 network create back
   on 1 node update --availability pause "pi$client_node"
-  on 1 "${create[@]}" --name db --mount src=data,dst=/data -p 5432:5432 --update-monitor 1s \
+  on 1 "${create[@]}" --name db --mount "src=data,dst=$pgdata" -p 5432:5432 --update-monitor 1s \
     --health-cmd 'pg_isready -h 127.0.0.1' --health-interval 500ms --health-retries 60 \
     postgres:local sh /server
   wait_for "the database" db_task
@@ -112,13 +63,6 @@ is_stopped() { [[ $(on 1 service ps db --format '{{.CurrentState}}') != *Running
 update_is() { [[ $(api_of 1 /services/db | jq -r .UpdateStatus.State) =~ ^($1)$ ]]; }
 
 update() { on 1 service update -d --no-resolve-image "$@" db; }
-
-has_grown() { [ "$(wc -l <"$shared/acknowledged")" -gt "$1" ]; }
-
-read_tokens() {
-  PGCONNECT_TIMEOUT=2 nsenter "--net=/run/netns/${swarm_ns}b" timeout 10 "$postgres/bin/psql" \
-    -h "10.9.1.$client_node" -U postgres -XqAt -c 'SELECT token FROM tokens' >"$swarm_dir/stored"
-}
 
 db_node() {
   local name
@@ -145,16 +89,10 @@ copies() {
 has_one_copy() { [ "$(copies)" = "$(db_node)" ]; }
 
 verify() {
-  local lost
   swarm_ready ${#nodes[@]}
   wait_for "the moves to end" moves_have_ended
   wait_for "the database" db_task
-  wait_for "the client to insert" has_grown $(($(wc -l <"$shared/acknowledged") + 2))
-  [ "$(cat "$shared/events")" = initdb ] || die "expected one initdb, found: $(cat "$shared/events")"
-  grep -xE '[0-9a-f-]{36}' "$shared/acknowledged" | sort >"$swarm_dir/expected"
-  wait_for "the rows" read_tokens
-  lost=$(sort "$swarm_dir/stored" | comm -23 "$swarm_dir/expected" - | wc -l)
-  [ "$lost" = 0 ] || die "$lost acknowledged rows are lost"
+  verify_rows
   wait_for "exactly one copy of the volume" has_one_copy
 }
 
@@ -311,7 +249,6 @@ fault_move_full_disk() {
 
 swarm_start "$SKEP" ${#nodes[@]}
 trap clean_up EXIT
-shared=$swarm_dir/shared
 swarm_init manager manager
 deploy >/dev/null
 verify

@@ -44,10 +44,10 @@ const DEVICE_DEPTH_MAX: usize = 4;
 const DEVICES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX / 2;
 
 /// The most bytes that volumes take in a description.
-const VOLUMES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX * 3 / 8;
+const VOLUMES_BYTES_MAX: usize = DESCRIPTION_BYTES_MAX * 7 / 16;
 
 /// The encoded size of a volume without its name and path: their lengths, a flag and the stamp.
-const VOLUME_HEAD_BYTES: usize = 18;
+const VOLUME_HEAD_BYTES: usize = 15;
 
 /// The encoding overhead of a path.
 const PATH_HEAD_BYTES: usize = 2;

@@ -147,6 +147,13 @@ fn a_data_root_of_0_6_keeps_its_volume_its_bind_and_its_image_volume() {
         node.start_daemon();
         assert_0_6_is_intact(node);
         assert_eq!(node.api("/swarm")["FeatureLevel"], FEATURE_LEVEL);
+
+        // The anonymous volume was adopted, so the next task has its data too.
+        let old = node.wait_running("app_store", 1).remove(0);
+        node.ok(&["service", "update", "--force", "app_store"]);
+        assert_ne!(node.wait_running("app_store", 1)[0]["ID"], old["ID"]);
+        let page = node.wait("the page", || node.get("127.0.0.1:8082"));
+        assert_eq!(page, "image volume of 0.6.0\n");
     });
 }
 

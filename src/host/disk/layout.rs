@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! DATA_ROOT/lock       held by the root's one daemon
-//!           node/      identity, credentials, autolock vault, peers, gossip keys, fence, virtual IPs
+//!           node/      identity, credentials, autolock vault, peers, gossip keys, fence, claims, VIPs
 //!           raft/      log segments and the number of the newest, snapshots, key, disk reserve
 //!           tasks/ID/  assignment, writable layer, exit record, container log
 //!           sealed/    encrypted secrets, configs and registry credentials; absent with autolock

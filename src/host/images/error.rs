@@ -204,7 +204,7 @@ pub enum ImageError {
         unit: &'static str,
     },
     /// The disk is full, or would be.
-    #[error("cannot {operation} {path}: no space left on device (remove images with `skep image prune`)", path = path.display())]
+    #[error("cannot {operation} {path}: no space left on device (free some with `skep system prune`)", path = path.display())]
     NoSpace {
         /// The operation.
         operation: &'static str,

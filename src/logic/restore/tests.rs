@@ -8,6 +8,7 @@ use crate::model::volume::{self, Claim, NodeVolume, VolumeRecord};
 use crate::model::volume_move::{self, Phase, VolumeMove};
 
 const NOW: Wall = Wall(Span::from_secs(5_000).0);
+const CHANGED: &str = "its tasks are newer than the definition that the managers have";
 const WEB: ServiceId = ServiceId::new(1);
 
 fn resource(id: u128, kind: &str, name: &str, payload: Vec<u8>) -> Object {
@@ -148,10 +149,25 @@ fn a_volume_that_is_gone_is_marked_and_reported_whatever_else_holds_the_service(
         }
         let record = store.volume("data");
         assert!(record.is_missing(&record.claims[0]), "{order:?}");
-        assert_eq!(
-            status(&store).unwrap().held[0].reason,
-            "it was changed after the backup; volume \"data\" is no longer on two"
-        );
+        let reason = status(&store).unwrap().held.remove(0).reason;
+        assert!(reason.starts_with(CHANGED), "{reason}");
+        assert!(reason.contains("; volume \"data\" is no longer on"), "{reason}");
+    }
+}
+
+#[test]
+fn a_late_node_is_held_whichever_replacement_has_taken_its_address() {
+    let mut updated = task(11, 2);
+    updated.spec.container.env.push("V=2".to_owned());
+    updated.addresses[0].address = [10, 0, 0, 6].into();
+    for (node, is_kept) in [(None, true), (Some(NodeId::new(9)), false)] {
+        let mut store = restored(Vec::new());
+        let mut other = Task { node, addresses: updated.addresses.clone(), ..task(12, 9) };
+        other.status.state = if is_kept { TaskState::Pending } else { TaskState::Running };
+        apply(&mut store, vec![Object::Task(Box::new(other))], NOW);
+        reconnect(&mut store, 2, vec![updated.clone()]);
+        assert_eq!(active(&store).contains(&updated.id), is_kept);
+        assert!(hold(&store).is_some(), "{node:?}");
     }
 }
 
@@ -248,7 +264,7 @@ fn a_reported_spec_gives_access_to_no_secret() {
     };
     reconnect(&mut store, 2, vec![updated, created]);
     assert_eq!(active(&store), [11, 12].map(TaskId::new));
-    assert_eq!(hold(&store), Some("it was changed after the backup"));
+    assert_eq!(hold(&store), Some(CHANGED));
     assert!(store.service(WEB).unwrap().spec.task.container.secrets.is_empty());
     for task in store.tasks().filter(|it| it.is_active()) {
         assert_eq!(task.spec.container.secrets[0].id, SecretId::new(1));

@@ -114,8 +114,8 @@ fn workers_keep_their_containers_when_an_older_backup_is_restored_elsewhere() {
         for text in [
             format!("{old_id} ("),
             "with the volumes: data".to_owned(),
-            "updated: it was changed after the backup".to_owned(),
-            "created: it was created after the backup".to_owned(),
+            "updated: its tasks are newer than the definition".to_owned(),
+            "created: the managers have lost its definition".to_owned(),
         ] {
             assert!(status.contains(&text), "{status}");
         }

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use self::Outcome::{Ignored, Rebuilt, Stops, TasksFail};
+use self::Outcome::{Ignored, Rebuilt, Stops, TaskWaits, TasksFail};
 use self::Setup::{LockedManager, OneOfThreeManagers, RestoredManager, SoleManager, Worker};
 use super::{Cluster, address};
 use crate::backup::{path_in, with_passphrase};
@@ -37,6 +37,8 @@ enum Outcome {
     Ignored,
     /// The node starts, and the service's tasks fail.
     TasksFail,
+    /// The node starts, and the service waits until the user accepts the volume.
+    TaskWaits,
     /// The daemon exits with an error that contains this text and a remedy.
     Stops(&'static str),
 }
@@ -70,6 +72,7 @@ const TABLE: &[Row] = &[
     ("node/virtual-ips", BOTH, [Rebuilt; 3]),
     ("node/sealed.key", BOTH, [Rebuilt; 3]),
     ("node/worker", &[Worker], [Rebuilt; 3]),
+    ("node/claims", BOTH, [Rebuilt; 3]),
     ("sealed/*", BOTH, [Rebuilt; 3]),
     ("raft/log.key", &[SoleManager, OneOfThreeManagers], [Stops("raft/log.key"); 3]),
     ("raft/wal-*.seg", &[SoleManager], [Stops("raft/wal-"); 3]),
@@ -99,6 +102,7 @@ const TABLE: &[Row] = &[
     ("images/layers/*/fs/*", BOTH, [TasksFail; 3]),
     // The volume loses its labels.
     ("volumes/*/about", BOTH, [Ignored; 3]),
+    ("volumes/*/stamp", BOTH, [TaskWaits; 3]),
     // skep does not verify what a service stores. This row damages a file other than the page.
     ("volumes/*/_data/other", BOTH, [Ignored; 3]),
 ];
@@ -299,7 +303,8 @@ impl Fixture {
         for (damage, outcome) in DAMAGES.into_iter().zip(*outcomes) {
             println!("{:?}: {pattern} is {damage:?}, expecting {outcome:?}", self.setup);
             // The next case must not inherit damage that the node does not repair.
-            let must_undo = matches!(outcome, Stops(_)) || matches!(top, "images" | "volumes");
+            let must_undo = matches!(outcome, Stops(_))
+                || (matches!(top, "images" | "volumes") && outcome != TaskWaits);
             if must_undo {
                 copy_tree(&dir, &intact);
             }
@@ -325,6 +330,15 @@ impl Fixture {
         };
         self.power_on();
         self.wait_for_sessions();
+        if outcome == TaskWaits {
+            let manager = self.manager();
+            let waiting = manager.wait("the task waits", || manager.tasks("web", "pending").pop());
+            assert!(waiting["Status"]["Err"].to_string().contains("release --to"), "{waiting}");
+            run(
+                manager,
+                &format!("volume release --force --to {} data", self.cluster.id(self.subject)),
+            );
+        }
         if outcome == TasksFail {
             let earlier = failures(self.manager());
             self.node().wait("a task fails", || {

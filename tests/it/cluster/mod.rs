@@ -14,6 +14,7 @@ mod address_change;
 mod backup;
 mod containers;
 mod damaged_files;
+mod data_safety;
 mod diagnosis;
 mod discovery;
 mod events;

@@ -254,3 +254,28 @@ impl Volumes {
             .map_err(|err| failed(&path, err))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::encoding::wire;
+    use crate::model::volume_copy::ClaimedCopy;
+
+    #[test]
+    fn file_formats_are_stable() {
+        let (stamp, node) = (Stamp { id: 300, generation: 2 }, Some(NodeId::new(2)));
+        let claims = Claims::from([("data".to_owned(), ClaimedCopy { stamp, generation: 3 })]);
+        let record = Record { node, claims, removed: vec![299] };
+        let hex = |bytes: Result<Vec<u8>, _>| -> String {
+            Result::<_, wire::WireError>::unwrap(bytes)
+                .iter()
+                .map(|it| format!("{it:02x}"))
+                .collect()
+        };
+        let stamp =
+            hex(wire::encode(Kind::VOLUME_STAMP, VERSION, &StoredStamp { stamp, node }, 99));
+        let claims = hex(wire::encode(Kind::NODE_CLAIMS, VERSION, &record, 99));
+        expect_test::expect_file!["../../../../tests/data/wire/volume-claims-1.txt"]
+            .assert_eq(&format!("stamp {stamp}\nclaims {claims}\n"));
+    }
+}

@@ -214,7 +214,7 @@ mod tests {
         let data = volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
         assert_eq!(names(&data), ["file", "moved"]);
         assert_eq!(fs::read_to_string(data.join("moved")).unwrap(), "changed");
-        assert_eq!(names(&volume_dir), [DATA_DIR, "about"]);
+        assert_eq!(names(&volume_dir), [DATA_DIR, "about", "stamp"]);
         crate::host::os::tree::remove_tree(&base).unwrap();
     }
 

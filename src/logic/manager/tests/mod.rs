@@ -22,17 +22,20 @@ mod disk_full;
 mod disk_full_cluster;
 mod feature_level;
 mod floating_ip;
+mod local_data;
 mod mesh;
 mod networks;
+mod older_store;
 mod volume_moves;
 mod wire;
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
 
 use super::Manager;
-use super::io::{Command, Config, Input, Output, Report};
+use super::io::{Command, Config, Fence, Input, Output, Report};
 use crate::base::id::{ClusterId, NodeId, RequestId, TaskId};
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::logic::fixture;
@@ -56,6 +59,8 @@ struct Harness {
     disk_full: bool,
     requests: u128,
     text: String,
+    /// The last fence that each node received.
+    fences: BTreeMap<NodeId, Fence>,
 }
 
 fn description() -> NodeDescription {
@@ -63,6 +68,10 @@ fn description() -> NodeDescription {
 }
 
 fn manager(log: &[Entry], hard_state: HardState, now: Now) -> Manager {
+    manager_at_level(1, log, hard_state, now)
+}
+
+fn manager_at_level(feature_level: u32, log: &[Entry], hard_state: HardState, now: Now) -> Manager {
     let config = Config {
         node: NODE,
         cluster: ClusterId::new(1),
@@ -71,7 +80,7 @@ fn manager(log: &[Entry], hard_state: HardState, now: Now) -> Manager {
         report_batch: Span::from_millis(100),
         snapshot_after_bytes: 1 << 20,
         advertise: "10.1.2.3:2377".to_owned(),
-        feature_level: 1,
+        feature_level,
         timing: Timing::default(),
     };
     let recovered = Recovered { hard_state, entries: log.to_vec(), ..Recovered::default() };
@@ -84,8 +93,16 @@ impl Harness {
         let hard_state = HardState::default();
         let manager = manager(&[], hard_state, Now { mono: now, wall: Wall(0) });
         let (log, text) = (Vec::new(), String::new());
-        let mut harness =
-            Self { manager, now, log, hard_state, disk_full: false, requests: 0, text };
+        let mut harness = Self {
+            manager,
+            now,
+            log,
+            hard_state,
+            disk_full: false,
+            requests: 0,
+            text,
+            fences: BTreeMap::new(),
+        };
         let mut out = Vec::new();
         harness.manager.bootstrap(harness.wall(), description(), &mut out);
         harness.handle_outputs(out);
@@ -136,7 +153,8 @@ impl Harness {
                     Ok(_) => self.text.push_str("ok\n"),
                     Err(error) => writeln!(self.text, "error: {error}").unwrap(),
                 },
-                Output::Assign { assignments, .. } => {
+                Output::Assign { node, assignments } => {
+                    self.fences.insert(node, assignments.fence);
                     let all = if assignments.complete { " all" } else { "" };
                     let mut names: Vec<String> =
                         assignments.tasks.iter().map(|t| name(t)).collect();

@@ -7,22 +7,27 @@ use crate::logic::fixture;
 use crate::logic::manager::io::{Command, Input, Report};
 use crate::logic::orchestrator::status;
 use crate::logic::volume_moves::{Step, next_step};
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
 use crate::model::service::{Mode, RestartCondition, ServiceSpec};
 use crate::model::task::TaskState;
 use crate::model::volume::NodeVolume;
 use crate::model::volume_move::{LEVEL, MoveCommand, Phase, VolumeMove};
 
-struct Swarm(Harness);
+pub(super) struct Swarm(pub Harness);
 
 impl Swarm {
     /// The volumes exist on pi1.
     fn new(volumes: &[&str]) -> Self {
+        Self::at_level(LEVEL, volumes)
+    }
+
+    pub(super) fn at_level(level: u32, volumes: &[&str]) -> Self {
         let mut swarm = Self(Harness::new());
-        swarm.0.manager.config.feature_level = LEVEL;
+        swarm.0.manager.config.feature_level = level;
         let refused = swarm.start("data", 2).unwrap_err();
         assert!(refused.contains("run 'skep upgrade --finalize'"), "{refused}");
-        swarm.execute(Command::FinalizeUpgrade(LEVEL)).unwrap();
+        swarm.execute(Command::FinalizeUpgrade(level)).unwrap();
         swarm.set_availability(7, Availability::Pause);
         for id in 1..=3 {
             let (description, address) = (Box::default(), format!("10.0.0.{id}"));
@@ -31,9 +36,9 @@ impl Swarm {
                 .execute(Command::AddNode { id, description, role, address, manager: None })
                 .unwrap();
         }
-        swarm.connect(1, volumes, LEVEL);
-        swarm.connect(2, &[], LEVEL);
-        swarm.connect(3, &[], LEVEL);
+        swarm.connect(1, volumes, level);
+        swarm.connect(2, &[], level);
+        swarm.connect(3, &[], level);
         swarm
     }
 
@@ -50,10 +55,32 @@ impl Swarm {
             local: true,
             ..<_>::default()
         });
+        self.open_session(id, volumes.collect(), &[], feature_level);
+    }
+
+    /// A worker of this release reports its copies, and the IDs of those that the user removed.
+    pub(super) fn describe(&mut self, id: u128, volumes: Vec<NodeVolume>, removed: &[u64]) {
+        self.open_session(id, volumes, removed, FEATURE_LEVEL);
+    }
+
+    pub(super) fn set_state(&mut self, id: u128, state: NodeState) {
+        self.0.step(Input::Health { node: NodeId::new(id), state });
+        self.0.advance(30);
+    }
+
+    fn open_session(
+        &mut self,
+        id: u128,
+        volumes: Vec<NodeVolume>,
+        removed: &[u64],
+        feature_level: u32,
+    ) {
         let description = NodeDescription {
             hostname: format!("pi{id}"),
+            engine_version: "1".to_owned(),
             feature_level: Some(feature_level),
-            volumes: Some(volumes.collect()),
+            volumes: Some(volumes),
+            removed_copies: removed.to_vec(),
             ..NodeDescription::default()
         };
         let node = NodeId::new(id);
@@ -63,21 +90,26 @@ impl Swarm {
         self.0.advance(1);
     }
 
-    fn execute(&mut self, command: Command) -> Result<(), String> {
+    pub(super) fn execute(&mut self, command: Command) -> Result<(), String> {
         self.0.text.clear();
         self.0.send_command(command);
         let error = self.0.text.lines().find_map(|line| line.strip_prefix("error: "));
         error.map_or(Ok(()), |error| Err(error.to_owned()))
     }
 
-    fn set_availability(&mut self, id: u128, availability: Availability) {
+    pub(super) fn set_availability(&mut self, id: u128, availability: Availability) {
         let node = self.0.manager.store().node(NodeId::new(id)).unwrap();
         let spec = NodeSpec { availability, ..node.spec.clone() };
         self.execute(Command::UpdateNode { id: node.id, version: node.meta.version, spec })
             .unwrap();
     }
 
-    fn create(&mut self, name: &str, volumes: &[&str], change: impl Fn(&mut ServiceSpec)) {
+    pub(super) fn create(
+        &mut self,
+        name: &str,
+        volumes: &[&str],
+        change: impl Fn(&mut ServiceSpec),
+    ) {
         let mut spec = fixture::spec(name, "image", 1);
         for (n, volume) in volumes.iter().enumerate() {
             let mut mount = fixture::volume(volume, &[]);
@@ -90,8 +122,11 @@ impl Swarm {
     }
 
     /// The workers bring their tasks to the desired states.
-    fn run_workers(&mut self) {
-        for task in self.0.manager.view().tasks.iter().filter(|task| task.is_assigned()) {
+    pub(super) fn run_workers(&mut self) {
+        let view = self.0.manager.view();
+        let is_down =
+            |id| view.nodes.iter().any(|it| (Some(it.0.id), it.1) == (id, NodeState::Down));
+        for task in view.tasks.iter().filter(|task| task.is_assigned() && !is_down(task.node)) {
             let state = task.desired.min(TaskState::Shutdown);
             let cleaned = if state.is_terminal() { vec![task.id] } else { Vec::new() };
             self.report(task.node.unwrap(), task.id, state, cleaned);
@@ -107,7 +142,7 @@ impl Swarm {
         self.0.advance(1);
     }
 
-    fn start(&mut self, volume: &str, to: u128) -> Result<(), String> {
+    pub(super) fn start(&mut self, volume: &str, to: u128) -> Result<(), String> {
         let to = (to > 0).then(|| NodeId::new(to));
         self.execute(Command::MoveVolume(MoveCommand::Start {
             volume: volume.into(),
@@ -116,7 +151,7 @@ impl Swarm {
         }))
     }
 
-    fn current(&self) -> VolumeMove {
+    pub(super) fn current(&self) -> VolumeMove {
         self.0.manager.store().volume_moves().pop().unwrap()
     }
 
@@ -128,7 +163,7 @@ impl Swarm {
         self.execute(Command::MoveVolume(MoveCommand::Advance { id: self.current().id, phase }))
     }
 
-    fn advance_to(&mut self, phase: Phase) {
+    pub(super) fn advance_to(&mut self, phase: Phase) {
         while self.current().phase < phase {
             assert_eq!(self.step(), Step::Work);
             self.advance(self.current().phase).unwrap();
@@ -142,7 +177,7 @@ impl Swarm {
     }
 
     /// The node of each active task of the service, or why the task waits.
-    fn placement(&self, service: &str) -> String {
+    pub(super) fn placement(&self, service: &str) -> String {
         let tasks = self.0.tasks(service).into_iter().filter(|task| task.is_active());
         let places =
             tasks.map(|it| it.node.map_or(it.status.err, |node| format!("pi{}", node.0.0)));
@@ -150,7 +185,7 @@ impl Swarm {
     }
 
     /// The nodes with claims on the volume, and those whose copy is released.
-    fn claims(&self, volume: &str) -> (Vec<u128>, Vec<u128>) {
+    pub(super) fn claims(&self, volume: &str) -> (Vec<u128>, Vec<u128>) {
         let record = self.0.manager.store().volume(volume);
         let claimed = record.claims.iter().map(|claim| claim.node.0.0).collect();
         (claimed, record.released.iter().map(|node| node.0.0).collect())

@@ -30,7 +30,8 @@ use crate::model::protocol::delivery::{Content, Delivery, Key};
 use crate::model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
 use crate::model::service::{ContainerOptions, LocalNetwork};
 use crate::model::task::{Task, TaskState, TaskStatus};
-use crate::model::volume::NodeVolume;
+use crate::model::volume::{ClaimCommand, NodeVolume, VolumeRecord};
+use crate::model::volume_copy::{ClaimedCopy, Stamp};
 use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 /// The text of a golden file: one line of name and hex digits for each message.
@@ -238,7 +239,10 @@ fn report(task: Task) -> Report {
 
 #[test]
 fn every_variant_has_golden_bytes() {
-    assert_exhaustive(&[commands(), level_2_commands(), level_5_commands()].concat());
+    assert_exhaustive(
+        &[commands(), level_2_commands(), level_5_commands(), level_7_commands()].concat(),
+    );
+    assert_exhaustive(&claim_commands());
     assert_exhaustive(&move_commands());
     assert_exhaustive(&MOVE_PHASES);
     assert_exhaustive(&errors());
@@ -412,6 +416,46 @@ fn level_5_messages() {
         golden.add(&name, &record, encode, |it| VolumeMove::decode(it).map_err(CodecError::Wire));
     }
     expect_file!["../../../../tests/data/wire/messages-level-5.txt"].assert_eq(&golden.text);
+}
+
+fn claim_commands() -> Vec<ClaimCommand> {
+    let (node, service) = (NodeId::new(3), "db".to_owned());
+    vec![
+        ClaimCommand::Choose { name: "data".to_owned(), node },
+        ClaimCommand::Bind { path: "/srv/db".to_owned(), service, node: Some(node) },
+    ]
+}
+
+fn level_7_commands() -> Vec<Command> {
+    claim_commands().into_iter().map(Command::ClaimData).collect()
+}
+
+#[test]
+fn level_7_messages() {
+    let mut golden = Golden::new(7);
+    level_7_commands().into_iter().for_each(|command| golden.add_command(command));
+    let (stamp, image_path) = (Stamp { id: 300, generation: 2 }, "/db".to_owned());
+    let claimed = ClaimedCopy { stamp, generation: 3 };
+
+    let plain = assignments(sample::task());
+    let sent = Assignments { claims: Some([("data".to_owned(), claimed)].into()), ..plain.clone() };
+    assert_eq!(wire::encode_assignments(&sent, 6), wire::encode_assignments(&plain, 6));
+    golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
+
+    let mut node = level_2_node();
+    let volume =
+        NodeVolume { name: "data".to_owned(), local: true, stamp, image_path: image_path.clone() };
+    (node.description.volumes, node.description.removed_copies) = (Some(vec![volume]), vec![299]);
+    let [entry, plain] =
+        [node, level_2_node()].map(|it| sample::entry(vec![Object::Node(Box::new(it)); 2]));
+    assert_eq!(codec::encode_entry(&entry, 6), codec::encode_entry(&plain, 6));
+    golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
+
+    let copies = [(NodeId::new(2), claimed)].into();
+    let record = VolumeRecord { copies, generation: 3, image_path, ..VolumeRecord::default() };
+    let encode = |it: &VolumeRecord, _| it.encode().map_err(CodecError::Wire);
+    golden.add("volume", &record, encode, |it| VolumeRecord::decode(it).map_err(CodecError::Wire));
+    expect_file!["../../../../tests/data/wire/messages-level-7.txt"].assert_eq(&golden.text);
 }
 
 #[test]

@@ -1,0 +1,258 @@
+//! Tests of claims on a manager with three workers, pi1 to pi3: copies and their identity, bind
+//! sources, groups, and the volumes that images declare.
+
+use super::volume_moves::Swarm;
+use crate::base::id::NodeId;
+use crate::logic::fixture;
+use crate::logic::manager::io::Command;
+use crate::model::local_data::{DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE};
+use crate::model::node::{Availability, NodeState};
+use crate::model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
+use crate::model::volume::{ClaimCommand, NodeVolume};
+use crate::model::volume_copy::{ClaimedCopy, LEVEL, Stamp};
+use crate::model::volume_move::Phase;
+
+pub(super) fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
+    let stamp = Stamp { id, generation };
+    NodeVolume { name: name.to_owned(), local: true, stamp, image_path: String::new() }
+}
+
+impl Swarm {
+    /// The service `db` runs on pi1 with copy 11 of the volume `data`, which has generation 1.
+    pub(super) fn with_identified_database() -> Self {
+        let mut swarm = Self::at_level(LEVEL, &[]);
+        swarm.describe(1, vec![copy("data", 11, 0)], &[]);
+        swarm.create("db", &["data"], |it| it.task.restart.condition = RestartCondition::None);
+        swarm.describe(1, vec![copy("data", 11, 1)], &[]);
+        swarm
+    }
+
+    fn choose(&mut self, name: &str, node: u128) -> Result<(), String> {
+        let (name, node) = (name.to_owned(), NodeId::new(node));
+        self.execute(Command::ClaimData(ClaimCommand::Choose { name, node }))
+    }
+
+    fn claim_bind(&mut self, path: &str, service: &str, node: u128) -> Result<(), String> {
+        let (path, service, node) = (path.to_owned(), service.to_owned(), Some(NodeId::new(node)));
+        self.execute(Command::ClaimData(ClaimCommand::Bind { path, service, node }))
+    }
+
+    fn release(&mut self, name: &str) -> Result<(), String> {
+        self.execute(Command::ReleaseVolume(name.to_owned()))
+    }
+
+    fn claimed(&self, name: &str, node: u128) -> Option<ClaimedCopy> {
+        self.0.manager.store().volume(name).copies.get(&NodeId::new(node)).copied()
+    }
+
+    #[track_caller]
+    pub(super) fn assert_waits(&mut self, service: &str, reason: &str) {
+        self.run_workers();
+        let placement = self.placement(service);
+        assert!(placement.contains(reason), "{placement}");
+    }
+
+    #[track_caller]
+    pub(super) fn assert_runs_on(&mut self, services: &[&str], node: &str) {
+        (0..3).for_each(|_| self.run_workers());
+        for service in services {
+            assert_eq!(self.placement(service), node, "{service}");
+        }
+    }
+}
+
+fn with_bind(spec: &mut ServiceSpec, source: &str) {
+    let (source, propagation) = (source.to_owned(), Propagation::Rprivate);
+    DataLabels { binds: vec![source.clone()], ..DataLabels::default() }.write(&mut spec.labels);
+    let kind = MountKind::Bind { source, propagation, non_recursive: false };
+    spec.task.container.mounts.push(Mount::new("/bind".to_owned(), false, kind));
+}
+
+fn with_tmpfs(spec: &mut ServiceSpec) {
+    let mut mount = fixture::volume("sock", &[]);
+    mount.driver_options =
+        ["type", "device"].map(|key| (key.to_owned(), "tmpfs".to_owned())).into();
+    spec.task.container.mounts.push(Mount { target: "/sock".to_owned(), ..mount });
+}
+
+#[test]
+fn a_task_stops_and_waits_while_its_copy_is_missing_or_older() {
+    for (found, reason) in [
+        (vec![], "volume \"data\" is no longer on pi1"),
+        (vec![copy("data", 11, 0)], "'skep volume release --to pi1 data'"),
+        (vec![copy("data", 12, 1)], "'skep volume release --to pi1 data'"),
+    ] {
+        let mut swarm = Swarm::with_identified_database();
+        swarm.describe(1, found, &[]);
+        swarm.assert_waits("db", reason);
+        swarm.describe(1, vec![copy("data", 11, 1)], &[]);
+        swarm.assert_runs_on(&["db"], "pi1");
+    }
+}
+
+#[test]
+fn a_removal_an_import_and_a_choice_each_get_a_new_generation() {
+    let mut swarm = Swarm::with_identified_database();
+    let generation =
+        |swarm: &Swarm| swarm.claimed("data", 1).map(|it| (it.stamp.id, it.generation));
+    assert_eq!(generation(&swarm), Some((11, 1)));
+    swarm.describe(1, vec![], &[11]);
+    swarm.assert_runs_on(&["db"], "pi1");
+    swarm.describe(1, vec![copy("data", 12, 0)], &[11]);
+    assert_eq!(generation(&swarm), Some((12, 2)));
+    swarm.describe(1, vec![copy("data", 13, 0)], &[11, 12]);
+    assert_eq!(generation(&swarm), Some((13, 3)));
+
+    // The disk goes back to an image from before the import.
+    swarm.describe(1, vec![copy("data", 12, 2)], &[11]);
+    swarm.assert_waits("db", "may be older");
+    swarm.choose("data", 1).unwrap();
+    swarm.assert_runs_on(&["db"], "pi1");
+    assert_eq!(generation(&swarm), Some((12, 4)));
+}
+
+#[test]
+fn the_claim_of_a_removed_service_outlasts_a_loss_but_not_a_removal() {
+    let mut swarm = Swarm::with_identified_database();
+    let id = swarm.0.task("db.1").service;
+    swarm.execute(Command::RemoveService { id }).unwrap();
+    swarm.run_workers();
+    swarm.describe(1, vec![], &[]);
+    assert_eq!(swarm.claims("data").0, [1]);
+    swarm.describe(1, vec![], &[11]);
+    assert_eq!(swarm.0.manager.store().volumes().count(), 0);
+}
+
+#[test]
+fn a_release_needs_a_choice_among_several_copies() {
+    let mut swarm = Swarm::with_identified_database();
+    swarm.describe(2, vec![copy("data", 22, 0)], &[]);
+    swarm.describe(3, vec![copy("data", 33, 0)], &[]);
+    swarm.assert_runs_on(&["db"], "pi1");
+    assert!(swarm.choose("data", 3).unwrap_err().contains("in use by service db on pi1"));
+    swarm.describe(1, vec![], &[]);
+    swarm.run_workers();
+    assert!(swarm.release("data").unwrap_err().contains("has copies on pi2, pi3"));
+    assert!(swarm.choose("data", 1).unwrap_err().contains("pi1 has no volume"));
+    swarm.choose("data", 3).unwrap();
+    swarm.assert_runs_on(&["db"], "pi3");
+    assert_eq!(swarm.claimed("data", 3).unwrap().generation, 2);
+    swarm.describe(1, vec![copy("data", 11, 1)], &[]);
+    swarm.assert_runs_on(&["db"], "pi3");
+}
+
+#[test]
+fn a_copy_with_a_generation_that_the_store_never_issued_stops_the_task() {
+    let mut swarm = Swarm::with_identified_database();
+    swarm.describe(2, vec![copy("data", 22, 2)], &[]);
+    swarm.assert_waits("db", "pi2 has a copy that may be newer");
+    swarm.choose("data", 1).unwrap();
+    swarm.assert_runs_on(&["db"], "pi1");
+    assert_eq!(swarm.claimed("data", 1).unwrap().generation, 3);
+}
+
+#[test]
+fn a_move_requires_the_copy_that_it_has_made() {
+    let mut swarm = Swarm::with_identified_database();
+    swarm.start("data", 2).unwrap();
+    swarm.advance_to(Phase::Published);
+    let id = swarm.current().id;
+    assert_eq!(swarm.claimed("data", 2).map(|it| (it.stamp.id, it.generation)), Some((id, 2)));
+    swarm.describe(2, vec![copy("data", id, 2)], &[]);
+    swarm.advance_to(Phase::Completed);
+    swarm.assert_runs_on(&["db"], "pi2");
+    swarm.describe(2, vec![copy("data", 22, 0)], &[]);
+    swarm.assert_waits("db", "may be older");
+}
+
+#[test]
+fn a_bind_source_is_claimed_like_a_volume() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    assert!(swarm.claim_bind("/srv/app/", "app", 3).unwrap_err().contains("trailing slash"));
+    swarm.claim_bind("/srv/app", "app", 3).unwrap();
+    assert_eq!(swarm.claimed("/srv/app", 3), None, "the node may create the path");
+    swarm.create("app", &["data"], |it| with_bind(it, "/srv/app"));
+    swarm.create("reader", &[], |it| with_bind(it, "/srv/app/media"));
+    swarm.assert_runs_on(&["app", "reader"], "pi3");
+    assert_eq!(swarm.claimed("/srv/app", 3), Some(ClaimedCopy::default()));
+    swarm.describe(3, vec![copy("data", 33, 0)], &[]);
+    let refused = swarm.start("data", 2).unwrap_err();
+    assert!(refused.contains("'skep volume release --to pi2 /srv/app'"), "{refused}");
+
+    swarm.set_state(3, NodeState::Down);
+    swarm.assert_waits("reader", "bind source \"/srv/app/media\" is on pi3, which is down");
+}
+
+#[test]
+fn a_service_that_an_older_deploy_has_pinned_names_its_node() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let node = NodeId::new(2).to_string();
+    swarm.create("app", &[], |it| {
+        it.task.placement.constraints.push(format!("node.id=={node}"));
+        it.labels.insert(LABEL_PINNED_NODE.to_owned(), node.clone());
+    });
+    swarm.set_state(2, NodeState::Down);
+    swarm.assert_waits("app", "the service's files are on pi2, which is down");
+}
+
+#[test]
+fn a_group_is_placed_before_its_last_member_exists_and_moves_as_one() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let labels = DataLabels {
+        group: vec!["aa".to_owned(), "bb".to_owned()],
+        constraints: vec!["node.hostname!=pi1".to_owned(), "node.hostname!=pi2".to_owned()],
+        ..DataLabels::default()
+    };
+    for (service, volumes) in [("a", &["aa"][..]), ("b", &["bb"]), ("backup", &["aa", "bb"])] {
+        swarm.create(service, volumes, |it| labels.write(&mut it.labels));
+    }
+    swarm.assert_runs_on(&["a", "b", "backup"], "pi3");
+    swarm.describe(3, vec![copy("aa", 1, 0), copy("bb", 2, 0)], &[]);
+    swarm.start("aa", 1).unwrap();
+    swarm.advance_to(Phase::Published);
+    swarm.assert_runs_on(&["a", "b", "backup"], "pi1");
+}
+
+#[test]
+fn services_that_share_a_tmpfs_stay_together() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    for service in ["php", "web"] {
+        swarm.create(service, &[], with_tmpfs);
+    }
+    swarm.assert_runs_on(&["php", "web"], "pi1");
+    swarm.set_availability(1, Availability::Drain);
+    swarm.assert_runs_on(&["php", "web"], "pi2");
+
+    swarm.create("db", &["data"], with_tmpfs);
+    swarm.describe(2, vec![copy("data", 22, 0)], &[]);
+    swarm.start("data", 3).unwrap();
+    swarm.advance_to(Phase::Published);
+    swarm.assert_runs_on(&["db", "php", "web"], "pi3");
+}
+
+#[test]
+fn a_reported_image_volume_pins_a_single_replica_of_a_stack() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let in_stack = |it: &mut ServiceSpec| _ = it.labels.insert(LABEL_NAMESPACE.into(), "s".into());
+    swarm.create("s_db", &[], in_stack);
+    let first = swarm.0.task("s_db.1");
+    assert!(first.keeps_image_volumes());
+    let volume = NodeVolume { image_path: "/var/db".to_owned(), ..copy("s_db_var-db_1", 11, 0) };
+    swarm.describe(1, vec![volume], &[]);
+    swarm.0.update_service("s_db", |it| it.task.placement.max_replicas = 5);
+    swarm.assert_runs_on(&["s_db"], "pi1");
+    assert_eq!(swarm.0.task("s_db.1").id, first.id, "the added mount does not outdate the task");
+
+    swarm.execute(Command::RemoveService { id: first.service }).unwrap();
+    swarm.run_workers();
+    swarm.describe(1, vec![], &[]);
+    swarm.create("s_db", &[], in_stack);
+    swarm.assert_waits("s_db", "volume \"s_db_var-db_1\" is no longer on pi1");
+
+    swarm.create("s_web", &[], |it| {
+        in_stack(it);
+        it.mode = Mode::Replicated { replicas: 2 };
+    });
+    swarm.create("plain", &[], |_| {});
+    assert!(["s_web.1", "plain.1"].iter().all(|it| !swarm.0.task(it).keeps_image_volumes()));
+}

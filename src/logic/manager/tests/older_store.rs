@@ -1,0 +1,115 @@
+//! Tests of a sole manager that starts from an older copy of its log.
+
+use super::local_data::copy;
+use super::volume_moves::Swarm;
+use super::{Harness, manager_at_level};
+use crate::base::id::NodeId;
+use crate::logic::manager::io::{Fence, Input};
+use crate::logic::raft::io::Entry;
+use crate::logic::restore::{self, LocalState, ReturningNode};
+use crate::model::encoding::wire::HardState;
+use crate::model::node::NodeState;
+use crate::model::volume_copy::LEVEL;
+use crate::model::volume_move::Phase;
+
+impl Harness {
+    fn image(&self) -> (Vec<Entry>, HardState) {
+        (self.log.clone(), self.hard_state)
+    }
+
+    fn boot(&mut self, (log, hard_state): (Vec<Entry>, HardState)) {
+        self.manager = manager_at_level(LEVEL, &log, hard_state, self.wall());
+        (self.log, self.hard_state) = (log, hard_state);
+        self.step(Input::Tick);
+    }
+
+    /// What a worker has at this moment.
+    fn snapshot_of(&self, id: u128) -> ReturningNode {
+        let (store, id) = (self.manager.store(), NodeId::new(id));
+        let tasks = store.tasks_of_node(id).map(|it| it.as_ref().clone()).collect();
+        ReturningNode {
+            id,
+            address: "10.0.0.2:2377".to_owned(),
+            description: store.node(id).unwrap().description.clone(),
+            state: Some(LocalState { tasks, ..LocalState::default() }),
+            fence: self.fences[&id],
+        }
+    }
+
+    fn hold(&self) -> Option<String> {
+        let service = self.manager.store().services().next().unwrap();
+        restore::hold_reason(service).map(str::to_owned)
+    }
+}
+
+/// The worker asks for a session, as often as the dispatcher would let it.
+fn reconnect(swarm: &mut Swarm, node: &ReturningNode) -> Fence {
+    if swarm.0.manager.needs_merge(node.id, node.fence) {
+        swarm.0.step(Input::NodeReturned(Box::new(node.clone())));
+    }
+    assert!(!swarm.0.manager.needs_merge(node.id, node.fence));
+    swarm.describe(node.id.0.0, node.description.volumes.clone().unwrap(), &[]);
+    swarm.0.fences[&node.id]
+}
+
+#[test]
+fn an_ordinary_restart_merges_no_node() {
+    let mut swarm = Swarm::with_identified_database();
+    let node = swarm.0.snapshot_of(1);
+    for _ in 0..3 {
+        swarm.0.boot(swarm.0.image());
+        swarm.set_state(1, NodeState::Down);
+        assert!(!swarm.0.manager.needs_merge(node.id, node.fence));
+    }
+    assert!(reconnect(&mut swarm, &node) > node.fence);
+    let node = swarm.0.snapshot_of(1);
+    swarm.0.boot(swarm.0.image());
+    assert!(!swarm.0.manager.needs_merge(node.id, node.fence));
+}
+
+#[test]
+fn an_updated_service_is_held_however_late_its_node_returns() {
+    for restarts in [0, 10] {
+        let mut swarm = Swarm::with_identified_database();
+        let image = swarm.0.image();
+        swarm.0.update_service("db", |it| it.task.container.env.push("V=2".to_owned()));
+        swarm.assert_runs_on(&["db"], "pi1");
+        let (node, newer) = (swarm.0.snapshot_of(1), swarm.0.task("db.1"));
+        assert_eq!(newer.spec.container.env, ["V=2"]);
+
+        swarm.0.boot(image);
+        for round in 0..restarts {
+            swarm.set_state(1, NodeState::Down);
+            swarm.0.run(&format!("history {round}"));
+            swarm.0.boot(swarm.0.image());
+        }
+        assert!(restarts == 0 || swarm.0.manager.store().index() > node.fence.index);
+        assert!(reconnect(&mut swarm, &node) > node.fence, "the worker accepts the assignments");
+        assert!(swarm.0.hold().is_some_and(|it| it.contains("newer")), "{:?}", swarm.0.hold());
+        let assigned =
+            swarm.0.tasks("db").into_iter().filter(|it| it.is_active() && it.is_assigned());
+        assert_eq!(assigned.map(|it| it.id).collect::<Vec<_>>(), [newer.id]);
+    }
+}
+
+#[test]
+fn a_moved_volume_is_found_and_its_older_copy_stops() {
+    let mut swarm = Swarm::with_identified_database();
+    let (image, old) = (swarm.0.image(), swarm.0.snapshot_of(1));
+    swarm.start("data", 2).unwrap();
+    swarm.advance_to(Phase::Published);
+    swarm.describe(2, vec![copy("data", swarm.current().id, 2)], &[]);
+    swarm.assert_runs_on(&["db"], "pi2");
+    let new = swarm.0.snapshot_of(2);
+
+    // pi1 is as old as the manager, so nothing shows the move until pi2 returns.
+    swarm.0.boot(image);
+    reconnect(&mut swarm, &old);
+    assert_eq!((swarm.placement("db"), swarm.0.hold()), ("pi1".to_owned(), None));
+    reconnect(&mut swarm, &new);
+    assert_eq!(
+        (swarm.placement("db"), swarm.claims("data")),
+        ("pi2".to_owned(), (vec![2], vec![1]))
+    );
+    assert!(swarm.0.hold().unwrap().contains("an older copy on pi1 was in use too"));
+}
