@@ -80,6 +80,17 @@ impl Disk {
         *self = Self { full, stalled_until, ..Self::new(fsync) };
     }
 
+    /// A copy of the durable state.
+    pub(crate) fn image(&self) -> Self {
+        let (durable, previous_hard_state) = (self.durable.clone(), self.previous_hard_state);
+        Self { durable, previous_hard_state, ..Self::default() }
+    }
+
+    /// Replaces the durable state with that of an image.
+    pub(crate) fn roll_back(&mut self, image: Self) {
+        (self.durable, self.previous_hard_state) = (image.durable, image.previous_hard_state);
+    }
+
     /// Queues a job. Returns true if the disk was idle and must be started.
     pub(crate) fn push(&mut self, job: Job) -> bool {
         if self.rejecting {

@@ -36,6 +36,9 @@ const SWARM_SEEDS: u64 = 40;
 /// Default number of seeds for each of the rarer swarm scenarios.
 const RARE_SCENARIO_SEEDS: u64 = 20;
 
+/// Default number of seeds for the scenario with accidents to the data.
+const ACCIDENT_SEEDS: u64 = 40;
+
 type Test = (&'static str, fn() -> Result<(), String>);
 
 const TESTS: &[Test] = &[
@@ -60,6 +63,10 @@ const TESTS: &[Test] = &[
     }),
     ("swarm_moves", || {
         runner::run_seeds("swarm_moves", RARE_SCENARIO_SEEDS, swarm::run_with_moves)
+    }),
+    ("swarm_accidents", || {
+        let (run, required) = (swarm::run_with_accidents, swarm::accidents::REQUIRED_EVENTS);
+        runner::run_seeds_with_events("swarm_accidents", ACCIDENT_SEEDS, run, required)
     }),
     ("swarm_files", || {
         runner::run_seeds("swarm_files", RARE_SCENARIO_SEEDS, swarm::run_with_files)

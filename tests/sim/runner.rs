@@ -113,6 +113,17 @@ pub(crate) fn run_seeds(
     default_count: u64,
     run: fn(&RunOptions) -> RunStats,
 ) -> Result<(), String> {
+    run_seeds_with_events(test, default_count, run, &[])
+}
+
+/// Like [`run_seeds`], but also fails if one of the `required` events occurred in no seed. The
+/// replay of a single seed does not require them.
+pub(crate) fn run_seeds_with_events(
+    test: &str,
+    default_count: u64,
+    run: fn(&RunOptions) -> RunStats,
+    required: &[&str],
+) -> Result<(), String> {
     let seeds = seeds(test, default_count);
     let faults = std::env::var("FAULTS").ok().map(|text| {
         let numbers = text.split(',').filter(|item| !item.is_empty());
@@ -167,13 +178,17 @@ pub(crate) fn run_seeds(
     let failed_text =
         if failed.is_empty() { "nothing".to_owned() } else { format!("seeds {failed:?}") };
     print_line(&format!("{test}: {}; failed: {failed_text}", summary(seeds, &stats)));
+    let missing: Vec<_> = required.iter().filter(|it| !stats.counts.contains_key(**it)).collect();
     let mut all = TOTALS.lock().unwrap();
     all.0 += seeds;
     all.1.span = all.1.span + stats.span;
     for (name, times) in stats.counts {
         count(&mut all.1.counts, name, times);
     }
-    if failed.is_empty() { Ok(()) } else { Err(format!("{} seeds failed", failed.len())) }
+    if !failed.is_empty() {
+        return Err(format!("{} seeds failed", failed.len()));
+    }
+    if missing.is_empty() || seeds == 1 { Ok(()) } else { Err(format!("no seed had {missing:?}")) }
 }
 
 /// Totals over all tests in this process.

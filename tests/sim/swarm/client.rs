@@ -56,7 +56,7 @@ pub(crate) struct ResponseHistory {
 
 impl ResponseHistory {
     /// Discards history after index `retained`. Returns the number of acknowledged writes lost.
-    pub(crate) fn discard_after(&mut self, retained: u64, old: &ReferenceState) -> u64 {
+    fn discard_after(&mut self, retained: u64, old: &ReferenceState) -> u64 {
         let all = self.first_responses.len();
         let is_retained = |request: &RequestId| {
             old.applied.get(request).is_none_or(|(index, _)| *index <= retained)
@@ -79,8 +79,13 @@ impl Client {
         Self { current: None, timer_generation: 0, hint: None, pause: Span::from_millis(400) }
     }
 
+    /// The user of the scenario with accidents.
+    pub(crate) const fn data_user() -> Self {
+        Self { current: None, timer_generation: 0, hint: None, pause: Span::from_secs(4) }
+    }
+
     /// Lowers the read floor after the entries beyond `retained` were discarded.
-    pub(crate) fn discard_after(&mut self, retained: u64) {
+    fn discard_after(&mut self, retained: u64) {
         if let Some(current) = &mut self.current {
             current.min_index = current.min_index.min(retained);
         }
@@ -88,6 +93,15 @@ impl Client {
 }
 
 impl World {
+    /// Forgets the responses that depend on the entries of `old` beyond `retained`.
+    pub(super) fn discard_responses(&mut self, retained: u64, old: &ReferenceState) {
+        let lost = self.responses.discard_after(retained, old);
+        count(&mut self.counts, "acknowledged writes discarded", lost);
+        for client in &mut self.clients {
+            client.discard_after(retained);
+        }
+    }
+
     /// Sends a client's next request or retries the current one.
     pub(super) fn client_step(&mut self, client: usize, timer_generation: u64) {
         if self.clients[client].timer_generation != timer_generation && timer_generation != 0 {
@@ -103,6 +117,9 @@ impl World {
             self.requests += 1;
             let request = RequestId::new(CLIENT_REQUESTS + self.requests);
             trace!(self.now, "client {client} sends {request:?} {}", format_command(&command));
+            if self.scenario.accidents {
+                self.record_request(request, &command);
+            }
             let min_index = self.responses.min_index;
             if matches!(command, Command::Transfer { .. }) {
                 self.responses.transfers.insert(request);

@@ -9,6 +9,7 @@ use skep::logic::dispatcher::io::{SessionId, SessionRequest};
 use skep::logic::failure_detector::{PING_INTERVAL, SESSION_TIMEOUT};
 use skep::logic::manager::io::{Assignments, Report};
 use skep::logic::worker_session::LeaderMessage;
+use skep::model::node::NodeDescription;
 use skep::model::protocol::peer::CloseReason;
 
 use super::{Event, World};
@@ -28,6 +29,7 @@ pub(crate) enum Side {
 pub(super) enum Message {
     Register(Box<SessionRequest>),
     Report(Report),
+    Describe(Box<NodeDescription>),
     Ping(Time),
     Assignments(Assignments),
     Leader(LeaderMessage),

@@ -13,6 +13,7 @@ use skep::logic::security::rotation::Rotation;
 use skep::logic::security::trust::TrustRecord;
 use skep::logic::worker::io as wio;
 use skep::logic::worker_session::{self as sio, ShutdownReason, WorkerSession};
+use skep::model::node::NodeDescription;
 use skep::model::protocol::peer::ManagerAddress;
 
 use super::autolock::Seal;
@@ -40,6 +41,8 @@ pub(super) struct Daemon {
     pub connection: Option<u64>,
     /// This process has requested a session or has been the leader.
     pub has_registered: bool,
+    /// The description that the leader last received.
+    pub sent_description: Option<NodeDescription>,
     pub leadership: Option<Box<Leadership>>,
     pub trust: Option<TrustRecord>,
     /// The root CA of a new cluster, until the store has it.
@@ -82,6 +85,7 @@ impl Daemon {
             session: WorkerSession::new(node, managers),
             connection: None,
             has_registered: false,
+            sent_description: None,
             leadership: None,
             trust: None,
             initial_root: None,
@@ -197,8 +201,8 @@ impl World {
     fn start_leading(&mut self, machine: usize) {
         self.step_session(machine, sio::Input::Reset);
         let it = &mut self.machines[machine];
-        let Some(manager) = &it.manager else { return };
-        let (node, description, feature_level) = (it.id, it.description(), it.feature_level);
+        let (Some(manager), Some(worker)) = (&it.manager, &it.worker) else { return };
+        let (node, description) = (it.id, it.description());
         it.daemon.leadership = Some(Box::new(Leadership {
             dispatcher: Dispatcher::new(node, manager),
             rotation: Rotation::default(),
@@ -207,8 +211,8 @@ impl World {
         }));
         (it.daemon.has_registered, it.daemon.reconciled_index) = (true, 0);
         it.daemon.trust = None;
-        let joined = mio::Input::WorkerJoined { node, description, feature_level };
-        it.daemon.manager_inputs.push_back(joined);
+        it.daemon.sent_description = Some(description.clone());
+        it.daemon.manager_inputs.extend(manager.admit_own_worker(worker, description));
     }
 
     fn stop_leading(&mut self, machine: usize) {

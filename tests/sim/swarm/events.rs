@@ -61,6 +61,7 @@ impl World {
             }
             Event::Client(client, turn) => self.client_step(client, turn),
             Event::QuorumLoss(step) => self.quorum_loss_step(step),
+            Event::AccidentTick => self.accident_tick(),
             Event::Restart(machine) => {
                 if !self.machines[machine].is_up() && !self.must_stay_down(machine) {
                     self.start_machine(machine);
@@ -124,6 +125,10 @@ impl World {
             MachineEvent::RenewalRequest(caller) => self.issue_renewal(machine, caller),
             MachineEvent::Renewed(credentials) => self.complete_renewal(machine, *credentials),
             MachineEvent::Resealed => self.finish_reseal(machine),
+            MachineEvent::PersistClaims => self.persist_claims(machine),
+            MachineEvent::Describe => self.send_description(machine),
+            MachineEvent::LocalStateRequest(request) => self.report_local_state(machine, request),
+            MachineEvent::NodeReturned(node) => self.receive_local_state(machine, node),
         }
         self.run_event_loop(machine);
     }

@@ -29,8 +29,13 @@ fn reference<Id>(id: Id, name: &str) -> FileRef<Id> {
 }
 
 impl World {
+    /// Half of the seeds run at the first level, unless their scenario needs a later one.
     pub(super) const fn feature_level(&self) -> u32 {
-        if self.scenario.files || self.scenario.moves { FEATURE_LEVEL } else { 1 }
+        if self.scenario.files || self.scenario.moves || self.options.seed.is_multiple_of(2) {
+            FEATURE_LEVEL
+        } else {
+            1
+        }
     }
 
     /// Gives the container a random choice of the existing secrets and configs.

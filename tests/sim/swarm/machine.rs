@@ -17,6 +17,7 @@ use skep::logic::worker::io as wio;
 use skep::model::node::{NodeDescription, Platform};
 use skep::model::protocol::peer::ManagerAddress;
 use skep::model::protocol::route::RouteTable;
+use skep::model::volume_copy;
 
 use super::autolock::Seal;
 use super::certificates::{Credentials, digests};
@@ -113,7 +114,12 @@ impl Machine {
     pub(crate) fn description(&self) -> NodeDescription {
         let platform =
             Platform { os: "linux".to_owned(), arch: "arm64".to_owned(), variant: "v8".to_owned() };
+        let report =
+            (self.feature_level >= volume_copy::LEVEL).then(|| self.runtime.volumes.report());
+        let (volumes, removed_copies) = report.unzip();
         NodeDescription {
+            volumes,
+            removed_copies: removed_copies.unwrap_or_default(),
             hostname: format!("pi-{:?}", self.id.0.0),
             platform,
             engine_version: "sim".to_owned(),
@@ -134,6 +140,7 @@ impl Machine {
         self.powered_on = true;
         let clock_now = self.clock.now(now);
         self.daemon = Daemon::new(self.id, self.stored_managers.clone());
+        self.runtime.volumes.load_claims();
         if self.is_manager && self.has_joined() {
             self.start_manager(rng, now);
         }

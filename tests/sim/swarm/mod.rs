@@ -1,17 +1,21 @@
 //! Simulates a whole swarm: the production state machines of every node, clients, and injected faults.
 
+pub(crate) mod accidents;
 mod actions;
 mod autolock;
 mod certificates;
 mod client;
 mod connections;
 mod convergence;
+mod data_history;
+mod data_user;
 mod discovery;
 mod event_loop;
 mod events;
 pub(crate) mod fail_points;
 mod files;
 mod joins;
+mod local_state;
 mod machine;
 mod moves;
 mod outputs;
@@ -22,6 +26,10 @@ mod rotation;
 mod running;
 mod runtime;
 mod sessions;
+mod stale_store;
+mod transfers;
+mod volume_disk;
+mod volume_host;
 mod volumes;
 mod workload;
 
@@ -32,6 +40,7 @@ use skep::base::rng::Rng;
 use skep::base::time::{Span, Time};
 use skep::logic::manager::io as mio;
 use skep::logic::raft::io::{Message, Ticket, Write};
+use skep::logic::restore::ReturningNode;
 use skep::logic::worker::io as wio;
 
 use self::certificates::Credentials;
@@ -42,6 +51,7 @@ use self::machine::Machine;
 use self::quorum_loss::QuorumLoss;
 use self::reference::ReferenceState;
 use self::running::RunningContainers;
+use self::stale_store::StoreAccident;
 use crate::faults::{Counts, Fault, PlanConfig, count, plan};
 use crate::net::{LAN, LinkQuality, Net, Partition};
 use crate::queue::Queue;
@@ -53,6 +63,9 @@ const FAULT_PHASE: Span = Span::from_secs(90);
 
 /// Multiplier for the fault phase when rebalancing, because moves are a minute apart.
 const REBALANCE_PHASE_FACTOR: u64 = 4;
+
+/// The same with accidents, because a leader waits two minutes for a late node.
+const ACCIDENT_PHASE_FACTOR: u64 = 3;
 
 /// Time limit for convergence after faults stop. Exceeds the longest back-off and the longest
 /// update.
@@ -119,6 +132,11 @@ pub(super) enum MachineEvent {
     RenewalRequest(Caller),
     Renewed(Box<Credentials>),
     Resealed,
+    PersistClaims,
+    /// The host's volumes may have changed.
+    Describe,
+    LocalStateRequest(local_state::LocalStateRequest),
+    NodeReturned(Box<ReturningNode>),
 }
 
 pub(super) enum Event {
@@ -140,6 +158,7 @@ pub(super) enum Event {
     Flap(u64, Partition, Span, u64),
     RestoreNetwork,
     QuorumLoss(quorum_loss::Step),
+    AccidentTick,
     FreeDiskSpace(usize),
     RestoreDiskSpeed(usize),
 }
@@ -183,6 +202,10 @@ pub(crate) struct World {
     quorum_loss: QuorumLoss,
     volume_data: volumes::VolumeData,
     moves: moves::Moves,
+    /// Numbers the copies of volumes, their writes and the definitions of services.
+    last_serial: u64,
+    data_history: data_history::DataHistory,
+    accidents: accidents::Accidents,
 }
 
 /// Optional scenario features.
@@ -198,6 +221,9 @@ struct Scenario {
     moves: bool,
     /// Services have secrets, configs and registry credentials.
     files: bool,
+    /// Disks and the store lose data, and the user replaces volumes.
+    accidents: bool,
+    store_accident: Option<StoreAccident>,
 }
 
 /// Runs one seed.
@@ -237,6 +263,18 @@ pub(crate) fn run_with_files(options: &RunOptions) -> RunStats {
     run_with(options, Scenario { files: true, ..Scenario::default() })
 }
 
+/// Runs one seed with accidents to the data. In three of four seeds, the store goes back once.
+pub(crate) fn run_with_accidents(options: &RunOptions) -> RunStats {
+    let (quorum_loss, store_accident) = match options.seed % 4 {
+        0 => (false, None),
+        1 => (false, Some(StoreAccident::Restore)),
+        2 => (false, Some(StoreAccident::OldImage)),
+        _ => (true, None),
+    };
+    let base = Scenario { volumes: true, moves: true, accidents: true, ..Scenario::default() };
+    run_with(options, Scenario { quorum_loss, store_accident, ..base })
+}
+
 fn run_with(options: &RunOptions, scenario: Scenario) -> RunStats {
     let mut world = World::new(options, scenario);
     world.run();
@@ -248,14 +286,21 @@ impl World {
         let mut rng = Rng::new(options.seed);
         let managers = [1, 1, 3, 3, 3, 3, 5][usize::try_from(rng.below(7)).unwrap()];
         let managers = if scenario.quorum_loss { managers.max(3) } else { managers };
+        let managers = if scenario.store_accident.is_some() { 1 } else { managers };
         let workers = usize::try_from(rng.below(4)).unwrap();
+        let (managers, workers) = if scenario.accidents {
+            (managers.min(3), workers.max(2))
+        } else {
+            (managers, workers)
+        };
         let machines = managers + workers;
         let normal_quality = [LAN, LinkQuality { delay_min: Span::from_millis(10), ..LAN }]
             [usize::from(rng.one_in(4))];
         let fsync = [Span(300), Span::from_millis(5), Span::from_millis(20), Span::from_millis(60)]
             [usize::try_from(rng.below(4)).unwrap()];
         let times = if scenario.rebalance { REBALANCE_PHASE_FACTOR } else { 1 };
-        let (from, to) = (Span::from_secs(3), Span(FAULT_PHASE.0 * times));
+        let length = if scenario.accidents { ACCIDENT_PHASE_FACTOR } else { times };
+        let (from, to) = (Span::from_secs(3), Span(FAULT_PHASE.0 * length));
         let faults = rng.below(40) * times;
         let plan_config =
             PlanConfig { managers, hosts: machines, points: FAIL_POINTS, from, to, faults };
@@ -266,6 +311,9 @@ impl World {
         let machines: Vec<_> =
             all.map(|n| Machine::new(n, n < managers, &mut rng, fsync)).collect();
         let mut clients: Vec<_> = (0..1 + rng.below(2)).map(|n| Client::new(n, &mut rng)).collect();
+        if scenario.accidents {
+            clients = vec![Client::data_user()];
+        }
         clients.extend(scenario.moves.then(Client::coordinator));
         let mut world = Self {
             options: options.clone(),
@@ -299,6 +347,9 @@ impl World {
             quorum_loss: QuorumLoss::default(),
             volume_data: volumes::VolumeData::default(),
             moves: moves::Moves::default(),
+            last_serial: 0,
+            data_history: data_history::DataHistory::default(),
+            accidents: accidents::Accidents::default(),
         };
         world.start();
         world
@@ -308,7 +359,8 @@ impl World {
     fn start(&mut self) {
         for machine in 0..self.machines.len() {
             self.machines[machine].feature_level = self.feature_level();
-            if !self.machines[machine].can_manage && self.extra_rng.one_in(3) {
+            let may_join_late = !self.machines[machine].can_manage && !self.scenario.accidents;
+            if may_join_late && self.extra_rng.one_in(3) {
                 self.machines[machine].join_at = Time(self.extra_rng.below(self.fault_phase.0));
             }
             self.start_machine(machine);
@@ -317,8 +369,14 @@ impl World {
             self.queue.push(self.plan[fault].0, Event::Fault(fault));
         }
         if self.scenario.quorum_loss {
-            let at = Span::from_secs(10 + self.scenario_rng.below(50));
+            let earliest = if self.scenario.accidents { 40 } else { 10 };
+            let at = Span::from_secs(earliest + self.scenario_rng.below(50));
             self.schedule(at, Event::QuorumLoss(quorum_loss::Step::Start));
+        }
+        if self.scenario.accidents {
+            self.reference.may_lose_data = true;
+            self.accidents.store_accident = self.scenario.store_accident;
+            self.schedule(Span::from_secs(5), Event::AccidentTick);
         }
         for client in 0..self.clients.len() {
             self.schedule(Span::from_millis(500), Event::Client(client, 0));
@@ -459,6 +517,8 @@ impl World {
         it.seen_commit = index;
         it.log = it.log.split_off(&(index + 1));
         self.check_trust();
+        self.track_published_moves();
+        self.track_releases();
     }
 
     /// Records which nodes were unstable when an entry was first written, since the leader decided

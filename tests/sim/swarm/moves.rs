@@ -1,4 +1,4 @@
-//! Volume moves: a client that acts as the coordinator, and a model of the copied data.
+//! Volume moves: a client that acts as the coordinator. [`super::transfers`] copies the data.
 //!
 //! The coordinator works on views that may be outdated, as a deposed leader does. The model has no
 //! fence on the source, so the managers alone must keep writers away from a verified copy.
@@ -12,7 +12,7 @@ use skep::logic::volume_moves::{Step, next_step};
 use skep::model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use super::World;
-use super::volumes::volume_of;
+use super::transfers::TransferError;
 
 /// The state of the coordinator and of the copies, by move id.
 #[derive(Debug, Default)]
@@ -23,6 +23,8 @@ pub(super) struct Moves {
     verified: BTreeSet<u64>,
     /// The target's copy has become the authoritative one.
     switched: BTreeSet<u64>,
+    /// The moves that were unfinished in a store that went back. `data_history` checks their data.
+    resumed: BTreeSet<u64>,
 }
 
 impl World {
@@ -66,44 +68,59 @@ impl World {
             Step::Abort(reason) => abort(reason),
             Step::Retry(reason) | Step::WaitUpTo(reason, _) if fails => abort(reason),
             Step::Work if fails => abort("no space left on device".to_owned()),
-            Step::Work if self.transfer(current) => Some(MoveCommand::Advance { id, phase }),
-            Step::Work | Step::Retry(_) | Step::Wait(_) | Step::WaitUpTo(..) => None,
+            Step::Work => match self.transfer(current) {
+                Ok(()) => {
+                    self.moves.verified.extend((phase == Phase::Stopping).then_some(id));
+                    Some(MoveCommand::Advance { id, phase })
+                }
+                Err(TransferError::Refused(reason)) => abort(reason.to_owned()),
+                Err(TransferError::Later) => None,
+            },
+            Step::Retry(_) | Step::Wait(_) | Step::WaitUpTo(..) => None,
         };
     }
 
-    /// Does the work of a phase. Fails if a node is off, or if the final copy finds a writer.
-    fn transfer(&mut self, current: &VolumeMove) -> bool {
-        let machine = |id: NodeId| self.machines.iter().find(|it| it.id == id && it.powered_on);
-        if current.phase != Phase::Stopping {
-            return machine(current.to).is_some();
-        }
-        let (Some(source), Some(_)) = (machine(current.from), machine(current.to)) else {
-            return false;
-        };
-        let mut volumes = source.runtime.running().filter_map(|(_, task)| volume_of(task));
-        let is_unused = !volumes.any(|volume| current.volumes.contains(&volume));
-        if is_unused {
-            self.moves.verified.insert(current.id);
-        }
-        is_unused
-    }
-
-    /// Follows the committed moves, before the running containers of a node are checked.
-    pub(super) fn track_moves(&mut self, node: NodeId, written: &[String]) {
+    /// Follows the committed moves.
+    pub(super) fn track_published_moves(&mut self) {
         if !self.scenario.moves {
             return;
         }
         for current in self.reference.store.volume_moves() {
-            let is_published = matches!(current.phase, Phase::Published | Phase::Completed);
-            if is_published && self.moves.switched.insert(current.id) {
-                let is_complete = self.moves.verified.contains(&current.id);
+            if is_published(&current) && self.moves.switched.insert(current.id) {
+                // A stale store may repeat the end of a move whose source has been used again since.
+                let is_complete = self.moves.verified.contains(&current.id)
+                    || self.moves.resumed.contains(&current.id);
                 assert!(is_complete, "invariant_a_published_copy_is_complete: {current:?}");
                 self.volume_data.relocate(&current);
+                self.record_move(&current);
                 self.count("published volume moves");
             }
+        }
+    }
+
+    /// Invalidates the final copies of the volumes that a node's containers write to.
+    pub(super) fn track_source_writes(&mut self, node: NodeId, written: &[String]) {
+        if !self.scenario.moves {
+            return;
+        }
+        for current in self.reference.store.volume_moves() {
             if node == current.from && written.iter().any(|it| current.volumes.contains(it)) {
                 self.moves.verified.remove(&current.id);
             }
         }
     }
+
+    /// Forgets the steps that a stale store lacks. It may use the IDs of lost moves again.
+    pub(super) fn forget_lost_moves(&mut self) {
+        let moves = self.reference.store.volume_moves();
+        let ids = |wanted: bool| {
+            moves.iter().filter(move |it| is_published(it) == wanted).map(|it| it.id)
+        };
+        let (switched, resumed) = (ids(true).collect(), ids(false).collect());
+        self.moves = Moves { switched, resumed, ..Moves::default() };
+    }
+}
+
+const fn is_published(current: &VolumeMove) -> bool {
+    matches!(current.phase, Phase::Published | Phase::Completed)
 }

@@ -112,6 +112,9 @@ impl World {
             mio::Output::Reply { request, reply } => self.route_reply(machine, request, reply),
             mio::Output::Assign { node, assignments } => {
                 self.invariant_a_node_receives_only_what_its_tasks_use(machine, node, &assignments);
+                if assignments.complete && !self.is_superseded(machine) {
+                    self.record_merged(node);
+                }
                 let it = &mut self.machines[machine];
                 if node == it.id {
                     it.daemon.worker_inputs.push_back(wio::Input::Assignments(assignments));
@@ -253,7 +256,9 @@ impl World {
                 // Signals need no disk and have their own queue, so they never hang.
                 let signal = matches!(action, Action::Stop | Action::Kill) && record.is_none();
                 let hangs = self.faults_enabled && !signal && self.rng.one_in(80);
-                let wait = self.random_delay(if hangs { 60_000 } else { 50 });
+                // A longer hang would exceed the time within which an older copy has to stop.
+                let hang_millis = if self.scenario.accidents { 5_000 } else { 60_000 };
+                let wait = self.random_delay(if hangs { hang_millis } else { 50 });
                 let event = MachineEvent::Action(task, Box::new(action), record);
                 self.schedule(wait, Event::Machine(machine, incarnation, event));
             }
@@ -280,7 +285,7 @@ impl World {
             wio::Output::Report(report) => self.send_report(machine, report),
             wio::Output::Lease { until } => self.renew_lease(machine, until),
             wio::Output::Seal(contents) => self.machines[machine].runtime.sealed = contents,
-            wio::Output::Claims(_) => {}
+            wio::Output::Claims(claims) => self.set_claims(machine, claims),
             wio::Output::Waiting { .. } => count(&mut self.counts, "waits for files", 1),
             wio::Output::PersistFence { fence } => {
                 let stored = &mut self.machines[machine].runtime.fence;

@@ -161,7 +161,8 @@ impl World {
             self.last_partition_id += 1;
             self.net
                 .add_partition(self.last_partition_id, Partition::Halves { side: 1 << survivor });
-            wait = Span::from_millis(1 + self.scenario_rng.below(8_000));
+            let lag_millis = if self.scenario.accidents { 60_000 } else { 8_000 };
+            wait = Span::from_millis(1 + self.scenario_rng.below(lag_millis));
             self.schedule(wait, Event::Heal(self.last_partition_id));
         }
         self.schedule(wait, Event::QuorumLoss(Step::LoseQuorum(survivor)));
@@ -244,10 +245,9 @@ impl World {
         let old_epoch = self.reference.fork(retained);
         let leaders = self.leaders.clone();
         self.leaders.retain(|leader_term, _| *leader_term <= term);
-        let lost = self.responses.discard_after(retained, &old_epoch);
-        count(&mut self.counts, "acknowledged writes discarded", lost);
-        for client in &mut self.clients {
-            client.discard_after(retained);
+        self.discard_responses(retained, &old_epoch);
+        if self.scenario.accidents {
+            self.on_store_went_back(&old_epoch.store);
         }
         if self.quorum_loss.old_epoch.is_some() {
             return;

@@ -7,12 +7,17 @@ use std::sync::Arc;
 use skep::base::id::{NodeId, RequestId, ServiceId, TaskId};
 use skep::logic::codec;
 use skep::logic::raft::io::{Entry, Payload};
+use skep::logic::restore::hold_reason;
 use skep::logic::security::trust::TrustRecord;
 use skep::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store};
 use skep::model::entry::Change;
 use skep::model::object::{Object, ObjectId};
 use skep::model::service::{Mode, PublishMode, Service, UpdateOrder};
 use skep::model::task::{Task, TaskState};
+use skep::model::volume::{self, VolumeRecord};
+use skep::model::volume_move::{self, VolumeMove};
+
+use super::volumes::names_a_remedy;
 
 /// Managers' store hashes are compared at every index divisible by this.
 const HASH_INTERVAL: u64 = 16;
@@ -41,6 +46,8 @@ pub(crate) struct ReferenceState {
     proposed: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
     /// Rebalancing was enabled at some point.
     pub rebalance_enabled: bool,
+    /// A disk or the store may have gone back, so services may be held or wait for their data.
+    pub may_lose_data: bool,
     /// Change counter, used to skip repeated checks.
     pub change_count: u64,
 }
@@ -67,8 +74,14 @@ pub(super) fn format_entry(entry: &Entry) -> String {
     let all = changes.iter().map(|change| match change {
         Change::Put(Object::Task(task)) => format_task(task),
         Change::Put(Object::Service(it)) => {
-            let status = it.update_status.as_ref().map(|it| it.state);
+            let status = it.update_status.as_ref().map(|it| (it.state, &it.message));
             format!("{} at spec {} {status:?}", it.spec.name, it.spec_version)
+        }
+        Change::Put(Object::Resource(it)) if it.kind == volume::RESOURCE_KIND => {
+            format!("{} {:?}", it.name, VolumeRecord::decode(&it.payload).unwrap())
+        }
+        Change::Put(Object::Resource(it)) if it.kind == volume_move::RESOURCE_KIND => {
+            format!("{:?}", VolumeMove::decode(&it.payload).unwrap())
         }
         Change::Put(object) => format!("put {:?}", object.id()),
         Change::Remove(id) => format!("remove {id:?}"),
@@ -122,10 +135,21 @@ impl ReferenceState {
 
     /// Truncates the history to its first `retained` entries and returns the previous history.
     pub(crate) fn fork(&mut self, retained: u64) -> Self {
-        let mut new = Self::default();
+        let mut new = Self { may_lose_data: true, ..Self::default() };
         for entry in &self.history[..usize::try_from(retained).unwrap()] {
             new.invariant_committed_entries_never_change(entry, &|_| true);
         }
+        self.replace_with(new)
+    }
+
+    /// The history of a restored cluster. It has no entries before the snapshot, and cannot be forked.
+    pub(crate) fn from_snapshot(store: Store, term: u64) -> Self {
+        let (last, entries) = ((store.index(), term), vec![(term, 0); store.index() as usize]);
+        Self { store, last, entries, may_lose_data: true, ..Self::default() }
+    }
+
+    /// Returns the previous history.
+    pub(crate) const fn replace_with(&mut self, mut new: Self) -> Self {
         new.change_count = self.change_count + 1;
         std::mem::replace(self, new)
     }
@@ -152,11 +176,15 @@ impl ReferenceState {
             match effect {
                 Effect::Task(task) => {
                     self.invariant_states_only_move_forward(task);
+                    self.invariant_a_healthy_cluster_has_its_data(task);
                     self.invariant_addresses_are_unique(task, &before);
                     self.invariant_one_desired_per_slot(task, unstable);
                     self.invariant_move_improves_spread(task, &before, unstable);
                 }
-                Effect::Service(service) => self.invariant_no_port_or_vip_twice(service),
+                Effect::Service(service) => {
+                    self.invariant_no_port_or_vip_twice(service);
+                    self.invariant_a_healthy_cluster_holds_no_service(service);
+                }
                 Effect::Remove(ObjectId::Task(id)) => {
                     self.invariant_no_task_is_lost(*id, &before);
                 }
@@ -191,6 +219,19 @@ impl ReferenceState {
                 self.applied.insert(request, (index, result));
             }
         }
+    }
+
+    /// A task that is stopped for its data has a successor that waits with such an error.
+    fn invariant_a_healthy_cluster_has_its_data(&self, task: &Task) {
+        let err = &task.status.err;
+        let is_expected = self.may_lose_data || !names_a_remedy(err);
+        assert!(is_expected, "invariant_a_healthy_cluster_has_its_data: {} {err}", task.id);
+    }
+
+    fn invariant_a_healthy_cluster_holds_no_service(&self, service: &Service) {
+        let (name, reason) = (&service.spec.name, hold_reason(service));
+        let is_expected = self.may_lose_data || reason.is_none();
+        assert!(is_expected, "invariant_a_healthy_cluster_holds_no_service: {name} {reason:?}");
     }
 
     fn invariant_states_only_move_forward(&mut self, task: &Task) {

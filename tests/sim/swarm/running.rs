@@ -55,7 +55,8 @@ impl World {
         for ((id, machine), task) in &self.running.all {
             // A removed or replaced node may still run stale containers.
             let node = self.machines[*machine].id;
-            if self.reference.store.node(node).is_none() || self.is_discarded(task, node) {
+            let is_stale = self.is_discarded(task, node) || self.has_diverged(node);
+            if self.reference.store.node(node).is_none() || is_stale {
                 continue;
             }
             for Address { network, address } in &task.addresses {

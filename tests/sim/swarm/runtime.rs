@@ -14,6 +14,9 @@ use skep::logic::worker::{HealthCheck, shim_grace};
 use skep::model::protocol::delivery::Contents;
 use skep::model::task::Task;
 
+use super::volume_disk::VolumeDisk;
+use super::volumes::volume_of;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Container {
     None,
@@ -37,7 +40,7 @@ pub(crate) enum Behavior {
     Exits { after: Span, code: i32 },
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct SimRuntime {
     /// Tasks that the worker has signalled to stop.
     pub signalled: BTreeSet<TaskId>,
@@ -53,7 +56,13 @@ pub(crate) struct SimRuntime {
     pub fence: Fence,
     /// The encrypted copies on disk.
     pub sealed: Contents,
+    pub volumes: VolumeDisk,
     last_pid: u32,
+}
+
+fn check_claim(volumes: &mut VolumeDisk, task: &Task) -> Result<(), String> {
+    let Some(name) = volume_of(task) else { return Ok(()) };
+    volumes.check_claim(&name).map_err(|mismatch| mismatch.explain(&name, "this-node"))
 }
 
 impl SimRuntime {
@@ -138,6 +147,9 @@ impl SimRuntime {
         }
         let is_running = matches!(dir.container, Container::Running { .. });
         assert!(!is_running, "invariant_running_container_not_recreated: {id}");
+        if let Err(err) = check_claim(&mut self.volumes, &dir.record.task) {
+            return Outcome::AwaitsData { err };
+        }
         dir.container = Container::Created;
         dir.network = true;
         dir.boot = boot;
@@ -150,6 +162,9 @@ impl SimRuntime {
         let image = dir.record.task.spec.container.image.as_str();
         if image == "nostart" {
             let err = "starting container failed: exec: \"/nope\"".to_owned();
+            return (Outcome::Failed { err, temporary: false, starting: true }, None);
+        }
+        if let Err(err) = check_claim(&mut self.volumes, &dir.record.task) {
             return (Outcome::Failed { err, temporary: false, starting: true }, None);
         }
         self.last_pid += 1;
@@ -218,6 +233,19 @@ impl SimRuntime {
                 Container::Running { .. } | Container::Created | Container::None => Container::None,
             };
         }
+    }
+
+    /// Replaces the disk of a host that is off with an earlier image.
+    pub(crate) fn roll_back(&mut self, image: Self) {
+        *self = Self { boot: self.boot, last_pid: self.last_pid, ..image };
+    }
+
+    /// Whether a created or running container mounts the volume.
+    pub(crate) fn uses_volume(&self, name: &str) -> bool {
+        self.task_dirs.values().any(|dir| {
+            matches!(dir.container, Container::Created | Container::Running { .. })
+                && volume_of(&dir.record.task).as_deref() == Some(name)
+        })
     }
 
     pub(crate) fn recover_tasks(&self) -> Vec<RecoveredTask> {

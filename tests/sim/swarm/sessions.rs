@@ -41,6 +41,7 @@ impl World {
         }
         trace!(self.now, "{machine} has session {number} with {leader}");
         it.daemon.connection = Some(number);
+        it.daemon.sent_description = Some(it.description());
         let request = SessionRequest {
             id: SessionId { node: it.id, number },
             role,
@@ -49,7 +50,7 @@ impl World {
             advertise: it.address().to_string(),
             description: it.description(),
             feature_level: it.feature_level,
-            fence: mio::Fence::default(),
+            fence: it.worker.as_ref().expect("the daemon runs").fence(),
             restarted: !std::mem::replace(&mut it.daemon.has_registered, true),
         };
         self.send_on(number, Side::Worker, Message::Register(Box::new(request)));
@@ -70,7 +71,9 @@ impl World {
                 return self.leave_and_rejoin(machine);
             }
             Message::Refused | Message::Close(_) => sio::Input::Closed(number),
-            Message::Register(_) | Message::Report(_) | Message::Ping(_) => unreachable!(),
+            Message::Register(_) | Message::Report(_) | Message::Describe(_) | Message::Ping(_) => {
+                unreachable!()
+            }
         };
         self.step_session(machine, input);
     }
@@ -79,6 +82,7 @@ impl World {
         let input = match message {
             Message::Register(request) => dio::Input::Open(request),
             Message::Report(report) => dio::Input::Report(id, report),
+            Message::Describe(description) => dio::Input::Describe(id, description),
             Message::Ping(sent) => {
                 let ack = Message::Leader(LeaderMessage::HeartbeatAck(sent));
                 self.send_on(id.number, Side::Leader, ack);
@@ -210,10 +214,9 @@ impl World {
             }
             dio::Output::Probe(node, _) => self.probe_kernel(leader, node),
             dio::Output::NodeRemoved => leadership.rotation.node_removed(),
-            // Simulated nodes can always find the managers.
-            dio::Output::Announce(_)
-            | dio::Output::FetchLocalState(_)
-            | dio::Output::RetireManager(_) => {}
+            dio::Output::FetchLocalState(node) => self.fetch_local_state(leader, node),
+            // Simulated nodes can always find the managers, and those of a backup never return.
+            dio::Output::Announce(_) | dio::Output::RetireManager(_) => {}
         }
     }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep::base::id::NodeId;
 use skep::logic::manager::io::Command;
-use skep::model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
+use skep::model::service::{Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
 use skep::model::task::{Task, TaskState};
 use skep::model::volume_move::VolumeMove;
 
@@ -50,9 +50,32 @@ pub(super) fn add_volume(spec: &mut ServiceSpec, number: u64) {
             format!("single-{}", number % 4)
         }
     };
+    spec.task.container.mounts = vec![mount(name)];
+}
+
+pub(super) fn mount(name: String) -> Mount {
     let (labels, subpath) = (BTreeMap::new(), String::new());
     let kind = MountKind::Volume { name, labels, no_copy: false, subpath };
-    spec.task.container.mounts = vec![Mount::new("/data".to_owned(), false, kind)];
+    Mount::new("/data".to_owned(), false, kind)
+}
+
+pub(super) fn mounts(spec: &ServiceSpec, name: &str) -> bool {
+    spec.task.container.mounts.iter().any(|mount| template(mount) == name)
+}
+
+/// Numbers a definition of a service. A later definition has a higher number.
+pub(super) fn set_definition(spec: &mut TaskSpec, number: u64) {
+    spec.container.env = vec![format!("DEFINITION={number}")];
+}
+
+pub(super) fn definition_of(spec: &TaskSpec) -> u64 {
+    let number = spec.container.env.first().and_then(|it| it.strip_prefix("DEFINITION="));
+    number.map_or(0, |it| it.parse().unwrap())
+}
+
+/// Whether a task's error says that its data is missing or outdated.
+pub(super) fn names_a_remedy(err: &str) -> bool {
+    err.contains("skep volume release")
 }
 
 /// The most replicas with which the service's volume still belongs to one slot.
@@ -79,7 +102,7 @@ impl World {
         let node = self.machines[machine].id;
         let running = self.machines[machine].runtime.running();
         let written: Vec<_> = running.filter_map(|(_, task)| volume_of(task)).collect();
-        self.track_moves(node, &written);
+        self.track_source_writes(node, &written);
         let running = self.machines[machine].runtime.running();
         let writers: Vec<_> = running.filter_map(|(_, it)| Some((it, volume_of(it)?))).collect();
         let mut slots = BTreeSet::new();
@@ -91,7 +114,10 @@ impl World {
                 "invariant_one_task_of_a_slot_writes_a_volume: {service}.{} on {machine}",
                 task.slot
             );
-            if volume == PER_NODE || self.volume_data.released.contains(&volume) {
+            // With accidents, `data_history` checks the copy itself.
+            let may_change_node =
+                self.scenario.accidents || self.volume_data.released.contains(&volume);
+            if volume == PER_NODE || may_change_node {
                 continue;
             }
             count(&mut self.counts, "checked volume writers", 1);
@@ -113,7 +139,8 @@ impl World {
 
     pub(super) fn lost_volume(&self) -> Option<String> {
         let store = &self.reference.store;
-        let mut volumes = store.volumes();
+        // With accidents, the user releases a volume when a task waits for it.
+        let mut volumes = store.volumes().filter(|_| !self.scenario.accidents);
         let lost = volumes.find(|(_, it)| it.claims.iter().any(|it| store.node(it.node).is_none()));
         lost.map(|(name, _)| name)
     }

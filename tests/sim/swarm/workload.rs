@@ -6,6 +6,7 @@ use std::sync::Arc;
 use skep::base::id::NetworkId;
 use skep::base::time::Span;
 use skep::logic::manager::io::{Command, Payload};
+use skep::logic::restore::hold_reason;
 use skep::model::name::Name;
 use skep::model::network::NetworkSpec;
 use skep::model::node::{Availability, Node, NodeSpec, Role};
@@ -16,6 +17,7 @@ use skep::model::service::{
     RestartPolicy, Service, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder,
 };
 
+use super::data_user::VOLUMES;
 use super::{World, volumes};
 
 const IMAGES: [&str; 13] = [
@@ -57,6 +59,9 @@ impl World {
         let first = if client == 0 { self.retire_replaced_node() } else { None };
         if first.is_some() && self.rng.one_in(2) {
             return first;
+        }
+        if self.scenario.accidents {
+            return self.data_command();
         }
         if self.scenario.files && self.rng.one_in(4) {
             return Some(self.files_command());
@@ -371,11 +376,18 @@ impl World {
         if !self.is_rebalance_configured() {
             return self.enable_rebalance_command();
         }
+        if !self.removing && self.scenario.accidents {
+            return VOLUMES.iter().find_map(|name| self.remedy_command(name));
+        }
         if !self.removing {
-            return None;
+            return self.held_service().map(|it| update(it, |spec| spec.task.force_update += 1));
         }
         let service = self.reference.store.services().next();
         service.map(|service| Command::RemoveService { id: service.id })
+    }
+
+    fn held_service(&self) -> Option<&Arc<Service>> {
+        self.reference.store.services().find(|it| hold_reason(it).is_some())
     }
 
     /// Whether nothing is left for the clients to do.
@@ -383,6 +395,8 @@ impl World {
         let has_machine = |id| self.machines.iter().any(|it| it.id == id);
         self.is_rebalance_configured()
             && self.lost_volume().is_none()
+            && self.held_service().is_none()
+            && (!self.scenario.accidents || self.removing || self.remedies_are_done())
             && !self.has_unfinished_moves()
             && self.clients.iter().all(|client| client.current.is_none())
             && self
@@ -393,7 +407,7 @@ impl World {
     }
 }
 
-fn update(service: &Service, change: impl FnOnce(&mut ServiceSpec)) -> Command {
+pub(super) fn update(service: &Service, change: impl FnOnce(&mut ServiceSpec)) -> Command {
     let mut spec = service.spec.clone();
     change(&mut spec);
     let spec = Some(Box::new(spec.validate().unwrap()));
@@ -413,7 +427,7 @@ fn health(image: &str) -> Option<Health> {
     matches!(image, "well" | "flaps" | "sick").then_some(check)
 }
 
-fn spec(name: &str, image: &str, mode: Mode, port: u16) -> ServiceSpec {
+pub(super) fn spec(name: &str, image: &str, mode: Mode, port: u16) -> ServiceSpec {
     let published = |published| Port {
         name: String::new(),
         protocol: Protocol::Tcp,

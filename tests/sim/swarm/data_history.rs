@@ -1,0 +1,348 @@
+//! Knows the current data of each volume, and checks the containers that start on a copy.
+//!
+//! A volume's content is the list of the containers that have written to it. The current data is the
+//! content after the last write, or what the user has chosen since: by an import or `volume rm` on
+//! the volume's node, or by a release. No stamp or claim decides which copy is current.
+//!
+//! **Invariants:**
+//! - No task runs on a copy that lacks a write of the current data.
+//! - Once a stale store has merged a node, no task starts there on data that a newer definition of
+//!   its service wrote. Every update by the user is a newer definition than all before.
+//!
+//! skep cannot know the following, so they are exempt from the first invariant:
+//! - A disk image with the same copy, if there was no move, import or release since it was taken.
+//!   Its content becomes the current data.
+//! - The last tasks of a node that starts from an old image, or whose copy was released, until
+//!   [`STOP_BOUND`] after the node reaches the leader.
+//! - A store that has lost changes of the volume's claims, until [`STOP_BOUND`] after it has merged
+//!   the node with the current data. If no node has that data with its generation, the store has
+//!   nothing to learn from, and the next task decides which copy is current.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep::base::id::{NodeId, RequestId, TaskId};
+use skep::base::time::{Span, Time};
+use skep::logic::manager::io::Command;
+use skep::logic::store::{ApplyResult, Store};
+use skep::model::volume::ClaimCommand;
+use skep::model::volume_move::VolumeMove;
+
+use super::World;
+use super::volume_disk::{DataWrite, VolumeCopy};
+use super::volumes::volume_of;
+use crate::trace::trace;
+
+/// How long a container may still use an older copy once the leader can know. It covers a slow
+/// action and the stop grace period.
+const STOP_BOUND: Span = Span::from_secs(25);
+
+#[derive(Debug, Default)]
+pub(super) struct DataHistory {
+    volumes: BTreeMap<String, VolumeHistory>,
+    /// The releases that the user has sent, with the chosen node.
+    releases: BTreeMap<RequestId, (String, Option<NodeId>)>,
+    /// Those that the current history has committed.
+    committed: BTreeSet<RequestId>,
+    /// The nodes that have had no assignments since the store went back.
+    unmerged: BTreeSet<NodeId>,
+    /// The last serial before the store went back.
+    stale_serial: u64,
+    /// Nodes that may run tasks which the store does not know, and when that was last excused.
+    diverged: BTreeMap<NodeId, Time>,
+}
+
+#[derive(Debug, Default)]
+struct VolumeHistory {
+    /// `None` if a task may use any copy.
+    current: Option<Current>,
+    exemptions: BTreeMap<NodeId, Exemption>,
+    /// When a release was last committed.
+    released_at: Time,
+    /// The store went back, and has not learned or been told where the current data is.
+    is_in_doubt: bool,
+}
+
+#[derive(Debug)]
+struct Current {
+    node: NodeId,
+    copy: VolumeCopy,
+}
+
+/// Lets a node's tasks run on an older copy for a limited time.
+#[derive(Debug)]
+struct Exemption {
+    /// These tasks and their local successors. `None`, for all tasks, if the store is stale.
+    tasks: Option<BTreeSet<TaskId>>,
+    /// The last time at which the leader could not have stopped them.
+    since: Time,
+}
+
+impl VolumeHistory {
+    fn is_older(&self, copy: &VolumeCopy) -> bool {
+        self.current.as_ref().is_some_and(|it| !copy.content.starts_with(&it.copy.content))
+    }
+
+    fn node(&self) -> Option<NodeId> {
+        self.current.as_ref().map(|it| it.node)
+    }
+}
+
+impl World {
+    pub(super) fn copy_on(&self, node: NodeId, name: &str) -> Option<&VolumeCopy> {
+        self.machines[self.machine_index(node)?].runtime.volumes.copies.get(name)
+    }
+
+    fn history_of(&mut self, name: &str) -> &mut VolumeHistory {
+        self.data_history.volumes.entry(name.to_owned()).or_default()
+    }
+
+    /// Makes a node's copy the current data. Without a copy, a task may use any.
+    fn set_current(&mut self, name: &str, node: Option<NodeId>) {
+        let current = |node| Some(Current { node, copy: self.copy_on(node, name)?.clone() });
+        let current = node.and_then(current);
+        trace!(self.now, "the current data of {name} is {current:?}");
+        self.history_of(name).current = current;
+    }
+
+    /// Checks a container that has just started, and has added `write` to its node's copy.
+    pub(super) fn check_write(&mut self, machine: usize, id: TaskId, name: &str, write: DataWrite) {
+        let it = &self.machines[machine];
+        let (node, copy) = (it.id, it.runtime.volumes.copies[name].clone());
+        let is_successor = it.runtime.task_dirs[&id].record.chain_index.is_some();
+        if !self.data_history.unmerged.contains(&node) {
+            let mut earlier =
+                copy.content.iter().filter(|it| it.serial <= self.data_history.stale_serial);
+            let newer = earlier.find(|it| it.definition > write.definition);
+            assert!(
+                newer.is_none(),
+                "invariant_no_older_definition_on_newer_data: {id} on {machine} has {write:?}, and \
+                 {name} has {newer:?}"
+            );
+        }
+        let history = self.history_of(name);
+        let covers = |it: &Exemption| {
+            it.tasks.as_ref().is_none_or(|tasks| is_successor || tasks.contains(&id))
+        };
+        let is_older = history.is_older(&copy);
+        if (is_older || history.node() != Some(node))
+            && history.exemptions.get(&node).is_some_and(covers)
+        {
+            return self.count("exempt starts");
+        }
+        assert!(
+            !is_older,
+            "invariant_no_task_runs_on_an_older_copy: {id} starts on {machine} with {copy:?} of \
+             {name}, but {:?} is current",
+            history.current
+        );
+        self.set_current(name, Some(node));
+        self.count("starts on the current data");
+    }
+
+    /// Ends the exemptions whose time is over, and checks that their containers have stopped.
+    pub(super) fn expire_exemptions(&mut self) {
+        let now = self.now;
+        let is_blocked = self.machines.iter().any(|it| it.is_leader() && it.disk.full);
+        let is_stable =
+            |node: NodeId| !is_blocked && !super::is_unstable(&self.machines, now, node);
+        let exists = |node: &NodeId| self.machines.iter().any(|it| it.id == *node);
+        let DataHistory { volumes, unmerged, diverged, .. } = &mut self.data_history;
+        unmerged.retain(exists);
+        diverged.retain(|node, since| {
+            *since = if is_stable(*node) { *since } else { now };
+            exists(node) && now.since(*since) < STOP_BOUND
+        });
+        let mut expired = Vec::new();
+        for (name, history) in volumes {
+            if history.is_in_doubt && history.node().is_some_and(|node| !exists(&node)) {
+                history.current = None;
+            }
+            let is_merged =
+                history.node().map_or(unmerged.is_empty(), |it| !unmerged.contains(&it));
+            history.exemptions.retain(|node, it| {
+                if !is_stable(*node) || (it.tasks.is_none() && !is_merged) {
+                    it.since = now;
+                }
+                let is_over = now.since(it.since) >= STOP_BOUND;
+                expired.extend(is_over.then(|| (name.clone(), *node)));
+                exists(node) && !is_over
+            });
+            let is_claimed = |node| self.reference.store.volume(name).is_claimed_on(node);
+            history.is_in_doubt &=
+                !history.exemptions.is_empty() || !history.node().is_none_or(is_claimed);
+        }
+        for (name, node) in expired {
+            assert!(
+                !self.runs_on_older_copy(node, &name),
+                "invariant_an_older_copy_stops: {name} on {node} has {:?}, but {:?} is current",
+                self.copy_on(node, &name),
+                self.data_history.volumes[&name].current
+            );
+        }
+    }
+
+    fn runs_on_older_copy(&self, node: NodeId, name: &str) -> bool {
+        let Some(machine) = self.machine_index(node) else { return false };
+        let mut running = self.machines[machine].runtime.running();
+        running.any(|(_, task)| volume_of(task).as_deref() == Some(name))
+            && self
+                .copy_on(node, name)
+                .is_none_or(|it| self.data_history.volumes[name].is_older(it))
+    }
+
+    /// Whether a stale store may still be using an older copy of the volume.
+    pub(super) fn awaits_merge(&self, name: &str) -> bool {
+        let history = self.data_history.volumes.get(name);
+        !self.data_history.unmerged.is_empty()
+            || history.is_some_and(|it| it.exemptions.values().any(|it| it.tasks.is_none()))
+    }
+
+    pub(super) fn has_exemptions(&self) -> bool {
+        self.data_history.volumes.values().any(|it| !it.exemptions.is_empty())
+    }
+
+    /// Whether the node or the store went back, and the two have not been in contact since.
+    pub(super) fn has_diverged(&self, node: NodeId) -> bool {
+        self.data_history.diverged.contains_key(&node)
+    }
+
+    /// Whether the node and `store` have both recorded the generation of the current data.
+    fn is_identified(&self, store: &Store, name: &str) -> bool {
+        let history = &self.data_history.volumes[name];
+        let Some(machine) = history.node().and_then(|it| self.machine_index(it)) else {
+            return false;
+        };
+        let (node, volumes) = (self.machines[machine].id, &self.machines[machine].runtime.volumes);
+        let record = store.volume(name);
+        let claimed = record.copies.get(&node).filter(|it| it.stamp.generation == it.generation);
+        claimed.zip(volumes.copies.get(name)).is_some_and(|(claimed, copy)| {
+            volumes.persisted_claims().get(name) == Some(claimed)
+                && claimed.stamp == copy.stamp
+                && !history.is_older(copy)
+        })
+    }
+
+    /// Whether the current data of each volume on the node has its generation.
+    pub(super) fn has_only_identified_data(&self, node: NodeId) -> bool {
+        self.data_history.volumes.iter().all(|(name, it)| {
+            it.node() != Some(node)
+                || (!it.is_in_doubt && self.is_identified(&self.reference.store, name))
+        })
+    }
+
+    /// Records the user's import or removal of a node's copy.
+    pub(super) fn record_replacement(&mut self, node: NodeId, name: &str) {
+        let is_claimed = self.reference.store.volume(name).is_claimed_on(node);
+        if is_claimed || self.history_of(name).node() == Some(node) {
+            self.set_current(name, is_claimed.then_some(node));
+        }
+    }
+
+    /// Remembers a release, which counts once it is committed.
+    pub(super) fn record_request(&mut self, request: RequestId, command: &Command) {
+        let release = if let Command::ReleaseVolume(name) = command {
+            (name.clone(), None)
+        } else if let Command::ClaimData(ClaimCommand::Choose { name, node }) = command {
+            (name.clone(), Some(*node))
+        } else {
+            return;
+        };
+        self.data_history.releases.insert(request, release);
+    }
+
+    /// Applies the releases that have just been committed.
+    pub(super) fn track_releases(&mut self) {
+        let DataHistory { releases, committed, .. } = &mut self.data_history;
+        let is_applied = |request: &RequestId| {
+            self.reference.applied.get(request).is_some_and(|it| it.1 != ApplyResult::Stale)
+        };
+        let new = releases.iter().filter(|(id, _)| is_applied(id) && committed.insert(**id));
+        for (name, chosen) in new.map(|(_, it)| it.clone()).collect::<Vec<_>>() {
+            self.count(if chosen.is_some() { "releases with a choice" } else { "releases" });
+            self.set_current(&name, chosen);
+            self.history_of(&name).released_at = self.now;
+            for machine in 0..self.machines.len() {
+                if Some(self.machines[machine].id) != chosen {
+                    self.exempt_last_tasks(machine, &name);
+                }
+            }
+        }
+    }
+
+    /// Exempts the tasks with the volume that the node has, or is about to receive.
+    fn exempt_last_tasks(&mut self, machine: usize, name: &str) {
+        let (it, since) = (&self.machines[machine], self.now);
+        let (node, local) = (it.id, it.runtime.task_dirs.values().map(|dir| &dir.record.task));
+        let stored = self.reference.store.tasks_of_node(node).filter(|it| !it.is_active());
+        let tasks = local.chain(stored.map(AsRef::as_ref));
+        let tasks = tasks.filter(|task| volume_of(task).as_deref() == Some(name));
+        let mut tasks: BTreeSet<_> = tasks.map(|task| task.id).collect();
+        if tasks.is_empty() {
+            return;
+        }
+        let new = Exemption { tasks: Some(BTreeSet::new()), since };
+        let exemption = self.history_of(name).exemptions.entry(node).or_insert(new);
+        exemption.since = since;
+        if let Some(all) = &mut exemption.tasks {
+            all.append(&mut tasks);
+        }
+    }
+
+    /// Records that the target of a move has taken the source's place. Its content has to be the same.
+    pub(super) fn record_move(&mut self, published: &VolumeMove) {
+        for name in &published.volumes {
+            let current = self.history_of(name).current.as_mut();
+            if let Some(current) = current.filter(|it| it.node == published.from) {
+                (current.node, current.copy.stamp.id) = (published.to, published.id);
+            }
+        }
+    }
+
+    /// Records that a host's disk is now an image from `taken_at`.
+    pub(super) fn record_old_image(&mut self, machine: usize, taken_at: Time) {
+        let node = self.machines[machine].id;
+        self.data_history.diverged.insert(node, self.now);
+        for name in self.data_history.volumes.keys().cloned().collect::<Vec<_>>() {
+            let history = &self.data_history.volumes[&name];
+            let current = history.current.as_ref().filter(|it| it.node == node);
+            let both = current.zip(self.copy_on(node, &name));
+            let is_same_copy = both.is_some_and(|(it, old)| it.copy.stamp.id == old.stamp.id);
+            if is_same_copy && history.released_at <= taken_at {
+                self.count("images with the same generation");
+                self.set_current(&name, Some(node));
+            } else {
+                self.exempt_last_tasks(machine, &name);
+            }
+        }
+    }
+
+    /// Records that the reference store has replaced the newer store `lost`.
+    pub(super) fn record_stale_store(&mut self, lost: &Store) {
+        let nodes: BTreeSet<_> = self.machines.iter().map(|it| it.id).collect();
+        let (since, history) = (self.now, &mut self.data_history);
+        // The user may still be repeating the last release.
+        let pending = self.clients[0].current.as_ref().map(|it| it.request);
+        history.releases.retain(|id, _| Some(*id) == pending);
+        history.committed.retain(|id| self.reference.applied.contains_key(id));
+        history.diverged.extend(nodes.iter().map(|node| (*node, since)));
+        (history.unmerged, history.stale_serial) = (nodes.clone(), self.last_serial);
+        for (name, record) in lost.volumes() {
+            if record == self.reference.store.volume(&name) {
+                continue;
+            }
+            self.count("claims lost with a store");
+            let history = self.history_of(&name);
+            let exemptions = nodes.iter().map(|node| (*node, Exemption { tasks: None, since }));
+            (history.exemptions, history.is_in_doubt) = (exemptions.collect(), true);
+            if !self.is_identified(lost, &name) {
+                self.count("claims lost without a trace");
+                self.set_current(&name, None);
+            }
+        }
+    }
+
+    /// Records that a leader of the current history has sent a node its complete assignments.
+    pub(super) fn record_merged(&mut self, node: NodeId) {
+        self.data_history.unmerged.remove(&node);
+    }
+}

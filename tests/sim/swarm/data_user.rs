@@ -1,0 +1,183 @@
+//! The user of the scenario with accidents, who runs one database on each of a few volumes.
+//!
+//! The user renames, updates and scales the services, moves, imports, removes and releases their
+//! volumes, and follows the remedies that skep names. While a stale store has not heard from all
+//! nodes, the user changes only services.
+
+use std::sync::Arc;
+
+use skep::logic::manager::io::Command;
+use skep::logic::restore::hold_reason;
+use skep::model::node::{Availability, NodeSpec};
+use skep::model::service::{FailureAction, Mode, Service, ServiceSpec, UpdateConfig};
+use skep::model::volume::ClaimCommand;
+
+use super::World;
+use super::volume_disk::DataWrite;
+use super::volumes::{definition_of, mount, mounts, names_a_remedy, set_definition};
+use super::workload::{spec, update};
+use crate::trace::trace;
+
+pub(super) const VOLUMES: [&str; 3] = ["data-0", "data-1", "data-2"];
+
+/// What the user has to do before a volume's service runs.
+#[derive(Clone)]
+enum Remedy {
+    Create,
+    /// A stale store has brought back the service's earlier name.
+    Remove(Arc<Service>),
+    Update(Arc<Service>),
+    Release,
+}
+
+impl World {
+    /// Picks the user's next command, or changes a node's volumes directly.
+    pub(super) fn data_command(&mut self) -> Option<Command> {
+        let name = self.pick(&VOLUMES)?;
+        let service = self.services_on(name).pop();
+        let (choice, may_change_data) = (self.rng.below(20), !self.awaits_merge(name));
+        let Some(service) = service else { return Some(self.create_database(name)) };
+        match choice {
+            0..=3 => return self.remedy_command(name),
+            4 => return Some(Command::RemoveService { id: service.id }),
+            5 | 6 => return Some(self.redefine(&service, 1)),
+            7 => return Some(self.redefine(&service, 0)),
+            8 => return self.change_availability(),
+            9..=11 if VOLUMES.iter().all(|it| !self.awaits_merge(it)) => {
+                return self.move_command();
+            }
+            12 if may_change_data => return Some(Command::ReleaseVolume(name.to_owned())),
+            13 | 14 if may_change_data => return self.choose_copy(name),
+            15..=17 if may_change_data => self.import_volume(name),
+            18 if may_change_data => self.remove_volume(name),
+            _ => {}
+        }
+        None
+    }
+
+    /// The services that mount the volume, the newest definition last.
+    fn services_on(&self, name: &str) -> Vec<Arc<Service>> {
+        let services = self.reference.store.services().filter(|it| mounts(&it.spec, name));
+        let mut services: Vec<_> = services.cloned().collect();
+        services.sort_by_key(|it| definition_of(&it.spec.task));
+        services
+    }
+
+    /// Creates a service with a new name. If the volume had one before, that is a rename.
+    fn create_database(&mut self, name: &str) -> Command {
+        if !self.reference.store.volume(name).claims.is_empty() {
+            self.count("renames");
+        }
+        let (definition, mode) = (self.next_serial(), Mode::Replicated { replicas: 1 });
+        let image = if self.rng.one_in(6) { "stubborn" } else { "run" };
+        // A published port gives the tasks addresses, which a stale store may lease again.
+        let port = if self.rng.one_in(2) { 8_000 + definition as u16 } else { 0 };
+        let mut spec: ServiceSpec = spec(&format!("db{definition}"), image, mode, port);
+        spec.task.container.mounts = vec![mount(name.to_owned())];
+        spec.update = Some(UpdateConfig { on_failure: FailureAction::Continue, ..<_>::default() });
+        set_definition(&mut spec.task, definition);
+        Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
+    }
+
+    fn redefine(&mut self, service: &Service, replicas: u64) -> Command {
+        if hold_reason(service).is_some() {
+            self.count("held services updated");
+        }
+        let definition = self.next_serial();
+        update(service, |spec| {
+            spec.mode = Mode::Replicated { replicas };
+            set_definition(&mut spec.task, definition);
+        })
+    }
+
+    /// Drains a node, or activates the one that is drained.
+    fn change_availability(&mut self) -> Option<Command> {
+        let nodes: Vec<_> = self.reference.store.nodes().cloned().collect();
+        let drained = nodes.iter().find(|it| it.spec.availability == Availability::Drain).cloned();
+        let availability = drained.as_ref().map_or(Availability::Drain, |_| Availability::Active);
+        let node = drained.or_else(|| self.pick(&nodes))?;
+        let spec = NodeSpec { availability, ..node.spec.clone() };
+        Some(Command::UpdateNode { id: node.id, version: node.meta.version, spec })
+    }
+
+    /// `skep volume release --to NODE`, with any node that has a copy.
+    fn choose_copy(&mut self, name: &str) -> Option<Command> {
+        let nodes = self.machines.iter().map(|it| it.id);
+        let nodes: Vec<_> = nodes.filter(|it| self.copy_on(*it, name).is_some()).collect();
+        let node = self.pick(&nodes)?;
+        Some(Command::ClaimData(ClaimCommand::Choose { name: name.to_owned(), node }))
+    }
+
+    /// A host on which the user can replace the volume, often one that has a copy.
+    fn host_with_unused(&mut self, name: &str) -> Option<usize> {
+        let is_moving = self.reference.store.volume_moves().iter().any(|it| it.locks(name));
+        let needs_copy = !self.rng.one_in(4);
+        let is_suitable = |n: &usize| {
+            let it = &self.machines[*n];
+            it.is_up()
+                && it.has_joined()
+                && !it.runtime.uses_volume(name)
+                && (!needs_copy || it.runtime.volumes.copies.contains_key(name))
+        };
+        let hosts: Vec<_> = (0..self.machines.len()).filter(is_suitable).collect();
+        self.pick(&hosts).filter(|_| !is_moving)
+    }
+
+    fn import_volume(&mut self, name: &str) {
+        let Some(machine) = self.host_with_unused(name) else { return };
+        trace!(self.now, "the user imports {name} on {machine}");
+        let serial = self.next_serial();
+        let content = vec![DataWrite { serial, definition: 0 }];
+        self.machines[machine].runtime.volumes.import(name, serial, content);
+        self.record_replacement(self.machines[machine].id, name);
+        self.on_volumes_changed(machine);
+        self.count("imports");
+    }
+
+    fn remove_volume(&mut self, name: &str) {
+        let has_copy = |world: &Self, n: usize| world.copy_on(world.machines[n].id, name).is_some();
+        let Some(machine) = self.host_with_unused(name).filter(|n| has_copy(self, *n)) else {
+            return;
+        };
+        trace!(self.now, "the user removes {name} on {machine}");
+        self.machines[machine].runtime.volumes.remove(name);
+        self.record_replacement(self.machines[machine].id, name);
+        self.on_volumes_changed(machine);
+        self.count("volumes removed");
+    }
+
+    /// What the state of the services and the messages of their tasks ask for.
+    fn remedy(&self, name: &str) -> Option<Remedy> {
+        let (store, services) = (&self.reference.store, self.services_on(name));
+        let service = match services.as_slice() {
+            [] => return Some(Remedy::Create),
+            [service] => service,
+            [older, ..] => return Some(Remedy::Remove(Arc::clone(older))),
+        };
+        let mut tasks = store.tasks_of_service(service.id).filter(|it| it.is_active());
+        let is_waiting = |err: &str| names_a_remedy(err) || err.ends_with("which was removed");
+        if hold_reason(service).is_some() || service.spec.mode == (Mode::Replicated { replicas: 0 })
+        {
+            Some(Remedy::Update(Arc::clone(service)))
+        } else {
+            tasks.any(|task| is_waiting(&task.status.err)).then_some(Remedy::Release)
+        }
+    }
+
+    pub(super) fn remedy_command(&mut self, name: &str) -> Option<Command> {
+        match self.remedy(name)? {
+            Remedy::Create => Some(self.create_database(name)),
+            Remedy::Remove(service) => Some(Command::RemoveService { id: service.id }),
+            Remedy::Update(service) => Some(self.redefine(&service, 1)),
+            Remedy::Release if self.awaits_merge(name) => None,
+            Remedy::Release => {
+                self.choose_copy(name).or_else(|| Some(Command::ReleaseVolume(name.to_owned())))
+            }
+        }
+    }
+
+    /// Whether each volume has one service, which needs no remedy.
+    pub(super) fn remedies_are_done(&self) -> bool {
+        !self.has_exemptions() && VOLUMES.iter().all(|name| self.remedy(name).is_none())
+    }
+}

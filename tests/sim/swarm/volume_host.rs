@@ -1,0 +1,80 @@
+//! Connects a host's [volumes](super::volume_disk) to its worker, its containers and its leader.
+
+use skep::base::id::TaskId;
+use skep::logic::manager::io as mio;
+use skep::logic::worker::io::Outcome;
+use skep::model::volume_copy::{self, Claims};
+
+use super::connections::{Message, Side};
+use super::volume_disk::{DataWrite, Transfer};
+use super::volumes::{definition_of, volume_of};
+use super::{MachineEvent, World};
+use crate::trace::trace;
+
+impl World {
+    /// A number that no earlier copy or write has. It is below the ID of every move.
+    pub(super) const fn next_serial(&mut self) -> u64 {
+        self.last_serial += 1;
+        self.last_serial
+    }
+
+    /// Applies the claims to every later action, and persists them in the background.
+    pub(super) fn set_claims(&mut self, machine: usize, claims: Claims) {
+        trace!(self.now, "{machine} has the claims {claims:?}");
+        if self.machines[machine].runtime.volumes.set_claims(claims) {
+            self.schedule_on(machine, self.fsync, MachineEvent::PersistClaims);
+        }
+    }
+
+    pub(super) fn persist_claims(&mut self, machine: usize) {
+        self.machines[machine].runtime.volumes.persist_claims();
+        self.on_volumes_changed(machine);
+    }
+
+    /// Creates the volume of a prepared task, and lets a started one write to it.
+    pub(super) fn use_volume(&mut self, machine: usize, task: TaskId, outcome: &Outcome) {
+        let Some(dir) = self.machines[machine].runtime.task_dirs.get(&task) else { return };
+        let Some(name) = volume_of(&dir.record.task) else { return };
+        let (definition, serial) = (definition_of(&dir.record.task.spec), self.next_serial());
+        let volumes = &mut self.machines[machine].runtime.volumes;
+        if let Outcome::AwaitsData { err } = outcome {
+            assert!(self.scenario.accidents, "invariant_a_healthy_cluster_has_its_data: {err}");
+            self.count("prepares without the claimed copy");
+        } else if let Outcome::Prepared { .. } = outcome {
+            volumes.get_or_create(&name, serial);
+        } else if let Outcome::Started { .. } = outcome {
+            volumes.transfers.retain(|other, (_, it)| *other != name || *it != Transfer::Frozen);
+            let write = DataWrite { serial, definition };
+            volumes.get_or_create(&name, serial).content.push(write);
+            if self.scenario.accidents {
+                self.check_write(machine, task, &name, write);
+            }
+        }
+        self.on_volumes_changed(machine);
+    }
+
+    /// Sends a new description soon. The daemon learns of a change from another thread, so the
+    /// description may arrive before or after the status of the task that caused it.
+    pub(super) fn on_volumes_changed(&mut self, machine: usize) {
+        if self.machines[machine].feature_level >= volume_copy::LEVEL {
+            let delay = skep::base::time::Span([0, 50, 20_000][self.extra_rng.below(3) as usize]);
+            self.schedule_on(machine, delay, MachineEvent::Describe);
+        }
+    }
+
+    /// Sends the node's description to its leader, if it has changed.
+    pub(super) fn send_description(&mut self, machine: usize) {
+        let it = &mut self.machines[machine];
+        let (node, description) = (it.id, it.description());
+        if it.daemon.sent_description.replace(description.clone()).as_ref() == Some(&description) {
+            return;
+        }
+        trace!(self.now, "{machine} reports {:?}", it.runtime.volumes.report());
+        if it.daemon.leadership.is_some() {
+            let input = mio::Input::DescriptionChanged { node, description };
+            it.daemon.manager_inputs.push_back(input);
+        } else if let Some(number) = it.daemon.connection {
+            self.send_on(number, Side::Worker, Message::Describe(Box::new(description)));
+        }
+    }
+}
