@@ -424,11 +424,15 @@ impl Merge {
             if !record.claims.iter().any(had_data) {
                 continue;
             }
-            // A new service with the name of a removed one goes to a node that has the volume.
+            // The claim of a removed service still protects a renamed one from a known loss.
+            // Without a record of the copy, a new service goes to a node that has the volume.
+            let removed = &node.description.removed_copies;
+            let is_lost =
+                record.copies.get(&node.id).is_some_and(|it| !it.was_removed(None, removed));
             let exists = |claim: &Claim| {
                 Name::new(&claim.service).is_ok_and(|it| self.store.service_named(&it).is_some())
             };
-            record.claims.retain(|claim| !had_data(claim) || exists(claim));
+            record.claims.retain(|claim| !had_data(claim) || is_lost || exists(claim));
             for claim in record.claims.iter_mut().filter(|it| had_data(it)) {
                 claim.provisional = None;
                 record.released.insert(node.id);
