@@ -6,7 +6,7 @@
 //! | A service was updated or scaled   | Its tasks are stored, and the service is held            |
 //! | A service or network was created  | It is rebuilt from the tasks, and the service is held    |
 //! | A task with a volume was stopped  | The service is held, since the data may be newer         |
-//! | A volume moved                    | The claim follows the task that writes to it             |
+//! | A volume moved                    | The claims follow the task that writes to it             |
 //! | A claimed volume is gone          | The copy is marked as missing, so that its tasks wait    |
 //! | A drained node got tasks          | They are stored, and their services are held             |
 //! | A node joined                     | It is added as a worker                                  |
@@ -40,6 +40,7 @@ use crate::model::service::{
 };
 use crate::model::task::{Address, Task, TaskState};
 use crate::model::volume::{self, Claim, VolumeRecord, is_bind};
+use crate::model::volume_copy::{LEVEL, Stamp};
 
 /// Maximum number of stopped tasks that the record lists. Further ones are only logged.
 const STOPPED_MAX: usize = 64;
@@ -370,46 +371,79 @@ impl Merge {
         self.put(Object::Service(Box::new(Service { update_status, ..Service::clone(old) })));
     }
 
-    /// Points the service's claims at the node on which a newer task uses the data.
+    /// Points the claims at the node on which a newer task uses the data. A move or a release changes
+    /// all claims on a node, so those of other services, such as an earlier name, follow.
     fn move_claims(&mut self, node: &Node, task: &Task, spec: &ServiceSpec) {
         for name in claimed_data(spec, task) {
             let mut record = self.store.volume(&name);
-            let generation = node.volume(&name).map_or(0, |it| it.stamp.generation);
-            let is_newer = generation > record.generation;
-            let mut claims = record.claims.iter_mut();
-            let claim = claims.find(|it| it.service == task.service_name.as_str());
-            let Some(claim) = claim.filter(|it| it.node != node.id) else { continue };
-            let is_writer = |it: &&Arc<Task>| {
-                it.service == task.service
-                    && it.is_active()
-                    && claimed_data(spec, it).contains(&name)
+            let stamp = node.volume(&name).map_or_else(Stamp::default, |it| it.stamp);
+            let Some(claim) = self.superseded_claim(&record, task, node.id, stamp) else {
+                continue;
             };
-            let (old, data) = (claim.node, volume::describe(&name));
-            let writers: Vec<_> =
+            let is_own = claim.service == task.service_name.as_str();
+            let is_newer = !is_own || stamp.generation > record.generation;
+            let (old, other, host) = (claim.node, claim.node_name, node.display_name());
+            let is_writer = |it: &&Arc<Task>| {
+                let service = self.store.service(it.service).filter(|_| it.is_active());
+                service.is_some_and(|service| claimed_data(&service.spec, it).contains(&name))
+            };
+            let mut writers: Vec<_> =
                 self.store.tasks_of_node(old).filter(is_writer).cloned().collect();
-            if !writers.is_empty() && !self.record.pending.contains(&old) {
-                let (other, host) = (&claim.node_name, node.display_name());
-                if !is_newer {
-                    let reason = format!("{data} is in use on both {other} and {host}");
-                    self.set_hold(task.service, Some(&reason));
-                    continue;
-                }
-                let reason =
-                    format!("{data} is on {host}, but an older copy on {other} was in use too");
+            // The merge of the other node ends the tasks that it no longer runs.
+            writers.retain(|_| !self.record.pending.contains(&old));
+            let data = volume::describe(&name);
+            if !writers.is_empty() && !is_newer {
+                let reason = format!("{data} is in use on both {other} and {host}");
                 self.set_hold(task.service, Some(&reason));
-                for writer in writers {
-                    let desired = TaskState::Shutdown;
-                    self.put(Object::Task(Box::new(Task { desired, ..Task::clone(&writer) })));
-                }
+                continue;
             }
-            (claim.node, claim.node_name, claim.provisional) = (node.id, node.display_name(), None);
+            let reason =
+                format!("{data} is on {host}, but an older copy on {other} was in use too");
+            for writer in writers {
+                self.set_hold(task.service, Some(&reason));
+                self.set_hold(writer.service, Some(&reason));
+                let desired = TaskState::Shutdown;
+                self.put(Object::Task(Box::new(Task { desired, ..Task::clone(&writer) })));
+            }
+            for claim in record.claims.iter_mut().filter(|claim| claim.node == old) {
+                (claim.node, claim.node_name, claim.provisional) = (node.id, host.clone(), None);
+            }
             record.released.remove(&node.id);
-            if !record.is_claimed_on(old) && record.copies.remove(&old).is_some() && !is_bind(&name)
-            {
+            if record.copies.remove(&old).is_some() && !is_bind(&name) {
                 record.released.insert(old);
+            }
+            // A held service is not reconciled, so nothing else would record the copy.
+            if self.level >= LEVEL && stamp.id != 0 && !record.copies.contains_key(&node.id) {
+                record.issue_generation(node.id, stamp);
             }
             self.put_volume(&name, &record);
         }
+    }
+
+    /// The claim on another node that a task's copy, with this stamp, has replaced. A service without
+    /// a claim would have followed that of another, unless its constraints exclude that node.
+    fn superseded_claim(
+        &self,
+        record: &VolumeRecord,
+        task: &Task,
+        node: NodeId,
+        stamp: Stamp,
+    ) -> Option<Claim> {
+        let generation =
+            |claim: &Claim| record.copies.get(&claim.node).map_or(0, |it| it.generation);
+        let constraints = &task.spec.placement.constraints;
+        let is_followed = |claim: &&Claim| {
+            let other = self.store.node(claim.node);
+            other.map_or(constraints.is_empty(), |it| satisfies_constraints(it, constraints))
+                && !record.is_claimed_on(node)
+                && stamp.generation >= generation(claim).max(1)
+        };
+        let own = record.claims.iter().find(|it| it.service == task.service_name.as_str());
+        let claim = own.or_else(|| record.claims.iter().find(is_followed))?;
+        // A node that was away may still run a task on a copy that the store has released.
+        let is_given_up =
+            record.released.contains(&node) && (1..generation(claim)).contains(&stamp.generation);
+        (claim.node != node && !is_given_up).then(|| claim.clone())
     }
 
     /// Marks the claimed volumes that have left the node since the backup. Unlike a hold, the mark
