@@ -6,6 +6,7 @@
 //! | A service was updated or scaled   | Its tasks are stored, and the service is held            |
 //! | A service or network was created  | It is rebuilt from the tasks, and the service is held    |
 //! | A task with a volume was stopped  | The service is held, since the data may be newer         |
+//! | A task waited for the node's data | The service is held, for the same reason                 |
 //! | A volume moved                    | The claims follow the task that writes to it             |
 //! | A claimed volume is gone          | The copy is marked as missing, so that its tasks wait    |
 //! | A drained node got tasks          | They are stored, and their services are held             |
@@ -81,6 +82,7 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
                 merge.hold_conflicting(&stored, task);
             }
         }
+        merge.hold_waiting(&stored, &state.tasks);
     }
     merge.mark_missing_volumes(&Node { description: node.description.clone(), ..stored });
     merge.record.pending.remove(&node.id);
@@ -181,6 +183,35 @@ impl Merge {
         if task.is_active() && is_stateful && !is_replaced && hold_reason(service).is_none() {
             self.set_hold(task.service, Some(STOPPED));
         }
+    }
+
+    /// Holds the services that would start a task on the node's data. A lost definition may have
+    /// written to it, even if the node no longer has that task.
+    fn hold_waiting(&mut self, node: &Node, reported: &[Task]) {
+        let is_on_node = |name: &String| {
+            let record = self.store.volume(name);
+            let generation = node.volume(name).map(|it| it.stamp.generation);
+            let is_used =
+                |generation| record.is_claimed_on(node.id) || generation > record.generation;
+            generation.is_some_and(is_used)
+        };
+        let is_waiting = |service: &&Arc<Service>| {
+            let tasks = || self.store.tasks_of_service(service.id);
+            let is_kept = |task: &Task| {
+                task.should_run() && reported.iter().any(|it| it.id == task.id && it.should_run())
+            };
+            let is_replaced = |task: &Task| tasks().any(|it| it.slot == task.slot && is_kept(it));
+            tasks().any(|task| {
+                task.is_active()
+                    && !is_replaced(task)
+                    && claimed_data(&service.spec, task).iter().any(is_on_node)
+            })
+        };
+        let is_old =
+            |it: &&Arc<Service>| it.spec_version < self.record.index && hold_reason(it).is_none();
+        let held: Vec<_> =
+            self.store.services().filter(is_old).filter(is_waiting).map(|it| it.id).collect();
+        held.into_iter().for_each(|id| self.set_hold(id, Some(STOPPED)));
     }
 
     /// Holds the service of a task that cannot be kept, if the task has written to local data.
