@@ -24,7 +24,9 @@
 //!
 //! **Fencing.** Assignments below the highest accepted fence are rejected, unless this node is the
 //! only manager. The fence is stored in each task record, and also separately when the leader
-//! changes. The worker does not wait for that write.
+//! changes. A node with claims also stores it for each new task with a mount and each change of the
+//! claims: the data outlives the task's record, and the fence shows that a store is older than the
+//! data. The worker does not wait for these writes.
 //!
 //! **Claims.** The host checks a task's data against the node's claims before each start
 //! ([`crate::model::volume_copy`]). A task whose data is missing or outdated waits.
@@ -95,6 +97,8 @@ pub struct Worker {
     fence: Fence,
     /// Epoch and term of the highest persisted fence.
     persisted_fence: (u64, u64),
+    /// The last claims from the leader were not empty.
+    has_claims: bool,
     routes: Routes,
     files: FileCache,
     /// The table is not sent before this time or the first assignments.
@@ -122,6 +126,7 @@ impl Worker {
             next_successor_at: None,
             fence: config.fence,
             persisted_fence: (config.fence.epoch, config.fence.term),
+            has_claims: false,
             tasks,
             networks,
             routes: Routes::new(has_previous_table, previous_mesh.unwrap_or_default()),
@@ -268,7 +273,11 @@ impl Worker {
         }
         self.fence = assignments.fence;
         self.files.receive(&mut assignments);
+        let mut added = assignments.tasks.iter().filter(|it| !self.tasks.contains_key(&it.id));
+        let changes_data = added.any(|task| !task.spec.container.mounts.is_empty())
+            || (assignments.claims.is_some() && !assignments.complete);
         if let Some(claims) = assignments.claims.take() {
+            self.has_claims = !claims.is_empty();
             out.push(Output::Claims(claims));
             let waiting = self.tasks.values_mut();
             waiting
@@ -277,7 +286,8 @@ impl Worker {
         }
         let leader = (self.fence.epoch, self.fence.term);
         // A sole manager has no other leader to fence off.
-        if leader > self.persisted_fence && !self.session.is_single_manager() {
+        let is_due = leader > self.persisted_fence || (changes_data && self.has_claims);
+        if is_due && !self.session.is_single_manager() {
             self.persisted_fence = leader;
             out.push(Output::PersistFence { fence: self.fence });
         }
