@@ -200,7 +200,13 @@ fn address_holders(tasks: &BTreeMap<TaskId, TaskMachine>) -> BTreeMap<NetworkAdd
         HostState::Partial | HostState::Created | HostState::Running | HostState::Exited => true,
     };
     let holding = tasks.iter().filter(|(_, state)| holds(state));
-    holding.flat_map(|(id, it)| addresses(it).map(|address| (address, *id))).collect()
+    // A store that is older or newer than this host may already have taken a task's addresses away.
+    let recorded = holding.clone().flat_map(|(id, state)| {
+        state.recorded_addresses.iter().map(|it| ((it.network, it.address), *id))
+    });
+    recorded
+        .chain(holding.flat_map(|(id, it)| addresses(it).map(|address| (address, *id))))
+        .collect()
 }
 
 /// Claims the task's addresses. Returns false while another task holds one of them.
