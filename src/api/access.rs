@@ -8,7 +8,7 @@ use super::router::Route;
 pub(crate) enum Access {
     /// Proxies and monitors. They get no credentials, no files and no control.
     ReadOnly,
-    /// Requests that a manager forwards. They also control this node's containers.
+    /// Requests that a manager forwards. They also control this node's containers and volumes.
     Peer,
     Full,
 }
@@ -80,6 +80,8 @@ const fn required(route: &Route<'_>) -> Access {
         Route::ArchiveGet(_)
         | Route::ArchivePut(_)
         | Route::CheckProbes
+        | Route::DataStatus
+        | Route::VolumeRemove(_)
         | Route::VolumeTransfer
         | Route::VolumeExport(_)
         | Route::VolumeImport(_)
@@ -134,7 +136,7 @@ const fn required(route: &Route<'_>) -> Access {
         | Route::ImageRemove(_)
         | Route::VolumeCreate
         | Route::VolumesPrune
-        | Route::VolumeRemove(_)
+        | Route::BindClaim
         | Route::VolumeRelease(_)
         | Route::VolumeMoveStart
         | Route::VolumeMoveCancel(_)

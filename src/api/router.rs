@@ -185,6 +185,10 @@ pub(crate) enum Route<'a> {
     ClusterVolumes,
     /// `/skep/volumes/{name}/release`, which Docker does not have
     VolumeRelease(&'a str),
+    /// `GET /skep/data`, which Docker does not have
+    DataStatus,
+    /// `POST /skep/bind-claims`, which Docker does not have
+    BindClaim,
     /// `POST /skep/volume-transfer`, which managers use to move a volume
     VolumeTransfer,
     /// `GET /skep/volume-moves`, which Docker does not have
@@ -271,6 +275,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "check") => Route::CheckMembers,
         ("networks", "") => Route::Networks,
         ("volumes", "") => Route::Volumes,
+        ("skep", "data") => Route::DataStatus,
         ("skep", "volumes") => Route::ClusterVolumes,
         ("skep", "volume-moves") => Route::VolumeMoves,
         ("images", "json") => Route::Images,
@@ -331,6 +336,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("secrets", rest) => Route::PayloadUpdate(Secret, name_before(rest, "update")?),
         ("configs", rest) => Route::PayloadUpdate(Config, name_before(rest, "update")?),
         ("skep", "registry-auth") => Route::RegistryAuthUpdate,
+        ("skep", "bind-claims") => Route::BindClaim,
         ("skep", "volume-moves") => Route::VolumeMoveStart,
         ("skep", rest) if rest.starts_with("secrets/") => {
             Route::SecretCompare(name_before(rest.strip_prefix("secrets/")?, "compare")?)
@@ -415,6 +421,7 @@ mod tests {
             ("GET", "/skep/shutdown", Route::NotFound),
             ("GET", "/skep/volumes", Route::ClusterVolumes),
             ("POST", "/skep/volumes/data/release", Route::VolumeRelease("data")),
+            ("POST", "/skep/volumes//srv/a/release", Route::VolumeRelease("/srv/a")),
             ("POST", "/skep/volumes//release", Route::NotFound),
             ("GET", "/swarm/unlockkey", Route::SwarmUnlockKey),
             ("POST", "/swarm/unlock", Route::SwarmUnlock),

@@ -19,7 +19,6 @@ pub(crate) use crate::host::usage::{ContainerReader, process::Process};
 pub use crate::logic::image_gc::TaskUse;
 pub use crate::logic::images::{Survey, tags as loaded_tags};
 pub(crate) use crate::logic::manager::preview;
-pub(crate) use crate::logic::restore::hold_reason;
 pub use crate::logic::volume_moves;
 pub use crate::logic::volume_usage;
 pub use crate::logic::worker::io::ProbeResult;

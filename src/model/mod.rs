@@ -15,6 +15,7 @@ pub mod firewall;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod floating_ip;
+pub mod host_path;
 pub mod image;
 pub mod local_data;
 pub mod name;

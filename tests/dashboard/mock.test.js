@@ -38,6 +38,14 @@ test("shows usage and update progress, with problems first", async () => {
   await screenshots(page, "mock");
 });
 
+test("a service that waits for the user shows the cause and the remedy", async () => {
+  mock.services[2].Warnings = [`volume "shop_data" is no longer on pi2${MARKUP}: run 'skep volume release shop_data'`];
+  await see(page, ".problem", /Blockedshop_dbVolume "shop_data" is no longer on pi2.*release shop_data'\./);
+  await screenshots(page, "blocked");
+  delete mock.services[2].Warnings;
+  await see(page, ".tile", "49 of 50");
+});
+
 test("a refresh keeps the scroll position, the focus and the selection", async () => {
   await page.getByRole("button", { name: "Show all 50 nodes" }).click();
   assert.equal(await page.locator(".node").count(), 50);

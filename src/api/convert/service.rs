@@ -39,6 +39,7 @@ pub(crate) fn service(service: &Service, view: &View, version: ApiVersion) -> js
         previous_spec: service.previous_spec.as_deref().map(|previous| spec(previous, version)),
         update_status: service.update_status.as_ref().map(update_status),
         service_status: None,
+        warnings: Vec::new(),
         job_status: service.job.map(|job| json::JobStatus {
             job_iteration: Version { index: job.iteration },
             last_execution: job.last_execution.to_string(),

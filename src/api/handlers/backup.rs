@@ -7,8 +7,6 @@ use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::backup::Backups;
-use crate::daemon::exports::hold_reason;
-use crate::daemon::handle::View;
 use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
 use crate::model::engine::restore::UNCONFIRMED_HEADER;
 
@@ -50,15 +48,4 @@ pub(super) fn status(engine: &dyn Engine) -> Result<Reply, ApiError> {
     let status = backups(engine)?.status()?;
     let never = || ApiError::not_found("this swarm was not restored from a backup");
     Ok(Reply::json(&status.ok_or_else(never)?))
-}
-
-/// The warning in `info` about the services that are held after a restore, if there are any.
-pub(super) fn held_warning(view: &View) -> Option<String> {
-    let held = view.services.iter().filter(|service| hold_reason(service).is_some()).count();
-    (held > 0).then(|| {
-        format!(
-            "WARNING: failed tasks of {held} service(s) are not replaced since a restore: see \
-             'skep restore --status'"
-        )
-    })
 }

@@ -1,13 +1,16 @@
-//! Volumes of the whole cluster: listing their copies, and releasing a claim.
+//! Volumes and bind sources of the whole cluster: listing their copies, and changing claims.
 
+use super::node;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::exports::volume_usage::{self, VolumeCopy};
+use crate::base::id::NodeId;
+use crate::daemon::exports::volume_usage::{self, VolumeCopy, problems};
 use crate::daemon::handle::{Command, CommandError, RequestError, View};
-use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use crate::model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList};
 use crate::model::node::{Availability, NodeState};
+use crate::model::volume::{ClaimCommand, is_bind};
 use crate::model::volume_move::VolumeMove;
 
 const FILTERS: [&str; 4] = ["claimed", "name", "node", "service"];
@@ -24,7 +27,8 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
             && filters.any("service", |service| copy.services.contains(service))
             && claimed.is_none_or(|claimed| claimed == copy.claimed)
     });
-    let volumes = copies.map(|copy| to_json(copy, &view)).collect();
+    let (binds, volumes) =
+        copies.map(|copy| to_json(copy, &view)).partition(|it| is_bind(&it.name));
     let not_reporting = view.nodes.iter().filter(|(node, _)| node.description.volumes.is_none());
     let not_reporting: Vec<_> =
         not_reporting.map(|(node, _)| node.description.hostname.as_str()).collect();
@@ -35,12 +39,42 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
             not_reporting.join(", ")
         )
     });
-    Ok(Reply::json(&ClusterVolumeList { volumes, warnings: warning.into_iter().collect() }))
+    Ok(Reply::json(&ClusterVolumeList { volumes, warnings: warning.into_iter().collect(), binds }))
 }
 
-/// `POST /skep/volumes/{name}/release`.
-pub(super) fn release(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError> {
-    match engine.command(Command::ReleaseVolume(name.to_owned())) {
+/// `POST /skep/volumes/{name}/release`. The parameter `to` names the node whose copy is kept.
+pub(super) fn release(
+    engine: &dyn Engine,
+    name: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let name = name.to_owned();
+    let command = match find_node(engine, request.query.text("to"))? {
+        Some(node) => Command::ClaimData(ClaimCommand::Choose { name, node }),
+        None => Command::ReleaseVolume(name),
+    };
+    send(engine, command)
+}
+
+/// `POST /skep/bind-claims`.
+pub(super) fn claim_bind(
+    engine: &dyn Engine,
+    request: &mut ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let BindClaim { path, service, node_id } = request.json()?;
+    let node = find_node(engine, &node_id)?;
+    send(engine, Command::ClaimData(ClaimCommand::Bind { path, service, node }))
+}
+
+fn find_node(engine: &dyn Engine, name_or_id: &str) -> Result<Option<NodeId>, ApiError> {
+    if name_or_id.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(node::lookup(engine.view()?.as_ref(), name_or_id)?.id))
+}
+
+fn send(engine: &dyn Engine, command: Command) -> Result<Reply, ApiError> {
+    match engine.command(command) {
         Ok(_) => Ok(Reply::empty(204)),
         // The usual conversion would add Docker's gRPC code `AlreadyExists`.
         Err(RequestError::Refused(CommandError::Conflict(in_use))) => {
@@ -60,11 +94,21 @@ fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
         Some((NodeState::Ready, Availability::Pause)) => "paused",
         Some((NodeState::Ready, Availability::Active)) => "ready",
     };
-    let mut reported = node.iter().flat_map(|(node, _)| node.description.volumes.iter().flatten());
+    let reported = node.and_then(|(node, _)| node.volume(&copy.name));
+    let record = view.volumes.get(&copy.name).cloned().unwrap_or_default();
+    // The claim of a task that has not created the volume yet ends with that task.
+    let is_absent = node.is_some_and(|(node, _)| node.lacks_volume(&copy.name));
+    let claims = record.claims.iter().filter(|it| it.node == copy.node);
+    let claims = claims.filter(|it| it.provisional.is_none() || !is_absent);
     let is_moving = |it: &&VolumeMove| it.from == copy.node && it.locks(&copy.name);
     let moving_to = view.volume_moves.iter().find(is_moving).map(|it| it.to_name.clone());
     ClusterVolume {
-        remote: reported.any(|it| it.name == copy.name && !it.local),
+        remote: reported.is_some_and(|it| !it.local),
+        claimed_by: claims.map(|it| it.service.clone()).collect(),
+        released: !copy.claimed && record.released.contains(&copy.node),
+        generation: reported.map_or(0, |it| it.stamp.generation),
+        image_path: volume_usage::image_path(view, &copy.name).to_owned(),
+        problem: problems::of_copy(view, &copy.name, copy.node).unwrap_or_default(),
         moving_to: moving_to.unwrap_or_default(),
         name: copy.name,
         node_id: copy.node.to_string(),

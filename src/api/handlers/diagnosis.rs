@@ -6,6 +6,7 @@ use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::respond::Reply;
 use crate::daemon::diagnosis::Diagnosis;
+use crate::daemon::exports::volume_usage::problems;
 use crate::daemon::handle::{RequestError, SwarmState};
 use crate::model::engine::diagnosis::{Member, Membership};
 use crate::model::node::{Node, NodeState};
@@ -60,6 +61,7 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         has_quorum,
         feature_level: view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level),
         members: view.nodes.iter().map(member).collect(),
+        service_warnings: problems::lines(&view),
     }))
 }
 

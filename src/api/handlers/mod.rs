@@ -21,6 +21,7 @@ mod prune;
 mod registry_auth;
 mod service;
 mod service_check;
+mod service_data;
 mod service_image;
 mod stats;
 mod swarm;
@@ -135,7 +136,9 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::VolumeImport(name) => volume_archive::import(engine, name, request),
         Route::VolumesPrune => volume::prune(engine, request),
         Route::ClusterVolumes => cluster_volume::list(engine, request),
-        Route::VolumeRelease(name) => cluster_volume::release(engine, name),
+        Route::VolumeRelease(name) => cluster_volume::release(engine, name, request),
+        Route::BindClaim => cluster_volume::claim_bind(engine, request),
+        Route::DataStatus => volume::data_status(engine, request),
         Route::VolumeTransfer => Err(ApiError::invalid("this route needs a connection upgrade")),
         Route::VolumeMoves => volume_move::list(api),
         Route::VolumeMoveStart => volume_move::start(api, request),

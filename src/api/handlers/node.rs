@@ -11,6 +11,7 @@ use crate::daemon::handle::{Command, View};
 use crate::model::engine::node as json;
 use crate::model::engine::swarm::TlsInfo;
 use crate::model::node::{Availability, Node, NodeSpec, NodeState, Role};
+use crate::model::volume::{describe, is_bind};
 
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
 
@@ -79,12 +80,7 @@ pub(super) fn update(
         spec.availability == Availability::Drain && node.spec.availability != Availability::Drain;
     engine.command(Command::UpdateNode { id: node.id, version, spec })?;
     if starts_drain {
-        let host = &node.description.hostname;
-        let remedy = format!(
-            "It resumes after 'skep node update --availability active {host}', or after 'skep \
-             node update --availability drain --move-volumes {host}'"
-        );
-        warnings.extend(volume_warnings(&view, node, &remedy));
+        warnings.extend(data_warnings(&view, node, true));
     }
     Ok(Reply::warnings(warnings))
 }
@@ -98,17 +94,38 @@ pub(super) fn remove(
     let view = engine.view()?;
     let node = lookup_among_all(&view, name_or_id)?;
     engine.command(Command::RemoveNode { id: node.id, force: request.query.flag("force") })?;
-    let remedy = "To keep the data, export it on that node (see 'skep help storage')";
-    Ok(Reply::warnings(volume_warnings(&view, node, remedy)))
+    Ok(Reply::warnings(data_warnings(&view, node, false)))
 }
 
-/// One warning for each service that cannot run without the node.
-fn volume_warnings(view: &View, node: &Node, remedy: &str) -> Vec<String> {
+/// One warning for each volume or bind source without which a service cannot run elsewhere.
+fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
     let host = &node.description.hostname;
-    let warning = |(service, volume): (String, String)| {
+    let resume = format!("It resumes after 'skep node update --availability active {host}'");
+    let warning = |(service, name): (String, String)| {
+        let release = format!(
+            "'skep volume release {name}' lets the service start elsewhere without that data"
+        );
+        let remedy = match (is_bind(&name), is_drain) {
+            (false, true) => format!(
+                "{resume}, or after 'skep node update --availability drain --move-volumes {host}'. \
+                 {release}"
+            ),
+            (false, false) => format!(
+                "To keep the data, export it on that node (see 'skep help storage'). {release}"
+            ),
+            (true, _) => {
+                // An earlier deploy has pinned the service instead of claiming the path.
+                let step = match view.volumes.get(&name).filter(|it| it.is_claimed_on(node.id)) {
+                    Some(_) => format!("run 'skep volume release --to NODE {name}'"),
+                    None => format!("run 'skep service rm {service}' and deploy there"),
+                };
+                let resume = if is_drain { format!("{resume}. ") } else { String::new() };
+                format!("{resume}To move the service, copy the files to another node, then {step}")
+            }
+        };
         format!(
-            "service {service} will wait, because its volume {volume:?} is on {host}. {remedy}. \
-             'skep volume release {volume}' lets the service start elsewhere without that data."
+            "service {service} will wait, because its {} is on {host}. {remedy}.",
+            describe(&name)
         )
     };
     volume_usage::pinned_to(view, node.id).into_iter().map(warning).collect()

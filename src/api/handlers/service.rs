@@ -1,6 +1,6 @@
 //! Service endpoints: list, inspect, create, update, remove.
 
-use super::{registry_auth, service_image};
+use super::{registry_auth, service_data, service_image};
 use crate::api::Api;
 use crate::api::convert;
 use crate::api::engine::Engine;
@@ -9,7 +9,7 @@ use crate::api::lookup::{Candidate, find};
 use crate::api::random_name;
 use crate::api::request::{ApiRequest, decode_json};
 use crate::api::respond::Reply;
-use crate::daemon::exports::volume_usage::{ambiguous_copy_warning, start_first_warning};
+use crate::daemon::exports::volume_usage::{ambiguous_copy_warning, problems, start_first_warning};
 use crate::daemon::handle::{self, Command, View};
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
@@ -29,9 +29,11 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
             && filters.exact("mode", convert::service::mode_name(service.spec.mode))
             && filters.exact("runtime", "container")
     });
+    let mut problems = problems::by_service(&view);
     let services: Vec<_> = services
         .map(|service| {
             let mut json = convert::service::service(service, &view, request.version);
+            json.warnings = problems.remove(json.spec.name.as_str()).unwrap_or_default();
             if with_status {
                 json.service_status = Some(convert::service::status(service, &view));
             }
@@ -49,6 +51,7 @@ pub(super) fn inspect(
 ) -> Result<Reply, ApiError> {
     let view = engine.view()?;
     let mut json = convert::service::service(lookup(&view, name_or_id)?, &view, request.version);
+    json.warnings = problems::by_service(&view).remove(json.spec.name.as_str()).unwrap_or_default();
     if request.query.flag("insertDefaults") {
         convert::service::insert_defaults(&mut json.spec);
     }
@@ -70,6 +73,7 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?;
     warnings.extend(start_first_warning(spec.as_spec()));
     warnings.extend(ambiguous_copy_warning(&view, spec.as_spec()));
+    warnings.extend(service_data::warnings(api, request, &view, None, spec.as_spec())?);
     let image = spec.as_spec().task.container.image.clone();
     let command = Command::CreateService { spec: Box::new(spec) };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
@@ -123,6 +127,9 @@ pub(super) fn update(
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(start_first_warning));
     warnings.extend(next.and_then(|spec| ambiguous_copy_warning(&view, spec)));
+    if let Some(next) = spec.as_ref().map(|spec| spec.as_spec()) {
+        warnings.extend(service_data::warnings(api, request, &view, Some(&service.spec), next)?);
+    }
     let image = next.unwrap_or(&service.spec).task.container.image.clone();
     let command = Command::UpdateService { id: service.id, version, spec };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {

@@ -10,6 +10,7 @@ use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::api::version::{API_VERSION, API_VERSION_MIN};
 use crate::base::id::NodeId;
+use crate::daemon::exports::volume_usage::problems;
 use crate::daemon::handle::NodeAddresses;
 use crate::daemon::handle::{HostInfo, SwarmState, View};
 use crate::model::engine::Labels;
@@ -111,7 +112,8 @@ pub(super) fn info(engine: &dyn Engine, wants_holder: bool) -> Result<Reply, Api
                         info.swarm.floating_ip_holder = super::floating_ip::holder(engine, &view);
                     }
                     info.warnings.extend_from_slice(&info.swarm.warnings);
-                    info.warnings.extend(super::backup::held_warning(&view));
+                    let problems = problems::lines(&view);
+                    info.warnings.extend(problems.iter().map(|it| format!("WARNING: {it}")));
                 }
                 // There may be no leader. Still report the local information.
                 Err(failure) => {

@@ -54,6 +54,18 @@ pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Reply, ApiError
     Ok(Reply::json(&volume(find_volume(engine, name)?)))
 }
 
+/// `GET /skep/data`.
+pub(super) fn data_status(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let name = request.query.text("name");
+    if name.is_empty() {
+        return Err(ApiError::invalid("the parameter name needs a volume or an absolute path"));
+    }
+    Ok(Reply::json(&engine.runtime()?.data_status(name, request.query.flag("size"))?))
+}
+
 /// `POST /volumes/create`. Returns the existing volume if the name is taken.
 pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let body: json::VolumeCreate = request.json()?;

@@ -25,6 +25,22 @@ pub fn mounted() -> io::Result<Vec<PathBuf>> {
     Ok(column(&fs::read(MOUNTINFO)?, 4))
 }
 
+/// The type of the file system that has `path`, or that would have it once it is created.
+///
+/// # Errors
+/// When the kernel's table cannot be read.
+pub(crate) fn file_system_type(path: &Path) -> io::Result<PathBuf> {
+    Ok(find_type(&resolve(path), &fs::read("/proc/self/mounts")?))
+}
+
+/// The newest mount at or above `path` hides the others.
+fn find_type(path: &Path, table: &[u8]) -> PathBuf {
+    let mounts = column(table, 1).into_iter().zip(column(table, 2));
+    let found = mounts.filter(|(point, _)| path.starts_with(point));
+    // The root may be listed late, as in a container.
+    found.max_by_key(|(point, _)| point.parent().is_some()).unwrap_or_default().1
+}
+
 /// The mount point in fstab that `path` is at or below, if it is not mounted yet.
 ///
 /// # Errors
@@ -115,6 +131,13 @@ fn unescape(field: &[u8]) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_path_has_the_type_of_its_newest_mount() {
+        let table = b"a /mnt/my\\040nas autofs rw\nb /mnt/my\\040nas nfs4 rw\nc / ext4 rw\n";
+        assert_eq!(find_type(Path::new("/mnt/my nas/new"), table), Path::new("nfs4"));
+        assert_eq!(find_type(Path::new("/mnt/my nas2"), table), Path::new("ext4"));
+    }
 
     #[test]
     fn tables_are_parsed() {

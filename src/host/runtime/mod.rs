@@ -34,6 +34,7 @@ mod caps;
 pub mod cgroup;
 pub(crate) mod container_fs;
 mod copyup;
+mod data_status;
 pub mod devices;
 mod discovery;
 mod disk_usage;

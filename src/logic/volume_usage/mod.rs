@@ -1,22 +1,26 @@
 //! Which services use which volumes on which nodes, for listings, warnings and pruning.
 
+pub(crate) mod problems;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::manager::io::View;
 use super::orchestrator::status;
 use super::template::{self, Context};
-use super::volumes::{exclusive_volume, named_mounts};
+use super::volumes::{exclusive_volume, local_data, named_mounts};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
+use crate::model::host_path::may_hold_data;
+use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, path_volume_name};
 use crate::model::node::{Node, NodeDescription};
-use crate::model::service::{Mode, Service, ServiceSpec, UpdateOrder};
+use crate::model::service::{Mode, Mount, MountKind, Service, ServiceSpec, UpdateOrder};
 use crate::model::task::{Task, TaskState};
 
 /// Stands for any slot in an expanded name. No real slot has this number.
 const ANY_SLOT: u64 = u64::MAX;
 
-/// One node's copy of a named volume.
+/// One node's copy of a named volume, or a claimed bind source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeCopy {
     /// The volume's name.
@@ -83,7 +87,23 @@ fn patterns(view: &View, service: &Service, spec: &ServiceSpec, node: NodeId) ->
         .collect()
 }
 
-/// Those of a node's volumes that the current or the previous spec of a service mounts, in any slot.
+/// The path that a volume keeps because an image declares it as `VOLUME`, or an empty string.
+#[must_use]
+pub(crate) fn image_path<'a>(view: &'a View, name: &str) -> &'a str {
+    let reported = view.nodes.iter().filter_map(|(node, _)| node.volume(name));
+    let recorded = view.volumes.get(name).map(|record| &record.image_path);
+    let mut paths = recorded.into_iter().chain(reported.map(|volume| &volume.image_path));
+    paths.find(|path| !path.is_empty()).map_or("", String::as_str)
+}
+
+/// Whether a volume keeps the image's `path` for a slot of the service.
+fn is_image_volume_of(service: &str, name: &str, path: &str) -> bool {
+    let slot = || name.strip_prefix(&path_volume_name(service, path, ""));
+    !path.is_empty() && slot().is_some_and(|slot| slot.parse::<u64>().is_ok())
+}
+
+/// Those of a node's volumes that the current or the previous spec of a service mounts, in any slot,
+/// or that keep a path of a service's image.
 #[must_use]
 pub(crate) fn referenced(
     view: &View,
@@ -96,7 +116,11 @@ pub(crate) fn referenced(
             all.extend(patterns(view, service, spec, node));
         }
     }
-    names.retain(|name| all.iter().any(|pattern| pattern.matches(name)));
+    names.retain(|name| {
+        let path = image_path(view, name);
+        all.iter().any(|pattern| pattern.matches(name))
+            || view.services.iter().any(|it| is_image_volume_of(it.spec.name.as_str(), name, path))
+    });
     names
 }
 
@@ -121,7 +145,8 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
         for volume in node.description.volumes.iter().flatten() {
             let claims = view.volumes.get(&volume.name).map_or(&[][..], |record| &record.claims);
             let users = services.iter().filter(|(service, patterns)| {
-                patterns.iter().any(|pattern| pattern.matches(&volume.name))
+                (patterns.iter().any(|pattern| pattern.matches(&volume.name))
+                    || is_image_volume_of(service, &volume.name, &volume.image_path))
                     && claims.iter().all(|claim| claim.service != *service)
             });
             let mut copy = unclaimed(&volume.name, node.id, &node.description.hostname);
@@ -144,8 +169,8 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
     copies.into_values().collect()
 }
 
-/// The services with a task that can run only on this node, each with a volume that pins it
-/// and is not moving away.
+/// The services with a task that can run only on this node, each with a volume or bind source
+/// that pins it and is not moving away.
 #[must_use]
 pub(crate) fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
     let mut pinned = BTreeSet::new();
@@ -154,8 +179,12 @@ pub(crate) fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)>
             continue;
         };
         let service_name = service.spec.name.as_str();
-        for mount in named_mounts(&task.spec).filter(|mount| mount.pins(service.spec.mode)) {
-            let name = mount.name_for(task);
+        if service.spec.labels.get(LABEL_PINNED_NODE) == Some(&node.to_string()) {
+            let paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
+            let paths = paths.filter(|path| task.is_active() && may_hold_data(path));
+            pinned.extend(paths.map(|path| (service_name.to_owned(), path)));
+        }
+        for name in local_data(&service.spec, task).into_iter().map(|data| data.name) {
             let is_moving = view.volume_moves.iter().any(|it| it.from == node && it.locks(&name));
             let Some(record) = view.volumes.get(&name).filter(|_| !is_moving) else { continue };
             let is_pinned = match record.claims.iter().find(|claim| claim.service == service_name) {
@@ -219,6 +248,32 @@ pub(crate) fn ambiguous_copy_warning(view: &View, spec: &ServiceSpec) -> Option<
                 spec.name
             )
         })
+    })
+}
+
+/// The warning for the writable binds that a spec adds, if nothing keeps its tasks with their data.
+#[must_use]
+pub(crate) fn unclaimed_bind_warning(
+    current: Option<&ServiceSpec>,
+    spec: &ServiceSpec,
+) -> Option<String> {
+    let written = |spec: &ServiceSpec| -> BTreeSet<String> {
+        let mounts = spec.task.container.mounts.iter().filter(|mount| !mount.read_only);
+        let binds = mounts.filter(|mount| !matches!(mount.kind, MountKind::Volume { .. }));
+        binds.filter_map(Mount::host_path).filter(|path| may_hold_data(path)).collect()
+    };
+    let (known, claimed) =
+        (current.map(written).unwrap_or_default(), DataLabels::read(&spec.labels).binds);
+    let mut paths = Vec::from_iter(written(spec));
+    paths.retain(|path| !known.contains(path) && !claimed.contains(path));
+    let can_move = !spec.mode.is_global() && spec.task.placement.constraints.is_empty();
+    (can_move && !paths.is_empty()).then(|| {
+        format!(
+            "service {} writes to {} on whichever node runs it, and leaves that data behind when it \
+             moves: use a named volume, add a constraint, or deploy it with 'skep stack deploy'",
+            spec.name,
+            paths.join(" and ")
+        )
     })
 }
 

@@ -43,6 +43,10 @@ engine! {
     /// `GET /skep/check`: the cluster as one manager knows it. Needs no quorum.
     Membership {
         always { has_quorum: bool, feature_level: u32, members: Vec<Member> }
+        omit {
+            /// Why services are held or cannot use their data, with the remedies.
+            service_warnings: Vec<String>,
+        }
     }
 
     /// A node of the cluster.

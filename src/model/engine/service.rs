@@ -20,6 +20,8 @@ engine! {
             /// Only present with `?status=true`.
             service_status: Option<ServiceStatus>,
             job_status: Option<JobStatus>,
+            /// Why the service is held or cannot use its data. Docker does not have this field.
+            warnings: Vec<String>,
         }
     }
 
@@ -139,6 +141,9 @@ engine! {
         omit {
             /// Its container, independent of how it was written.
             normalised_container: Option<super::container_spec::ContainerSpec>,
+            /// The paths that its image declares as `VOLUME` and that nodes will keep. Only for
+            /// a new service, or a changed image or mount.
+            image_volumes: Vec<String>,
         }
     }
 

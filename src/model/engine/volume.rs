@@ -8,6 +8,12 @@ pub(crate) const EXPORT_SIZE_HEADER: &str = "X-Skep-Archive-Size";
 /// Maximum payload of a frame in an export, a multiple of tar's block size. The CLI refuses more.
 pub(crate) const EXPORT_FRAME_BYTES_MAX: u32 = 64 << 10;
 
+/// The values of [`DataStatus::kind`]. A named pipe counts as a socket.
+pub(crate) const KIND_DIRECTORY: &str = "directory";
+pub(crate) const KIND_FILE: &str = "file";
+pub(crate) const KIND_SOCKET: &str = "socket";
+pub(crate) const KIND_DEVICE: &str = "device";
+
 engine! {
     /// A named directory of this node.
     Volume {
@@ -32,7 +38,7 @@ engine! {
         always { volumes: Vec<Volume>, warnings: Vec<String> }
     }
 
-    /// One node's copy of a named volume.
+    /// One node's copy of a named volume, or a claimed bind source with its path as the name.
     ClusterVolume {
         always {
             name: String,
@@ -42,7 +48,49 @@ engine! {
             claimed: bool,
             services: Vec<String>,
         }
-        omit { remote: bool, moving_to: String }
+        omit {
+            remote: bool,
+            moving_to: String,
+            /// The services with a claim on this copy, including those that do not exist.
+            claimed_by: Vec<String>,
+            /// The user has given up this copy.
+            released: bool,
+            generation: u64,
+            /// The path that the volume keeps because an image declares it as `VOLUME`.
+            image_path: String,
+            /// Why no task may use this claimed copy, with the remedy.
+            problem: String,
+        }
+    }
+
+    /// `GET /skep/data`: what one node has at a host path or in a volume.
+    DataStatus {
+        always {
+            exists: bool,
+            /// It is a file, or a directory that is not empty.
+            has_content: bool,
+            /// Empty if it does not exist.
+            kind: String,
+            /// It is on a network file system, or would be created on one.
+            is_network: bool,
+        }
+        omit { size: Option<DataSize> }
+    }
+
+    /// The total size of some files, and the time of their last change.
+    DataSize {
+        always {
+            bytes: u64,
+            modified_at: String,
+            /// There were more files than the node could measure in time.
+            is_partial: bool,
+        }
+    }
+
+    /// The body of `POST /skep/bind-claims`. Without a node, it drops the service's claim.
+    BindClaim {
+        always { path: String, service: String }
+        omit { node_id: String = "NodeID" }
     }
 
     /// The body of `POST /skep/volume-moves`. The leader chooses a node that is not named.
@@ -81,6 +129,7 @@ engine! {
     /// `GET /skep/volumes`.
     ClusterVolumeList {
         always { volumes: Vec<ClusterVolume>, warnings: Vec<String> }
+        omit { binds: Vec<ClusterVolume> }
     }
 
     /// The body of `POST /volumes/create`.
@@ -91,5 +140,14 @@ engine! {
     /// The response to `POST /volumes/prune`.
     VolumesPruneReport {
         always { volumes_deleted: Vec<String>, space_reclaimed: u64 }
+    }
+}
+
+impl ClusterVolume {
+    /// The node's name for a message. A removed node may share its name with its replacement.
+    #[must_use]
+    pub(crate) fn node_label(&self) -> String {
+        let suffix = if self.node_state == "removed" { " (removed)" } else { "" };
+        format!("{}{suffix}", self.node_name)
     }
 }

@@ -1,0 +1,70 @@
+//! Warns about data that a service does not keep: the paths that its image declares as `VOLUME`,
+//! and writable binds without a claim.
+
+use super::registry_auth;
+use crate::api::Api;
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::daemon::exports::volume_usage::unclaimed_bind_warning;
+use crate::daemon::handle::View;
+use crate::model::image::reference::Reference;
+use crate::model::local_data::LABEL_NAMESPACE;
+use crate::model::protocol::delivery::clean_path;
+use crate::model::service::{Mode, ServiceSpec};
+use crate::model::volume_copy::LEVEL;
+
+/// The warnings for a service that is created, or updated from `current`.
+pub(super) fn warnings(
+    api: &Api,
+    request: &ApiRequest<'_>,
+    view: &View,
+    current: Option<&ServiceSpec>,
+    spec: &ServiceSpec,
+) -> Result<Vec<String>, ApiError> {
+    let mut warnings = Vec::from_iter(unclaimed_bind_warning(current, spec));
+    if !keeps_image_volumes(view, spec) {
+        warnings.extend(image_volumes_warning(spec, &image_volumes(api, request, current, spec)?));
+    }
+    Ok(warnings)
+}
+
+/// Whether every node would keep the service's image volumes.
+pub(super) fn keeps_image_volumes(view: &View, spec: &ServiceSpec) -> bool {
+    spec.labels.contains_key(LABEL_NAMESPACE)
+        && matches!(spec.mode, Mode::Replicated { replicas: 0 | 1 })
+        && view.nodes.iter().all(|(node, _)| node.feature_level() >= LEVEL)
+}
+
+/// The paths that the image declares and no mount covers. Empty if the image cannot be inspected,
+/// or if neither it nor the mounts change, because the lookup may need the registry.
+pub(super) fn image_volumes(
+    api: &Api,
+    request: &ApiRequest<'_>,
+    current: Option<&ServiceSpec>,
+    spec: &ServiceSpec,
+) -> Result<Vec<String>, ApiError> {
+    let (container, current) = (&spec.task.container, current.map(|it| &it.task.container));
+    let is_same =
+        current.is_some_and(|it| it.image == container.image && it.mounts == container.mounts);
+    let Some(image) = Reference::parse(&container.image).ok().filter(|_| !is_same) else {
+        return Ok(Vec::new());
+    };
+    let credentials = registry_auth::from_header(request)?
+        .or_else(|| registry_auth::stored(api.engine.as_ref(), &image));
+    let declared = api.engine.images().declared_volumes(&image, credentials.as_ref());
+    let paths = declared.iter().flatten().map(|path| clean_path(path));
+    let is_unmounted =
+        |path: &String| container.mounts.iter().all(|it| clean_path(&it.target) != *path);
+    Ok(paths.filter(is_unmounted).collect())
+}
+
+/// The warning for image volumes that every task gets anew.
+pub(super) fn image_volumes_warning(spec: &ServiceSpec, paths: &[String]) -> Option<String> {
+    let image = Reference::parse(&spec.task.container.image).ok().filter(|_| !paths.is_empty())?;
+    Some(format!(
+        "image {} stores data in {}, which starts empty after every restart: to keep it, mount a \
+         volume at exactly that path",
+        image.familiar_name(),
+        paths.join(" and ")
+    ))
+}

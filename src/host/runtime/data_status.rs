@@ -1,0 +1,140 @@
+//! Reports what this node has at a host path or in a volume, so that a client can choose a node.
+
+use std::fs::{self, Metadata};
+use std::io::ErrorKind;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::error::{IoContext, RuntimeError};
+use super::mounts::require_mounted;
+use super::{Runtime, fs_timeout};
+use crate::base::time::Wall;
+use crate::host::os::mount_table;
+use crate::model::engine::volume::{
+    DataSize, DataStatus, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
+};
+use crate::model::volume::is_bind;
+
+/// How long files are measured. The result is then marked as partial.
+const MEASURE_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// File system types whose data is on a server.
+const NETWORK_TYPES: [&str; 12] = [
+    "9p",
+    "ceph",
+    "cifs",
+    "fuse.ceph-fuse",
+    "fuse.glusterfs",
+    "fuse.juicefs",
+    "fuse.rclone",
+    "fuse.sshfs",
+    "lustre",
+    "nfs",
+    "nfs4",
+    "smb3",
+];
+
+impl Runtime {
+    /// The status of a volume, or of a host path if `name` is one.
+    ///
+    /// # Errors
+    /// If the file system does not respond, is not mounted yet, or cannot be read.
+    pub(crate) fn data_status(
+        &self,
+        name: &str,
+        measure: bool,
+    ) -> Result<DataStatus, RuntimeError> {
+        let path = match self.volumes.get(name) {
+            _ if is_bind(name) => PathBuf::from(name),
+            None => return Ok(DataStatus::default()),
+            Some(volume) if volume.options.is_empty() => volume.mountpoint,
+            // Its device is mounted only while a task uses it.
+            Some(_) => {
+                let kind = KIND_DIRECTORY.to_owned();
+                return Ok(DataStatus { exists: true, has_content: true, kind, ..<_>::default() });
+            }
+        };
+        let description = format!("the file system of {name}");
+        fs_timeout::run(&path.clone(), &description, move || inspect(&path, measure))
+    }
+}
+
+fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeError> {
+    require_mounted(path)?;
+    let metadata = match fs::metadata(path) {
+        Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => None,
+        result => Some(result.context("inspect", path)?),
+    };
+    // After the access, which triggers an automount.
+    let file_system = mount_table::file_system_type(path).context("find the mount of", path)?;
+    let is_network = NETWORK_TYPES.iter().any(|it| file_system == Path::new(it));
+    let Some(metadata) = metadata else { return Ok(DataStatus { is_network, ..<_>::default() }) };
+    let (kind, has_content) = match metadata.file_type() {
+        kind if kind.is_dir() => {
+            let mut entries = fs::read_dir(path).context("read", path)?.flatten();
+            (KIND_DIRECTORY, entries.any(|entry| entry.file_name() != "lost+found"))
+        }
+        kind if kind.is_file() => (KIND_FILE, true),
+        kind if kind.is_socket() || kind.is_fifo() => (KIND_SOCKET, false),
+        _ => (KIND_DEVICE, false),
+    };
+    let size = measure.then(|| measure_tree(path, &metadata, MEASURE_TIME_MAX));
+    Ok(DataStatus { exists: true, has_content, kind: kind.to_owned(), is_network, size })
+}
+
+/// Stays on the file system of `root`, follows no symbolic link, and skips what it cannot read.
+fn measure_tree(root: &Path, metadata: &Metadata, time: Duration) -> DataSize {
+    let deadline = Instant::now() + time;
+    let (mut bytes, mut newest) = (0_u64, 0);
+    let mut add = |it: &Metadata| {
+        bytes = bytes.saturating_add(if it.is_dir() { 0 } else { it.len() });
+        newest = newest.max(it.mtime());
+        it.is_dir() && it.dev() == metadata.dev()
+    };
+    let mut pending = Vec::from_iter(add(metadata).then(|| root.to_owned()));
+    let mut is_partial = false;
+    'walk: while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            is_partial = Instant::now() >= deadline;
+            if is_partial {
+                break 'walk;
+            }
+            pending.extend(entry.metadata().is_ok_and(|it| add(&it)).then(|| entry.path()));
+        }
+    }
+    let modified_at = Wall(newest.unsigned_abs().saturating_mul(1_000_000)).to_string();
+    DataSize { bytes, modified_at, is_partial }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn paths_are_classified_and_measured_within_a_time_limit() {
+        let root = std::env::temp_dir().join(format!("skep-data-status-{}", std::process::id()));
+        fs::create_dir_all(root.join("empty/lost+found")).unwrap();
+        fs::create_dir_all(root.join("full/below")).unwrap();
+        fs::write(root.join("full/below/file"), "12345").unwrap();
+        let _listener = UnixListener::bind(root.join("socket")).unwrap();
+        for (path, kind, has_content, bytes) in [
+            ("missing", "", false, None),
+            ("full/below/file/missing", "", false, None),
+            ("empty", KIND_DIRECTORY, false, Some(0)),
+            ("full", KIND_DIRECTORY, true, Some(5)),
+            ("full/below/file", KIND_FILE, true, Some(5)),
+            ("socket", KIND_SOCKET, false, Some(0)),
+            ("/dev/null", KIND_DEVICE, false, Some(0)),
+        ] {
+            let status = inspect(&root.join(path), true).unwrap();
+            let found = (&*status.kind, status.has_content, status.size.map(|it| it.bytes));
+            assert_eq!(found, (kind, has_content, bytes), "{path}");
+            assert_eq!(status.exists, !kind.is_empty(), "{path}");
+        }
+        assert!(measure_tree(&root, &fs::metadata(&root).unwrap(), Duration::ZERO).is_partial);
+        fs::remove_dir_all(root).unwrap();
+    }
+}
