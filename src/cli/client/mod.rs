@@ -4,6 +4,7 @@
 //! Not a general client: no redirects, keep-alive or TLS. Buffered responses are bounded by
 //! [`BODY_BYTES_MAX`] and [`RESPONSE_TIMEOUT_SECS`]; streams have no timeout.
 
+pub(crate) mod data;
 mod http;
 pub(crate) mod nodes;
 pub mod query;

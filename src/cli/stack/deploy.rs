@@ -56,6 +56,10 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
     if !plan.prune.is_empty() {
         remove::wait_until_stopped(ctx, &plan.stack, pruned)?;
     }
+    for claim in &plan.claims {
+        let claimed = ctx.client.post("/skep/bind-claims", claim);
+        claimed.map_err(failed_to("claim", "bind source", &claim.path))?;
+    }
     Rollout::new(&plan, args).run(ctx)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
 }

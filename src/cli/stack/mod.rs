@@ -2,14 +2,13 @@
 
 mod cluster;
 mod config;
-mod data_checks;
+mod data;
 mod deploy;
 mod list;
 pub mod load;
 mod logs;
 mod order;
 mod payloads;
-mod placement;
 mod plan;
 mod progress;
 mod remove;

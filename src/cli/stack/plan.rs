@@ -7,15 +7,17 @@ use super::payloads::PayloadPlan;
 use super::progress::{self, Snapshot};
 use super::remove::Removal;
 use super::services::{Planner, ServicePlan, image_of};
-use super::{data_checks, load, order, placement, resources};
+use super::{data, load, order, resources};
 use crate::cli::CliError;
 use crate::cli::args::stack::Deploy;
+use crate::cli::client::data::inspect;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::Stack;
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::engine::volume::BindClaim;
 
 /// The service label with a checksum of the dependencies that have `restart: true`. It makes the
 /// restart due until the service is written, even if the deploy is interrupted.
@@ -31,6 +33,7 @@ pub(super) struct Plan {
     pub networks: Vec<NetworkCreate>,
     pub secrets: PayloadPlan,
     pub configs: PayloadPlan,
+    pub claims: Vec<BindClaim>,
     /// Each service follows those that it waits for.
     pub services: Vec<ServicePlan>,
     /// Old versions of secrets and configs that not even a rollback needs.
@@ -40,7 +43,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Prints warnings, and fails with all errors that the cluster would report.
     pub(super) fn new(ctx: &mut Context, stack: Stack, args: &Deploy) -> Result<Self, CliError> {
-        let cluster = Cluster::fetch(&ctx.client)?;
+        let mut cluster = Cluster::fetch(&ctx.client, &stack.name)?;
         let mut diagnostics = Diagnostics::default();
         let networks = resources::plan_networks(&stack, &cluster, &mut diagnostics);
         resources::check_external_volumes(&ctx.client, &stack, &cluster, &mut diagnostics)?;
@@ -56,8 +59,6 @@ impl Plan {
         let is_orphan = |it: &Service| {
             stack_of(&it.spec.labels) == Some(&stack.name) && !in_file.contains(&it.spec.name)
         };
-        let (pruned, retained): (Vec<&Service>, Vec<&Service>) =
-            cluster.services.iter().partition(|it| args.prune && is_orphan(it));
         let mut planner = Planner {
             cluster: &cluster,
             secrets: &secrets,
@@ -70,9 +71,20 @@ impl Plan {
         for desired in stack.services {
             services.extend(planner.plan(ctx, desired, &mut diagnostics)?);
         }
-        let mut notes = placement::pin(&mut services, &cluster, &mut diagnostics);
         let external = stack.external_volumes.into_iter().map(|(name, _)| name).collect();
-        data_checks::check(&services, &external, &cluster, &mut diagnostics);
+        let orphans: Vec<_> = cluster.services.iter().filter(|it| is_orphan(it)).cloned().collect();
+        let names = data::names_to_inspect(&services, &orphans, &cluster);
+        cluster.statuses = inspect(&ctx.client, &cluster.nodes, &names, false);
+        let input = data::Input {
+            cluster: &cluster,
+            orphans: &orphans,
+            prune: args.prune,
+            external: &external,
+        };
+        let data::DataPlan { claims, mut notes } =
+            data::plan(&mut services, input, &mut diagnostics);
+        let (pruned, retained): (Vec<&Service>, Vec<&Service>) =
+            cluster.services.iter().partition(|it| args.prune && is_orphan(it));
         order::check_ports(&mut services, &retained, &mut diagnostics);
         let mut services = order::sort(services, &mut diagnostics);
         load::report(diagnostics)?;
@@ -83,19 +95,24 @@ impl Plan {
             registry_auth::requested_header(ctx, image.unwrap_or_default())?;
         }
         add_restarts(&mut services, &Snapshot::fetch(&ctx.client, &stack.name)?);
-        notes.extend(retained.iter().filter(|it| is_orphan(it)).map(|it| {
-            format!(
-                "Keeping service {}, which is not in the file: --prune removes it",
-                it.spec.name
-            )
-        }));
+        notes.extend(orphans.iter().filter(|_| !args.prune).map(keeping_note));
         let mut obsolete = Vec::new();
         if args.prune || services.iter().any(ServicePlan::needs_write) {
             let used = used_payloads(&services, &retained);
             obsolete = [secrets.obsolete(&used), configs.obsolete(&used)].concat();
         }
         let prune = pruned.into_iter().map(Removal::of_service).collect();
-        Ok(Self { stack: stack.name, notes, prune, networks, secrets, configs, services, obsolete })
+        Ok(Self {
+            stack: stack.name,
+            notes,
+            prune,
+            networks,
+            secrets,
+            configs,
+            claims,
+            services,
+            obsolete,
+        })
     }
 
     /// The output of `--dry-run`.
@@ -121,6 +138,10 @@ impl Plan {
         lines.extend(self.obsolete.iter().map(remove));
         lines
     }
+}
+
+fn keeping_note(orphan: &Service) -> String {
+    format!("Keeping service {}, which is not in the file: --prune removes it", orphan.spec.name)
 }
 
 /// Restarts services for reasons other than their own spec: a failed rollout, or a changed

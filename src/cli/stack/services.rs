@@ -27,8 +27,8 @@ pub(super) struct ServicePlan {
     pub current: Option<Service>,
     /// The IDs of the nodes that satisfy its constraints.
     pub eligible_nodes: Vec<String>,
-    /// The deploy has added a constraint to those in the file.
-    pub is_pinned: bool,
+    /// The paths that its image declares as `VOLUME`, if it is new or its image or mounts change.
+    pub image_volumes: Vec<String>,
     /// The `X-Registry-Auth` value for its image.
     pub registry_auth: Option<String>,
     /// Services that must be written first, because they give up a port that this one takes.
@@ -42,6 +42,11 @@ pub(super) struct ServicePlan {
 impl ServicePlan {
     pub(super) fn name(&self) -> &str {
         &self.desired.spec.name
+    }
+
+    /// Whether the constraints in the file admit the node with this ID.
+    pub(super) fn admits(&self, node: &str) -> bool {
+        self.eligible_nodes.iter().any(|it| it == node)
     }
 
     pub(super) fn needs_write(&self) -> bool {
@@ -155,6 +160,7 @@ impl Planner<'_> {
             desired,
             current,
             eligible_nodes,
+            image_volumes: check.image_volumes,
             registry_auth,
             checksum,
             ..<_>::default()

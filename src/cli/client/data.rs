@@ -1,0 +1,62 @@
+//! Asks nodes what they have at host paths and in volumes.
+
+use std::collections::BTreeMap;
+
+use super::nodes::{NodeClient, request_all};
+use super::{Client, encode};
+use crate::cli::CliError;
+use crate::model::engine::node::Node;
+use crate::model::engine::swarm::Swarm;
+use crate::model::engine::volume::DataStatus;
+
+/// Longer than a node waits for a file system that hangs.
+const TIMEOUT_SECS: u64 = 8;
+
+/// `None` if the node could not be asked: it is down or too old, or the file system hangs.
+pub(crate) type Status = Option<DataStatus>;
+
+/// The statuses by volume name or host path, and then by node ID.
+pub(crate) type Statuses = BTreeMap<String, BTreeMap<String, Status>>;
+
+/// The cluster's feature level, which says whether claims cover binds and name a copy.
+pub(crate) fn feature_level(client: &Client) -> Result<u32, CliError> {
+    Ok(client.get::<Swarm>("/swarm")?.feature_level)
+}
+
+/// Asks each node about each name. With `measure`, also for the size and the last change.
+pub(crate) fn inspect(
+    client: &Client,
+    nodes: &[Node],
+    names: &[String],
+    measure: bool,
+) -> Statuses {
+    let unknown: BTreeMap<_, _> = nodes.iter().map(|node| (node.id.clone(), None)).collect();
+    let mut statuses: Statuses = names.iter().map(|it| (it.clone(), unknown.clone())).collect();
+    let asked = nodes.iter().filter(|node| node.status.state != "down" && !names.is_empty());
+    let asked = asked.map(|node| NodeClient {
+        id: node.id.clone(),
+        hostname: node.description.hostname.clone(),
+        client: client.on_node(&node.id),
+    });
+    let asked: Vec<_> = asked.collect();
+    let responses = request_all(&asked, |client| Ok(inspect_node(client, names, measure)));
+    for (node, response) in asked.iter().zip(responses) {
+        for (name, status) in names.iter().zip(response.unwrap_or_default()) {
+            statuses.entry(name.clone()).or_default().insert(node.id.clone(), status);
+        }
+    }
+    statuses
+}
+
+/// Stops at the first failure that is not about one path, so that a lost node costs one timeout.
+fn inspect_node(client: &Client, names: &[String], measure: bool) -> Vec<Status> {
+    let request = |name: &String| {
+        let path = format!("/skep/data?name={}&size={measure}", encode(name));
+        match client.get_within(&path, TIMEOUT_SECS) {
+            Ok(status) => Some(Some(status)),
+            Err(CliError::Daemon { status: 500, .. }) => Some(None),
+            Err(_) => None,
+        }
+    };
+    names.iter().map_while(request).collect()
+}

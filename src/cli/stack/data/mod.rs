@@ -1,0 +1,142 @@
+//! Plans what a deploy does about the data that services keep on a node. Planning performs no I/O.
+//!
+//! The scheduler places the tasks. The deploy declares each service's binds and group in labels
+//! ([`DataLabels`]), claims the binds whose node it can tell, and refuses changes that would
+//! separate a service from its data.
+//!
+//! [`sources`] reads the mounts, [`labels`] derives the labels, [`locate`] finds each volume and
+//! bind, and [`group`] finds the node that they have in common. [`orphans`] and [`warnings`] check
+//! the result, and [`pins`] stands in for claims until the cluster supports them.
+
+mod group;
+mod labels;
+mod locate;
+mod orphans;
+mod pins;
+mod sources;
+#[cfg(test)]
+mod tests;
+mod warnings;
+
+use std::collections::BTreeSet;
+
+use self::group::Group;
+use super::cluster::Cluster;
+use super::services::ServicePlan;
+use crate::base::escape;
+use crate::compose::diagnostic::Diagnostics;
+use crate::model::engine::service::Service;
+use crate::model::engine::volume::BindClaim;
+use crate::model::local_data::DataLabels;
+use crate::model::volume_copy::LEVEL;
+
+/// What the plan is made from.
+#[derive(Clone, Copy)]
+pub(super) struct Input<'a> {
+    pub cluster: &'a Cluster,
+    /// The stack's services that are not in the file.
+    pub orphans: &'a [Service],
+    /// Whether the deploy removes the orphans.
+    pub prune: bool,
+    /// The names of the external volumes.
+    pub external: &'a BTreeSet<String>,
+}
+
+#[derive(Default)]
+pub(super) struct DataPlan {
+    /// The requests to send before any service is written, in order.
+    pub claims: Vec<BindClaim>,
+    /// One line for each service with local data.
+    pub notes: Vec<String>,
+}
+
+/// The host paths and volumes for which [`plan`] needs [`Cluster::statuses`].
+pub(super) fn names_to_inspect(
+    services: &[ServicePlan],
+    orphans: &[Service],
+    cluster: &Cluster,
+) -> Vec<String> {
+    let mut names = BTreeSet::from_iter(orphans::names_to_inspect(services, orphans, cluster));
+    for (service, mut paths) in services.iter().zip(labels::claimed_binds(services, cluster)) {
+        paths.retain(|path| locate::kept_claim(service, path, cluster).is_none());
+        names.extend(paths);
+        names.extend(warnings::names_to_inspect(service, cluster));
+    }
+    names.into_iter().collect()
+}
+
+/// Adds the labels to the services' specs, or the pins below the feature level of claims.
+pub(super) fn plan(
+    services: &mut [ServicePlan],
+    input: Input<'_>,
+    diagnostics: &mut Diagnostics,
+) -> DataPlan {
+    let cluster = input.cluster;
+    let has_claims = cluster.feature_level >= LEVEL;
+    let (labels, groups) = labels::derive(services, cluster);
+    let (mut plan, mut pins) = (DataPlan::default(), vec![None; services.len()]);
+    for members in &groups {
+        for group in Group::resolve(members, services, &labels, input, diagnostics) {
+            plan.claims.extend(group.claims(cluster).into_iter().filter(|_| has_claims));
+            let pin = if has_claims { None } else { pins::for_group(&group, cluster) };
+            let nodes = pin.map_or_else(|| group.nodes.clone(), |node| vec![node]);
+            for (index, service) in &group.members {
+                pins[*index] = pin.map(str::to_owned);
+                let is_kept = has_claims || pin.is_some();
+                let binds = if is_kept { &labels[*index].binds[..] } else { &[] };
+                plan.notes.extend(note(service, binds, &nodes, cluster));
+                warnings::check(service, binds, services, input, diagnostics);
+            }
+        }
+    }
+    // A claim replaces a stale one of the same service, which must not be dropped afterwards.
+    plan.claims.sort_by_key(|claim| !claim.node_id.is_empty());
+    for ((service, labels), pin) in services.iter_mut().zip(labels).zip(pins) {
+        let pin = pin.or_else(|| pins::for_global(service, cluster, diagnostics));
+        pin.inspect(|node| pins::apply(&mut service.desired.spec, node));
+        if has_claims {
+            write_labels(service, &labels);
+        }
+    }
+    orphans::check(services, input, diagnostics);
+    plan
+}
+
+/// Any update runs a job again, so a job keeps its labels while only the rest of its group changes.
+fn write_labels(service: &mut ServicePlan, labels: &DataLabels) {
+    let spec = &mut service.desired.spec;
+    if let Some(current) = service.current.as_ref().filter(|_| spec.mode.replicated_job.is_some()) {
+        let (previous, mut unchanged) = (DataLabels::read(&current.spec.labels), spec.clone());
+        let is_data = |key: &String| key.starts_with("skep.data.");
+        unchanged
+            .labels
+            .extend(current.spec.labels.clone().into_iter().filter(|it| is_data(&it.0)));
+        let has_same_binds =
+            BTreeSet::from_iter(&previous.binds) == BTreeSet::from_iter(&labels.binds);
+        if has_same_binds && unchanged == current.spec {
+            *spec = unchanged;
+            return;
+        }
+    }
+    labels.write(&mut spec.labels);
+}
+
+/// Says which data a service keeps, and where.
+fn note(
+    service: &ServicePlan,
+    binds: &[String],
+    nodes: &[&str],
+    cluster: &Cluster,
+) -> Option<String> {
+    let mut items = Vec::from_iter(sources::pinning_volumes(service, binds));
+    let existing = sources::image_volumes(&service.desired.spec, cluster).map(|it| &it.image_path);
+    let paths: BTreeSet<_> = existing.chain(&service.image_volumes).collect();
+    items.extend(paths.iter().map(|path| format!("the image's {path}")));
+    items.extend_from_slice(binds);
+    let place = match nodes {
+        [] => "the node where it first starts".to_owned(),
+        nodes => cluster.node_names(nodes, " or "),
+    };
+    let line = format!("Service {} keeps {} on {place}", service.name(), items.join(", "));
+    (!items.is_empty()).then(|| escape::single_line(&line).into_owned())
+}
