@@ -105,6 +105,9 @@ pub struct Inspect {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "ls")]
 pub struct Ls {
+    /// list the bind sources that services have claimed (managers only)
+    #[argh(switch)]
+    pub binds: bool,
     /// list the named volumes of all nodes, with their services (managers only)
     #[argh(switch)]
     pub cluster: bool,
@@ -155,25 +158,31 @@ pub struct Prune {
     pub force: bool,
 }
 
-/// Let the services that use a volume start on another node, without its data
+/// Let the services that use a volume or bind source start on another copy, or without its data
 #[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "release", note = "VOLUME")]
+#[argh(subcommand, name = "release", note = "VOLUME|PATH")]
 pub struct Release {
     /// do not prompt for confirmation
     #[argh(switch, short = 'f')]
     pub force: bool,
-    /// the volume
+    /// the node whose copy the services use from now on
+    #[argh(option, arg_name = "node")]
+    pub to: Option<String>,
+    /// the volume, or the absolute path of a bind source
     #[argh(positional)]
     pub volume: String,
 }
 
-/// Remove one or more volumes. You cannot remove a volume that is in use by a container.
+/// Remove one or more volumes. You cannot remove a volume that is in use by a running container.
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "rm", note = "VOLUME [VOLUME...]")]
 pub struct Rm {
     /// force the removal of one or more volumes
     #[argh(switch, short = 'f')]
     pub force: bool,
+    /// the node to remove them from (default: this one)
+    #[argh(option, arg_name = "string")]
+    pub node: Option<String>,
     /// the volumes
     #[argh(positional)]
     pub volumes: Vec<String>,

@@ -29,7 +29,7 @@ pub(super) fn paragraphs(status: &RestoreStatus) -> Vec<String> {
              applies the definition that 'skep service inspect NAME' shows.",
         ),
         (
-            "These containers conflicted with the backup and were stopped:",
+            "These containers conflicted with the managers' state and were stopped:",
             status.stopped.clone(),
             "Deploy their services again.",
         ),

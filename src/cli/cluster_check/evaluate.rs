@@ -28,6 +28,9 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
         name_servers(&mut findings, &responders);
         warnings(&mut findings, &responders);
     }
+    for text in &cluster.service_warnings {
+        findings.add("services", Failed, "", text, "");
+    }
     findings
 }
 

@@ -43,7 +43,7 @@ impl Fixture {
             let report = Report { probes, disk_available: 5_000_000_000, ..Report::default() };
             CheckedNode { name: format!("n{index}"), member, report: Ok(report) }
         };
-        let cluster = Membership { has_quorum: true, feature_level: 6, members: Vec::new() };
+        let cluster = Membership { has_quorum: true, feature_level: 6, ..Membership::default() };
         Self { cluster, nodes: (0..count).map(node).collect() }
     }
 
@@ -243,6 +243,7 @@ fn nodes_without_results_and_versions() {
             },
             &["nodes not checked n1: an older release", "versions FAILED n1: version 0.9.0,"],
         ),
+        (3, |it| it.cluster.service_warnings = vec!["held".into()], &["services FAILED held"]),
         (3, |it| it.cluster.feature_level = 5, &["versions warning the cluster is at feature"]),
     ]);
 }

@@ -23,3 +23,4 @@ pub mod unlock;
 pub mod volume;
 mod volume_archive;
 mod volume_move;
+mod volume_release;

@@ -1,9 +1,9 @@
 //! The `volume` subcommands.
 
 use crate::base::units::human_size;
-use crate::cli::args::volume::{Create, Inspect, Ls, Prune, Release, Rm, VolumeCommand};
-use crate::cli::client::encode;
+use crate::cli::args::volume::{Create, Inspect, Ls, Prune, Rm, VolumeCommand};
 use crate::cli::client::query::{Filters, capitalize};
+use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::format;
@@ -11,9 +11,14 @@ use crate::cli::output::format::{Listing, Row, row, with_labels};
 use crate::cli::output::table::natural_cmp;
 use crate::cli::service::create::labels;
 use crate::cli::service::update::warn;
+use crate::model::engine::node::Node;
+use crate::model::engine::system::Info;
 use crate::model::engine::volume::{
     ClusterVolume, ClusterVolumeList, Volume, VolumeCreate, VolumeList, VolumesPruneReport,
 };
+
+/// How long an error message waits for the list of other copies, as without a quorum.
+const LOOKUP_TIMEOUT_SECS: u64 = 2;
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.Driver}}\t{{.Name}}",
@@ -40,6 +45,8 @@ const CLUSTER_LISTING: Listing<'_> = Listing {
         ("Claimed", "CLAIMED"),
         ("Services", "SERVICES"),
         ("MovingTo", "MOVING TO"),
+        ("Generation", "GENERATION"),
+        ("Problem", "PROBLEM"),
     ],
 };
 
@@ -49,11 +56,11 @@ pub(crate) fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliEr
         VolumeCommand::Export(args) => super::volume_archive::export(&args, ctx),
         VolumeCommand::Import(args) => super::volume_archive::import(&args, ctx),
         VolumeCommand::Inspect(args) => inspect(&args, ctx),
-        VolumeCommand::Ls(args) if args.cluster => list_cluster(&args, ctx),
+        VolumeCommand::Ls(args) if args.cluster || args.binds => list_cluster(&args, ctx),
         VolumeCommand::Ls(args) => list(&args, ctx),
         VolumeCommand::Move(args) => super::volume_move::run(&args, ctx),
         VolumeCommand::Prune(args) => prune(&args, ctx),
-        VolumeCommand::Release(args) => release(&args, ctx),
+        VolumeCommand::Release(args) => super::volume_release::run(&args, ctx),
         VolumeCommand::Rm(args) => remove(&args, ctx),
     }
 }
@@ -100,7 +107,8 @@ fn list_cluster(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let listed: ClusterVolumeList =
         ctx.client.get(&Filters::new(&args.filter).append_to("/skep/volumes")?)?;
     warn(ctx, &listed.warnings)?;
-    let mut volumes = listed.volumes;
+    let mut volumes = if args.cluster { listed.volumes } else { Vec::new() };
+    volumes.extend(listed.binds.into_iter().filter(|_| args.binds));
     volumes.sort_by(|a, b| {
         natural_cmp(&a.name, &b.name).then(natural_cmp(&a.node_name, &b.node_name))
     });
@@ -127,36 +135,9 @@ fn cluster_volume_row(volume: &ClusterVolume) -> Row {
         ("Claimed", if volume.claimed { "yes" } else { "no" }.to_owned()),
         ("Services", volume.services.join(",")),
         ("MovingTo", volume.moving_to.clone()),
+        ("Generation", volume.generation.to_string()),
+        ("Problem", volume.problem.clone()),
     ])
-}
-
-fn release(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
-    let name = &args.volume;
-    let listed: ClusterVolumeList = ctx.client.get("/skep/volumes")?;
-    let copies = || listed.volumes.iter().filter(|volume| volume.name == *name);
-    let unavailable =
-        |copy: &ClusterVolume| matches!(copy.node_state.as_str(), "down" | "drained" | "removed");
-    // If some claims are on unavailable nodes, the manager keeps the others.
-    let keeps_others = copies().any(|copy| copy.claimed && unavailable(copy));
-    let copies = copies().filter(|copy| unavailable(copy) || (copy.claimed && !keeps_others));
-    let nodes: Vec<_> = copies.map(|copy| copy.node_name.as_str()).collect();
-    if nodes.is_empty() {
-        return Err(plain(format!(
-            "no service has claimed a volume {name:?}: 'skep volume ls --cluster' lists the claims"
-        )));
-    }
-    let warning = format!(
-        "WARNING! The data of volume {name:?} stays behind on {}. Its services may then start on \
-         another node, with an empty volume or an older copy.",
-        nodes.join(", ")
-    );
-    if args.force {
-        ctx.print_error(&warning)?;
-    } else if !confirm(ctx, &warning)? {
-        return Err(plain(format!("volume {name:?} was not released")));
-    }
-    ctx.client.post_empty(&format!("/skep/volumes/{}/release", encode(name)))?;
-    ctx.print_line(name)
 }
 
 fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
@@ -191,13 +172,42 @@ pub(super) fn prune_matching(filters: &Filters, ctx: &mut Context) -> Result<u64
 }
 
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
+    let client = match &args.node {
+        Some(node) => client_for(&ctx.client, node)?,
+        None => ctx.client.clone(),
+    };
     let mut errors = Vec::new();
     for name in &args.volumes {
         let force = if args.force { "?force=1" } else { "" };
-        match ctx.client.delete(&format!("/volumes/{}{force}", encode(name))) {
+        match client.delete(&format!("/volumes/{}{force}", encode(name))) {
             Ok(_) => ctx.print_line(name)?,
+            Err(error) if error.is_not_found() => {
+                errors.push(format!(
+                    "{error}{}",
+                    other_copies(&ctx.client, name).unwrap_or_default()
+                ));
+            }
             Err(error) => errors.push(error.to_string()),
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+}
+
+/// A client for the named node. A worker can name only itself.
+fn client_for(client: &Client, node: &str) -> Result<Client, CliError> {
+    let Info { name, swarm, .. } = client.get("/info")?;
+    if node == "self" || node == swarm.node_id || (node == name && !swarm.control_available) {
+        return Ok(client.clone());
+    }
+    Ok(client.on_node(&client.get::<Node>(&format!("/nodes/{}", encode(node)))?.id))
+}
+
+/// Names the nodes that have a volume, if the daemon is a manager.
+fn other_copies(client: &Client, name: &str) -> Option<String> {
+    let listed: ClusterVolumeList = client.get_within("/skep/volumes", LOOKUP_TIMEOUT_SECS).ok()?;
+    let copies = listed.volumes.iter().filter(|it| it.name == name && it.node_state != "removed");
+    let nodes: Vec<_> = copies.map(|copy| copy.node_name.as_str()).collect();
+    (!nodes.is_empty()).then(|| {
+        format!("\nThe volume is on {}: run 'skep volume rm --node NODE {name}'", nodes.join(", "))
+    })
 }

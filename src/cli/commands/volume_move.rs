@@ -114,6 +114,13 @@ impl Evacuation {
                 Err(error) => return Err(error),
             }
         }
+        for bind in listed.binds.iter().filter(|it| it.node_id == from && !it.services.is_empty()) {
+            let (path, services) = (&bind.name, named("service", &bind.services));
+            errors.push(format!(
+                "bind source {path:?} of {services} is a host path, which skep does not copy: copy \
+                 the files to another node, and run 'skep volume release --to NODE {path}'"
+            ));
+        }
         Ok(Self { node: node.to_owned(), moves, errors })
     }
 

@@ -87,6 +87,7 @@ fn service(service: &Service, updated: u64) -> Value {
         "completed": status.completed_tasks,
         "ports": service.endpoint.ports.iter().map(port).collect::<Value>(),
         "update": update,
+        "warnings": service.warnings.iter().map(|it| ellipsis(it, ERROR_CHARS_MAX)).collect::<Value>(),
     })
 }
 

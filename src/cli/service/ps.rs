@@ -8,13 +8,15 @@ use crate::cli::client::query::{Filters, resolve_node};
 use crate::cli::commands::tasks;
 use crate::cli::commands::tasks::{LISTING, NameResolver};
 use crate::cli::context::Context;
+use crate::cli::node_warnings::sanitize;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 
-/// Lists the tasks of services. Unknown services are reported after the table.
+/// Lists the tasks of services. Warnings and unknown services are reported after the table.
 pub(crate) fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
-    let (ids, missing) = resolve(&ctx.client, &args.services)?;
+    let (services, missing) = resolve(&ctx.client, &args.services)?;
+    let ids: Vec<String> = services.iter().map(|service| service.id.clone()).collect();
     if !ids.is_empty() {
         let filters = filters(&ctx.client, args, &ids)?;
         let listed: Vec<Task> = ctx.client.get(&filters.append_to("/tasks")?)?;
@@ -27,23 +29,29 @@ pub(crate) fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
         };
         ctx.print(&text)?;
     }
+    ctx.flush()?;
+    for Service { spec, warnings, .. } in &services {
+        for text in warnings {
+            ctx.print_error(&format!("WARNING: service {}: {}", spec.name, sanitize(text)))?;
+        }
+    }
     for name in &missing {
         ctx.print_error(&format!("no such service: {name}"))?;
     }
     if missing.is_empty() { Ok(()) } else { Err(CliError::Reported) }
 }
 
-/// Returns the ids of the services that exist and the names of those that do not.
-fn resolve(client: &Client, names: &[String]) -> Result<(Vec<String>, Vec<String>), CliError> {
-    let (mut ids, mut missing) = (Vec::new(), Vec::new());
+/// Returns the services that exist and the names of those that do not.
+fn resolve(client: &Client, names: &[String]) -> Result<(Vec<Service>, Vec<String>), CliError> {
+    let (mut services, mut missing) = (Vec::new(), Vec::new());
     for name in names {
         match client.get::<Service>(&path(name)) {
-            Ok(service) => ids.push(service.id),
+            Ok(service) => services.push(service),
             Err(error) if error.is_not_found() => missing.push(name.clone()),
             Err(error) => return Err(error),
         }
     }
-    Ok((ids, missing))
+    Ok((services, missing))
 }
 
 /// Builds the task filters: the user's, with node names resolved to ids, plus the services.

@@ -60,9 +60,13 @@ pub(super) fn choose(
         }
     };
     if matches!(state.as_str(), "down" | "removed") {
+        let has_claim = copies.iter().any(|copy| copy.claimed && copy.node_id == id);
+        let release =
+            format!(". After an import there, run 'skep volume release --to NODE {volume}'");
         return Err(plain(format!(
             "volume {volume:?} cannot be reached on {hostname}, which is {state}: choose another \
-             node with --node"
+             node with --node{}",
+            if has_claim { &release } else { "" }
         )));
     }
     if copies.iter().any(|copy| copy.claimed && copy.node_id == id) {
@@ -79,7 +83,7 @@ impl Target {
         Some(if self.rivals.first()?.claimed {
             format!(
                 "WARNING: volume {volume:?} is claimed on {nodes}, so its services will not use \
-                 the copy on {hostname} until you run 'skep volume release {volume}'"
+                 the copy on {hostname} until you run 'skep volume release --to {hostname} {volume}'"
             )
         } else {
             format!(
@@ -105,5 +109,5 @@ impl Target {
 }
 
 fn node_names(copies: &[ClusterVolume]) -> String {
-    copies.iter().map(|copy| copy.node_name.as_str()).collect::<Vec<_>>().join(", ")
+    copies.iter().map(ClusterVolume::node_label).collect::<Vec<_>>().join(", ")
 }

@@ -154,7 +154,8 @@ function taskHealth(task, isWanted) {
  * @param {Task[]} tasks Newest first.
  */
 function serviceHealth(service, tasks) {
-  const { running, desired, update } = service;
+  const { running, desired, update, warnings } = service;
+  if (warnings.length > 0) return health("bad", "Blocked", warnings.map((text) => `${capitalize(text)}.`).join(" "));
   const isJob = service.mode.endsWith("job");
   const failed = tasks.find((task) => task.state === "failed" || task.state === "rejected");
   const failure = failed ? `${failed.name} ${failed.state} ${ago(failed.time)}: ${failed.error}` : "";

@@ -26,6 +26,7 @@
  * @property {number} completed
  * @property {string[]} ports
  * @property {{state: string, message: string, time: number | null, updated: number} | null} update
+ * @property {string[]} warnings Why the service is held or cannot use its data, with the remedies.
  */
 
 /**

@@ -18,6 +18,7 @@ pub(in crate::cli) const HEADING: &str = "Heading";
 const TYPES: &str = "\
 Service Meta:@ ID Version:Version CreatedAt:time UpdatedAt:time Spec:ServiceSpec PreviousSpec:*ServiceSpec
 Service Endpoint:Endpoint UpdateStatus:*UpdateStatus ServiceStatus:*ServiceStatus JobStatus:*JobStatus
+Service Warnings:[]text
 Version Index:number
 ServiceSpec Annotations:@ Name Labels:{}text TaskTemplate:TaskSpec Mode:ServiceMode UpdateConfig:*UpdateConfig
 ServiceSpec RollbackConfig:*UpdateConfig Networks:[]NetworkAttachmentConfig EndpointSpec:*EndpointSpec

@@ -1,0 +1,166 @@
+//! `volume release`: shows the copies of a volume or bind source, and gives up the claimed one.
+
+use crate::base::units::human_size_3;
+use crate::cli::args::volume::Release;
+use crate::cli::client::data::{self, Status};
+use crate::cli::client::query::{capitalize, resolve_node};
+use crate::cli::client::{Client, encode};
+use crate::cli::context::{Context, confirm};
+use crate::cli::error::{CliError, plain};
+use crate::cli::node_warnings::sanitize;
+use crate::cli::output::age;
+use crate::cli::output::table::{align, natural_cmp};
+use crate::model::engine::node::Node;
+use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use crate::model::protocol::delivery::clean_path;
+use crate::model::volume::{describe, is_bind};
+use crate::model::volume_copy::LEVEL;
+
+/// A node's copy, and what the node reports about it.
+struct NodeCopy {
+    listed: ClusterVolume,
+    status: Status,
+}
+
+pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
+    let name = &if is_bind(&args.volume) { clean_path(&args.volume) } else { args.volume.clone() };
+    let (copies, subject) = (fetch(&ctx.client, name)?, describe(name));
+    let to = args.to.as_deref().map(|node| find_target(&ctx.client, node)).transpose()?;
+    let given_up = given_up(&copies, to.as_ref());
+    if given_up.is_empty() && (to.is_none() || copies.is_empty()) {
+        let flag = if is_bind(name) { "--binds" } else { "--cluster" };
+        return Err(plain(format!(
+            "no service has claimed a {subject}: 'skep volume ls {flag}' lists the claims"
+        )));
+    }
+    ctx.print_error(table(&copies).trim_end())?;
+    if to.is_none() && needs_choice(name, &copies) {
+        return Err(plain(format!(
+            "{subject} has several copies: choose one with 'skep volume release --to NODE {name}'"
+        )));
+    }
+    let warning = warning(&subject, &given_up, to.as_ref(), &copies);
+    if args.force {
+        ctx.print_error(&warning)?;
+    } else if !confirm(ctx, &warning)? {
+        return Err(plain(format!("{subject} was not released")));
+    }
+    let query = to.map(|node| format!("?to={}", encode(&node.id))).unwrap_or_default();
+    ctx.client.post_empty(&format!("/skep/volumes/{}/release{query}", encode(name)))?;
+    ctx.print_line(name)
+}
+
+fn find_target(client: &Client, name: &str) -> Result<Node, CliError> {
+    // An older daemon would ignore the parameter, and release without a choice.
+    if data::feature_level(client)? < LEVEL {
+        return Err(plain(format!(
+            "--to needs feature level {LEVEL}: upgrade all managers and run 'skep upgrade \
+             --finalize', or remove the other copies and release without --to"
+        )));
+    }
+    client.get(&format!("/nodes/{}", encode(&resolve_node(client, name)?)))
+}
+
+/// The copies, sorted by node. For a claimed bind source, also other nodes with content there.
+fn fetch(client: &Client, name: &str) -> Result<Vec<NodeCopy>, CliError> {
+    let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
+    let mut listed: Vec<_> =
+        volumes.into_iter().chain(binds).filter(|it| it.name == name).collect();
+    let mut nodes: Vec<Node> = client.get("/nodes")?;
+    let is_listed = |node: &Node| listed.iter().any(|it| it.node_id == node.id);
+    nodes.retain(|node| is_listed(node) || (is_bind(name) && !listed.is_empty()));
+    let statuses =
+        data::inspect(client, &nodes, &[name.to_owned()], true).remove(name).unwrap_or_default();
+    let status = |id: &str| statuses.get(id).cloned().flatten();
+    nodes.retain(|node| !is_listed(node) && status(&node.id).is_some_and(|it| it.has_content));
+    listed.extend(nodes.into_iter().map(|node| ClusterVolume {
+        name: name.to_owned(),
+        node_id: node.id,
+        node_name: node.description.hostname,
+        node_state: match node.spec.availability.as_str() {
+            "drain" => "drained".to_owned(),
+            "pause" => "paused".to_owned(),
+            _ => node.status.state,
+        },
+        ..ClusterVolume::default()
+    }));
+    listed.sort_by(|a, b| natural_cmp(&a.node_name, &b.node_name));
+    let copy = |listed: ClusterVolume| NodeCopy { status: status(&listed.node_id), listed };
+    Ok(listed.into_iter().map(copy).collect())
+}
+
+impl NodeCopy {
+    fn is_unavailable(&self) -> bool {
+        matches!(self.listed.node_state.as_str(), "down" | "drained" | "removed")
+    }
+
+    fn is_missing(&self) -> bool {
+        self.status.as_ref().is_some_and(|it| !it.exists)
+    }
+
+    fn is_unusable(&self) -> bool {
+        self.is_unavailable() || !self.listed.problem.is_empty()
+    }
+
+    /// Whether services could use this copy after a release.
+    fn is_candidate(&self) -> bool {
+        (!self.listed.claimed || self.is_unusable())
+            && !(self.is_unavailable() || self.is_missing() || self.listed.remote)
+    }
+}
+
+/// The copies that the manager gives up. If some claims are unusable, it keeps the others.
+fn given_up<'a>(copies: &'a [NodeCopy], to: Option<&Node>) -> Vec<&'a NodeCopy> {
+    let keeps_others = copies.iter().any(|it| it.listed.claimed && it.is_unusable());
+    let is_given_up = |it: &&NodeCopy| match to {
+        Some(node) if node.id == it.listed.node_id => false,
+        Some(_) if !it.listed.claimed => true,
+        _ => it.is_unusable() || (it.listed.claimed && !keeps_others),
+    };
+    copies.iter().filter(is_given_up).collect()
+}
+
+/// A task follows the only copy of a volume, but not the files of a bind source.
+fn needs_choice(name: &str, copies: &[NodeCopy]) -> bool {
+    copies.iter().any(|it| it.listed.claimed)
+        && copies.iter().filter(|it| it.is_candidate()).count() > usize::from(!is_bind(name))
+}
+
+fn warning(subject: &str, given_up: &[&NodeCopy], to: Option<&Node>, all: &[NodeCopy]) -> String {
+    let mut candidates = all.iter().filter(|it| it.is_candidate()).map(|it| &it.listed.node_name);
+    let next = to.map(|node| &node.description.hostname).or_else(|| candidates.next());
+    let outcome = match next {
+        Some(node) => format!("Its services will use the copy on {node}, which may be older."),
+        None => "Its services may then start on another node, without that data.".to_owned(),
+    };
+    let left =
+        given_up.iter().filter(|it| !it.is_missing() && !(to.is_none() && it.is_candidate()));
+    let nodes: Vec<_> = left.map(|it| it.listed.node_label()).collect();
+    sanitize(&match nodes.as_slice() {
+        [] => format!("WARNING! This replaces the claim on {subject}. {outcome}"),
+        _ => format!(
+            "WARNING! The data of {subject} stays behind on {}. {outcome}",
+            nodes.join(", ")
+        ),
+    })
+}
+
+fn table(copies: &[NodeCopy]) -> String {
+    let (now, mut lines) = (age::now_micros(), Vec::new());
+    lines.push("NODE\tNODE STATE\tCLAIMED\tSIZE\tLAST CHANGE".to_owned());
+    for copy in copies {
+        let measured = match copy.status.as_ref().and_then(|it| it.size.as_ref()) {
+            Some(size) => {
+                let prefix = if size.is_partial { "over " } else { "" };
+                let changed = age::ago(&size.modified_at, now);
+                format!("{prefix}{}\t{changed}", human_size_3(size.bytes))
+            }
+            None if copy.is_missing() => "missing\t-".to_owned(),
+            None => "unknown\tunknown".to_owned(),
+        };
+        let ClusterVolume { node_name, node_state, claimed, .. } = &copy.listed;
+        let (node, claimed) = (sanitize(node_name), if *claimed { "yes" } else { "no" });
+        lines.push(format!("{node}\t{}\t{claimed}\t{measured}", capitalize(node_state)));
+    }
+    align(&lines)
+}
