@@ -134,7 +134,10 @@ fn reconcile_slots(
     restart::replace_exited(tx, service_state, wake);
     moves::stop_tasks(tx);
     match tx.service().spec.mode {
-        Mode::Replicated { replicas } => replicated::scale(tx, replicas),
+        Mode::Replicated { replicas } => {
+            replicated::scale(tx, replicas);
+            replicated::refill(tx);
+        }
         Mode::Global => global::reconcile_global(tx),
         Mode::ReplicatedJob { max_concurrent, total } => {
             jobs::reconcile_replicated(tx, max_concurrent, total)

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::transaction::{SlotKey, Transaction};
-use super::volumes;
+use super::{restart, update, volumes};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Span;
 use crate::logic::volumes::named_mounts;
-use crate::model::task::TaskState;
+use crate::model::task::{Task, TaskState};
 
 /// Scales up into the lowest free slots. For scaling down, see `surplus_slots`.
 pub(super) fn scale(tx: &mut Transaction<'_>, replicas: u64) {
@@ -35,6 +35,23 @@ pub(super) fn scale(tx: &mut Transaction<'_>, replicas: u64) {
             for id in slots.get(&key).into_iter().flatten() {
                 tx.set_desired(*id, TaskState::Remove);
             }
+        }
+    }
+}
+
+/// Gives a task to each slot whose last one was stopped without a successor. That happens to a held
+/// service, and to a task that had ended by the time an older store read its node's tasks.
+pub(super) fn refill(tx: &mut Transaction<'_>) {
+    if !restart::may_reschedule(tx.service()) || update::is_paused(tx.service()) {
+        return;
+    }
+    for (key, ids) in &tx.slots().occupied {
+        let tasks = || ids.iter().filter_map(|id| tx.task(*id));
+        // An update replaces an outdated task at its own pace.
+        let was_stopped =
+            |task: &Task| task.status.state == TaskState::Shutdown && !tx.is_outdated(task);
+        if !tasks().any(Task::should_run) && tasks().next_back().is_some_and(was_stopped) {
+            tx.create(*key, TaskState::Ready, Span::ZERO);
         }
     }
 }

@@ -252,11 +252,19 @@ impl Merge {
         let mut task = Task { spec_version: REPORTED_VERSION, ..reported.clone() };
         task.status = crate::logic::manager::truncate_status(task.status);
         task.status.state = task.status.state.max(TaskState::Assigned);
+        let known = self.service_of(&task);
+        let is_stateful =
+            known.as_ref().is_some_and(|it| !claimed_data(&it.spec, &task).is_empty());
+        if let Some(service) = &known {
+            // This stops the tasks on an older copy, which may have the task's address.
+            (task.service, task.service_name) = (service.id, service.spec.name.clone());
+            self.move_claims(node, &task, &service.spec);
+        }
         for address in &task.addresses {
             self.ensure_network(*address, &state.networks)?;
             let lease = self.store.lease(address.network, address.address);
             if !matches!(lease, Some(Lease::Task(id)) if id == task.id) {
-                self.free_address(*address)?;
+                self.free_address(*address, is_stateful)?;
             }
         }
         let service = match self.service_of(&task) {
@@ -270,10 +278,13 @@ impl Merge {
             Mode::Replicated { replicas } => replicas,
             Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => slots,
         };
+        let is_stopped = matches!(hold_reason(&service), Some(STOPPED | STOPPED_BEFORE));
         if is_reconstructed(&service) {
             let mut service = Service::clone(&service);
             service.spec.mode = mode_of(&task, slots);
             self.put(Object::Service(Box::new(service)));
+        } else if hold_reason(&service).is_some() && !is_stopped {
+            // The earlier reason may concern the data.
         } else if task.is_outdated(&service)
             || slots > replicas
             || service.job.is_some_and(|job| job.iteration != task.job_iteration)
@@ -282,12 +293,12 @@ impl Merge {
             self.set_hold(service.id, Some(CHANGED));
         } else if node.spec.availability == Availability::Drain {
             self.set_hold(service.id, Some(MOVED));
-        } else if matches!(hold_reason(&service), Some(STOPPED | STOPPED_BEFORE))
-            && slots == replicas
-        {
+        } else if is_stopped && slots == replicas {
             self.set_hold(service.id, None);
         }
-        self.move_claims(node, &task, &service.spec);
+        if known.is_none() {
+            self.move_claims(node, &task, &service.spec);
+        }
         Ok(())
     }
 
@@ -317,8 +328,12 @@ impl Merge {
     }
 
     /// Ends the task that has an address in the backup. It cannot be running if the address was
-    /// leased again.
-    fn free_address(&mut self, Address { network, address }: Address) -> Result<(), String> {
+    /// leased again. With `has_priority`, for a task with local data, a running stateless task ends too.
+    fn free_address(
+        &mut self,
+        Address { network, address }: Address,
+        has_priority: bool,
+    ) -> Result<(), String> {
         let holder = match self.store.lease(network, address) {
             None => return Ok(()),
             Some(Lease::Service(_)) => None,
@@ -331,7 +346,10 @@ impl Merge {
         }
         let is_stale = |task: &Arc<Task>| {
             let is_unconfirmed = task.node.is_none_or(|it| self.record.pending.contains(&it));
-            task.meta.version < self.record.index && is_unconfirmed
+            let service = self.store.service(task.service);
+            let is_stateless = service.is_none_or(|it| claimed_data(&it.spec, task).is_empty());
+            (task.meta.version < self.record.index && is_unconfirmed)
+                || (has_priority && (is_stateless || !task.should_run()))
         };
         let holder = holder.filter(is_stale);
         let holder = holder.ok_or_else(|| format!("its address {address} is in use"))?;
@@ -355,7 +373,7 @@ impl Merge {
                 && service == task.service
                 && self.store.network(network).is_some()
             {
-                self.free_address(Address { network, address })?;
+                self.free_address(Address { network, address }, false)?;
                 vips.push(Address { network, address });
             }
         }

@@ -67,8 +67,7 @@ fn a_bind_volume_needs_its_device_and_leaves_its_data() {
 
     fs::create_dir(&device).unwrap();
     fixture.output(task(1), &inputs);
-    assert!(fixture.runtime().remove_volume("vol").unwrap_err().to_string().contains("in use"));
-    fixture.runtime().remove(task(1)).unwrap();
+    // The exited container does not hold the volume.
     assert_eq!(fixture.runtime().remove_volume("vol").unwrap(), 0);
     assert_eq!(fs::read_to_string(device.join("new")).unwrap(), "kept\n");
     assert_eq!(fs::read_to_string(device.join("file")).unwrap(), "from the image\n");

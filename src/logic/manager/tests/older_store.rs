@@ -4,7 +4,7 @@ use super::local_data::copy;
 use super::volume_moves::Swarm;
 use super::{Harness, manager_at_level};
 use crate::base::id::NodeId;
-use crate::logic::manager::io::{Fence, Input};
+use crate::logic::manager::io::{Command, Fence, Input};
 use crate::logic::raft::io::Entry;
 use crate::logic::restore::{self, LocalState, ReturningNode};
 use crate::model::encoding::wire::HardState;
@@ -90,6 +90,20 @@ fn an_updated_service_is_held_however_late_its_node_returns() {
             swarm.0.tasks("db").into_iter().filter(|it| it.is_active() && it.is_assigned());
         assert_eq!(assigned.map(|it| it.id).collect::<Vec<_>>(), [newer.id]);
     }
+}
+
+#[test]
+fn a_stateless_task_that_has_ended_is_replaced() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.create("web", &[], |_| {});
+    let (image, old) = (swarm.0.image(), swarm.0.task("web.1"));
+    swarm.execute(Command::RemoveService { id: old.service }).unwrap();
+    swarm.run_workers();
+    let node = swarm.0.snapshot_of(1);
+    swarm.0.boot(image);
+    reconnect(&mut swarm, &node);
+    swarm.assert_runs_on(&["web"], "pi1");
+    assert_ne!(swarm.0.task("web.1").id, old.id);
 }
 
 #[test]
