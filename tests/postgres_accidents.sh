@@ -106,8 +106,11 @@ verify_hold() {
 }
 
 accident_restart() {
+  local node
+  node=$(db_node)
   on 1 restart "shop_$name.1"
-  while_off "$(db_node)" :
+  verify
+  while_off "$node" :
 }
 
 accident_update() {
