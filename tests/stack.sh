@@ -195,8 +195,8 @@ first_password=first-$RANDOM$RANDOM second_password=second-$RANDOM$RANDOM
 say "== deploy"
 echo "$first_password" >db_password.txt
 on 1 login -u deployer --password-stdin "$REGISTRY" <<<"$registry_password"
-[[ $(on 1 stack deploy --with-registry-auth --dry-run shop 2>&1) = *"redis stores data in /forgotten, which"* ]] ||
-  die "the dry run does not warn of the image's unmounted volume"
+[[ $(on 1 stack deploy --with-registry-auth --dry-run shop 2>&1) = *"shop_redis keeps "*"the image's /forgotten"* ]] ||
+  die "the dry run does not list the image's unmounted volume"
 deploy
 check_visits
 
@@ -281,7 +281,7 @@ start_registry
 docker stack deploy --with-registry-auth -c compose.yaml shop
 wait_for "all services" runs_all
 docker stack ps shop
-# Docker's client does not pin the relative bind, which all nodes of this test happen to share.
+# Docker's client does not claim the relative bind, which all nodes of this test happen to share.
 check_visits
 
 say "== lose the manager, and restore its backup on a blank machine"

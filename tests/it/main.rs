@@ -50,6 +50,7 @@ mod service_requests;
 mod shared_ports;
 mod stack;
 mod stack_config;
+mod stack_data;
 mod storage;
 mod terminal;
 mod test_registry;

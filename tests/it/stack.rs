@@ -9,23 +9,23 @@ use crate::cluster::Cluster;
 use crate::node::{CommandOutput, Node};
 
 /// A project directory, and the manager that deploys it as the stack `applied`.
-struct Project<'a> {
+pub(crate) struct Project<'a> {
     node: &'a Node,
     directory: PathBuf,
 }
 
 impl<'a> Project<'a> {
-    fn new(node: &'a Node) -> Self {
+    pub(crate) fn new(node: &'a Node) -> Self {
         let directory = node.dir.join("app");
-        fs::create_dir(&directory).unwrap();
+        fs::create_dir_all(&directory).unwrap();
         Self { node, directory }
     }
 
-    fn write(&self, name: &str, text: &str) {
+    pub(crate) fn write(&self, name: &str, text: &str) {
         fs::write(self.directory.join(name), text).unwrap();
     }
 
-    fn deploy(&self, flags: &[&str]) -> CommandOutput {
+    pub(crate) fn deploy(&self, flags: &[&str]) -> CommandOutput {
         let mut command = self.node.command(env!("CARGO_BIN_EXE_skep"));
         command.args(["stack", "deploy", "--resolve-image", "never"]).args(flags);
         CommandOutput::from_output(
@@ -33,11 +33,14 @@ impl<'a> Project<'a> {
         )
     }
 
-    /// The output of a successful deploy, without IDs and the lines that depend on timing.
+    /// The output of a successful deploy, without IDs and the lines about data or timing.
     fn changes(&self, flags: &[&str]) -> Vec<String> {
         let output = self.deploy(flags);
         assert_eq!(output.code, 0, "{output:?}\n{}", self.node.daemon_log());
-        let lines = output.out.lines().filter(|line| !line.starts_with("Waiting"));
+        let lines = output
+            .out
+            .lines()
+            .filter(|line| !line.starts_with("Waiting") && !line.contains(" keeps "));
         lines.map(|line| line.split(" (id: ").next().unwrap().to_owned()).collect()
     }
 
@@ -201,10 +204,7 @@ volumes: {data: {external: true}}
                   service app_web: not deployed, because it needs app_check\n";
     assert!(failed.err.contains(causes), "{failed:?}");
     project.write("ready", "");
-    assert_eq!(
-        project.changes(&[])[1..],
-        ["Updating service app_check", "Creating service app_web"]
-    );
+    assert_eq!(project.changes(&[]), ["Updating service app_check", "Creating service app_web"]);
 
     // A command that exits is no failure, neither at first nor in an update.
     for text in ["one", "two"] {
@@ -229,12 +229,12 @@ fn a_relative_bind_keeps_its_service_on_the_deploying_node() {
     let file = format!(
         "services:
   pinned: {{image: skep/hello, volumes: ['./data/new:/data'], deploy: {{replicas: 2}}}}
-  free: {{image: skep/hello, volumes: ['{}:/data']}}",
+  free: {{image: skep/hello, volumes: ['{}:/data'], deploy: {{replicas: 2}}}}",
         absolute.display()
     );
     project.write("compose.yaml", &file);
     let output = project.deploy(&[]);
-    assert!(output.out.starts_with("Pinning service app_pinned to node "), "{output:?}");
+    assert!(output.out.starts_with("Service app_pinned keeps /"), "{output:?}");
     let warning = format!("services.free: the service writes to {}", absolute.display());
     assert!(output.err.contains(&warning), "{output:?}");
     for task in node.wait_running("app_pinned", 2) {
@@ -253,7 +253,7 @@ fn a_relative_bind_keeps_its_service_on_the_deploying_node() {
 }
 
 #[test]
-fn a_volume_that_only_the_image_declares_gets_a_warning() {
+fn the_deploy_lists_image_volumes_and_service_create_warns_of_them() {
     let node = Node::swarm();
     let project = Project::new(&node);
     let archive = node.dir.join("db.tar");
@@ -262,8 +262,11 @@ fn a_volume_that_only_the_image_declares_gets_a_warning() {
     node.ok(&["image", "load", "-i", archive.to_str().unwrap()]);
     project.write("compose.yaml", "services: {db: {image: 'db:1', volumes: [/db, /logs]}}");
     let output = project.deploy(&["--dry-run"]);
-    assert!(
-        output.err.contains("services.db: image db stores data in /db/data, which"),
-        "{output:?}"
-    );
+    assert!(output.err.contains("services.db: the image declares /db/data as"), "{output:?}");
+    assert!(output.out.contains("the image's /db/data on the node where"), "{output:?}");
+    let mount = format!("type=bind,src={},dst=/logs", project.directory.display());
+    let output =
+        node.skep(&["service", "create", "-d", "--replicas", "0", "--mount", &mount, "db:1"]);
+    assert!(output.err.contains("image db stores data in /db/data, which"), "{output:?}");
+    assert!(output.err.contains("on whichever node runs it"), "{output:?}");
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::*;
 use crate::logic::fixture;
 use crate::model::node::NodeState;
-use crate::model::service::{Labels, Mount, MountKind, UpdateConfig};
+use crate::model::service::{Labels, Mount, MountKind, UpdateConfig, UpdateState, UpdateStatus};
 use crate::model::volume::{Claim, LABEL_PINNED, LABEL_SHAREABLE, NodeVolume};
 
 const PI1: NodeId = NodeId::new(1);
@@ -153,4 +153,63 @@ fn several_unclaimed_copies_are_reported() {
 
     claim(&mut view, "data", "db", PI2);
     assert_eq!(ambiguous_copy_warning(&view, &db.spec), None);
+}
+
+fn with_bind(mut service: Service, source: &str) -> Service {
+    let kind = MountKind::Bind {
+        source: source.into(),
+        propagation: <_>::default(),
+        non_recursive: false,
+    };
+    service.spec.task.container.mounts.push(Mount::new("/bind".into(), false, kind));
+    service
+}
+
+#[test]
+fn image_volumes_belong_to_their_service() {
+    let mut view = view(vec![fixture::service(1, "db")]);
+    let volume =
+        |name: &str| NodeVolume { name: name.into(), image_path: "/data".into(), ..<_>::default() };
+    Arc::make_mut(&mut view.nodes[0].0).description.volumes =
+        Some(vec![volume("db_data_1"), volume("old_data_1")]);
+    let names = ["db_data_1", "old_data_1"].map(str::to_owned);
+    assert_eq!(referenced(&view, PI1, names.into()), ["db_data_1".to_owned()].into());
+    let services =
+        |name: &str| copies(&view).into_iter().find(|it| it.name == name).unwrap().services;
+    assert_eq!(
+        (services("db_data_1"), services("old_data_1").len()),
+        (["db".to_owned()].into(), 0)
+    );
+}
+
+#[test]
+fn a_bind_pins_its_service_with_a_claim_and_gets_a_warning_without() {
+    let mut db = with_bind(fixture::service(1, "db"), "/srv/db");
+    assert!(unclaimed_bind_warning(None, &db.spec).unwrap().contains("writes to /srv/db"));
+    assert_eq!(unclaimed_bind_warning(Some(&db.spec), &db.spec), None);
+    DataLabels { binds: vec!["/srv/db".into()], ..<_>::default() }.write(&mut db.spec.labels);
+    assert_eq!(unclaimed_bind_warning(None, &db.spec), None);
+    let mut view = view(vec![db]);
+    claim(&mut view, "/srv/db", "db", PI2);
+    assert_eq!(pinned_to(&view, PI2), [("db".to_owned(), "/srv/db".to_owned())].into());
+}
+
+#[test]
+fn problems_name_held_services_and_unusable_copies() {
+    let mut held = fixture::service(2, "held");
+    held.update_status = Some(UpdateStatus {
+        state: UpdateState::Paused,
+        message: "held after a restore: the cause".into(),
+        started: None,
+        completed: None,
+    });
+    let mut view = view(vec![service(1, "db", "lost", &[]), held, service(3, "fine", "data", &[])]);
+    for (volume, service) in [("lost", "db"), ("lost", "fine"), ("data", "fine")] {
+        claim(&mut view, volume, service, PI1);
+    }
+    view.volumes.get_mut("lost").unwrap().released.insert(PI1);
+    let lines = problems::lines(&view);
+    let [db, held] = &lines[..] else { panic!("{lines:?}") };
+    assert!(db.starts_with("service db: volume \"lost\" is no longer on pi1"), "{db}");
+    assert!(held.contains("the cause") && held.contains("update --force held"), "{held}");
 }
