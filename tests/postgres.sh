@@ -37,7 +37,6 @@ clean_up() {
 deploy() {
   local create=(service create -d --no-resolve-image --network back --restart-delay 100ms
     --mount "type=bind,src=$shared,dst=/shared")
-  load_image
   on 1 network create back
   on 1 node update --availability pause "pi$client_node"
   on 1 "${create[@]}" --name db --mount "src=data,dst=$pgdata" -p 5432:5432 --update-monitor 1s \
@@ -250,6 +249,7 @@ fault_move_full_disk() {
 swarm_start "$SKEP" ${#nodes[@]}
 trap clean_up EXIT
 swarm_init manager manager
+load_image >/dev/null
 deploy >/dev/null
 verify
 say "SEED=$seed, the database is on pi$(db_node)"

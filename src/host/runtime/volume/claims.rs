@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::{Volume, Volumes, failed};
 use crate::base::error_chain;
 use crate::base::id::NodeId;
-use crate::host::disk::{Disk as _, HostDisk, state_file};
+use crate::host::disk::state_file::{self, StateFileError};
+use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::fs_timeout;
 use crate::host::runtime::mounts::require_mounted;
@@ -239,11 +240,19 @@ impl Volumes {
         Some(NodeVolume { name, local: is_node_local(&options), stamp, image_path })
     }
 
+    /// `None` if the stamp is missing or damaged.
     fn read_stamp(&self, name: &str) -> Option<Stamp> {
         let path = self.root.join(name).join(STAMP_FILE);
         let stored = state_file::read::<StoredStamp>(&path, Kind::VOLUME_STAMP, VERSION);
-        let stored = stored.inspect_err(|err| log::error!("{}", error_chain::format(err)));
-        let StoredStamp { stamp, node } = stored.ok()??;
+        let StoredStamp { stamp, node } = match stored {
+            Ok(stored) => stored?,
+            Err(err) => {
+                log::error!("{}", error_chain::format(&err));
+                // A file that cannot be read now may be intact, so it must not be replaced.
+                let known = || self.index.stamp(name).unwrap_or_default();
+                return matches!(err, StateFileError::Io(_)).then(known);
+            }
+        };
         let is_own = node.is_some() && node == lock(&self.claims.current).node;
         Some(if is_own { stamp } else { Stamp { generation: 0, ..stamp } })
     }

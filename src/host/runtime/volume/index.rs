@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use async_channel::{Receiver, Sender};
 
 use crate::model::volume::NodeVolume;
+use crate::model::volume_copy::Stamp;
 
 /// All volumes that are not anonymous.
 #[derive(Debug)]
@@ -25,6 +26,10 @@ impl Index {
     #[must_use]
     pub(crate) fn named(&self) -> Vec<NodeVolume> {
         self.lock().values().cloned().collect()
+    }
+
+    pub(super) fn stamp(&self, name: &str) -> Option<Stamp> {
+        self.lock().get(name).map(|volume| volume.stamp)
     }
 
     /// Waits until a named volume is created, changed or removed. Supports one waiter.
