@@ -40,7 +40,7 @@ test("shows usage and update progress, with problems first", async () => {
 
 test("a service that waits for the user shows the cause and the remedy", async () => {
   mock.services[2].Warnings = [`volume "shop_data" is no longer on pi2${MARKUP}: run 'skep volume release shop_data'`];
-  await see(page, ".problem", /Blockedshop_dbVolume "shop_data" is no longer on pi2.*release shop_data'\./);
+  await see(page, ".problem", /Blockedshop_dbserviceVolume "shop_data" is no longer on pi2.*release shop_data'\./);
   await screenshots(page, "blocked");
   delete mock.services[2].Warnings;
   await see(page, ".tile", "49 of 50");

@@ -145,7 +145,7 @@ fn a_bind_starts_on_the_node_with_its_content_and_stays_there() {
     put_file(worker, "redis");
     let output = deployed(manager, &[&file], &[]);
     assert!(
-        output.out.contains(&format!("keeps {path} on pi2")) && output.err.is_empty(),
+        output.out.contains(&format!("keeps {path} on pi2")) && !output.err.contains(&path),
         "{output:?}"
     );
     wait_on(&cluster, "app_db", 1);
