@@ -124,7 +124,7 @@ fn workers_keep_their_containers_when_an_older_backup_is_restored_elsewhere() {
         wait_for_same_gossip_keys(new, [worker, late]);
         assert_eq!([local_pids(worker), local_pids(late)], before, "round {round}");
     }
-    assert!(new.skep(&["info"]).err.contains("2 service(s)"));
+    assert_eq!(new.skep(&["info"]).err.matches(": it is held").count(), 2);
 
     // Repeating the lost update restarts nothing. Going back to the backup's definition does.
     let updated = running_id(new, "updated");
