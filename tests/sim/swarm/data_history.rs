@@ -58,7 +58,8 @@ struct VolumeHistory {
     exemptions: BTreeMap<NodeId, Exemption>,
     /// When a release was last committed.
     released_at: Time,
-    /// The store went back, and has not learned or been told where the current data is.
+    /// The store may have no claim on the current data: it went back, or the user chose a copy that
+    /// no service has claimed. If that data's host is replaced, nothing records the loss.
     is_in_doubt: bool,
 }
 
@@ -197,6 +198,10 @@ impl World {
             || history.is_some_and(|it| it.exemptions.values().any(|it| it.tasks.is_none()))
     }
 
+    pub(super) fn is_in_doubt(&self, name: &str) -> bool {
+        self.data_history.volumes.get(name).is_some_and(|it| it.is_in_doubt)
+    }
+
     pub(super) fn has_exemptions(&self) -> bool {
         self.data_history.volumes.values().any(|it| !it.exemptions.is_empty())
     }
@@ -261,6 +266,8 @@ impl World {
             self.count(if chosen.is_some() { "releases with a choice" } else { "releases" });
             self.set_current(&name, chosen);
             self.history_of(&name).released_at = self.now;
+            self.history_of(&name).is_in_doubt |=
+                self.reference.store.volume(&name).claims.is_empty();
             for machine in 0..self.machines.len() {
                 if Some(self.machines[machine].id) != chosen {
                     self.exempt_last_tasks(machine, &name);

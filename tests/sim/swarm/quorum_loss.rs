@@ -21,6 +21,7 @@ use skep::model::task::{Task, TaskState};
 use super::convergence::satisfies_constraints;
 use super::machine::Machine;
 use super::reference::{ReferenceState, is_desired};
+use super::volumes::volume_of;
 use super::{Event, World};
 use crate::faults::count;
 use crate::net::Partition;
@@ -323,6 +324,9 @@ impl World {
         }
         for id in &self.quorum_loss.survivor_containers {
             let was_stopped = it.runtime.signalled.contains(id) && self.is_allowed_by_specs(*id);
+            // Another node may have a newer copy of the container's volume.
+            let volume = self.reference.store.task(*id).and_then(|task| volume_of(task));
+            let was_stopped = was_stopped && !volume.is_some_and(|name| self.is_in_doubt(&name));
             assert!(!was_stopped, "invariant_survivor_keeps_containers: {id}");
         }
     }
