@@ -135,7 +135,12 @@ impl Manager {
         if is_ahead {
             let mut record = self.fence_record(|_| true);
             let known = limit.unwrap_or(self.leader.inherited_fence);
-            record.absent.insert(node.id, known.max(node.fence));
+            // Either fence may have the higher index, whichever has the higher term.
+            let index = known.index.max(node.fence.index);
+            let is_same_epoch = known.epoch == node.fence.epoch;
+            let highest = known.max(node.fence);
+            let covering = if is_same_epoch { Fence { index, ..highest } } else { highest };
+            record.absent.insert(node.id, covering);
             self.write_fence_record(now, &record);
         }
     }
