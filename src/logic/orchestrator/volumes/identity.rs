@@ -66,12 +66,17 @@ pub(super) fn require_used_bind(tx: &mut Transaction<'_>, ids: &[TaskId], name: 
 pub(crate) fn update_records(tx: &mut Transaction<'_>, described: &[NodeId]) -> Vec<ServiceId> {
     let (store, mut affected) = (tx.store, Vec::new());
     for (name, mut record) in store.volumes() {
+        let was_claimed = !record.claims.is_empty();
         for node in described.iter().filter_map(|id| store.node(*id)) {
             drop_obsolete_claims(tx, &name, &mut record, node);
             if node.volume(&name).is_some() && !record.is_claimed_on(node.id) {
                 let services = record.claims.iter().filter_map(|it| claiming_service(tx, it));
                 affected.extend(services.map(|service| service.id));
             }
+        }
+        // Only a removal ends the generations. A lost copy may return with an old disk image.
+        if was_claimed && is_gone(tx, &name, &record) {
+            record.generation = 0;
         }
         tx.set_volume(&name, record);
         update_record(tx, &name);
@@ -112,10 +117,15 @@ pub(super) fn update_record(tx: &mut Transaction<'_>, name: &str) {
             Some(_) => {}
         }
     }
-    if record.claims.is_empty() && tx.store.nodes().all(|node| node.volume(name).is_none()) {
-        (record.generation, record.image_path) = (0, String::new());
+    if is_gone(tx, name, &record) {
+        record.image_path.clear();
     }
     tx.set_volume(name, record);
+}
+
+/// Whether the volume has neither a claim nor a copy.
+fn is_gone(tx: &Transaction<'_>, name: &str, record: &VolumeRecord) -> bool {
+    record.claims.is_empty() && tx.store.nodes().all(|node| node.volume(name).is_none())
 }
 
 /// Drops the claims on a volume that the user has removed and that their service no longer mounts.
