@@ -11,6 +11,7 @@ use skep::logic::restore::hold_reason;
 use skep::model::node::{Availability, NodeSpec};
 use skep::model::service::{FailureAction, Mode, Service, ServiceSpec, UpdateConfig};
 use skep::model::volume::ClaimCommand;
+use skep::model::volume_move::{Phase, VolumeMove};
 
 use super::World;
 use super::volume_disk::DataWrite;
@@ -28,6 +29,8 @@ enum Remedy {
     Remove(Arc<Service>),
     Update(Arc<Service>),
     Release,
+    /// Both nodes of a committed move have lost the data.
+    EndMove,
 }
 
 impl World {
@@ -149,6 +152,12 @@ impl World {
     /// What the state of the services and the messages of their tasks ask for.
     fn remedy(&self, name: &str) -> Option<Remedy> {
         let (store, services) = (&self.reference.store, self.services_on(name));
+        let is_stranded = |it: &VolumeMove| {
+            it.locks(name) && it.phase == Phase::Committed && !self.has_data_of_move(it, name)
+        };
+        if store.volume_moves().iter().any(is_stranded) {
+            return Some(Remedy::EndMove);
+        }
         let service = match services.as_slice() {
             [] => return Some(Remedy::Create),
             [service] => service,
@@ -169,7 +178,8 @@ impl World {
             Remedy::Create => Some(self.create_database(name)),
             Remedy::Remove(service) => Some(Command::RemoveService { id: service.id }),
             Remedy::Update(service) => Some(self.redefine(&service, 1)),
-            Remedy::Release if self.awaits_merge(name) => None,
+            Remedy::Release | Remedy::EndMove if self.awaits_merge(name) => None,
+            Remedy::EndMove => Some(Command::ReleaseVolume(name.to_owned())),
             Remedy::Release => {
                 self.choose_copy(name).or_else(|| Some(Command::ReleaseVolume(name.to_owned())))
             }

@@ -40,6 +40,13 @@ impl World {
         result
     }
 
+    /// Whether the source still has the volume, or the target has received it.
+    pub(super) fn has_data_of_move(&self, current: &VolumeMove, name: &str) -> bool {
+        let target = self.machine_index(current.to).map(|it| &self.machines[it].runtime.volumes);
+        self.copy_on(current.from, name).is_some()
+            || target.is_some_and(|disk| transfer_of(disk, name, current.id).is_some())
+    }
+
     fn check_copy(&self, source: usize, target: usize, name: &str) -> Result<(), TransferError> {
         if !self.machines[source].runtime.volumes.copies.contains_key(name) {
             return Err(TransferError::Refused("no such volume"));

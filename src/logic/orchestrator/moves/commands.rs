@@ -158,7 +158,8 @@ fn abort(
         if !has_source && tx.store.node(current.to).is_some() {
             return Err(CommandError::Conflict(format!(
                 "the move cannot be cancelled while {} or its copy is unavailable, because {} \
-                 may have the only copy",
+                 may have the only copy; if both have lost the volume, run 'skep volume release' \
+                 for it",
                 current.from_name, current.to_name
             )));
         }

@@ -14,7 +14,7 @@ use crate::model::protocol::delivery::clean_path;
 use crate::model::task::Task;
 use crate::model::volume::{Claim, ClaimCommand, VolumeRecord, describe, is_bind};
 use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
-use crate::model::volume_move::Phase;
+use crate::model::volume_move::{Phase, VolumeMove};
 
 /// The longest claimed path in bytes, as in Linux. A longer one is refused.
 const PATH_BYTES_MAX: usize = 4_096;
@@ -147,8 +147,15 @@ fn claim_bind(
     Ok(())
 }
 
+/// A committed move cannot be cancelled once its source has lost the volume. If the target cannot
+/// publish its copy either, only a release ends the move.
 fn check_not_moving(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
-    let Some(current) = tx.move_of(name).filter(|it| it.phase < Phase::Published) else {
+    let lacks_volume = |id| tx.store.node(id).is_none_or(|node| node.lacks_volume(name));
+    let is_stranded = |it: &VolumeMove| {
+        it.phase == Phase::Committed && lacks_volume(it.from) && lacks_volume(it.to)
+    };
+    let unpublished = tx.move_of(name).filter(|it| it.phase < Phase::Published);
+    let Some(current) = unpublished.filter(|it| !is_stranded(it)) else {
         return Ok(());
     };
     Err(format!("{}: first run 'skep volume move --cancel {name}'", current.describe(name)))
