@@ -175,6 +175,11 @@ impl ReferenceState {
         for effect in &applied.effects {
             match effect {
                 Effect::Task(task) => {
+                    // A merge may add the task of a lost entry, whose ID the store has since used
+                    // on another node and removed.
+                    if self.may_lose_data && before.task(task.id).is_none() {
+                        self.tasks.remove(&task.id);
+                    }
                     self.invariant_states_only_move_forward(task);
                     self.invariant_a_healthy_cluster_has_its_data(task);
                     self.invariant_addresses_are_unique(task, &before);
@@ -253,6 +258,8 @@ impl ReferenceState {
 
     /// An address belongs to one task or one service.
     fn invariant_addresses_are_unique(&self, task: &Task, before: &Store) {
+        // An entry is atomic, and a merge may write a task several times.
+        let task = self.store.task(task.id).map_or(task, AsRef::as_ref);
         for lease in &task.addresses {
             let (network, address) = (lease.network, lease.address);
             if let Some(Lease::Task(other)) = before.lease(network, address)

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep::base::id::{ServiceId, TaskId};
 use skep::base::time::{Span, Time};
+use skep::logic::restore::hold_reason;
 use skep::model::service::{OnDisconnect, UpdateOrder};
 use skep::model::task::{Address, Task, TaskState};
 
@@ -85,7 +86,11 @@ impl World {
                 .chain([service.previous_spec.as_ref().and_then(|spec| spec.update)])
                 .flatten()
                 .any(|config| config.order == UpdateOrder::StartFirst);
-            if starts_first {
+            // A stale store that cannot tell which copy is newer keeps both tasks, and says so.
+            // `data_history` checks that it stops the older one if it can tell.
+            let keeps_both =
+                hold_reason(service).is_some_and(|it| it.contains("is in use on both"));
+            if starts_first || keeps_both {
                 continue;
             }
             let (service, slot, node) = slot_key(service, task);
