@@ -164,6 +164,7 @@ fn abort(
             )));
         }
         move_claims(tx, &current.volumes, current.to, current.from);
+        outrank_moved_copies(tx, &current);
     }
     if current.phase == Phase::Published && tx.store.node(current.to).is_none() {
         restore_source(tx, &current);
@@ -208,6 +209,18 @@ fn require_moved_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
         record.generation = record.generation.max(source.unwrap_or(0));
         record.issue_generation(current.to, Stamp { id: current.id, generation: 0 });
         tx.set_volume(name, record);
+    }
+}
+
+/// Gives the source's copies a generation above that of the target's, which may be published. A
+/// store that has lost the abort can then tell that the source is newer.
+fn outrank_moved_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
+    for name in &current.volumes {
+        let mut record = tx.volume(name);
+        if let Some(claimed) = record.copies.get(&current.from).copied() {
+            record.issue_generation(current.from, claimed.stamp);
+            tx.set_volume(name, record);
+        }
     }
 }
 
