@@ -129,3 +129,24 @@ fn removal_reports_the_size_of_the_files() {
     assert_eq!(volumes.remove("data", || Ok(Vec::new())).unwrap(), 1_003);
     std::fs::remove_dir_all(root).unwrap();
 }
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the volumes' content is a file")]
+fn adoption_after_a_rollback_keeps_both_volumes() {
+    let root = std::env::temp_dir().join(format!("skep-volume-adopt-{}", std::process::id()));
+    let (volumes, none) = (Volumes::for_test(root.clone()), Labels::new());
+    let tasks = [1, 2].map(|id| TaskId(crate::base::id::Id(id << 120)));
+    for (task, content) in tasks.into_iter().zip(["first", "second"]) {
+        let data = volumes.ensure(&Volumes::anonymous_name(task, "/data"), &none, &none).unwrap();
+        std::fs::write(data.join("file"), content).unwrap();
+        // Each start of the daemon adopts again.
+        for _ in 0..2 {
+            volumes.adopt(task, "/data", "db", &none, &root.join("-list")).unwrap();
+        }
+    }
+    let content = |it: Volume| (it.name, std::fs::read(it.mountpoint.join("file")).unwrap());
+    let found: Vec<_> = volumes.list().unwrap().into_iter().map(content).collect();
+    let earlier = format!("db_before_{}", tasks[1].short());
+    assert_eq!(found, [("db".into(), b"second".into()), (earlier, b"first".into())]);
+    std::fs::remove_dir_all(root).unwrap();
+}
