@@ -68,6 +68,12 @@ impl Cluster {
         name.or_else(|| recorded().map(ClusterVolume::node_label)).unwrap_or_else(|| id.to_owned())
     }
 
+    /// The node that has the name of a removed one, as after a machine has left and joined again.
+    pub(super) fn successor(&self, copy: &ClusterVolume) -> Option<&Node> {
+        let has_name = |node: &&Node| node.description.hostname == copy.node_name;
+        self.nodes.iter().find(has_name).filter(|_| self.node(&copy.node_id).is_none())
+    }
+
     pub(super) fn node_names(&self, ids: &[&str], separator: &str) -> String {
         ids.iter().map(|id| self.node_name(id)).collect::<Vec<_>>().join(separator)
     }

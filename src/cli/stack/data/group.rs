@@ -10,6 +10,7 @@ use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::volume::BindClaim;
 use crate::model::local_data::DataLabels;
 use crate::model::volume::{describe, is_bind};
+use crate::model::volume_copy::LEVEL;
 
 /// Services that run on one node.
 pub(super) struct Group<'a> {
@@ -119,6 +120,15 @@ impl<'a> Group<'a> {
         let target = cluster.nodes.iter().find(|it| self.admits(&it.id));
         let (from, to) =
             (cluster.node_name(node), target.map_or("NODE", |it| &it.description.hostname));
+        let claim = cluster.copies(name).find(|copy| copy.node_id == node);
+        if let Some(copy) = claim.filter(|_| is_bind(name) && cluster.node(node).is_none()) {
+            let to = cluster.successor(copy).map_or("NODE", |it| &it.description.hostname);
+            return format!(
+                "{} is on {from}: name the node that has the files now, with 'skep volume release \
+                 --to {to} {name}'",
+                describe(name)
+            );
+        }
         let problem = match cluster.node(node) {
             None => "was removed".to_owned(),
             Some(_) => format!("the constraints of {} exclude", member.name()),
@@ -220,7 +230,13 @@ fn split(mut pair: [(&Location<'_>, &str); 2], cluster: &Cluster) -> String {
 fn move_bind(path: &str, to: &str, cluster: &Cluster) -> String {
     let users = cluster.services.iter().filter(|it| mounts_path(&it.spec, path));
     let users: Vec<_> = users.map(|it| it.spec.name.as_str()).collect();
+    let is_claimed = cluster.copies(path).next().is_some();
+    let release = format!("run 'skep volume release --to {to} {path}'");
     match users.as_slice() {
+        [] if is_claimed => format!("copy the files to {to}, and {release}"),
+        _ if is_claimed => {
+            format!("scale {} to zero, copy the files to {to}, and {release}", users.join(" and "))
+        }
         [] => format!("copy the files to {to}, or create the path there to start empty"),
         _ => format!(
             "run 'skep service rm {}', copy the files to {to}, and deploy again",
@@ -245,7 +261,8 @@ fn doubts(location: &Location<'_>, chosen: Option<&str>, cluster: &Cluster) -> V
             Some(_) => {}
         }
     }
-    if !is_bind(name) || matches!(basis, Basis::OwnClaim | Basis::Service) {
+    let is_pinned = *basis == Basis::Service && cluster.feature_level < LEVEL;
+    if !is_bind(name) || *basis == Basis::OwnClaim || is_pinned {
         return warnings;
     }
     let (mut content, mut unknown) = (cluster.nodes_with_content(name), Vec::new());
@@ -256,6 +273,9 @@ fn doubts(location: &Location<'_>, chosen: Option<&str>, cluster: &Cluster) -> V
             "{name} has content on {all}, and the service uses the path on {host}: to change that, \
              scale it to zero and run 'skep volume release --to NODE {name}'"
         ));
+    }
+    if *basis == Basis::Service {
+        return warnings;
     }
     unknown.extend(service.eligible_nodes.iter().map(String::as_str));
     unknown.retain(|node| cluster.status(name, node).is_none());

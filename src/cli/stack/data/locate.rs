@@ -115,18 +115,22 @@ impl<'a> Locator<'a> {
         let local = cluster.local_node.as_str();
         let is_here = is_relative(service, path) && service.admits(local);
         let mut content = cluster.nodes_with_content(path);
-        if is_here {
-            // The user means the files here, unless the service has moved and they were copied.
-            let moved = files_node(service, cluster).filter(|node| content.contains(node));
-            if let Some(node) = moved.or(content.contains(&local).then_some(local)) {
-                return self.location(path, vec![node], Basis::Content);
-            }
+        // The service has moved, and the files of its new path were copied with it.
+        let moved = files_node(service, cluster).filter(|node| is_here && content.contains(node));
+        if let Some(node) = moved {
+            return self.location(path, vec![node], Basis::Content);
         }
+        // The claim of a removed service marks the copy that was last in use.
         let mut stale: Vec<_> = cluster.copies(path).map(|copy| copy.node_id.as_str()).collect();
         stale.retain(|node| cluster.status(path, node).is_none_or(|it| it.has_content));
         stale.sort_by_key(|node| Some(*node) != own_claim(service, path, cluster));
         if let Some(node) = stale.iter().find(|node| service.admits(node)) {
             return self.location(path, vec![node], Basis::OtherClaim);
+        }
+        let rejoined = cluster.copies(path).filter_map(|copy| Some(&*cluster.successor(copy)?.id));
+        let mut preferred = rejoined.chain(is_here.then_some(local));
+        if let Some(node) = preferred.find(|node| service.admits(node) && content.contains(node)) {
+            return self.location(path, vec![node], Basis::Content);
         }
         let mut nodes: Vec<_> = content.extract_if(.., |node| service.admits(node)).collect();
         // An empty directory on an admitted node is the user's choice to start without the data.

@@ -5,9 +5,10 @@
 //! separate a service from its data.
 //!
 //! [`sources`] reads the mounts, [`labels`] derives the labels, [`locate`] finds each volume and
-//! bind, and [`group`] finds the node that they have in common. [`orphans`] and [`warnings`] check
-//! the result, and [`pins`] stands in for claims until the cluster supports them.
+//! bind, and [`group`] finds the node that they have in common. [`changes`], [`orphans`] and
+//! [`warnings`] check the result, and [`pins`] stands in for claims until the cluster supports them.
 
+mod changes;
 mod group;
 mod labels;
 mod locate;
@@ -60,6 +61,7 @@ pub(super) fn names_to_inspect(
     for (service, mut paths) in services.iter().zip(labels::claimed_binds(services, cluster)) {
         paths.retain(|path| locate::kept_claim(service, path, cluster).is_none());
         names.extend(paths);
+        names.extend(changes::names_to_inspect(service, cluster));
         names.extend(warnings::names_to_inspect(service, cluster));
     }
     names.into_iter().collect()
@@ -85,6 +87,7 @@ pub(super) fn plan(
                 let is_kept = has_claims || pin.is_some();
                 let binds = if is_kept { &labels[*index].binds[..] } else { &[] };
                 plan.notes.extend(note(service, binds, &nodes, cluster));
+                changes::check(service, binds, cluster, diagnostics);
                 warnings::check(service, binds, services, input, diagnostics);
             }
         }

@@ -69,7 +69,8 @@ fn service(text: &str) -> ServicePlan {
 }
 
 /// Adds a fact: `runs NODE SERVICE`, `level N`, `down NODE`, or `KIND NAME NODE [SERVICE]`, where the
-/// kind is `claim`, `copy`, `released`, `image`, `content`, `empty`, `socket` or `network`.
+/// kind is `claim`, `copy`, `released`, `image`, `content`, `empty`, `socket` or `network`. The node
+/// `old-n3` was removed, and had the name `n3`.
 fn add_fact(cluster: &mut Cluster, fact: &str) {
     match fact.split(' ').collect::<Vec<_>>()[..] {
         [""] => {}
@@ -88,7 +89,7 @@ fn add_fact(cluster: &mut Cluster, fact: &str) {
             let copy = ClusterVolume {
                 name: name.into(),
                 node_id: node.into(),
-                node_name: node.into(),
+                node_name: node.trim_start_matches("old-").into(),
                 claimed: !owners.is_empty(),
                 services: claimed_by
                     .iter()
@@ -206,7 +207,7 @@ fn binds_are_claimed_where_their_data_is() {
         ("a /s", "content /s n2, content /s here", "a@here", "W has content on here, n2"),
         ("a /s v", "content /s here, content /s n2, copy v n2", "a@n2", "W uses the path on n2"),
         ("a /s", "down n3", "", "W cannot ask n3"),
-        ("a /s", "runs n3 a /s, content /s here", "a@n3", ""),
+        ("a /s", "runs n3 a /s, content /s here", "a@n3", "W has content on here"),
         ("a ./x", "runs n3 a ./x pin:n2", "a@n2", ""),
         ("a ./x", "runs n2 a ./x listed:/p/x, claim /p/x n2 a, content /p/x here", "", ""),
         ("b ./x", "runs n2 a ./x pin:n2, prune", "b@n2", ""),
@@ -218,13 +219,10 @@ fn binds_are_claimed_where_their_data_is() {
         ("a /s", "claim /s n2 a, empty /s n2", "a@", ""),
         ("a /s", "claim /s n2 a, content /s n2, content /s here", "a@n2", "W has content on"),
         ("a ./x", "claim /p/x n2 a, down n2", "", "W cannot ask n2"),
-        (
-            "a ./x",
-            "claim /p/x n2 a, content /p/x n2, content /p/x here",
-            "a@ a@here",
-            "W has content",
-        ),
+        ("a ./x", "claim /p/x n2 a, content /p/x n2, content /p/x here", "a@n2", "W has content"),
+        ("b ./x", "claim /p/x n2 a, content /p/x n2, content /p/x here", "b@n2", "W has content"),
         ("a /s", "claim /s gone a, content /s n3", "a@ a@n3", ""),
+        ("a /s", "claim /s old-n3 a, content /s n2, content /s n3", "a@ a@n3", "W has content"),
     ] {
         let (outcome, case) = (deploy(file, facts), format!("{file} with {facts}"));
         let found = outcome.plan.claims.iter().map(|it| format!("{}@{}", it.service, it.node_id));
@@ -270,6 +268,8 @@ fn pins_remain_only_below_the_level_of_claims_and_for_global_services() {
 #[test]
 fn changes_that_endanger_data_are_refused() {
     let image = "runs n2 a, image a_data_1 n2 a, content a_data_1 n2, prune";
+    let volume = "runs n2 a v, claim v n2 a, content v n2";
+    let bind = "runs n2 a /s listed:/s, claim /s n2 a, content /s n2";
     for (file, facts, message) in [
         (
             "a ./y",
@@ -294,6 +294,11 @@ fn changes_that_endanger_data_are_refused() {
         ),
         ("a /s only:n3", "content /s n2", "E copy the files to n3, or create the path there"),
         ("a /s only:n3", "content /s n2, empty /s n3", ""),
+        (
+            "a /s only:n3",
+            "runs n2 a /s listed:/s, claim /s n2 a",
+            "E scale a to zero, copy the files to n3, and run 'skep volume release --to n3 /s'",
+        ),
         ("a ./x v", "claim v n2 a", "E run 'skep volume move v here' first, or deploy on n2"),
         ("a v, b w, c v w", "claim v n2 a, claim w n3 b", "E run 'skep volume move v n3'"),
         ("a v only:n3", "runs n2 a v, claim v n2 a", "E exclude: run 'skep volume move v n3'"),
@@ -308,6 +313,21 @@ fn changes_that_endanger_data_are_refused() {
             "copy ext n2",
             "E volume ext is on n2, but the service must run on n3",
         ),
+        ("a /s", "runs gone a /s listed:/s, claim /s gone a", "E release --to NODE /s'"),
+        ("a /s", "runs old-n3 a /s listed:/s, claim /s old-n3 a", "E release --to n3 /s'"),
+        // A changed mount.
+        ("a w", volume, "E /mnt would start empty, because the new volume \"w\" replaces"),
+        ("a /t", volume, "E the new bind source \"/t\" replaces volume \"v\""),
+        ("a /t", bind, "E the new bind source \"/t\" replaces bind source \"/s\""),
+        ("a /t", &format!("{bind}, empty /t n2"), "W no longer has bind source \"/s\" at /mnt"),
+        ("a w", &format!("{volume}, copy w n2"), "W no longer has volume \"v\""),
+        ("a image:/mnt", bind, "W no longer has bind source"),
+        ("a w", "runs n2 a v, claim v n2 a, empty v n2", ""),
+        ("a v:/other", volume, ""),
+        ("a image:/data2", image, "W the image now declares /data2 instead of /data"),
+        ("a image:/data image:/data2", image, ""),
+        ("a v replicas:2", volume, "W several replicas do not stay with volume v on n2"),
+        ("a v replicas:2 only:n2", volume, ""),
         // A second writer.
         ("b v", "runs n2 a v", "E service a is not in the file, but still writes to volume \"v\""),
         ("b /s/t", "runs n2 a /s", "E still writes to bind source \"/s/t\""),
