@@ -13,6 +13,7 @@ use crate::model::service::{
     UpdateConfig, UpdateOrder, UpdateStatus,
 };
 use crate::model::task::{Address, TaskState};
+use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 
 use super::{as_written, container, nanos, network};
 
@@ -126,7 +127,10 @@ pub(crate) fn status(service: &Service, view: &View) -> json::ServiceStatus {
     let down = view.nodes.iter().filter(|(_, state)| *state == NodeState::Down);
     let down: Vec<_> = down.map(|(node, _)| node.id).collect();
     let running = tasks().filter(|task| {
-        task.status.state == TaskState::Running && !task.node.is_some_and(|it| down.contains(&it))
+        // A task that waits for its data after a reboot has no container, but keeps its state.
+        task.status.state == TaskState::Running
+            && task.status.message != MESSAGE_AWAITS_DATA
+            && !task.node.is_some_and(|it| down.contains(&it))
     });
     let desired = tasks().filter(|task| task.should_run()).count();
     // For a job, only the latest iteration counts.

@@ -201,3 +201,23 @@ fn a_stack_keeps_the_path_that_its_image_declares() {
     cluster.power_cycle(1 - first, |_| {});
     wait_for_starts(&cluster, 1 - first, 5);
 }
+
+#[test]
+fn a_task_that_lost_its_bind_in_a_reboot_does_not_count_as_running() {
+    let mut cluster = Cluster::swarm(&["worker"]);
+    let (manager, source) = (&cluster.nodes[0], cluster.nodes[1].dir.join("files"));
+    let file = manager.dir.join("compose.yaml");
+    let service = format!(
+        "image: skep/hello, volumes: ['{}:/data'], deploy: {{placement: {{constraints: [node.role==worker]}}}}",
+        source.display()
+    );
+    fs::write(&file, format!("services: {{db: {{{service}}}}}")).unwrap();
+    run(manager, &format!("stack deploy --resolve-image never -c {} app", file.display()));
+    cluster.wait_on("app_db", 1);
+    let claims = cluster.nodes[1].data_root().join("node/claims");
+    manager.wait("the claim", || claims.exists().then_some(()));
+    cluster.power_cycle(1, |_| fs::remove_dir(&source).unwrap());
+    let manager = &cluster.nodes[0];
+    wait_for_error(manager, "app_db", "is no longer on");
+    assert_eq!(run(manager, "service ls --format {{.Replicas}}"), "0/1");
+}
