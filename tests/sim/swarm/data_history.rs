@@ -295,9 +295,15 @@ impl World {
         }
     }
 
-    /// Records that the target of a move has taken the source's place. Its content has to be the same.
+    /// Records that the target of a move has taken the source's place.
     pub(super) fn record_move(&mut self, published: &VolumeMove) {
         for name in &published.volumes {
+            let (history, moved) =
+                (self.data_history.volumes.get(name), self.copy_on(published.to, name));
+            // A stale store may finish a move whose source has been written to since.
+            if history.zip(moved).is_some_and(|(history, moved)| history.is_older(moved)) {
+                continue;
+            }
             let current = self.history_of(name).current.as_mut();
             if let Some(current) = current.filter(|it| it.node == published.from) {
                 (current.node, current.copy.stamp.id) = (published.to, published.id);
