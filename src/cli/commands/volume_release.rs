@@ -134,7 +134,7 @@ fn warning(subject: &str, given_up: &[&NodeCopy], to: Option<&Node>, all: &[Node
         None => "Its services may then start on another node, without that data.".to_owned(),
     };
     let left =
-        given_up.iter().filter(|it| !it.is_missing() && !(to.is_none() && it.is_candidate()));
+        given_up.iter().filter(|it| !it.is_missing() && (to.is_some() || !it.is_candidate()));
     let nodes: Vec<_> = left.map(|it| it.listed.node_label()).collect();
     sanitize(&match nodes.as_slice() {
         [] => format!("WARNING! This replaces the claim on {subject}. {outcome}"),

@@ -1,4 +1,4 @@
-//! Reports changes to an existing service that part it from data which it has claimed.
+//! Reports changes that separate a service from data which it has claimed.
 
 use super::locate::own_claim;
 use super::sources::{
@@ -8,12 +8,14 @@ use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
 use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::container_spec::Mount;
+use crate::model::engine::volume::ClusterVolume;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::volume::{describe, is_bind};
 
 /// The host paths and volumes whose content [`check`] needs.
 pub(super) fn names_to_inspect(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
-    dropped(service, cluster).map(|(name, _)| name).collect()
+    let former = former_binds(service, cluster).map(|it| it.name.clone());
+    dropped(service, cluster).map(|(name, _)| name).chain(former).collect()
 }
 
 /// Checks a service that keeps the host paths `binds` on one node.
@@ -43,6 +45,14 @@ pub(super) fn check(
             origin.warning(diagnostics, message);
         }
     }
+    for bind in former_binds(service, cluster).filter(|it| cluster.may_have_content(&it.name)) {
+        let message = format!(
+            "the service does not get the data that it had in {} on {} before it was removed",
+            bind.name,
+            bind.node_label()
+        );
+        origin.warning(diagnostics, message);
+    }
     let spread = spread_volumes(service, cluster).into_iter().filter(|_| binds.is_empty());
     for message in spread.chain(moved_image_paths(service, cluster)) {
         origin.warning(diagnostics, message);
@@ -65,6 +75,18 @@ fn dropped<'a>(
             || mounts(spec).iter().any(|it| volume_name(it).as_ref() == Some(name))
             || image_volumes(spec, cluster).any(|it| it.name == *name);
         !is_mounted && own_claim(service, name, cluster).is_some()
+    })
+}
+
+/// The binds that a new service does not mount, although a removed one of its name claimed them.
+fn former_binds<'a>(
+    service: &'a ServicePlan,
+    cluster: &'a Cluster,
+) -> impl Iterator<Item = &'a ClusterVolume> {
+    cluster.binds.iter().filter(|bind| {
+        service.current.is_none()
+            && bind.claimed_by.iter().any(|it| it == service.name())
+            && !mounts_path(&service.desired.spec, &bind.name)
     })
 }
 

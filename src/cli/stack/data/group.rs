@@ -262,7 +262,7 @@ fn doubts(location: &Location<'_>, chosen: Option<&str>, cluster: &Cluster) -> V
         }
     }
     let is_pinned = *basis == Basis::Service && cluster.feature_level < LEVEL;
-    if !is_bind(name) || *basis == Basis::OwnClaim || is_pinned {
+    if !is_bind(name) || is_pinned {
         return warnings;
     }
     let (mut content, mut unknown) = (cluster.nodes_with_content(name), Vec::new());
@@ -274,7 +274,7 @@ fn doubts(location: &Location<'_>, chosen: Option<&str>, cluster: &Cluster) -> V
              scale it to zero and run 'skep volume release --to NODE {name}'"
         ));
     }
-    if *basis == Basis::Service {
+    if matches!(basis, Basis::OwnClaim | Basis::Service) {
         return warnings;
     }
     unknown.extend(service.eligible_nodes.iter().map(String::as_str));

@@ -59,7 +59,9 @@ pub(super) fn names_to_inspect(
 ) -> Vec<String> {
     let mut names = BTreeSet::from_iter(orphans::names_to_inspect(services, orphans, cluster));
     for (service, mut paths) in services.iter().zip(labels::claimed_binds(services, cluster)) {
-        paths.retain(|path| locate::kept_claim(service, path, cluster).is_none());
+        // The claims of a held service may be older than its data.
+        let is_held = service.current.as_ref().is_some_and(|it| !it.warnings.is_empty());
+        paths.retain(|path| is_held || locate::kept_claim(service, path, cluster).is_none());
         names.extend(paths);
         names.extend(changes::names_to_inspect(service, cluster));
         names.extend(warnings::names_to_inspect(service, cluster));

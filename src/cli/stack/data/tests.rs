@@ -68,15 +68,19 @@ fn service(text: &str) -> ServicePlan {
     plan
 }
 
-/// Adds a fact: `runs NODE SERVICE`, `level N`, `down NODE`, or `KIND NAME NODE [SERVICE]`, where the
-/// kind is `claim`, `copy`, `released`, `image`, `content`, `empty`, `socket` or `network`. The node
-/// `old-n3` was removed, and had the name `n3`.
+/// Adds a fact: `runs NODE SERVICE`, `level N`, `down NODE`, `held SERVICE`, or
+/// `KIND NAME NODE [SERVICE]`, where the kind is `claim`, `copy`, `released`, `image`, `content`,
+/// `empty`, `socket` or `network`. The node `old-n3` was removed, and had the name `n3`.
 fn add_fact(cluster: &mut Cluster, fact: &str) {
     match fact.split(' ').collect::<Vec<_>>()[..] {
         [""] => {}
         ["level", level] => cluster.feature_level = level.parse().unwrap(),
         ["down", node] => {
             cluster.nodes.iter_mut().find(|it| it.id == node).unwrap().status.state = "down".into()
+        }
+        ["held", name] => {
+            let service = cluster.services.iter_mut().find(|it| it.id == name).unwrap();
+            service.warnings.extend(["held"].map(String::from));
         }
         ["runs", node, ref words @ ..] => {
             let (id, spec) = (words[0], service(&words.join(" ")).desired.spec);
@@ -268,8 +272,6 @@ fn pins_remain_only_below_the_level_of_claims_and_for_global_services() {
 #[test]
 fn changes_that_endanger_data_are_refused() {
     let image = "runs n2 a, image a_data_1 n2 a, content a_data_1 n2, prune";
-    let volume = "runs n2 a v, claim v n2 a, content v n2";
-    let bind = "runs n2 a /s listed:/s, claim /s n2 a, content /s n2";
     for (file, facts, message) in [
         (
             "a ./y",
@@ -315,19 +317,6 @@ fn changes_that_endanger_data_are_refused() {
         ),
         ("a /s", "runs gone a /s listed:/s, claim /s gone a", "E release --to NODE /s'"),
         ("a /s", "runs old-n3 a /s listed:/s, claim /s old-n3 a", "E release --to n3 /s'"),
-        // A changed mount.
-        ("a w", volume, "E /mnt would start empty, because the new volume \"w\" replaces"),
-        ("a /t", volume, "E the new bind source \"/t\" replaces volume \"v\""),
-        ("a /t", bind, "E the new bind source \"/t\" replaces bind source \"/s\""),
-        ("a /t", &format!("{bind}, empty /t n2"), "W no longer has bind source \"/s\" at /mnt"),
-        ("a w", &format!("{volume}, copy w n2"), "W no longer has volume \"v\""),
-        ("a image:/mnt", bind, "W no longer has bind source"),
-        ("a w", "runs n2 a v, claim v n2 a, empty v n2", ""),
-        ("a v:/other", volume, ""),
-        ("a image:/data2", image, "W the image now declares /data2 instead of /data"),
-        ("a image:/data image:/data2", image, ""),
-        ("a v replicas:2", volume, "W several replicas do not stay with volume v on n2"),
-        ("a v replicas:2 only:n2", volume, ""),
         // A second writer.
         ("b v", "runs n2 a v", "E service a is not in the file, but still writes to volume \"v\""),
         ("b /s/t", "runs n2 a /s", "E still writes to bind source \"/s/t\""),
@@ -354,6 +343,33 @@ fn changes_that_endanger_data_are_refused() {
         ("a v, b v replicas:2", "", "W replicas on different nodes do not share it"),
         ("a /s replicas:2", "", "W the service writes to /s"),
         ("a /s:ro /etc/localtime:ro", "", "W the service reads /s"),
+    ] {
+        deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
+    }
+}
+
+#[test]
+fn changes_that_drop_claimed_data_are_reported() {
+    let image = "runs n2 a, image a_data_1 n2 a, content a_data_1 n2";
+    let volume = "runs n2 a v, claim v n2 a, content v n2";
+    let bind = "runs n2 a /s listed:/s, claim /s n2 a, content /s n2";
+    for (file, facts, message) in [
+        ("a w", volume, "E /mnt would start empty, because the new volume \"w\" replaces"),
+        ("a /t", volume, "E the new bind source \"/t\" replaces volume \"v\""),
+        ("a /t", bind, "E the new bind source \"/t\" replaces bind source \"/s\""),
+        ("a /t", &format!("{bind}, empty /t n2"), "W no longer has bind source \"/s\" at /mnt"),
+        ("a w", &format!("{volume}, copy w n2"), "W no longer has volume \"v\""),
+        ("a image:/mnt", bind, "W no longer has bind source"),
+        ("a w", "runs n2 a v, claim v n2 a, empty v n2", ""),
+        ("a v:/other", volume, ""),
+        ("a image:/data2", image, "W the image now declares /data2 instead of /data"),
+        ("a image:/data image:/data2", image, ""),
+        ("a v replicas:2", volume, "W several replicas do not stay with volume v on n2"),
+        ("a v replicas:2 only:n2", volume, ""),
+        ("a ./y", "claim /p/x n2 a, content /p/x n2", "W the data that it had in /p/x on n2"),
+        ("a ./y", "claim /p/x n2 a, empty /p/x n2", ""),
+        ("a /s", &format!("{bind}, content /s n3"), ""),
+        ("a /s", &format!("{bind}, content /s n3, held a"), "W has content on n2, n3"),
     ] {
         deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
     }

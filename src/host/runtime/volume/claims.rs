@@ -275,15 +275,11 @@ mod tests {
         let (stamp, node) = (Stamp { id: 300, generation: 2 }, Some(NodeId::new(2)));
         let claims = Claims::from([("data".to_owned(), ClaimedCopy { stamp, generation: 3 })]);
         let record = Record { node, claims, removed: vec![299] };
-        let hex = |bytes: Result<Vec<u8>, _>| -> String {
-            Result::<_, wire::WireError>::unwrap(bytes)
-                .iter()
-                .map(|it| format!("{it:02x}"))
-                .collect()
-        };
-        let stamp =
-            hex(wire::encode(Kind::VOLUME_STAMP, VERSION, &StoredStamp { stamp, node }, 99));
-        let claims = hex(wire::encode(Kind::NODE_CLAIMS, VERSION, &record, 99));
+        let hex =
+            |bytes: Vec<u8>| -> String { bytes.iter().map(|it| format!("{it:02x}")).collect() };
+        let stamp = StoredStamp { stamp, node };
+        let stamp = hex(wire::encode(Kind::VOLUME_STAMP, VERSION, &stamp, 99).unwrap());
+        let claims = hex(wire::encode(Kind::NODE_CLAIMS, VERSION, &record, 99).unwrap());
         expect_test::expect_file!["../../../../tests/data/wire/volume-claims-1.txt"]
             .assert_eq(&format!("stamp {stamp}\nclaims {claims}\n"));
     }
