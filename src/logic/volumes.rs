@@ -107,7 +107,9 @@ pub(crate) fn copy_problem<'a>(
     let is_newer = |other: &&Node| {
         let generation = other.volume(name).map_or(0, |volume| volume.stamp.generation);
         let own = claimed.map_or(0, |it| it.generation).max(found.map_or(0, |it| it.generation));
-        let is_known = record.released.contains(&other.id) && generation <= record.generation;
+        let is_known = record.released.contains(&other.id)
+            && generation <= record.generation
+            && claimed.is_none_or(|it| it.generation != generation);
         generation >= own.max(1) && !is_known && !record.is_claimed_on(other.id)
     };
     let host = node.display_name();

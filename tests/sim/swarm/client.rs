@@ -170,8 +170,8 @@ impl World {
                 if current.any(|it| it.request == request && it.attempts == 1) {
                     let index = self.reference.len();
                     self.responses.rejected.entry(request).or_insert(index);
+                    self.check_rejected(&request);
                 }
-                self.invariant_rejected_has_no_effect();
             }
         }
     }
@@ -238,11 +238,13 @@ impl World {
     }
 
     pub(super) fn invariant_rejected_has_no_effect(&self) {
-        for request in self.responses.rejected.keys() {
-            if let Some((index, result)) = self.reference.applied.get(request) {
-                let stale = *result == ApplyResult::Stale;
-                assert!(stale, "invariant_rejected_has_no_effect: {request:?} {index}");
-            }
+        self.responses.rejected.keys().for_each(|request| self.check_rejected(request));
+    }
+
+    fn check_rejected(&self, request: &RequestId) {
+        if let Some((index, result)) = self.reference.applied.get(request) {
+            let stale = *result == ApplyResult::Stale;
+            assert!(stale, "invariant_rejected_has_no_effect: {request:?} {index}");
         }
     }
 

@@ -104,6 +104,10 @@ fn advance(tx: &mut Transaction<'_>, mut current: VolumeMove) -> Result<(), Comm
     {
         return abort(tx, current, reason);
     }
+    if current.phase == Phase::Committed && was_aborted(tx, &current) {
+        let reason = format!("the copy on {} was used after it was copied", current.from_name);
+        return abort(tx, current, reason);
+    }
     current.phase = match current.phase {
         Phase::Copying => Phase::Stopping,
         Phase::Stopping => {
@@ -164,7 +168,7 @@ fn abort(
             )));
         }
         move_claims(tx, &current.volumes, current.to, current.from);
-        outrank_moved_copies(tx, &current);
+        raise_source_copies(tx, &current);
     }
     if current.phase == Phase::Published && tx.store.node(current.to).is_none() {
         restore_source(tx, &current);
@@ -212,16 +216,25 @@ fn require_moved_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
     }
 }
 
-/// Gives the source's copies a generation above that of the target's, which may be published. A
-/// store that has lost the abort can then tell that the source is newer.
-fn outrank_moved_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
+/// Gives the source's copies the generation that was issued to the target's. Only one of them is
+/// used, so two copies with that generation reveal a store that has lost the abort or the switch.
+fn raise_source_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
     for name in &current.volumes {
         let mut record = tx.volume(name);
-        if let Some(claimed) = record.copies.get(&current.from).copied() {
-            record.issue_generation(current.from, claimed.stamp);
+        if let Some(claimed) = record.copies.get_mut(&current.from) {
+            claimed.generation = record.generation;
             tx.set_volume(name, record);
         }
     }
+}
+
+/// Whether the source has a generation that only an abort, which the store has lost, can have issued.
+fn was_aborted(tx: &Transaction<'_>, current: &VolumeMove) -> bool {
+    current.volumes.iter().any(|name| {
+        let recorded = tx.volume(name).copies.get(&current.from).map(|it| it.generation);
+        let reported = tx.reported_volume(current.from, name).map(|it| it.stamp.generation);
+        recorded.is_some() && reported > recorded
+    })
 }
 
 /// Makes the copies on `to` authoritative, and releases those on `from`.
