@@ -201,8 +201,9 @@ impl Merge {
                 task.should_run() && reported.iter().any(|it| it.id == task.id && it.should_run())
             };
             let is_replaced = |task: &Task| tasks().any(|it| it.slot == task.slot && is_kept(it));
+            // A task that has ended but should run is still to be replaced.
             tasks().any(|task| {
-                task.is_active()
+                (task.is_active() || task.desired == TaskState::Running)
                     && !is_replaced(task)
                     && claimed_data(&service.spec, task).iter().any(is_on_node)
             })

@@ -308,6 +308,11 @@ impl World {
             if let Some(current) = current.filter(|it| it.node == published.from) {
                 (current.node, current.copy.stamp.id) = (published.to, published.id);
             }
+            // The source has started from an old image since its final copy.
+            let source = self.machine_index(published.from);
+            if let Some(source) = source.filter(|_| self.has_diverged(published.from)) {
+                self.exempt_last_tasks(source, name);
+            }
         }
     }
 

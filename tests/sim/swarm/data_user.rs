@@ -179,8 +179,7 @@ impl World {
             Remedy::Remove(service) => Some(Command::RemoveService { id: service.id }),
             Remedy::Update(service) => Some(self.redefine(&service, 1)),
             Remedy::Release | Remedy::EndMove if self.awaits_merge(name) => None,
-            Remedy::EndMove => Some(Command::ReleaseVolume(name.to_owned())),
-            Remedy::Release => {
+            Remedy::Release | Remedy::EndMove => {
                 self.choose_copy(name).or_else(|| Some(Command::ReleaseVolume(name.to_owned())))
             }
         }
