@@ -91,7 +91,7 @@ pub(crate) fn copy_problem<'a>(
     name: &str,
     record: &VolumeRecord,
     node: &Node,
-    mut nodes: impl Iterator<Item = &'a Node>,
+    nodes: impl Iterator<Item = &'a Node>,
 ) -> Option<String> {
     let claim = record.claims.iter().find(|claim| claim.node == node.id)?;
     let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
@@ -103,6 +103,20 @@ pub(crate) fn copy_problem<'a>(
         }
         Some(_) | None => None,
     };
+    newer_copy(name, record, node, nodes)
+        .or_else(|| Some(mismatch?.explain(name, &node.display_name())))
+}
+
+/// The part of [`copy_problem`] that concerns the copies of other nodes.
+#[must_use]
+pub(crate) fn newer_copy<'a>(
+    name: &str,
+    record: &VolumeRecord,
+    node: &Node,
+    mut nodes: impl Iterator<Item = &'a Node>,
+) -> Option<String> {
+    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
+    let found = node.volume(name).map(|volume| volume.stamp);
     // Only a leader issues generations, so such a copy was in use at a time that the store has lost.
     let is_newer = |other: &&Node| {
         let generation = other.volume(name).map_or(0, |volume| volume.stamp.generation);
@@ -112,10 +126,8 @@ pub(crate) fn copy_problem<'a>(
             && claimed.is_none_or(|it| it.generation != generation);
         generation >= own.max(1) && !is_known && !record.is_claimed_on(other.id)
     };
-    let host = node.display_name();
-    let Some(newer) = nodes.find(is_newer).map(Node::display_name) else {
-        return mismatch.map(|it| it.explain(name, &host));
-    };
+    let newer = nodes.find(is_newer).filter(|_| record.is_claimed_on(node.id))?;
+    let (host, newer) = (node.display_name(), newer.display_name());
     Some(format!(
         "volume {name:?} is claimed on {host}, but {newer} has a copy that may be newer: choose one, \
          as with 'skep volume release --to {newer} {name}'"

@@ -490,9 +490,8 @@ impl Merge {
         };
         let own = record.claims.iter().find(|it| it.service == task.service_name.as_str());
         let claim = own.or_else(|| record.claims.iter().find(is_followed))?;
-        // A node that was away may still run a task on a copy that the store has released.
-        let is_given_up =
-            record.released.contains(&node) && (1..generation(claim)).contains(&stamp.generation);
+        // A node that was away, or has an old disk image, may still run a task on an older copy.
+        let is_given_up = (1..generation(claim)).contains(&stamp.generation);
         (claim.node != node && !is_given_up).then(|| claim.clone())
     }
 

@@ -265,7 +265,11 @@ impl World {
         for (name, chosen) in new.map(|(_, it)| it.clone()).collect::<Vec<_>>() {
             self.count(if chosen.is_some() { "releases with a choice" } else { "releases" });
             self.set_current(&name, chosen);
-            self.history_of(&name).released_at = self.now;
+            // A copy that keeps its own claims also keeps its generation.
+            let claims = self.reference.store.volume(&name).claims;
+            if claims.iter().all(|it| Some(it.node) == chosen || it.provisional.is_some()) {
+                self.history_of(&name).released_at = self.now;
+            }
             self.history_of(&name).is_in_doubt |=
                 self.reference.store.volume(&name).claims.is_empty();
             for machine in 0..self.machines.len() {

@@ -207,7 +207,9 @@ fn finish(
     // A bind source has no copies that could attract a task.
     record.released.retain(|node| tx.store.node(*node).is_some() && !is_bind(name));
     record.generation = highest_generation(tx, name);
-    let aborted = tx.move_of(name).filter(|it| given_up.contains(&it.to)).cloned();
+    // `check_not_moving` admits a committed move only if both of its nodes have lost the volume.
+    let must_end = |it: &&VolumeMove| given_up.contains(&it.to) || it.phase == Phase::Committed;
+    let aborted = tx.move_of(name).filter(must_end).cloned();
     tx.set_volume(name, record);
     identity::update_record(tx, name);
     if let Some(current) = aborted {

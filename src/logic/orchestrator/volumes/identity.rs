@@ -5,7 +5,7 @@ use super::{claiming_service, has_started, local_data, tasks_using};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::logic::orchestrator::moves;
 use crate::logic::orchestrator::transaction::Transaction;
-use crate::logic::volumes::{copy_problem, named_mounts};
+use crate::logic::volumes::{copy_problem, named_mounts, newer_copy};
 use crate::model::node::Node;
 use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
@@ -17,11 +17,11 @@ pub(in crate::logic::orchestrator) fn problem(
     name: &str,
     node: NodeId,
 ) -> Option<String> {
+    let nodes = tx.store.nodes().map(AsRef::as_ref);
     // The target of a move may not have reported its copy yet. It checks the copy itself.
     if tx.move_of(name).is_some_and(|it| it.to == node) {
-        return None;
+        return newer_copy(name, &tx.volume(name), tx.store.node(node)?, nodes);
     }
-    let nodes = tx.store.nodes().map(AsRef::as_ref);
     copy_problem(name, &tx.volume(name), tx.store.node(node)?, nodes)
 }
 
