@@ -1,4 +1,4 @@
-//! Tells the host paths that hold an application's data from those that belong to the node.
+//! Distinguishes host paths with an application's data from those that belong to the node.
 
 use std::path::Path;
 

@@ -5,7 +5,7 @@
 //! both beside the data. A move, an import and a release each lead to a new generation.
 //!
 //! A node also reports the IDs of the copies that the user removed or replaced. That is how the
-//! leader tells a choice from a loss.
+//! leader distinguishes a choice from a loss.
 
 use std::collections::BTreeMap;
 

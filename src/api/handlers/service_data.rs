@@ -58,7 +58,7 @@ pub(super) fn image_volumes(
     Ok(paths.filter(is_unmounted).collect())
 }
 
-/// The warning for image volumes that every task gets anew.
+/// The warning for image volumes that start empty in every task.
 pub(super) fn image_volumes_warning(spec: &ServiceSpec, paths: &[String]) -> Option<String> {
     let image = Reference::parse(&spec.task.container.image).ok().filter(|_| !paths.is_empty())?;
     Some(format!(

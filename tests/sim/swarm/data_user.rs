@@ -1,7 +1,7 @@
 //! The user of the scenario with accidents, who runs one database on each of a few volumes.
 //!
 //! The user renames, updates and scales the services, moves, imports, removes and releases their
-//! volumes, and follows the remedies that skep names. While a stale store has not heard from all
+//! volumes, and follows the remedies that skep names. While a stale store has not merged all
 //! nodes, the user changes only services.
 
 use std::sync::Arc;

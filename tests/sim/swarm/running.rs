@@ -86,8 +86,8 @@ impl World {
                 .chain([service.previous_spec.as_ref().and_then(|spec| spec.update)])
                 .flatten()
                 .any(|config| config.order == UpdateOrder::StartFirst);
-            // A stale store that cannot tell which copy is newer keeps both tasks, and says so.
-            // `data_history` checks that it stops the older one if it can tell.
+            // A stale store that cannot order the two copies keeps both tasks, and reports it.
+            // `data_history` checks that it stops the older one otherwise.
             let keeps_both =
                 hold_reason(service).is_some_and(|it| it.contains("is in use on both"));
             if starts_first || keeps_both {

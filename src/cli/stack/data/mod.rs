@@ -1,7 +1,7 @@
 //! Plans what a deploy does about the data that services keep on a node. Planning performs no I/O.
 //!
 //! The scheduler places the tasks. The deploy declares each service's binds and group in labels
-//! ([`DataLabels`]), claims the binds whose node it can tell, and refuses changes that would
+//! ([`DataLabels`]), claims the binds whose node is known, and refuses changes that would
 //! separate a service from its data.
 //!
 //! [`sources`] reads the mounts, [`labels`] derives the labels, [`locate`] finds each volume and
