@@ -168,8 +168,6 @@ fn mounts_of_every_kind() {
         fixture.runtime().volumes().list().unwrap().into_iter().map(|volume| volume.name).collect();
     let anonymous = Volumes::anonymous_name(task(1), "/v2");
     assert_eq!(names, [anonymous, "vol".to_owned()]);
-    let err = fixture.runtime().remove_volume("vol").unwrap_err().to_string();
-    assert_eq!(err, format!("remove vol: volume is in use - [{}]", task(1)));
     fixture.runtime().remove(task(1)).unwrap();
     assert_eq!(
         fixture.runtime().volumes().list().unwrap().len(),
@@ -180,8 +178,10 @@ fn mounts_of_every_kind() {
     let mut inputs = fixture.shell("cat /v/file");
     inputs.container.mounts = vec![mount("/v", true, volume("vol"))];
     assert_eq!(fixture.output(task(2), &inputs), "changed\n");
-    fixture.runtime().remove(task(2)).unwrap();
+    // An exited container does not block the removal.
     fixture.runtime().remove_volume("vol").unwrap();
+    assert_eq!(fixture.runtime().volumes().list().unwrap(), []);
+    fixture.runtime().remove(task(2)).unwrap();
 }
 
 #[test]
