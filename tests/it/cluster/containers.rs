@@ -71,7 +71,7 @@ fn check_inspection(container: &Value, id: &str) {
 
 fn check_filters(manager: &Node, node_id: &str, id: &str) {
     for (matching, other) in [
-        ("name=^/web.1", "name=db"),
+        ("name=^/web.1", "name=^/db"),
         ("label=tier=a", "label=tier=b"),
         ("health=healthy", "health=none"),
         ("status=running", "status=exited"),
