@@ -296,11 +296,6 @@ fn changes_that_endanger_data_are_refused() {
         ),
         ("a /s only:n3", "content /s n2", "E copy the files to n3, or create the path there"),
         ("a /s only:n3", "content /s n2, empty /s n3", ""),
-        (
-            "a /s only:n3",
-            "runs n2 a /s listed:/s, claim /s n2 a",
-            "E scale a to zero, copy the files to n3, and run 'skep volume release --to n3 /s'",
-        ),
         ("a ./x v", "claim v n2 a", "E run 'skep volume move v here' first, or deploy on n2"),
         ("a v, b w, c v w", "claim v n2 a, claim w n3 b", "E run 'skep volume move v n3'"),
         ("a v only:n3", "runs n2 a v, claim v n2 a", "E exclude: run 'skep volume move v n3'"),
@@ -360,6 +355,11 @@ fn changes_that_drop_claimed_data_are_reported() {
         ("a /t", &format!("{bind}, empty /t n2"), "W no longer has bind source \"/s\" at /mnt"),
         ("a w", &format!("{volume}, copy w n2"), "W no longer has volume \"v\""),
         ("a image:/mnt", bind, "W no longer has bind source"),
+        (
+            "a /s only:n3",
+            "runs n2 a /s listed:/s, claim /s n2 a",
+            "E scale a to zero, copy the files to n3, and run 'skep volume release --to n3 /s'",
+        ),
         ("a w", "runs n2 a v, claim v n2 a, empty v n2", ""),
         ("a v:/other", volume, ""),
         ("a image:/data2", image, "W the image now declares /data2 instead of /data"),
