@@ -169,7 +169,7 @@ fn fail_move(store: &Store, resource: &Resource) -> Option<Vec<Object>> {
     let volumes = unpublished.filter_map(|name| {
         let mut record = store.volume(name);
         record.released.remove(&old.from);
-        volume_object(store, name, &record)
+        volume_object(store, name, &record, None)
     });
     let mut objects: Vec<_> = volumes.collect();
     let error = "the swarm was restored from a backup".to_owned();
@@ -178,11 +178,21 @@ fn fail_move(store: &Store, resource: &Resource) -> Option<Vec<Object>> {
     Some(objects)
 }
 
-/// The volume's existing resource, with `record` as its payload.
-fn volume_object(store: &Store, name: &str, record: &VolumeRecord) -> Option<Object> {
-    let old = store.resource_named(volume::RESOURCE_KIND, name)?;
-    let payload = record.encode().ok()?;
-    Some(Object::Resource(Box::new(Resource { payload, ..Resource::clone(old) })))
+/// The volume's resource, with `record` as its payload. It must exist, unless there is a `new_id`.
+fn volume_object(
+    store: &Store,
+    name: &str,
+    record: &VolumeRecord,
+    new_id: Option<ResourceId>,
+) -> Option<Object> {
+    Some(Object::Resource(Box::new(Resource {
+        id: store.resource_named(volume::RESOURCE_KIND, name).map(|it| it.id).or(new_id)?,
+        meta: Meta::default(),
+        kind: volume::RESOURCE_KIND.to_owned(),
+        name: name.to_owned(),
+        labels: Labels::new(),
+        payload: record.encode().ok()?,
+    })))
 }
 
 /// Writes the objects as the store's next entry.

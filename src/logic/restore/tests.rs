@@ -5,6 +5,7 @@ use crate::base::id::{NetworkId, SecretId, ServiceId, TaskId};
 use crate::logic::fixture;
 use crate::model::task::{Address, TaskState};
 use crate::model::volume::{self, Claim, NodeVolume, VolumeRecord};
+use crate::model::volume_copy::{MESSAGE_AWAITS_DATA, Mismatch, Stamp};
 use crate::model::volume_move::{self, Phase, VolumeMove};
 
 const NOW: Wall = Wall(Span::from_secs(5_000).0);
@@ -55,7 +56,11 @@ fn reconnect(store: &mut Store, id: u128, tasks: Vec<Task>) {
         local: true,
         ..<_>::default()
     });
-    let volumes = Some(volumes.into_iter().collect());
+    reconnect_with(store, id, tasks, volumes);
+}
+
+fn reconnect_with(store: &mut Store, id: u128, tasks: Vec<Task>, volume: Option<NodeVolume>) {
+    let volumes = Some(volume.into_iter().collect());
     let node = ReturningNode {
         id: NodeId::new(id),
         address: format!("10.1.0.{id}:2377"),
@@ -127,6 +132,46 @@ fn the_claim_follows_a_moved_volume_whichever_node_returns_first() {
         assert_eq!(store.volume("data").claims[0].node, NodeId::new(3), "{order:?}");
         assert_eq!(hold(&store), None, "{order:?}");
     }
+}
+
+/// A task on node 3 of a service that the backup lacks, which writes to the volume `name`.
+fn unknown_task(name: &str, waits: Option<Mismatch>) -> Task {
+    let service_name = crate::model::name::Name::new("new").unwrap();
+    let service = ServiceId::new(2);
+    let mut task = Task { service, service_name, addresses: Vec::new(), ..task(12, 3) };
+    task.spec.container.mounts = vec![fixture::volume(name, &[])];
+    if let Some(mismatch) = waits {
+        task.status.message = MESSAGE_AWAITS_DATA.to_owned();
+        task.status.err = mismatch.explain(name, "three");
+    }
+    task
+}
+
+#[test]
+fn a_node_keeps_checking_data_whose_claim_the_backup_lacks() {
+    let stamp = Stamp { id: 7, generation: 2 };
+    let volume = NodeVolume { name: "new".to_owned(), local: true, stamp, ..<_>::default() };
+    for (waits, volume) in [
+        (Some(Mismatch::Missing), None),
+        (Some(Mismatch::Outdated), Some(volume.clone())),
+        (None, Some(volume)),
+    ] {
+        let (mut store, found) = (restored(Vec::new()), volume.as_ref().map(|it| it.stamp));
+        reconnect_with(&mut store, 3, vec![unknown_task("new", waits)], volume);
+        let record = store.volume("new");
+        assert!(record.is_claimed_on(NodeId::new(3)), "{waits:?}");
+        let claimed = record.copies[&NodeId::new(3)];
+        assert_eq!(claimed.check(found, &[]).err(), waits);
+        assert_eq!(claimed.check(None, &[]), Err(Mismatch::Missing));
+    }
+}
+
+#[test]
+fn a_waiting_task_is_stopped_if_another_node_has_the_claim() {
+    let mut store = restored(Vec::new());
+    reconnect_with(&mut store, 3, vec![unknown_task("data", Some(Mismatch::Missing))], None);
+    assert_eq!(active(&store), [TaskId::new(10)]);
+    assert!(!store.volume("data").is_claimed_on(NodeId::new(3)));
 }
 
 #[test]

@@ -8,12 +8,15 @@
 //! | A task with a volume was stopped  | The service is held, since the data may be newer         |
 //! | A task waited for the node's data | The service is held, for the same reason                 |
 //! | A volume moved                    | The claims follow the task that writes to it             |
+//! | A task claimed its data           | The claim is stored, so that the node keeps checking it  |
 //! | A claimed volume is gone          | The copy is marked as missing, so that its tasks wait    |
 //! | A drained node got tasks          | They are stored, and their services are held             |
 //! | A node joined                     | It is added as a worker                                  |
 //!
 //! A task that conflicts with an object of the backup is not stored, so its node stops it. The
 //! record lists it for the user, and its service is held if it has local data.
+
+mod claims;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +32,6 @@ use crate::logic::store::{Lease, Store};
 use crate::logic::volumes::local_data;
 use crate::model::address::host_of;
 use crate::model::encoding::schema;
-use crate::model::name::Name;
 use crate::model::network::Network;
 use crate::model::node::{Availability, Node, NodeDescription, NodeSpec};
 use crate::model::object::{Meta, Object};
@@ -40,8 +42,6 @@ use crate::model::service::{
     UpdateStatus,
 };
 use crate::model::task::{Address, Task, TaskState};
-use crate::model::volume::{self, Claim, VolumeRecord, is_bind};
-use crate::model::volume_copy::{LEVEL, Stamp};
 
 /// Maximum number of stopped tasks that the record lists. Further ones are only logged.
 const STOPPED_MAX: usize = 64;
@@ -77,9 +77,12 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
                 Some(_) => Err("it was assigned to another node after the restore".to_owned()),
                 None => merge.add_task(&stored, task, state),
             };
-            if let Err(reason) = result {
-                merge.record_stopped(&stored, task, &reason);
-                merge.hold_conflicting(&stored, task);
+            match result {
+                Ok(()) => merge.ensure_claims(&stored, task),
+                Err(reason) => {
+                    merge.record_stopped(&stored, task, &reason);
+                    merge.hold_conflicting(&stored, task);
+                }
             }
         }
         merge.hold_waiting(&stored, &state.tasks);
@@ -419,115 +422,6 @@ impl Merge {
         };
         let update_status = reason.map(|reason| self.held_status(reason));
         self.put(Object::Service(Box::new(Service { update_status, ..Service::clone(old) })));
-    }
-
-    /// Points the claims at the node on which a newer task uses the data. A move or a release changes
-    /// all claims on a node, so those of other services, such as an earlier name, follow.
-    fn move_claims(&mut self, node: &Node, task: &Task, spec: &ServiceSpec) {
-        for name in claimed_data(spec, task) {
-            let mut record = self.store.volume(&name);
-            let stamp = node.volume(&name).map_or_else(Stamp::default, |it| it.stamp);
-            let Some(claim) = self.superseded_claim(&record, task, node.id, stamp) else {
-                continue;
-            };
-            let is_own = claim.service == task.service_name.as_str();
-            let is_newer = !is_own || stamp.generation > record.generation;
-            let (old, other, host) = (claim.node, claim.node_name, node.display_name());
-            let is_writer = |it: &&Arc<Task>| {
-                let service = self.store.service(it.service).filter(|_| it.is_active());
-                service.is_some_and(|service| claimed_data(&service.spec, it).contains(&name))
-            };
-            let mut writers: Vec<_> =
-                self.store.tasks_of_node(old).filter(is_writer).cloned().collect();
-            // The merge of the other node ends the tasks that it no longer runs.
-            writers.retain(|_| !self.record.pending.contains(&old));
-            let data = volume::describe(&name);
-            if !writers.is_empty() && !is_newer {
-                let reason = format!("{data} is in use on both {other} and {host}");
-                self.set_hold(task.service, Some(&reason));
-                continue;
-            }
-            let reason =
-                format!("{data} is on {host}, but an older copy on {other} was in use too");
-            for writer in writers {
-                self.set_hold(task.service, Some(&reason));
-                self.set_hold(writer.service, Some(&reason));
-                let desired = TaskState::Shutdown;
-                self.put(Object::Task(Box::new(Task { desired, ..Task::clone(&writer) })));
-            }
-            for claim in record.claims.iter_mut().filter(|claim| claim.node == old) {
-                (claim.node, claim.node_name, claim.provisional) = (node.id, host.clone(), None);
-            }
-            record.released.remove(&node.id);
-            if record.copies.remove(&old).is_some() && !is_bind(&name) {
-                record.released.insert(old);
-            }
-            // A held service is not reconciled, so nothing else would record the copy.
-            if self.level >= LEVEL && stamp.id != 0 && !record.copies.contains_key(&node.id) {
-                record.issue_generation(node.id, stamp);
-            }
-            self.put_volume(&name, &record);
-        }
-    }
-
-    /// The claim on another node that a task's copy, with this stamp, has replaced. A service without
-    /// a claim would have followed that of another, unless its constraints exclude that node.
-    fn superseded_claim(
-        &self,
-        record: &VolumeRecord,
-        task: &Task,
-        node: NodeId,
-        stamp: Stamp,
-    ) -> Option<Claim> {
-        let generation =
-            |claim: &Claim| record.copies.get(&claim.node).map_or(0, |it| it.generation);
-        let constraints = &task.spec.placement.constraints;
-        let is_followed = |claim: &&Claim| {
-            let other = self.store.node(claim.node);
-            other.map_or(constraints.is_empty(), |it| satisfies_constraints(it, constraints))
-                && !record.is_claimed_on(node)
-                && stamp.generation >= generation(claim).max(1)
-        };
-        let own = record.claims.iter().find(|it| it.service == task.service_name.as_str());
-        let claim = own.or_else(|| record.claims.iter().find(is_followed))?;
-        // A node that was away, or has an old disk image, may still run a task on an older copy.
-        let is_given_up = (1..generation(claim)).contains(&stamp.generation);
-        (claim.node != node && !is_given_up).then(|| claim.clone())
-    }
-
-    /// Marks the claimed volumes that have left the node since the backup. Unlike a hold, the mark
-    /// survives an update of the service ([`VolumeRecord::is_missing`]).
-    fn mark_missing_volumes(&mut self, node: &Node) {
-        let missing = self.store.volumes().filter(|(name, _)| node.lacks_volume(name));
-        for (name, mut record) in missing.collect::<Vec<_>>() {
-            // The task of a provisional claim may have written before it ended.
-            let has_ended = |id| self.store.task(id).is_none_or(|it| !it.is_active());
-            let had_data =
-                |claim: &Claim| claim.node == node.id && claim.provisional.is_none_or(has_ended);
-            if !record.claims.iter().any(had_data) {
-                continue;
-            }
-            // The claim of a removed service still protects a renamed one from a known loss.
-            // Without a record of the copy, a new service goes to a node that has the volume.
-            let removed = &node.description.removed_copies;
-            let is_lost =
-                record.copies.get(&node.id).is_some_and(|it| !it.was_removed(None, removed));
-            let exists = |claim: &Claim| {
-                Name::new(&claim.service).is_ok_and(|it| self.store.service_named(&it).is_some())
-            };
-            record.claims.retain(|claim| !had_data(claim) || is_lost || exists(claim));
-            for claim in record.claims.iter_mut().filter(|it| had_data(it)) {
-                claim.provisional = None;
-                record.released.insert(node.id);
-            }
-            self.put_volume(&name, &record);
-        }
-    }
-
-    fn put_volume(&mut self, name: &str, record: &VolumeRecord) {
-        if let Some(object) = super::volume_object(&self.store, name, record) {
-            self.put(object);
-        }
     }
 
     fn record_stopped(&mut self, node: &Node, task: &Task, reason: &str) {

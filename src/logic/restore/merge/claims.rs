@@ -1,0 +1,209 @@
+//! Brings the claims of an older store in line with the data that a surviving node uses.
+
+use std::sync::Arc;
+
+use super::{Merge, claimed_data};
+use crate::base::id::{NodeId, ResourceId, TaskId};
+use crate::logic::orchestrator::satisfies_constraints;
+use crate::logic::restore::volume_object;
+use crate::model::name::Name;
+use crate::model::node::Node;
+use crate::model::object::Object;
+use crate::model::service::ServiceSpec;
+use crate::model::task::{Task, TaskState};
+use crate::model::volume::{self, CLAIMS_MAX, Claim, VolumeRecord, is_bind};
+use crate::model::volume_copy::{ClaimedCopy, LEVEL, MESSAGE_AWAITS_DATA, Stamp};
+
+impl Merge {
+    /// Points the claims at the node on which a newer task uses the data. A move or a release changes
+    /// all claims on a node, so those of other services, such as an earlier name, follow.
+    pub(super) fn move_claims(&mut self, node: &Node, task: &Task, spec: &ServiceSpec) {
+        for name in claimed_data(spec, task) {
+            let mut record = self.store.volume(&name);
+            let stamp = stamp_on(node, &name);
+            let Some(claim) = self.superseded_claim(&record, task, node.id, stamp) else {
+                continue;
+            };
+            let is_own = claim.service == task.service_name.as_str();
+            let is_newer = !is_own || stamp.generation > record.generation;
+            let (old, other, host) = (claim.node, claim.node_name, node.display_name());
+            let is_writer = |it: &&Arc<Task>| {
+                let service = self.store.service(it.service).filter(|_| it.is_active());
+                service.is_some_and(|service| claimed_data(&service.spec, it).contains(&name))
+            };
+            let mut writers: Vec<_> =
+                self.store.tasks_of_node(old).filter(is_writer).cloned().collect();
+            // The merge of the other node ends the tasks that it no longer runs.
+            writers.retain(|_| !self.record.pending.contains(&old));
+            let data = volume::describe(&name);
+            if !writers.is_empty() && !is_newer {
+                let reason = format!("{data} is in use on both {other} and {host}");
+                self.set_hold(task.service, Some(&reason));
+                continue;
+            }
+            let reason =
+                format!("{data} is on {host}, but an older copy on {other} was in use too");
+            for writer in writers {
+                self.set_hold(task.service, Some(&reason));
+                self.set_hold(writer.service, Some(&reason));
+                self.stop_task(writer.id);
+            }
+            for claim in record.claims.iter_mut().filter(|claim| claim.node == old) {
+                (claim.node, claim.node_name, claim.provisional) = (node.id, host.clone(), None);
+            }
+            record.released.remove(&node.id);
+            if record.copies.remove(&old).is_some() && !is_bind(&name) {
+                record.released.insert(old);
+            }
+            // A held service is not reconciled, so nothing else would record the copy.
+            let is_usable = stamp.id != 0 && !awaits(node, task, &name);
+            if self.level >= LEVEL && is_usable && !record.copies.contains_key(&node.id) {
+                record.issue_generation(node.id, stamp);
+            }
+            self.put_volume(&name, &record);
+        }
+    }
+
+    /// Gives a task that the merge keeps a claim on its node. The node replaces its own claims with
+    /// those of the store, and would otherwise start the task on whatever copy it finds.
+    pub(super) fn ensure_claims(&mut self, node: &Node, reported: &Task) {
+        let Some(service) = self.service_of(reported) else { return };
+        let task = Task { service_name: service.spec.name.clone(), ..reported.clone() };
+        for (index, name) in (0..).zip(claimed_data(&service.spec, &task)) {
+            let mut record = self.store.volume(&name);
+            let (stamp, is_awaited) = (stamp_on(node, &name), awaits(node, &task, &name));
+            let is_remote = node.volume(&name).is_some_and(|it| !it.local);
+            if is_remote || !(is_awaited || task.status.state >= TaskState::Starting) {
+                continue;
+            }
+            if !record.is_claimed_on(node.id) {
+                if let Some(claim) = self.followed_claim(&record, &task, |_| true) {
+                    if is_awaited || is_given_up(&record, claim, stamp) {
+                        self.stop_task(task.id);
+                    }
+                    continue;
+                }
+                if record.claims.len() >= CLAIMS_MAX {
+                    continue;
+                }
+                let (service, node_name) = (task.service_name.to_string(), node.display_name());
+                record.claims.push(Claim { service, node: node.id, node_name, provisional: None });
+                record.released.remove(&node.id);
+            }
+            let generation = record.generation.max(stamp.generation);
+            let unused_id = task.id.0.0.wrapping_add(index);
+            let copy = if is_bind(&name) {
+                ClaimedCopy::default()
+            } else if is_awaited {
+                // The ID of the awaited copy was lost with the store. Any unused one takes its place.
+                let id = (unused_id as u64).max(1);
+                ClaimedCopy { stamp: Stamp { id, generation }, generation }
+            } else {
+                ClaimedCopy { stamp, generation }
+            };
+            let is_identified = is_bind(&name) || is_awaited || stamp.generation > 0;
+            if self.level >= LEVEL && is_identified && !record.copies.contains_key(&node.id) {
+                record.copies.insert(node.id, copy);
+                record.generation = generation;
+            }
+            let object =
+                volume_object(&self.store, &name, &record, Some(ResourceId::new(unused_id)));
+            if let Some(object) = object.filter(|_| record != self.store.volume(&name)) {
+                self.put(object);
+            }
+        }
+    }
+
+    fn stop_task(&mut self, id: TaskId) {
+        if let Some(task) = self.store.task(id).filter(|it| it.is_active()) {
+            let desired = TaskState::Shutdown;
+            self.put(Object::Task(Box::new(Task { desired, ..Task::clone(task) })));
+        }
+    }
+
+    /// The claim of the task's service, or else the first one that passes `filter` and that the task's
+    /// constraints let it follow.
+    fn followed_claim<'a>(
+        &self,
+        record: &'a VolumeRecord,
+        task: &Task,
+        filter: impl Fn(&Claim) -> bool,
+    ) -> Option<&'a Claim> {
+        let constraints = &task.spec.placement.constraints;
+        let is_allowed = |claim: &Claim| {
+            let node = self.store.node(claim.node);
+            node.map_or(constraints.is_empty(), |it| satisfies_constraints(it, constraints))
+        };
+        let own = record.claims.iter().find(|it| it.service == task.service_name.as_str());
+        own.or_else(|| record.claims.iter().find(|it| is_allowed(it) && filter(it)))
+    }
+
+    /// The claim on another node that a task's copy, with this stamp, has replaced.
+    fn superseded_claim(
+        &self,
+        record: &VolumeRecord,
+        task: &Task,
+        node: NodeId,
+        stamp: Stamp,
+    ) -> Option<Claim> {
+        let claim = self.followed_claim(record, task, |claim| {
+            !record.is_claimed_on(node) && stamp.generation >= generation_of(record, claim).max(1)
+        })?;
+        (claim.node != node && !is_given_up(record, claim, stamp)).then(|| claim.clone())
+    }
+
+    /// Marks the claimed volumes that have left the node since the backup. Unlike a hold, the mark
+    /// survives an update of the service ([`VolumeRecord::is_missing`]).
+    pub(super) fn mark_missing_volumes(&mut self, node: &Node) {
+        let missing = self.store.volumes().filter(|(name, _)| node.lacks_volume(name));
+        for (name, mut record) in missing.collect::<Vec<_>>() {
+            // The task of a provisional claim may have written before it ended.
+            let has_ended = |id| self.store.task(id).is_none_or(|it| !it.is_active());
+            let had_data =
+                |claim: &Claim| claim.node == node.id && claim.provisional.is_none_or(has_ended);
+            if !record.claims.iter().any(had_data) {
+                continue;
+            }
+            // The claim of a removed service still protects a renamed one from a known loss.
+            // Without a record of the copy, a new service goes to a node that has the volume.
+            let removed = &node.description.removed_copies;
+            let is_lost =
+                record.copies.get(&node.id).is_some_and(|it| !it.was_removed(None, removed));
+            let exists = |claim: &Claim| {
+                Name::new(&claim.service).is_ok_and(|it| self.store.service_named(&it).is_some())
+            };
+            record.claims.retain(|claim| !had_data(claim) || is_lost || exists(claim));
+            for claim in record.claims.iter_mut().filter(|it| had_data(it)) {
+                claim.provisional = None;
+                record.released.insert(node.id);
+            }
+            self.put_volume(&name, &record);
+        }
+    }
+
+    fn put_volume(&mut self, name: &str, record: &VolumeRecord) {
+        if let Some(object) = volume_object(&self.store, name, record, None) {
+            self.put(object);
+        }
+    }
+}
+
+fn stamp_on(node: &Node, name: &str) -> Stamp {
+    node.volume(name).map_or_else(Stamp::default, |it| it.stamp)
+}
+
+fn generation_of(record: &VolumeRecord, claim: &Claim) -> u64 {
+    record.copies.get(&claim.node).map_or(0, |it| it.generation)
+}
+
+/// Whether a copy is older than the claimed one. A node that was away, or has an old disk image,
+/// may still run a task on it.
+fn is_given_up(record: &VolumeRecord, claim: &Claim, stamp: Stamp) -> bool {
+    (1..generation_of(record, claim)).contains(&stamp.generation)
+}
+
+/// Whether the task waits because the node's copy of this data is missing or outdated.
+fn awaits(node: &Node, task: &Task, name: &str) -> bool {
+    task.status.message == MESSAGE_AWAITS_DATA
+        && (node.lacks_volume(name) || task.status.err.contains(&format!("{name:?}")))
+}
