@@ -55,12 +55,13 @@ fn upsert<T>(list: &mut Vec<T>, new: T, is_same: impl Fn(&T, &T) -> bool) {
     }
 }
 
-/// Edits mounts, keyed by target.
+/// Edits mounts, keyed by target. Removing and adding one target replaces its mount. Docker drops
+/// both, and the service then writes its data to the container.
 pub(crate) fn mounts(list: &mut Vec<Mount>, remove: &[String], add: &[Mount]) {
+    list.retain(|mount| !remove.contains(&mount.target));
     for new in add {
         upsert(list, new.clone(), |old, new| old.target == new.target);
     }
-    list.retain(|mount| !remove.contains(&mount.target));
 }
 
 /// Edits ports, removing by target port and protocol. Publishing a port twice is an error. Adding
@@ -230,6 +231,15 @@ mod tests {
         assert_eq!(missing, "could not find generic-resource `cam` to remove it");
         let named = generic(&mut list, &[], &texts(&["gpu=u1"])).unwrap_err();
         assert!(named.starts_with("invalid generic-resource request `gpu=u1`, Named"), "{named}");
+    }
+
+    #[test]
+    fn a_mount_that_is_removed_and_added_is_replaced() {
+        let mount =
+            |source: &str| Mount { source: source.into(), target: "/d".into(), ..<_>::default() };
+        let mut list = vec![mount("old")];
+        mounts(&mut list, &texts(&["/d"]), &[mount("new")]);
+        assert_eq!(list, [mount("new")]);
     }
 
     #[test]
