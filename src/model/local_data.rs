@@ -85,6 +85,13 @@ pub fn path_volume_name(service: &str, path: &str, slot: impl std::fmt::Display)
     format!("{service}_{path}_{slot}")
 }
 
+/// Whether [`path_volume_name`] gives this name to some path of the service's slot.
+#[must_use]
+pub(crate) fn is_path_volume(name: &str, service: &str, slot: u64) -> bool {
+    let mut parts = name.rsplitn(3, '_');
+    parts.next().is_some_and(|it| it.parse() == Ok(slot)) && parts.nth(1) == Some(service)
+}
+
 impl Task {
     /// Whether the node keeps the paths that the image declares as `VOLUME` in named volumes. The
     /// task of an older leader has no label, and counts as a single replica if it is the first.

@@ -73,6 +73,7 @@ impl Plan {
         }
         let external = stack.external_volumes.into_iter().map(|(name, _)| name).collect();
         let orphans: Vec<_> = cluster.services.iter().filter(|it| is_orphan(it)).cloned().collect();
+        data::mark_image_volumes(&services, &mut cluster);
         let names = data::names_to_inspect(&services, &orphans, &cluster);
         cluster.statuses = inspect(&ctx.client, &cluster.nodes, &names, false);
         let input = data::Input {

@@ -40,13 +40,14 @@ pub(super) async fn watch(shared: Arc<Shared>) {
     }
 }
 
-/// Reports the first change of the named volumes immediately, because the user may create a service
-/// for the volume next. Later changes are batched.
+/// Reports changes of the named volumes in batches. A volume that a user has created or imported is
+/// reported immediately, because the user may create a service for it next.
 pub(super) async fn watch_volumes(shared: Arc<Shared>) {
+    let index = shared.runtime.volumes().index();
     loop {
-        shared.runtime.volumes().index().changed().await;
+        index.changed().await;
         shared.send_event(RpcEvent::HostChanged).await;
-        Timer::after(DEBOUNCE).await;
+        or(index.changed_by_user(), async { _ = Timer::after(DEBOUNCE).await }).await;
     }
 }
 

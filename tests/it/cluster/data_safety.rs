@@ -162,10 +162,8 @@ fn a_forced_cluster_on_a_lagging_manager_follows_a_moved_volume() {
     assert!(!data(&cluster.nodes[3], "data").exists());
 }
 
-#[test]
-fn a_stack_keeps_the_path_that_its_image_declares() {
-    let mut cluster = Cluster::swarm(&["worker"]);
-    let manager = &cluster.nodes[0];
+/// Loads an image that logs its starts in its `VOLUME`, and returns the command that deploys it.
+fn prepare_stack(manager: &Node, mounts: &str) -> String {
     let (tarball, file) = (manager.dir.join("db.tar"), manager.dir.join("compose.yaml"));
     busybox_archive(&tarball, "db:1", &manager.dir);
     let config = serde_json::json!({
@@ -174,12 +172,40 @@ fn a_stack_keeps_the_path_that_its_image_declares() {
     });
     archive(&tarball, "db:1", &manager.dir.join("busybox-root"), &config);
     run(manager, &format!("image load -i {}", tarball.display()));
-    fs::write(
-        &file,
-        "services: {db: {image: 'db:1', restart: always, volumes: ['top:/db']}}\nvolumes: {top: }",
-    )
-    .unwrap();
-    let deploy = format!("stack deploy --resolve-image never -c {} app", file.display());
+    let service = format!("image: 'db:1', restart: always, volumes: [{mounts}]");
+    fs::write(&file, format!("services: {{db: {{{service}}}}}\nvolumes: {{top: }}")).unwrap();
+    format!("stack deploy --resolve-image never -c {} app", file.display())
+}
+
+#[test]
+fn a_deploy_right_after_an_import_uses_and_claims_the_images_volume() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
+    let deploy = prepare_stack(manager, "");
+    // Without its data, the task would go to the manager, which has fewer tasks.
+    run(manager, "service create --name load --constraint node.role==worker skep/hello");
+    let backup = worker.dir.join("backup.tar");
+    fs::write(worker.dir.join("starts"), "restored\n").unwrap();
+    let mut tar = Command::new("tar");
+    run_checked(tar.arg("-C").arg(&worker.dir).arg("-cf").arg(&backup).arg("starts"));
+    for volume in ["earlier", "app_db_db-data_1"] {
+        run(worker, &format!("volume import -i {} {volume}", backup.display()));
+    }
+    run(manager, &deploy);
+    manager.wait("the claim", || {
+        run(manager, "volume ls --cluster -f claimed=true -q").eq("app_db_db-data_1").then_some(())
+    });
+    manager.wait("a start on the imported data", || {
+        let starts = fs::read_to_string(data(worker, "app_db_db-data_1").join("starts"));
+        starts.ok()?.eq("restored\nstarted\n").then_some(())
+    });
+}
+
+#[test]
+fn a_stack_keeps_the_path_that_its_image_declares() {
+    let mut cluster = Cluster::swarm(&["worker"]);
+    let manager = &cluster.nodes[0];
+    let deploy = prepare_stack(manager, "'top:/db'");
     let volume = "app_db_db-data_1";
     let wait_for_starts = |cluster: &Cluster, n: usize, count: usize| {
         cluster.nodes[0].wait(&format!("{count} starts"), || {

@@ -30,17 +30,11 @@ pub(super) fn check(
         return;
     }
     for (name, target) in dropped(service, cluster).filter(|it| cluster.may_have_content(&it.0)) {
-        let old = describe(&name);
-        let new = mount_at(&service.desired.spec, &target).and_then(source);
-        if let Some(new) = new.filter(|new| is_missing(new, service, cluster)) {
-            let message = format!(
-                "{target} would start empty, because the new {} replaces {old}: correct the name, \
-                 or run 'skep service rm {}' first to start empty",
-                describe(&new),
-                service.name()
-            );
-            origin.error(diagnostics, message);
+        if let Some(message) = empty_start(service, &name, &target, cluster) {
+            let remove = format!("run 'skep service rm {}' first to start empty", service.name());
+            origin.error(diagnostics, format!("{message}, or {remove}"));
         } else {
+            let old = describe(&name);
             let message = format!("the service no longer has {old} at {target}; that data is kept");
             origin.warning(diagnostics, message);
         }
@@ -63,18 +57,50 @@ fn source(mount: &Mount) -> Option<String> {
     host_path(mount).or_else(|| volume_name(mount))
 }
 
-/// The claimed volumes and binds that the service will no longer mount, each with its target.
+fn subpath(mount: &Mount) -> &str {
+    mount.volume_options.as_ref().map_or("", |it| &it.subpath)
+}
+
+/// Why the service would find nothing at `target`, where it had the data `name`, and the remedy.
+fn empty_start(
+    service: &ServicePlan,
+    name: &str,
+    target: &str,
+    cluster: &Cluster,
+) -> Option<String> {
+    let (spec, old) = (&service.desired.spec, describe(name));
+    let Some(mount) = mount_at(spec, target) else {
+        return service.image_volumes.iter().any(|path| path == target).then(|| {
+            format!(
+                "the image keeps its data in {target}, which would no longer be {old}: mount that \
+                 at {target} again"
+            )
+        });
+    };
+    let new = source(mount).filter(|new| is_missing(new, service, cluster))?;
+    Some(format!(
+        "{target} would start empty, because the new {} replaces {old}: correct the name",
+        describe(&new)
+    ))
+}
+
+/// The claimed volumes and binds that the service will no longer have at their target, each with that
+/// target. One that makes way for another mount and stays mounted, as in a migration, is left out.
 fn dropped<'a>(
     service: &'a ServicePlan,
     cluster: &'a Cluster,
 ) -> impl Iterator<Item = (String, String)> {
     let spec = &service.desired.spec;
     let current = service.current.iter().flat_map(|it| mounts(&it.spec)).filter(|it| !it.read_only);
-    current.filter_map(|it| Some((source(it)?, clean_path(&it.target)))).filter(move |(name, _)| {
-        let is_mounted = mounts_path(spec, name)
-            || mounts(spec).iter().any(|it| volume_name(it).as_ref() == Some(name))
-            || image_volumes(spec, cluster).any(|it| it.name == *name);
-        !is_mounted && own_claim(service, name, cluster).is_some()
+    current.filter_map(move |old| {
+        let (name, target) = (source(old)?, clean_path(&old.target));
+        let is_same = |mount: &Mount| source(mount).as_ref() == Some(&name);
+        let is_kept = match mount_at(spec, &target) {
+            Some(new) if is_same(new) => subpath(new) == subpath(old),
+            Some(_) => mounts(spec).iter().any(is_same),
+            None => image_volumes(spec, cluster).any(|it| it.name == name),
+        };
+        (!is_kept && own_claim(service, &name, cluster).is_some()).then_some((name, target))
     })
 }
 

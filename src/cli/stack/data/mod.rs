@@ -28,7 +28,7 @@ use crate::base::escape;
 use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::service::Service;
 use crate::model::engine::volume::BindClaim;
-use crate::model::local_data::DataLabels;
+use crate::model::local_data::{DataLabels, path_volume_name};
 use crate::model::volume_copy::LEVEL;
 
 /// What the plan is made from.
@@ -49,6 +49,17 @@ pub(super) struct DataPlan {
     pub claims: Vec<BindClaim>,
     /// One line for each service with local data.
     pub notes: Vec<String>,
+}
+
+/// Marks the volumes that will keep a path of a service's image, but have not yet: imported ones.
+pub(super) fn mark_image_volumes(services: &[ServicePlan], cluster: &mut Cluster) {
+    for service in services {
+        for path in &service.image_volumes {
+            let name = path_volume_name(service.name(), path, 1);
+            let copies = cluster.volumes.iter_mut().filter(|it| it.name == name);
+            copies.for_each(|it| it.image_path.clone_from(path));
+        }
+    }
 }
 
 /// The host paths and volumes for which [`plan`] needs [`Cluster::statuses`].

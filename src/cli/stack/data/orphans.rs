@@ -1,5 +1,5 @@
 //! Refuses changes that endanger the data of a service that is no longer in the file: a second
-//! writer beside it, and a rename that leaves its own volumes behind.
+//! writer beside it, and a rename that leaves its volumes behind.
 
 use std::collections::BTreeMap;
 
@@ -25,16 +25,16 @@ pub(super) fn names_to_inspect(
     cluster: &Cluster,
 ) -> Vec<String> {
     let orphans = orphans.iter().filter(|_| services.iter().any(|it| it.current.is_none()));
-    orphans.flat_map(|it| own_volumes(&it.spec, cluster).into_keys()).collect()
+    let volumes =
+        |spec| own_volumes(spec, cluster).into_keys().chain(named_volumes(spec).into_keys());
+    orphans.flat_map(|it| volumes(&it.spec)).collect()
 }
 
 pub(super) fn check(services: &[ServicePlan], input: Input<'_>, diagnostics: &mut Diagnostics) {
     for orphan in input.orphans {
         for service in services {
             let writer = || second_writer(service, orphan, input.cluster).filter(|_| !input.prune);
-            if let Some(message) =
-                left_behind(service, orphan, services, input.cluster).or_else(writer)
-            {
+            if let Some(message) = left_behind(service, orphan, services, input).or_else(writer) {
                 service.desired.origin.error(diagnostics, message);
             }
         }
@@ -84,24 +84,41 @@ fn own_volumes(spec: &ServiceSpec, cluster: &Cluster) -> BTreeMap<String, String
     listed.chain(declared).filter(|(name, _)| cluster.copies(name).next().is_some()).collect()
 }
 
-/// Takes a new service for a renamed orphan if it has the same image repository or path.
+/// The volumes that the service writes to, each with its path in the container.
+fn named_volumes(spec: &ServiceSpec) -> BTreeMap<String, String> {
+    let written = mounts(spec).iter().filter(|it| !it.read_only);
+    written.filter_map(|it| Some((volume_name(it)?, clean_path(&it.target)))).collect()
+}
+
+/// Takes a new service for a renamed orphan if it has the same image repository or path. If the
+/// volume has a name of its own, both must match, and the service must get a new volume instead.
 fn left_behind(
     service: &ServicePlan,
     orphan: &Service,
     all: &[ServicePlan],
-    cluster: &Cluster,
+    Input { cluster, prune, .. }: Input<'_>,
 ) -> Option<String> {
     let spec = Some(&service.desired.spec).filter(|_| service.current.is_none())?;
     let repository = |spec| Reference::parse(image_of(spec)).ok().map(|it| it.name());
-    let is_left = |(name, path): &(String, String)| {
+    let has_same_image = repository(spec) == repository(&orphan.spec);
+    let has_path =
+        |path: &String| mount_at(spec, path).is_some() || service.image_volumes.contains(path);
+    let starts_empty = |path: &String| match mount_at(spec, path) {
+        Some(mount) => volume_name(mount).is_some_and(|new| cluster.copies(&new).next().is_none()),
+        None => has_path(path),
+    };
+    let own = own_volumes(&orphan.spec, cluster).into_iter();
+    let own = own.filter(|(_, path)| has_same_image || has_path(path));
+    // Without --prune, the old service keeps running with a volume that has a name of its own.
+    let named = named_volumes(&orphan.spec).into_iter().filter(|(name, path)| {
+        let is_claimed = cluster.copies(name).any(|it| it.claimed_by.contains(&orphan.spec.name));
+        prune && is_claimed && has_same_image && starts_empty(path)
+    });
+    let (name, path) = own.chain(named).find(|(name, _)| {
         let mut mounted =
             all.iter().flat_map(|it| mounts(&it.desired.spec)).filter_map(volume_name);
-        let has_path = mount_at(spec, path).is_some() || service.image_volumes.contains(path);
-        (has_path || repository(spec) == repository(&orphan.spec))
-            && cluster.may_have_content(name)
-            && mounted.all(|other| other != *name)
-    };
-    let (name, path) = own_volumes(&orphan.spec, cluster).into_iter().find(is_left)?;
+        cluster.may_have_content(name) && mounted.all(|other| other != *name)
+    })?;
     let old = &orphan.spec.name;
     Some(format!(
         "the service seems to replace {old}, but would not get its data in {path}: mount \

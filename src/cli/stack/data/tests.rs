@@ -11,7 +11,8 @@ use crate::model::local_data::LABEL_PINNED_NODE;
 const NODES: [&str; 3] = ["here", "n2", "n3"];
 
 /// Parses `NAME WORD…`. A word is `only:NODE`, `replicas:N`, `global`, `shared`, `image:PATH` for an
-/// image volume, `listed:PATH` for a declared bind, `pin:NODE`, or a mount `SOURCE[:TARGET][:ro]`.
+/// image volume, `listed:PATH` for a declared bind, `pin:NODE`, `subpath` for the last mount, or a mount
+/// `SOURCE[:TARGET][:ro]`.
 /// The source `./a` is `/p/a`, `mem` is a tmpfs, `nfs` is NFS, `any` is shareable, `ext` is external
 /// and `own` is named after the service.
 fn service(text: &str) -> ServicePlan {
@@ -30,6 +31,10 @@ fn service(text: &str) -> ServicePlan {
             }
             ["replicas", count] => {
                 spec.mode.replicated.as_mut().unwrap().replicas = count.parse().ok()
+            }
+            ["subpath"] => {
+                let mount = container(&mut spec).mounts.last_mut().unwrap();
+                mount.volume_options.as_mut().unwrap().subpath = "sub".into();
             }
             ["global"] => spec.mode.replicated = None,
             ["shared"] => plan.desired.shared_binds = true,
@@ -138,6 +143,7 @@ fn deploy(file: &str, facts: &str) -> Outcome {
     services.iter_mut().for_each(|it| it.current = cluster.service(it.name()).cloned());
     let mut orphans = cluster.services.clone();
     orphans.retain(|old| services.iter().all(|it| it.name() != old.spec.name));
+    mark_image_volumes(&services, &mut cluster);
     let known = std::mem::take(&mut cluster.statuses);
     for name in names_to_inspect(&services, &orphans, &cluster) {
         let mut statuses = known.get(&name).cloned().unwrap_or_default();
@@ -354,14 +360,25 @@ fn changes_that_drop_claimed_data_are_reported() {
         ("a /t", bind, "E the new bind source \"/t\" replaces bind source \"/s\""),
         ("a /t", &format!("{bind}, empty /t n2"), "W no longer has bind source \"/s\" at /mnt"),
         ("a w", &format!("{volume}, copy w n2"), "W no longer has volume \"v\""),
-        ("a image:/mnt", bind, "W no longer has bind source"),
+        ("a image:/mnt", bind, "E the image keeps its data in /mnt, which would no longer be bind"),
+        ("a", bind, "W no longer has bind source"),
         (
             "a /s only:n3",
             "runs n2 a /s listed:/s, claim /s n2 a",
             "E scale a to zero, copy the files to n3, and run 'skep volume release --to n3 /s'",
         ),
         ("a w", "runs n2 a v, claim v n2 a, empty v n2", ""),
-        ("a v:/other", volume, ""),
+        ("a v:/other", volume, "W no longer has volume \"v\" at /mnt"),
+        ("a v:/other image:/mnt", volume, "E mount that at /mnt again, or run 'skep service rm a'"),
+        ("a v subpath", volume, "W no longer has volume \"v\" at /mnt"),
+        ("a v:/old:ro w", volume, ""),
+        ("a image:/d", "runs n2 a own:/d, claim a_d_1 n2 a, content a_d_1 n2", ""),
+        ("a2 w", &format!("{volume}, prune"), "E seems to replace a, but would not get its data"),
+        ("a2 w", volume, ""),
+        ("a2 w", &format!("{volume}, prune, copy w n2"), ""),
+        ("b w", &format!("{volume}, prune"), ""),
+        ("a image:/d only:n3", "copy a_d_1 n2", "E volume \"a_d_1\" is on n2"),
+        ("a image:/d v", "copy a_d_1 n2, copy v n3", "E skep volume move"),
         ("a image:/data2", image, "W the image now declares /data2 instead of /data"),
         ("a image:/data image:/data2", image, ""),
         ("a v replicas:2", volume, "W several replicas do not stay with volume v on n2"),

@@ -15,11 +15,14 @@ pub(crate) struct Index {
     volumes: Mutex<BTreeMap<String, NodeVolume>>,
     /// Holds one notification, which stands for all changes since the last one was received.
     changes: (Sender<()>, Receiver<()>),
+    /// The same, for the changes that a user has made.
+    user_changes: (Sender<()>, Receiver<()>),
 }
 
 impl Index {
     pub(super) fn new() -> Self {
-        Self { volumes: Mutex::default(), changes: async_channel::bounded(1) }
+        let (changes, user_changes) = (async_channel::bounded(1), async_channel::bounded(1));
+        Self { volumes: Mutex::default(), changes, user_changes }
     }
 
     /// The named volumes, sorted by name.
@@ -36,6 +39,17 @@ impl Index {
     pub(crate) async fn changed(&self) {
         let received = self.changes.1.recv().await;
         debug_assert!(received.is_ok(), "the index owns the sender");
+    }
+
+    /// Waits until a user has created or imported a volume. Supports one waiter.
+    pub(crate) async fn changed_by_user(&self) {
+        let received = self.user_changes.1.recv().await;
+        debug_assert!(received.is_ok(), "the index owns the sender");
+    }
+
+    pub(super) fn notify_user_change(&self) {
+        let sent = self.user_changes.0.force_send(());
+        debug_assert!(sent.is_ok(), "the index owns the receiver");
     }
 
     /// Sets all volumes before a session reports them, without a notification.

@@ -42,6 +42,7 @@ use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::os::failpoint::{Point, hit};
 use crate::host::os::tree;
 use crate::model::encoding::wire::Kind;
+use crate::model::local_data::LABEL_IMAGE_PATH;
 use crate::model::service::Labels;
 use crate::model::volume_options::MountOptions;
 
@@ -105,6 +106,18 @@ impl VolumeMetadata {
                 Self::default()
             }
         }
+    }
+
+    /// Adds the labels of an image volume to an existing volume, such as an imported one. Without
+    /// them, the node would not report the path, and the leader would not claim the volume.
+    fn mark_image_volume(volume_dir: &Path, labels: &Labels) -> Result<(), RuntimeError> {
+        let Some(path) = labels.get(LABEL_IMAGE_PATH) else { return Ok(()) };
+        let mut metadata = Self::read(volume_dir);
+        if metadata.labels.get(LABEL_IMAGE_PATH) == Some(path) {
+            return Ok(());
+        }
+        metadata.labels.extend(labels.clone());
+        metadata.write(volume_dir)
     }
 
     /// Syncs only if there are labels. A timestamp alone is not worth two syncs.
@@ -287,6 +300,7 @@ impl Volumes {
         options: &Labels,
     ) -> Result<Volume, RuntimeError> {
         self.find_or_add(name, labels, options)?;
+        self.index.notify_user_change();
         let found = self.get(name);
         found.ok_or_else(|| RuntimeError::Volume(format!("get {name}: no such volume")))
     }
@@ -334,6 +348,7 @@ impl Volumes {
             options::link(&volume_dir, &self.mounter.mount_point(name))?;
             options::read(&volume_dir)?
         } else if volume_dir.join(DATA_DIR).is_dir() {
+            VolumeMetadata::mark_image_volume(&volume_dir, labels)?;
             Labels::new()
         } else {
             self.add(name, labels, requested)?;

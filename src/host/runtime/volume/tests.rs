@@ -150,3 +150,15 @@ fn adoption_after_a_rollback_keeps_both_volumes() {
     assert_eq!(found, [("db".into(), b"second".into()), (earlier, b"first".into())]);
     std::fs::remove_dir_all(root).unwrap();
 }
+
+#[test]
+fn an_existing_volume_becomes_an_image_volume_but_gets_no_other_labels() {
+    let root = std::env::temp_dir().join(format!("skep-volume-label-{}", std::process::id()));
+    let (volumes, none) = (Volumes::for_test(root.clone()), Labels::new());
+    volumes.create("db", &none, &none).unwrap();
+    for (key, is_added) in [("team", false), (LABEL_IMAGE_PATH, true)] {
+        volumes.ensure("db", &Labels::from([(key.into(), "/data".into())]), &none).unwrap();
+        assert_eq!(volumes.get("db").unwrap().labels.contains_key(key), is_added, "{key}");
+    }
+    std::fs::remove_dir_all(root).unwrap();
+}

@@ -230,10 +230,60 @@ fn services_that_share_a_tmpfs_stay_together() {
     swarm.assert_runs_on(&["db", "php", "web"], "pi3");
 }
 
+fn in_stack(spec: &mut ServiceSpec) {
+    spec.labels.insert(LABEL_NAMESPACE.into(), "s".into());
+}
+
+#[test]
+fn a_move_takes_the_volumes_of_services_that_share_only_a_tmpfs() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.create("db", &["data"], with_tmpfs);
+    swarm.create("cache", &["keys"], with_tmpfs);
+    swarm.create("s_web", &[], |it| {
+        with_tmpfs(it);
+        in_stack(it);
+    });
+    let image = NodeVolume { image_path: "/www".to_owned(), ..copy("s_web_www_1", 3, 0) };
+    swarm.describe(1, vec![copy("data", 1, 0), copy("keys", 2, 0), image], &[]);
+    swarm.assert_runs_on(&["db", "cache", "s_web"], "pi1");
+    swarm.start("data", 3).unwrap();
+    assert_eq!(swarm.current().volumes.len(), 3);
+    swarm.advance_to(Phase::Published);
+    swarm.assert_runs_on(&["db", "cache", "s_web"], "pi3");
+}
+
+#[test]
+fn the_first_task_goes_to_an_imported_image_volume() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.describe(2, vec![copy("s_db_x_data_1", 21, 0), copy("s_db_data_2", 22, 0)], &[]);
+    swarm.describe(3, vec![copy("s_db_data_1", 33, 0)], &[]);
+    swarm.set_state(3, NodeState::Down);
+    swarm.create("s_db", &[], in_stack);
+    swarm.assert_waits("s_db", "volume \"s_db_data_1\" is on pi3, which is down");
+    swarm.set_state(3, NodeState::Ready);
+    swarm.assert_runs_on(&["s_db"], "pi3");
+}
+
+#[test]
+fn a_new_volume_outranks_a_removed_one_of_the_same_name() {
+    let mut swarm = Swarm::with_identified_database();
+    swarm.describe(1, vec![copy("data", 12, 0)], &[11]);
+    let id = swarm.0.task("db.1").service;
+    swarm.execute(Command::RemoveService { id }).unwrap();
+    swarm.run_workers();
+    swarm.describe(1, vec![], &[11, 12]);
+    swarm.describe(1, vec![copy("data", 13, 0)], &[11, 12]);
+    swarm.create("db", &["data"], |_| {});
+    swarm.assert_runs_on(&["db"], "pi1");
+
+    // The disk goes back to an image from before the removal.
+    swarm.describe(1, vec![copy("data", 12, 2)], &[11]);
+    swarm.assert_waits("db", "may be older");
+}
+
 #[test]
 fn a_reported_image_volume_pins_a_single_replica_of_a_stack() {
     let mut swarm = Swarm::at_level(LEVEL, &[]);
-    let in_stack = |it: &mut ServiceSpec| _ = it.labels.insert(LABEL_NAMESPACE.into(), "s".into());
     swarm.create("s_db", &[], in_stack);
     let first = swarm.0.task("s_db.1");
     assert!(first.keeps_image_volumes());

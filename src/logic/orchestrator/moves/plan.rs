@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::orchestrator::transaction::{SlotKey, Transaction, satisfies_constraints};
-use crate::logic::orchestrator::volumes::{copies, is_remote, problem};
-use crate::logic::volumes::{NamedMount, named_mounts, shared_data};
+use crate::logic::orchestrator::volumes::{copies, group_members, is_remote, problem};
+use crate::logic::volumes::{NamedMount, local_data, named_mounts, shared_data};
 use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, path_volume_name};
 use crate::model::node::{Availability, NodeState};
-use crate::model::service::Service;
+use crate::model::service::{Mode, Service};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume::is_bind;
 use crate::model::volume_move::{GROUP_MAX, LEVEL};
@@ -88,9 +88,7 @@ impl Group {
         slot: u64,
         name: &str,
     ) -> Result<(), String> {
-        tx.set_service(service.clone());
-        let task = tx.new_task(SlotKey::Slot(slot), TaskState::Running, Span::ZERO);
-        let task = Task { node: Some(self.from), ..task };
+        let task = self.sample_task(tx, service, slot);
         let mounts = || named_mounts(&task.spec).map(|it| (it, it.name_for(&task)));
         if !mounts().any(|(_, other)| other == name) || !uses_copy(tx, service, name, self.from) {
             return Ok(());
@@ -105,10 +103,27 @@ impl Group {
         // The group may be connected through a tmpfs or a bind source.
         let shared = DataLabels::read(&service.spec.labels).group.into_iter();
         shared.filter(|other| !is_bind(other)).for_each(|other| self.add_volume(tx, other));
+        let is_single = |it: &&Service| matches!(it.spec.mode, Mode::Replicated { replicas: ..=1 });
+        for member in group_members(tx, service).into_iter().filter(is_single) {
+            let task = self.sample_task(tx, member, 1);
+            for data in local_data(&member.spec, &task).into_iter().filter(|it| !is_bind(&it.name))
+            {
+                if uses_copy(tx, member, &data.name, self.from) {
+                    self.add_volume(tx, data.name);
+                }
+            }
+        }
         if !self.tasks.iter().any(|it| (it.service, it.slot) == (service.id, slot)) {
             self.tasks.push(Task { node: None, ..task });
         }
         Ok(())
+    }
+
+    /// The task that the slot would get on the source, with its image volumes.
+    fn sample_task(&self, tx: &mut Transaction<'_>, service: &Service, slot: u64) -> Task {
+        tx.set_service(service.clone());
+        let task = tx.new_task(SlotKey::Slot(slot), TaskState::Running, Span::ZERO);
+        Task { node: Some(self.from), ..task }
     }
 
     /// Adds a volume if the source has its data.

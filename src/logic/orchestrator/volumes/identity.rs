@@ -74,8 +74,9 @@ pub(crate) fn update_records(tx: &mut Transaction<'_>, described: &[NodeId]) -> 
                 affected.extend(services.map(|service| service.id));
             }
         }
-        // Only a removal ends the generations. A lost copy may return with an old disk image.
-        if was_claimed && is_gone(tx, &name, &record) {
+        // An old disk image may bring a copy back, and must not outrank a new volume of that name.
+        // A first generation cannot, so the record of a removed volume that never moved can go.
+        if was_claimed && record.generation == 1 && is_gone(tx, &name, &record) {
             record.generation = 0;
         }
         tx.set_volume(&name, record);

@@ -4,9 +4,13 @@
 //! reports it ([`crate::model::local_data`]). The leader then adds the mount to the slot's tasks,
 //! but not to the service's spec, and from there on it is claimed like any named volume.
 
+use super::has_started;
 use crate::base::id::TaskId;
 use crate::logic::orchestrator::transaction::Transaction;
-use crate::model::local_data::{LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE, path_volume_name};
+use crate::logic::volumes::{LocalData, named_mounts};
+use crate::model::local_data::{
+    LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE, is_path_volume, path_volume_name,
+};
 use crate::model::service::{Mode, Mount, ServiceSpec};
 use crate::model::task::Task;
 use crate::model::volume::{self, VolumeRecord};
@@ -49,6 +53,26 @@ pub(in crate::logic::orchestrator) fn prepare_task(tx: &Transaction<'_>, task: &
             add_mount(task, &volume.name, &volume.image_path);
         }
     }
+}
+
+/// The volumes that may keep a path of the task's image although no node has said so: they have
+/// such a name, but nothing has used them, as after an import. The slot's first task goes to them,
+/// and its node reports those that the image declares.
+pub(super) fn imported(tx: &Transaction<'_>, task: &Task) -> Vec<LocalData> {
+    if !task.keeps_image_volumes() {
+        return Vec::new();
+    }
+    let is_unused = |name: &&str| {
+        let mut mounts = tx.store.services().flat_map(|it| named_mounts(&it.spec.task));
+        tx.volume(name).claims.is_empty()
+            && mounts.all(|it| it.name != *name)
+            && tx.store.tasks_of_service(task.service).all(|it| !has_started(it))
+    };
+    let volumes = tx.store.nodes().flat_map(|node| tx.reported_volumes(node.id));
+    let names = volumes.map(|it| it.name.as_str());
+    let names = names.filter(|name| is_path_volume(name, task.service_name.as_str(), task.slot));
+    let data = |name: &str| LocalData { name: name.to_owned(), makes_claim: true };
+    names.filter(is_unused).map(data).collect()
 }
 
 /// Adds the image volumes that the nodes of these tasks have created or adopted for them.

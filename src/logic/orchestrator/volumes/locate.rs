@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    copies, generation_on, identity, is_available, is_on_claimed_node, is_remote, local_data,
-    node_name, service_claim,
+    copies, generation_on, identity, image_volumes, is_available, is_on_claimed_node, is_remote,
+    local_data, node_name, service_claim,
 };
 use crate::base::id::{NodeId, TaskId};
 use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};
@@ -24,6 +24,8 @@ use crate::model::volume::{self, Claim};
 pub(in crate::logic::orchestrator) struct Location {
     /// Says which data is on the first node.
     description: String,
+    /// The volume or bind source whose claim leads there, if any.
+    name: Option<String>,
     /// Never empty.
     pub nodes: Vec<NodeId>,
 }
@@ -43,7 +45,8 @@ pub(in crate::logic::orchestrator) fn locate(
     task: &Task,
 ) -> Result<Option<Location>, String> {
     let mut location: Option<Location> = None;
-    let own = local_data(tx, task);
+    let mut own = local_data(tx, task);
+    own.extend(image_volumes::imported(tx, task));
     for data in &own {
         let Some(next) = Location::of(tx, &data.name, nodes_with_data(tx, data, task)?) else {
             continue;
@@ -82,6 +85,14 @@ pub(in crate::logic::orchestrator) fn group_nodes(tx: &Transaction<'_>) -> Vec<N
     nodes.filter(|node| satisfies_constraints(node, &constraints)).map(|node| node.id).collect()
 }
 
+/// The other services of this service's group.
+pub(in crate::logic::orchestrator) fn group_members<'a>(
+    tx: &Transaction<'a>,
+    service: &Service,
+) -> Vec<&'a Service> {
+    Group::of(tx, service).others
+}
+
 /// Stops the tasks that share only a tmpfs with a group that now runs on another node. Returns
 /// whether there were any.
 pub(super) fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
@@ -110,7 +121,8 @@ pub(super) fn stop_separated(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
 impl Location {
     fn of(tx: &Transaction<'_>, name: &str, nodes: Vec<NodeId>) -> Option<Self> {
         let host = node_name(tx, *nodes.first()?, name);
-        Some(Self { description: format!("{} is on {host}", volume::describe(name)), nodes })
+        let description = format!("{} is on {host}", volume::describe(name));
+        Some(Self { description, name: Some(name.to_owned()), nodes })
     }
 
     /// Keeps only the nodes that are also in `nodes`. Returns false, and keeps all, if none is.
@@ -129,7 +141,12 @@ impl Location {
     ) -> String {
         let description = &self.description;
         let Some(node) = tx.store.node(self.nodes[0]) else {
-            return format!("{description}, which was removed");
+            let remedy = self.name.as_ref().map(|name| {
+                format!(
+                    ": put the data on another node, and run 'skep volume release --to NODE {name}'"
+                )
+            });
+            return format!("{description}, which was removed{}", remedy.unwrap_or_default());
         };
         let reason = match (tx.node_state(node.id), node.spec.availability) {
             (NodeState::Down, _) => "is down",
@@ -177,7 +194,8 @@ impl<'a> Group<'a> {
         let (first, service) = placed.first()?;
         let host = node_name(tx, *first, "");
         let description = format!("it shares data with service {service} on {host}");
-        Some(Location { description, nodes: placed.iter().map(|(node, _)| *node).collect() })
+        let nodes = placed.iter().map(|(node, _)| *node).collect();
+        Some(Location { description, name: None, nodes })
     }
 }
 
@@ -188,7 +206,8 @@ fn pinned_node(tx: &Transaction<'_>) -> Option<Location> {
     spec.task.placement.constraints.iter().find(|it| **it == format!("node.id=={text}"))?;
     let node: NodeId = text.parse().ok()?;
     let host = tx.store.node(node).map_or_else(|| format!("node {node}"), |it| it.display_name());
-    Some(Location { description: format!("the service's files are on {host}"), nodes: vec![node] })
+    let description = format!("the service's files are on {host}");
+    Some(Location { description, name: None, nodes: vec![node] })
 }
 
 /// Whether the task's constraints admit the node. They can separate services that use one name.

@@ -27,7 +27,7 @@ pub(crate) use self::commands::{execute, release};
 pub(super) use self::identity::problem;
 pub(crate) use self::identity::{stop_unsafe_tasks, update_records};
 pub(super) use self::image_volumes::{has_image_volumes, keeps_image_volumes, prepare_task};
-pub(super) use self::locate::{group_nodes, locate};
+pub(super) use self::locate::{group_members, group_nodes, locate};
 use super::transaction::{SlotKey, Transaction};
 use super::{moves, nodes};
 use crate::base::id::{NodeId, TaskId};
