@@ -220,3 +220,54 @@ impl NamedMount<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::logic::fixture;
+    use crate::model::volume::{Claim, NodeVolume};
+    use crate::model::volume_copy::{ClaimedCopy, Stamp};
+
+    /// Whether node 1, which reports `found`, may not use its claimed copy 1 of generation 1. Node 2
+    /// has a released copy of generation `other`, and the store has issued generation 2.
+    fn has_problem(level: u32, found: u64, other: u64) -> bool {
+        let node = |id, stamp| {
+            let mut node = fixture::node(id);
+            let volume = NodeVolume { name: "data".into(), local: true, stamp, ..<_>::default() };
+            node.description.volumes = Some(vec![volume]);
+            node.description.feature_level = Some(level);
+            node
+        };
+        let nodes = [
+            node(1, Stamp { id: found, generation: 1 }),
+            node(2, Stamp { id: 9, generation: other }),
+        ];
+        let (service, node_name, id) = ("db".to_owned(), String::new(), nodes[0].id);
+        let claimed = ClaimedCopy { stamp: Stamp { id: 1, generation: 1 }, generation: 1 };
+        let record = VolumeRecord {
+            claims: vec![Claim { service, node: id, node_name, provisional: None }],
+            copies: [(id, claimed)].into(),
+            released: [nodes[1].id].into(),
+            generation: 2,
+            ..VolumeRecord::default()
+        };
+        copy_problem("data", &record, &nodes[0], nodes.iter()).is_some()
+    }
+
+    #[test]
+    fn a_released_copy_is_newer_only_with_a_generation_that_the_store_never_issued() {
+        assert_eq!([2, 3].map(|other| has_problem(LEVEL, 1, other)), [false, true]);
+    }
+
+    #[test]
+    fn the_copy_of_a_node_below_the_feature_level_is_not_checked() {
+        assert_eq!([LEVEL - 1, LEVEL].map(|level| has_problem(level, 0, 0)), [false, true]);
+    }
+
+    #[test]
+    fn a_global_service_belongs_to_no_group() {
+        let mut spec = ServiceSpec { mode: Mode::Global, ..fixture::spec("agent", "image", 1) };
+        DataLabels { binds: vec!["/srv".into()], ..<_>::default() }.write(&mut spec.labels);
+        assert!(shared_data(&spec).is_empty());
+    }
+}

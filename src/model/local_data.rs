@@ -85,11 +85,21 @@ pub fn path_volume_name(service: &str, path: &str, slot: impl std::fmt::Display)
     format!("{service}_{path}_{slot}")
 }
 
-/// Whether [`path_volume_name`] gives this name to some path of the service's slot.
+/// The path and the slot for which [`path_volume_name`] gives the service this name.
 #[must_use]
-pub(crate) fn is_path_volume(name: &str, service: &str, slot: u64) -> bool {
-    let mut parts = name.rsplitn(3, '_');
-    parts.next().is_some_and(|it| it.parse() == Ok(slot)) && parts.nth(1) == Some(service)
+pub(crate) fn parse_volume_name(name: &str, service: &str) -> Option<(String, u64)> {
+    let (encoded, slot) = name.strip_prefix(service)?.strip_prefix('_')?.rsplit_once('_')?;
+    let (mut path, mut rest) = (vec![b'/'], encoded.bytes());
+    while let Some(byte) = rest.next() {
+        let mut digit = || char::from(rest.next()?).to_digit(16);
+        path.push(match byte {
+            b'-' => b'/',
+            b'.' => u8::try_from(digit()? * 16 + digit()?).ok()?,
+            _ => byte,
+        });
+    }
+    let (path, slot) = (String::from_utf8(path).ok()?, slot.parse().ok()?);
+    (path_volume_name(service, &path, slot) == name).then_some((path, slot))
 }
 
 impl Task {
@@ -151,5 +161,21 @@ impl ContainerSpec {
             spec
         });
         a == b
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_name_gives_its_path_back() {
+        for path in ["/data", "/var/lib/my-db_2.0", "/dätä"] {
+            let name = path_volume_name("s_db", path, 3);
+            assert_eq!(parse_volume_name(&name, "s_db"), Some((path.to_owned(), 3)));
+        }
+        for name in ["s_db_data", "s_db_x_data_1", "s_db2_data_1", "s_db_a.2_1", "s_db_data_01"] {
+            assert_eq!(parse_volume_name(name, "s_db"), None, "{name}");
+        }
     }
 }

@@ -30,6 +30,18 @@ pub struct Stamp {
     pub generation: u64,
 }
 
+impl Stamp {
+    /// The stamp of a copy that a move publishes. The leader and the target both compute it. Each
+    /// volume of the move needs its own ID, because a node reports removals by ID alone.
+    #[must_use]
+    pub fn of_move(id: u64, volume: &str) -> Self {
+        // FNV-1a.
+        let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        let bytes = id.to_le_bytes().into_iter().chain(volume.bytes());
+        Self { id: bytes.fold(0xcbf2_9ce4_8422_2325, mix).max(1), generation: 0 }
+    }
+}
+
 /// What a claim requires of its node's copy. For a bind source it is the default, which only
 /// requires that the path exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,6 +159,16 @@ mod tests {
             assert_eq!(claimed.check(found, removed), expected, "{found:?}, removed {removed:?}");
             assert_eq!(found.and_then(|it| claimed.raise(it)), raised, "{found:?}");
         }
+    }
+
+    #[test]
+    fn removing_one_volume_of_a_move_does_not_excuse_the_loss_of_another() {
+        let claimed = ClaimedCopy { stamp: Stamp::of_move(9, "db"), generation: 2 };
+        assert_eq!(claimed.check(None, &[Stamp::of_move(9, "uploads").id]), Err(Mismatch::Missing));
+        assert_eq!(
+            claimed.stamp.id, 0x16b5_f8e4_b878_850e,
+            "nodes of different releases must agree"
+        );
     }
 
     #[test]

@@ -107,7 +107,7 @@ fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
         claimed_by: claims.map(|it| it.service.clone()).collect(),
         released: !copy.claimed && record.released.contains(&copy.node),
         generation: reported.map_or(0, |it| it.stamp.generation),
-        image_path: volume_usage::image_path(view, &copy.name).to_owned(),
+        image_path: volume_usage::image_path(view, &copy.name),
         problem: problems::of_copy(view, &copy.name, copy.node).unwrap_or_default(),
         moving_to: moving_to.unwrap_or_default(),
         name: copy.name,

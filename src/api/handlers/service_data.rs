@@ -36,13 +36,16 @@ pub(super) fn keeps_image_volumes(view: &View, spec: &ServiceSpec) -> bool {
 }
 
 /// The paths that the image declares and no mount covers. Empty if the image cannot be inspected,
-/// or if neither it nor the mounts change, because the lookup may need the registry.
+/// or if the change cannot affect them, because the lookup may need the registry.
 pub(super) fn image_volumes(
     api: &Api,
     request: &ApiRequest<'_>,
     current: Option<&ServiceSpec>,
     spec: &ServiceSpec,
 ) -> Result<Vec<String>, ApiError> {
+    let is_single = |spec: &ServiceSpec| matches!(spec.mode, Mode::Replicated { replicas: 0 | 1 });
+    let starts_keeping = spec.labels.contains_key(LABEL_NAMESPACE) && is_single(spec);
+    let current = current.filter(|it| is_single(it) || !starts_keeping);
     let (container, current) = (&spec.task.container, current.map(|it| &it.task.container));
     let is_same =
         current.is_some_and(|it| it.image == container.image && it.mounts == container.mounts);

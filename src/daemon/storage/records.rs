@@ -115,6 +115,14 @@ impl TaskRecord {
         state_file::write(&Self::path(data, self.task.id), Kind::TASK, RECORD_VERSION, self)
     }
 
+    /// Like [`Self::write`], but a task that retries for days while it waits writes nothing.
+    pub(crate) fn write_if_changed(&self, data: &DataRoot) -> Result<(), StateFileError> {
+        match Self::read(data, self.task.id) {
+            Ok(Some(stored)) if stored == *self => Ok(()),
+            _ => self.write(data),
+        }
+    }
+
     /// Replaces the record of a task. On a full disk, the old record of a task that is shut down is
     /// removed first. Even without a new record, a restarted daemon then cannot revive the task.
     pub(crate) fn replace(&self, data: &DataRoot) -> Result<(), StateFileError> {
@@ -235,6 +243,20 @@ mod tests {
         let text: String = file.data().chars().filter(|c| !c.is_whitespace()).collect();
         let pairs = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
         pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect()
+    }
+
+    #[test]
+    fn an_unchanged_record_is_not_written_again() {
+        let dir = std::env::temp_dir().join(format!("skep-records-same-{}", std::process::id()));
+        let (data, id) = (DataRoot::prepare(&dir).unwrap(), sample::task().id);
+        std::fs::create_dir_all(data.task(id)).unwrap();
+        let inodes = [1, 1, 2].map(|sequence| {
+            record(sample::task(), Vec::new(), Some(sequence)).write_if_changed(&data).unwrap();
+            let metadata = std::fs::metadata(TaskRecord::path(&data, id)).unwrap();
+            std::os::unix::fs::MetadataExt::ino(&metadata)
+        });
+        assert!(inodes[0] == inodes[1] && inodes[1] != inodes[2], "{inodes:?}");
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     /// A difference means that an older release's tasks would be lost. Add a new record version

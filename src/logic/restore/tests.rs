@@ -316,3 +316,56 @@ fn a_reported_spec_gives_access_to_no_secret() {
         assert!(authorized_spec(&store, task).is_none_or(|spec| spec.secrets.is_empty()));
     }
 }
+
+fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
+    let stamp = Stamp { id, generation };
+    NodeVolume { name: name.to_owned(), local: true, stamp, ..<_>::default() }
+}
+
+/// Restores a backup in which copy 7 of `data`, on node 2, has generation 2.
+fn restored_with_copy(change: impl FnOnce(&mut Claim)) -> Store {
+    let mut record = restored(Vec::new()).volume("data");
+    record.issue_generation(NodeId::new(2), Stamp { id: 7, generation: 1 });
+    change(&mut record.claims[0]);
+    restored(vec![resource(1, volume::RESOURCE_KIND, "data", record.encode().unwrap())])
+}
+
+#[test]
+fn a_moved_claim_records_the_new_copy() {
+    let mut store = restored(Vec::new());
+    reconnect_with(&mut store, 3, vec![task(11, 3)], Some(copy("data", 8, 0)));
+    assert_eq!(store.volume("data").copies.get(&NodeId::new(3)).map(|it| it.stamp.id), Some(8));
+}
+
+#[test]
+fn a_merge_does_not_claim_a_remote_volume() {
+    let (mut store, nfs) = (restored(Vec::new()), NodeVolume { local: false, ..copy("new", 0, 0) });
+    reconnect_with(&mut store, 3, vec![unknown_task("new", None)], Some(nfs));
+    assert!(store.volume("new").claims.is_empty());
+}
+
+#[test]
+fn a_task_on_an_older_copy_is_stopped_and_does_not_take_the_claim() {
+    let mut store = restored_with_copy(|_| {});
+    let stale = Task { addresses: Vec::new(), ..task(11, 3) };
+    reconnect_with(&mut store, 3, vec![stale], Some(copy("data", 8, 1)));
+    assert!(store.volume("data").is_claimed_on(NodeId::new(2)));
+    assert_eq!(active(&store), [TaskId::new(10)]);
+}
+
+#[test]
+fn a_removed_service_keeps_its_claim_on_a_lost_copy() {
+    let mut store = restored_with_copy(|claim| claim.service = "removed".to_owned());
+    reconnect(&mut store, 2, Vec::new());
+    let record = store.volume("data");
+    assert!(record.claims.first().is_some_and(|claim| record.is_missing(claim)));
+}
+
+#[test]
+fn a_volume_that_its_task_has_yet_to_create_is_not_missing() {
+    let mut store = restored_with_copy(|claim| claim.provisional = Some(TaskId::new(10)));
+    let mut preparing = task(10, 2);
+    preparing.status.state = TaskState::Preparing;
+    reconnect_with(&mut store, 2, vec![preparing], None);
+    assert!(store.volume("data").released.is_empty());
+}

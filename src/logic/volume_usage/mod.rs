@@ -12,7 +12,9 @@ use super::volumes::{exclusive_volume, local_data, named_mounts};
 use crate::base::id::{NodeId, TaskId};
 use crate::base::time::Wall;
 use crate::model::host_path::may_hold_data;
-use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE, path_volume_name};
+use crate::model::local_data::{
+    DataLabels, LABEL_PINNED_NODE, parse_volume_name, path_volume_name,
+};
 use crate::model::node::{Node, NodeDescription};
 use crate::model::service::{Mode, Mount, MountKind, Service, ServiceSpec, UpdateOrder};
 use crate::model::task::{Task, TaskState};
@@ -89,11 +91,20 @@ fn patterns(view: &View, service: &Service, spec: &ServiceSpec, node: NodeId) ->
 
 /// The path that a volume keeps because an image declares it as `VOLUME`, or an empty string.
 #[must_use]
-pub(crate) fn image_path<'a>(view: &'a View, name: &str) -> &'a str {
+pub(crate) fn image_path(view: &View, name: &str) -> String {
+    let record = view.volumes.get(name);
     let reported = view.nodes.iter().filter_map(|(node, _)| node.volume(name));
-    let recorded = view.volumes.get(name).map(|record| &record.image_path);
+    let recorded = record.map(|record| &record.image_path);
     let mut paths = recorded.into_iter().chain(reported.map(|volume| &volume.image_path));
-    paths.find(|path| !path.is_empty()).map_or("", String::as_str)
+    // Below the level of this field, only the claim and the name tell.
+    let derived = || {
+        view.cluster.as_ref().filter(|it| it.feature_level < crate::model::volume_copy::LEVEL)?;
+        let claims = &record?.claims;
+        let (path, _) = claims.iter().find_map(|it| parse_volume_name(name, &it.service))?;
+        let mut mounts = view.services.iter().flat_map(|it| named_mounts(&it.spec.task));
+        mounts.all(|it| it.name != name).then_some(path)
+    };
+    paths.find(|path| !path.is_empty()).cloned().or_else(derived).unwrap_or_default()
 }
 
 /// Whether a volume keeps the image's `path` for a slot of the service.
@@ -119,7 +130,7 @@ pub(crate) fn referenced(
     names.retain(|name| {
         let path = image_path(view, name);
         all.iter().any(|pattern| pattern.matches(name))
-            || view.services.iter().any(|it| is_image_volume_of(it.spec.name.as_str(), name, path))
+            || view.services.iter().any(|it| is_image_volume_of(it.spec.name.as_str(), name, &path))
     });
     names
 }

@@ -183,6 +183,20 @@ fn image_volumes_belong_to_their_service() {
 }
 
 #[test]
+fn a_claim_marks_an_image_volume_until_the_upgrade_is_finalized() {
+    for (level, path) in [(6, "/data"), (7, "")] {
+        let mut view = view(vec![fixture::service(1, "db")]);
+        let cluster =
+            crate::model::cluster::Cluster { feature_level: level, ..fixture::cluster(5) };
+        view.cluster = Some(Arc::new(cluster));
+        claim(&mut view, "db_data_1", "db", PI1);
+        assert_eq!(image_path(&view, "db_data_1"), path);
+        let kept = referenced(&view, PI1, ["db_data_1", "db_old_1"].map(str::to_owned).into());
+        assert_eq!(kept.len(), usize::from(level == 6));
+    }
+}
+
+#[test]
 fn a_bind_pins_its_service_with_a_claim_and_gets_a_warning_without() {
     let mut db = with_bind(fixture::service(1, "db"), "/srv/db");
     assert!(unclaimed_bind_warning(None, &db.spec).unwrap().contains("writes to /srv/db"));

@@ -107,6 +107,9 @@ fn a_worker_with_an_old_disk_image_does_not_serve_its_copy() {
     let manager = &cluster.nodes[0];
     wait_for_error(manager, "db", "may be older");
     manager.wait_running("db", 0);
+    let archive = manager.dir.join("data.tar").display().to_string();
+    let export = manager.skep(&["volume", "export", "-o", &archive, "data"]);
+    assert!(export.err.contains("may be older"), "{}", export.err);
     run(manager, &format!("volume release --force --to {} data", cluster.id(1)));
     cluster.wait_on("db", 1);
 }

@@ -11,7 +11,8 @@
 //!
 //! skep cannot know the following, so they are exempt from the first invariant:
 //! - A disk image with the same copy, if there was no move, import or release since it was taken.
-//!   Its content becomes the current data.
+//!   Its content becomes the current data. So does that of an image with a generation which the
+//!   store has lost, because that looks like an import after a backup.
 //! - The last tasks of a node that starts from an old image, or whose copy was released, until
 //!   [`STOP_BOUND`] after the node reaches the leader.
 //! - A store that has lost changes of the volume's claims, until [`STOP_BOUND`] after it has merged
@@ -25,6 +26,7 @@ use skep::base::time::{Span, Time};
 use skep::logic::manager::io::Command;
 use skep::logic::store::{ApplyResult, Store};
 use skep::model::volume::ClaimCommand;
+use skep::model::volume_copy::Stamp;
 use skep::model::volume_move::VolumeMove;
 
 use super::World;
@@ -237,8 +239,10 @@ impl World {
 
     /// Records the user's import or removal of a node's copy.
     pub(super) fn record_replacement(&mut self, node: NodeId, name: &str) {
-        let is_claimed = self.reference.store.volume(name).is_claimed_on(node);
-        if is_claimed || self.history_of(name).node() == Some(node) {
+        let record = self.reference.store.volume(name);
+        let is_claimed = record.is_claimed_on(node);
+        // Without a claim, an import is as good a choice as an earlier one.
+        if is_claimed || record.claims.is_empty() || self.history_of(name).node() == Some(node) {
             self.set_current(name, is_claimed.then_some(node));
         }
     }
@@ -310,7 +314,8 @@ impl World {
             }
             let current = self.history_of(name).current.as_mut();
             if let Some(current) = current.filter(|it| it.node == published.from) {
-                (current.node, current.copy.stamp.id) = (published.to, published.id);
+                (current.node, current.copy.stamp.id) =
+                    (published.to, Stamp::of_move(published.id, name).id);
             }
             // The source has started from an old image since its final copy.
             let source = self.machine_index(published.from);
@@ -329,7 +334,9 @@ impl World {
             let current = history.current.as_ref().filter(|it| it.node == node);
             let both = current.zip(self.copy_on(node, &name));
             let is_same_copy = both.is_some_and(|(it, old)| it.copy.stamp.id == old.stamp.id);
-            if is_same_copy && history.released_at <= taken_at {
+            let generation = self.reference.store.volume(&name).generation;
+            let is_from_lost_store = both.is_some_and(|(_, old)| old.stamp.generation > generation);
+            if (is_same_copy && history.released_at <= taken_at) || is_from_lost_store {
                 self.count("images with the same generation");
                 self.set_current(&name, Some(node));
             } else {
@@ -359,6 +366,7 @@ impl World {
             if !self.is_identified(lost, &name) {
                 self.count("claims lost without a trace");
                 self.set_current(&name, None);
+                self.history_of(&name).released_at = Time(0);
             }
         }
     }

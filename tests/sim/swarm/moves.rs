@@ -63,10 +63,12 @@ impl World {
         let (id, phase) = (current.id, current.phase);
         // A full disk or an expired retry limit.
         let fails = self.faults_enabled && self.rng.one_in(12);
+        // A stale store may wait for a copy that has moved on, until the retry limit ends the move.
+        let expires = fails || (self.scenario.accidents && self.rng.one_in(100));
         let abort = |error| Some(MoveCommand::Abort { id, phase, error });
         self.moves.next = match next_step(view, current) {
             Step::Abort(reason) => abort(reason),
-            Step::Retry(reason) | Step::WaitUpTo(reason, _) if fails => abort(reason),
+            Step::Retry(reason) | Step::WaitUpTo(reason, _) if expires => abort(reason),
             Step::Work if fails => abort("no space left on device".to_owned()),
             Step::Work => match self.transfer(current) {
                 Ok(()) => {

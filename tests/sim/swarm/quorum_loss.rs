@@ -324,9 +324,12 @@ impl World {
         }
         for id in &self.quorum_loss.survivor_containers {
             let was_stopped = it.runtime.signalled.contains(id) && self.is_allowed_by_specs(*id);
-            // Another node may have a newer copy of the container's volume.
+            // Another node may have a newer copy of the container's volume, or a move may stop it.
             let volume = self.reference.store.task(*id).and_then(|task| volume_of(task));
-            let was_stopped = was_stopped && !volume.is_some_and(|name| self.is_in_doubt(&name));
+            let moves = self.reference.store.volume_moves();
+            let is_moved = |name: &String| moves.iter().any(|it| it.volumes.contains(name));
+            let was_stopped =
+                was_stopped && !volume.is_some_and(|it| self.is_in_doubt(&it) || is_moved(&it));
             assert!(!was_stopped, "invariant_survivor_keeps_containers: {id}");
         }
     }

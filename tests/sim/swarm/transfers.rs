@@ -1,5 +1,6 @@
 //! The work that the phases of a volume move do on the two hosts' [volumes](super::volume_disk).
 
+use skep::model::volume_copy::Stamp;
 use skep::model::volume_move::{Phase, VolumeMove};
 
 use super::World;
@@ -20,7 +21,10 @@ impl World {
     pub(super) fn transfer(&mut self, current: &VolumeMove) -> Result<(), TransferError> {
         let up = |node| self.machine_index(node).filter(|it| self.machines[*it].is_up());
         let (source, target) = (up(current.from), up(current.to).ok_or(TransferError::Later)?);
-        let id = current.id;
+        // Replacing a disk takes longer than marking its node as Down, which then needs a session.
+        let has_old_image =
+            |it: &usize| self.has_diverged(current.from) && !self.machines[*it].has_session();
+        let (source, id) = (source.filter(|it| !has_old_image(it)), current.id);
         let result = current.volumes.iter().try_for_each(|name| match current.phase {
             Phase::Copying => self.check_copy(source.ok_or(TransferError::Later)?, target, name),
             Phase::Stopping => {
@@ -92,7 +96,7 @@ impl World {
         self.check_name_is_free(target, name)?;
         let disk = &mut self.machines[target].runtime.volumes;
         disk.copies.remove(name);
-        disk.get_or_create(name, id).content = content;
+        disk.get_or_create(name, Stamp::of_move(id, name).id).content = content;
         disk.transfers.insert(name.to_owned(), (id, Transfer::Published));
         Ok(())
     }

@@ -28,6 +28,9 @@ pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
         return Err(plain("an export is not compressed: omit -o, and pipe it to gzip or zstd"));
     }
     let target = node::choose(&ctx.client, name, args.node.as_deref())?;
+    if !target.problem.is_empty() {
+        error_line(&format!("WARNING: {}", target.problem))?;
+    }
     let file = path.map(AtomicFile::create).transpose()?;
     // `Stdout` would search the archive for line ends.
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?);

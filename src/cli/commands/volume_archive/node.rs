@@ -15,6 +15,8 @@ pub(super) struct Target {
     pub rivals: Vec<ClusterVolume>,
     /// This node is in a swarm, but cannot read the cluster's claims.
     pub claims_are_unknown: bool,
+    /// Why no service may use this node's copy, or an empty string.
+    pub problem: String,
 }
 
 /// Chooses `requested`, or else the node with the volume's claim or its only copy, or else the
@@ -37,7 +39,8 @@ pub(super) fn choose(
         }
         let claims_are_unknown = !swarm.node_id.is_empty();
         let client = client.clone();
-        return Ok(Target { client, hostname, rivals: Vec::new(), claims_are_unknown });
+        let (rivals, problem) = (Vec::new(), String::new());
+        return Ok(Target { client, hostname, rivals, claims_are_unknown, problem });
     }
     let listed: ClusterVolumeList = client.get("/skep/volumes")?;
     let mut copies = listed.volumes;
@@ -69,11 +72,14 @@ pub(super) fn choose(
             if has_claim { &release } else { "" }
         )));
     }
+    let own = copies.iter().find(|copy| copy.node_id == id);
+    let problem = own.map(|copy| copy.problem.clone()).unwrap_or_default();
     if copies.iter().any(|copy| copy.claimed && copy.node_id == id) {
         copies.clear();
     }
     copies.retain(|copy| copy.node_id != id);
-    Ok(Target { client: client.on_node(&id), hostname, rivals: copies, claims_are_unknown: false })
+    let client = client.on_node(&id);
+    Ok(Target { client, hostname, rivals: copies, claims_are_unknown: false, problem })
 }
 
 impl Target {

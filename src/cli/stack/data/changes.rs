@@ -2,19 +2,20 @@
 
 use super::locate::own_claim;
 use super::sources::{
-    host_path, image_volumes, is_single, local_volumes, mount_at, mounts_path, volume_name,
+    host_path, image_volumes, is_single, local_volumes, mount_at, mounts_path, task_count,
+    volume_name,
 };
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
 use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::container_spec::Mount;
-use crate::model::engine::volume::ClusterVolume;
+use crate::model::engine::volume::{BindClaim, ClusterVolume};
 use crate::model::protocol::delivery::clean_path;
 use crate::model::volume::{describe, is_bind};
 
 /// The host paths and volumes whose content [`check`] needs.
 pub(super) fn names_to_inspect(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
-    let former = former_binds(service, cluster).map(|it| it.name.clone());
+    let former = unmounted_binds(service, cluster).map(|it| it.name.clone());
     dropped(service, cluster).map(|(name, _)| name).chain(former).collect()
 }
 
@@ -48,7 +49,9 @@ pub(super) fn check(
         origin.warning(diagnostics, message);
     }
     let spread = spread_volumes(service, cluster).into_iter().filter(|_| binds.is_empty());
-    for message in spread.chain(moved_image_paths(service, cluster)) {
+    for message in
+        spread.chain(moved_image_paths(service, cluster)).chain(unkept_paths(service, cluster))
+    {
         origin.warning(diagnostics, message);
     }
 }
@@ -109,11 +112,7 @@ fn former_binds<'a>(
     service: &'a ServicePlan,
     cluster: &'a Cluster,
 ) -> impl Iterator<Item = &'a ClusterVolume> {
-    cluster.binds.iter().filter(|bind| {
-        service.current.is_none()
-            && bind.claimed_by.iter().any(|it| it == service.name())
-            && !mounts_path(&service.desired.spec, &bind.name)
-    })
+    unmounted_binds(service, cluster).filter(|_| service.current.is_none())
 }
 
 /// Whether a node would create this volume or bind source.
@@ -157,4 +156,47 @@ fn moved_image_paths(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
         )
     })
     .collect()
+}
+
+/// A warning for the survivor of several replicas, whose image volumes are anonymous.
+fn unkept_paths(service: &ServicePlan, cluster: &Cluster) -> Option<String> {
+    let (spec, current) = (&service.desired.spec, &service.current.as_ref()?.spec);
+    let survives = task_count(spec) == Some(1)
+        && !is_single(current)
+        && current.task_template.container_spec == spec.task_template.container_spec;
+    let is_new = |path: &&String| image_volumes(spec, cluster).all(|it| it.image_path != **path);
+    let path = service.image_volumes.iter().find(is_new).filter(|_| survives)?;
+    Some(format!(
+        "the remaining replica loses {path} at its next restart, and only later tasks keep it: run \
+         'skep service update --force {}' before it stores data",
+        service.name()
+    ))
+}
+
+/// The requests that drop the service's claims on paths which it has stopped mounting and which have
+/// no content. Otherwise each deploy from a new directory would leave a claim behind.
+pub(super) fn obsolete_claims(service: &ServicePlan, cluster: &Cluster) -> Vec<BindClaim> {
+    let is_empty = |it: &&ClusterVolume| {
+        cluster.status(&it.name, &it.node_id).is_some_and(|status| !status.has_content)
+    };
+    let drop = |it: &ClusterVolume| BindClaim {
+        path: it.name.clone(),
+        service: service.name().to_owned(),
+        node_id: String::new(),
+    };
+    unmounted_binds(service, cluster).filter(is_empty).map(drop).collect()
+}
+
+/// The binds that the service has claimed, but that none of its specs mounts.
+fn unmounted_binds<'a>(
+    service: &'a ServicePlan,
+    cluster: &'a Cluster,
+) -> impl Iterator<Item = &'a ClusterVolume> {
+    let current =
+        service.current.iter().flat_map(|it| [&it.spec].into_iter().chain(&it.previous_spec));
+    let specs: Vec<_> = current.chain([&service.desired.spec]).collect();
+    cluster.binds.iter().filter(move |bind| {
+        bind.claimed_by.iter().any(|it| it == service.name())
+            && specs.iter().all(|spec| !mounts_path(spec, &bind.name))
+    })
 }

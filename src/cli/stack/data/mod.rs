@@ -105,6 +105,7 @@ pub(super) fn plan(
             }
         }
     }
+    plan.claims.extend(services.iter().flat_map(|it| changes::obsolete_claims(it, cluster)));
     // A claim replaces a stale one of the same service, which must not be dropped afterwards.
     plan.claims.sort_by_key(|claim| !claim.node_id.is_empty());
     for ((service, labels), pin) in services.iter_mut().zip(labels).zip(pins) {

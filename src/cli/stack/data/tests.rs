@@ -223,6 +223,10 @@ fn binds_are_claimed_where_their_data_is() {
         ("b ./x", "runs n2 a ./x pin:n2, prune", "b@n2", ""),
         ("b /s", "runs n2 a /s listed:/s, claim /s n2 a, prune", "", ""),
         ("a /s only:n2, b /s only:n3", "content /s n2", "a@n2", "W no node suits them all"),
+        // The claims on paths that the service no longer mounts.
+        ("a v", "runs n2 a v, claim /s n2 a", "a@", ""),
+        ("a v", "runs n2 a v, claim /s n2 a, content /s n2", "", ""),
+        ("a v", "runs n2 a v, claim /s n2 a, down n2", "", ""),
         // The claims of removed services.
         ("a ./x", "claim /p/x here a", "a@here", ""),
         ("b ./x", "claim /p/x n2 a", "a@ b@here", ""),
@@ -371,6 +375,11 @@ fn changes_that_drop_claimed_data_are_reported() {
         ("a v:/other", volume, "W no longer has volume \"v\" at /mnt"),
         ("a v:/other image:/mnt", volume, "E mount that at /mnt again, or run 'skep service rm a'"),
         ("a v subpath", volume, "W no longer has volume \"v\" at /mnt"),
+        (
+            "a image:/d",
+            "runs n2 a replicas:2",
+            "W the remaining replica loses /d at its next restart",
+        ),
         ("a v:/old:ro w", volume, ""),
         ("a image:/d", "runs n2 a own:/d, claim a_d_1 n2 a, content a_d_1 n2", ""),
         ("a2 w", &format!("{volume}, prune"), "E seems to replace a, but would not get its data"),

@@ -233,7 +233,7 @@ impl ActionRunner {
         // The directory is enough to find a task's resources, so only the outcome has to wait for
         // the record write on a slow SD card. The same applies to nft, since nothing runs yet.
         let waiting = std::thread::scope(|scope| {
-            let recorded = spawn_scoped(scope, || record.write(&self.data))?;
+            let recorded = spawn_scoped(scope, || record.write_if_changed(&self.data))?;
             let net = Arc::new(task_net(task, prepare));
             let spawn_net_step = |step: fn(&Net, &TaskNet) -> Result<(), NetError>| {
                 let (host, net) = (Arc::clone(&self.net), Arc::clone(&net));

@@ -49,6 +49,7 @@ impl ActionRunner {
             Fence::default()
         });
         let mut recovered = RecoveredTasks { fence, ..RecoveredTasks::default() };
+        let mut images = BTreeMap::new();
         for id in task_ids {
             let container = states.remove(&id).unwrap_or(RecoveredContainer::None);
             let reason = match TaskRecord::read(&self.data, id) {
@@ -57,7 +58,7 @@ impl ActionRunner {
                     let rebooted = record.boot_id != self.boot_id;
                     let TaskRecord { task, networks, local_sequence, image, .. } = record;
                     self.record_grace(&task, &container);
-                    self.adopt_image_volumes(&task, &image.to_string(), &container);
+                    images.insert(id, image.to_string());
                     let check = self.recover_health_check(&task, &image.to_string(), &container);
                     recovered.tasks.push(RecoveredTask {
                         task,
@@ -89,6 +90,9 @@ impl ActionRunner {
         }
         if let Err(err) = records::repair_fence(&self.data, recovered.fence) {
             log::warn!("{}", error_chain::format(&err));
+        }
+        for task in current_tasks(&recovered.tasks) {
+            self.adopt_image_volumes(task, &images[&task.id]);
         }
         Ok(recovered)
     }
@@ -185,11 +189,8 @@ impl ActionRunner {
     }
 
     /// Earlier releases kept the paths that an image declares in anonymous volumes of the task.
-    fn adopt_image_volumes(&self, task: &Task, image: &str, container: &RecoveredContainer) {
-        // The volumes of a task that has not started are empty, and its predecessor has the data.
-        let is_current =
-            task.desired == TaskState::Running && !matches!(container, RecoveredContainer::Created);
-        if !is_current || !task.keeps_image_volumes() {
+    fn adopt_image_volumes(&self, task: &Task, image: &str) {
+        if !task.keeps_image_volumes() {
             return;
         }
         let Ok(image) = self.images.resolve_for_task(image) else { return };
@@ -226,5 +227,51 @@ impl ActionRunner {
             );
         }
         health::resolve_check(task, self.images.resolve_for_task(image).ok().as_ref())
+    }
+}
+
+/// The task of each slot that has the slot's latest data. The tasks that a node has restarted without
+/// a manager all remain desired.
+fn current_tasks(tasks: &[RecoveredTask]) -> impl Iterator<Item = &Task> {
+    // The volumes of a task that has not started are empty, and its predecessor has the data.
+    let may_have_data = |it: &&RecoveredTask| {
+        it.task.desired == TaskState::Running
+            && !matches!(it.container, RecoveredContainer::Created)
+    };
+    let mut tasks: Vec<_> = tasks.iter().filter(may_have_data).collect();
+    tasks.sort_by_key(|it| {
+        (matches!(it.container, RecoveredContainer::Running { .. }), it.chain_index)
+    });
+    let by_slot = tasks.into_iter().map(|it| ((it.task.service, it.task.slot), &it.task));
+    by_slot.collect::<BTreeMap<_, _>>().into_values()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::fixture;
+
+    #[test]
+    fn the_last_started_task_of_a_slot_has_its_data() {
+        use RecoveredContainer::{Created, None as Gone, Running};
+        for (containers, expected) in [
+            ([Gone, Running { pid: 9 }, Gone], 2),
+            ([Gone, Gone, Gone], 1),
+            ([Created, Gone, Gone], 2),
+        ] {
+            // The first task is the newest.
+            let recover = |((id, chain_index), container)| RecoveredTask {
+                task: Task { id: TaskId::new(id), desired: TaskState::Running, ..fixture::task() },
+                networks: Vec::new(),
+                chain_index,
+                container,
+                rebooted: false,
+                check: None,
+            };
+            let chain = [(1, Some(2)), (2, Some(1)), (3, None)];
+            let tasks: Vec<_> = chain.into_iter().zip(containers).map(recover).collect();
+            let found: Vec<_> = current_tasks(&tasks).map(|it| it.id).collect();
+            assert_eq!(found, [TaskId::new(expected)]);
+        }
     }
 }

@@ -98,6 +98,7 @@ mod tests {
         fs::remove_file(volume_dir.join(FILE)).unwrap();
         volumes.ensure("nas", &none, &none).unwrap_err();
         assert!(!volume_dir.join(DATA_DIR).exists());
+        assert_eq!(volumes.create("nas", &none, &options).unwrap().options, options);
         fs::remove_dir_all(root).unwrap();
     }
 }

@@ -142,6 +142,21 @@ fn a_release_needs_a_choice_among_several_copies() {
 }
 
 #[test]
+fn a_choice_after_a_release_holds_when_the_old_node_returns() {
+    let mut swarm = Swarm::with_identified_database();
+    swarm.0.update_service("db", |it| it.task.restart.condition = RestartCondition::Any);
+    swarm.assert_runs_on(&["db"], "pi1");
+    swarm.describe(2, vec![copy("data", 22, 0)], &[]);
+    swarm.set_availability(2, Availability::Pause);
+    swarm.set_state(1, NodeState::Down);
+    swarm.release("data").unwrap();
+    swarm.choose("data", 2).unwrap();
+    swarm.set_state(1, NodeState::Ready);
+    swarm.set_availability(2, Availability::Active);
+    swarm.assert_runs_on(&["db"], "pi2");
+}
+
+#[test]
 fn a_copy_with_a_generation_that_the_store_never_issued_stops_the_task() {
     let mut swarm = Swarm::with_identified_database();
     swarm.describe(2, vec![copy("data", 22, 2)], &[]);
@@ -156,7 +171,7 @@ fn a_move_requires_the_copy_that_it_has_made() {
     let mut swarm = Swarm::with_identified_database();
     swarm.start("data", 2).unwrap();
     swarm.advance_to(Phase::Published);
-    let id = swarm.current().id;
+    let id = Stamp::of_move(swarm.current().id, "data").id;
     assert_eq!(swarm.claimed("data", 2).map(|it| (it.stamp.id, it.generation)), Some((id, 2)));
     swarm.describe(2, vec![copy("data", id, 2)], &[]);
     swarm.advance_to(Phase::Completed);
@@ -305,4 +320,86 @@ fn a_reported_image_volume_pins_a_single_replica_of_a_stack() {
     });
     swarm.create("plain", &[], |_| {});
     assert!(["s_web.1", "plain.1"].iter().all(|it| !swarm.0.task(it).keeps_image_volumes()));
+}
+
+#[test]
+fn a_move_takes_the_volumes_in_the_group_label() {
+    let mut swarm = Swarm::at_level(LEVEL, &["aa", "bb"]);
+    let labels = DataLabels { group: vec!["aa".into(), "bb".into()], ..DataLabels::default() };
+    swarm.create("a", &["aa"], |it| labels.write(&mut it.labels));
+    swarm.start("aa", 2).unwrap();
+    assert_eq!(swarm.current().volumes, ["aa", "bb"]);
+}
+
+#[test]
+fn a_committed_move_keeps_the_record_of_the_source_copy() {
+    let mut swarm = Swarm::with_identified_database();
+    swarm.start("data", 2).unwrap();
+    swarm.advance_to(Phase::Committed);
+    swarm.describe(3, vec![copy("other", 33, 0)], &[]);
+    assert_eq!(swarm.claimed("data", 1).map(|it| it.stamp.id), Some(11));
+}
+
+#[test]
+fn an_image_volume_makes_an_update_stop_first() {
+    use crate::model::service::{UpdateConfig, UpdateOrder};
+    use crate::model::task::TaskState;
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.create("s_db", &[], in_stack);
+    let volume = NodeVolume { image_path: "/data".to_owned(), ..copy("s_db_data_1", 11, 0) };
+    swarm.describe(1, vec![volume], &[]);
+    swarm.0.update_service("s_db", |it| {
+        it.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..<_>::default() });
+        it.task.container.env.push("V=2".to_owned());
+    });
+    let tasks = swarm.0.tasks("s_db");
+    assert_eq!(tasks.iter().filter(|it| it.desired == TaskState::Running).count(), 1);
+}
+
+#[test]
+fn a_volume_is_not_an_import_once_the_service_has_started() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.create("s_db", &[], in_stack);
+    swarm.describe(3, vec![copy("s_db_data_1", 33, 0)], &[]);
+    swarm.set_availability(1, Availability::Drain);
+    swarm.assert_runs_on(&["s_db"], "pi2");
+}
+
+#[test]
+fn a_volume_that_another_service_mounts_is_not_an_import() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.describe(3, vec![copy("s_db_data_1", 33, 0)], &[]);
+    swarm.create("other", &["s_db_data_1"], |it| it.mode = Mode::Replicated { replicas: 0 });
+    swarm.create("s_db", &[], in_stack);
+    swarm.assert_runs_on(&["s_db"], "pi1");
+}
+
+#[test]
+fn a_new_task_mounts_a_reported_image_volume_without_a_claim() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let volume = NodeVolume { image_path: "/data".to_owned(), ..copy("s_db_data_1", 33, 0) };
+    swarm.describe(3, vec![volume], &[]);
+    swarm.set_state(3, NodeState::Down);
+    swarm.create("s_db", &[], in_stack);
+    assert_eq!(swarm.0.task("s_db.1").spec.container.mounts.len(), 1);
+}
+
+#[test]
+fn a_tmpfs_task_keeps_running_if_the_node_of_its_group_is_paused() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.create("web", &[], with_tmpfs);
+    swarm.describe(3, vec![copy("data", 33, 0)], &[]);
+    swarm.set_availability(3, Availability::Pause);
+    swarm.create("db", &["data"], with_tmpfs);
+    swarm.0.update_service("web", in_stack);
+    swarm.assert_runs_on(&["web"], "pi1");
+}
+
+#[test]
+fn the_first_task_goes_to_the_newest_unclaimed_copy() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    swarm.describe(1, vec![copy("data", 11, 1)], &[]);
+    swarm.describe(3, vec![copy("data", 33, 2)], &[]);
+    swarm.create("db", &["data"], |_| {});
+    swarm.assert_runs_on(&["db"], "pi3");
 }

@@ -9,7 +9,7 @@ use crate::logic::raft::io::Entry;
 use crate::logic::restore::{self, LocalState, ReturningNode};
 use crate::model::encoding::wire::HardState;
 use crate::model::node::NodeState;
-use crate::model::volume_copy::LEVEL;
+use crate::model::volume_copy::{LEVEL, Stamp};
 use crate::model::volume_move::Phase;
 
 impl Harness {
@@ -112,7 +112,7 @@ fn a_moved_volume_is_found_and_its_older_copy_stops() {
     let (image, old) = (swarm.0.image(), swarm.0.snapshot_of(1));
     swarm.start("data", 2).unwrap();
     swarm.advance_to(Phase::Published);
-    swarm.describe(2, vec![copy("data", swarm.current().id, 2)], &[]);
+    swarm.describe(2, vec![copy("data", Stamp::of_move(swarm.current().id, "data").id, 2)], &[]);
     swarm.assert_runs_on(&["db"], "pi2");
     let new = swarm.0.snapshot_of(2);
 
@@ -126,4 +126,18 @@ fn a_moved_volume_is_found_and_its_older_copy_stops() {
         ("pi2".to_owned(), (vec![2], vec![1]))
     );
     assert!(swarm.0.hold().unwrap().contains("an older copy on pi1 was in use too"));
+}
+
+#[test]
+fn the_task_of_a_held_service_stops_if_its_copy_is_lost() {
+    let mut swarm = Swarm::with_identified_database();
+    let image = swarm.0.image();
+    swarm.0.update_service("db", |it| it.task.container.env.push("V=2".to_owned()));
+    swarm.assert_runs_on(&["db"], "pi1");
+    let node = swarm.0.snapshot_of(1);
+    swarm.0.boot(image);
+    reconnect(&mut swarm, &node);
+    assert!(swarm.0.hold().is_some());
+    swarm.describe(1, vec![], &[]);
+    assert_eq!(swarm.placement("db"), "");
 }

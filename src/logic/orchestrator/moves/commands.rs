@@ -156,6 +156,10 @@ fn abort(
     mut error: String,
 ) -> Result<(), CommandError> {
     error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+    if current.phase == Phase::Committed && is_only_on_target(tx, &current) {
+        tx.set_move(current.id, Some(VolumeMove { phase: Phase::Published, ..current }));
+        return Ok(());
+    }
     if current.phase == Phase::Committed {
         let has_source = plan::check_node(tx, current.from).is_ok()
             && tx.store.node(current.from).is_some_and(|node| !lacks_volumes(node, &current));
@@ -182,6 +186,17 @@ fn abort(
     Ok(())
 }
 
+/// Whether the source has lost its copies, and the target has used those of this move. The store has
+/// then lost the end of the move, which the target can no longer repeat.
+fn is_only_on_target(tx: &Transaction<'_>, current: &VolumeMove) -> bool {
+    let was_used = |name: &String| {
+        let stamp = tx.reported_volume(current.to, name).map(|it| it.stamp);
+        stamp.is_some_and(|it| it.id == Stamp::of_move(current.id, name).id && it.generation > 0)
+    };
+    tx.store.node(current.from).is_none_or(|node| lacks_volumes(node, current))
+        && current.volumes.iter().all(was_used)
+}
+
 /// Aborts a published move whose new copy the user has released, so that the old copy stays.
 pub(in crate::logic::orchestrator) fn abort_released(
     tx: &mut Transaction<'_>,
@@ -201,7 +216,7 @@ fn restore_source(tx: &mut Transaction<'_>, current: &VolumeMove) {
     }
 }
 
-/// Ties the claims on the target to the copies that it will publish, whose ID is that of the move.
+/// Ties the claims on the target to the copies that it will publish.
 fn require_moved_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
     let level = tx.store.node(current.to).map_or(0, |node| node.feature_level());
     if !tx.identifies_copies() || level < volume_copy::LEVEL {
@@ -211,7 +226,7 @@ fn require_moved_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
         let mut record = tx.volume(name);
         let source = tx.reported_volume(current.from, name).map(|it| it.stamp.generation);
         record.generation = record.generation.max(source.unwrap_or(0));
-        record.issue_generation(current.to, Stamp { id: current.id, generation: 0 });
+        record.issue_generation(current.to, Stamp::of_move(current.id, name));
         tx.set_volume(name, record);
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    add_claim, copies, highest_generation, identity, is_available, is_remote, node_name,
-    tasks_using,
+    add_claim, claimable_data, copies, highest_generation, identity, is_available, is_remote,
+    node_name, tasks_using,
 };
 use crate::base::id::NodeId;
 use crate::logic::orchestrator::moves;
@@ -107,6 +107,14 @@ fn choose(
     let others = tx.store.nodes().filter(|it| it.volume(name).is_some()).map(|it| it.id);
     nodes.extend(others.filter(|node| !record.is_claimed_on(*node)));
     nodes.remove(&to);
+    // After an earlier release, a task on a lost node would claim its copy again when the node returns.
+    for task in nodes.iter().flat_map(|node| tx.store.tasks_of_node(*node)) {
+        let service = task.service_name.as_str();
+        let is_writer = task.is_active() && claimable_data(tx, task).iter().any(|it| it == name);
+        if is_writer && record.claims.iter().all(|claim| claim.service != service) {
+            add_claim(tx, &mut record, service, to, None);
+        }
+    }
     record.released.extend(&nodes);
     record.released.remove(&to);
     // The chosen copy gets the next generation.

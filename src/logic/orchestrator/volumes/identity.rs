@@ -31,12 +31,19 @@ pub(crate) fn stop_unsafe_tasks(tx: &mut Transaction<'_>, service: &Service) {
     stop_unsafe(tx, &tasks);
 }
 
-/// Stops those of these tasks that have a [`problem`]. Returns whether there were any.
+/// Stops those of these tasks that have a [`problem`], or that write to a copy which the user has
+/// replaced with another node's. Returns whether there were any.
 pub(super) fn stop_unsafe(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
     let is_unsafe = |task: &Task| {
         let node = task.node.filter(|_| task.is_active() && task.is_assigned());
         node.is_some_and(|node| {
-            local_data(tx, task).iter().any(|data| problem(tx, &data.name, node).is_some())
+            local_data(tx, task).iter().any(|data| {
+                let record = tx.volume(&data.name);
+                let is_replaced = record.released.contains(&node)
+                    && !record.claims.is_empty()
+                    && !record.is_claimed_on(node);
+                (is_replaced && data.makes_claim) || problem(tx, &data.name, node).is_some()
+            })
         })
     };
     let stopped: Vec<_> = ids.iter().filter(|id| tx.task(**id).is_some_and(is_unsafe)).collect();

@@ -9,7 +9,7 @@ use crate::base::id::TaskId;
 use crate::logic::orchestrator::transaction::Transaction;
 use crate::logic::volumes::{LocalData, named_mounts};
 use crate::model::local_data::{
-    LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE, is_path_volume, path_volume_name,
+    LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE, parse_volume_name, path_volume_name,
 };
 use crate::model::service::{Mode, Mount, ServiceSpec};
 use crate::model::task::Task;
@@ -70,7 +70,9 @@ pub(super) fn imported(tx: &Transaction<'_>, task: &Task) -> Vec<LocalData> {
     };
     let volumes = tx.store.nodes().flat_map(|node| tx.reported_volumes(node.id));
     let names = volumes.map(|it| it.name.as_str());
-    let names = names.filter(|name| is_path_volume(name, task.service_name.as_str(), task.slot));
+    let names = names.filter(|name| {
+        parse_volume_name(name, task.service_name.as_str()).is_some_and(|it| it.1 == task.slot)
+    });
     let data = |name: &str| LocalData { name: name.to_owned(), makes_claim: true };
     names.filter(is_unused).map(data).collect()
 }

@@ -197,16 +197,24 @@ fn sync_claim_with_tasks(tx: &mut Transaction<'_>, key: SlotKey, ids: &[TaskId],
         |node: NodeId| tx.node_state(node) != NodeState::Ready && released.contains(&node);
     let reachable =
         writers.iter().filter(|it| !tx.is_lost(it) && !it.node.is_some_and(is_released));
-    let Some(first) = reachable.max_by_key(|task| task.status.state) else { return };
+    let first = reachable.max_by_key(|task| task.status.state);
     // During the rollback window the older release may have moved the task, with its data since.
     let may_be_stale = tx.is_in_rollback_window();
     let is_current =
         |claim: &Claim| !may_be_stale || writers.iter().any(|task| task.node == Some(claim.node));
-    if !service_claim(tx, name, first).is_some_and(|claim| is_current(&claim)) {
+    if let Some(first) = first
+        && !service_claim(tx, name, first).is_some_and(|claim| is_current(&claim))
+    {
         put_claim(tx, name, first);
     }
-    let Some(claim) = service_claim(tx, name, first) else { return };
-    let misplaced: Vec<_> = writers.iter().filter(|task| task.node != Some(claim.node)).collect();
+    let Some(claim) = writers.first().and_then(|task| service_claim(tx, name, task)) else {
+        return;
+    };
+    // A released node must not find its task still desired when it returns.
+    let is_decided =
+        |task: &&Task| first.is_some() || task.node.is_some_and(|it| released.contains(&it));
+    let misplaced = writers.iter().filter(|task| task.node != Some(claim.node));
+    let misplaced: Vec<_> = misplaced.filter(is_decided).collect();
     if !misplaced.is_empty() {
         misplaced.iter().for_each(|task| tx.set_desired(task.id, TaskState::Shutdown));
         nodes::create_successor(tx, key, ids, Span::ZERO);

@@ -73,16 +73,19 @@ impl Merge {
             let mut record = self.store.volume(&name);
             let (stamp, is_awaited) = (stamp_on(node, &name), awaits(node, &task, &name));
             let is_remote = node.volume(&name).is_some_and(|it| !it.local);
+            let is_claimed = record.is_claimed_on(node.id);
+            if let Some(claim) =
+                self.followed_claim(&record, &task, |_| true).filter(|_| !is_claimed)
+            {
+                if !is_remote && (is_awaited || is_given_up(&record, claim, stamp)) {
+                    self.stop_task(task.id);
+                }
+                continue;
+            }
             if is_remote || !(is_awaited || task.status.state >= TaskState::Starting) {
                 continue;
             }
-            if !record.is_claimed_on(node.id) {
-                if let Some(claim) = self.followed_claim(&record, &task, |_| true) {
-                    if is_awaited || is_given_up(&record, claim, stamp) {
-                        self.stop_task(task.id);
-                    }
-                    continue;
-                }
+            if !is_claimed {
                 if record.claims.len() >= CLAIMS_MAX {
                     continue;
                 }
@@ -114,7 +117,7 @@ impl Merge {
         }
     }
 
-    fn stop_task(&mut self, id: TaskId) {
+    pub(super) fn stop_task(&mut self, id: TaskId) {
         if let Some(task) = self.store.task(id).filter(|it| it.is_active()) {
             let desired = TaskState::Shutdown;
             self.put(Object::Task(Box::new(Task { desired, ..Task::clone(task) })));

@@ -277,6 +277,10 @@ impl Merge {
         };
         (task.service, task.service_name) = (service.id, service.spec.name.clone());
         self.put(Object::Task(Box::new(task.clone())));
+        // The task supersedes one that waits for a node. A held service would keep both.
+        let waiting =
+            self.store.tasks_of_slot(service.id, task.slot).filter(|it| it.node.is_none());
+        waiting.map(|it| it.id).collect::<Vec<_>>().into_iter().for_each(|id| self.stop_task(id));
         let slots = self.active_slots(service.id);
         let replicas = match service.spec.mode {
             Mode::Replicated { replicas } => replicas,

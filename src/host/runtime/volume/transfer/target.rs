@@ -98,7 +98,7 @@ impl Session<'_> {
             (volumes.transfers.staging(self.name), volumes.root.join(self.name));
         let guard = volumes.guard();
         self.check_name_is_free()?;
-        volumes.write_stamp(&staging, Stamp { id: self.id, generation: 0 })?;
+        volumes.write_stamp(&staging, Stamp::of_move(self.id, self.name))?;
         let empty = volume_dir.exists().then(|| volumes.move_to_trash(&volume_dir)).transpose()?;
         std::fs::rename(&staging, &volume_dir).context("publish the volume", &volume_dir)?;
         volumes.reindex(self.name);
