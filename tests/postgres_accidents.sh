@@ -180,13 +180,17 @@ accident_restore() {
   verify_hold
 }
 
+have_new_leader() {
+  [ "$(on 2 node ls --format '{{.Hostname}} {{.Status}}' | sort | xargs)" = "pi1 Down pi2 Ready pi3 Ready" ]
+}
+
 accident_lagging_manager() {
   local target
   target=$(other_worker)
   on 1 node promote pi2 pi3
   wait_for "three voters" has_three_voters
   power_off 1
-  wait_for "a leader" on 2 service ls
+  wait_for "a leader that both nodes have reached" have_new_leader
   move_and_update 2 "$target"
   power_off 2
   power_off 3
