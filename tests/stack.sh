@@ -174,6 +174,8 @@ runs_build() {
 
 database_node() { on 1 service ps -f desired-state=running --format '{{.Node}}' shop_db; }
 
+redis_waits() { on $manager service ps --no-trunc --format '{{.Error}}' shop_redis | grep 'is on pi1, which is down'; }
+
 worker_pids() {
   local n
   for n in 2 3; do runc --root "$swarm_dir/$n/exec/runc" list --format json | jq '.[] | select(.status == "running").pid'; done | sort
@@ -292,6 +294,9 @@ before=$(worker_pids)
 power_off 1
 manager=4 nodes=(2 3 4)
 on 4 restore --advertise-addr 10.9.1.4 cluster.skep
+# The lost manager had the volume of Redis's image, so Redis waits until the user gives that up.
+wait_for "Redis to wait for its volume" redis_waits
+on 4 volume release --force shop_redis_forgotten_1
 wait_for "all services" runs_all
 [ -z "$(comm -23 - <(worker_pids) <<<"$before")" ] || die "the restore restarted a container of a worker"
 check_visits
