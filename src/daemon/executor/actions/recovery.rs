@@ -92,7 +92,9 @@ impl ActionRunner {
             log::warn!("{}", error_chain::format(&err));
         }
         for task in current_tasks(&recovered.tasks) {
-            self.adopt_image_volumes(task, &images[&task.id]);
+            // A task whose record was rebuilt has only the reference of its spec.
+            let image = images.get(&task.id).unwrap_or(&task.spec.container.image);
+            self.adopt_image_volumes(task, image);
         }
         Ok(recovered)
     }

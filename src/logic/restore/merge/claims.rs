@@ -99,7 +99,7 @@ impl Merge {
                 ClaimedCopy::default()
             } else if is_awaited {
                 // The ID of the awaited copy was lost with the store. Any unused one takes its place.
-                let id = (unused_id as u64).max(1);
+                let id = u64::try_from(unused_id % u128::from(u64::MAX)).map_or(1, |it| it + 1);
                 ClaimedCopy { stamp: Stamp { id, generation }, generation }
             } else {
                 ClaimedCopy { stamp, generation }
