@@ -164,11 +164,12 @@ impl World {
             [older, ..] => return Some(Remedy::Remove(Arc::clone(older))),
         };
         let mut tasks = store.tasks_of_service(service.id).filter(|it| it.is_active());
+        let is_waiting = |err: &str| names_a_remedy(err) || err.contains("which was removed");
         if hold_reason(service).is_some() || service.spec.mode == (Mode::Replicated { replicas: 0 })
         {
             Some(Remedy::Update(Arc::clone(service)))
         } else {
-            tasks.any(|task| names_a_remedy(&task.status.err)).then_some(Remedy::Release)
+            tasks.any(|task| is_waiting(&task.status.err)).then_some(Remedy::Release)
         }
     }
 

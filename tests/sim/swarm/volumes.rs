@@ -75,7 +75,7 @@ pub(super) fn definition_of(spec: &TaskSpec) -> u64 {
 
 /// Whether a task's error says that its data is missing or outdated.
 pub(super) fn names_a_remedy(err: &str) -> bool {
-    err.contains("skep volume release")
+    err.contains("skep volume release") && !err.contains("which was removed")
 }
 
 /// The most replicas with which the service's volume still belongs to one slot.
