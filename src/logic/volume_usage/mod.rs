@@ -96,7 +96,7 @@ pub(crate) fn image_path(view: &View, name: &str) -> String {
     let reported = view.nodes.iter().filter_map(|(node, _)| node.volume(name));
     let recorded = record.map(|record| &record.image_path);
     let mut paths = recorded.into_iter().chain(reported.map(|volume| &volume.image_path));
-    // Below the level of this field, only the claim and the name tell.
+    // Below feature level 7 the store lacks the path, so derive it from the claimed volume's name.
     let derived = || {
         view.cluster.as_ref().filter(|it| it.feature_level < crate::model::volume_copy::LEVEL)?;
         let claims = &record?.claims;
