@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use self::Outcome::{Ignored, Rebuilt, Stops, TaskWaits, TasksFail};
+use self::Outcome::{Ignored, NeedsOptions, Rebuilt, Stops, TaskWaits, TasksFail};
 use self::Setup::{LockedManager, OneOfThreeManagers, RestoredManager, SoleManager, Worker};
 use super::{Cluster, address};
 use crate::backup::{path_in, with_passphrase};
@@ -39,6 +39,8 @@ enum Outcome {
     TasksFail,
     /// The node starts, and the service waits until the user accepts the volume.
     TaskWaits,
+    /// The node starts, and the service runs once the user has defined the volume again.
+    NeedsOptions,
     /// The daemon exits with an error that contains this text and a remedy.
     Stops(&'static str),
 }
@@ -103,6 +105,7 @@ const TABLE: &[Row] = &[
     // The volume loses its labels.
     ("volumes/*/about", BOTH, [Ignored; 3]),
     ("volumes/*/stamp", BOTH, [TaskWaits; 3]),
+    ("volumes/*/options", BOTH, [NeedsOptions; 3]),
     // skep does not verify what a service stores. This row damages a file other than the page.
     ("volumes/*/_data/other", BOTH, [Ignored; 3]),
 ];
@@ -110,6 +113,8 @@ const TABLE: &[Row] = &[
 /// The file in the service's volumes that must survive, and its content.
 const PAGE: &str = "index.html";
 const PAGE_TEXT: &str = "the data\n";
+
+const CREATE_TMPFS: &str = "volume create -o type=tmpfs -o device=tmpfs scratch";
 
 /// A pull of this image fails at once, without a name server.
 const IMAGE: &str = "127.0.0.1:1/busybox:1";
@@ -210,6 +215,7 @@ impl Fixture {
         // A second change of the image names keeps their previous version.
         run(node, &format!("image tag {IMAGE} spare:1"));
         run(node, "volume create data");
+        run(node, CREATE_TMPFS);
         let volume = PathBuf::from(run(node, "volume inspect --format {{.Mountpoint}} data"));
         for name in [PAGE, "other"] {
             fs::write(volume.join(name), PAGE_TEXT).unwrap();
@@ -219,7 +225,7 @@ impl Fixture {
         let create = format!(
             "service create -d --no-resolve-image --name web -p 8080:80 --secret key --network back \
              --stop-signal KILL --restart-delay 100ms --mount src=data,dst=/data \
-             --mount dst=/anonymous {IMAGE} sh -c"
+             --mount dst=/anonymous --mount src=scratch,dst=/scratch {IMAGE} sh -c"
         );
         let script = "echo started; cat /data/index.html >/anonymous/index.html; \
                       test -s /run/secrets/key && exec httpd -f -h /data";
@@ -304,7 +310,8 @@ impl Fixture {
             println!("{:?}: {pattern} is {damage:?}, expecting {outcome:?}", self.setup);
             // The next case must not inherit damage that the node does not repair.
             let must_undo = matches!(outcome, Stops(_))
-                || (matches!(top, "images" | "volumes") && outcome != TaskWaits);
+                || (matches!(top, "images" | "volumes")
+                    && !matches!(outcome, TaskWaits | NeedsOptions));
             if must_undo {
                 copy_tree(&dir, &intact);
             }
@@ -332,12 +339,28 @@ impl Fixture {
         self.wait_for_sessions();
         if outcome == TaskWaits {
             let manager = self.manager();
-            let waiting = manager.wait("the task waits", || manager.tasks("web", "pending").pop());
-            assert!(waiting["Status"]["Err"].to_string().contains("release --to"), "{waiting}");
+            // The task names the node as down until the scheduler has seen the new session.
+            manager.wait("the waiting task names the remedy", || {
+                let mut waiting = manager.tasks("web", "pending").into_iter();
+                waiting.find(|it| it["Status"]["Err"].to_string().contains("release --to"))
+            });
             run(
                 manager,
                 &format!("volume release --force --to {} data", self.cluster.id(self.subject)),
             );
+        }
+        if outcome == NeedsOptions {
+            self.manager().wait("a task names the remedy", || {
+                assert_eq!(self.node().get("127.0.0.1:8080"), None);
+                let mut rejected = self.manager().tasks("web", "rejected").into_iter();
+                let cause =
+                    if self.matching(pattern).is_empty() { "has lost" } else { "cannot read" };
+                rejected.find(|it| {
+                    let error = it["Status"]["Err"].to_string();
+                    error.contains(cause) && error.contains("skep volume create")
+                })
+            });
+            run(self.node(), CREATE_TMPFS);
         }
         if outcome == TasksFail {
             let earlier = failures(self.manager());

@@ -345,7 +345,11 @@ impl Volumes {
         let _guard = self.guard();
         let volume_dir = self.root.join(name);
         let options = if has_options(&volume_dir) {
-            options::link(&volume_dir, &self.mounter.mount_point(name))?;
+            let mount_point = self.mounter.mount_point(name);
+            if !requested.is_empty() && options::read(&volume_dir).is_err() {
+                options::write(&volume_dir, requested, &mount_point)?;
+            }
+            options::link(&volume_dir, &mount_point)?;
             options::read(&volume_dir)?
         } else if volume_dir.join(DATA_DIR).is_dir() {
             VolumeMetadata::mark_image_volume(&volume_dir, labels)?;

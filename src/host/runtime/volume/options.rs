@@ -29,7 +29,7 @@ pub(super) fn read(volume_dir: &Path) -> Result<Labels, RuntimeError> {
     let options = state_file::read(&volume_dir.join(FILE), Kind::VOLUME_OPTIONS, VERSION);
     options.map(Option::unwrap_or_default).map_err(|err| {
         RuntimeError::Volume(format!(
-            "cannot read the volume's driver options: {}; remove the volume and create it again, \
+            "cannot read the volume's driver options: {}; run 'skep volume create' with them, \
              which keeps the data on its device",
             error_chain::format(&err)
         ))
