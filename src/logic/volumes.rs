@@ -121,10 +121,12 @@ pub(crate) fn newer_copy<'a>(
     let is_newer = |other: &&Node| {
         let generation = other.volume(name).map_or(0, |volume| volume.stamp.generation);
         let own = claimed.map_or(0, |it| it.generation).max(found.map_or(0, |it| it.generation));
-        let is_known = record.released.contains(&other.id)
+        let is_released = record.released.contains(&other.id);
+        let is_lost = generation > 0 && generation == record.lost_generation && !is_released;
+        let is_known = is_released
             && generation <= record.generation
             && claimed.is_none_or(|it| it.generation != generation);
-        generation >= own.max(1) && !is_known && !record.is_claimed_on(other.id)
+        (is_lost || generation >= own.max(1)) && !is_known && !record.is_claimed_on(other.id)
     };
     let newer = nodes.find(is_newer).filter(|_| record.is_claimed_on(node.id))?;
     let (host, newer) = (node.display_name(), newer.display_name());

@@ -90,6 +90,10 @@ pub struct VolumeRecord {
     /// As in [`NodeVolume::image_path`].
     #[serde(with = "Since::<7>")]
     pub image_path: String,
+    /// The highest generation of a copy whose history this store has lost. No generation that the
+    /// store issues outranks that copy until the user has released it.
+    #[serde(with = "Since::<7>")]
+    pub lost_generation: u64,
 }
 
 /// A request to set the node of a volume or bind source.

@@ -338,6 +338,18 @@ fn a_moved_claim_records_the_new_copy() {
 }
 
 #[test]
+fn a_copy_without_a_generation_does_not_release_the_claimed_one() {
+    for (generation, is_released) in [(0, false), (3, true)] {
+        let mut store = restored_with_copy(|_| {});
+        reconnect_with(&mut store, 3, vec![task(11, 3)], Some(copy("data", 8, generation)));
+        reconnect_with(&mut store, 2, Vec::new(), Some(copy("data", 7, 1)));
+        let (record, node) = (store.volume("data"), store.node(NodeId::new(3)).unwrap());
+        let problem = copy_problem("data", &record, node, store.nodes().map(AsRef::as_ref));
+        assert_eq!(problem.is_none(), is_released, "{problem:?}");
+    }
+}
+
+#[test]
 fn a_merge_does_not_claim_a_remote_volume() {
     let (mut store, nfs) = (restored(Vec::new()), NodeVolume { local: false, ..copy("new", 0, 0) });
     reconnect_with(&mut store, 3, vec![unknown_task("new", None)], Some(nfs));
@@ -351,6 +363,28 @@ fn a_task_on_an_older_copy_is_stopped_and_does_not_take_the_claim() {
     reconnect_with(&mut store, 3, vec![stale], Some(copy("data", 8, 1)));
     assert!(store.volume("data").is_claimed_on(NodeId::new(2)));
     assert_eq!(active(&store), [TaskId::new(10)]);
+}
+
+#[test]
+fn a_copy_from_the_lost_history_is_not_outranked_by_later_generations() {
+    let has_problem = |returning: &[(u128, u64)]| {
+        // Since the restore, the store has raised the generation on node 2 from 2 to 9.
+        let mut record = restored_with_copy(|_| {}).volume("data");
+        (record.generation, record.released) = (8, [NodeId::new(3)].into());
+        record.issue_generation(NodeId::new(2), Stamp { id: 7, generation: 2 });
+        let payload = record.encode().unwrap();
+        let mut store = restored(vec![resource(1, volume::RESOURCE_KIND, "data", payload)]);
+        for (node, generation) in returning {
+            reconnect_with(&mut store, *node, Vec::new(), Some(copy("data", 7, *generation)));
+        }
+        let mut node = Node::clone(store.node(NodeId::new(2)).unwrap());
+        node.description.feature_level = Some(FEATURE_LEVEL);
+        let nodes = store.nodes().map(AsRef::as_ref);
+        copy_problem("data", &store.volume("data"), &node, nodes).is_some()
+    };
+    assert!(has_problem(&[(2, 9), (3, 5)]));
+    assert!(!has_problem(&[(2, 10), (3, 5)]), "the lost history had moved on to node 2");
+    assert!(!has_problem(&[(3, 5), (2, 10)]), "the order of the nodes does not matter");
 }
 
 #[test]

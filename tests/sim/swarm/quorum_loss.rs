@@ -357,7 +357,8 @@ impl World {
             return false;
         };
         let others = self.quorum_loss.superseded.iter().filter(|n| **n != machine);
-        let others = others.filter(|n| self.machines[**n].is_up()).count();
+        // A host that has returned counts while it reboots.
+        let others = others.filter(|n| !self.quorum_loss.return_at.contains_key(n)).count();
         let may_return = self.quorum_loss.stage == Stage::Recovered
             && (return_at <= self.now || !self.faults_enabled);
         if may_return && (others < self.quorum_loss.minority || !self.is_superseded(machine)) {

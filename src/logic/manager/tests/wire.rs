@@ -452,7 +452,8 @@ fn level_7_messages() {
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
 
     let copies = [(NodeId::new(2), claimed)].into();
-    let record = VolumeRecord { copies, generation: 3, image_path, ..VolumeRecord::default() };
+    let record =
+        VolumeRecord { copies, generation: 3, image_path, lost_generation: 2, ..<_>::default() };
     let encode = |it: &VolumeRecord, _| it.encode().map_err(CodecError::Wire);
     golden.add("volume", &record, encode, |it| VolumeRecord::decode(it).map_err(CodecError::Wire));
     expect_file!["../../../../tests/data/wire/messages-level-7.txt"].assert_eq(&golden.text);

@@ -84,7 +84,7 @@ pub(crate) fn update_records(tx: &mut Transaction<'_>, described: &[NodeId]) -> 
         // An old disk image may bring a copy back, and must not outrank a new volume of that name.
         // A first generation cannot, so the record of a removed volume that never moved can go.
         if was_claimed && record.generation == 1 && is_gone(tx, &name, &record) {
-            record.generation = 0;
+            (record.generation, record.lost_generation) = (0, 0);
         }
         tx.set_volume(&name, record);
         update_record(tx, &name);
@@ -118,6 +118,9 @@ pub(super) fn update_record(tx: &mut Transaction<'_>, name: &str) {
         match record.copies.get_mut(&node.id) {
             None => record.issue_generation(node.id, volume.stamp),
             Some(claimed) if claimed.check(found, removed).is_ok() => {
+                if volume.stamp.generation > claimed.generation {
+                    record.lost_generation = record.lost_generation.max(volume.stamp.generation);
+                }
                 claimed.stamp = volume.stamp;
                 claimed.generation = claimed.generation.max(volume.stamp.generation);
                 record.generation = record.generation.max(claimed.generation);

@@ -15,6 +15,25 @@ use crate::model::volume::{self, CLAIMS_MAX, Claim, VolumeRecord, is_bind};
 use crate::model::volume_copy::{ClaimedCopy, LEVEL, MESSAGE_AWAITS_DATA, Stamp};
 
 impl Merge {
+    /// Records the generations that the node's copies got at a time that the store has lost. `known`
+    /// is the node as the store last saw it.
+    pub(super) fn record_lost_generations(&mut self, node: &Node, known: Option<&Node>) {
+        for (name, mut record) in self.store.volumes().collect::<Vec<_>>() {
+            let generation = stamp_on(node, &name).generation;
+            let seen = known.map_or(0, |it| stamp_on(it, &name).generation);
+            let issued = record.copies.get(&node.id).map_or(0, |it| it.generation);
+            if generation <= seen.max(issued) || generation < record.lost_generation {
+                continue;
+            }
+            record.lost_generation = generation;
+            // A release applied to the copy as the store knew it.
+            if !record.is_claimed_on(node.id) {
+                record.released.remove(&node.id);
+            }
+            self.put_volume(&name, &record);
+        }
+    }
+
     /// Points the claims at the node on which a newer task uses the data. A move or a release changes
     /// all claims on a node, so those of other services, such as an earlier name, follow.
     pub(super) fn move_claims(&mut self, node: &Node, task: &Task, spec: &ServiceSpec) {
@@ -52,8 +71,14 @@ impl Merge {
                 (claim.node, claim.node_name, claim.provisional) = (node.id, host.clone(), None);
             }
             record.released.remove(&node.id);
-            if record.copies.remove(&old).is_some() && !is_bind(&name) {
-                record.released.insert(old);
+            let replaced = record.copies.remove(&old).filter(|_| !is_bind(&name));
+            match replaced.map(|it| it.stamp.generation) {
+                // The generations do not order the two copies, so the user has to choose.
+                Some(generation @ 1..) if stamp.id != 0 && stamp.generation <= generation => {
+                    record.lost_generation = record.lost_generation.max(generation);
+                }
+                Some(_) => drop(record.released.insert(old)),
+                None => {}
             }
             // A held service is not reconciled, so nothing else would record the copy.
             let is_usable = stamp.id != 0 && !awaits(node, task, &name);
@@ -79,6 +104,7 @@ impl Merge {
             {
                 if !is_remote && (is_awaited || is_given_up(&record, claim, stamp)) {
                     self.stop_task(task.id);
+                    self.hold_if_stateful(&task);
                 }
                 continue;
             }

@@ -8,6 +8,7 @@
 //! | A task with a volume was stopped  | The service is held, since the data may be newer         |
 //! | A task waited for the node's data | The service is held, for the same reason                 |
 //! | A volume moved                    | The claims follow the task that writes to it             |
+//! | Another copy came into use        | The claimed copy's tasks wait until the user chooses     |
 //! | A task claimed its data           | The claim is stored, so that the node keeps checking it  |
 //! | A claimed volume is gone          | The copy is marked as missing, so that its tasks wait    |
 //! | A drained node got tasks          | They are stored, and their services are held             |
@@ -68,6 +69,7 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
     let Some(record) = record.filter(|_| !removed.contains(&node.id)) else { return Vec::new() };
     let mut merge = Merge { store: store.clone(), objects: Vec::new(), record, level, now };
     let stored = merge.put_node(node);
+    merge.record_lost_generations(&stored, store.node(node.id).map(AsRef::as_ref));
     if let Some(state) = &node.state {
         merge.add_peers(state, &removed);
         merge.update_known_tasks(node.id, &state.tasks);
