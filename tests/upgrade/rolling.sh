@@ -320,6 +320,24 @@ rolling_upgrade() {
   say "$(cat "$swarm_dir"/responses.* | wc -l) requests, none failed"
 }
 
+# An older leader does not know of image volumes, and starts the new task before it stops the old.
+assert_one_writer() {
+  local root=$swarm_dir/store
+  install -D /bin/busybox "$root/busybox"
+  pack_image "$root" store:1 \
+    '{"Cmd": ["/busybox", "sleep", "1000"], "StopSignal": "SIGKILL", "Volumes": {"/store": {}}}' ""
+  on "$worker" image load -i "$root.tar" >/dev/null
+  create 1 --name app_store --label com.docker.stack.namespace=app --update-order start-first \
+    --constraint "node.hostname==pi$worker" store:1 >/dev/null
+  wait_for app_store is_running app_store 1
+  on 1 service update -d --force app_store >/dev/null
+  wait_for "the second writer's refusal" prints "still writes to /store" on 1 service ps --no-trunc app_store
+  is_running app_store 1 || die "the first writer has stopped"
+  on 1 service update -d --force --update-order stop-first app_store >/dev/null
+  wait_for "a stop-first update" prints '"completed"' api_of 1 /services/app_store
+  on 1 service rm app_store >/dev/null
+}
+
 mixed_joins() {
   say "== joins between releases"
   start_nodes 3
@@ -335,6 +353,7 @@ mixed_joins() {
   else
     wait_for "pi3 to prune its unused volume" prints spare on 3 volume prune --all --force
   fi
+  [ "$old_level" -ge 7 ] || worker=3 assert_one_writer
   swarm_reset
 
   on 2 init --advertise-addr 10.9.1.2 >/dev/null

@@ -102,16 +102,15 @@ fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
     let host = &node.description.hostname;
     let resume = format!("It resumes after 'skep node update --availability active {host}'");
     let warning = |(service, name): (String, String)| {
-        let release = format!(
-            "'skep volume release {name}' lets the service start elsewhere without that data"
-        );
         let remedy = match (is_bind(&name), is_drain) {
             (false, true) => format!(
                 "{resume}, or after 'skep node update --availability drain --move-volumes {host}'. \
-                 {release}"
+                 'skep volume release {name}' lets the service start elsewhere without that data"
             ),
             (false, false) => format!(
-                "To keep the data, export it on that node (see 'skep help storage'). {release}"
+                "To keep the data, import an export of it on another node, and run 'skep volume \
+                 release --to NODE {name}' (see 'skep help storage'). Without --to, the service \
+                 may start empty"
             ),
             (true, _) => {
                 // An earlier deploy has pinned the service instead of claiming the path.

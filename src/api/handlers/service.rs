@@ -9,7 +9,7 @@ use crate::api::lookup::{Candidate, find};
 use crate::api::random_name;
 use crate::api::request::{ApiRequest, decode_json};
 use crate::api::respond::Reply;
-use crate::daemon::exports::volume_usage::{ambiguous_copy_warning, problems, start_first_warning};
+use crate::daemon::exports::volume_usage::{copy_choice_warning, problems, start_first_warning};
 use crate::daemon::handle::{self, Command, View};
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
@@ -72,7 +72,7 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
         service_image::resolve(api, request, &view, None, &mut requested_spec.task_template)?;
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?;
     warnings.extend(start_first_warning(spec.as_spec()));
-    warnings.extend(ambiguous_copy_warning(&view, spec.as_spec()));
+    warnings.extend(copy_choice_warning(&view, spec.as_spec()));
     warnings.extend(service_data::warnings(api, request, &view, None, spec.as_spec())?);
     let image = spec.as_spec().task.container.image.clone();
     let command = Command::CreateService { spec: Box::new(spec) };
@@ -126,7 +126,7 @@ pub(super) fn update(
     };
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(start_first_warning));
-    warnings.extend(next.and_then(|spec| ambiguous_copy_warning(&view, spec)));
+    warnings.extend(next.and_then(|spec| copy_choice_warning(&view, spec)));
     if let Some(next) = spec.as_ref().map(|spec| spec.as_spec()) {
         warnings.extend(service_data::warnings(api, request, &view, Some(&service.spec), next)?);
     }

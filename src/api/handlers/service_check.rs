@@ -6,7 +6,7 @@ use crate::api::convert;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::daemon::exports::volume_usage::{ambiguous_copy_warning, start_first_warning};
+use crate::daemon::exports::volume_usage::{copy_choice_warning, start_first_warning};
 use crate::daemon::exports::{check_task_spec, preview};
 use crate::daemon::handle::RequestError;
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
@@ -22,7 +22,7 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     check_task_spec(&spec.task).map_err(|error| ApiError::invalid(error.to_string()))?;
     let nodes = preview(&view, &spec).map_err(RequestError::Refused)?;
     warnings.extend(start_first_warning(&spec));
-    warnings.extend(ambiguous_copy_warning(&view, &spec));
+    warnings.extend(copy_choice_warning(&view, &spec));
     let current = current.map(|service| &service.spec);
     let mut image_volumes = service_data::image_volumes(api, http_request, current, &spec)?;
     if !service_data::keeps_image_volumes(&view, &spec) {

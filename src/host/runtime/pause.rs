@@ -165,7 +165,8 @@ impl Runtime {
         is_valid.then_some(result)
     }
 
-    fn running_writers(&self, volume: &str) -> Result<Vec<TaskId>, RuntimeError> {
+    /// The tasks that have a container, and mount the volume writably.
+    pub(crate) fn running_writers(&self, volume: &str) -> Result<Vec<TaskId>, RuntimeError> {
         let mut writers = Vec::new();
         for task in self.tasks()? {
             if Orphan::find(&self.config, task).is_some() && self.is_writer(task, volume)? {

@@ -16,7 +16,8 @@ pub(super) fn scale(tx: &mut Transaction<'_>, replicas: u64) {
     let slots = &slots.occupied;
     let current = u64::try_from(slots.len()).unwrap_or(u64::MAX);
     if current < replicas {
-        let free = (1..).map(SlotKey::Slot).filter(|key| !slots.contains_key(key));
+        let first = volumes::slot_of_image_volumes(tx).unwrap_or(1);
+        let free = (first..).map(SlotKey::Slot).filter(|key| !slots.contains_key(key));
         for key in free.take(usize::try_from(replicas - current).unwrap_or(0)) {
             // It may have to wait for a previous task of the slot to stop.
             tx.create(key, TaskState::Ready, Span::ZERO);
@@ -56,15 +57,21 @@ pub(super) fn refill(tx: &mut Transaction<'_>) {
     }
 }
 
-/// The slot that uses the volume which the service had as a single replica.
+/// The slot that uses the volume which the service had as a single replica. Without one, the
+/// remaining replica of a stack is the lowest that runs, because its slot names its image volumes.
 fn slot_with_original_data(
     tx: &Transaction<'_>,
     slots: &BTreeMap<SlotKey, Vec<TaskId>>,
 ) -> Option<SlotKey> {
     let tasks = slots.iter().flat_map(|(key, ids)| ids.iter().map(move |id| (*key, *id)));
     let tasks = tasks.filter_map(|(key, id)| Some((key, tx.task(id)?)));
-    let holders = tasks.filter(|(_, it)| it.is_active() && volumes::has_original_data(tx, it));
-    holders.min_by_key(|(key, task)| (Reverse(task.status.state), *key)).map(|(key, _)| key)
+    let keeps_any = volumes::keeps_image_volumes(&tx.service().spec);
+    let ranks = tasks.filter(|(_, task)| task.is_active()).filter_map(|(key, task)| {
+        let has_data = volumes::has_original_data(tx, task);
+        let rank = (Reverse(has_data), Reverse(task.status.state), key);
+        (has_data || (keeps_any && !tx.is_lost(task))).then_some(rank)
+    });
+    ranks.min().map(|(.., key)| key)
 }
 
 /// Picks the slots to remove on scale-down: first those that are not running, so that the desired

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::manager::io::View;
-use super::orchestrator::status;
+use super::orchestrator::{satisfies_constraints, status};
 use super::template::{self, Context};
 use super::volumes::{exclusive_volume, local_data, named_mounts};
 use crate::base::id::{NodeId, TaskId};
@@ -231,32 +231,39 @@ pub(crate) fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
     ))
 }
 
-/// The warning for an unconstrained spec that is about to claim one of several copies of a volume.
+/// The warning for a spec that is about to claim one of several copies of a volume, or whose
+/// constraints exclude all copies.
 #[must_use]
-pub(crate) fn ambiguous_copy_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
-    if spec.mode == (Mode::Replicated { replicas: 0 })
-        || !spec.task.placement.constraints.is_empty()
-    {
+pub(crate) fn copy_choice_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
+    if spec.mode == (Mode::Replicated { replicas: 0 }) {
         return None;
     }
+    let (service, constraints) = (&spec.name, &spec.task.placement.constraints);
     let mut mounts = named_mounts(&spec.task).filter(|it| it.is_writable() && it.pins(spec.mode));
     mounts.find_map(|mount| {
-        let record = view.volumes.get(mount.name).cloned().unwrap_or_default();
+        let name = mount.name;
+        let record = view.volumes.get(name).cloned().unwrap_or_default();
         let has_copy = |node: &&Arc<Node>| {
-            let mut volumes = node.description.volumes.iter().flatten();
-            !record.released.contains(&node.id)
-                && volumes.any(|it| it.local && it.name == mount.name)
+            !record.released.contains(&node.id) && node.volume(name).is_some_and(|it| it.local)
         };
-        let nodes = view.nodes.iter().map(|(node, _)| node).filter(has_copy);
-        let nodes: Vec<String> = nodes.map(|node| node.display_name()).collect();
-        (record.claims.is_empty() && nodes.len() > 1).then(|| {
+        let nodes: Vec<_> = view.nodes.iter().map(|(node, _)| node).filter(has_copy).collect();
+        let first = nodes.first()?.display_name();
+        let hosts = nodes.iter().map(|node| node.display_name()).collect::<Vec<_>>().join(", ");
+        if constraints.is_empty() && record.claims.is_empty() && nodes.len() > 1 {
+            return Some(format!(
+                "volume {name:?} exists on {hosts}, and no service has claimed it. Without a \
+                 constraint such as node.hostname=={first}, service {service} starts on any of \
+                 these copies."
+            ));
+        }
+        // A service with a claim waits instead.
+        let starts_empty = record.claims.iter().all(|it| it.service != service.as_str())
+            && !nodes.iter().any(|node| satisfies_constraints(node, constraints));
+        starts_empty.then(|| {
             format!(
-                "volume {:?} exists on {}, and no service has claimed it. Without a constraint \
-                 such as node.hostname=={}, service {} starts on any of these copies.",
-                mount.name,
-                nodes.join(", "),
-                nodes[0],
-                spec.name
+                "volume {name:?} is on {hosts}, which the constraints exclude, so service {service} \
+                 starts with an empty volume: to use the data, change the constraints, or first run \
+                 'skep volume move {name} NODE'"
             )
         })
     })

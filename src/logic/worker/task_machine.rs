@@ -74,6 +74,8 @@ pub(super) struct PersistedState {
     retired: bool,
     /// The task was started and must never start again.
     started_once: bool,
+    /// A scale-down changes this. The host adopts the volumes when it writes the record.
+    keeps_image_volumes: bool,
 }
 
 /// The simplified desired state of a task.
@@ -327,6 +329,7 @@ impl TaskMachine {
             chain_index: self.chain_index,
             retired: done,
             started_once,
+            keeps_image_volumes: self.task.keeps_image_volumes(),
         }
     }
 

@@ -232,6 +232,28 @@ fn a_stack_keeps_the_path_that_its_image_declares() {
 }
 
 #[test]
+fn the_replica_that_remains_after_a_scale_down_keeps_its_data() {
+    let cluster = Cluster::swarm(&[]);
+    let manager = &cluster.nodes[0];
+    let (deploy, file) = (prepare_stack(manager, ""), manager.dir.join("compose.yaml"));
+    let single = fs::read_to_string(&file).unwrap();
+    fs::write(&file, single.replace("restart: always", "deploy: {replicas: 2}")).unwrap();
+    run(manager, &deploy);
+    manager.wait_running("app_db", 2);
+    let volume = "app_db_db-data_1";
+    assert!(!data(manager, volume).exists());
+    run(manager, "service scale app_db=1");
+    manager.wait("the claim", || {
+        run(manager, "volume ls --cluster -f claimed=true -q").eq(volume).then_some(())
+    });
+    run(manager, "service update --force app_db");
+    manager.wait("a second start on the same data", || {
+        let starts = fs::read_to_string(data(manager, volume).join("starts"));
+        starts.ok()?.eq("started\nstarted\n").then_some(())
+    });
+}
+
+#[test]
 fn a_task_that_lost_its_bind_in_a_reboot_does_not_count_as_running() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let (manager, source) = (&cluster.nodes[0], cluster.nodes[1].dir.join("files"));

@@ -2,8 +2,7 @@
 
 use super::locate::own_claim;
 use super::sources::{
-    host_path, image_volumes, is_single, local_volumes, mount_at, mounts_path, task_count,
-    volume_name,
+    host_path, image_volumes, is_single, local_volumes, mount_at, mounts_path, volume_name,
 };
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
@@ -49,9 +48,7 @@ pub(super) fn check(
         origin.warning(diagnostics, message);
     }
     let spread = spread_volumes(service, cluster).into_iter().filter(|_| binds.is_empty());
-    for message in
-        spread.chain(moved_image_paths(service, cluster)).chain(unkept_paths(service, cluster))
-    {
+    for message in spread.chain(moved_image_paths(service, cluster)) {
         origin.warning(diagnostics, message);
     }
 }
@@ -156,21 +153,6 @@ fn moved_image_paths(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
         )
     })
     .collect()
-}
-
-/// A warning for the survivor of several replicas, whose image volumes are anonymous.
-fn unkept_paths(service: &ServicePlan, cluster: &Cluster) -> Option<String> {
-    let (spec, current) = (&service.desired.spec, &service.current.as_ref()?.spec);
-    let survives = task_count(spec) == Some(1)
-        && !is_single(current)
-        && current.task_template.container_spec == spec.task_template.container_spec;
-    let is_new = |path: &&String| image_volumes(spec, cluster).all(|it| it.image_path != **path);
-    let path = service.image_volumes.iter().find(is_new).filter(|_| survives)?;
-    Some(format!(
-        "the remaining replica loses {path} at its next restart, and only later tasks keep it: run \
-         'skep service update --force {}' before it stores data",
-        service.name()
-    ))
 }
 
 /// The requests that drop the service's claims on paths which it has stopped mounting and which have

@@ -375,11 +375,7 @@ fn changes_that_drop_claimed_data_are_reported() {
         ("a v:/other", volume, "W no longer has volume \"v\" at /mnt"),
         ("a v:/other image:/mnt", volume, "E mount that at /mnt again, or run 'skep service rm a'"),
         ("a v subpath", volume, "W no longer has volume \"v\" at /mnt"),
-        (
-            "a image:/d",
-            "runs n2 a replicas:2",
-            "W the remaining replica loses /d at its next restart",
-        ),
+        ("a image:/d", "runs n2 a replicas:2", ""),
         ("a v:/old:ro w", volume, ""),
         ("a image:/d", "runs n2 a own:/d, claim a_d_1 n2 a, content a_d_1 n2", ""),
         ("a2 w", &format!("{volume}, prune"), "E seems to replace a, but would not get its data"),

@@ -4,6 +4,7 @@
 //! what an earlier attempt left. The task directory is created first and removed last, so every
 //! other resource has an owner.
 
+mod image_volumes;
 mod recovery;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -181,9 +182,15 @@ impl ActionRunner {
     /// Rewrites a task record, keeping its image and boot id.
     fn update_record(&self, task: TaskId, record: PersistedTask) -> Result<(), StepError> {
         let written = TaskRecord::read(&self.data, task).and_then(|old| {
-            let Some(TaskRecord { image, boot_id, .. }) = old else { return Ok(()) };
+            let Some(TaskRecord { task: old, image, boot_id, .. }) = old else { return Ok(()) };
             let PersistedTask { task, networks, chain_index: local_sequence, fence } = record;
-            TaskRecord { task, networks, local_sequence, fence, image, boot_id }.replace(&self.data)
+            let new = TaskRecord { task, networks, local_sequence, fence, image, boot_id };
+            new.replace(&self.data)?;
+            // After a crash at this point, the recovery adopts them.
+            if !old.keeps_image_volumes() && new.task.should_run() {
+                self.adopt_image_volumes(&new.task, &image.to_string());
+            }
+            Ok(())
         });
         written.map_err(|err| StepError::host(error_chain::format(&err)))
     }
@@ -345,6 +352,7 @@ impl ActionRunner {
 
     fn start(&self, task: TaskId, deadline: Option<Time>) -> Result<Outcome, StepError> {
         self.ensure_open()?;
+        self.refuse_second_writer(task)?;
         let deadline = deadline.map(|deadline| self.clock.instant(deadline));
         let started = self.runtime.start_before(task, deadline).map_err(StepError::starting)?;
         Ok(started.map_or(Outcome::LeaseExpired, |pid| Outcome::Started { pid }))

@@ -190,19 +190,6 @@ impl ActionRunner {
         RecoveredTask { task, networks, chain_index: None, container, rebooted: !running, check }
     }
 
-    /// Earlier releases kept the paths that an image declares in anonymous volumes of the task.
-    fn adopt_image_volumes(&self, task: &Task, image: &str) {
-        if !task.keeps_image_volumes() {
-            return;
-        }
-        let Ok(image) = self.images.resolve_for_task(image) else { return };
-        for mount in image.config.volumes.iter().filter_map(|path| task.image_mount(path)) {
-            if let Err(err) = self.runtime.adopt_volume(task.id, &mount) {
-                log::error!("task {} may lose {}: {}", task.id, mount.target, err.full_text());
-            }
-        }
-    }
-
     /// The first release started containers without recording their grace period.
     fn record_grace(&self, task: &Task, container: &RecoveredContainer) {
         if matches!(container, RecoveredContainer::Running { .. })

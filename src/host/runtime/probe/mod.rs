@@ -157,7 +157,7 @@ impl Runtime {
 
     /// Whether the container is running and not exiting. The kernel kills the other processes
     /// before init, and the shim learns of the exit last.
-    pub(super) fn is_running(&self, task: TaskId) -> Result<bool, RuntimeError> {
+    pub(crate) fn is_running(&self, task: TaskId) -> Result<bool, RuntimeError> {
         Ok(self.running_pid(task)?.is_some())
     }
 

@@ -1,11 +1,11 @@
-//! Turns the anonymous volume of a task that an earlier release started into a named one.
+//! Turns the anonymous volume of a running task into a named one.
 //!
 //! The directory is renamed, which does not affect a running container. A symbolic link takes its
-//! place until the task is removed, so that the earlier release still finds it after a rollback.
+//! place until the task is removed, so that an earlier release still finds it after a rollback.
 
 use std::path::Path;
 
-use super::{VolumeMetadata, Volumes, check_name, read_list, write_list};
+use super::{VolumeMetadata, VolumeUser, Volumes, check_name, is_user, read_list, write_list};
 use crate::base::id::TaskId;
 use crate::host::disk::{Disk as _, HostDisk};
 use crate::host::runtime::Runtime;
@@ -18,20 +18,21 @@ impl Runtime {
     /// Does nothing if there is none.
     pub(crate) fn adopt_volume(&self, task: TaskId, mount: &Mount) -> Result<(), RuntimeError> {
         let MountKind::Volume { name, labels, .. } = &mount.kind else { return Ok(()) };
-        self.volumes.adopt(task, &mount.target, name, labels, &self.paths(task).volumes())
+        let list = self.paths(task).volumes();
+        self.volumes.adopt(task, &mount.target, (name, labels), &list, || self.live_volume_users())
     }
 }
 
 impl Volumes {
     /// `list` is the task's list of volumes. A volume that already has the name dates from before a
-    /// rollback of the node, and is kept under another name.
+    /// rollback of the node, and is kept under another name, unless one of `users` has it.
     pub(super) fn adopt(
         &self,
         task: TaskId,
         target: &str,
-        name: &str,
-        labels: &Labels,
+        (name, labels): (&str, &Labels),
         list: &Path,
+        users: impl FnOnce() -> Result<Vec<VolumeUser>, RuntimeError>,
     ) -> Result<(), RuntimeError> {
         let anonymous = Self::anonymous_name(task, target);
         let (old, new) = (self.root.join(&anonymous), self.root.join(name));
@@ -40,6 +41,9 @@ impl Volumes {
             return Ok(());
         }
         check_name(name)?;
+        if let Some((user, _)) = users()?.iter().find(|it| it.0 != task && is_user(it, name)) {
+            return Err(RuntimeError::Volume(format!("task {user} already uses volume {name}")));
+        }
         if new.exists() {
             let earlier = format!("{name}_before_{}", task.short());
             check_name(&earlier)?;

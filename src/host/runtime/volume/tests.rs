@@ -139,9 +139,13 @@ fn adoption_after_a_rollback_keeps_both_volumes() {
     for (task, content) in tasks.into_iter().zip(["first", "second"]) {
         let data = volumes.ensure(&Volumes::anonymous_name(task, "/data"), &none, &none).unwrap();
         std::fs::write(data.join("file"), content).unwrap();
+        let successor = || Ok(vec![(TaskId::new(3), vec!["db".to_owned()])]);
+        volumes.adopt(task, "/data", ("db", &none), &root.join("-list"), successor).unwrap_err();
         // Each start of the daemon adopts again.
         for _ in 0..2 {
-            volumes.adopt(task, "/data", "db", &none, &root.join("-list")).unwrap();
+            volumes
+                .adopt(task, "/data", ("db", &none), &root.join("-list"), || Ok(vec![]))
+                .unwrap();
         }
     }
     let content = |it: Volume| (it.name, std::fs::read(it.mountpoint.join("file")).unwrap());

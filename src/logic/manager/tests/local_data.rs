@@ -323,6 +323,46 @@ fn a_reported_image_volume_pins_a_single_replica_of_a_stack() {
 }
 
 #[test]
+fn the_replica_that_remains_of_several_keeps_its_image_volumes() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let scale = |swarm: &mut Swarm, replicas| {
+        swarm.0.update_service("s_db", |it| it.mode = Mode::Replicated { replicas });
+        swarm.run_workers();
+    };
+    swarm.create("s_db", &[], |it| {
+        in_stack(it);
+        it.mode = Mode::Replicated { replicas: 4 };
+    });
+    let first = swarm.0.task("s_db.1").id;
+    scale(&mut swarm, 1);
+    let remaining = swarm.0.task("s_db.1");
+    assert!(remaining.id == first && remaining.is_active() && remaining.keeps_image_volumes());
+}
+
+#[test]
+fn a_single_replica_returns_to_the_slot_of_its_image_volume() {
+    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let scale = |swarm: &mut Swarm, replicas| {
+        swarm.0.update_service("s_db", |it| it.mode = Mode::Replicated { replicas });
+        swarm.run_workers();
+    };
+    swarm.create("s_db", &[], |it| {
+        in_stack(it);
+        it.mode = Mode::Replicated { replicas: 2 };
+        it.task.placement.constraints = vec!["node.hostname==pi2".into()];
+    });
+    let (failed, node) = (swarm.0.task("s_db.1").id, NodeId::new(2));
+    swarm.report(node, failed, crate::model::task::TaskState::Failed, vec![failed]);
+    scale(&mut swarm, 1);
+    let volume = NodeVolume { image_path: "/var/db".to_owned(), ..copy("s_db_var-db_2", 11, 0) };
+    swarm.describe(2, vec![volume], &[]);
+    scale(&mut swarm, 0);
+    scale(&mut swarm, 1);
+    let task = swarm.0.task("s_db.2");
+    assert!(task.is_active() && task.spec.container.mounts[0].target == "/var/db");
+}
+
+#[test]
 fn a_move_takes_the_volumes_in_the_group_label() {
     let mut swarm = Swarm::at_level(LEVEL, &["aa", "bb"]);
     let labels = DataLabels { group: vec!["aa".into(), "bb".into()], ..DataLabels::default() };

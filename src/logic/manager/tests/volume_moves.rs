@@ -133,7 +133,13 @@ impl Swarm {
         }
     }
 
-    fn report(&mut self, node: NodeId, task: TaskId, state: TaskState, cleaned: Vec<TaskId>) {
+    pub(super) fn report(
+        &mut self,
+        node: NodeId,
+        task: TaskId,
+        state: TaskState,
+        cleaned: Vec<TaskId>,
+    ) {
         let statuses = vec![(task, status(state, self.0.wall().wall, ""))];
         self.0.step(Input::Report {
             node,

@@ -38,21 +38,32 @@ pub(in crate::logic::orchestrator) fn prepare_task(tx: &Transaction<'_>, task: &
     }
     let keeps = keeps_image_volumes(spec);
     task.service_labels.insert(LABEL_KEEPS_IMAGE_VOLUMES.to_owned(), keeps.to_string());
-    let service = spec.name.as_str();
-    // A claim also counts if its node was removed or has lost the volume.
-    let resources = tx.store.resources().filter(|it| it.kind == volume::RESOURCE_KIND);
-    for resource in resources.filter(|it| it.name.starts_with(service)) {
-        if let Ok(record) = VolumeRecord::decode(&resource.payload)
-            && record.claims.iter().any(|claim| claim.service == service)
-        {
-            add_mount(task, &resource.name, &record.image_path);
-        }
-    }
+    claimed(tx).for_each(|(name, path)| add_mount(task, name, &path));
     for node in tx.store.nodes().filter(|_| keeps) {
         for volume in tx.reported_volumes(node.id) {
             add_mount(task, &volume.name, &volume.image_path);
         }
     }
+}
+
+/// The slot in which a single replica last kept its image volumes. After a scale-down, that need
+/// not be the first.
+pub(in crate::logic::orchestrator) fn slot_of_image_volumes(tx: &Transaction<'_>) -> Option<u64> {
+    let spec = Some(&tx.service().spec).filter(|spec| keeps_image_volumes(spec))?;
+    claimed(tx).filter_map(|(name, _)| Some(parse_volume_name(name, spec.name.as_str())?.1)).min()
+}
+
+/// The name and path of each image volume that the service has claimed. A claim also counts if its
+/// node was removed or has lost the volume.
+fn claimed<'a>(tx: &'a Transaction<'_>) -> impl Iterator<Item = (&'a str, String)> {
+    let service = tx.service().spec.name.as_str();
+    let resources = tx.store.resources().filter(|it| it.kind == volume::RESOURCE_KIND);
+    resources.filter(move |it| it.name.starts_with(service)).filter_map(move |resource| {
+        let record = VolumeRecord::decode(&resource.payload).ok()?;
+        let is_claimed = record.claims.iter().any(|claim| claim.service == service);
+        (is_claimed && !record.image_path.is_empty())
+            .then_some((resource.name.as_str(), record.image_path))
+    })
 }
 
 /// The volumes that may keep a path of the task's image although no node has said so: they have
@@ -75,6 +86,21 @@ pub(super) fn imported(tx: &Transaction<'_>, task: &Task) -> Vec<LocalData> {
     });
     let data = |name: &str| LocalData { name: name.to_owned(), makes_claim: true };
     names.filter(is_unused).map(data).collect()
+}
+
+/// Tells the node of the replica that remains after a scale-down to adopt its image volumes.
+pub(super) fn keep_after_scale_down(tx: &mut Transaction<'_>, ids: &[TaskId]) {
+    if !keeps_image_volumes(&tx.service().spec) {
+        return;
+    }
+    let tasks = ids.iter().filter_map(|id| tx.task(*id));
+    // The successor of an outdated task creates the named volumes at the same time.
+    let is_unmarked =
+        |task: &&Task| task.is_active() && !task.keeps_image_volumes() && !tx.is_outdated(task);
+    for mut task in tasks.filter(is_unmarked).cloned().collect::<Vec<_>>() {
+        task.service_labels.insert(LABEL_KEEPS_IMAGE_VOLUMES.to_owned(), true.to_string());
+        tx.insert(task);
+    }
 }
 
 /// Adds the image volumes that the nodes of these tasks have created or adopted for them.

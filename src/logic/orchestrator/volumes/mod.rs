@@ -26,7 +26,9 @@ use std::collections::BTreeSet;
 pub(crate) use self::commands::{execute, release};
 pub(super) use self::identity::problem;
 pub(crate) use self::identity::{stop_unsafe_tasks, update_records};
-pub(super) use self::image_volumes::{has_image_volumes, keeps_image_volumes, prepare_task};
+pub(super) use self::image_volumes::{
+    has_image_volumes, keeps_image_volumes, prepare_task, slot_of_image_volumes,
+};
 pub(super) use self::locate::{group_members, group_nodes, locate};
 use super::transaction::{SlotKey, Transaction};
 use super::{moves, nodes};
@@ -44,6 +46,7 @@ use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 pub(super) fn reconcile_claims(tx: &mut Transaction<'_>) {
     let slots = tx.slots();
     for (key, ids) in &slots.occupied {
+        image_volumes::keep_after_scale_down(tx, ids);
         image_volumes::add_reported(tx, ids);
         let tasks = ids.iter().filter_map(|id| tx.task(*id));
         let names: BTreeSet<String> = tasks.flat_map(|task| claimable_data(tx, task)).collect();
