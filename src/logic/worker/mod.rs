@@ -262,6 +262,9 @@ impl Worker {
         let current = |state: &TaskMachine| {
             let mut task = state.task.as_ref().clone();
             task.status = state.status.clone();
+            if state.unassigned {
+                task.desired = task.desired.max(TaskState::Shutdown);
+            }
             Arc::new(task)
         };
         self.tasks.values().map(current).collect()

@@ -13,7 +13,7 @@ use crate::model::name::Name;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::task::Task;
 use crate::model::volume::{Claim, ClaimCommand, VolumeRecord, describe, is_bind};
-use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
+use crate::model::volume_copy::{MESSAGE_AWAITS_DATA, Stamp};
 use crate::model::volume_move::{Phase, VolumeMove};
 
 /// The longest claimed path in bytes, as in Linux. A longer one is refused.
@@ -160,7 +160,11 @@ fn claim_bind(
 fn check_not_moving(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
     let lacks_volume = |id| tx.store.node(id).is_none_or(|node| node.lacks_volume(name));
     let is_stranded = |it: &VolumeMove| {
-        it.phase == Phase::Committed && lacks_volume(it.from) && lacks_volume(it.to)
+        // After a restore, the target may have a copy that a later move or an import has made.
+        let moved = Stamp::of_move(it.id, name).id;
+        let found = tx.reported_volume(it.to, name).map(|volume| volume.stamp.id);
+        let has_other = found.is_some_and(|id| id != 0 && id != moved);
+        it.phase == Phase::Committed && lacks_volume(it.from) && (lacks_volume(it.to) || has_other)
     };
     let unpublished = tx.move_of(name).filter(|it| it.phase < Phase::Published);
     let Some(current) = unpublished.filter(|it| !is_stranded(it)) else {
@@ -215,7 +219,7 @@ fn finish(
     // A bind source has no copies that could attract a task.
     record.released.retain(|node| tx.store.node(*node).is_some() && !is_bind(name));
     record.generation = highest_generation(tx, name);
-    // `check_not_moving` admits a committed move only if both of its nodes have lost the volume.
+    // `check_not_moving` admits a committed move only if both of its nodes have lost its copy.
     let must_end = |it: &&VolumeMove| given_up.contains(&it.to) || it.phase == Phase::Committed;
     let aborted = tx.move_of(name).filter(must_end).cloned();
     tx.set_volume(name, record);

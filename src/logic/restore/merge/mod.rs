@@ -258,6 +258,8 @@ impl Merge {
         let mut task = Task { spec_version: REPORTED_VERSION, ..reported.clone() };
         task.status = crate::logic::manager::truncate_status(task.status);
         task.status.state = task.status.state.max(TaskState::Assigned);
+        task.desired =
+            task.desired.max(self.store.task(task.id).map_or(task.desired, |it| it.desired));
         let known = self.service_of(&task);
         let is_stateful =
             known.as_ref().is_some_and(|it| !claimed_data(&it.spec, &task).is_empty());
@@ -280,8 +282,10 @@ impl Merge {
         (task.service, task.service_name) = (service.id, service.spec.name.clone());
         self.put(Object::Task(Box::new(task.clone())));
         // The task supersedes one that waits for a node. A held service would keep both.
-        let waiting =
-            self.store.tasks_of_slot(service.id, task.slot).filter(|it| it.node.is_none());
+        let is_waiting = |it: &&Arc<Task>| {
+            it.node.is_none() && !state.tasks.iter().any(|own| own.id == it.id && own.is_active())
+        };
+        let waiting = self.store.tasks_of_slot(service.id, task.slot).filter(is_waiting);
         waiting.map(|it| it.id).collect::<Vec<_>>().into_iter().for_each(|id| self.stop_task(id));
         let slots = self.active_slots(service.id);
         let replicas = match service.spec.mode {
