@@ -1,8 +1,7 @@
 //! The dispatcher: sends each worker its full assignments when it joins, then incremental changes.
 //!
 //! Only committed state and assigned tasks are sent. A global service's task names its node before
-//! it is assigned. Only `desired` changes after assignment, so a session tracks just that for each
-//! task.
+//! it is assigned. A session sends a task again only if its [`sent_state`] has changed.
 //!
 //! A joining worker waits until all previously planned entries are committed. It may have been away
 //! so long that one of those entries abandons its task and starts a replacement.
@@ -20,7 +19,7 @@ use crate::logic::store::{Effect, Store};
 use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::object::ObjectId;
 use crate::model::protocol::delivery::{Delivery, Key, LEVEL};
-use crate::model::task::TaskState;
+use crate::model::task::{Task, TaskState};
 use crate::model::volume;
 use crate::model::volume_copy::{self, Claims};
 
@@ -33,7 +32,7 @@ struct Session {
     wait_for_index: u64,
     /// The highest feature level that the worker supports.
     level: u32,
-    sent_states: BTreeMap<TaskId, TaskState>,
+    sent_states: BTreeMap<TaskId, (TaskState, bool)>,
     changed: BTreeSet<TaskId>,
     recipient: Recipient,
     /// Its delivery may have changed, even if its tasks have not.
@@ -107,7 +106,7 @@ impl Dispatch {
                 if task.status.state.is_terminal() && session.recipient.has_credentials() {
                     (session.recheck, self.has_pending) = (true, true);
                 }
-                if session.sent_states.get(&id) != Some(&task.desired) {
+                if session.sent_states.get(&id) != Some(&sent_state(task)) {
                     session.changed.insert(id);
                     self.has_pending = true;
                 }
@@ -203,7 +202,7 @@ impl Dispatch {
             for id in &removed {
                 session.sent_states.remove(id);
             }
-            session.sent_states.extend(tasks.iter().map(|task| (task.id, task.desired)));
+            session.sent_states.extend(tasks.iter().map(|task| (task.id, sent_state(task))));
             let epoch = store.cluster().map_or(0, |cluster| cluster.epoch);
             self.epoch = epoch;
             let fence = Fence { epoch, term, index: store.index() };
@@ -227,4 +226,10 @@ fn claims_by_node(store: &Store) -> BTreeMap<NodeId, Claims> {
         }
     }
     all
+}
+
+/// What a worker must learn of a task that it already has: the desired state, and whether a
+/// scale-down has made it keep its image volumes.
+fn sent_state(task: &Task) -> (TaskState, bool) {
+    (task.desired, task.keeps_image_volumes())
 }
