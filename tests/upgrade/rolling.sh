@@ -325,7 +325,8 @@ assert_one_writer() {
   local root=$swarm_dir/store
   install -D /bin/busybox "$root/busybox"
   pack_image "$root" store:1 \
-    '{"Cmd": ["/busybox", "sleep", "1000"], "StopSignal": "SIGKILL", "Volumes": {"/store": {}}}' ""
+    '{"Cmd": ["/busybox", "sleep", "1000"], "StopSignal": "SIGKILL", "Volumes": {"/store": {}}}' \
+    "$(api_of 1 /version | jq -r .Arch)"
   on "$worker" image load -i "$root.tar" >/dev/null
   create 1 --name app_store --label com.docker.stack.namespace=app --update-order start-first \
     --constraint "node.hostname==pi$worker" store:1 >/dev/null

@@ -17,7 +17,8 @@
 //!   [`STOP_BOUND`] after the node reaches the leader.
 //! - A store that has lost changes of the volume's claims, until [`STOP_BOUND`] after it has merged
 //!   the node with the current data. If no node has that data with its generation, the store has
-//!   nothing to learn from, and the next task decides which copy is current.
+//!   nothing to learn from, and the next task decides which copy is current. A merge may return to
+//!   that data even if the user has chosen another copy since.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,6 +58,8 @@ pub(super) struct DataHistory {
 struct VolumeHistory {
     /// `None` if a task may use any copy.
     current: Option<Current>,
+    /// The data that was current when the store went back, until the store has merged its node.
+    lost: Option<Current>,
     exemptions: BTreeMap<NodeId, Exemption>,
     /// When a release was last committed.
     released_at: Time,
@@ -65,7 +68,7 @@ struct VolumeHistory {
     is_in_doubt: bool,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Current {
     node: NodeId,
     copy: VolumeCopy,
@@ -363,6 +366,7 @@ impl World {
             let history = self.history_of(&name);
             let exemptions = nodes.iter().map(|node| (*node, Exemption { tasks: None, since }));
             (history.exemptions, history.is_in_doubt) = (exemptions.collect(), true);
+            history.lost.clone_from(&history.current);
             if !self.is_identified(lost, &name) {
                 self.count("claims lost without a trace");
                 self.set_current(&name, None);
@@ -374,5 +378,17 @@ impl World {
     /// Records that a leader of the current history has sent a node its complete assignments.
     pub(super) fn record_merged(&mut self, node: NodeId) {
         self.data_history.unmerged.remove(&node);
+        for name in self.data_history.volumes.keys().cloned().collect::<Vec<_>>() {
+            let history = self.history_of(&name);
+            let lost = history.lost.take_if(|it| it.node == node);
+            let lost = lost.filter(|_| history.node().is_some_and(|it| it != node));
+            let both = lost.as_ref().zip(self.copy_on(node, &name));
+            let is_intact =
+                both.is_some_and(|(it, copy)| copy.content.starts_with(&it.copy.content));
+            if is_intact && self.reference.store.volume(&name).is_claimed_on(node) {
+                self.set_current(&name, Some(node));
+                (0..self.machines.len()).for_each(|machine| self.exempt_last_tasks(machine, &name));
+            }
+        }
     }
 }
