@@ -109,8 +109,8 @@ fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
             ),
             (false, false) => format!(
                 "To keep the data, import an export of it on another node, and run 'skep volume \
-                 release --to NODE {name}' (see 'skep help storage'). Without --to, the service \
-                 may start empty"
+                 release --to NODE {name}' (see 'skep help storage'). Otherwise 'skep volume release \
+                 {name}' lets the service start elsewhere without that data"
             ),
             (true, _) => {
                 // An earlier deploy has pinned the service instead of claiming the path.

@@ -69,6 +69,7 @@ fn a_task_waits_for_its_drained_node_until_the_volume_is_released() {
     manager.wait_running("db", 0);
     let removal = run(manager, &format!("node rm --force {}", cluster.id(1)));
     assert!(removal.err.contains("skep volume release data"), "{removal:?}");
+    assert!(removal.err.contains("import an export"), "{removal:?}");
     assert!(claims(manager).contains("/Removed/db"));
 
     let unconfirmed = manager.fails(&["volume", "release", "data"]);
