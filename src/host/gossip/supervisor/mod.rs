@@ -41,7 +41,7 @@ const SAMPLES: usize = 100;
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// After this node itself stalled, peers are not reported dead for this long.
 const STALL_GRACE: Span = Span::from_secs(2);
-/// After chitchat starts, peers not seen yet keep their previous state for this long.
+/// After chitchat starts, peers not yet known to be alive keep their previous state for this long.
 const START_GRACE: Span = Span::from_secs(4);
 /// Interval for contacting one address without a live member and refreshing the member list.
 const SEED_INTERVAL: Duration = Duration::from_secs(2);
@@ -271,9 +271,8 @@ impl ChitchatRun {
             keep_alive_after_stall(&mut members, &previous);
         }
         if now.since(self.started_at) < START_GRACE {
-            for old in previous.iter().filter(|old| nodes.is_admitted(&old.node)) {
-                members.entry(old.node.clone()).or_insert_with(|| old.clone());
-            }
+            let admitted = previous.iter().filter(|old| nodes.is_admitted(&old.node));
+            keep_state_after_start(&mut members, admitted);
         }
         self.shared.publish_members(members.into_values().collect());
     }
@@ -335,6 +334,19 @@ fn keep_alive_after_stall(members: &mut BTreeMap<String, Member>, previous: &[Me
         let member = members.get_mut(&old.node);
         if let Some(member) = member.filter(|member| member.generation == old.generation) {
             member.alive = true;
+        }
+    }
+}
+
+/// Keeps the previous state of members that a new run does not yet know to be alive. Its failure
+/// detector lists a member as dead until it has sampled an interval between two heartbeats.
+fn keep_state_after_start<'a>(
+    members: &mut BTreeMap<String, Member>,
+    previous: impl Iterator<Item = &'a Member>,
+) {
+    for old in previous {
+        if members.get(&old.node).is_none_or(|new| old.alive && !new.alive) {
+            members.insert(old.node.clone(), old.clone());
         }
     }
 }

@@ -52,6 +52,21 @@ fn exit_is_reported_and_restart_uses_a_new_generation() {
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
+fn member(node: &str, alive: bool, generation: u64) -> Member {
+    let (address, values) = (([10, 0, 0, 1], 1).into(), BTreeMap::new());
+    Member { node: node.into(), address, alive, last_seen: None, values, generation }
+}
+
+#[test]
+fn peers_stay_alive_until_a_new_run_has_sampled_their_heartbeats() {
+    let before = [member("a", true, 1), member("b", true, 1), member("c", true, 1)];
+    let now = [member("b", false, 1), member("c", true, 2), member("d", false, 1)];
+    let mut now: BTreeMap<_, _> = now.into_iter().map(|it| (it.node.clone(), it)).collect();
+    keep_state_after_start(&mut now, before.iter());
+    let states: Vec<_> = now.values().map(|it| (it.alive, it.generation)).collect();
+    assert_eq!(states, [(true, 1), (true, 1), (true, 2), (false, 1)]);
+}
+
 #[test]
 fn peers_stay_alive_after_a_local_stall() {
     let (shared, _wakeups) = shared(std::path::Path::new("unused"));
@@ -63,14 +78,6 @@ fn peers_stay_alive_after_a_local_stall() {
     shared.record_iteration_at(at(4_500_000));
     assert_eq!(shared.since_stall(at(5_000_000)), Some(Span::from_secs(1)));
 
-    let member = |node: &str, alive, generation| Member {
-        node: node.into(),
-        address: ([10, 0, 0, 1], 1).into(),
-        alive,
-        last_seen: None,
-        values: BTreeMap::new(),
-        generation,
-    };
     let before = [member("a", true, 1), member("b", false, 1), member("c", true, 1)];
     let now = [member("a", false, 1), member("b", false, 1), member("c", false, 2)];
     let mut now: BTreeMap<_, _> = now.into_iter().map(|it| (it.node.clone(), it)).collect();
