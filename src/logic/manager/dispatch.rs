@@ -1,7 +1,7 @@
 //! The dispatcher: sends each worker its full assignments when it joins, then incremental changes.
 //!
 //! Only committed state and assigned tasks are sent. A global service's task names its node before
-//! it is assigned. A session sends a task again only if its [`sent_state`] has changed.
+//! it is assigned. A session sends a task again only if its [`SentState`] has changed.
 //!
 //! A joining worker waits until all previously planned entries are committed. It may have been away
 //! so long that one of those entries abandons its task and starts a replacement.
@@ -32,7 +32,7 @@ struct Session {
     wait_for_index: u64,
     /// The highest feature level that the worker supports.
     level: u32,
-    sent_states: BTreeMap<TaskId, (TaskState, bool)>,
+    sent_states: BTreeMap<TaskId, SentState>,
     changed: BTreeSet<TaskId>,
     recipient: Recipient,
     /// Its delivery may have changed, even if its tasks have not.
@@ -106,7 +106,7 @@ impl Dispatch {
                 if task.status.state.is_terminal() && session.recipient.has_credentials() {
                     (session.recheck, self.has_pending) = (true, true);
                 }
-                if session.sent_states.get(&id) != Some(&sent_state(task)) {
+                if session.sent_states.get(&id) != Some(&SentState::of(task)) {
                     session.changed.insert(id);
                     self.has_pending = true;
                 }
@@ -202,7 +202,7 @@ impl Dispatch {
             for id in &removed {
                 session.sent_states.remove(id);
             }
-            session.sent_states.extend(tasks.iter().map(|task| (task.id, sent_state(task))));
+            session.sent_states.extend(tasks.iter().map(|task| (task.id, SentState::of(task))));
             let epoch = store.cluster().map_or(0, |cluster| cluster.epoch);
             self.epoch = epoch;
             let fence = Fence { epoch, term, index: store.index() };
@@ -228,8 +228,16 @@ fn claims_by_node(store: &Store) -> BTreeMap<NodeId, Claims> {
     all
 }
 
-/// What a worker must learn of a task that it already has: the desired state, and whether a
-/// scale-down has made it keep its image volumes.
-fn sent_state(task: &Task) -> (TaskState, bool) {
-    (task.desired, task.keeps_image_volumes())
+/// The parts of a task that can change after its worker has received it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct SentState {
+    desired: TaskState,
+    /// A scale-down to one replica sets this.
+    keeps_image_volumes: bool,
+}
+
+impl SentState {
+    fn of(task: &Task) -> Self {
+        Self { desired: task.desired, keeps_image_volumes: task.keeps_image_volumes() }
+    }
 }

@@ -403,3 +403,15 @@ fn a_volume_that_its_task_has_yet_to_create_is_not_missing() {
     reconnect_with(&mut store, 2, vec![preparing], None);
     assert!(store.volume("data").released.is_empty());
 }
+
+#[test]
+fn a_merge_neither_starts_a_prepared_task_nor_revives_a_stopped_one() {
+    use TaskState::{Pending, Ready, Running, Shutdown};
+    for (stored, reported, expected) in [(Running, Ready, Ready), (Shutdown, Running, Shutdown)] {
+        let mut pending = Task { node: None, desired: stored, ..task(10, 2) };
+        pending.status.state = Pending;
+        let mut store = restored(vec![Object::Task(Box::new(pending))]);
+        reconnect(&mut store, 2, vec![Task { desired: reported, ..task(10, 2) }]);
+        assert_eq!(store.task(TaskId::new(10)).unwrap().desired, expected);
+    }
+}

@@ -18,13 +18,14 @@
 //! - A store that has lost changes of the volume's claims, until [`STOP_BOUND`] after it has merged
 //!   the node with the current data. If no node has that data with its generation, the store has
 //!   nothing to learn from, and the next task decides which copy is current. A merge may return to
-//!   that data even if the user has chosen another copy since.
+//!   that data even if the user has chosen another copy since, but must hold its services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep::base::id::{NodeId, RequestId, TaskId};
 use skep::base::time::{Span, Time};
 use skep::logic::manager::io::Command;
+use skep::logic::restore::hold_reason;
 use skep::logic::store::{ApplyResult, Store};
 use skep::model::volume::ClaimCommand;
 use skep::model::volume_copy::Stamp;
@@ -386,6 +387,11 @@ impl World {
             let is_intact =
                 both.is_some_and(|(it, copy)| copy.content.starts_with(&it.copy.content));
             if is_intact && self.reference.store.volume(&name).is_claimed_on(node) {
+                let services = self.services_on(&name);
+                assert!(
+                    services.is_empty() || services.iter().any(|it| hold_reason(it).is_some()),
+                    "invariant_a_merge_reports_a_change_of_copy: {name} is on {node} again"
+                );
                 self.set_current(&name, Some(node));
                 (0..self.machines.len()).for_each(|machine| self.exempt_last_tasks(machine, &name));
             }

@@ -59,7 +59,7 @@ impl World {
     }
 
     /// The services that mount the volume, the newest definition last.
-    fn services_on(&self, name: &str) -> Vec<Arc<Service>> {
+    pub(super) fn services_on(&self, name: &str) -> Vec<Arc<Service>> {
         let services = self.reference.store.services().filter(|it| mounts(&it.spec, name));
         let mut services: Vec<_> = services.cloned().collect();
         services.sort_by_key(|it| definition_of(&it.spec.task));

@@ -124,6 +124,30 @@ fn the_claim_of_a_removed_service_outlasts_a_loss_but_not_a_removal() {
 }
 
 #[test]
+fn a_renamed_service_keeps_waiting_for_the_node_whose_volume_was_removed() {
+    let mut swarm = Swarm::with_identified_database();
+    let id = swarm.0.task("db.1").service;
+    swarm.execute(Command::RemoveService { id }).unwrap();
+    swarm.set_availability(1, Availability::Drain);
+    swarm.create("renamed", &["data"], |_| {});
+    swarm.describe(1, vec![], &[11]);
+    swarm.assert_waits("renamed", "is on pi1, which is drained");
+}
+
+#[test]
+fn a_release_ends_a_committed_move_only_if_both_nodes_have_lost_its_copy() {
+    let mut swarm = Swarm::with_identified_database();
+    swarm.start("data", 2).unwrap();
+    swarm.advance_to(Phase::Committed);
+    swarm.describe(2, vec![copy("data", 22, 5)], &[]);
+    assert!(swarm.choose("data", 2).unwrap_err().contains("--cancel"));
+    swarm.describe(1, vec![], &[]);
+    swarm.choose("data", 2).unwrap();
+    assert_ne!(swarm.current().phase, Phase::Committed);
+    assert_eq!(swarm.claims("data").0, [2]);
+}
+
+#[test]
 fn a_release_needs_a_choice_among_several_copies() {
     let mut swarm = Swarm::with_identified_database();
     swarm.describe(2, vec![copy("data", 22, 0)], &[]);

@@ -7,7 +7,7 @@ use crate::logic::orchestrator::moves;
 use crate::logic::orchestrator::transaction::Transaction;
 use crate::logic::volumes::{copy_problem, named_mounts, newer_copy};
 use crate::model::node::Node;
-use crate::model::service::Service;
+use crate::model::service::{Service, ServiceSpec};
 use crate::model::task::{Task, TaskState};
 use crate::model::volume::{VolumeRecord, is_bind};
 
@@ -139,7 +139,7 @@ fn is_gone(tx: &Transaction<'_>, name: &str, record: &VolumeRecord) -> bool {
     record.claims.is_empty() && tx.store.nodes().all(|node| node.volume(name).is_none())
 }
 
-/// Drops the claims on a volume that the user has removed and that their service no longer mounts.
+/// Drops the claims on a volume that the user has removed and that no service depends on.
 fn drop_obsolete_claims(tx: &Transaction<'_>, name: &str, record: &mut VolumeRecord, node: &Node) {
     // The target of a move holds claims before it has the volume.
     if tx.move_of(name).is_some_and(|it| it.to == node.id) {
@@ -159,9 +159,21 @@ fn drop_obsolete_claims(tx: &Transaction<'_>, name: &str, record: &mut VolumeRec
     let removed = &node.description.removed_copies;
     let is_removed = node.lacks_volume(name)
         && record.copies.get(&node.id).is_none_or(|it| it.was_removed(None, removed));
+    // A renamed service follows the old name's claim until it has its own. The user may be importing
+    // its data on that node.
+    let is_follower = |spec: &ServiceSpec| {
+        record.claims.iter().all(|claim| claim.service != spec.name.as_str())
+            && named_mounts(&spec.task)
+                .any(|mount| mount.name == name && mount.is_writable() && mount.pins(spec.mode))
+    };
+    if !is_removed
+        || !record.is_claimed_on(node.id)
+        || tx.store.services().any(|service| is_follower(&service.spec))
+    {
+        return;
+    }
     record.claims.retain(|claim| {
         claim.node != node.id
-            || !is_removed
             || claiming_service(tx, claim).is_some_and(may_mount)
             || tasks_using(tx, name, claim).next().is_some()
     });

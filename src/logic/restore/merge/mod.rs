@@ -258,8 +258,11 @@ impl Merge {
         let mut task = Task { spec_version: REPORTED_VERSION, ..reported.clone() };
         task.status = crate::logic::manager::truncate_status(task.status);
         task.status.state = task.status.state.max(TaskState::Assigned);
-        task.desired =
-            task.desired.max(self.store.task(task.id).map_or(task.desired, |it| it.desired));
+        if let Some(stopped) =
+            self.store.task(task.id).filter(|it| it.desired >= TaskState::Shutdown)
+        {
+            task.desired = stopped.desired;
+        }
         let known = self.service_of(&task);
         let is_stateful =
             known.as_ref().is_some_and(|it| !claimed_data(&it.spec, &task).is_empty());
