@@ -10,7 +10,7 @@ use crate::daemon::handle::View;
 use crate::model::image::reference::Reference;
 use crate::model::local_data::LABEL_NAMESPACE;
 use crate::model::protocol::delivery::clean_path;
-use crate::model::service::{Mode, ServiceSpec};
+use crate::model::service::{Mode, OnDisconnect, ServiceSpec, TaskSpec};
 use crate::model::volume_copy::LEVEL;
 
 /// The warnings for a service that is created, or updated from `current`.
@@ -22,8 +22,9 @@ pub(super) fn warnings(
     spec: &ServiceSpec,
 ) -> Result<Vec<String>, ApiError> {
     let mut warnings = Vec::from_iter(unclaimed_bind_warning(current, spec));
-    if !keeps_image_volumes(view, spec) {
-        warnings.extend(image_volumes_warning(spec, &image_volumes(api, request, current, spec)?));
+    if !keeps_image_volumes(view, spec) || prevents_adoption(current, spec) {
+        let paths = image_volumes(api, request, current, spec)?;
+        warnings.extend(image_volumes_warning(view, current, spec, &paths));
     }
     Ok(warnings)
 }
@@ -61,13 +62,42 @@ pub(super) fn image_volumes(
     Ok(paths.filter(is_unmounted).collect())
 }
 
-/// The warning for image volumes that start empty in every task.
-pub(super) fn image_volumes_warning(spec: &ServiceSpec, paths: &[String]) -> Option<String> {
+/// Whether a scale-down leaves a replica whose node cannot adopt its anonymous volumes: the same
+/// update replaces it, or it has a lease, so that its record is not written while it runs.
+fn prevents_adoption(current: Option<&ServiceSpec>, spec: &ServiceSpec) -> bool {
+    current.is_some_and(|current| {
+        let task = TaskSpec { placement: spec.task.placement.clone(), ..current.task.clone() };
+        let is_replaced = task != spec.task || current.endpoint.ports != spec.endpoint.ports;
+        matches!(current.mode, Mode::Replicated { replicas: 2.. })
+            && spec.mode == Mode::Replicated { replicas: 1 }
+            && (is_replaced || spec.task.on_disconnect == OnDisconnect::Stop)
+    })
+}
+
+/// The warning for those of the image's `paths` that will start empty.
+pub(super) fn image_volumes_warning(
+    view: &View,
+    current: Option<&ServiceSpec>,
+    spec: &ServiceSpec,
+    paths: &[String],
+) -> Option<String> {
     let image = Reference::parse(&spec.task.container.image).ok().filter(|_| !paths.is_empty())?;
+    if !keeps_image_volumes(view, spec) {
+        return Some(format!(
+            "image {} stores data in {}, which starts empty after every restart: to keep it, mount \
+             a volume at exactly that path",
+            image.familiar_name(),
+            paths.join(" and ")
+        ));
+    }
+    let is_claimed = |path: &String| {
+        let records = view.volumes.values().filter(|record| record.image_path == *path);
+        records.flat_map(|it| &it.claims).any(|claim| claim.service == spec.name.as_str())
+    };
+    let path = paths.iter().find(|path| prevents_adoption(current, spec) && !is_claimed(path))?;
     Some(format!(
-        "image {} stores data in {}, which starts empty after every restart: to keep it, mount a \
-         volume at exactly that path",
-        image.familiar_name(),
-        paths.join(" and ")
+        "the next task of service {} starts with an empty {path}, and keeps it from then on: what \
+         the replicas stored there is in anonymous volumes, which 'skep volume ls' lists on their nodes",
+        spec.name
     ))
 }

@@ -205,6 +205,25 @@ fn a_deploy_right_after_an_import_uses_and_claims_the_images_volume() {
 }
 
 #[test]
+fn an_import_warns_if_the_leader_does_not_learn_of_the_volume() {
+    let mut cluster = Cluster::swarm(&[]);
+    // A node reports only its first 512 volumes.
+    cluster.nodes[0].stop_daemon();
+    (0..512).for_each(|n| fs::create_dir_all(data(&cluster.nodes[0], &format!("m{n}"))).unwrap());
+    cluster.nodes[0].start_daemon();
+    let manager = &cluster.nodes[0];
+    manager.wait("the report", || {
+        manager.skep(&["volume", "ls", "--cluster"]).out.contains("m511").then_some(())
+    });
+    let archive = manager.dir.join("data.tar").display().to_string();
+    run(manager, &format!("volume export -o {archive} m0"));
+    for (name, warns) in [("aa", false), ("zz", true)] {
+        let output = manager.skep(&["volume", "import", "-i", &archive, name]);
+        assert_eq!((output.code, output.err.contains("WARNING")), (0, warns), "{output:?}");
+    }
+}
+
+#[test]
 fn a_stack_keeps_the_path_that_its_image_declares() {
     let mut cluster = Cluster::swarm(&["worker"]);
     let manager = &cluster.nodes[0];
@@ -242,6 +261,11 @@ fn the_replica_that_remains_after_a_scale_down_keeps_its_data() {
     manager.wait_running("app_db", 2);
     let volume = "app_db_db-data_1";
     assert!(!data(manager, volume).exists());
+    for (setting, warns) in [("deploy: {replicas: 1}", false), ("environment: [V=2]", true)] {
+        fs::write(&file, single.replace("restart: always", setting)).unwrap();
+        let output = manager.skep(&deploy.split(' ').chain(["--dry-run"]).collect::<Vec<_>>());
+        assert_eq!(output.err.contains("starts with an empty /db/data"), warns, "{output:?}");
+    }
     run(manager, "service scale app_db=1");
     manager.wait("the claim", || {
         run(manager, "volume ls --cluster -f claimed=true -q").eq(volume).then_some(())

@@ -148,10 +148,11 @@ pub(super) fn import(args: &Import, ctx: &mut Context) -> Result<(), CliError> {
     let response = target.client.stream("PUT", &request, payload);
     drop(reader);
     let is_new = response.map_err(|error| target.explain(error))?.status == 201;
-    if is_new && target.claims_are_unknown {
+    if is_new && !target.wait_until_listed(&ctx.client, name) {
         error_line(&format!(
-            "WARNING: created volume {name:?} on {}. A service that has claimed this name on \
-             another node will not use it: check with 'skep volume ls --cluster' on a manager",
+            "WARNING: created volume {name:?} on {}. A service uses it only once the leader knows \
+             of it, and not if it has claimed this name on another node: check with 'skep volume \
+             ls --cluster' on a manager",
             target.hostname
         ))?;
     }

@@ -1,5 +1,7 @@
 //! Chooses the node on which a volume is exported or imported.
 
+use std::time::{Duration, Instant};
+
 use crate::cli::client::{Client, encode};
 use crate::cli::context::error_line;
 use crate::cli::error::{CliError, plain};
@@ -7,14 +9,20 @@ use crate::model::engine::node::Node;
 use crate::model::engine::system::Info;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 
+/// How long an import waits for the leader to list a new volume. It then prints a warning.
+const REPORT_WAIT_MAX: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The chosen node.
 pub(super) struct Target {
     pub client: Client,
     pub hostname: String,
     /// The copies on other nodes that services use, or may use, instead of this node's.
     pub rivals: Vec<ClusterVolume>,
-    /// This node is in a swarm, but cannot read the cluster's claims.
-    pub claims_are_unknown: bool,
+    /// Empty outside a swarm.
+    node_id: String,
+    /// Whether the daemon can list the cluster's volumes.
+    can_list: bool,
     /// Why no service may use this node's copy, or an empty string.
     pub problem: String,
 }
@@ -37,10 +45,9 @@ pub(super) fn choose(
         if requested.is_none() && swarm.control_available {
             error_line(&format!("WARNING: the swarm has no leader, so this acts on {hostname}"))?;
         }
-        let claims_are_unknown = !swarm.node_id.is_empty();
-        let client = client.clone();
+        let (client, node_id) = (client.clone(), swarm.node_id);
         let (rivals, problem) = (Vec::new(), String::new());
-        return Ok(Target { client, hostname, rivals, claims_are_unknown, problem });
+        return Ok(Target { client, hostname, rivals, node_id, can_list: false, problem });
     }
     let listed: ClusterVolumeList = client.get("/skep/volumes")?;
     let mut copies = listed.volumes;
@@ -79,7 +86,7 @@ pub(super) fn choose(
     }
     copies.retain(|copy| copy.node_id != id);
     let client = client.on_node(&id);
-    Ok(Target { client, hostname, rivals: copies, claims_are_unknown: false, problem })
+    Ok(Target { client, hostname, rivals: copies, node_id: id, can_list: true, problem })
 }
 
 impl Target {
@@ -97,6 +104,21 @@ impl Target {
                  copy: remove it, or constrain the service to {hostname}"
             )
         })
+    }
+
+    /// Waits until the leader lists this node's copy, because the scheduler ignores it until then.
+    /// Returns false if the node is in a swarm and `manager` cannot confirm that.
+    pub(super) fn wait_until_listed(&self, manager: &Client, volume: &str) -> bool {
+        let is_copy = |it: &ClusterVolume| it.name == volume && it.node_id == self.node_id;
+        let started = Instant::now();
+        while self.can_list && started.elapsed() < REPORT_WAIT_MAX {
+            let listed = manager.get::<ClusterVolumeList>("/skep/volumes");
+            if listed.is_ok_and(|listed| listed.volumes.iter().any(is_copy)) {
+                return true;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        self.node_id.is_empty()
     }
 
     /// Names the node in an error that does not make sense without it.

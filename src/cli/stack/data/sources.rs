@@ -9,7 +9,7 @@ use crate::model::engine::Labels;
 use crate::model::engine::container_spec::Mount;
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::volume::ClusterVolume;
-use crate::model::local_data::path_volume_name;
+use crate::model::local_data::{parse_volume_name, path_volume_name};
 use crate::model::protocol::delivery::clean_path;
 use crate::model::volume::{LABEL_PINNED, is_node_local};
 
@@ -107,11 +107,12 @@ pub(super) fn all_image_volumes<'a>(
     spec: &'a ServiceSpec,
     cluster: &'a Cluster,
 ) -> impl Iterator<Item = &'a ClusterVolume> {
-    cluster.volumes.iter().filter(|it| {
-        !it.image_path.is_empty()
-            && !it.released
-            && it.name == path_volume_name(&spec.name, &it.image_path, 1)
-    })
+    let copies = cluster.volumes.iter().filter(|it| !it.image_path.is_empty() && !it.released);
+    // The replica that remains after a scale-down need not be in the first slot.
+    let claimed = copies.clone().filter(|it| it.claimed_by.contains(&spec.name));
+    let slots = claimed.filter_map(|it| Some(parse_volume_name(&it.name, &spec.name)?.1));
+    let slot = slots.min().unwrap_or(1);
+    copies.filter(move |it| it.name == path_volume_name(&spec.name, &it.image_path, slot))
 }
 
 /// Those of [`all_image_volumes`] that a task with this spec mounts.

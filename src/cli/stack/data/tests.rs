@@ -334,6 +334,7 @@ fn changes_that_endanger_data_are_refused() {
         ("a2", image, "E seems to replace a, but would not get its data in /data"),
         ("b image:/data", image, "E mount 'a_data_1:/data' as an external volume"),
         ("b own:/d", "runs n2 a own:/d, copy a_d_1 n2, content a_d_1 n2", "E seems to replace a"),
+        ("a2", &image.replace("_1", "_3"), "E mount 'a_data_3:/data' as an external volume"),
         ("b", image, ""),
         ("a2 a_data_1:/data", image, ""),
         ("a2", "runs n2 a, image a_data_1 n2 a, empty a_data_1 n2", ""),
