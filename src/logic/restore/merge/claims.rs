@@ -143,6 +143,14 @@ impl Merge {
         }
     }
 
+    /// Whether a node has returned with a newer copy of the task's data. Such a task does not show
+    /// which definition wrote last.
+    pub(super) fn is_outranked(&self, node: &Node, task: &Task, spec: &ServiceSpec) -> bool {
+        let mut names = claimed_data(spec, task).into_iter();
+        names
+            .any(|name| stamp_on(node, &name).generation < self.store.volume(&name).lost_generation)
+    }
+
     pub(super) fn stop_task(&mut self, id: TaskId) {
         if let Some(task) = self.store.task(id).filter(|it| it.is_active()) {
             let desired = TaskState::Shutdown;

@@ -196,8 +196,13 @@ impl Merge {
         let is_on_node = |name: &String| {
             let record = self.store.volume(name);
             let generation = node.volume(name).map(|it| it.stamp.generation);
-            let is_used =
-                |generation| record.is_claimed_on(node.id) || generation > record.generation;
+            // The source of an unfinished move has a recorded copy, but no claim.
+            let is_used = |generation| {
+                record.is_claimed_on(node.id)
+                    || record.copies.contains_key(&node.id)
+                    || generation > record.generation
+                    || (generation > 0 && generation == record.lost_generation)
+            };
             generation.is_some_and(is_used)
         };
         let is_waiting = |service: &&Arc<Service>| {
@@ -310,7 +315,8 @@ impl Merge {
             self.set_hold(service.id, Some(CHANGED));
         } else if node.spec.availability == Availability::Drain {
             self.set_hold(service.id, Some(MOVED));
-        } else if is_stopped && slots == replicas {
+        } else if is_stopped && slots == replicas && !self.is_outranked(node, &task, &service.spec)
+        {
             self.set_hold(service.id, None);
         }
         if known.is_none() {
