@@ -4,7 +4,7 @@
 use super::volume_moves::Swarm;
 use crate::base::id::NodeId;
 use crate::logic::fixture;
-use crate::logic::manager::io::Command;
+use crate::logic::manager::io::{Command, Input};
 use crate::model::local_data::{DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE};
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
@@ -344,6 +344,19 @@ fn a_reported_image_volume_pins_a_single_replica_of_a_stack() {
     });
     swarm.create("plain", &[], |_| {});
     assert!(["s_web.1", "plain.1"].iter().all(|it| !swarm.0.task(it).keeps_image_volumes()));
+}
+
+#[test]
+fn an_image_volume_pins_its_service_before_the_upgrade_is_finalized() {
+    let mut swarm = Swarm::at_level(LEVEL - 1, &[]);
+    swarm.create("s_db", &[], in_stack);
+    let volume = NodeVolume { image_path: "/data".to_owned(), ..copy("s_db_data_1", 11, 0) };
+    swarm.describe(1, vec![volume], &[]);
+    swarm.0.step(Input::WorkerLeft { node: NodeId::new(1) });
+    swarm.set_state(1, NodeState::Down);
+    swarm.assert_waits("s_db", "volume \"s_db_data_1\" is on pi1, which is down");
+    let elsewhere = |node: NodeId| node != NodeId::new(1);
+    assert!(!swarm.0.tasks("s_db").iter().any(|task| task.node.is_some_and(elsewhere)));
 }
 
 #[test]

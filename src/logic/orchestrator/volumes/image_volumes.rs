@@ -60,10 +60,23 @@ fn claimed<'a>(tx: &'a Transaction<'_>) -> impl Iterator<Item = (&'a str, String
     let resources = tx.store.resources().filter(|it| it.kind == volume::RESOURCE_KIND);
     resources.filter(move |it| it.name.starts_with(service)).filter_map(move |resource| {
         let record = VolumeRecord::decode(&resource.payload).ok()?;
-        let is_claimed = record.claims.iter().any(|claim| claim.service == service);
-        (is_claimed && !record.image_path.is_empty())
-            .then_some((resource.name.as_str(), record.image_path))
+        let name = resource.name.as_str();
+        let node = record.claims.iter().find(|claim| claim.service == service)?.node;
+        if !record.image_path.is_empty() {
+            return Some((name, record.image_path));
+        }
+        // A claim from below feature level 7 lacks the path, which only a connected node reports.
+        let path = match tx.reported_volume(node, name).filter(|it| it.stamp.id != 0) {
+            Some(volume) => volume.image_path.clone(),
+            None if record.generation > 0 || is_in_a_spec(tx, name) => return None,
+            None => parse_volume_name(name, service)?.0,
+        };
+        (!path.is_empty()).then_some((name, path))
     })
+}
+
+fn is_in_a_spec(tx: &Transaction<'_>, name: &str) -> bool {
+    tx.store.services().flat_map(|it| named_mounts(&it.spec.task)).any(|it| it.name == name)
 }
 
 /// The volumes that may keep a path of the task's image although no node has said so: they have
@@ -74,9 +87,8 @@ pub(super) fn imported(tx: &Transaction<'_>, task: &Task) -> Vec<LocalData> {
         return Vec::new();
     }
     let is_unused = |name: &&str| {
-        let mut mounts = tx.store.services().flat_map(|it| named_mounts(&it.spec.task));
         tx.volume(name).claims.is_empty()
-            && mounts.all(|it| it.name != *name)
+            && !is_in_a_spec(tx, name)
             && tx.store.tasks_of_service(task.service).all(|it| !has_started(it))
     };
     let volumes = tx.store.nodes().flat_map(|node| tx.reported_volumes(node.id));

@@ -142,9 +142,7 @@ impl Location {
         let description = &self.description;
         let Some(node) = tx.store.node(self.nodes[0]) else {
             let remedy = self.name.as_ref().map(|name| {
-                format!(
-                    ": put the data on another node, and run 'skep volume release --to NODE {name}'"
-                )
+                format!(": once a node has the data, run 'skep volume release --to NODE {name}'")
             });
             return format!("{description}, which was removed{}", remedy.unwrap_or_default());
         };
