@@ -7,9 +7,11 @@
 //! ```
 //!
 //! The claims are outside `volumes`, so that they outlive the loss of that directory. The leader
-//! sends them again in each session.
+//! sends them again in each session. Until then, a node whose file is damaged takes every volume and
+//! bind source for a claimed one, and creates none.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
@@ -23,6 +25,7 @@ use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::fs_timeout;
 use crate::host::runtime::mounts::require_mounted;
 use crate::model::encoding::wire::Kind;
+use crate::model::host_path::may_hold_data;
 use crate::model::local_data::LABEL_IMAGE_PATH;
 use crate::model::service::Mount;
 use crate::model::volume::{NodeVolume, is_anonymous, is_node_local};
@@ -39,6 +42,8 @@ pub(super) struct NodeClaims {
     current: Mutex<Record>,
     /// The file and its content. The lock keeps writes in order.
     persisted: Mutex<Option<(PathBuf, Record)>>,
+    /// The file is damaged, and the leader has not sent the claims since.
+    are_unknown: AtomicBool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,13 +76,20 @@ impl Volumes {
     pub(crate) fn load_claims(&self, node: NodeId, directory: &Path) {
         let path = directory.join(CLAIMS_FILE);
         let stored = state_file::read::<Record>(&path, Kind::NODE_CLAIMS, VERSION);
+        let is_damaged = stored.is_err();
+        self.claims.are_unknown.store(is_damaged, Ordering::SeqCst);
         let stored = stored.unwrap_or_else(|err| {
-            log::error!("{}: the leader will send the claims again", error_chain::format(&err));
+            log::error!(
+                "{}: no volume or bind source is created until the leader sends the claims again, \
+                 or the daemon starts without that file",
+                error_chain::format(&err)
+            );
             None
         });
         let empty = Record { node: Some(node), ..Record::default() };
         let record = stored.filter(|it| it.node == Some(node)).unwrap_or(empty);
-        self.replace_record(record.clone(), Some((path, record)));
+        let persisted = if is_damaged { Record::default() } else { record.clone() };
+        self.replace_record(record, Some((path, persisted)));
     }
 
     /// Drops the claims of a node that leaves its swarm.
@@ -100,7 +112,7 @@ impl Volumes {
     pub(crate) fn set_claims(&self, claims: Claims) -> bool {
         let has_work = !claims.is_empty();
         let previous = std::mem::replace(&mut lock(&self.claims.current).claims, claims);
-        has_work || !previous.is_empty()
+        self.claims.are_unknown.swap(false, Ordering::SeqCst) || has_work || !previous.is_empty()
     }
 
     /// Writes the claims and the generations that they issue, if they have changed. After a failure,
@@ -134,7 +146,14 @@ impl Volumes {
         &self,
         names: &[String],
     ) -> Result<(), RuntimeError> {
+        let are_unknown = self.claims.are_unknown.load(Ordering::SeqCst);
         for name in names {
+            if are_unknown && !is_anonymous(name) && self.get(name).is_none() {
+                return Err(RuntimeError::WrongData {
+                    name: name.clone(),
+                    mismatch: Mismatch::Missing,
+                });
+            }
             if !lock(&self.claims.current).claims.contains_key(name) {
                 continue;
             }
@@ -155,7 +174,11 @@ impl Volumes {
         &self,
         mounts: &[Mount],
     ) -> Result<(), RuntimeError> {
-        let is_claimed = |path: &String| lock(&self.claims.current).claims.contains_key(path);
+        let are_unknown = self.claims.are_unknown.load(Ordering::SeqCst);
+        let is_claimed = |path: &String| {
+            (are_unknown && may_hold_data(path))
+                || lock(&self.claims.current).claims.contains_key(path)
+        };
         for name in mounts.iter().filter_map(Mount::host_path).filter(is_claimed) {
             let path = PathBuf::from(&name);
             let exists = move || {
@@ -269,7 +292,28 @@ impl Volumes {
 mod tests {
     use super::*;
     use crate::model::encoding::wire;
+    use crate::model::service::MountKind;
     use crate::model::volume_copy::ClaimedCopy;
+
+    #[test]
+    fn nothing_is_created_until_damaged_claims_are_sent_again() {
+        let root = std::env::temp_dir().join(format!("skep-claims-{}", std::process::id()));
+        let volumes = Volumes::for_test(root.join("volumes"));
+        let (source, propagation) = ("/srv/skep-test-missing".to_owned(), <_>::default());
+        let kind = MountKind::Bind { source, propagation, non_recursive: false };
+        let (names, binds) = (["data".to_owned()], [Mount::new("/data".to_owned(), false, kind)]);
+        let passes =
+            || [volumes.check_claims(&names).is_ok(), volumes.check_claimed_binds(&binds).is_ok()];
+        std::fs::write(root.join(CLAIMS_FILE), "").unwrap();
+        volumes.load_claims(NodeId::new(2), &root);
+        assert_eq!(passes(), [false; 2]);
+        assert!(volumes.set_claims(Claims::new()));
+        assert_eq!(passes(), [true; 2]);
+        volumes.persist_claims();
+        volumes.load_claims(NodeId::new(2), &root);
+        assert_eq!(passes(), [true; 2]);
+        std::fs::remove_dir_all(root).unwrap();
+    }
 
     #[test]
     fn file_formats_are_stable() {

@@ -349,8 +349,9 @@ impl Volumes {
             if !requested.is_empty() && options::read(&volume_dir).is_err() {
                 options::write(&volume_dir, requested, &mount_point)?;
             }
+            let options = options::read(&volume_dir)?;
             options::link(&volume_dir, &mount_point)?;
-            options::read(&volume_dir)?
+            options
         } else if volume_dir.join(DATA_DIR).is_dir() {
             VolumeMetadata::mark_image_volume(&volume_dir, labels)?;
             Labels::new()
@@ -371,15 +372,6 @@ impl Volumes {
 
     fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), RuntimeError> {
         let volume_dir = self.root.join(name);
-        if volume_dir.join(DATA_DIR).is_symlink() {
-            // The options file is lost. The data is on the device, if the caller still knows it.
-            if options.is_empty() {
-                return Err(RuntimeError::Volume(format!(
-                    "volume {name} has lost its driver options: run 'skep volume create' with them"
-                )));
-            }
-            return options::write(&volume_dir, options, &self.mounter.mount_point(name));
-        }
         if options.is_empty() && volume_dir.is_dir() {
             // Only the content is gone. The directory may hold files that the user has set aside.
             self.write_stamp(&volume_dir, claims::new_stamp())?;

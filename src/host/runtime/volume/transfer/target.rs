@@ -13,9 +13,7 @@ use super::{Session, refusal};
 use crate::host::images::Limits;
 use crate::host::runtime::error::{IoContext, RuntimeError};
 use crate::host::runtime::overlay::create_dir;
-use crate::host::runtime::volume::{
-    DATA_DIR, VolumeMetadata, Volumes, has_options, is_empty, remove_tree,
-};
+use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, is_empty, remove_tree};
 use crate::host::transfer::{self, Channel, Message, PassError, Space};
 use crate::model::volume_copy::Stamp;
 
@@ -72,8 +70,9 @@ impl Session<'_> {
     /// the data root.
     fn check_name_is_free(&self) -> Result<(), PassError> {
         let volume_dir = self.volumes.root.join(self.name);
-        if self.volumes.get(self.name).is_some()
-            && (has_options(&volume_dir) || !is_empty(&volume_dir.join(DATA_DIR))?)
+        let data = volume_dir.join(DATA_DIR);
+        if let Some(volume) = self.volumes.get(self.name)
+            && (!volume.options.is_empty() || !(data.is_symlink() || is_empty(&data)?))
         {
             return Err(refusal(&format!(
                 "a volume of that name already exists and is not empty; if you no longer need it, \
@@ -81,7 +80,7 @@ impl Session<'_> {
                 self.name
             )));
         }
-        if volume_dir.is_symlink() || volume_dir.join(DATA_DIR).symlink_metadata().is_ok() {
+        if volume_dir.is_symlink() || data.symlink_metadata().is_ok() {
             self.open_data()?;
         }
         self.check_unused()
