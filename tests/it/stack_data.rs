@@ -173,10 +173,14 @@ fn a_bind_starts_on_the_node_with_its_content_and_stays_there() {
     run(manager, &format!("volume release -f --to pi1 {path}/"));
     wait_on(&cluster, "app_db", 0);
 
-    // Without its stack and its files, the service starts empty.
+    // Without its stack and its files, the service starts empty only after a release.
+    manager
+        .wait("the bind is in use", || manager.api("/skep/volumes")["Binds"][0]["Used"].as_bool());
     run(manager, "stack rm --detach=false app");
     fs::remove_dir_all(&path).unwrap();
     fs::remove_dir_all(on_disk(worker, "redis")).unwrap();
+    assert_refused(manager, &[&file], &[], &format!("'skep volume release {path}'"));
+    run(manager, &format!("volume release -f {path}"));
     deployed(manager, &[&file], &[]);
     wait_on(&cluster, "app_db", 0);
 }

@@ -105,6 +105,7 @@ fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
     ClusterVolume {
         remote: reported.is_some_and(|it| !it.local),
         claimed_by: claims.map(|it| it.service.clone()).collect(),
+        used: record.copies.contains_key(&copy.node),
         released: !copy.claimed && record.released.contains(&copy.node),
         generation: reported.map_or(0, |it| it.stamp.generation),
         image_path: volume_usage::image_path(view, &copy.name),

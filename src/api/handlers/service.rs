@@ -9,7 +9,9 @@ use crate::api::lookup::{Candidate, find};
 use crate::api::random_name;
 use crate::api::request::{ApiRequest, decode_json};
 use crate::api::respond::Reply;
-use crate::daemon::exports::volume_usage::{copy_choice_warning, problems, start_first_warning};
+use crate::daemon::exports::volume_usage::{
+    copy_choice_warning, dropped_data_warning, problems, start_first_warning,
+};
 use crate::daemon::handle::{self, Command, View};
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
@@ -127,6 +129,7 @@ pub(super) fn update(
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(start_first_warning));
     warnings.extend(next.and_then(|spec| copy_choice_warning(&view, spec)));
+    warnings.extend(next.and_then(|spec| dropped_data_warning(&view, service, spec)));
     if let Some(next) = spec.as_ref().map(|spec| spec.as_spec()) {
         warnings.extend(service_data::warnings(api, request, &view, Some(&service.spec), next)?);
     }

@@ -10,6 +10,7 @@ use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::Labels;
 use crate::model::engine::network::NetworkResource;
 use crate::model::engine::node::Node;
+use crate::model::engine::restore::RestoreStatus;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList, DataStatus};
@@ -20,6 +21,8 @@ pub(super) struct Cluster {
     /// The ID of the node on which the command runs.
     pub local_node: String,
     pub nodes: Vec<Node>,
+    /// The IDs of the nodes that have not reconnected since a restore.
+    pub unmerged_nodes: Vec<String>,
     pub services: Vec<Service>,
     pub networks: Vec<NetworkResource>,
     pub volumes: Vec<ClusterVolume>,
@@ -36,8 +39,13 @@ impl Cluster {
     pub(super) fn fetch(client: &Client, stack: &str) -> Result<Self, CliError> {
         let nodes = client.get("/nodes")?;
         let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
+        let restore = match client.get::<RestoreStatus>("/skep/restore") {
+            Err(error) if error.is_not_found() => RestoreStatus::default(),
+            result => result?,
+        };
         Ok(Self {
             nodes,
+            unmerged_nodes: restore.missing.into_iter().map(|node| node.id).collect(),
             local_node: resolve_node(client, "self")?,
             services: client.get("/services")?,
             networks: client.get("/networks")?,

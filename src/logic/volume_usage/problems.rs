@@ -1,13 +1,14 @@
-//! Why services wait for the user: they are held, or their data is missing or outdated. Every
-//! command and page that reports this uses these texts.
+//! Why services need the user: they are held, or their data is missing, outdated or split.
+//! Every command and page that reports this uses these texts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::NodeId;
 use crate::logic::manager::io::View;
 use crate::logic::restore::hold_reason;
-use crate::logic::volumes::{copy_problem, local_data};
+use crate::logic::volumes::{copy_problem, local_data, named_mounts};
 use crate::model::service::Service;
+use crate::model::volume::is_bind;
 use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
 
 /// Why no task may use the claimed copy of a volume on a node, with the remedy.
@@ -42,6 +43,9 @@ pub(crate) fn by_service(view: &View) -> BTreeMap<&str, Vec<String>> {
     for task in waiting.filter(|it| it.is_active()) {
         found.entry(task.service_name.as_str()).or_insert_with(|| [task.status.err.clone()].into());
     }
+    for (service, text) in split_groups(view) {
+        found.entry(service).or_default().insert(text);
+    }
     let mut found: BTreeMap<_, Vec<_>> =
         found.into_iter().map(|(name, texts)| (name, texts.into_iter().collect())).collect();
     for service in &view.services {
@@ -74,4 +78,38 @@ fn needs_data(view: &View, service: &Service, name: &str) -> bool {
         || tasks.any(|task| {
             task.is_active() && local_data(&service.spec, task).iter().any(|it| it.name == name)
         })
+}
+
+/// The services that share a tmpfs with another one, but have their data on another node, as after
+/// two releases. Constraints may separate services on purpose.
+fn split_groups(view: &View) -> Vec<(&str, String)> {
+    let (mut first_users, mut found) = (BTreeMap::new(), Vec::new());
+    for service in view.services.iter().filter(|it| it.spec.task.placement.constraints.is_empty()) {
+        let (name, mounts) = (service.spec.name.as_str(), named_mounts(&service.spec.task));
+        for tmpfs in
+            mounts.filter(|it| it.is_shared_tmpfs(service.spec.mode) && !it.name.contains("{{"))
+        {
+            let claimed = view.volumes.iter().find_map(|(data, record)| {
+                let claim = record.claims.iter().find(|claim| claim.service == name)?;
+                let (node, _) = view.nodes.iter().find(|(node, _)| node.id == claim.node)?;
+                needs_data(view, service, data).then_some((data, node))
+            });
+            let Some((data, node)) = claimed else { continue };
+            let (other, target) = *first_users.entry(tmpfs.name).or_insert((name, node));
+            if target.id == node.id {
+                continue;
+            }
+            let host = target.display_name();
+            let remedy = match is_bind(data) {
+                true => format!("move {data} there; see 'skep help stacks'"),
+                false => format!("run 'skep volume move {data} {host}'"),
+            };
+            let tmpfs = tmpfs.name;
+            found.push((
+                name,
+                format!("it does not share the tmpfs {tmpfs:?} with {other} on {host}: {remedy}"),
+            ));
+        }
+    }
+    found
 }

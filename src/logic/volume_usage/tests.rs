@@ -4,8 +4,11 @@ use std::sync::Arc;
 
 use super::*;
 use crate::logic::fixture;
+use crate::model::local_data::DataLabels;
 use crate::model::node::NodeState;
-use crate::model::service::{Labels, Mount, MountKind, UpdateConfig, UpdateState, UpdateStatus};
+use crate::model::service::{
+    Labels, Mount, MountKind, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
+};
 use crate::model::volume::{Claim, LABEL_PINNED, LABEL_SHAREABLE, NodeVolume};
 
 const PI1: NodeId = NodeId::new(1);
@@ -238,4 +241,37 @@ fn problems_name_held_services_and_unusable_copies() {
     let [db, held] = &lines[..] else { panic!("{lines:?}") };
     assert!(db.starts_with("service db: volume \"lost\" is no longer on pi1"), "{db}");
     assert!(held.contains("the cause") && held.contains("update --force held"), "{held}");
+}
+
+#[test]
+fn an_update_that_drops_claimed_data_gets_a_warning() {
+    let (db, typo) = (service(1, "db", "data", &[]), service(1, "db", "dta", &[]).spec);
+    let named = view(vec![db.clone()]);
+    assert_eq!(dropped_data_warning(&named, &db, &db.spec), None);
+    assert!(dropped_data_warning(&named, &db, &typo).unwrap().contains("volume \"data\""));
+
+    let db = fixture::service(1, "db");
+    let mut image = view(vec![db.clone()]);
+    let task = Arc::make_mut(&mut image.tasks[0]);
+    task.spec.container.mounts.extend(task.image_mount("/data"));
+    assert_eq!(dropped_data_warning(&image, &db, &db.spec), None);
+    assert!(dropped_data_warning(&image, &db, &typo).unwrap().contains("_data_1"));
+}
+
+#[test]
+fn problems_name_a_tmpfs_group_that_its_claims_have_split() {
+    let member = |id, name: &str| {
+        let (mut service, mut tmpfs) = (service(id, name, name, &[]), fixture::volume("sock", &[]));
+        tmpfs.driver_options.insert("type".into(), "tmpfs".into());
+        service.spec.task.container.mounts.push(tmpfs);
+        service
+    };
+    for (node, count) in [(PI1, 0), (PI2, 1)] {
+        let mut view = view(vec![member(1, "php"), member(2, "web")]);
+        claim(&mut view, "php", "php", PI1);
+        claim(&mut view, "web", "web", node);
+        let lines = problems::lines(&view);
+        assert_eq!(lines.len(), count, "{lines:?}");
+        assert!(lines.iter().all(|it| it.contains("'skep volume move web pi1'")), "{lines:?}");
+    }
 }

@@ -53,6 +53,8 @@ engine! {
             moving_to: String,
             /// The services with a claim on this copy, including those that do not exist.
             claimed_by: Vec<String>,
+            /// A task has used this claimed copy, so its node does not create it again.
+            used: bool,
             /// The user has given up this copy.
             released: bool,
             generation: u64,

@@ -159,6 +159,9 @@ fn a_forced_cluster_on_a_lagging_manager_follows_a_moved_volume() {
     cluster.wait_state(0, 3, "ready");
     let status = run(&cluster.nodes[0], "restore --status");
     assert!(status.contains("db: ") && status.contains("is no longer on"), "{status}");
+    let deploy = prepare_stack(&cluster.nodes[0], "");
+    let refused = cluster.nodes[0].fails(&deploy.split(' ').collect::<Vec<_>>());
+    assert!(refused.err.contains("has not reconnected"), "{refused:?}");
     cluster.nodes[4].start_daemon();
     cluster.wait_on("db", 4);
     assert_eq!(cluster.nodes[0].wait_running("db", 1)[0]["ID"], task["ID"]);

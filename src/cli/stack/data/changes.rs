@@ -2,7 +2,8 @@
 
 use super::locate::own_claim;
 use super::sources::{
-    host_path, image_volumes, is_single, local_volumes, mount_at, mounts_path, volume_name,
+    SLOT, image_volumes, is_missing, is_single, local_volumes, mount_at, mounts_path, source,
+    volume_name,
 };
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
@@ -10,11 +11,12 @@ use crate::compose::diagnostic::Diagnostics;
 use crate::model::engine::container_spec::Mount;
 use crate::model::engine::volume::{BindClaim, ClusterVolume};
 use crate::model::protocol::delivery::clean_path;
-use crate::model::volume::{describe, is_bind};
+use crate::model::volume::describe;
 
 /// The host paths and volumes whose content [`check`] needs.
 pub(super) fn names_to_inspect(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
-    let former = unmounted_binds(service, cluster).map(|it| it.name.clone());
+    let former = unmounted_binds(service, cluster).chain(former_data(service, cluster));
+    let former = former.map(|it| it.name.clone());
     dropped(service, cluster).map(|(name, _)| name).chain(former).collect()
 }
 
@@ -39,11 +41,11 @@ pub(super) fn check(
             origin.warning(diagnostics, message);
         }
     }
-    for bind in former_binds(service, cluster).filter(|it| cluster.may_have_content(&it.name)) {
+    for copy in former_data(service, cluster).filter(|it| cluster.may_have_content(&it.name)) {
         let message = format!(
             "the service does not get the data that it had in {} on {} before it was removed",
-            bind.name,
-            bind.node_label()
+            copy.name,
+            copy.node_label()
         );
         origin.warning(diagnostics, message);
     }
@@ -51,10 +53,6 @@ pub(super) fn check(
     for message in spread.chain(moved_image_paths(service, cluster)) {
         origin.warning(diagnostics, message);
     }
-}
-
-fn source(mount: &Mount) -> Option<String> {
-    host_path(mount).or_else(|| volume_name(mount))
 }
 
 fn subpath(mount: &Mount) -> &str {
@@ -77,7 +75,7 @@ fn empty_start(
             )
         });
     };
-    let new = source(mount).filter(|new| is_missing(new, service, cluster))?;
+    let new = source(mount).filter(|_| is_missing(mount, service, cluster))?;
     Some(format!(
         "{target} would start empty, because the new {} replaces {old}: correct the name",
         describe(&new)
@@ -104,22 +102,19 @@ fn dropped<'a>(
     })
 }
 
-/// The binds that a new service does not mount, although a removed one of its name claimed them.
-fn former_binds<'a>(
+/// The data that a new service does not mount, although a removed one of its name claimed it.
+fn former_data<'a>(
     service: &'a ServicePlan,
     cluster: &'a Cluster,
 ) -> impl Iterator<Item = &'a ClusterVolume> {
-    unmounted_binds(service, cluster).filter(|_| service.current.is_none())
-}
-
-/// Whether a node would create this volume or bind source.
-fn is_missing(name: &str, service: &ServicePlan, cluster: &Cluster) -> bool {
-    if !is_bind(name) {
-        return cluster.copies(name).next().is_none()
-            && local_volumes(&service.desired.spec).contains(name);
-    }
-    let mut statuses = service.eligible_nodes.iter().filter_map(|node| cluster.status(name, node));
-    statuses.clone().next().is_some() && statuses.all(|it| !it.exists)
+    let volumes = cluster.volumes.iter().filter(|copy| {
+        let may_be =
+            |it: &Mount| it.source.contains(SLOT) || volume_name(it).as_ref() == Some(&copy.name);
+        copy.image_path.is_empty()
+            && copy.claimed_by.iter().any(|it| it == service.name())
+            && !mounts(&service.desired.spec).iter().any(may_be)
+    });
+    unmounted_binds(service, cluster).chain(volumes).filter(|_| service.current.is_none())
 }
 
 /// Warnings for the claims that stop applying when a single replica becomes several.
@@ -136,7 +131,8 @@ fn spread_volumes(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
              nodes: constrain the service to {node}, or use NFS"
         ))
     };
-    local_volumes(spec).into_iter().filter_map(warning).collect()
+    let declared = service.current.iter().flat_map(|it| image_volumes(&it.spec, cluster));
+    declared.map(|it| it.name.clone()).chain(local_volumes(spec)).filter_map(warning).collect()
 }
 
 /// Warnings for an image that declares a new path in place of one that has a volume.

@@ -261,6 +261,8 @@ fn doubts(location: &Location<'_>, chosen: Option<&str>, cluster: &Cluster) -> V
             Some(_) => {}
         }
     }
+    let own = cluster.copies(name).find(|copy| Some(copy.node_id.as_str()) == chosen);
+    warnings.extend(own.map(|copy| copy.problem.clone()).filter(|it| !it.is_empty()));
     let is_pinned = *basis == Basis::Service && cluster.feature_level < LEVEL;
     if !is_bind(name) || is_pinned {
         return warnings;

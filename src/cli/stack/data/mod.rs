@@ -5,14 +5,17 @@
 //! separate a service from its data.
 //!
 //! [`sources`] reads the mounts, [`labels`] derives the labels, [`locate`] finds each volume and
-//! bind, and [`group`] finds the node that they have in common. [`changes`], [`orphans`] and
-//! [`warnings`] check the result, and [`pins`] stands in for claims until the cluster supports them.
+//! bind, and [`group`] finds the node that they have in common. [`changes`], [`first_use`],
+//! [`orphans`], [`other_stacks`] and [`warnings`] check the result, and [`pins`] stands in for claims
+//! until the cluster supports them.
 
 mod changes;
+mod first_use;
 mod group;
 mod labels;
 mod locate;
 mod orphans;
+mod other_stacks;
 mod pins;
 mod sources;
 #[cfg(test)]
@@ -75,6 +78,8 @@ pub(super) fn names_to_inspect(
         paths.retain(|path| is_held || locate::kept_claim(service, path, cluster).is_none());
         names.extend(paths);
         names.extend(changes::names_to_inspect(service, cluster));
+        names.extend(first_use::names_to_inspect(service, cluster));
+        names.extend(other_stacks::names_to_inspect(service, cluster));
         names.extend(warnings::names_to_inspect(service, cluster));
     }
     names.into_iter().collect()
@@ -92,6 +97,7 @@ pub(super) fn plan(
     let (mut plan, mut pins) = (DataPlan::default(), vec![None; services.len()]);
     for members in &groups {
         for group in Group::resolve(members, services, &labels, input, diagnostics) {
+            first_use::check(&group, cluster, diagnostics);
             plan.claims.extend(group.claims(cluster).into_iter().filter(|_| has_claims));
             let pin = if has_claims { None } else { pins::for_group(&group, cluster) };
             let nodes = pin.map_or_else(|| group.nodes.clone(), |node| vec![node]);
@@ -116,6 +122,7 @@ pub(super) fn plan(
         }
     }
     orphans::check(services, input, diagnostics);
+    other_stacks::check(services, input, diagnostics);
     plan
 }
 

@@ -1,11 +1,12 @@
 //! Refuses changes that endanger the data of a service that is no longer in the file: a second
-//! writer beside it, and a rename that leaves its volumes behind.
+//! writer beside it, and a rename that leaves its data behind.
 
 use std::collections::BTreeMap;
 
 use super::Input;
 use super::sources::{
-    SLOT, has_label, host_path, image_volumes, mount_at, task_count, volume_name,
+    SLOT, has_label, host_path, image_volumes, is_missing, mount_at, source, task_count,
+    volume_name,
 };
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, image_of, mounts};
@@ -16,7 +17,7 @@ use crate::model::host_path::may_hold_data;
 use crate::model::image::reference::Reference;
 use crate::model::local_data::{overlaps, path_volume_name};
 use crate::model::protocol::delivery::clean_path;
-use crate::model::volume::{LABEL_SHAREABLE, describe};
+use crate::model::volume::{LABEL_SHAREABLE, describe, is_bind};
 
 /// The volumes whose content decides whether a rename is refused.
 pub(super) fn names_to_inspect(
@@ -26,7 +27,7 @@ pub(super) fn names_to_inspect(
 ) -> Vec<String> {
     let orphans = orphans.iter().filter(|_| services.iter().any(|it| it.current.is_none()));
     let volumes =
-        |spec| own_volumes(spec, cluster).into_keys().chain(named_volumes(spec).into_keys());
+        |spec| own_volumes(spec, cluster).into_keys().chain(written_mounts(spec).into_keys());
     orphans.flat_map(|it| volumes(&it.spec)).collect()
 }
 
@@ -39,6 +40,10 @@ pub(super) fn check(services: &[ServicePlan], input: Input<'_>, diagnostics: &mu
             }
         }
     }
+}
+
+pub(super) fn repository(spec: &ServiceSpec) -> Option<String> {
+    Reference::parse(image_of(spec)).ok().map(|it| it.name())
 }
 
 fn second_writer(service: &ServicePlan, orphan: &Service, cluster: &Cluster) -> Option<String> {
@@ -67,7 +72,7 @@ fn second_writer(service: &ServicePlan, orphan: &Service, cluster: &Cluster) -> 
 }
 
 /// The volumes and host paths that a service writes to, unless they are shareable.
-fn written(spec: &ServiceSpec, cluster: &Cluster) -> Vec<String> {
+pub(super) fn written(spec: &ServiceSpec, cluster: &Cluster) -> Vec<String> {
     let is_exclusive = |it: &&Mount| !it.read_only && !has_label(it, LABEL_SHAREABLE, "true");
     let names =
         |it| volume_name(it).into_iter().chain(host_path(it).filter(|it| may_hold_data(it)));
@@ -84,10 +89,10 @@ fn own_volumes(spec: &ServiceSpec, cluster: &Cluster) -> BTreeMap<String, String
     listed.chain(declared).filter(|(name, _)| cluster.copies(name).next().is_some()).collect()
 }
 
-/// The volumes that the service writes to, each with its path in the container.
-fn named_volumes(spec: &ServiceSpec) -> BTreeMap<String, String> {
+/// The volumes and binds that the service writes to, each with its path in the container.
+pub(super) fn written_mounts(spec: &ServiceSpec) -> BTreeMap<String, String> {
     let written = mounts(spec).iter().filter(|it| !it.read_only);
-    written.filter_map(|it| Some((volume_name(it)?, clean_path(&it.target)))).collect()
+    written.filter_map(|it| Some((source(it)?, clean_path(&it.target)))).collect()
 }
 
 /// Takes a new service for a renamed orphan if it has the same image repository or path. If the
@@ -99,30 +104,29 @@ fn left_behind(
     Input { cluster, prune, .. }: Input<'_>,
 ) -> Option<String> {
     let spec = Some(&service.desired.spec).filter(|_| service.current.is_none())?;
-    let repository = |spec| Reference::parse(image_of(spec)).ok().map(|it| it.name());
     let has_same_image = repository(spec) == repository(&orphan.spec);
     let has_path =
         |path: &String| mount_at(spec, path).is_some() || service.image_volumes.contains(path);
     let starts_empty = |path: &String| match mount_at(spec, path) {
-        Some(mount) => volume_name(mount).is_some_and(|new| cluster.copies(&new).next().is_none()),
+        Some(mount) => is_missing(mount, service, cluster),
         None => has_path(path),
     };
     let own = own_volumes(&orphan.spec, cluster).into_iter();
     let own = own.filter(|(_, path)| has_same_image || has_path(path));
     // Without --prune, the old service keeps running with a volume that has a name of its own.
-    let named = named_volumes(&orphan.spec).into_iter().filter(|(name, path)| {
+    let named = written_mounts(&orphan.spec).into_iter().filter(|(name, path)| {
         let is_claimed = cluster.copies(name).any(|it| it.claimed_by.contains(&orphan.spec.name));
         prune && is_claimed && has_same_image && starts_empty(path)
     });
     let (name, path) = own.chain(named).find(|(name, _)| {
-        let mut mounted =
-            all.iter().flat_map(|it| mounts(&it.desired.spec)).filter_map(volume_name);
+        let mut mounted = all.iter().flat_map(|it| mounts(&it.desired.spec)).filter_map(source);
         cluster.may_have_content(name) && mounted.all(|other| other != *name)
     })?;
-    let old = &orphan.spec.name;
+    let (old, kind) =
+        (&orphan.spec.name, if is_bind(&name) { "" } else { " as an external volume" });
     Some(format!(
         "the service seems to replace {old}, but would not get its data in {path}: mount \
-         '{name}:{path}' as an external volume and deploy with --prune, or run 'skep service rm \
-         {old}' first to start empty"
+         '{name}:{path}'{kind} and deploy with --prune, or run 'skep service rm {old}' first to \
+         start empty"
     ))
 }

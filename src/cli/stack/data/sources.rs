@@ -67,6 +67,22 @@ pub(super) fn volume_name(mount: &Mount) -> Option<String> {
     (mount.r#type == "volume" && !name.is_empty() && !name.contains("{{")).then_some(name)
 }
 
+/// The host path or volume that the first replica mounts.
+pub(super) fn source(mount: &Mount) -> Option<String> {
+    host_path(mount).or_else(|| volume_name(mount))
+}
+
+/// Whether a node would create the source of this mount, empty.
+pub(super) fn is_missing(mount: &Mount, service: &ServicePlan, cluster: &Cluster) -> bool {
+    let Some(path) = host_path(mount) else {
+        return volume_name(mount).is_some_and(|name| cluster.copies(&name).next().is_none())
+            && is_node_local(&driver_options(mount))
+            && !has_label(mount, LABEL_PINNED, "false");
+    };
+    let mut statuses = service.eligible_nodes.iter().filter_map(|node| cluster.status(&path, node));
+    statuses.clone().next().is_some() && statuses.all(|it| !it.exists)
+}
+
 fn volumes(spec: &ServiceSpec, selects: impl Fn(&Mount) -> bool) -> BTreeSet<String> {
     let pinned = mounts(spec).iter().filter(|it| !has_label(it, LABEL_PINNED, "false"));
     let has_one_name = |mount: &&Mount| is_single(spec) || !mount.source.contains(SLOT);

@@ -73,9 +73,11 @@ fn service(text: &str) -> ServicePlan {
     plan
 }
 
-/// Adds a fact: `runs NODE SERVICE`, `level N`, `down NODE`, `held SERVICE`, or
-/// `KIND NAME NODE [SERVICE]`, where the kind is `claim`, `copy`, `released`, `image`, `content`,
-/// `empty`, `socket` or `network`. The node `old-n3` was removed, and had the name `n3`.
+/// Adds a fact: `runs NODE SERVICE`, `level N`, `down NODE`, `held SERVICE`, `unmerged NODE`,
+/// `outdated` for the first volume, or
+/// `KIND NAME NODE [SERVICE]`, where the kind is `claim`, `used`, `copy`, `released`, `image`,
+/// `content`, `empty`, `socket` or `network`. A service `NAME-other` is in another stack.
+/// The node `old-n3` was removed, and had the name `n3`.
 fn add_fact(cluster: &mut Cluster, fact: &str) {
     match fact.split(' ').collect::<Vec<_>>()[..] {
         [""] => {}
@@ -83,6 +85,8 @@ fn add_fact(cluster: &mut Cluster, fact: &str) {
         ["down", node] => {
             cluster.nodes.iter_mut().find(|it| it.id == node).unwrap().status.state = "down".into()
         }
+        ["outdated"] => cluster.volumes[0].problem = "it may be older".into(),
+        ["unmerged", node] => cluster.unmerged_nodes.push(node.into()),
         ["held", name] => {
             let service = cluster.services.iter_mut().find(|it| it.id == name).unwrap();
             service.warnings.extend(["held"].map(String::from));
@@ -93,7 +97,12 @@ fn add_fact(cluster: &mut Cluster, fact: &str) {
             let task = json!({"ServiceID": id, "NodeID": node, "DesiredState": "running", "Status": {"State": "running"}});
             cluster.tasks.push(serde_json::from_value(task).unwrap());
         }
-        [kind @ ("claim" | "copy" | "released" | "image"), name, node, ref owners @ ..] => {
+        [
+            kind @ ("claim" | "used" | "copy" | "released" | "image"),
+            name,
+            node,
+            ref owners @ ..,
+        ] => {
             let claimed_by: Vec<String> = owners.iter().map(|it| (*it).into()).collect();
             let copy = ClusterVolume {
                 name: name.into(),
@@ -106,6 +115,7 @@ fn add_fact(cluster: &mut Cluster, fact: &str) {
                     .cloned()
                     .collect(),
                 claimed_by,
+                used: kind == "used",
                 released: kind == "released",
                 image_path: if kind == "image" { "/data" } else { "" }.into(),
                 ..ClusterVolume::default()
@@ -143,6 +153,7 @@ fn deploy(file: &str, facts: &str) -> Outcome {
     services.iter_mut().for_each(|it| it.current = cluster.service(it.name()).cloned());
     let mut orphans = cluster.services.clone();
     orphans.retain(|old| services.iter().all(|it| it.name() != old.spec.name));
+    orphans.retain(|old| !old.spec.name.ends_with("-other"));
     mark_image_volumes(&services, &mut cluster);
     let known = std::mem::take(&mut cluster.statuses);
     for name in names_to_inspect(&services, &orphans, &cluster) {
@@ -313,6 +324,7 @@ fn changes_that_endanger_data_are_refused() {
         ("a v only:n3", "copy v n2", "E 'skep volume rm --node n2 v'"),
         ("a v only:n3", "released v n2", ""),
         ("a v, b v:ro only:n3", "claim v n2 a", "E the constraints of b exclude"),
+        ("a v", "claim v n2 a, outdated", "W it may be older"),
         ("a v", "claim v gone a", "W so the service will wait"),
         ("a only:n3", image, "E volume \"a_data_1\" is on n2"),
         (
@@ -339,7 +351,7 @@ fn changes_that_endanger_data_are_refused() {
         ("a2 a_data_1:/data", image, ""),
         ("a2", "runs n2 a, image a_data_1 n2 a, empty a_data_1 n2", ""),
         // Warnings.
-        ("a v:/data", image, "W the new mount at /data hides the data in volume a_data_1"),
+        ("a v:/data", &format!("{image}, copy v n2"), "W hides the data in volume a_data_1"),
         ("a own:/data", image, ""),
         ("a v:/db image:/db/data", "", "W the image declares /db/data as a volume"),
         ("a ./settings.json ./db ./conf.d", "", "W /p/settings.json does not exist"),
@@ -381,6 +393,20 @@ fn changes_that_drop_claimed_data_are_reported() {
         ("a image:/d", "runs n2 a own:/d, claim a_d_1 n2 a, content a_d_1 n2", ""),
         ("a2 w", &format!("{volume}, prune"), "E seems to replace a, but would not get its data"),
         ("a2 w", volume, ""),
+        ("a2 /t", &format!("{bind}, prune"), "E mount '/s:/mnt' and deploy with --prune"),
+        ("a2 /t", &format!("{volume}, prune"), "E seems to replace a"),
+        ("a2 w", &format!("{bind}, prune"), "E seems to replace a"),
+        ("a2 /t", &format!("{bind}, prune, content /t n2"), ""),
+        ("a v:/data", image, "E hides the data in volume a_data_1"),
+        ("a ./x:/data", image, "E or run 'skep service rm a' first"),
+        ("a v:/data", "image a_data_1 n2 a, content a_data_1 n2", "W hides the data"),
+        ("a replicas:2", image, "W several replicas do not stay with volume a_data_1"),
+        (
+            "a w{{.Task.Slot}} replicas:2",
+            "runs n2 a v{{.Task.Slot}} replicas:2, claim v1 n2 a, content v1 n2",
+            "E the new volume \"w1\" replaces",
+        ),
+        ("a w", "claim v n2 a, content v n2", "W the data that it had in v on n2"),
         ("a2 w", &format!("{volume}, prune, copy w n2"), ""),
         ("b w", &format!("{volume}, prune"), ""),
         ("a image:/d only:n3", "copy a_d_1 n2", "E volume \"a_d_1\" is on n2"),
@@ -393,6 +419,52 @@ fn changes_that_drop_claimed_data_are_reported() {
         ("a ./y", "claim /p/x n2 a, empty /p/x n2", ""),
         ("a /s", &format!("{bind}, content /s n3"), ""),
         ("a /s", &format!("{bind}, content /s n3, held a"), "W has content on n2, n3"),
+    ] {
+        deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
+    }
+}
+
+#[test]
+fn a_deploy_does_not_guess_which_data_a_service_gets() {
+    let copies = "copy v n2, copy v n3, content v n3";
+    let images = "image a_data_1 n2, image a_data_1 n3, content a_data_1 n2";
+    for (file, facts, message) in [
+        ("a /s", "used /s n2 a", "E \"/s\" is no longer on n2"),
+        ("b ./x", "used /p/x here a", "E 'skep volume release /p/x'"),
+        ("a /s", "used /s n2 a, content /s n3", "E 'skep volume release --to n3 /s'"),
+        ("a /s", "used /s n2 a, empty /s n2", ""),
+        ("a /s", "claim /s n2 a", ""),
+        ("a v", copies, "E volume \"v\" has copies on n2, n3"),
+        ("a", images, "E release --to NODE a_data_1"),
+        ("a v only:n2", copies, ""),
+        ("a v:ro", copies, ""),
+        ("a v", &format!("{copies}, runs n2 a v replicas:2"), ""),
+        ("a v", "copy v n2, copy v n3", ""),
+        ("a v", "released v n2, copy v n3, content v n2", ""),
+        ("a v", "unmerged n2", "E volume \"v\" would start empty, but may be on n2"),
+        ("a ./x", "unmerged n2", "E 'skep node rm n2'"),
+        ("a image:/d", "unmerged n2", "E the image's /d would start empty"),
+        ("a v only:n3, b, c w, d /s", "unmerged n2, claim w n3 c, content /s n3", ""),
+    ] {
+        deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
+    }
+}
+
+#[test]
+fn a_renamed_stack_does_not_start_a_second_writer() {
+    let volume = "runs n2 a-other v, claim v n2 a-other";
+    let bind = "runs n2 a-other /s, claim /s n2 a-other";
+    for (file, facts, message) in [
+        ("a v", volume, "E service a-other runs the same image and already writes to volume"),
+        ("a /s", bind, "E already writes to bind source"),
+        ("a v x:/x", "runs n2 a-other v w:/x, claim v n2 a-other", "W already writes to volume"),
+        ("a /t", &format!("{bind}, content /t n2"), "E /s seems to be /t now"),
+        ("a /t", &format!("{bind}, content /t n2, content /s n2"), ""),
+        ("a /s shared", bind, ""),
+        ("b v", volume, ""),
+        ("a v:ro", volume, ""),
+        ("a v only:n3", volume, ""),
+        ("a v", &format!("{volume}, runs n2 a v"), ""),
     ] {
         deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
     }

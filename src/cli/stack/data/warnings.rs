@@ -5,8 +5,8 @@ use std::path::Path;
 use super::Input;
 use super::labels::is_local_data;
 use super::sources::{
-    all_image_volumes, host_path, is_relative, local_volumes, mount_at, mounts_path, task_count,
-    volume_name,
+    all_image_volumes, host_path, is_missing, is_relative, local_volumes, mount_at, mounts_path,
+    task_count, volume_name,
 };
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
@@ -76,10 +76,17 @@ pub(super) fn check(
     warnings.extend(service.image_volumes.iter().filter_map(|path| parent_volume(service, path)));
     for copy in hidden_volumes(service, cluster).filter(|it| cluster.may_have_content(&it.name)) {
         let ClusterVolume { name, image_path, .. } = copy;
-        warnings.push(format!(
+        let message = format!(
             "the new mount at {image_path} hides the data in volume {name}, which is kept: to go on \
              using it, mount '{name}:{image_path}' as an external volume"
-        ));
+        );
+        let mount = mount_at(&service.desired.spec, image_path);
+        if service.current.is_some() && mount.is_some_and(|it| is_missing(it, service, cluster)) {
+            let remove = format!("run 'skep service rm {}' first to start empty", service.name());
+            origin.error(diagnostics, format!("{message}, or {remove}"));
+        } else {
+            warnings.push(message);
+        }
     }
     for path in new_files(service) {
         let mut statuses = service.eligible_nodes.iter().filter_map(|it| cluster.status(&path, it));
