@@ -353,9 +353,10 @@ impl World {
     pub(super) fn record_stale_store(&mut self, lost: &Store) {
         let nodes: BTreeSet<_> = self.machines.iter().map(|it| it.id).collect();
         let (since, history) = (self.now, &mut self.data_history);
-        // The user may still be repeating the last release.
+        // The user may still be repeating the last release, and a forced cluster may commit one that
+        // the lost history had discarded.
         let pending = self.clients[0].current.as_ref().map(|it| it.request);
-        history.releases.retain(|id, _| Some(*id) == pending);
+        history.releases.retain(|id, _| Some(*id) == pending || !history.committed.contains(id));
         history.committed.retain(|id| self.reference.applied.contains_key(id));
         history.diverged.extend(nodes.iter().map(|node| (*node, since)));
         (history.unmerged, history.stale_serial) = (nodes.clone(), self.last_serial);

@@ -27,8 +27,8 @@ impl Merge {
             }
             record.lost_generation = generation;
             // A release applied to the copy as the store knew it.
-            if !record.is_claimed_on(node.id) {
-                record.released.remove(&node.id);
+            if !record.is_claimed_on(node.id) && record.released.remove(&node.id) {
+                self.given_up.insert(name.clone());
             }
             self.put_volume(&name, &record);
         }
@@ -59,6 +59,10 @@ impl Merge {
                 let reason = format!("{data} is in use on both {other} and {host}");
                 self.set_hold(task.service, Some(&reason));
                 continue;
+            }
+            if self.given_up.contains(&name) {
+                let reason = format!("{data} is newer on {host} than the chosen copy on {other}");
+                self.set_hold(task.service, Some(&reason));
             }
             let reason =
                 format!("{data} is on {host}, but an older copy on {other} was in use too");

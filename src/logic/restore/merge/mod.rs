@@ -67,7 +67,14 @@ pub(crate) fn merge(store: &Store, node: &ReturningNode, level: u32, now: Wall) 
     let record = super::read(store).filter(|_| super::needs_merge(store, node.id));
     let removed = removed_nodes(store);
     let Some(record) = record.filter(|_| !removed.contains(&node.id)) else { return Vec::new() };
-    let mut merge = Merge { store: store.clone(), objects: Vec::new(), record, level, now };
+    let mut merge = Merge {
+        store: store.clone(),
+        objects: Vec::new(),
+        given_up: BTreeSet::new(),
+        record,
+        level,
+        now,
+    };
     let stored = merge.put_node(node);
     merge.record_lost_generations(&stored, store.node(node.id).map(AsRef::as_ref));
     if let Some(state) = &node.state {
@@ -105,6 +112,8 @@ struct Merge {
     /// The store with `objects` applied.
     store: Store,
     objects: Vec<Object>,
+    /// The node's volumes that the user has released, although they are newer than the store knew.
+    given_up: BTreeSet<String>,
     record: RestoreRecord,
     /// The feature level of the log.
     level: u32,
@@ -198,12 +207,11 @@ impl Merge {
             let generation = node.volume(name).map(|it| it.stamp.generation);
             // The source of an unfinished move has a recorded copy, but no claim.
             let is_used = |generation| {
-                record.is_claimed_on(node.id)
-                    || record.copies.contains_key(&node.id)
+                record.copies.contains_key(&node.id)
                     || generation > record.generation
                     || (generation > 0 && generation == record.lost_generation)
             };
-            generation.is_some_and(is_used)
+            record.is_claimed_on(node.id) || generation.is_some_and(is_used)
         };
         let is_waiting = |service: &&Arc<Service>| {
             let tasks = || self.store.tasks_of_service(service.id);
@@ -213,7 +221,7 @@ impl Merge {
             let is_replaced = |task: &Task| tasks().any(|it| it.slot == task.slot && is_kept(it));
             // A task that has ended but should run is still to be replaced.
             tasks().any(|task| {
-                (task.is_active() || task.desired == TaskState::Running)
+                (task.is_active() || task.desired <= TaskState::Running)
                     && !is_replaced(task)
                     && claimed_data(&service.spec, task).iter().any(is_on_node)
             })
