@@ -353,9 +353,11 @@ impl Fixture {
             self.manager().wait("a task names the remedy", || {
                 assert_eq!(self.node().get("127.0.0.1:8080"), None);
                 let mut rejected = self.manager().tasks("web", "rejected").into_iter();
+                let cause =
+                    if self.matching(pattern).is_empty() { "has lost" } else { "cannot read" };
                 rejected.find(|it| {
                     let error = it["Status"]["Err"].to_string();
-                    error.contains("driver options") && error.contains("skep volume create")
+                    error.contains(cause) && error.contains("skep volume create")
                 })
             });
             run(self.node(), CREATE_TMPFS);

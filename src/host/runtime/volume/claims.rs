@@ -118,6 +118,9 @@ impl Volumes {
     /// Writes the claims and the generations that they issue, if they have changed. After a failure,
     /// the next session tries again.
     pub(crate) fn persist_claims(&self) {
+        if self.claims.are_unknown.load(Ordering::SeqCst) {
+            return;
+        }
         let mut persisted = lock(&self.claims.persisted);
         let record = lock(&self.claims.current).clone();
         if let Some((path, stored)) = persisted.as_mut().filter(|(_, stored)| *stored != record) {
@@ -305,6 +308,8 @@ mod tests {
         let passes =
             || [volumes.check_claims(&names).is_ok(), volumes.check_claimed_binds(&binds).is_ok()];
         std::fs::write(root.join(CLAIMS_FILE), "").unwrap();
+        volumes.load_claims(NodeId::new(2), &root);
+        volumes.persist_claims();
         volumes.load_claims(NodeId::new(2), &root);
         assert_eq!(passes(), [false; 2]);
         assert!(volumes.set_claims(Claims::new()));

@@ -268,7 +268,9 @@ impl Volumes {
         check_name(name).ok()?;
         let volume_dir = self.root.join(name);
         let mountpoint = volume_dir.join(DATA_DIR);
-        let directory = if has_options(&volume_dir) { &volume_dir } else { &mountpoint };
+        // Without options, a link is the user's own, or that of a volume whose options file is lost.
+        let is_elsewhere = has_options(&volume_dir) || mountpoint.is_symlink();
+        let directory = if is_elsewhere { &volume_dir } else { &mountpoint };
         let meta = std::fs::symlink_metadata(directory).ok().filter(|meta| meta.is_dir())?;
         let options = options::read(&volume_dir).unwrap_or_else(|err| {
             log::error!("{err}");
@@ -349,9 +351,8 @@ impl Volumes {
             if !requested.is_empty() && options::read(&volume_dir).is_err() {
                 options::write(&volume_dir, requested, &mount_point)?;
             }
-            let options = options::read(&volume_dir)?;
             options::link(&volume_dir, &mount_point)?;
-            options
+            options::read(&volume_dir)?
         } else if volume_dir.join(DATA_DIR).is_dir() {
             VolumeMetadata::mark_image_volume(&volume_dir, labels)?;
             Labels::new()
@@ -372,6 +373,15 @@ impl Volumes {
 
     fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), RuntimeError> {
         let volume_dir = self.root.join(name);
+        if volume_dir.join(DATA_DIR).is_symlink() {
+            // The options file is lost. The data is on the device, if the caller still knows it.
+            if options.is_empty() {
+                return Err(RuntimeError::Volume(format!(
+                    "volume {name} has lost its driver options: run 'skep volume create' with them"
+                )));
+            }
+            return options::write(&volume_dir, options, &self.mounter.mount_point(name));
+        }
         if options.is_empty() && volume_dir.is_dir() {
             // Only the content is gone. The directory may hold files that the user has set aside.
             self.write_stamp(&volume_dir, claims::new_stamp())?;

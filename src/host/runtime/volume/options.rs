@@ -18,24 +18,22 @@ use crate::model::service::Labels;
 const FILE: &str = "options";
 const VERSION: u16 = 1;
 
-/// Whether the volume in `volume_dir` has driver options, even if their file is lost.
+/// Whether the volume in `volume_dir` has driver options.
 #[must_use]
 pub(crate) fn has_options(volume_dir: &Path) -> bool {
-    volume_dir.join(FILE).exists() || volume_dir.join(DATA_DIR).is_symlink()
+    volume_dir.join(FILE).exists()
 }
 
 /// The options of the volume in `volume_dir`; empty for a plain directory.
 pub(super) fn read(volume_dir: &Path) -> Result<Labels, RuntimeError> {
     let options = state_file::read(&volume_dir.join(FILE), Kind::VOLUME_OPTIONS, VERSION);
-    let cause = match options {
-        Ok(None) if has_options(volume_dir) => "their file is missing".to_owned(),
-        Ok(options) => return Ok(options.unwrap_or_default()),
-        Err(err) => error_chain::format(&err),
-    };
-    Err(RuntimeError::Volume(format!(
-        "cannot read the volume's driver options: {cause}; run 'skep volume create' with them, \
-         which keeps the data on its device"
-    )))
+    options.map(Option::unwrap_or_default).map_err(|err| {
+        RuntimeError::Volume(format!(
+            "cannot read the volume's driver options: {}; run 'skep volume create' with them, \
+             which keeps the data on its device",
+            error_chain::format(&err)
+        ))
+    })
 }
 
 /// Durably writes the options and the link to the mount point. Only root can read the file.
@@ -102,6 +100,11 @@ mod tests {
         assert!(volumes.get("nas").is_some(), "a claim on it must not report the data as lost");
         assert!(!volume_dir.join(DATA_DIR).exists());
         assert_eq!(volumes.create("nas", &none, &options).unwrap().options, options);
+
+        let data = volumes.ensure("plain", &none, &none).unwrap();
+        fs::rename(&data, root.join("disk")).unwrap();
+        std::os::unix::fs::symlink(root.join("disk"), &data).unwrap();
+        assert_eq!(volumes.ensure("plain", &none, &none).unwrap(), data, "the user's link works");
         fs::remove_dir_all(root).unwrap();
     }
 }
