@@ -105,7 +105,8 @@ impl Mismatch {
             ),
             Self::Missing => format!(
                 "volume {name:?} is no longer on {node}: import a backup with 'skep volume import \
-                 {name}', or run 'skep volume release {name}' to use another copy or an empty one"
+                 {name}', or run 'skep volume release {name}' to use another copy or an empty one. \
+                 If it had driver options, 'skep volume create' it with them instead"
             ),
             Self::Outdated => format!(
                 "volume {name:?} on {node} is not the copy that was last in use, and may be older: \

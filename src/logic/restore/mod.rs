@@ -288,10 +288,16 @@ fn warnings(store: &Store, service: &Service) -> BTreeSet<String> {
     warnings
 }
 
-/// What is left to do after the latest restore. `None` if the cluster was never restored.
+/// What is left to do after the latest restore. `None` if the cluster was never restored, and no
+/// node is absent since it was forced.
 #[must_use]
 pub(crate) fn status(store: &Store) -> Option<RestoreStatus> {
-    let record = read(store)?;
+    // A forced cluster has no record until a node proves that the store is older.
+    let (epoch, mut absent) = (store.cluster()?.epoch, FenceRecord::read(store).absent);
+    absent.retain(|_, fence| fence.epoch < epoch);
+    let settled = || RestoreRecord { settled: true, ..RestoreRecord::default() };
+    let mut record = read(store).or_else(|| (!absent.is_empty()).then(settled))?;
+    record.pending.extend(absent.into_keys());
     let missing = record.pending.iter().filter_map(|id| store.node(*id)).map(|node| {
         let claimed = store.volumes().filter(|(_, it)| it.claims.iter().any(|c| c.node == node.id));
         MissingNode {

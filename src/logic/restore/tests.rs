@@ -342,6 +342,7 @@ fn a_copy_without_a_generation_does_not_release_the_claimed_one() {
     for (generation, is_released) in [(0, false), (3, true)] {
         let mut store = restored_with_copy(|_| {});
         reconnect_with(&mut store, 3, vec![task(11, 3)], Some(copy("data", 8, generation)));
+        assert_eq!(store.volume("data").released.contains(&NodeId::new(2)), is_released);
         reconnect_with(&mut store, 2, Vec::new(), Some(copy("data", 7, 1)));
         let (record, node) = (store.volume("data"), store.node(NodeId::new(3)).unwrap());
         let problem = copy_problem("data", &record, node, store.nodes().map(AsRef::as_ref));
@@ -414,4 +415,29 @@ fn a_merge_neither_starts_a_prepared_task_nor_revives_a_stopped_one() {
         reconnect(&mut store, 2, vec![Task { desired: reported, ..task(10, 2) }]);
         assert_eq!(store.task(TaskId::new(10)).unwrap().desired, expected);
     }
+}
+
+#[test]
+fn a_waiting_service_is_held_if_an_unclaimed_copy_may_be_newest() {
+    for is_move_source in [true, false] {
+        let mut record = restored_with_copy(|_| {}).volume("data");
+        if is_move_source {
+            record.issue_generation(NodeId::new(3), Stamp { id: 8, generation: 1 });
+        }
+        let payload = record.encode().unwrap();
+        let mut store = restored(vec![resource(1, volume::RESOURCE_KIND, "data", payload)]);
+        let mut service = Service::clone(store.service(WEB).unwrap());
+        service.spec_version = 2;
+        apply(&mut store, vec![Object::Service(Box::new(service))], NOW);
+        reconnect_with(&mut store, 3, Vec::new(), Some(copy("data", 8, 2)));
+        assert!(hold(&store).is_some(), "{is_move_source}");
+    }
+}
+
+#[test]
+fn a_task_on_an_outranked_copy_does_not_end_the_hold() {
+    let mut store = restored_with_copy(|_| {});
+    reconnect_with(&mut store, 3, Vec::new(), Some(copy("data", 8, 5)));
+    reconnect_with(&mut store, 2, vec![task(11, 2)], Some(copy("data", 7, 2)));
+    assert!(hold(&store).is_some());
 }

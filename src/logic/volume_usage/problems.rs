@@ -44,7 +44,7 @@ pub(crate) fn by_service(view: &View) -> BTreeMap<&str, Vec<String>> {
         found.entry(task.service_name.as_str()).or_insert_with(|| [task.status.err.clone()].into());
     }
     for (service, text) in split_groups(view) {
-        found.entry(service).or_default().insert(text);
+        found.entry(service).or_insert_with(|| [text].into());
     }
     let mut found: BTreeMap<_, Vec<_>> =
         found.into_iter().map(|(name, texts)| (name, texts.into_iter().collect())).collect();

@@ -249,6 +249,10 @@ fn an_update_that_drops_claimed_data_gets_a_warning() {
     let named = view(vec![db.clone()]);
     assert_eq!(dropped_data_warning(&named, &db, &db.spec), None);
     assert!(dropped_data_warning(&named, &db, &typo).unwrap().contains("volume \"data\""));
+    for (replicas, warns) in [(0, false), (3, true)] {
+        let scaled = ServiceSpec { mode: Mode::Replicated { replicas }, ..db.spec.clone() };
+        assert_eq!(dropped_data_warning(&named, &db, &scaled).is_some(), warns);
+    }
 
     let db = fixture::service(1, "db");
     let mut image = view(vec![db.clone()]);

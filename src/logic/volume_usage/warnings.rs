@@ -102,7 +102,12 @@ pub(crate) fn dropped_data_warning(
     spec: &ServiceSpec,
 ) -> Option<String> {
     let mut tasks = view.tasks.iter().filter(|it| it.service == service.id && it.is_active());
-    let dropped = tasks.find_map(|task| {
+    let service_name = &spec.name;
+    let constraints = &spec.task.placement.constraints;
+    let can_spread = spec.mode != service.spec.mode
+        && view.nodes.iter().filter(|(node, _)| satisfies_constraints(node, constraints)).count()
+            > 1;
+    tasks.find_map(|task| {
         let mut next = Task { spec: spec.task.clone(), ..Task::clone(task) };
         for mount in task.spec.container.mounts.iter().filter(|it| it.keeps_image_path()) {
             next.spec.container.mounts.extend(next.image_mount(&mount.target));
@@ -110,13 +115,21 @@ pub(crate) fn dropped_data_warning(
         let paths = next.spec.container.mounts.iter().filter_map(Mount::host_path);
         let kept: Vec<_> =
             named_mounts(&next.spec).map(|it| it.name_for(task)).chain(paths).collect();
-        let mut data = local_data(&service.spec, task).into_iter();
-        data.find(|it| it.makes_claim && !kept.contains(&it.name))
-    })?;
-    Some(format!(
-        "service {0} no longer has {1}; that data is kept, and 'skep service rollback {0}' returns \
-         to it",
-        spec.name,
-        describe(&dropped.name)
-    ))
+        let mut claimed = local_data(&service.spec, task);
+        claimed.retain(|it| it.makes_claim);
+        if let Some(dropped) = claimed.iter().find(|it| !kept.contains(&it.name)) {
+            return Some(format!(
+                "service {service_name} no longer has {}; that data is kept, and 'skep service \
+                 rollback {service_name}' returns to it",
+                describe(&dropped.name)
+            ));
+        }
+        let unpinned =
+            claimed.first().filter(|_| can_spread && local_data(spec, &next).is_empty())?;
+        Some(format!(
+            "several replicas of service {service_name} do not stay with {}, and start empty on \
+             other nodes: constrain the service to one node, or use NFS",
+            describe(&unpinned.name)
+        ))
+    })
 }

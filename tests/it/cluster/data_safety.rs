@@ -159,9 +159,6 @@ fn a_forced_cluster_on_a_lagging_manager_follows_a_moved_volume() {
     cluster.wait_state(0, 3, "ready");
     let status = run(&cluster.nodes[0], "restore --status");
     assert!(status.contains("db: ") && status.contains("is no longer on"), "{status}");
-    let deploy = prepare_stack(&cluster.nodes[0], "");
-    let refused = cluster.nodes[0].fails(&deploy.split(' ').collect::<Vec<_>>());
-    assert!(refused.err.contains("has not reconnected"), "{refused:?}");
     cluster.nodes[4].start_daemon();
     cluster.wait_on("db", 4);
     assert_eq!(cluster.nodes[0].wait_running("db", 1)[0]["ID"], task["ID"]);
@@ -298,4 +295,23 @@ fn a_task_that_lost_its_bind_in_a_reboot_does_not_count_as_running() {
     let manager = &cluster.nodes[0];
     wait_for_error(manager, "app_db", "is no longer on");
     assert_eq!(run(manager, "service ls --format {{.Replicas}}"), "0/1");
+}
+
+#[test]
+fn a_forced_cluster_creates_no_data_that_an_absent_node_may_have() {
+    let mut cluster = Cluster::swarm(&["manager", "worker"]);
+    let (deploy, lost) = (prepare_stack(&cluster.nodes[0], ""), cluster.id(1));
+    cluster.nodes[1..].iter_mut().for_each(Node::kill_daemon);
+    run(&cluster.nodes[0], "init --force-new-cluster");
+    cluster.wait_state(0, 1, "down");
+    cluster.wait_state(0, 2, "down");
+    cluster.nodes[2].start_daemon();
+    cluster.nodes[0].wait("only the lost manager is absent", || {
+        (cluster.nodes[0].api("/skep/restore")["Missing"].as_array()?.len() == 1).then_some(())
+    });
+    let (manager, remedy) = (&cluster.nodes[0], format!("node rm {lost}"));
+    let refused = manager.fails(&deploy.split(' ').collect::<Vec<_>>());
+    assert!(refused.err.contains(&remedy), "{refused:?}");
+    run(manager, &remedy);
+    run(manager, &deploy);
 }

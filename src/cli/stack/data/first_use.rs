@@ -79,7 +79,8 @@ fn absent_node(data: &str, group: &Group<'_>, cluster: &Cluster) -> Option<Strin
     let id = cluster.unmerged_nodes.iter().find(|node| group.admits(node))?;
     Some(format!(
         "{data} would start empty, but may be on {}, which has not reconnected since the cluster \
-         was restored: start that node, exclude it with a constraint, or run 'skep node rm {id}'",
+         was recovered: start that node, exclude it with a constraint, or run 'skep node rm {id}' if \
+         it is gone or was replaced",
         cluster.node_name(id)
     ))
 }

@@ -108,7 +108,11 @@ fn left_behind(
     let has_path =
         |path: &String| mount_at(spec, path).is_some() || service.image_volumes.contains(path);
     let starts_empty = |path: &String| match mount_at(spec, path) {
-        Some(mount) => is_missing(mount, service, cluster),
+        Some(mount) => {
+            is_missing(mount, service, cluster)
+                || (host_path(mount).is_none()
+                    && volume_name(mount).is_some_and(|new| cluster.copies(&new).next().is_none()))
+        }
         None => has_path(path),
     };
     let own = own_volumes(&orphan.spec, cluster).into_iter();

@@ -1,13 +1,12 @@
 //! Reports a new service that runs the image of one outside the stack on the same data, as after a
 //! rename of the stack or of its directory.
 //!
-//! Two instances of a program may share some data, such as a download directory. The deploy
-//! therefore refuses only a service with the other's command and all of its data, or with a
-//! directory that was renamed while the other used it.
+//! The deploy only warns if the service has another name and command, as a backup job has. It also
+//! only warns of an absolute bind beside separate data, such as a common download directory.
 
-use super::Input;
 use super::orphans::{repository, written, written_mounts};
-use super::sources::{host_path, mount_at, task_count};
+use super::sources::{host_path, is_relative, mount_at, task_count};
+use super::{Input, pins};
 use crate::cli::stack::cluster::{Cluster, stack_of};
 use crate::cli::stack::services::ServicePlan;
 use crate::compose::diagnostic::Diagnostics;
@@ -57,18 +56,21 @@ fn check_pair(
     let remedy = match stack_of(&other.spec.labels) {
         Some(stack) => format!(
             "deploy under the name {stack} to keep that stack's volumes, or run 'skep stack rm \
-             {stack}' first"
+             {stack}' first to start without those that are named after it"
         ),
         None => format!("run 'skep service rm {old}' first"),
     };
-    let claimed_node = |name: &str| {
-        let claimed = cluster.copies(name).find(|it| it.claimed_by.contains(old))?;
-        service.admits(&claimed.node_id).then(|| claimed.node_id.clone())
+    let writing_node = |name: &str| {
+        let copy = cluster.copies(name).find(|it| it.claimed_by.contains(old));
+        let node = copy.map(|it| it.node_id.as_str()).or_else(|| pins::previous(other));
+        // Every node reaches a remote volume.
+        let remote = || cluster.copies(name).find(|it| it.remote).map(|it| it.node_id.as_str());
+        node.filter(|node| service.admits(node)).or_else(remote).map(str::to_owned)
     };
     // A container keeps a directory that is renamed on the host.
     for (path, target) in written_mounts(&other.spec).into_iter().filter(|it| is_bind(&it.0)) {
         if let Some((new, node)) =
-            mount_at(spec, &target).and_then(host_path).zip(claimed_node(&path))
+            mount_at(spec, &target).and_then(host_path).zip(writing_node(&path))
             && cluster.status(&path, &node).is_some_and(|it| !it.exists)
             && cluster.status(&new, &node).is_some_and(|it| it.has_content)
         {
@@ -77,20 +79,32 @@ fn check_pair(
             return origin.error(diagnostics, format!("{cause}: {remedy}"));
         }
     }
-    let (own, taken) = (written(spec, cluster), written(&other.spec, cluster));
-    let Some(name) = taken.iter().find(|it| own.contains(it) && claimed_node(it).is_some()) else {
-        return;
-    };
-    let message = format!(
-        "service {old} runs the same image and already writes to {}: to replace it, {remedy}. If \
-         both may write, see 'skep help stacks'",
-        describe(name)
-    );
-    let [new, running] = [spec, &other.spec]
-        .map(|it| it.task_template.container_spec.as_ref().map(|it| (&it.command, &it.args)));
-    if new == running && taken.iter().all(|name| own.contains(name)) {
-        origin.error(diagnostics, message);
-    } else {
-        origin.warning(diagnostics, message);
+    let (own, mut taken) = (written(spec, cluster), written(&other.spec, cluster));
+    // An image volume is named after its service, so it does not show that the two differ.
+    taken.retain(|name| {
+        own.contains(name) || cluster.copies(name).all(|it| it.image_path.is_empty())
+    });
+    let is_private = |name: &str| !is_bind(name) || is_relative(service, name);
+    let shared = taken.iter().filter(|name| own.contains(name));
+    let shared = shared.filter_map(|name| Some((name, writing_node(name)?)));
+    let Some((name, node)) = shared.max_by_key(|(name, _)| is_private(name)) else { return };
+    let cause =
+        format!("service {old} runs the same image and already writes to {}", describe(name));
+    let [new, running] = [spec, &other.spec].map(|it| {
+        let command = it.task_template.container_spec.as_ref().map(|it| (&it.command, &it.args));
+        (it.name.strip_prefix(stack_of(&it.labels).unwrap_or_default()), command)
+    });
+    let is_same_service = new.0 == running.0 || new.1 == running.1;
+    if !is_same_service || !(is_private(name) || taken.iter().all(|name| own.contains(name))) {
+        return origin
+            .warning(diagnostics, format!("{cause}: if that is a database, stop one of them"));
     }
+    let allow = match is_bind(name) {
+        true => format!(
+            "give the service 'x-skep: {{shared_binds: true}}' and the constraint node.hostname=={}",
+            cluster.node_name(&node)
+        ),
+        false => "give the volume 'x-skep: {shareable: true}'".to_owned(),
+    };
+    origin.error(diagnostics, format!("{cause}: {remedy}. If both may write, {allow}"));
 }

@@ -11,8 +11,8 @@ use crate::model::local_data::LABEL_PINNED_NODE;
 const NODES: [&str; 3] = ["here", "n2", "n3"];
 
 /// Parses `NAME WORD…`. A word is `only:NODE`, `replicas:N`, `global`, `shared`, `image:PATH` for an
-/// image volume, `listed:PATH` for a declared bind, `pin:NODE`, `subpath` for the last mount, or a mount
-/// `SOURCE[:TARGET][:ro]`.
+/// image volume, `listed:PATH` for a declared bind, `pin:NODE`, `arg:TEXT`, `subpath` for the last
+/// mount, or a mount `SOURCE[:TARGET][:ro]`.
 /// The source `./a` is `/p/a`, `mem` is a tmpfs, `nfs` is NFS, `any` is shareable, `ext` is external
 /// and `own` is named after the service.
 fn service(text: &str) -> ServicePlan {
@@ -36,6 +36,7 @@ fn service(text: &str) -> ServicePlan {
                 let mount = container(&mut spec).mounts.last_mut().unwrap();
                 mount.volume_options.as_mut().unwrap().subpath = "sub".into();
             }
+            ["arg", arg] => container(&mut spec).args.push(arg.into()),
             ["global"] => spec.mode.replicated = None,
             ["shared"] => plan.desired.shared_binds = true,
             ["image", path] => plan.image_volumes.push(path.into()),
@@ -115,6 +116,7 @@ fn add_fact(cluster: &mut Cluster, fact: &str) {
                     .cloned()
                     .collect(),
                 claimed_by,
+                remote: name == "nfs",
                 used: kind == "used",
                 released: kind == "released",
                 image_path: if kind == "image" { "/data" } else { "" }.into(),
@@ -393,6 +395,8 @@ fn changes_that_drop_claimed_data_are_reported() {
         ("a image:/d", "runs n2 a own:/d, claim a_d_1 n2 a, content a_d_1 n2", ""),
         ("a2 w", &format!("{volume}, prune"), "E seems to replace a, but would not get its data"),
         ("a2 w", volume, ""),
+        ("a2 nfs", &format!("{volume}, prune"), "E seems to replace a"),
+        ("a2 /t /s:/old:ro", &format!("{bind}, prune"), "W the service reads /s"),
         ("a2 /t", &format!("{bind}, prune"), "E mount '/s:/mnt' and deploy with --prune"),
         ("a2 /t", &format!("{volume}, prune"), "E seems to replace a"),
         ("a2 w", &format!("{bind}, prune"), "E seems to replace a"),
@@ -400,6 +404,7 @@ fn changes_that_drop_claimed_data_are_reported() {
         ("a v:/data", image, "E hides the data in volume a_data_1"),
         ("a ./x:/data", image, "E or run 'skep service rm a' first"),
         ("a v:/data", "image a_data_1 n2 a, content a_data_1 n2", "W hides the data"),
+        ("a v:/data", "image a_data_1 n2 a, content a_data_1 n2, claim v n2 a", ""),
         ("a replicas:2", image, "W several replicas do not stay with volume a_data_1"),
         (
             "a w{{.Task.Slot}} replicas:2",
@@ -457,9 +462,15 @@ fn a_renamed_stack_does_not_start_a_second_writer() {
     for (file, facts, message) in [
         ("a v", volume, "E service a-other runs the same image and already writes to volume"),
         ("a /s", bind, "E already writes to bind source"),
-        ("a v x:/x", "runs n2 a-other v w:/x, claim v n2 a-other", "W already writes to volume"),
+        ("a v x:/x", "runs n2 a-other v w:/x, claim v n2 a-other", "E shareable: true"),
+        ("a ./s x:/x", "runs n2 a-other ./s w:/x, claim /p/s n2 a-other", "E node.hostname==n2"),
+        ("a /s x:/x", "runs n2 a-other /s w:/x, claim /s n2 a-other", "W already writes to bind"),
         ("a /t", &format!("{bind}, content /t n2"), "E /s seems to be /t now"),
         ("a /t", &format!("{bind}, content /t n2, content /s n2"), ""),
+        ("a v arg:worker", volume, "W already writes to volume"),
+        ("a /s", &format!("{bind}, image a-other_data_1 n2 a-other"), "E already writes to bind"),
+        ("a nfs", "runs n2 a-other nfs, copy nfs n2", "E already writes to volume"),
+        ("a ./s", "level 6, runs here a-other ./s pin:here", "E already writes to bind"),
         ("a /s shared", bind, ""),
         ("b v", volume, ""),
         ("a v:ro", volume, ""),

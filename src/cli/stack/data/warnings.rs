@@ -4,9 +4,10 @@ use std::path::Path;
 
 use super::Input;
 use super::labels::is_local_data;
+use super::locate::own_claim;
 use super::sources::{
     all_image_volumes, host_path, is_missing, is_relative, local_volumes, mount_at, mounts_path,
-    task_count, volume_name,
+    source, task_count, volume_name,
 };
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
@@ -182,7 +183,13 @@ fn hidden_volumes<'a>(
 ) -> impl Iterator<Item = &'a ClusterVolume> {
     all_image_volumes(&service.desired.spec, cluster).filter(|copy| {
         let mount = mount_at(&service.desired.spec, &copy.image_path);
-        mount.is_some_and(|it| volume_name(it).as_ref() != Some(&copy.name))
+        // The service had this mount before it was removed.
+        let is_known = service.current.is_none()
+            && mount
+                .and_then(source)
+                .is_some_and(|name| own_claim(service, &name, cluster).is_some());
+        !is_known
+            && mount.is_some_and(|it| volume_name(it).as_ref() != Some(&copy.name))
             && service.current.iter().all(|it| mount_at(&it.spec, &copy.image_path).is_none())
     })
 }

@@ -129,9 +129,9 @@ fn a_renamed_service_keeps_waiting_for_the_node_whose_volume_was_removed() {
     let id = swarm.0.task("db.1").service;
     swarm.execute(Command::RemoveService { id }).unwrap();
     swarm.set_availability(1, Availability::Drain);
-    swarm.create("renamed", &["data"], |_| {});
+    swarm.create("data", &["{{.Service.Name}}"], |_| {});
     swarm.describe(1, vec![], &[11]);
-    swarm.assert_waits("renamed", "is on pi1, which is drained");
+    swarm.assert_waits("data", "is on pi1, which is drained");
 }
 
 #[test]
@@ -141,7 +141,10 @@ fn a_release_ends_a_committed_move_only_if_both_nodes_have_lost_its_copy() {
     swarm.advance_to(Phase::Committed);
     swarm.describe(2, vec![copy("data", 22, 5)], &[]);
     assert!(swarm.choose("data", 2).unwrap_err().contains("--cancel"));
+    swarm.describe(2, vec![copy("data", Stamp::of_move(swarm.current().id, "data").id, 0)], &[]);
     swarm.describe(1, vec![], &[]);
+    assert!(swarm.choose("data", 2).unwrap_err().contains("--cancel"));
+    swarm.describe(2, vec![copy("data", 22, 5)], &[]);
     swarm.choose("data", 2).unwrap();
     assert_ne!(swarm.current().phase, Phase::Committed);
     assert_eq!(swarm.claims("data").0, [2]);

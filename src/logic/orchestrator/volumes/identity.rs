@@ -5,9 +5,9 @@ use super::{claiming_service, has_started, local_data, tasks_using};
 use crate::base::id::{NodeId, ServiceId, TaskId};
 use crate::logic::orchestrator::moves;
 use crate::logic::orchestrator::transaction::Transaction;
-use crate::logic::volumes::{copy_problem, named_mounts, newer_copy};
+use crate::logic::volumes::{NamedMount, copy_problem, named_mounts, newer_copy};
 use crate::model::node::Node;
-use crate::model::service::{Service, ServiceSpec};
+use crate::model::service::Service;
 use crate::model::task::{Task, TaskState};
 use crate::model::volume::{VolumeRecord, is_bind};
 
@@ -161,14 +161,18 @@ fn drop_obsolete_claims(tx: &Transaction<'_>, name: &str, record: &mut VolumeRec
         && record.copies.get(&node.id).is_none_or(|it| it.was_removed(None, removed));
     // A renamed service follows the old name's claim until it has its own. The user may be importing
     // its data on that node.
-    let is_follower = |spec: &ServiceSpec| {
+    let is_follower = |Service { id, spec, .. }: &Service| {
+        let has_name = |mount: &NamedMount<'_>| {
+            mount.name == name
+                || tx.store.tasks_of_service(*id).any(|it| mount.name_for(it) == name)
+        };
         record.claims.iter().all(|claim| claim.service != spec.name.as_str())
             && named_mounts(&spec.task)
-                .any(|mount| mount.name == name && mount.is_writable() && mount.pins(spec.mode))
+                .any(|mount| mount.is_writable() && mount.pins(spec.mode) && has_name(&mount))
     };
     if !is_removed
         || !record.is_claimed_on(node.id)
-        || tx.store.services().any(|service| is_follower(&service.spec))
+        || tx.store.services().any(|service| is_follower(service))
     {
         return;
     }
