@@ -44,11 +44,13 @@ impl World {
         result
     }
 
-    /// Whether the source still has the volume, or the target has received it.
+    /// Whether the source still has the volume, or the target has received it and can publish it.
     pub(super) fn has_data_of_move(&self, current: &VolumeMove, name: &str) -> bool {
         let target = self.machine_index(current.to).map(|it| &self.machines[it].runtime.volumes);
+        let moved = Stamp::of_move(current.id, name).id;
+        let has_other = self.copy_on(current.to, name).is_some_and(|it| it.stamp.id != moved);
         self.copy_on(current.from, name).is_some()
-            || target.is_some_and(|disk| transfer_of(disk, name, current.id).is_some())
+            || (!has_other && target.is_some_and(|it| transfer_of(it, name, current.id).is_some()))
     }
 
     fn check_copy(&self, source: usize, target: usize, name: &str) -> Result<(), TransferError> {

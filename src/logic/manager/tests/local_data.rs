@@ -10,7 +10,7 @@ use crate::model::node::{Availability, NodeState};
 use crate::model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
 use crate::model::volume::{ClaimCommand, NodeVolume};
 use crate::model::volume_copy::{ClaimedCopy, LEVEL, Stamp};
-use crate::model::volume_move::Phase;
+use crate::model::volume_move::{MoveCommand, Phase};
 
 pub(super) fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
     let stamp = Stamp { id, generation };
@@ -418,6 +418,17 @@ fn a_committed_move_keeps_the_record_of_the_source_copy() {
     swarm.advance_to(Phase::Committed);
     swarm.describe(3, vec![copy("other", 33, 0)], &[]);
     assert_eq!(swarm.claimed("data", 1).map(|it| it.stamp.id), Some(11));
+}
+
+#[test]
+fn a_move_that_is_aborted_around_its_switch_raises_the_source_copy() {
+    for (phase, generation) in [(Phase::Copying, 1), (Phase::Stopping, 2), (Phase::Committed, 2)] {
+        let mut swarm = Swarm::with_identified_database();
+        swarm.start("data", 2).unwrap();
+        swarm.advance_to(phase);
+        swarm.execute(Command::MoveVolume(MoveCommand::Cancel { id: swarm.current().id })).unwrap();
+        assert_eq!(swarm.claimed("data", 1).unwrap().generation, generation, "{phase:?}");
+    }
 }
 
 #[test]

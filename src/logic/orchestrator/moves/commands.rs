@@ -172,6 +172,8 @@ fn abort(
             )));
         }
         move_claims(tx, &current.volumes, current.to, current.from);
+    }
+    if current.phase.blocks_tasks() {
         raise_source_copies(tx, &current);
     }
     if current.phase == Phase::Published && tx.store.node(current.to).is_none() {
@@ -231,12 +233,16 @@ fn require_moved_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
     }
 }
 
-/// Gives the source's copies the generation that was issued to the target's. Only one of them is
-/// used, so two copies with that generation reveal a store that has lost the abort or the switch.
+/// Gives the source's copies the generation that the switch issues to the target's. Only one of them
+/// is used, so two copies with that generation reveal a store that has lost the abort or the switch.
 fn raise_source_copies(tx: &mut Transaction<'_>, current: &VolumeMove) {
     for name in &current.volumes {
         let mut record = tx.volume(name);
         if let Some(claimed) = record.copies.get_mut(&current.from) {
+            // A deposed leader may have the switch in its log, which a forced cluster would commit.
+            if current.phase == Phase::Stopping {
+                record.generation = record.generation.saturating_add(1);
+            }
             claimed.generation = record.generation;
             tx.set_volume(name, record);
         }
