@@ -113,8 +113,9 @@ impl World {
 
     pub(super) fn apply_image(&mut self, machine: usize, image: DiskImage) {
         trace!(self.now, "the disk of {machine} goes back to {:?}", image.taken_at);
+        let before = self.writes_on(machine);
         self.machines[machine].runtime.roll_back(image.runtime);
-        self.record_old_image(machine, image.taken_at);
+        self.record_old_image(machine, image.taken_at, &before);
     }
 
     fn lose_volume(&mut self, machine: usize) {

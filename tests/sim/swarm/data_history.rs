@@ -7,7 +7,8 @@
 //! **Invariants:**
 //! - No task runs on a copy that lacks a write of the current data.
 //! - Once a stale store has merged a node, no task starts there on data that a newer definition of
-//!   its service wrote. Every update by the user is a newer definition than all before.
+//!   its service wrote. Every update by the user is a newer definition than all before. Writes
+//!   that a disk image brings back after the merge are exempt.
 //!
 //! skep cannot know the following, so they are exempt from the first invariant:
 //! - A disk image with the same copy, if there was no move, import or release since it was taken.
@@ -51,6 +52,8 @@ pub(super) struct DataHistory {
     unmerged: BTreeSet<NodeId>,
     /// The last serial before the store went back.
     stale_serial: u64,
+    /// The writes that a disk image has brought back to a node after its merge.
+    revived: BTreeSet<(NodeId, u64)>,
     /// Nodes that may run tasks which the store does not know, and when that was last excused.
     diverged: BTreeMap<NodeId, Time>,
 }
@@ -119,7 +122,10 @@ impl World {
         if !self.data_history.unmerged.contains(&node) {
             let mut earlier =
                 copy.content.iter().filter(|it| it.serial <= self.data_history.stale_serial);
-            let newer = earlier.find(|it| it.definition > write.definition);
+            let newer = earlier.find(|it| {
+                it.definition > write.definition
+                    && !self.data_history.revived.contains(&(node, it.serial))
+            });
             assert!(
                 newer.is_none(),
                 "invariant_no_older_definition_on_newer_data: {id} on {machine} has {write:?}, and \
@@ -202,6 +208,22 @@ impl World {
         let history = self.data_history.volumes.get(name);
         !self.data_history.unmerged.is_empty()
             || history.is_some_and(|it| it.exemptions.values().any(|it| it.tasks.is_none()))
+    }
+
+    /// Whether the store went back, and does not describe the node's containers yet.
+    pub(super) fn is_unmerged(&self, node: NodeId) -> bool {
+        self.data_history.unmerged.contains(&node)
+    }
+
+    /// Whether the node may run the tasks of an old disk image, which the leader has yet to see.
+    pub(super) fn runs_old_image(&self, machine: usize) -> bool {
+        self.has_diverged(self.machines[machine].id) && !self.machines[machine].has_session()
+    }
+
+    /// The serials of all writes on a host's disk.
+    pub(super) fn writes_on(&self, machine: usize) -> BTreeSet<u64> {
+        let copies = self.machines[machine].runtime.volumes.copies.values();
+        copies.flat_map(|copy| &copy.content).map(|write| write.serial).collect()
     }
 
     pub(super) fn is_in_doubt(&self, name: &str) -> bool {
@@ -308,8 +330,20 @@ impl World {
     }
 
     /// Records that the target of a move has taken the source's place.
-    pub(super) fn record_move(&mut self, published: &VolumeMove) {
+    pub(super) fn record_move(&mut self, published: &VolumeMove, is_verified: bool) {
         for name in &published.volumes {
+            // A disk image that the source got after its final copy does not outrank that copy.
+            if is_verified
+                && self.has_diverged(published.from)
+                && self.history_of(name).node() == Some(published.from)
+                && let Some(source) = self.machine_index(published.from)
+                && self
+                    .copy_on(published.to, name)
+                    .is_some_and(|it| self.data_history.volumes[name].is_older(it))
+            {
+                self.set_current(name, Some(published.to));
+                self.exempt_last_tasks(source, name);
+            }
             let (history, moved) =
                 (self.data_history.volumes.get(name), self.copy_on(published.to, name));
             // A stale store may finish a move whose source has been written to since.
@@ -329,9 +363,18 @@ impl World {
         }
     }
 
-    /// Records that a host's disk is now an image from `taken_at`.
-    pub(super) fn record_old_image(&mut self, machine: usize, taken_at: Time) {
+    /// Records that a host's disk is now an image from `taken_at`. It had the writes `before`.
+    pub(super) fn record_old_image(
+        &mut self,
+        machine: usize,
+        taken_at: Time,
+        before: &BTreeSet<u64>,
+    ) {
         let node = self.machines[machine].id;
+        if !self.is_unmerged(node) {
+            let revived = &self.writes_on(machine) - before;
+            self.data_history.revived.extend(revived.into_iter().map(|serial| (node, serial)));
+        }
         self.data_history.diverged.insert(node, self.now);
         for name in self.data_history.volumes.keys().cloned().collect::<Vec<_>>() {
             let history = &self.data_history.volumes[&name];
@@ -358,6 +401,7 @@ impl World {
         let pending = self.clients[0].current.as_ref().map(|it| it.request);
         history.releases.retain(|id, _| Some(*id) == pending || !history.committed.contains(id));
         history.committed.retain(|id| self.reference.applied.contains_key(id));
+        history.revived.clear();
         history.diverged.extend(nodes.iter().map(|node| (*node, since)));
         (history.unmerged, history.stale_serial) = (nodes.clone(), self.last_serial);
         for (name, record) in lost.volumes() {

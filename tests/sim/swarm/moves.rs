@@ -94,7 +94,7 @@ impl World {
                     || self.moves.resumed.contains(&current.id);
                 assert!(is_complete, "invariant_a_published_copy_is_complete: {current:?}");
                 self.volume_data.relocate(&current);
-                self.record_move(&current);
+                self.record_move(&current, !self.moves.resumed.contains(&current.id));
                 self.count("published volume moves");
             }
         }
@@ -102,7 +102,10 @@ impl World {
 
     /// Invalidates the final copies of the volumes that a node's containers write to.
     pub(super) fn track_source_writes(&mut self, node: NodeId, written: &[String]) {
-        if !self.scenario.moves {
+        // The tasks of an old disk image write to an older copy than the one that was verified.
+        if !self.scenario.moves
+            || self.machine_index(node).is_some_and(|it| self.runs_old_image(it))
+        {
             return;
         }
         for current in self.reference.store.volume_moves() {

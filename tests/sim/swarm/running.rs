@@ -114,6 +114,7 @@ impl World {
             let desired: Vec<Container> = desired.copied().collect();
             let tolerated =
                 ids.iter().any(|at| self.is_recently_disconnected(at.1) || self.is_late_start(*at))
+                    || ids.iter().any(|at| self.is_unmerged(self.machines[at.1].id))
                     || self.is_rebalance_pair(service, &desired);
             if desired.len() > 1 {
                 duplicated.insert((service, slot));

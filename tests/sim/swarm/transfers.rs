@@ -22,9 +22,7 @@ impl World {
         let up = |node| self.machine_index(node).filter(|it| self.machines[*it].is_up());
         let (source, target) = (up(current.from), up(current.to).ok_or(TransferError::Later)?);
         // Replacing a disk takes longer than marking its node as Down, which then needs a session.
-        let has_old_image =
-            |it: &usize| self.has_diverged(current.from) && !self.machines[*it].has_session();
-        let (source, id) = (source.filter(|it| !has_old_image(it)), current.id);
+        let (source, id) = (source.filter(|it| !self.runs_old_image(*it)), current.id);
         let result = current.volumes.iter().try_for_each(|name| match current.phase {
             Phase::Copying => self.check_copy(source.ok_or(TransferError::Later)?, target, name),
             Phase::Stopping => {
