@@ -442,7 +442,10 @@ fn a_full_disk_refuses_writes_and_recovers() {
     });
     node.fill_disk(&ballast);
     std::fs::remove_file(&ballast).expect("ballast");
-    node.ok(&["service", "scale", "-d", "web=2"]);
+    // A write fails with the node's own one if that began while the disk was full.
+    node.wait("a write is accepted", || {
+        (node.skep(&["service", "scale", "-d", "web=2"]).code == 0).then_some(())
+    });
     node.wait_running("web", 2);
     node.fill_disk(&ballast);
     node.ok(&["leave", "--force"]);
