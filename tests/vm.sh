@@ -40,7 +40,7 @@ amd64)
   emulator=(qemu-system-x86_64 -machine q35 -cpu "${VM_CPU:-Nehalem}") console_device=ttyS0 processor=x86_64
   ;;
 arm64)
-  need_packages qemu-system-aarch64:qemu-system-arm
+  need_arm_emulator
   emulator=(qemu-system-aarch64 -machine virt -cpu "${VM_CPU:-cortex-a72}") console_device=ttyAMA0 processor=aarch64
   ;;
 *) die "unknown kind of machine: $arch (amd64, arm64)" ;;

@@ -32,9 +32,16 @@ need_machine() {
   touch "$machine/done"
 }
 
+# The network card needs a boot ROM, which qemu-system-arm only recommends.
+need_arm_emulator() {
+  need_packages qemu-system-aarch64:qemu-system-arm
+  [ -e /usr/lib/ipxe/qemu/efi-virtio.rom ] || apt_get ipxe-qemu
+}
+
 prepare_arm() {
   local work=$1 binary=$2 test=$3
-  need_packages qemu-system-aarch64:qemu-system-arm cpio:cpio
+  need_arm_emulator
+  need_packages cpio:cpio
   need_machine arm64
   rm -rf "$work/root" && cp -a "$machine/root" "$work/root"
   mkdir -p "$work"/root/{dev,proc}
