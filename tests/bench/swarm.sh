@@ -4,8 +4,8 @@
 #
 # The machines are network namespaces of this one, so all of them share its cores and its disk.
 #
-#   sudo tests/bench/swarm.sh [form|node|leader|repeat|loss|idle …]    (default: all)
-#   ROUNDS=30   rounds of form, node, leader and repeat      LOSS_SECONDS=600      IDLE_SECONDS=60
+#   sudo tests/bench/swarm.sh [form|node|leader|repeat|grace|loss|idle …]    (default: all)
+#   ROUNDS=30   rounds of form, node, leader, repeat and grace   LOSS_SECONDS=600      IDLE_SECONDS=60
 #   NODES=3     machines of idle                     SKEP=path skips the release build
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
@@ -14,7 +14,7 @@ top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/swarm.sh"
 rounds=${ROUNDS:-30}
 need_root tests/bench/swarm.sh
-need_packages ip:iproute2 nft:nftables runc:runc strace:strace curl:curl jq:jq
+need_packages ip:iproute2 nft:nftables runc:runc strace:strace curl:curl jq:jq busybox:busybox-static
 [ -n "${SKEP:-}" ] || need_rust
 skep=${SKEP:-$(release_binary)}
 
@@ -221,6 +221,41 @@ repeat() {
   swarm_stop
 }
 
+grace() {
+  echo "grace: a worker loses power again while its first replacement is in a stop grace period of 20 s"
+  swarm_start "$skep" 3
+  swarm_init worker worker
+  local out=$swarm_dir round from victim pids n which
+  victim=$(id_of 3)
+  busybox_archive "$out/busybox.tar" busybox:local
+  for n in 1 2 3; do on "$n" image load -i "$out/busybox.tar" >/dev/null; done
+  for round in $(seq "$rounds"); do
+    # As PID 1, sleep ignores SIGTERM.
+    on 1 service create -q -d --no-resolve-image --name web --replicas 3 --stop-grace-period 20s \
+      --health-cmd 'cat /tmp/ready' --health-interval 100ms --health-start-period 1m \
+      busybox:local sh -c 'sleep 1.5; echo >/tmp/ready; exec sleep 1000' >/dev/null
+    running_after 1 web 3 0 >/dev/null
+    for which in first second; do
+      mapfile -t pids < <(machine_pids 3)
+      from=$(micros)
+      machine_cut 3
+      machine_kill 3 "${pids[@]}"
+      state_is 1 "$victim" down
+      # The time is negative if the first replacement had kept the slot.
+      [ $which = first ] || running_after 1 web 3 "$from" "$victim" | awk '$1 > 0' >>"$out/elsewhere"
+      sleep 0.4
+      machine_plug 3
+      machine_start 3
+      sleep 3
+    done
+    on 1 service rm web >/dev/null
+    no_tasks
+  done
+  [ -s "$out/elsewhere" ] || die "the worker had no replica at any second loss"
+  told "second loss: its replica is healthy elsewhere" "$out/elsewhere"
+  swarm_stop
+}
+
 loss() {
   local seconds=${LOSS_SECONDS:-600} n downs
   echo "loss: each of three nodes loses 10 % of what it sends and gets, for $seconds s"
@@ -289,10 +324,10 @@ idle() {
   swarm_stop
 }
 
-[ $# -gt 0 ] || set -- form node leader repeat loss idle
+[ $# -gt 0 ] || set -- form node leader repeat grace loss idle
 for part in "$@"; do
   case $part in
-    form | node | leader | repeat | loss | idle) "$part" ;;
-    *) die "unknown part: $part (form, node, leader, repeat, loss, idle)" ;;
+    form | node | leader | repeat | grace | loss | idle) "$part" ;;
+    *) die "unknown part: $part (form, node, leader, repeat, grace, loss, idle)" ;;
   esac
 done
