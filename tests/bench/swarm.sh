@@ -232,7 +232,7 @@ grace() {
   for round in $(seq "$rounds"); do
     # As PID 1, sleep ignores SIGTERM.
     on 1 service create -q -d --no-resolve-image --name web --replicas 3 --stop-grace-period 20s \
-      --health-cmd 'cat /tmp/ready' --health-interval 100ms --health-start-period 1m \
+      --health-cmd 'cat /tmp/ready' --health-start-interval 100ms --health-start-period 1m \
       busybox:local sh -c 'sleep 1.5; echo >/tmp/ready; exec sleep 1000' >/dev/null
     running_after 1 web 3 0 >/dev/null
     for which in first second; do
