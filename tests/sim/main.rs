@@ -71,6 +71,9 @@ const TESTS: &[Test] = &[
     ("swarm_files", || {
         runner::run_seeds("swarm_files", RARE_SCENARIO_SEEDS, swarm::run_with_files)
     }),
+    ("swarm_rotations", || {
+        runner::run_seeds("swarm_rotations", RARE_SCENARIO_SEEDS, swarm::run_with_rotations)
+    }),
     ("swarm_fail_points", swarm::fail_points::run_all),
     ("raft_determinism", || runner::check_determinism("raft_determinism", raft_alone::run)),
     ("raft_alone", || runner::run_seeds("raft_alone", RAFT_SEEDS, raft_alone::run)),

@@ -221,6 +221,8 @@ struct Scenario {
     moves: bool,
     /// Services have secrets, configs and registry credentials.
     files: bool,
+    /// The CA is rotated often, by leaders whose clocks differ.
+    rotations: bool,
     /// Disks and the store lose data, and the user replaces volumes.
     accidents: bool,
     store_accident: Option<StoreAccident>,
@@ -261,6 +263,11 @@ pub(crate) fn run_with_moves(options: &RunOptions) -> RunStats {
 /// Runs one seed in which services use secrets, configs and registry credentials.
 pub(crate) fn run_with_files(options: &RunOptions) -> RunStats {
     run_with(options, Scenario { files: true, ..Scenario::default() })
+}
+
+/// Runs one seed with frequent CA rotations.
+pub(crate) fn run_with_rotations(options: &RunOptions) -> RunStats {
+    run_with(options, Scenario { rotations: true, ..Scenario::default() })
 }
 
 /// Runs one seed with accidents to the data. In three of four seeds, the store goes back once.

@@ -96,6 +96,22 @@ impl World {
         }
     }
 
+    /// Rotates the CA, transfers the leadership, or sets a clock up to a day ahead. Together these
+    /// give nodes certificates that are dated after the start of a later rotation.
+    pub(super) fn rotation_command(&mut self) -> Option<Command> {
+        match self.rng.below(8) {
+            0 | 1 => self.rotate_ca_command(),
+            2 => Some(Command::Transfer { to: None }),
+            3 => {
+                let machine = self.pick(&Vec::from_iter(0..self.machines.len()))?;
+                let wall = Wall(WALL_START + self.rng.below(Span::from_secs(86_400).0));
+                self.machines[machine].clock.set_wall(self.now, wall);
+                None
+            }
+            _ => Some(Command::Read),
+        }
+    }
+
     /// The command of `skep ca --rotate` on a random manager.
     pub(super) fn rotate_ca_command(&mut self) -> Option<Command> {
         // A forced new cluster can discard a root that nodes depend on. They must then rejoin.

@@ -63,6 +63,9 @@ impl World {
         if self.scenario.accidents {
             return self.data_command();
         }
+        if self.scenario.rotations {
+            return self.rotation_command();
+        }
         if self.scenario.files && self.rng.one_in(4) {
             return Some(self.files_command());
         }
