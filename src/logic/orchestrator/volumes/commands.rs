@@ -8,9 +8,11 @@ use super::{
 };
 use crate::base::id::NodeId;
 use crate::logic::orchestrator::moves;
-use crate::logic::orchestrator::transaction::Transaction;
+use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};
+use crate::logic::volumes::named_mounts;
 use crate::model::name::Name;
 use crate::model::protocol::delivery::clean_path;
+use crate::model::service::Service;
 use crate::model::task::Task;
 use crate::model::volume::{Claim, ClaimCommand, VolumeRecord, describe, is_bind};
 use crate::model::volume_copy::{MESSAGE_AWAITS_DATA, Stamp};
@@ -115,11 +117,28 @@ fn choose(
             add_claim(tx, &mut record, service, to, None);
         }
     }
+    // Without a claim, the chosen copy would get no generation until a task starts.
+    let is_writer = |Service { spec, .. }: &Service| {
+        satisfies_constraints(node, &spec.task.placement.constraints)
+            && named_mounts(&spec.task)
+                .any(|it| it.name == name && it.is_writable() && it.pins(spec.mode))
+    };
+    if record.claims.is_empty()
+        && !is_remote(tx, to, name)
+        && let Some(service) = tx.store.services().find(|it| is_writer(it))
+    {
+        add_claim(tx, &mut record, service.spec.name.as_str(), to, None);
+    }
     record.released.extend(&nodes);
     record.released.remove(&to);
     // The chosen copy gets the next generation.
     record.copies.retain(|node, _| *node != to && !nodes.contains(node));
+    let source = tx.move_of(name).map(|it| it.from).filter(|it| nodes.contains(it));
     finish(tx, name, record, &nodes);
+    // An aborted move returns to its source, which the user has not chosen either.
+    let mut record = tx.volume(name);
+    record.released.extend(source.filter(|it| tx.store.node(*it).is_some()));
+    tx.set_volume(name, record);
     Ok(())
 }
 
