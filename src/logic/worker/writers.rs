@@ -1,4 +1,4 @@
-//! Keeps a task from starting while the previous writer of its volume has not stopped.
+//! Keeps a task from starting while the previous writer of its volume or claimed bind still runs.
 //!
 //! The leader orders the tasks of a slot, but it does not track a container that it abandoned while
 //! the node was down, and a recreated service has new slots. A stale task record could also restart
@@ -10,9 +10,12 @@ use std::sync::Arc;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
 use crate::base::id::TaskId;
 use crate::logic::volumes::named_mounts;
+use crate::model::host_path::may_hold_data;
+use crate::model::local_data::{DataLabels, overlaps};
+use crate::model::service::Mount;
 use crate::model::task::Task;
 
-/// The tasks on this node that are no longer desired, but may still write to a named volume. The
+/// The tasks on this node that are no longer desired, but may still write to a volume or bind. The
 /// flag says that the task's slot was removed.
 pub(super) struct StoppingWriters(Vec<(Arc<Task>, bool)>);
 
@@ -24,7 +27,7 @@ impl StoppingWriters {
             let should_stop = state.desired() <= Desired::Stopped || state.is_terminal();
             // After a power cut, a stale record would start its task beside the successor.
             let may_write = (is_running && should_stop) || state.has_stale_record();
-            may_write && named_mounts(&state.task.spec).any(|mount| mount.is_writable())
+            may_write && state.task.spec.container.mounts.iter().any(|mount| !mount.read_only)
         });
         Self(stopping.map(|it| (Arc::clone(&it.task), it.desired() == Desired::Removed)).collect())
     }
@@ -33,7 +36,7 @@ impl StoppingWriters {
     pub(super) fn blocks(&self, task: &Task) -> bool {
         self.0.iter().any(|(old, removed)| {
             let precedes = *removed || (old.service, old.slot) == (task.service, task.slot);
-            precedes && writes_same_volume(task, old)
+            precedes && (writes_same_volume(task, old) || writes_same_bind(task, old))
         })
     }
 }
@@ -43,4 +46,15 @@ fn writes_same_volume(new: &Task, old: &Task) -> bool {
         let name = mount.name_for(new);
         named_mounts(&old.spec).any(|other| other.is_writable() && other.name_for(old) == name)
     })
+}
+
+fn writes_same_bind(new: &Task, old: &Task) -> bool {
+    let claimed = DataLabels::read(&new.service_labels).binds;
+    let mut paths = written_paths(new).filter(|path| claimed.contains(path));
+    paths.any(|path| written_paths(old).any(|other| overlaps(&path, &other)))
+}
+
+fn written_paths(task: &Task) -> impl Iterator<Item = String> {
+    let mounts = task.spec.container.mounts.iter().filter(|mount| !mount.read_only);
+    mounts.filter_map(Mount::host_path).filter(|path| may_hold_data(path))
 }

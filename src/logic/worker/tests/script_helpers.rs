@@ -1,5 +1,7 @@
 //! Parsing and formatting helpers for the worker's test scripts.
 
+use crate::model::local_data::DataLabels;
+use crate::model::service::{Mount, MountKind};
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::name;
@@ -84,6 +86,16 @@ pub(super) fn apply_options(task: &mut Task, text: &str) {
             }
             "env" => task.spec.container.env.push(value.to_owned()),
             "volume" => task.spec.container.mounts.push(fixture::volume(value, &[])),
+            "bind" => {
+                let source = value.to_owned();
+                let kind =
+                    MountKind::Bind { source, propagation: <_>::default(), non_recursive: false };
+                task.spec.container.mounts.push(Mount::new("/data".into(), false, kind));
+            }
+            "claims" => {
+                DataLabels { binds: vec![value.into()], ..<_>::default() }
+                    .write(&mut task.service_labels);
+            }
             "slot" => task.slot = value.parse().unwrap(),
             "leased" => task.spec.on_disconnect = OnDisconnect::Stop,
             "restart" => {
