@@ -45,15 +45,24 @@ fn binds_wait_for_a_mount_point_in_fstab_also_after_a_reboot() {
     create(&node, "bind", &format!("type=bind,src={path},dst=/data"));
     let options = format!("volume-opt=type=none,volume-opt=o=bind,volume-opt=device={path}");
     create(&node, "volume", &format!("src=vol,dst=/data,{options}"));
+    node.ok(&["volume", "create", "linked"]);
+    let data = node.ok(&["volume", "inspect", "--format", "{{.Mountpoint}}", "linked"]);
+    fs::remove_dir(&data).unwrap();
+    std::os::unix::fs::symlink(&disk, &data).unwrap();
+    create(&node, "link", "src=linked,dst=/data");
+    let archive = node.dir.join("linked.tar");
+    let export = node.fails(&["volume", "export", "-o", archive.to_str().unwrap(), "linked"]);
+    assert!(export.err.contains("to be mounted"), "{export:?}");
 
+    let services = ["bind", "link", "volume"];
     let mount_late = |node: &Node| {
-        for service in ["bind", "volume"] {
+        for service in services {
             wait_for_error(node, service, &format!("waiting for {path} to be mounted"));
         }
         assert_eq!(fs::read_dir(&disk).unwrap().count(), 0);
         mount(Some("tmpfs"), &disk, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
-        wait_for_starts(node, &disk, &["bind", "volume"]);
-        ["bind", "volume"].map(|service| {
+        wait_for_starts(node, &disk, &services);
+        services.map(|service| {
             node.wait("the error is cleared", || {
                 let task = node.tasks(service, "running").pop()?;
                 task["Status"]["Err"].as_str().is_none_or(str::is_empty).then(|| task["ID"].clone())
@@ -68,6 +77,25 @@ fn binds_wait_for_a_mount_point_in_fstab_also_after_a_reboot() {
     node.wait_ready();
     assert_eq!(mount_late(&node), before, "the same tasks start again");
     umount(&disk).unwrap();
+}
+
+#[test]
+fn a_linked_volume_keeps_its_link() {
+    let node = Node::swarm();
+    let (target, archive) = (node.dir.join("target"), node.dir.join("linked.tar"));
+    let archive = archive.to_str().unwrap();
+    node.ok(&["volume", "create", "linked"]);
+    let data = node.ok(&["volume", "inspect", "--format", "{{.Mountpoint}}", "linked"]);
+    fs::rename(&data, &target).unwrap();
+    std::os::unix::fs::symlink(&target, &data).unwrap();
+    node.ok(&["volume", "export", "-o", archive, "linked"]);
+    let import = node.fails(&["volume", "import", "--replace", "-i", archive, "linked"]);
+    assert!(import.err.contains("symbolic link"), "{import:?}");
+
+    fs::remove_dir(&target).unwrap();
+    let create = node.fails(&["volume", "create", "linked"]);
+    assert!(create.err.contains(&format!("links to {}", target.display())), "{create:?}");
+    assert_eq!(fs::read_link(&data).unwrap(), target);
 }
 
 #[test]

@@ -76,7 +76,7 @@ impl Volumes {
                  device that 'skep volume inspect {name}' shows"
             )));
         }
-        Ok(())
+        self.require_disk(name)
     }
 
     /// Creates a complete, empty volume under the temporary path `staging`. An archive without an
@@ -181,10 +181,10 @@ impl Runtime {
         fill::resume(&volumes.root.join(name))?;
         let data = volumes.data_dir(name);
         let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).context("stat", path);
-        if device(&data)? != device(&volumes.root)? {
+        if data.is_symlink() || device(&data)? != device(&volumes.root)? {
             return Err(ImportError::Conflict(format!(
                 "volume {name} cannot be replaced atomically, because {} is on another file \
-                 system: extract the archive there with tar",
+                 system or a symbolic link: extract the archive there with tar",
                 data.display()
             )));
         }

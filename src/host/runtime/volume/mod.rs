@@ -32,7 +32,7 @@ pub(crate) use self::options::has_options;
 pub(super) use self::transfer::Tasks;
 use self::transfer::{TRANSFERS_DIR, Transfers};
 use super::error::{IoContext, RuntimeError, ignore_not_found};
-use super::mounts::normalize_target;
+use super::mounts::{normalize_target, require_mounted};
 use super::overlay::create_dir;
 use crate::base::error_chain;
 use crate::base::id::TaskId;
@@ -334,6 +334,15 @@ impl Volumes {
         }
     }
 
+    /// Fails if the user keeps the volume on a file system in fstab that is not mounted.
+    fn require_disk(&self, name: &str) -> Result<(), RuntimeError> {
+        // With options, the link leads to skep's own mount, which may hang.
+        if has_options(&self.root.join(name)) {
+            return Ok(());
+        }
+        require_mounted(&self.data_dir(name))
+    }
+
     /// Returns the options that the volume has. Empty `requested` options accept any.
     fn find_or_add(
         &self,
@@ -344,6 +353,7 @@ impl Volumes {
         check_name(name)?;
         MountOptions::parse(requested)
             .map_err(|reason| RuntimeError::Volume(format!("create {name}: {reason}")))?;
+        self.require_disk(name)?;
         let _guard = self.guard();
         let volume_dir = self.root.join(name);
         let options = if has_options(&volume_dir) {
@@ -373,7 +383,13 @@ impl Volumes {
 
     fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), RuntimeError> {
         let volume_dir = self.root.join(name);
-        if volume_dir.join(DATA_DIR).is_symlink() {
+        if let Ok(target) = std::fs::read_link(volume_dir.join(DATA_DIR)) {
+            if options.is_empty() && target != self.mounter.mount_point(name) {
+                return Err(RuntimeError::Volume(format!(
+                    "volume {name} links to {}, which is missing: bring that directory back",
+                    target.display()
+                )));
+            }
             // The options file is lost. The data is on the device, if the caller still knows it.
             if options.is_empty() {
                 return Err(RuntimeError::Volume(format!(

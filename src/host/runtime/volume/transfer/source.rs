@@ -18,6 +18,7 @@ impl Session<'_> {
                  does not manage",
             ));
         }
+        self.volumes.require_disk(self.name)?;
         let root = self.open_data()?;
         fill::resume(&volume_dir)?;
         let freeze_token = self.begin_pass(is_final)?;
