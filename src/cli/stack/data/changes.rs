@@ -3,7 +3,7 @@
 use super::locate::own_claim;
 use super::sources::{
     SLOT, image_volumes, is_missing, is_single, local_volumes, mount_at, mounts_path, source,
-    volume_name,
+    subpath, volume_name,
 };
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
@@ -53,10 +53,6 @@ pub(super) fn check(
     for message in spread.chain(moved_image_paths(service, cluster)) {
         origin.warning(diagnostics, message);
     }
-}
-
-fn subpath(mount: &Mount) -> &str {
-    mount.volume_options.as_ref().map_or("", |it| &it.subpath)
 }
 
 /// Why the service would find nothing at `target`, where it had the data `name`, and the remedy.

@@ -4,7 +4,7 @@
 
 use super::group::Group;
 use super::locate::{Basis, Location};
-use super::sources::{image_volumes, local_volumes, volume_name};
+use super::sources::{image_volumes, local_volumes, slot_volumes, volume_name};
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
 use crate::compose::diagnostic::Diagnostics;
@@ -34,9 +34,13 @@ pub(super) fn check(group: &Group<'_>, cluster: &Cluster, diagnostics: &mut Diag
         }
     }
     for (_, service) in &group.members {
-        let is_new = image_volumes(&service.desired.spec, cluster).next().is_none();
-        if let Some(path) = service.image_volumes.first().filter(|_| is_new)
-            && let Some(message) = absent_node(&format!("the image's {path}"), group, cluster)
+        let spec = &service.desired.spec;
+        let is_new = image_volumes(spec, cluster).next().is_none();
+        let path = service.image_volumes.first().filter(|_| is_new);
+        let volume = slot_volumes(spec).find(|name| cluster.copies(name).next().is_none());
+        if let Some(data) =
+            path.map(|it| format!("the image's {it}")).or(volume.as_deref().map(describe))
+            && let Some(message) = absent_node(&data, group, cluster)
         {
             service.desired.origin.error(diagnostics, message);
         }

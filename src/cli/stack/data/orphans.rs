@@ -81,7 +81,7 @@ pub(super) fn written(spec: &ServiceSpec, cluster: &Cluster) -> Vec<String> {
 }
 
 /// The existing volumes that are named after the service, each with its path in the container.
-fn own_volumes(spec: &ServiceSpec, cluster: &Cluster) -> BTreeMap<String, String> {
+pub(super) fn own_volumes(spec: &ServiceSpec, cluster: &Cluster) -> BTreeMap<String, String> {
     let is_own = |it: &&Mount| it.source == path_volume_name(&spec.name, &it.target, SLOT);
     let listed = mounts(spec).iter().filter(is_own);
     let listed = listed.filter_map(|it| Some((volume_name(it)?, clean_path(&it.target))));

@@ -4,13 +4,16 @@
 //! The deploy only warns if the service has another name and command, as a backup job has. It also
 //! only warns of an absolute bind beside separate data, such as a common download directory.
 
-use super::orphans::{repository, written, written_mounts};
-use super::sources::{host_path, is_relative, mount_at, task_count};
+use super::orphans::{own_volumes, repository, written, written_mounts};
+use super::sources::{host_path, is_relative, mount_at, subpath, task_count, volume_name};
 use super::{Input, pins};
 use crate::cli::stack::cluster::{Cluster, stack_of};
-use crate::cli::stack::services::ServicePlan;
+use crate::cli::stack::services::{ServicePlan, mounts};
 use crate::compose::diagnostic::Diagnostics;
+use crate::model::engine::container_spec::Mount;
 use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::local_data::overlaps;
+use crate::model::protocol::delivery::clean_path;
 use crate::model::volume::{describe, is_bind};
 
 /// The host paths whose status [`check`] needs.
@@ -31,14 +34,14 @@ pub(super) fn check(services: &[ServicePlan], input: Input<'_>, diagnostics: &mu
     }
 }
 
-/// The running services that have the image of a new one.
+/// The running services that have the image of one that is new or was scaled to zero.
 fn with_same_image<'a>(
     service: &'a ServicePlan,
     cluster: &'a Cluster,
 ) -> impl Iterator<Item = &'a Service> {
     let runs = |spec: &ServiceSpec| spec.mode.replicated.is_some() && task_count(spec) != Some(0);
     let spec = &service.desired.spec;
-    let is_new = service.current.is_none() && runs(spec) && !service.desired.shared_binds;
+    let is_new = runs(spec) && service.current.iter().all(|it| !runs(&it.spec));
     let image = repository(spec).filter(|_| is_new);
     cluster
         .services
@@ -56,7 +59,7 @@ fn check_pair(
     let remedy = match stack_of(&other.spec.labels) {
         Some(stack) => format!(
             "deploy under the name {stack} to keep that stack's volumes, or run 'skep stack rm \
-             {stack}' first to start without those that are named after it"
+             --detach=false {stack}' first to start without those that are named after it"
         ),
         None => format!("run 'skep service rm {old}' first"),
     };
@@ -68,7 +71,8 @@ fn check_pair(
         node.filter(|node| service.admits(node)).or_else(remote).map(str::to_owned)
     };
     // A container keeps a directory that is renamed on the host.
-    for (path, target) in written_mounts(&other.spec).into_iter().filter(|it| is_bind(&it.0)) {
+    let binds = written_mounts(&other.spec).into_iter().filter(|it| is_bind(&it.0));
+    for (path, target) in binds.filter(|_| !service.desired.shared_binds) {
         if let Some((new, node)) =
             mount_at(spec, &target).and_then(host_path).zip(writing_node(&path))
             && cluster.status(&path, &node).is_some_and(|it| !it.exists)
@@ -80,12 +84,16 @@ fn check_pair(
         }
     }
     let (own, mut taken) = (written(spec, cluster), written(&other.spec, cluster));
-    // An image volume is named after its service, so it does not show that the two differ.
-    taken.retain(|name| {
-        own.contains(name) || cluster.copies(name).all(|it| it.image_path.is_empty())
-    });
+    taken.retain(|name| own.contains(name) || is_separate_data(&other.spec, name, cluster));
+    let collides = |name: &str| match is_bind(name) {
+        true => !service.desired.shared_binds,
+        false => {
+            let [new, old] = [spec, &other.spec].map(|it| subpaths(it, name));
+            new.iter().any(|new| old.iter().any(|old| overlaps(new, old)))
+        }
+    };
     let is_private = |name: &str| !is_bind(name) || is_relative(service, name);
-    let shared = taken.iter().filter(|name| own.contains(name));
+    let shared = taken.iter().filter(|name| own.contains(name) && collides(name));
     let shared = shared.filter_map(|name| Some((name, writing_node(name)?)));
     let Some((name, node)) = shared.max_by_key(|(name, _)| is_private(name)) else { return };
     let cause =
@@ -107,4 +115,24 @@ fn check_pair(
         false => "give the volume 'x-skep: {shareable: true}'".to_owned(),
     };
     origin.error(diagnostics, format!("{cause}: {remedy}. If both may write, {allow}"));
+}
+
+/// Whether a volume or bind shows that its service differs from one without it. A volume that is
+/// named after the service does not, nor does one that only stands for a host path.
+fn is_separate_data(spec: &ServiceSpec, name: &str, cluster: &Cluster) -> bool {
+    !own_volumes(spec, cluster).contains_key(name)
+        && mounts_of(spec, name).all(|mount| host_path(mount).is_none())
+}
+
+fn mounts_of<'a>(spec: &'a ServiceSpec, volume: &'a str) -> impl Iterator<Item = &'a Mount> {
+    mounts(spec).iter().filter(move |mount| volume_name(mount).as_deref() == Some(volume))
+}
+
+/// The directories of a volume that a service uses. An image volume has no mount, and is used whole.
+fn subpaths(spec: &ServiceSpec, volume: &str) -> Vec<String> {
+    let mut paths: Vec<_> = mounts_of(spec, volume).map(subpath).collect();
+    if paths.is_empty() {
+        paths.push("");
+    }
+    paths.into_iter().map(|path| clean_path(&format!("/volume/{path}"))).collect()
 }

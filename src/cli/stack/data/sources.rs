@@ -35,6 +35,10 @@ fn driver_options(mount: &Mount) -> Labels {
     driver.map(|it| it.options.clone()).unwrap_or_default()
 }
 
+pub(super) fn subpath(mount: &Mount) -> &str {
+    mount.volume_options.as_ref().map_or("", |it| &it.subpath)
+}
+
 pub(super) fn has_label(mount: &Mount, key: &str, value: &str) -> bool {
     mount.volume_options.as_ref().and_then(|it| it.labels.get(key)).is_some_and(|it| it == value)
 }
@@ -92,6 +96,19 @@ fn volumes(spec: &ServiceSpec, selects: impl Fn(&Mount) -> bool) -> BTreeSet<Str
 /// The named volumes whose data is on a node's disk.
 pub(super) fn local_volumes(spec: &ServiceSpec) -> BTreeSet<String> {
     volumes(spec, |mount| is_node_local(&driver_options(mount)))
+}
+
+/// The local volumes of which each of several replicas has its own.
+pub(super) fn slot_volumes(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    let slots = 1..=task_count(spec).filter(|_| !is_single(spec)).unwrap_or(0);
+    let per_slot = mounts(spec).iter().filter(|mount| {
+        mount.source.contains(SLOT)
+            && volume_name(mount).is_some()
+            && is_node_local(&driver_options(mount))
+            && !has_label(mount, LABEL_PINNED, "false")
+    });
+    per_slot
+        .flat_map(move |it| slots.clone().map(|slot| it.source.replace(SLOT, &slot.to_string())))
 }
 
 /// Other services have a copy of each volume on every node that runs one of their tasks.

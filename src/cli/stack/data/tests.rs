@@ -11,8 +11,8 @@ use crate::model::local_data::LABEL_PINNED_NODE;
 const NODES: [&str; 3] = ["here", "n2", "n3"];
 
 /// Parses `NAME WORD…`. A word is `only:NODE`, `replicas:N`, `global`, `shared`, `image:PATH` for an
-/// image volume, `listed:PATH` for a declared bind, `pin:NODE`, `arg:TEXT`, `subpath` for the last
-/// mount, or a mount `SOURCE[:TARGET][:ro]`.
+/// image volume, `listed:PATH` for a declared bind, `pin:NODE`, `arg:TEXT`, `subpath[:PATH]` or
+/// `device:PATH` for the last mount, or a mount `SOURCE[:TARGET][:ro]`.
 /// The source `./a` is `/p/a`, `mem` is a tmpfs, `nfs` is NFS, `any` is shareable, `ext` is external
 /// and `own` is named after the service.
 fn service(text: &str) -> ServicePlan {
@@ -32,9 +32,15 @@ fn service(text: &str) -> ServicePlan {
             ["replicas", count] => {
                 spec.mode.replicated.as_mut().unwrap().replicas = count.parse().ok()
             }
-            ["subpath"] => {
+            ["subpath", ref path @ ..] => {
                 let mount = container(&mut spec).mounts.last_mut().unwrap();
-                mount.volume_options.as_mut().unwrap().subpath = "sub".into();
+                mount.volume_options.as_mut().unwrap().subpath =
+                    path.first().copied().unwrap_or("sub").into();
+            }
+            ["device", path] => {
+                let options = json!({"DriverConfig": {"Options": {"o": "bind", "device": path}}});
+                let mount = container(&mut spec).mounts.last_mut().unwrap();
+                mount.volume_options = serde_json::from_value(options).unwrap();
             }
             ["arg", arg] => container(&mut spec).args.push(arg.into()),
             ["global"] => spec.mode.replicated = None,
@@ -447,6 +453,8 @@ fn a_deploy_does_not_guess_which_data_a_service_gets() {
         ("a v", "copy v n2, copy v n3", ""),
         ("a v", "released v n2, copy v n3, content v n2", ""),
         ("a v", "unmerged n2", "E volume \"v\" would start empty, but may be on n2"),
+        ("a own replicas:2", "unmerged n2, claim a_mnt_1 n3 a", "E \"a_mnt_2\" would start empty"),
+        ("a own replicas:2", "unmerged n2, claim a_mnt_1 n3 a, claim a_mnt_2 n3 a", ""),
         ("a ./x", "unmerged n2", "E 'skep node rm n2'"),
         ("a image:/d", "unmerged n2", "E the image's /d would start empty"),
         ("a v only:n3, b, c w, d /s", "unmerged n2, claim w n3 c, content /s n3", ""),
@@ -471,6 +479,16 @@ fn a_renamed_stack_does_not_start_a_second_writer() {
         ("a /s", &format!("{bind}, image a-other_data_1 n2 a-other"), "E already writes to bind"),
         ("a nfs", "runs n2 a-other nfs, copy nfs n2", "E already writes to volume"),
         ("a ./s", "level 6, runs here a-other ./s pin:here", "E already writes to bind"),
+        ("a v shared", volume, "E already writes to volume"),
+        ("a v", &format!("{volume}, runs n2 a v replicas:0"), "E already writes to volume"),
+        ("a v device:/s", "runs n2 a-other w device:/s, claim /s n2 a-other", "E writes to bind"),
+        (
+            "a /s own:/x",
+            "runs n2 a-other /s own:/x, claim /s n2 a-other, copy a-other_x_1 n2",
+            "E writes to bind",
+        ),
+        ("a v subpath:x", volume, "E already writes to volume"),
+        ("a v subpath:x", "runs n2 a-other v subpath:y, claim v n2 a-other", ""),
         ("a /s shared", bind, ""),
         ("b v", volume, ""),
         ("a v:ro", volume, ""),
