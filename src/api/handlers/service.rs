@@ -73,7 +73,7 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     let mut warnings =
         service_image::resolve(api, request, &view, None, &mut requested_spec.task_template)?;
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?;
-    warnings.extend(start_first_warning(spec.as_spec()));
+    warnings.extend(start_first_warning(&view, spec.as_spec()));
     warnings.extend(copy_choice_warning(&view, spec.as_spec()));
     warnings.extend(service_data::warnings(api, request, &view, None, spec.as_spec())?);
     let image = spec.as_spec().task.container.image.clone();
@@ -127,7 +127,7 @@ pub(super) fn update(
         Some(Box::new(convert::service_request::parse(requested_spec, &view, &mut warnings)?))
     };
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
-    warnings.extend(next.and_then(start_first_warning));
+    warnings.extend(next.and_then(|spec| start_first_warning(&view, spec)));
     warnings.extend(next.and_then(|spec| copy_choice_warning(&view, spec)));
     warnings.extend(next.and_then(|spec| dropped_data_warning(&view, service, spec)));
     if let Some(next) = spec.as_ref().map(|spec| spec.as_spec()) {

@@ -21,7 +21,7 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?.into_spec();
     check_task_spec(&spec.task).map_err(|error| ApiError::invalid(error.to_string()))?;
     let nodes = preview(&view, &spec).map_err(RequestError::Refused)?;
-    warnings.extend(start_first_warning(&spec));
+    warnings.extend(start_first_warning(&view, &spec));
     warnings.extend(copy_choice_warning(&view, &spec));
     let current = current.map(|service| &service.spec);
     let mut image_volumes = service_data::image_volumes(api, http_request, current, &spec)?;

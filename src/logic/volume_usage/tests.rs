@@ -129,7 +129,7 @@ fn only_services_that_cannot_move_are_pinned_to_a_node() {
 #[test]
 fn start_first_warns_only_if_it_has_no_effect() {
     let config = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
-    let warns = |spec: ServiceSpec| start_first_warning(&spec).is_some();
+    let warns = |spec: ServiceSpec| start_first_warning(&View::default(), &spec).is_some();
     let db = || service(1, "db", "data", &[]).spec;
     assert!(!warns(db()));
     assert!(warns(ServiceSpec { update: config, ..db() }));
@@ -137,6 +137,25 @@ fn start_first_warns_only_if_it_has_no_effect() {
     assert!(!warns(ServiceSpec { update: config, mode: Mode::Replicated { replicas: 2 }, ..db() }));
     let shareable = service(1, "db", "data", &[(LABEL_SHAREABLE, "true")]).spec;
     assert!(!warns(ServiceSpec { update: config, ..shareable }));
+}
+
+#[test]
+fn start_first_warns_of_a_kept_image_volume() {
+    let mut spec = service(1, "db", "data", &[(LABEL_SHAREABLE, "true")]).spec;
+    spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
+    let mounted = spec.task.container.mounts[0].target.clone();
+    for (owner, path, warns) in [
+        ("db", "/kept", true),
+        ("other", "/kept", false),
+        ("db", &mounted, false),
+        ("db", "", false),
+    ] {
+        let mut view = View::default();
+        claim(&mut view, "volume", owner, PI2);
+        view.volumes.get_mut("volume").unwrap().image_path = path.to_owned();
+        let names_path = start_first_warning(&view, &spec).map(|it| it.contains("VOLUME /kept"));
+        assert_eq!(names_path, warns.then_some(true), "{owner} {path}");
+    }
 }
 
 #[test]

@@ -3,31 +3,50 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::image_path;
 use crate::logic::manager::io::View;
 use crate::logic::orchestrator::satisfies_constraints;
 use crate::logic::volumes::{exclusive_volume, local_data, named_mounts};
 use crate::model::host_path::may_hold_data;
 use crate::model::local_data::DataLabels;
 use crate::model::node::Node;
+use crate::model::protocol::delivery::clean_path;
 use crate::model::service::{Mode, Mount, MountKind, Service, ServiceSpec, UpdateOrder};
 use crate::model::task::Task;
-use crate::model::volume::describe;
+use crate::model::volume::{Claim, describe};
 
 /// The warning for a spec whose start-first order has no effect because of a volume.
 #[must_use]
-pub(crate) fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
+pub(crate) fn start_first_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
     let starts_first =
         spec.update.iter().chain(&spec.rollback).any(|it| it.order == UpdateOrder::StartFirst);
     if !starts_first || spec.mode == (Mode::Replicated { replicas: 0 }) {
         return None;
     }
-    let volume = exclusive_volume(&spec.task, spec.mode)?;
+    let Some(volume) = exclusive_volume(&spec.task, spec.mode) else {
+        let (service, path) = (&spec.name, kept_image_path(view, spec)?);
+        return Some(format!(
+            "service {service} uses stop-first instead of start-first, because two tasks would \
+             write to its image's VOLUME {path} at once. If that data is not needed, mount a tmpfs \
+             there."
+        ));
+    };
     Some(format!(
         "service {} uses stop-first instead of start-first, because two tasks would write to \
          volume {volume:?} at once. If that is safe, add volume-shareable to the mount (with \
          Docker's CLI: volume-label=skep.shareable=true).",
         spec.name
     ))
+}
+
+/// A path of the image for which the service has claimed a volume, and which no mount replaces.
+fn kept_image_path(view: &View, spec: &ServiceSpec) -> Option<String> {
+    let is_own = |claim: &Claim| claim.service == spec.name.as_str();
+    let claimed = view.volumes.iter().filter(|(_, record)| record.claims.iter().any(is_own));
+    let mounts = &spec.task.container.mounts;
+    claimed
+        .map(|(name, _)| image_path(view, name))
+        .find(|path| !path.is_empty() && mounts.iter().all(|it| clean_path(&it.target) != *path))
 }
 
 /// The warning for a spec that is about to claim one of several copies of a volume, or whose

@@ -152,7 +152,16 @@ impl Location {
             (_, Availability::Pause) => "is paused",
             (NodeState::Unknown, _) => "is not connected",
             _ if !satisfies_constraints(node, &task.spec.placement.constraints) => {
-                "does not satisfy the constraints"
+                let remedy = self.name.as_ref().map(|name| match volume::is_bind(name) {
+                    true => format!(
+                        ", or copy the files and run 'skep volume release --to NODE {name}'"
+                    ),
+                    false => format!(", or run 'skep volume move {name} NODE'"),
+                });
+                &format!(
+                    "does not satisfy the constraints: change them{}",
+                    remedy.unwrap_or_default()
+                )
             }
             _ => &format!(
                 "cannot run the task{}",
