@@ -8,6 +8,7 @@
 #![allow(
     dead_code,
     unused_imports,
+    unused_macros,
     reason = "the I/O modules that use some of these items are not compiled here"
 )]
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::daemon::exports::{BuildStep, Distribution, ImageRecord, PullEvent, Removed};
 use crate::model::engine::container_spec::HealthConfig;
+use crate::model::engine::decode::json_keys;
 use crate::model::engine::image as json;
 use crate::model::engine::stream::{ProgressDetail, ProgressMessage};
 use crate::model::engine::{Empty, Labels};
@@ -34,13 +35,17 @@ fn unix_seconds(time: &str) -> i64 {
 }
 
 /// Fields that are only stored in the image's config blob.
-#[derive(Default, serde::Deserialize)]
-#[serde(default)]
+#[derive(Default)]
 struct ConfigBlobFields {
     author: Option<String>,
     comment: Option<String>,
     docker_version: Option<String>,
 }
+json_keys!(ConfigBlobFields {
+    author: "author",
+    comment: "comment",
+    docker_version: "docker_version"
+});
 
 /// The response to an image inspect. `configuration` is the raw config blob, if stored.
 #[must_use]

@@ -1,16 +1,14 @@
 //! The build steps of an image, from its configuration.
 
-use serde::Deserialize;
-
 use super::error::{ImageError, Result};
 use super::platform::Platform;
 use super::record::ImageRecord;
 use super::store::ImageStore;
+use crate::model::engine::decode::json_keys;
 use crate::model::image::digest::Digest;
 
 /// One step of an image's build.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BuildStep {
     /// RFC 3339.
     pub created: Option<String>,
@@ -20,14 +18,20 @@ pub struct BuildStep {
     /// The step changed only the configuration.
     empty_layer: bool,
     /// The size of the step's layer.
-    #[serde(skip)]
     pub bytes: u64,
 }
+json_keys!(BuildStep {
+    created: "created",
+    created_by: "created_by",
+    comment: "comment",
+    empty_layer: "empty_layer"
+});
 
-#[derive(Deserialize)]
+#[derive(Default)]
 struct RawConfiguration {
     history: Option<Vec<BuildStep>>,
 }
+json_keys!(RawConfiguration { history: "history" });
 
 impl ImageStore {
     /// The ID and the build steps, oldest first, of `image` or of another `platform` of it. `name`

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
+use serde::Serialize;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 
 use super::blobs::{BlobWriter, Staged};
 use super::decode::digest_of;
@@ -17,6 +17,7 @@ use super::manifest::{self, Descriptor, Document, Manifest};
 use super::pull::check_configuration;
 use super::staging::{Archive, blob_name};
 use super::variants::{VARIANTS_MAX, is_linux_image};
+use crate::model::engine::decode::json_keys;
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 
@@ -26,13 +27,14 @@ pub(super) const ANNOTATION_NAME: &str = "io.containerd.image.name";
 pub(super) const ANNOTATION_REF: &str = "org.opencontainers.image.ref.name";
 
 /// An entry of `manifest.json`.
-#[derive(Deserialize, Serialize)]
+#[derive(Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct DockerEntry {
     pub(super) config: String,
     pub(super) repo_tags: Option<Vec<String>>,
     pub(super) layers: Vec<String>,
 }
+json_keys!(DockerEntry { config: "Config", repo_tags: "RepoTags", layers: "Layers" });
 
 /// An image of an archive. The digests and sizes of its files have been checked.
 pub(super) struct ArchiveImage<'a> {
@@ -105,10 +107,11 @@ impl Archive<'_> {
     }
 
     fn index_entries(&self) -> Result<Vec<Descriptor>> {
-        #[derive(Deserialize)]
+        #[derive(Default)]
         struct Listing {
             manifests: Option<IgnoredAny>,
         }
+        json_keys!(Listing { manifests: "manifests" });
         if !self.has("index.json") {
             return Ok(Vec::new());
         }

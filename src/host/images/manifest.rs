@@ -1,16 +1,17 @@
 //! Parses manifests, indexes and image configurations in Docker schema 2 and OCI formats.
 //!
-//! A document's type is determined from its fields; ambiguous documents are rejected.
+//! A document's type is determined from its fields; ambiguous documents are rejected. Keys match in
+//! any case, as in Docker: an image that spells `User` as `user` must not run as root.
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::platform::Platform;
 use super::record::{Healthcheck, ImageConfig};
+use crate::model::engine::decode::json_keys;
 use crate::model::image::digest::Digest;
 
 /// The `Accept` header for manifest requests.
@@ -123,8 +124,7 @@ pub(super) struct Configuration {
     pub(super) diff_ids: Vec<Digest>,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Default)]
 struct RawDocument {
     schema_version: Option<u64>,
     media_type: Option<String>,
@@ -132,37 +132,65 @@ struct RawDocument {
     config: Option<RawDescriptor>,
     layers: Option<Vec<RawDescriptor>>,
 }
+json_keys!(RawDocument {
+    schema_version: "schemaVersion",
+    media_type: "mediaType",
+    manifests: "manifests",
+    config: "config",
+    layers: "layers"
+});
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Default)]
 struct RawDescriptor {
-    #[serde(default)]
     media_type: String,
     digest: String,
-    size: u64,
-    platform: Option<Platform>,
-    #[serde(default)]
+    size: Option<u64>,
+    platform: Option<RawPlatform>,
     annotations: Option<BTreeMap<String, String>>,
 }
+json_keys!(RawDescriptor {
+    media_type: "mediaType",
+    digest: "digest",
+    size: "size",
+    platform: "platform",
+    annotations: "annotations"
+});
 
-#[derive(Deserialize)]
+#[derive(Default)]
+struct RawPlatform {
+    os: String,
+    architecture: String,
+    variant: String,
+}
+json_keys!(RawPlatform { os: "os", architecture: "architecture", variant: "variant" });
+
+#[derive(Default)]
 struct RawConfiguration {
-    #[serde(flatten)]
-    platform: Platform,
+    os: String,
+    architecture: String,
+    variant: String,
     created: Option<String>,
     config: Option<RawConfig>,
     rootfs: Option<RawRootfs>,
 }
+json_keys!(RawConfiguration {
+    os: "os",
+    architecture: "architecture",
+    variant: "variant",
+    created: "created",
+    config: "config",
+    rootfs: "rootfs"
+});
 
-#[derive(Deserialize)]
+#[derive(Default)]
 struct RawRootfs {
     diff_ids: Option<Vec<String>>,
 }
+json_keys!(RawRootfs { diff_ids: "diff_ids" });
 
 type Set = BTreeMap<String, serde::de::IgnoredAny>;
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[derive(Default)]
 struct RawConfig {
     user: Option<String>,
     exposed_ports: Option<Set>,
@@ -175,9 +203,20 @@ struct RawConfig {
     stop_signal: Option<String>,
     healthcheck: Option<RawHealthcheck>,
 }
+json_keys!(RawConfig {
+    user: "User",
+    exposed_ports: "ExposedPorts",
+    env: "Env",
+    entrypoint: "Entrypoint",
+    cmd: "Cmd",
+    volumes: "Volumes",
+    working_dir: "WorkingDir",
+    labels: "Labels",
+    stop_signal: "StopSignal",
+    healthcheck: "Healthcheck"
+});
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[derive(Default)]
 struct RawHealthcheck {
     test: Option<Vec<String>>,
     interval: u64,
@@ -186,6 +225,14 @@ struct RawHealthcheck {
     start_interval: u64,
     retries: u32,
 }
+json_keys!(RawHealthcheck {
+    test: "Test",
+    interval: "Interval",
+    timeout: "Timeout",
+    start_period: "StartPeriod",
+    start_interval: "StartInterval",
+    retries: "Retries"
+});
 
 impl RawDescriptor {
     fn validate(self, what: &str) -> Result<Descriptor> {
@@ -193,8 +240,12 @@ impl RawDescriptor {
         Ok(Descriptor {
             media_type: self.media_type,
             digest: digest.map_err(|e| ImageError::manifest(what, e))?,
-            size: self.size,
-            platform: self.platform,
+            size: self.size.ok_or_else(|| ImageError::manifest(what, "missing field `size`"))?,
+            platform: self.platform.map(|it| Platform {
+                os: it.os,
+                architecture: it.architecture,
+                variant: it.variant,
+            }),
             annotations: self.annotations.unwrap_or_default(),
         })
     }
@@ -268,7 +319,8 @@ pub(super) fn read_configuration(bytes: &[u8], what: &str) -> Result<Configurati
     let invalid = |reason: &str| ImageError::manifest(what, reason);
     let raw: RawConfiguration =
         serde_json::from_slice(bytes).map_err(|e| ImageError::manifest(what, e))?;
-    let mut platform = raw.platform;
+    let mut platform =
+        Platform { os: raw.os, architecture: raw.architecture, variant: raw.variant };
     if platform.os.is_empty() {
         "linux".clone_into(&mut platform.os);
     }
@@ -374,7 +426,7 @@ mod tests {
                 "digest":"sha256:HEX","size":3},"layers":[]}"#,
                 "helm",
             ),
-            ("[", "EOF"),
+            ("{", "EOF"),
         ] {
             let error = read(text).unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");
@@ -401,5 +453,24 @@ mod tests {
         assert_eq!(read.config.healthcheck.unwrap().interval_nanos, 5);
         assert_eq!(read.diff_ids.len(), 1);
         assert!(read_configuration(br#"{"os":"windows","rootfs":{}}"#, "config").is_err());
+    }
+
+    #[test]
+    fn keys_match_in_any_case() {
+        let text = r#"{"Architecture":"arm","OS":"linux","RootFS":{"Diff_IDs":["sha256:HEX"]},
+            "Config":{"User":"","user":"nobody","workingDir":"/www","labels":{"User":"a","user":"b"},
+            "volumes":{"/Data":{}},"HealthCheck":{"startperiod":5}}}"#;
+        let found = read_configuration(text.replace("HEX", HEX).as_bytes(), "config").unwrap();
+        assert_eq!((found.platform, found.diff_ids.len()), (Platform::linux("arm", ""), 1));
+        let config = found.config;
+        assert_eq!([config.user, config.working_dir], ["nobody", "/www"]);
+        assert_eq!(json!(config.labels), json!({"User": "a", "user": "b"}));
+        assert_eq!(config.volumes, ["/Data"]);
+        assert_eq!(config.healthcheck.unwrap().start_period_nanos, 5);
+        let index = r#"{"SchemaVersion":2,"Manifests":[
+            {"Digest":"sha256:HEX","Size":1,"Platform":{"OS":"linux","Architecture":"arm64"}}]}"#;
+        assert_eq!(media_type_of(index.as_bytes()), INDEX_TYPE);
+        let Document::Index(index) = read(index).unwrap() else { panic!("an index") };
+        assert_eq!(index[0].platform, Some(Platform::linux("arm64", "")));
     }
 }

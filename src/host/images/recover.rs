@@ -41,7 +41,7 @@ impl Inner {
         for id in ids {
             let path = directory.join(id.hex());
             let image = match record::read::<StoredImage>(&path) {
-                Ok(Some(image)) if image.id == id => Some(image),
+                Ok(Some(image)) if image.id == id => Some(self.reparse_config(image)),
                 Ok(None) => self.rebuild(id, &path, "it is missing"),
                 Ok(Some(_)) => self.rebuild(id, &path, "it belongs to another image"),
                 Err(e) => self.rebuild(id, &path, &e.corruption_reason()),
@@ -51,6 +51,18 @@ impl Inner {
             }
         }
         images
+    }
+
+    /// Releases up to 0.6.0 ignored keys in another case, so their records may lack the `user`.
+    fn reparse_config(&self, mut image: StoredImage) -> StoredImage {
+        if image.has_config_blob {
+            let blob = self.read_blob(&image.id);
+            match blob.and_then(|bytes| manifest::read_configuration(&bytes, "configuration")) {
+                Ok(parsed) => image.config = parsed.config,
+                Err(e) => warn!("image {} keeps its recorded settings: {e}", image.id.short()),
+            }
+        }
+        image
     }
 
     /// Rebuilds a corrupt record from its blobs, or renames it to `*.damaged`.
@@ -217,6 +229,20 @@ mod tests {
         let store = open("arm");
         assert_eq!(resolvable(&store), [false, true, true]);
         assert!(store.resolve_for_task(&Digest([1; 32]).to_string()).is_ok(), "still found by ID");
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn an_older_record_gets_the_user_from_its_config_blob() {
+        let root = std::env::temp_dir().join(format!("skep-reparse-{}", std::process::id()));
+        let open = || ImageStore::open(&root, Platform::host(), RegistryConfig::default()).unwrap();
+        let blob = br#"{"config":{"user":"nobody"},"rootfs":{}}"#;
+        let (store, id) = (open(), digest_of(blob));
+        fs::write(store.inner.blob_path(&id), blob).unwrap();
+        let mut image = store.inner.record_from_blobs(id).unwrap();
+        image.config.user.clear();
+        record::write(&root.join("records").join(id.hex()), &image).unwrap();
+        assert_eq!(open().inner.lock().images[&id].config.user, "nobody");
         fs::remove_dir_all(root).unwrap();
     }
 }

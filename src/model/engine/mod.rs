@@ -7,7 +7,7 @@
 pub mod archive;
 pub mod container;
 pub mod container_spec;
-mod decode;
+pub(crate) mod decode;
 pub mod diagnosis;
 pub mod disk_usage;
 pub mod event;
