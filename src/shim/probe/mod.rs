@@ -1,20 +1,22 @@
 //! `skep shim probe`: runs one health probe in a container, without runc.
 //!
-//! Three processes take part:
+//! Four processes take part:
 //! 1. The supervisor stays on the host, and exits with the probe's status.
 //! 2. Its child joins the container's cgroups and namespaces and drops its privileges. `setns` does
 //!    not move the caller into a PID namespace, so the container cannot see this process.
-//! 3. That child forks the probe as a second child of the supervisor, and exits.
+//! 3. That child forks the reaper as a second child of the supervisor, and exits.
+//! 4. The reaper forks the probe, and reaps the processes that the probe orphans.
 //!
 //! Invariants:
-//! - From its first instruction, the probe's process has only the container's privileges, root
-//!   directory and three pipes. The AppArmor profile applies from `execve` on, as with runc.
+//! - From their first instruction, the reaper and the probe have only the container's privileges,
+//!   root directory and pipes. The AppArmor profile applies from `execve` on, as with runc.
 //! - No process has a copy of the daemon's memory or environment.
 //! - `/proc/PID/exe` refers to a detached mount that is read-only and `noexec`, so a probe cannot
 //!   execute or overwrite the host's binary. Until `execve` the processes are not dumpable either.
 
 mod privileges;
 mod program;
+mod reaper;
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
@@ -53,7 +55,7 @@ fn setup_error<E: std::fmt::Display>(operation: &str) -> impl Fn(E) -> Failure {
     move |err| Failure::Setup(format!("cannot {operation}: {err}"))
 }
 
-/// Runs the subcommand. Every one of the three processes returns from here, unless it executes the
+/// Runs the subcommand. Every one of the four processes returns from here, unless it executes the
 /// probe's program.
 pub(super) fn run(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     let result = match args.next() {
@@ -88,14 +90,16 @@ fn supervise() -> Result<u8, Failure> {
     control.read_to_end(&mut bytes).map_err(setup_error("receive the request"))?;
     let request = postcard::from_bytes(&bytes).map_err(setup_error("decode the request"))?;
     nix::sys::prctl::set_dumpable(false).map_err(setup_error("clear the dumpable flag"))?;
+    let (mut status_reader, status_writer) = io::pipe().map_err(setup_error("create a pipe"))?;
     // SAFETY: the process is single-threaded, so the child can continue normally.
     let child = match unsafe { nix::unistd::fork() }.map_err(setup_error("fork"))? {
         ForkResult::Parent { child } => child,
         ForkResult::Child => {
-            drop(control);
-            return enter_and_fork(&request, container).map(|()| 0);
+            drop((control, status_reader));
+            return enter_and_fork(&request, container, status_writer);
         }
     };
+    drop(status_writer);
     let entered = reap::wait(child).map_err(setup_error("wait for the child"))?;
     match entered {
         ChildExit::Exited(0 | START_FAILED) => {}
@@ -110,6 +114,10 @@ fn supervise() -> Result<u8, Failure> {
     }
     if entered == ChildExit::Exited(START_FAILED) {
         return Ok(START_FAILED);
+    }
+    let mut status = [0];
+    if status_reader.read_exact(&mut status).is_ok() {
+        return Ok(status[0]);
     }
     reap::wait(Pid::from_raw(-1)).map(ChildExit::code).map_err(setup_error("wait for the probe"))
 }
@@ -140,8 +148,12 @@ fn forbid_execution(mount: OwnedFd) -> nix::Result<()> {
     Errno::result(result).map(drop)
 }
 
-/// Enters the container, drops privileges and forks the probe.
-fn enter_and_fork(request: &ProbeRequest, container: OwnedFd) -> Result<(), Failure> {
+/// Enters the container, drops privileges and forks the reaper.
+fn enter_and_fork(
+    request: &ProbeRequest,
+    container: OwnedFd,
+    status: io::PipeWriter,
+) -> Result<u8, Failure> {
     reset_inherited_state(request).map_err(setup_error("prepare the process"))?;
     std::fs::write("/proc/self/oom_score_adj", request.oom_score_adj.to_string())
         .map_err(setup_error("set oom_score_adj"))?;
@@ -165,10 +177,9 @@ fn enter_and_fork(request: &ProbeRequest, container: OwnedFd) -> Result<(), Fail
     // other arguments are zero, so their order, which depends on the architecture, is irrelevant.
     let pid = unsafe { libc::syscall(libc::SYS_clone, flags, 0usize, 0usize, 0usize, 0usize) };
     if Errno::result(pid).map_err(setup_error("fork in the container"))? != 0 {
-        return Ok(());
+        return Ok(0);
     }
-    let Err(message) = program::execute(&request.argv, &env);
-    Err(Failure::Start(message))
+    reaper::run(&request.argv, &env, status)
 }
 
 /// Replaces the daemon's signal state, umask and open file limit with those of a new container.

@@ -136,3 +136,20 @@ fn exited_container_is_not_probed() {
     let result = fixture.runtime().run_health_check(task(1), &strings(&["true"]), TIMEOUT).unwrap();
     assert_eq!(result, ProbeResult::ContainerExited);
 }
+
+#[test]
+fn probes_leave_no_zombies() {
+    let fixture = RuntimeFixture::new();
+    let init = fixture.launch(task(1), &fixture.inputs(&["sleep", "1000"])).unwrap();
+    let exited = ProbeResult::Exited { code: 3, output: String::new() };
+    for (script, timeout, expected) in [
+        ("(true &); sleep 0.1; exit 3", TIMEOUT, exited.clone()),
+        ("(true &); (sleep 30 &); exit 3", TIMEOUT, exited),
+        ("(sleep 30 &); sleep 30 | cat", Duration::from_secs(1), ProbeResult::TimedOut),
+    ] {
+        let argv = strings(&["sh", "-c", script]);
+        assert_eq!(fixture.runtime().run_health_check(task(1), &argv, timeout).unwrap(), expected);
+        let orphans = std::fs::read_to_string(format!("/proc/{init}/task/{init}/children"));
+        assert_eq!(orphans.unwrap(), "", "{script}");
+    }
+}

@@ -193,15 +193,15 @@ fn probe_has_the_same_state_as_runc_exec() {
 }
 
 #[test]
-fn probe_counts_as_one_process_of_the_container() {
+fn probe_and_its_reaper_count_as_processes_of_the_container() {
     let fixture = RuntimeFixture::new();
     let mut inputs = fixture.inputs(&["sleep", "1000"]);
     inputs.resources.limit_pids = 20;
     fixture.launch(task(1), &inputs).unwrap();
     let script = "sleep 0.2; for i in $(seq 30); do sleep 4252 & echo $i; done";
     let (code, output) = probe(&fixture, 1, &["sh", "-c", script]);
-    // The container's first process and the shell are the other two.
-    assert!(code != 0 && output.contains("\n18\nsh: can't fork"), "{output}");
+    // The container's first process, the reaper and the shell are the other three.
+    assert!(code != 0 && output.contains("\n17\nsh: can't fork"), "{output}");
     assert_eq!(runc_calls(&fixture, " exec "), 0, "no probe may fall back to runc");
 }
 
@@ -278,7 +278,11 @@ fn entering_process_exposes_nothing_of_the_host() {
     std::thread::scope(|scope| {
         let lease = take_lease(&program);
         let result = scope.spawn(|| probe(&fixture, 1, &["/check"]));
-        let pid = find_process(init, "shim probe");
+        let first = find_process(init, "shim probe");
+        let children =
+            || fs::read_to_string(format!("/proc/{first}/task/{first}/children")).unwrap();
+        wait_until("the reaper forks the probe", || !children().is_empty());
+        let pid = Pid::from_raw(children().trim().parse().unwrap());
 
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let inner_pid = status.lines().find(|line| line.starts_with("NSpid")).unwrap();

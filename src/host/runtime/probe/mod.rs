@@ -19,6 +19,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 pub(super) use self::filter::FilterCache;
 use self::run::{RunOutcome, StartSignal, Timeouts};
 use super::error::{IoContext, RuntimeError, ignore_not_found};
@@ -36,6 +39,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Name of the cgroup below a container's.
 const CGROUP: &str = "probe";
+
+/// Rounds of waiting for a probe's reaper, about half a second in total. It is then killed too.
+const REAP_ROUNDS_MAX: u16 = 30;
 
 /// Output is truncated to this many bytes, as in Docker.
 const OUTPUT_BYTES_MAX: usize = 4_096;
@@ -152,7 +158,26 @@ impl Runtime {
     /// # Errors
     /// When something in it cannot be killed.
     pub(crate) fn kill_health_checks(&self, task: TaskId) -> Result<(), RuntimeError> {
-        self.cgroups.remove(&format!("{task}/{CGROUP}"))
+        let cgroup = format!("{task}/{CGROUP}");
+        // The reaper exits by itself after its descendants. If it died first, they would become
+        // zombies of the container's first process.
+        for round in 1..=REAP_ROUNDS_MAX {
+            let members = self.cgroups.pids(&cgroup);
+            if members.is_empty() {
+                break;
+            }
+            for &pid in &members {
+                if parent_of(pid).is_some_and(|parent| members.contains(&parent))
+                    && let Err(err) = kill(Pid::from_raw(pid), Signal::SIGKILL)
+                {
+                    log::debug!("cannot kill process {pid} of a health check: {err}");
+                }
+            }
+            if nix::poll::poll(&mut [], round).is_err() {
+                // A signal only shortens the wait.
+            }
+        }
+        self.cgroups.remove(&cgroup)
     }
 
     /// Whether the container is running and not exiting. The kernel kills the other processes
@@ -186,6 +211,11 @@ fn to_probe_result(run: RunOutcome) -> ProbeResult {
             ProbeResult::Exited { code: NOT_STARTED, output }
         }
     }
+}
+
+fn parent_of(pid: i32) -> Option<i32> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// Whether the process is exiting or gone.
