@@ -85,7 +85,11 @@ fn compose(bytes: &[u8]) {
     let options = Options { working_directory: "/p".into(), ..Options::default() };
     match load(&options, &Project(bytes)) {
         (Some(project), _) => {
-            black_box(translate(&project, &Project(bytes)));
+            black_box(translate(
+                &project,
+                &Project(bytes),
+                crate::compose::stack::Defaults::Compose,
+            ));
             black_box(print(project, Format::Yaml, true));
         }
         (None, diagnostics) => assert!(!diagnostics.errors.is_empty(), "refused without a reason"),

@@ -9,6 +9,7 @@
 //! threads. The leader has further ones while volumes move.
 
 mod access;
+mod cluster_view;
 pub mod convert;
 mod detach_keys;
 pub mod engine;
@@ -20,6 +21,7 @@ mod handlers;
 pub mod lookup;
 pub mod metrics;
 mod move_coordinator;
+mod peer;
 mod pull_progress;
 pub mod query;
 mod random_name;
@@ -38,13 +40,14 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 
-use crate::base::api_access::{READ_ONLY_SOCKET, TASK_SOCKET};
+use crate::base::api_access::{ApiAccess, ApiView};
 use crate::daemon::options::PEER_SOCKET;
 use access::Access;
+use cluster_view::ClusterView;
 use engine::Engine;
 use execs::ExecRegistry;
 use failed_lookups::FailedLookups;
-use front::{Clients, Limits};
+use front::{Clients, Limits, SocketKind};
 use move_coordinator::Coordinator;
 use pull_progress::PullProgress;
 
@@ -66,6 +69,7 @@ pub struct Config {
 pub(crate) struct Api {
     pub(crate) engine: Box<dyn Engine>,
     pub(crate) clients: Clients,
+    cluster_view: ClusterView,
     pub(crate) execs: ExecRegistry,
     pub(crate) failed_lookups: FailedLookups,
     pub(crate) pull_progress: PullProgress,
@@ -106,6 +110,7 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
         execs: ExecRegistry::new(Arc::clone(engine.events())),
         engine,
         clients: Clients::default(),
+        cluster_view: ClusterView::default(),
         failed_lookups: FailedLookups::default(),
         pull_progress: PullProgress::default(),
         moves: Coordinator::default(),
@@ -120,15 +125,17 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
 
     let listener = socket::listen_for_clients(&config.socket, SOCKET_GROUP)
         .map_err(|source| StartError::Listen { path: config.socket.clone(), source })?;
-    let mut listeners = vec![(listener, Access::Full)];
-    for (name, access) in [
-        (TASK_SOCKET, Access::Full),
-        (PEER_SOCKET, Access::Peer),
-        (READ_ONLY_SOCKET, Access::ReadOnly),
-    ] {
+    let mut listeners = vec![(listener, SocketKind { access: Access::Full, view: ApiView::Node })];
+    let mut sockets = vec![(PEER_SOCKET, Access::Peer, ApiView::Node)];
+    for view in [ApiView::Node, ApiView::Cluster] {
+        sockets.push((ApiAccess::Full.daemon_socket(view), Access::Full, view));
+        sockets.push((ApiAccess::ReadOnly.daemon_socket(view), Access::ReadOnly, view));
+    }
+    for (name, access, view) in sockets {
         let path = config.internal.with_file_name(name);
         let bound = socket::remove(&path).and_then(|()| socket::bind(&path, 0o600));
-        listeners.push((bound.map_err(|source| StartError::Listen { path, source })?, access));
+        let listener = bound.map_err(|source| StartError::Listen { path, source })?;
+        listeners.push((listener, SocketKind { access, view }));
     }
     let (stop, stopped) = async_channel::bounded(1);
     let (thread_api, limits, path) = (Arc::clone(&api), config.limits, config.internal);

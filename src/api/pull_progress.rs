@@ -9,11 +9,10 @@ use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use async_io::{Async, Timer};
 use smol::LocalExecutor;
-use smol::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::engine::Engine;
+use super::peer;
 use crate::base::id::NodeId;
 use crate::daemon::handle::View;
 use crate::model::engine::task::{PullStatus, Task};
@@ -34,9 +33,6 @@ const RESPONSE_BYTES_MAX: u64 = 16 << 10;
 
 /// A longer phase is truncated.
 const PHASE_BYTES_MAX: usize = 120;
-
-/// HTTP/1.0, so that the response is not chunked and ends with the connection.
-const REQUEST: &[u8] = b"GET /skep/pulls HTTP/1.0\r\nHost: skep\r\n\r\n";
 
 /// One node's pulls, by image name.
 type Pulls = BTreeMap<String, PullStatus>;
@@ -80,12 +76,7 @@ impl PullProgress {
             if *expiry <= now {
                 // Concurrent callers use the previous response instead of sending another request.
                 *expiry = now + TIMEOUT;
-                let timeout = async {
-                    Timer::after(TIMEOUT).await;
-                    Err(io::ErrorKind::TimedOut.into())
-                };
-                let response = smol::future::or(request(engine, node), timeout);
-                requests.push((node, executor.spawn(response)));
+                requests.push((node, executor.spawn(request(engine, node))));
             }
         }
         drop(cache);
@@ -109,15 +100,6 @@ fn pulling_node(task: &Task) -> Option<NodeId> {
 }
 
 async fn request(engine: &dyn Engine, node: NodeId) -> io::Result<Pulls> {
-    let connected = engine.connect(node).recv().await.map_err(io::Error::other)?;
-    let mut socket = Async::new(connected.map_err(io::Error::other)?)?;
-    socket.write_all(REQUEST).await?;
-    let mut response = String::new();
-    socket.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;
-    match response.split_once("\r\n\r\n") {
-        Some((head, body)) if head.split(' ').nth(1) == Some("200") => {
-            Ok(serde_json::from_str(body)?)
-        }
-        _ => Err(io::Error::other("unexpected response")),
-    }
+    let body = peer::fetch(engine, node, "GET /skep/pulls", RESPONSE_BYTES_MAX, TIMEOUT).await?;
+    Ok(serde_json::from_slice(&body)?)
 }

@@ -5,6 +5,7 @@ use std::io::Read;
 use serde::de::DeserializeOwned;
 
 use super::errors::ApiError;
+use super::front::CLUSTER_VIEW_HEADER;
 use super::query::{Query, decode};
 use super::version::{API_VERSION, ApiVersion, split};
 
@@ -29,6 +30,12 @@ impl<'a> ApiRequest<'a> {
     #[must_use]
     pub(crate) fn is_from_skep(&self) -> bool {
         self.header("User-Agent").starts_with("skep/")
+    }
+
+    /// Whether the client sees the cluster as one host. skep's own CLI asks each node itself.
+    #[must_use]
+    pub(crate) fn has_cluster_view(&self) -> bool {
+        !self.header(CLUSTER_VIEW_HEADER).is_empty() && !self.is_from_skep()
     }
 
     /// Creates a request without a target. Call [`set_target`](Self::set_target) next.

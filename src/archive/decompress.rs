@@ -16,7 +16,10 @@ pub(crate) fn decompress<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn R
     let mut magic = Vec::with_capacity(MAGIC_BYTES);
     stream.by_ref().take(MAGIC_BYTES as u64).read_to_end(&mut magic)?;
     let unsupported = |name: &str| {
-        let text = format!("{name} compression is not supported: use gzip, zstd or none");
+        let text = format!(
+            "{name} compression is not supported: use gzip or zstd, or pipe the archive through \
+             '{name} -dc'"
+        );
         Err(io::Error::new(io::ErrorKind::InvalidData, text))
     };
     if magic.starts_with(b"\xfd7zXZ\0") {
@@ -118,7 +121,7 @@ mod tests {
             "a truncated zstd stream is an error"
         );
         assert_eq!(read(b"").unwrap(), b"");
-        assert!(read(b"\xfd7zXZ\0rest").unwrap_err().to_string().contains("xz"));
+        assert!(read(b"\xfd7zXZ\0rest").unwrap_err().to_string().contains("'xz -dc'"));
         assert!(read(&gzip(&text)[..50]).is_err(), "a truncated gzip stream is an error");
     }
 }

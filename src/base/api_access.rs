@@ -2,12 +2,17 @@
 
 use std::path::Path;
 
-/// The socket in the exec root on which the daemon serves the read-only API.
-pub(crate) const READ_ONLY_SOCKET: &str = "ro.sock";
+/// The container label that selects [`ApiView::Cluster`], and its value.
+pub(crate) const LABEL_VIEW: &str = "skep.api.view";
+pub(crate) const VIEW_CLUSTER: &str = "cluster";
 
-/// The socket in the exec root on which the daemon serves the full API to shims. Unlike the public
-/// socket, it does not move with `--host`.
-pub(crate) const TASK_SOCKET: &str = "task.sock";
+/// Whose containers a socket lists and reports events of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ApiView {
+    Node,
+    /// Those of all nodes. On a worker, this is the same as `Node`.
+    Cluster,
+}
 
 /// What a mounted API socket permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +30,17 @@ impl ApiAccess {
         match self {
             Self::Full => "docker.sock",
             Self::ReadOnly => "docker-readonly.sock",
+        }
+    }
+
+    /// The socket in the exec root to which shims connect. Unlike the public socket, it does not
+    /// move with `--host`.
+    pub(crate) const fn daemon_socket(self, view: ApiView) -> &'static str {
+        match (self, view) {
+            (Self::Full, ApiView::Node) => "task.sock",
+            (Self::ReadOnly, ApiView::Node) => "ro.sock",
+            (Self::Full, ApiView::Cluster) => "all.sock",
+            (Self::ReadOnly, ApiView::Cluster) => "allro.sock",
         }
     }
 

@@ -16,3 +16,11 @@ pub(crate) const DETACH: u8 = b'K';
 
 /// The OCI process spec in the shim's directory.
 pub(crate) const PROCESS_FILE: &str = "process.json";
+
+/// Where a container has skep's own binary, for `--init` and for attaching to a one-off task.
+pub(crate) const INIT_PATH: &str = "/sbin/docker-init";
+
+/// The flags of that binary for `shim::attach`. The CLI sends the last two, so they are frozen.
+pub(crate) const FLAG_AWAIT: &str = "--await-attach";
+pub(crate) const FLAG_ATTACH: &str = "--attach";
+pub(crate) const FLAG_START: &str = "--start";

@@ -47,16 +47,33 @@ impl Printable for Rendered {
 pub struct Context {
     pub client: Client,
     out: BufWriter<Stdout>,
-    /// Whether standard output is a terminal.
+    /// Output goes to standard error instead.
+    is_redirected: bool,
+    /// Whether the output is a terminal.
     pub is_terminal: bool,
 }
 
 impl Context {
     /// For the daemon at `host`.
     pub(crate) fn new(host: &str) -> Result<Self, CliError> {
+        Client::new(host).map(Self::with_client)
+    }
+
+    /// A further context for the same daemon, as for another thread.
+    pub(crate) fn with_client(client: Client) -> Self {
         let out = io::stdout();
-        let is_terminal = out.is_terminal();
-        Ok(Self { client: Client::new(host)?, out: BufWriter::new(out), is_terminal })
+        Self {
+            client,
+            is_terminal: out.is_terminal(),
+            out: BufWriter::new(out),
+            is_redirected: false,
+        }
+    }
+
+    /// A context that prints to standard error, for progress that must not mix with a program's output.
+    pub(crate) fn for_progress(&self) -> Self {
+        let is_terminal = io::stderr().is_terminal();
+        Self { is_redirected: true, is_terminal, ..Self::with_client(self.client.clone()) }
     }
 
     /// Writes text to standard output.
@@ -72,7 +89,9 @@ impl Context {
 
     /// Writes bytes to standard output unchanged: container output, or cursor movements.
     pub(crate) fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
-        self.out.write_all(bytes).map_err(CliError::Output)
+        let out: &mut dyn Write =
+            if self.is_redirected { &mut io::stderr() } else { &mut self.out };
+        out.write_all(bytes).map_err(CliError::Output)
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), CliError> {

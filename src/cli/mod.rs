@@ -201,6 +201,7 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         },
         Command::Check(check) => host::check(&check, ctx, hooks),
         Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
+        Command::Compose(args) => stack::compose::run(args, ctx),
         Command::Config(config) => payload::config(config.command, ctx),
         Command::Container(container) => container::run(container.command, ctx),
         Command::Inspect(inspect) => commands::inspect::any(&inspect, ctx),
@@ -285,7 +286,8 @@ fn explain(early_exit: &EarlyExit, columns: usize) -> (String, u8) {
             let suggestion =
                 suggestion.as_ref().map(|suggestion| format!("Did you mean {suggestion}?\n"));
             let suggestion = suggestion.unwrap_or_default();
-            (format!("{reason}\n{suggestion}See '{} --help'.", help::full_command(context)), 125)
+            let code = if context.path.starts_with("compose") { 1 } else { 125 };
+            (format!("{reason}\n{suggestion}See '{} --help'.", help::full_command(context)), code)
         }
         EarlyExit::InvalidUsage(reason) => (reason.clone(), 1),
         EarlyExit::Unsupported(command) => (args::unsupported::command_error(command), 1),

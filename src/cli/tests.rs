@@ -142,8 +142,8 @@ const USAGE_CASES: &[(&[&str], &str)] = &[
     ),
     (&["update", "--autolock"], "update --autolock true --"),
     (
-        &["compose", "up", "-d"],
-        "skep: 'skep compose' is a Docker command that skep does not support",
+        &["compose", "build"],
+        "skep: 'skep compose build' is a Docker command that skep does not support",
     ),
     (
         &["plugin", "--help"],

@@ -91,17 +91,17 @@ impl Node {
     }
 
     /// The string in the entry `key` of a mapping.
-    pub(super) fn str_at(&self, key: &str) -> Option<&str> {
+    pub(crate) fn str_at(&self, key: &str) -> Option<&str> {
         self.get(key)?.as_str()
     }
 
     /// The items of the list in the entry `key` of a mapping.
-    pub(super) fn items_at(&self, key: &str) -> &[Self] {
+    pub(crate) fn items_at(&self, key: &str) -> &[Self] {
         self.get(key).map_or(&[], Self::items)
     }
 
     /// The entries of the mapping in the entry `key` of a mapping.
-    pub(super) fn entries_at(&self, key: &str) -> impl Iterator<Item = (&str, &Self)> {
+    pub(crate) fn entries_at(&self, key: &str) -> impl Iterator<Item = (&str, &Self)> {
         self.get(key).into_iter().flat_map(Self::entries)
     }
 

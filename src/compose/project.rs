@@ -10,6 +10,11 @@ use super::node::Node;
 pub trait Files {
     /// Returns the content of the file at the absolute `path`, but at most `limit + 1` bytes.
     fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>>;
+
+    /// Whether the file at the absolute `path` exists and has an execute bit.
+    fn is_executable(&self, _path: &Path) -> bool {
+        false
+    }
 }
 
 /// Compose files after interpolation, merging and normalisation.
@@ -49,4 +54,8 @@ pub struct Project {
     pub environment: BTreeMap<String, String>,
     /// The document in long syntax, structured like the output of `docker compose config`.
     pub root: Node,
+    /// The absolute paths of the merged files.
+    pub files: Vec<PathBuf>,
+    /// The services that are in no active profile.
+    pub inactive: Vec<String>,
 }

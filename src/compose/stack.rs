@@ -13,10 +13,25 @@ pub(crate) use crate::model::local_data::LABEL_NAMESPACE;
 /// Docker's label for a service's image as the file names it.
 pub(crate) const LABEL_IMAGE: &str = "com.docker.stack.image";
 
+/// Whose behaviour applies where a file is silent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Defaults {
+    /// That of `stack deploy`.
+    #[default]
+    Swarm,
+    /// That of `compose up`.
+    Compose,
+}
+
 /// A stack. It contains only the networks, volumes, secrets and configs that a service uses.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Stack {
     pub name: String,
+    pub defaults: Defaults,
+    /// How Swarm's defaults affect a file that seems to be written for Docker Compose.
+    pub defaults_warning: Option<String>,
+    /// The full names of the services that are in no active profile.
+    pub inactive: Vec<String>,
     /// Sorted by name. Specs refer to networks, secrets and configs by name, not by ID.
     pub services: Vec<Service>,
     pub networks: Vec<Network>,
@@ -79,11 +94,24 @@ pub enum Condition {
     Completed,
 }
 
+impl Condition {
+    /// The names in a file, in the order of the variants.
+    pub(crate) const NAMES: [&str; 3] =
+        ["service_started", "service_healthy", "service_completed_successfully"];
+
+    /// An unknown name means the default.
+    pub(crate) fn from_name(name: &str) -> Self {
+        let mut others = [Self::Healthy, Self::Completed].into_iter();
+        others.find(|it| Self::NAMES[*it as usize] == name).unwrap_or(Self::Started)
+    }
+}
+
 /// When a deploy asks the registry for an image's digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResolveImage {
     Always,
-    /// Only if the file names another image than in the previous deploy.
+    /// Only if the file names another image than in the previous deploy and, with Compose's
+    /// defaults, no node has that image.
     Changed,
     Never,
 }

@@ -17,7 +17,9 @@ pub(crate) use crate::host::transfer;
 pub(crate) use crate::host::usage::node::usage as node_usage;
 pub(crate) use crate::host::usage::{ContainerReader, process::Process};
 pub use crate::logic::image_gc::TaskUse;
-pub use crate::logic::images::{Survey, tags as loaded_tags};
+pub use crate::logic::images::{
+    ImageCopy, Survey, copies, pulled as pulled_tags, tags as loaded_tags,
+};
 pub(crate) use crate::logic::manager::preview;
 pub use crate::logic::volume_moves;
 pub use crate::logic::volume_usage;

@@ -33,6 +33,7 @@ pub(crate) fn spec(name: &str, image: &str, replicas: u64) -> ServiceSpec {
         name: Name::new(name).unwrap(),
         labels: Labels::new(),
         as_written: Default::default(),
+        stopped: false,
         task: TaskSpec {
             container: ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() },
             resources: Resources::default(),

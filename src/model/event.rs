@@ -72,7 +72,7 @@ impl Event {
     pub(crate) fn container(scope: Scope, action: &str, task: &Task) -> Self {
         let event = Self::new(Kind::Container, scope, action, &task.id);
         Self { attributes: task.container_labels(), ..event }
-            .with("name", &task.container_name())
+            .with("name", &task.display_name())
             .with("image", &task.spec.container.image)
     }
 

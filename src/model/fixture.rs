@@ -178,6 +178,7 @@ fn service_spec(mode: Mode) -> ServiceSpec {
         rollback: Some(UpdateConfig::default()),
         endpoint: EndpointSpec { mode: EndpointMode::Dnsrr, ports: vec![port(PublishMode::Host)] },
         as_written: Default::default(),
+        stopped: false,
     }
 }
 

@@ -66,6 +66,14 @@ impl PayloadKind {
         }
         Err(format!("{self} data must be larger than 0 and less than {limit} bytes"))
     }
+
+    /// Like [`Self::check_size`], but an object of a stack may be empty, as in Docker Compose.
+    pub(crate) fn check_data(self, data: &[u8], labels: &Labels) -> Result<(), String> {
+        if data.is_empty() && labels.contains_key(super::local_data::LABEL_NAMESPACE) {
+            return Ok(());
+        }
+        self.check_size(data.len())
+    }
 }
 
 impl fmt::Display for PayloadKind {

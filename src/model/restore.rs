@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::encoding::wire::{self, Kind, WireError};
 use crate::base::id::NodeId;
 
+/// Starts the update message of a held service. Any update of the service clears that message.
+pub(crate) const HELD_PREFIX: &str = "held after a restore: ";
+
 /// The resource's kind in the store.
 pub(crate) const RESOURCE_KIND: &str = "restore";
 

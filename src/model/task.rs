@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
+use super::compose_labels::{CONTAINER_NAME, CONTAINER_NUMBER, is_one_off, project_and_service};
 use super::name::Name;
 use super::object::Meta;
 use super::resource::Generic;
@@ -13,6 +14,9 @@ use crate::base::time::{Span, Wall};
 
 /// The status message of a preparing task whose node lacks its image.
 pub(crate) const MESSAGE_PULLING: &str = "pulling the image";
+
+/// The status message of a running task that is kept although its health check fails.
+pub(crate) const MESSAGE_UNHEALTHY: &str = "unhealthy";
 
 /// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
 /// measured on its monotonic clock.
@@ -69,10 +73,51 @@ impl Task {
     /// `service.slot.taskid`, or `service.nodeid.taskid` for a global service.
     #[must_use]
     pub(crate) fn container_name(&self) -> String {
+        format!("{}.{}", self.slot_name(), self.id)
+    }
+
+    /// `service.slot`, or `service.nodeid` for a global service.
+    #[must_use]
+    pub(crate) fn slot_name(&self) -> String {
+        format!("{}.{}", self.service_name, self.slot_or_node())
+    }
+
+    fn slot_or_node(&self) -> String {
         match (self.slot, self.node) {
-            (0, Some(node)) => format!("{}.{node}.{}", self.service_name, self.id),
-            (slot, _) => format!("{}.{slot}.{}", self.service_name, self.id),
+            (0, Some(node)) => node.to_string(),
+            (slot, _) => slot.to_string(),
         }
+    }
+
+    /// The name that the API shows for its container: Compose's name under `compose up`, otherwise
+    /// [`Self::container_name`].
+    #[must_use]
+    pub(crate) fn display_name(&self) -> String {
+        let labels = &self.spec.container.labels;
+        let Some((project, service)) = project_and_service(labels) else {
+            return self.container_name();
+        };
+        match labels.get(CONTAINER_NAME) {
+            Some(name) => name.clone(),
+            None if is_one_off(labels) => {
+                format!("{project}-{service}-run-{:.12}", self.id.to_string())
+            }
+            None => format!("{project}-{service}-{}", self.slot_or_node()),
+        }
+    }
+
+    /// Whether its container runs, healthy or not.
+    #[must_use]
+    pub(crate) const fn has_running_container(&self) -> bool {
+        matches!(self.status.state, TaskState::Starting | TaskState::Running)
+    }
+
+    /// Whether its container runs or has exited.
+    #[must_use]
+    pub(crate) fn has_run(&self) -> bool {
+        self.has_running_container()
+            || self.status.exit_code.is_some()
+            || self.status.state == TaskState::Failed
     }
 
     /// The labels of its container: those of the spec, and swarm's own.
@@ -87,6 +132,12 @@ impl Task {
             ("task.name", self.container_name()),
         ];
         let mut labels = self.spec.container.labels.clone();
+        if project_and_service(&labels).is_some() && !is_one_off(&labels) {
+            labels.insert(CONTAINER_NUMBER.to_owned(), self.slot.max(1).to_string());
+        }
+        if let Some(name) = self.service_labels.get(CONTAINER_NAME) {
+            labels.insert(CONTAINER_NAME.to_owned(), name.clone());
+        }
         labels.extend(swarm.map(|(key, value)| (format!("com.docker.swarm.{key}"), value)));
         labels
     }
@@ -116,6 +167,12 @@ impl Task {
         super::encoding::schema::required_level(self).max(self.spec.container.implicit_level())
     }
 
+    /// Whether the task survives a failing health check.
+    #[must_use]
+    pub(crate) fn keeps_unhealthy(&self) -> bool {
+        self.spec.container.options.keep_unhealthy
+    }
+
     /// The task is past scheduling, so its node receives it.
     #[must_use]
     pub fn is_assigned(&self) -> bool {
@@ -132,19 +189,26 @@ impl Task {
     /// `orchestrator.IsTaskDirty`).
     #[must_use]
     pub fn is_outdated(&self, service: &Service) -> bool {
-        if self.spec_version == service.spec_version {
-            return false;
-        }
+        self.spec_version != service.spec_version
+            && (self.spec.force_update != service.spec.task.force_update
+                || !self.has_definition_of(service))
+    }
+
+    /// Whether the task is outdated only because the user has restarted its service.
+    #[must_use]
+    pub(crate) fn awaits_restart(&self, service: &Service) -> bool {
+        self.is_outdated(service) && self.has_definition_of(service)
+    }
+
+    fn has_definition_of(&self, service: &Service) -> bool {
         let (current, desired) = (&self.spec, &service.spec.task);
-        let same = current.container.is_equivalent(&desired.container)
+        current.container.is_equivalent(&desired.container)
             && current.resources == desired.resources
             && current.restart == desired.restart
             && current.log == desired.log
             && current.networks == desired.networks
-            && current.force_update == desired.force_update
             && current.on_disconnect == desired.on_disconnect
-            && self.ports == service.ports;
-        !same
+            && self.ports == service.ports
     }
 }
 
@@ -234,6 +298,14 @@ pub struct TaskStatus {
     pub exit_code: Option<i32>,
     /// Host-mode ports, with the numbers that the node bound.
     pub ports: Vec<Port>,
+}
+
+impl TaskStatus {
+    /// Whether the task keeps running although its health check fails. `err` has the cause.
+    #[must_use]
+    pub fn is_unhealthy(&self) -> bool {
+        self.state == TaskState::Running && self.message == MESSAGE_UNHEALTHY
+    }
 }
 
 #[cfg(test)]

@@ -12,7 +12,8 @@ use nix::libc;
 use nix::unistd::Pid;
 
 use super::container::errno;
-use super::reap;
+use super::{attach, reap};
+use crate::base::exec_protocol::{FLAG_ATTACH, FLAG_AWAIT, FLAG_START};
 
 /// The shell's exit codes for "not found" and "not executable".
 const NOT_FOUND: u8 = 127;
@@ -28,7 +29,14 @@ type Signals = u64;
 /// Runs `docker-init -- PROGRAM ARGS…`. `args` excludes the program name.
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let mut argv = args.into_iter().skip_while(|arg| arg == "--");
+    let mut args = args.into_iter().peekable();
+    match args.peek().and_then(|flag| flag.to_str()) {
+        Some(FLAG_AWAIT) => return attach::await_client(args.skip(1)),
+        Some(FLAG_ATTACH) => return attach::start_program(true),
+        Some(FLAG_START) => return attach::start_program(false),
+        Some(_) | None => {}
+    }
+    let mut argv = args.skip_while(|arg| arg == "--");
     let Some(program) = argv.next() else { return ExitCode::from(NOT_FOUND) };
     let signals = FAULTS.iter().fold(Signals::MAX, |all, fault| all & !(1 << (fault - 1)));
     if block(signals).is_err() {
@@ -39,13 +47,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     super::unblock_signals(&mut command);
     let child = match command.spawn() {
         Ok(child) => Pid::from_raw(i32::try_from(child.id()).unwrap_or(0)),
-        Err(err) => {
-            let (message, code) = exec_failure(&program, errno(&err));
-            if std::io::stderr().write_all(message.as_bytes()).is_err() {
-                // The exit code still reports the failure.
-            }
-            return ExitCode::from(code);
-        }
+        Err(err) => return fail(exec_failure(&program, errno(&err))),
     };
     loop {
         match wait(signals) {
@@ -60,8 +62,16 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
+/// Prints the message and returns the exit code.
+pub(super) fn fail((message, code): (String, u8)) -> ExitCode {
+    if std::io::stderr().write_all(message.as_bytes()).is_err() {
+        // The exit code still reports the failure.
+    }
+    ExitCode::from(code)
+}
+
 /// The error message, in the wording of Docker's init, and the exit code for a failed exec.
-fn exec_failure(program: &OsStr, err: Errno) -> (String, u8) {
+pub(super) fn exec_failure(program: &OsStr, err: Errno) -> (String, u8) {
     let code = match err {
         Errno::ENOENT => NOT_FOUND,
         Errno::EACCES => NOT_EXECUTABLE,

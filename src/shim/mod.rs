@@ -31,6 +31,7 @@ use crate::base::api_access::ApiAccess;
 use crate::base::id::TaskId;
 
 mod api_relay;
+mod attach;
 mod child;
 mod clients;
 mod container;

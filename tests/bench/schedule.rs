@@ -87,6 +87,7 @@ impl Harness {
             name: Name::new(&format!("service-{id}")).unwrap(),
             labels: Labels::new(),
             as_written: Default::default(),
+            stopped: false,
             task: TaskSpec {
                 container,
                 resources,

@@ -9,9 +9,13 @@ stage_traefik() {
   install_programs "$swarm_dir/images/traefik" /usr/bin/env
   pack traefik '{"Entrypoint": ["/traefik"]}'
   load_image traefik 1
-  check_traefik /var/run/docker.sock
-  remove_everything
-  check_traefik /var/run/docker-readonly.sock
+  local socket
+  for socket in /var/run/docker.sock /var/run/docker-readonly.sock; do
+    check_docker_provider $socket
+    remove_everything
+    check_swarm_provider $socket
+    remove_everything
+  done
 }
 
 # Requests a virtual host through the published port of pi3.
@@ -28,8 +32,8 @@ restart_daemon() {
   swarm_ready 3
 }
 
-check_traefik() {
-  say "Traefik with $1"
+check_swarm_provider() {
+  say "Traefik's swarm provider with $1"
   API_SOCKET=$1 on 1 stack deploy --resolve-image never --detach=false -c tests/clients/traefik.yaml edge >/dev/null
   eventually '^first$' visit first.test
   expect '404 page not found' visit second.test
@@ -46,4 +50,26 @@ check_traefik() {
   eventually '^second$' visit second.test
   expect '404 page not found' visit first.test
   expect "^$before$" traefik_process
+}
+
+sites() { on 1 compose -p sites -f tests/clients/traefik-compose.yaml "$@"; }
+
+check_docker_provider() {
+  say "Traefik's docker provider with $1"
+  local -x API_SOCKET=$1
+  expect 'sites_traefik runs on a manager' sites up -d --pull never
+  eventually '^one$' visit one-sites
+  eventually '^two$' visit two.test
+  expect '404 page not found' visit three.test
+
+  # This provider does not poll, so each of these changes needs an event from a worker.
+  on 1 exec three sh -c ': >/tmp/ready'
+  eventually '^three$' visit three.test
+  restart_daemon 2
+  eventually '^two$' visit two.test
+  restart_daemon 1
+  TWO=second expect 'sites_traefik is up to date' sites up -d --pull never
+  eventually '^second$' visit two.test
+  expect 'Stopping' sites stop two
+  eventually '404 page not found' visit two.test
 }

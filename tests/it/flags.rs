@@ -188,3 +188,14 @@ fn scheduling_follows_device_hotplug() {
     drop(device);
     wait_pending();
 }
+
+#[test]
+fn create_and_update_refuse_a_setting_that_would_reject_every_task() {
+    let node = Node::swarm();
+    node.ok(&["service", "create", "-d", "--name=web", "--replicas=0", "skep/hello"]);
+    for (verb, target) in [("create", "skep/hello"), ("update", "web")] {
+        let args = ["service", verb, "-d", "--log-driver=local", "--log-opt=max-size=x", target];
+        let error = node.fails(&args).err;
+        assert!(error.contains("invalid value for max-size: x"), "{error}");
+    }
+}

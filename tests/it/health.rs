@@ -75,7 +75,8 @@ fn hung_probe_fails_and_orphaned_probes_are_killed() {
         &["sleep", "1000"],
     );
     let failed = node.wait("the task fails", || node.tasks("late", "failed").pop());
-    let expected = "dockerexec: unhealthy container (its health check took more than 1 s)";
+    let expected = "dockerexec: unhealthy container (its health check took more than 1 s; if it \
+                    needs more time to start, raise start_period (--health-start-period))";
     assert!(task_error(&failed).ends_with(expected), "{failed}");
     node.ok(&["service", "rm", "late"]);
 

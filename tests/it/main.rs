@@ -20,6 +20,7 @@ mod busybox;
 mod cli;
 mod client;
 mod cluster;
+mod compose;
 mod config_file;
 mod crash_recovery;
 mod daemon_info;

@@ -112,7 +112,7 @@ fn service_discovery_works_with_custom_dns() {
     let server = datagram_socket(node.daemon_pid(), "192.0.2.53:53");
     let create = ["service", "create", "-q", "-d", "--network", "front"];
     node.ok(&[&create[..], &["--name", "web", "skep/hello"]].concat());
-    let script = "until busybox nslookup web; do sleep 0.1; done; busybox nslookup example.org; \
+    let script = "until busybox nslookup web 127.0.0.11; do sleep 0.1; done; busybox nslookup example.org; \
         cat /etc/resolv.conf; echo asked; sleep 600";
     for (dns, name, outside) in [("192.0.2.53", "asks", true), ("127.0.0.1", "alone", false)] {
         let script = if outside { script } else { "cat /etc/resolv.conf; echo asked; sleep 600" };
@@ -126,8 +126,8 @@ fn service_discovery_works_with_custom_dns() {
         assert_eq!(output.contains("192.0.2.77"), outside, "{output}");
         // The service's virtual IP, which no other server knows.
         assert_eq!(output.contains("Name:\tweb\nAddress: "), outside, "{output}");
-        // A name server inside the container is reachable only from there.
-        assert_eq!(output.contains(&format!("nameserver {dns}\n")), !outside, "{output}");
+        // The node's resolver also forwards to a name server inside the container.
+        assert!(!output.contains(&format!("nameserver {dns}\n")), "{output}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{container_network, int, task};
+use super::{container_network, int};
 use crate::base::duration::human_duration;
 use crate::base::time::Wall;
 use crate::daemon::executor::inspect::ContainerDetails;
@@ -58,7 +58,7 @@ pub(crate) fn summary(
         size_rw: 0,
         size_root_fs: 0,
         id: task.id.to_string(),
-        names: vec![format!("/{}", task::name(task))],
+        names: vec![format!("/{}", task.display_name())],
         image: spec.image.clone(),
         image_id: image_id(details),
         command: spec.command.iter().chain(&spec.args).map(quote).collect::<Vec<_>>().join(" "),
@@ -101,7 +101,7 @@ pub(crate) fn inspect(
 ) -> json::ContainerInspect {
     let (task, spec) = (&container.task, &details.spec);
     let mut argv = spec.command.iter().chain(&spec.args).cloned();
-    let exposed = details.exposed_ports.iter().cloned();
+    let exposed = container_network::exposed_ports(task, &details.exposed_ports).into_iter();
     let exposed = exposed.chain(container_network::bindings(task).into_keys());
     json::ContainerInspect {
         id: task.id.to_string(),
@@ -111,7 +111,7 @@ pub(crate) fn inspect(
         state: state(container, details),
         image: image_id(details),
         log_path: details.log_path.display().to_string(),
-        name: format!("/{}", task::name(task)),
+        name: format!("/{}", task.display_name()),
         driver: STORAGE_DRIVER.to_owned(),
         platform: "linux".to_owned(),
         app_armor_profile: details.apparmor_profile.clone(),

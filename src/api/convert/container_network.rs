@@ -6,11 +6,26 @@ use std::sync::Arc;
 use super::network::mac_address;
 use super::service;
 use crate::daemon::exports::Container;
+use crate::model::compose_labels::{EXPOSE, parse_ports};
 use crate::model::engine::container::{
     EndpointSettings, NetworkSettings, PortBinding, PortMap, SummaryPort,
 };
 use crate::model::network::{GWBRIDGE, HOST, Network};
 use crate::model::task::Task;
+
+/// Further ports of `expose` are not reported.
+const EXPOSED_PORTS_MAX: usize = 1_024;
+
+/// The ports of the image, of `expose` and of the service, such as `80/tcp`.
+pub(super) fn exposed_ports(task: &Task, image_ports: &[String]) -> Vec<String> {
+    let entries = task.spec.container.labels.get(EXPOSE).map_or("", String::as_str).split(',');
+    let declared = entries
+        .filter_map(parse_ports)
+        .flat_map(|(range, protocol)| range.map(move |port| format!("{port}/{protocol}")));
+    let targets =
+        task.ports.iter().map(|it| format!("{}/{}", it.target, service::port(it).protocol));
+    declared.take(EXPOSED_PORTS_MAX).chain(targets).chain(image_ports.iter().cloned()).collect()
+}
 
 /// `HostConfig.NetworkMode`.
 pub(super) fn mode(task: &Task) -> &'static str {
@@ -24,7 +39,7 @@ pub(super) fn mode(task: &Task) -> &'static str {
 /// The container's networks and ports. As in Docker, only a running container has addresses.
 pub(super) fn settings(
     container: &Container,
-    exposed: &[String],
+    image_ports: &[String],
     networks: &[Arc<Network>],
 ) -> NetworkSettings {
     let (task, is_running) = (&container.task, container.pid.is_some());
@@ -36,7 +51,7 @@ pub(super) fn settings(
         }
     }
     let bridge = networks.get("bridge").cloned().unwrap_or_default();
-    let exposed = exposed.iter().map(|port| (port.clone(), None));
+    let exposed = exposed_ports(task, image_ports).into_iter().map(|port| (port, None));
     NetworkSettings {
         ports: exposed.chain(bindings(task)).filter(|_| is_running).collect(),
         gateway: bridge.gateway,
@@ -61,6 +76,10 @@ fn endpoints(task: &Task, networks: &[Arc<Network>]) -> BTreeMap<String, Endpoin
     let mut endpoints = BTreeMap::new();
     for address in &task.addresses {
         let Some(network) = networks.iter().find(|it| it.id == address.network) else { continue };
+        // Other tasks cannot reach an ingress address, and a reverse proxy may pick any address.
+        if network.ingress && !task.spec.networks.is_empty() {
+            continue;
+        }
         let attachment = task.spec.networks.iter().find(|it| it.network == network.id);
         let endpoint = EndpointSettings {
             aliases: attachment.map(|it| it.aliases.clone()).unwrap_or_default(),

@@ -42,6 +42,8 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
         cpu_shares: parse_non_negative(spec.cpu_shares, "CPU shares")?,
         network: None,
         apparmor_profile: apparmor_profile.to_owned(),
+        keep_unhealthy: spec.keep_unhealthy,
+        await_attach: spec.await_attach,
     })
 }
 
@@ -110,6 +112,8 @@ pub(super) fn to_json(spec: &ContainerSpec) -> json::ContainerSpec {
         pid_mode: namespace(options.host_pid),
         ipc_mode: namespace(options.host_ipc),
         cpu_shares: super::int(options.cpu_shares),
+        keep_unhealthy: options.keep_unhealthy,
+        await_attach: options.await_attach,
         ..json::ContainerSpec::default()
     }
 }

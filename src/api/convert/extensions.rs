@@ -34,6 +34,7 @@ pub(crate) fn preserve(
     version: ApiVersion,
 ) {
     let current = super::service::spec(current, API_VERSION);
+    request.stopped = sent.stopped.unwrap_or(current.stopped);
     let (new, old) = (&mut request.task_template, current.task_template);
     if sent.task_template.on_disconnect.is_none() {
         new.on_disconnect = old.on_disconnect;
@@ -65,6 +66,8 @@ fn preserve_container(new: &mut ContainerSpec, sent: &ContainerExtensions, old: 
     preserve_if_absent(&mut new.pid_mode, &sent.pid_mode, old.pid_mode);
     preserve_if_absent(&mut new.ipc_mode, &sent.ipc_mode, old.ipc_mode);
     preserve_if_absent(&mut new.cpu_shares, &sent.cpu_shares, old.cpu_shares);
+    preserve_if_absent(&mut new.keep_unhealthy, &sent.keep_unhealthy, old.keep_unhealthy);
+    preserve_if_absent(&mut new.await_attach, &sent.await_attach, old.await_attach);
     let (new, sent) = (new.privileges.get_or_insert_default(), &sent.privileges);
     let old = old.privileges.unwrap_or_default();
     preserve_if_absent(

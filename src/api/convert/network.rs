@@ -65,7 +65,7 @@ pub(crate) fn detailed(overlay: &Network, view: &View, verbose: bool) -> json::N
     let local_tasks = tasks().filter(|(task, _)| task.node == view.node);
     let containers = local_tasks.map(|(task, address)| {
         let endpoint = json::EndpointResource {
-            name: task::name(task),
+            name: task.display_name(),
             endpoint_id: task.id.to_string(),
             mac_address: mac_address(address),
             ipv4_address: format!("{}/{}", address.address, overlay.subnet.prefix),

@@ -87,6 +87,7 @@ pub(super) fn normalised_spec(spec: &ServiceSpec) -> json::ServiceSpec {
         rollback_config: spec.rollback.as_ref().map(update_config),
         networks: Vec::new(),
         endpoint_spec: Some(endpoint(spec)),
+        stopped: spec.stopped,
     }
 }
 
@@ -142,6 +143,7 @@ pub(crate) fn status(service: &Service, view: &View) -> json::ServiceStatus {
     json::ServiceStatus {
         running_tasks: count(running.count()),
         desired_tasks: match service.spec.mode {
+            _ if service.spec.stopped => 0,
             Mode::Replicated { replicas } => replicas,
             Mode::ReplicatedJob { max_concurrent, total } => {
                 max_concurrent.min(total.saturating_sub(count(completed)))

@@ -47,6 +47,7 @@ pub(crate) fn parse(
         rollback: spec.rollback_config.map(|config| update(&config, "rollback")).transpose()?,
         endpoint: endpoint(spec.endpoint_spec.unwrap_or_default())?,
         as_written: Default::default(),
+        stopped: spec.stopped,
     };
     parsed.validate_request().map_err(|bad| invalid(bad.to_string()))
 }

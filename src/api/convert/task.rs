@@ -67,6 +67,7 @@ fn convert(task: &Task, view: &View, templates: &mut Templates) -> json::Task {
             state: status.state.as_str().to_owned(),
             message: status.message.clone(),
             err: status.err.clone(),
+            unhealthy: status.is_unhealthy(),
             container_status: started.then(|| json::ContainerStatus {
                 container_id: task.id.to_string(),
                 pid: i64::from(status.pid),
@@ -75,7 +76,7 @@ fn convert(task: &Task, view: &View, templates: &mut Templates) -> json::Task {
             port_status: json::PortStatus {
                 ports: status.ports.iter().map(service::port).collect(),
             },
-            pull: None,
+            ..json::TaskStatus::default()
         },
         networks_attachments: task
             .addresses

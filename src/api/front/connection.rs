@@ -17,11 +17,12 @@ use smol::io::AsyncWriteExt;
 use super::body::BodyDecoder;
 use super::head::{self, Framing, RequestHead, ResponseHead};
 use super::upstream::{self, Destination};
-use super::{Shared, duplex, transfer};
+use super::{CLUSTER_VIEW_HEADER, Shared, SocketKind, duplex, transfer};
 use crate::api::access::Access;
 use crate::api::errors::ApiError;
 use crate::api::router::Route;
 use crate::api::{handlers, respond};
+use crate::base::api_access::ApiView;
 
 /// Size of the copy buffer.
 pub(super) const COPY_BYTES: usize = 16 << 10;
@@ -81,7 +82,7 @@ pub(super) fn send_too_many_connections(stream: &Async<UnixStream>, limit: usize
 pub(super) async fn serve(
     stream: Async<UnixStream>,
     id: u64,
-    access: Access,
+    SocketKind { access, view }: SocketKind,
     idle_since: &Cell<Option<Instant>>,
     shared: &Shared,
 ) {
@@ -93,6 +94,9 @@ pub(super) async fn serve(
         let action = match head {
             Ok(None) => NextAction::Close,
             Ok(Some(mut head)) => {
+                if view == ApiView::Cluster && !head.unversioned_path().starts_with("/skep/") {
+                    head.headers.push((CLUSTER_VIEW_HEADER.to_owned(), "1".to_owned()));
+                }
                 shared.api.clients.register(id);
                 let result =
                     handle_request(&stream, &mut buffer, &mut head, id, access, shared).await;

@@ -11,6 +11,9 @@ pub(super) const HEADERS_MAX: usize = 100;
 /// Header that passes the front end's connection ID to handlers.
 pub(crate) const CONNECTION_HEADER: &str = "X-Skep-Connection";
 
+/// Header that tells handlers to include the containers of all nodes.
+pub(crate) const CLUSTER_VIEW_HEADER: &str = "X-Skep-Cluster-View";
+
 /// How the end of a body is delimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Framing {
@@ -169,8 +172,8 @@ fn apply_header(
     Ok(())
 }
 
-/// Hop-by-hop headers and skep's own header. A client's values are not forwarded.
-const HOP_BY_HOP: [&str; 8] = [
+/// Hop-by-hop headers and skep's own headers. A client's values are not forwarded.
+const HOP_BY_HOP: [&str; 9] = [
     "Keep-Alive",
     "Proxy-Connection",
     "Proxy-Authorization",
@@ -178,6 +181,7 @@ const HOP_BY_HOP: [&str; 8] = [
     "TE",
     "Trailer",
     CONNECTION_HEADER,
+    CLUSTER_VIEW_HEADER,
     "HTTP2-Settings",
 ];
 
@@ -212,7 +216,7 @@ impl RequestHead {
             Some((rest, "archive")) if rest.starts_with("/skep/volumes/") => true,
             Some((rest, "get")) => rest.starts_with("/images"),
             Some((_, "logs")) => query().is_ok_and(|query| query.flag("follow")),
-            Some((rest, "stats" | "archive" | "stop" | "restart")) => {
+            Some((rest, "stats" | "archive" | "start" | "stop" | "restart")) => {
                 rest.starts_with("/containers/")
             }
             _ => false,

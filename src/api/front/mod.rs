@@ -37,11 +37,12 @@ use async_io::{Async, Timer};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use smol::{LocalExecutor, Task};
 
-pub(crate) use head::CONNECTION_HEADER;
+pub(crate) use head::{CLUSTER_VIEW_HEADER, CONNECTION_HEADER};
 
 use super::Api;
 use super::access::Access;
 use super::errors::ApiError;
+use crate::base::api_access::ApiView;
 
 /// Pause after `accept` failed, usually because descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -122,6 +123,13 @@ impl Clients {
     }
 }
 
+/// What the clients of one socket may do and see.
+#[derive(Clone, Copy)]
+pub(super) struct SocketKind {
+    pub(super) access: Access,
+    pub(super) view: ApiView,
+}
+
 /// What all connections share.
 struct Shared {
     limits: Limits,
@@ -173,13 +181,13 @@ struct ConnectionEntry {
 /// # Errors
 /// If a listener cannot be registered with the reactor.
 pub(super) fn run(
-    listeners: Vec<(UnixListener, Access)>,
+    listeners: Vec<(UnixListener, SocketKind)>,
     upstream: PathBuf,
     limits: Limits,
     api: Arc<Api>,
     stop: &async_channel::Receiver<()>,
 ) -> io::Result<()> {
-    let register = |(listener, access)| Ok((Async::new(listener)?, access));
+    let register = |(listener, kind)| Ok((Async::new(listener)?, kind));
     let listeners: Vec<_> = listeners.into_iter().map(register).collect::<io::Result<_>>()?;
     let shared = Rc::new(Shared {
         limits,
@@ -212,16 +220,16 @@ async fn wait_for_idle(shared: &Shared) {
 }
 
 async fn accept<'a>(
-    listeners: &[(Async<UnixListener>, Access)],
+    listeners: &[(Async<UnixListener>, SocketKind)],
     shared: &Rc<Shared>,
     executor: &LocalExecutor<'a>,
 ) {
     let mut next = 0u64;
     loop {
         match poll_fn(|cx| poll_accept(listeners, cx)).await {
-            Ok((stream, access)) => {
+            Ok((stream, kind)) => {
                 next += 1;
-                admit(stream, next, access, shared, executor);
+                admit(stream, next, kind, shared, executor);
             }
             Err(error) => {
                 log::warn!("accepting an API connection: {error}");
@@ -233,13 +241,13 @@ async fn accept<'a>(
 
 /// Accepts a connection from the first listener that has one.
 fn poll_accept(
-    listeners: &[(Async<UnixListener>, Access)],
+    listeners: &[(Async<UnixListener>, SocketKind)],
     cx: &mut Context<'_>,
-) -> Poll<io::Result<(Async<UnixStream>, Access)>> {
-    for (listener, access) in listeners {
+) -> Poll<io::Result<(Async<UnixStream>, SocketKind)>> {
+    for (listener, kind) in listeners {
         loop {
             match listener.get_ref().accept() {
-                Ok((stream, _)) => return Poll::Ready(Async::new(stream).map(|it| (it, *access))),
+                Ok((stream, _)) => return Poll::Ready(Async::new(stream).map(|it| (it, *kind))),
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
                     return Poll::Ready(Err(error));
                 }
@@ -255,7 +263,7 @@ fn poll_accept(
 fn admit(
     stream: Async<UnixStream>,
     id: u64,
-    access: Access,
+    kind: SocketKind,
     shared: &Rc<Shared>,
     executor: &LocalExecutor<'_>,
 ) {
@@ -263,6 +271,7 @@ fn admit(
         Ok(peer) => log::debug!("API connection {id}: pid {} uid {}", peer.pid(), peer.uid()),
         Err(error) => log::warn!("API connection {id}: cannot identify the client: {error}"),
     }
+    let access = kind.access;
     let limit = access.share_of(shared.limits.connections);
     if shared.table.borrow().len() >= limit && !evict(shared, access) {
         log::warn!("API connection {id}: refused, {limit} are open");
@@ -272,7 +281,7 @@ fn admit(
     let idle_since = Rc::new(Cell::new(Some(Instant::now())));
     let (task_idle_since, task_shared) = (Rc::clone(&idle_since), Rc::clone(shared));
     let task = executor.spawn(async move {
-        connection::serve(stream, id, access, &task_idle_since, &task_shared).await;
+        connection::serve(stream, id, kind, &task_idle_since, &task_shared).await;
         let entry = task_shared.table.borrow_mut().remove(&id);
         if let Some(entry) = entry {
             entry.task.detach();

@@ -93,8 +93,8 @@ pub(super) async fn connect(
         Destination::Local => {}
         Destination::Node(node) => return connect_to_node(node, shared).await,
         Destination::Container { name, action, has_fallback } => {
-            let api = Arc::clone(&shared.api);
-            let located = smol::unblock(move || container::locate(api.engine.as_ref(), &name));
+            let (api, requested) = (Arc::clone(&shared.api), action.clone());
+            let located = smol::unblock(move || container::locate(&api, &name, &requested));
             if let Some(location) = located.await? {
                 head.set_path(&format!("/containers/{}/{action}", location.name_or_id));
                 let (node, swarm) = (location.node, shared.api.engine.swarm());

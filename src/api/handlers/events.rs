@@ -14,11 +14,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::api::Api;
+use crate::api::cluster_view::events::{Sink, merge};
 use crate::api::errors::ApiError;
 use crate::api::query::{Filters, Query, parse_timestamp};
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::event_log::{Cursor, EventLog, Record};
+use crate::model::compose_labels::CONTAINER_NAME;
 use crate::model::engine::event::{EventActor, EventMessage};
 use crate::model::event::{Event, Kind, Scope};
 
@@ -41,16 +43,22 @@ struct Subscription {
 
 pub(super) fn stream(api: &Arc<Api>, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let subscription = Subscription::parse(&request.query)?;
+    let has_cluster_view = request.has_cluster_view();
+    let listed = api.cluster_view.cursor_of_recent_list().filter(|_| has_cluster_view);
     // Taken before the response starts, so a client that has the head misses no later event.
     let cursor = match subscription.since.or(subscription.until) {
         Some(_) => Cursor::Oldest,
-        None => api.engine.events().end(),
+        None => listed.unwrap_or_else(|| api.engine.events().end()),
     };
     let (api, disconnected) = (Arc::clone(api), api.clients.disconnected(request.connection));
     Ok(Reply::json_lines(move |out| {
         let cancelled =
             || disconnected.load(Ordering::Acquire) || api.stopping.load(Ordering::Acquire);
-        subscription.send(api.engine.events(), cursor, &cancelled, out)
+        let read = |is_closed: &dyn Fn() -> bool, sink: Sink<'_>| {
+            subscription.read(api.engine.events(), cursor, &|| cancelled() || is_closed(), sink)
+        };
+        let mut write = |record: &Arc<Record>| subscription.write(record, out);
+        if has_cluster_view { merge(&api, &read, &mut write) } else { read(&|| false, &mut write) }
     }))
 }
 
@@ -75,25 +83,20 @@ impl Subscription {
         Ok(Self { filters, since, until, cluster: query.flag("cluster") })
     }
 
-    /// Writes the matching events until `until` has passed or the stream is cancelled.
-    fn send(
+    /// Passes the events to `sink` until `until` has passed or the stream is cancelled.
+    fn read(
         &self,
         log: &EventLog,
         mut cursor: Cursor,
         cancelled: &dyn Fn() -> bool,
-        out: &mut dyn Write,
+        sink: Sink<'_>,
     ) -> io::Result<()> {
         while !cancelled() {
             let timeout = self.until.map_or(Duration::MAX, |until| {
                 Duration::try_from(until.duration_since(Timestamp::now())).unwrap_or_default()
             });
             let batch = log.read(&mut cursor, timeout, cancelled).map_err(io::Error::other)?;
-            for record in batch.iter().filter(|record| self.matches(record)) {
-                // Some clients expect exactly one event in each chunk.
-                let mut line = serde_json::to_vec(&message(record))?;
-                line.push(b'\n');
-                out.write_all(&line)?;
-            }
+            batch.iter().try_for_each(&mut *sink)?;
             let is_late = |record: &Arc<Record>| self.until.is_some_and(|it| record.time > it);
             if timeout.is_zero() && batch.last().is_none_or(is_late) {
                 break;
@@ -102,10 +105,23 @@ impl Subscription {
         Ok(())
     }
 
+    /// Writes the event if it matches.
+    fn write(&self, record: &Record, out: &mut dyn Write) -> io::Result<()> {
+        if !self.matches(record) {
+            return Ok(());
+        }
+        // Some clients expect exactly one event in each chunk.
+        let mut line = serde_json::to_vec(&message(record))?;
+        line.push(b'\n');
+        out.write_all(&line)
+    }
+
     fn matches(&self, Record { time, event }: &Record) -> bool {
         let filters = &self.filters;
         let names_object = |prefix: &str| {
-            event.id.starts_with(prefix) || event.attribute("name").starts_with(prefix)
+            let names = ["name", "com.docker.swarm.task.name", CONTAINER_NAME];
+            event.id.starts_with(prefix)
+                || names.iter().any(|key| event.attribute(key).starts_with(prefix))
         };
         // `health_status` selects `health_status: healthy`.
         let verb = event.action.split_once(':').map(|(verb, _)| verb);

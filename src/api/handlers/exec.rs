@@ -22,7 +22,7 @@ pub(super) fn create(
         return Err(ApiError::invalid("No exec command specified"));
     }
     let view = container::search_view(api.engine.as_ref(), name_or_id)?;
-    let task = container::lookup(&view.tasks, name_or_id)?;
+    let task = container::lookup(&view, name_or_id)?;
     // The node decides about a task that is not known to have exited.
     let node = task.node.filter(|_| !task.status.state.is_terminal());
     let node = node.ok_or_else(|| container::not_running(task))?;

@@ -17,6 +17,7 @@ mod logs;
 mod network;
 mod node;
 mod payload;
+mod present_image;
 mod prune;
 mod registry_auth;
 mod service;
@@ -87,10 +88,10 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::LocalTasks => local::list(api),
         Route::Pulls => Ok(Reply::json(&engine.images().active_pulls())),
         Route::Task(id) => task::inspect(api, id),
-        Route::Containers => container::list::get(engine, request),
+        Route::Containers => container::list::get(api, request),
         Route::Container(name) => container::inspect::get(engine, name),
         Route::ContainerLogs(name) => logs::container_logs(api, name, request),
-        Route::ContainerStart(name) => container::lifecycle::start(api, name),
+        Route::ContainerStart(name) => container::lifecycle::start(api, name, request),
         Route::ContainerStop(name) => container::lifecycle::stop(api, name, request),
         Route::ContainerRestart(name) => container::lifecycle::restart(api, name, request),
         Route::ContainerKill(name) => container::lifecycle::kill(api, name, request),

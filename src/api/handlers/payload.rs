@@ -76,7 +76,7 @@ pub(super) fn create(
         warnings = as_written::with_level_warning(&view, vec![warning]);
     }
     // The manager checks this too, but a follower cannot forward a request of any size.
-    kind.check_size(new.data.len()).map_err(invalid)?;
+    kind.check_data(&new.data, &new.labels).map_err(invalid)?;
     let command = match kind {
         PayloadKind::Secret => Command::CreateSecret(new),
         PayloadKind::Config => Command::CreateConfig(new),

@@ -9,13 +9,15 @@ use crate::api::lookup::{Candidate, find};
 use crate::api::random_name;
 use crate::api::request::{ApiRequest, decode_json};
 use crate::api::respond::Reply;
+use crate::daemon::exports::check_task_spec;
 use crate::daemon::exports::volume_usage::{
     copy_choice_warning, dropped_data_warning, problems, start_first_warning,
 };
 use crate::daemon::handle::{self, Command, View};
 use crate::model::engine::Created;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
-use crate::model::service::Service;
+use crate::model::local_data::LABEL_NAMESPACE;
+use crate::model::service::{Service, TaskSpec};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
@@ -73,6 +75,7 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     let mut warnings =
         service_image::resolve(api, request, &view, None, &mut requested_spec.task_template)?;
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?;
+    check_task(&spec.as_spec().task, None)?;
     warnings.extend(start_first_warning(&view, spec.as_spec()));
     warnings.extend(copy_choice_warning(&view, spec.as_spec()));
     warnings.extend(service_data::warnings(api, request, &view, None, spec.as_spec())?);
@@ -131,7 +134,12 @@ pub(super) fn update(
     warnings.extend(next.and_then(|spec| copy_choice_warning(&view, spec)));
     warnings.extend(next.and_then(|spec| dropped_data_warning(&view, service, spec)));
     if let Some(next) = spec.as_ref().map(|spec| spec.as_spec()) {
+        check_task(&next.task, Some(&service.spec.task))?;
         warnings.extend(service_data::warnings(api, request, &view, Some(&service.spec), next)?);
+    }
+    if service.spec.stopped && spec.as_ref().is_none_or(|it| it.as_spec().stopped) {
+        let stack = service.spec.labels.get(LABEL_NAMESPACE).map_or("PROJECT", String::as_str);
+        warnings.push(format!("the service stays stopped until 'skep compose -p {stack} start'"));
     }
     let image = next.unwrap_or(&service.spec).task.container.image.clone();
     let command = Command::UpdateService { id: service.id, version, spec };
@@ -151,6 +159,18 @@ pub(super) fn remove(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, Api
     }
 }
 
+/// Refuses settings with which every task would be rejected. An error that the `current` spec has
+/// too is allowed, so that a service that an older release accepted can still be scaled or stopped.
+fn check_task(next: &TaskSpec, current: Option<&TaskSpec>) -> Result<(), ApiError> {
+    let error_of = |task| check_task_spec(task).err().map(|error| error.to_string());
+    match error_of(next) {
+        Some(error) if current.and_then(error_of).as_ref() != Some(&error) => {
+            Err(ApiError::invalid(error))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn unexpected_reply() -> ApiError {
     ApiError::new(500, "unexpected response from the manager")
 }
@@ -163,4 +183,22 @@ pub(super) fn lookup<'a>(view: &'a View, name_or_id: &str) -> Result<&'a Service
         object: service.as_ref(),
     });
     find("service", name_or_id, candidates)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_update_may_keep_an_invalid_setting_but_not_add_one() {
+        let [valid, invalid, other] = ["TERM", "NOPE", "OTHER"].map(|signal| {
+            let mut task = crate::model::fixture::service().spec.task;
+            (task.container, task.log) = Default::default();
+            task.container.stop_signal = signal.to_owned();
+            task
+        });
+        let current = [None, Some(&valid), Some(&other), Some(&invalid)];
+        assert_eq!(current.map(|it| check_task(&invalid, it).is_ok()), [false, false, false, true]);
+        assert_eq!(current.map(|it| check_task(&valid, it).is_ok()), [true; 4]);
+    }
 }

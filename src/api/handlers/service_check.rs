@@ -1,6 +1,6 @@
 //! `POST /skep/services/check`: validates a service spec without writing it.
 
-use super::{service_data, service_image};
+use super::{present_image, service_data, service_image};
 use crate::api::Api;
 use crate::api::convert;
 use crate::api::errors::ApiError;
@@ -17,7 +17,13 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     let view = api.engine.view()?;
     let current = view.services.iter().find(|it| it.spec.name.as_str() == requested_spec.name);
     let (current, template) = (current.map(AsRef::as_ref), &mut requested_spec.task_template);
+    let engine = api.engine.as_ref();
+    let kept = present_image::resolve(engine, http_request, &view, current, template)?;
     let mut warnings = service_image::resolve(api, http_request, &view, current, template)?;
+    present_image::require(engine, http_request, &view, current, template)?;
+    let is_explained = !warnings.is_empty();
+    let passed_over = || present_image::loaded_image_warning(engine, template);
+    warnings.extend(kept.or_else(|| passed_over().filter(|_| !is_explained)));
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?.into_spec();
     check_task_spec(&spec.task).map_err(|error| ApiError::invalid(error.to_string()))?;
     let nodes = preview(&view, &spec).map_err(RequestError::Refused)?;

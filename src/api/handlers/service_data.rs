@@ -82,6 +82,9 @@ pub(super) fn image_volumes_warning(
     paths: &[String],
 ) -> Option<String> {
     let image = Reference::parse(&spec.task.container.image).ok().filter(|_| !paths.is_empty())?;
+    if spec.task.container.options.await_attach {
+        return None;
+    }
     if !keeps_image_volumes(view, spec) {
         return Some(format!(
             "image {} stores data in {}, which starts empty after every restart: to keep it, mount \

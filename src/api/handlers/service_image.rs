@@ -19,7 +19,7 @@ use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::base::id::{NodeId, TaskId};
 use crate::daemon::exports::loaded_tags::{self, Choice};
-use crate::daemon::exports::{Distribution, ImageRecord};
+use crate::daemon::exports::{Distribution, ImageCopy, ImageRecord};
 use crate::daemon::handle::View;
 use crate::model::engine::task::{Platform, TaskSpec};
 use crate::model::image::reference::Reference;
@@ -109,9 +109,7 @@ fn use_loaded_image(
     match (loaded_tags::choose(view, &survey, requested, current.as_ref()), service) {
         (Choice::Pin(copy), _) => {
             let image = requested.clone().with_digest(copy.image.digest).to_string();
-            let platforms = copy.image.platforms.iter().cloned();
-            let platforms = platforms.map(|it| Platform::for_placement(it.os, it.arch)).collect();
-            pin(template, image.clone(), platforms);
+            pin(template, image.clone(), platforms_of_copy(&copy));
             Ok(Some(format!(
                 "The service uses {image}, which was loaded on {}.",
                 copy.node.display_name()
@@ -189,12 +187,17 @@ fn choose_fallback(
     }
 }
 
-fn pin(template: &mut TaskSpec, image: String, platforms: Vec<Platform>) {
+pub(super) fn pin(template: &mut TaskSpec, image: String, platforms: Vec<Platform>) {
     template.container_spec.get_or_insert_default().image = image;
     template.placement.get_or_insert_default().platforms = platforms;
 }
 
-fn platforms(image: Distribution) -> Vec<Platform> {
+pub(super) fn platforms_of_copy(copy: &ImageCopy<'_>) -> Vec<Platform> {
+    let platforms = copy.image.platforms.iter().cloned();
+    platforms.map(|it| Platform::for_placement(it.os, it.arch)).collect()
+}
+
+pub(super) fn platforms(image: Distribution) -> Vec<Platform> {
     let platforms = image.platforms.into_iter();
     platforms.map(|it| Platform::for_placement(it.os, it.architecture)).collect()
 }

@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{container, usage};
+use crate::api::Api;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
-use crate::api::{Api, convert};
 use crate::base::id::TaskId;
 use crate::daemon::exports::ContainerReader;
 use crate::model::engine::stats::Stats;
@@ -34,7 +34,7 @@ pub(super) fn get(api: &Arc<Api>, name: &str, request: &ApiRequest<'_>) -> Resul
     let sampler = Sampler {
         api: Arc::clone(api),
         task: container.task.id,
-        name: format!("/{}", convert::task::name(&container.task)),
+        name: format!("/{}", container.task.display_name()),
         pid: container.pid,
         node_memory: usage::node(engine).node.memory_total,
     };

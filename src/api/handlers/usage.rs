@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::container::{self, Container};
-use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
@@ -36,7 +35,7 @@ pub(in crate::api) fn containers(
     let runtime = engine.runtime()?;
     let read = |Container { task, pid, .. }| {
         let usage = ContainerReader::new(runtime, task.id, pid?).usage(node_memory)?;
-        let name = convert::task::name(&task);
+        let name = task.display_name();
         Some((task, ContainerUsage { name, ..usage }))
     };
     Ok(container::list_local(engine)?.into_iter().filter_map(read).collect())

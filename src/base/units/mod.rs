@@ -101,6 +101,11 @@ pub(crate) fn parse_ram(text: &str) -> Result<i64, UnitError> {
     parse_size(text, 1024.0)
 }
 
+/// Reads the same forms in powers of 1000, as the log option `max-size` does.
+pub(crate) fn parse_decimal_size(text: &str) -> Result<i64, UnitError> {
+    parse_size(text, 1000.0)
+}
+
 #[allow(clippy::cast_possible_truncation, reason = "the range is checked just before")]
 fn parse_size(text: &str, base: f64) -> Result<i64, UnitError> {
     let numeric = |c: char| c.is_ascii_digit() || c == '.' || c == ' ';

@@ -315,6 +315,8 @@ impl Flags {
             Some((name, value)) => (name, Some(value)),
             None => (text, None),
         };
+        // argh allows no capital letter in a flag.
+        let name = if name == "no-TTY" { "no-tty" } else { name };
         let flags = || flags(&command.info);
         let Some(flag) = flags().find(|flag| long_name(flag) == name) else {
             if name == "help" {

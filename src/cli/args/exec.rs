@@ -3,7 +3,7 @@
 use argh::{ArgsInfo, FromArgs};
 
 /// Execute a command in the container of a running task on any node
-#[derive(Debug, FromArgs, ArgsInfo)]
+#[derive(Debug, Default, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "exec", note = "TASK|CONTAINER COMMAND [ARG...]")]
 pub struct Exec {
     /// detached mode: run command in the background

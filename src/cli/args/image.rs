@@ -120,7 +120,7 @@ pub struct Prune {
 }
 
 /// Download an image from a registry
-#[derive(Debug, FromArgs, ArgsInfo)]
+#[derive(Debug, Default, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "pull", note = "NAME[:TAG|@DIGEST]")]
 pub struct Pull {
     /// set platform if server is multi-platform capable

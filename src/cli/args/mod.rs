@@ -6,6 +6,7 @@
 
 pub mod argv;
 pub mod backup;
+pub mod compose;
 pub mod container;
 pub mod cp;
 pub mod create;
@@ -51,6 +52,7 @@ pub enum Command {
     Ca(swarm::Ca),
     Check(host::Check),
     Completion(host::Completion),
+    Compose(compose::Compose),
     Config(payload::Config),
     Container(container::Container),
     Daemon(system::Daemon),

@@ -48,7 +48,7 @@ pub struct Inspect {
 }
 
 /// Fetch the logs of a service or task
-#[derive(Debug, FromArgs, ArgsInfo)]
+#[derive(Debug, Default, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "logs", note = "SERVICE|TASK")]
 pub struct Logs {
     /// show extra details provided to logs

@@ -7,9 +7,9 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
     (
         "",
         &[
-            "attach", "build", "builder", "buildx", "commit", "compose", "context", "create",
-            "diff", "export", "import", "manifest", "pause", "plugin", "port", "push", "rename",
-            "rm", "run", "search", "start", "trust", "unpause", "wait", "demote", "promote",
+            "attach", "build", "builder", "buildx", "commit", "context", "create", "diff",
+            "export", "import", "manifest", "pause", "plugin", "port", "push", "rename", "rm",
+            "run", "search", "start", "trust", "unpause", "wait", "demote", "promote",
         ],
     ),
     (
@@ -19,6 +19,14 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
             "start", "unpause", "update", "wait",
         ],
     ),
+    (
+        "compose",
+        &[
+            "attach", "build", "commit", "create", "events", "export", "images", "kill", "pause",
+            "port", "publish", "push", "rm", "scale", "stats", "top", "unpause", "version",
+            "volumes", "wait", "watch",
+        ],
+    ),
     ("network", &["connect", "disconnect"]),
     ("node", &["remove"]),
     ("image", &["build", "import", "push"]),
@@ -26,7 +34,10 @@ const UNSUPPORTED_COMMANDS: &[(&str, &[&str])] = &[
 ];
 
 /// Unsupported flags, keyed by a suffix of the command path.
-const UNSUPPORTED_FLAGS: [(&str, &[&str]); 7] = [
+const UNSUPPORTED_FLAGS: [(&str, &[&str]); 10] = [
+    ("compose up", &["attach", "no-attach", "renew-anon-volumes", "timeout", "watch"]),
+    ("compose run", &["build", "cap-add", "cap-drop", "name"]),
+    ("compose down", &["rmi"]),
     ("load", &["platform"]),
     ("stats", &["all"]),
     ("init", &["data-path-addr", "data-path-port", "external-ca"]),
@@ -50,14 +61,18 @@ pub(crate) fn is_unsupported_flag(path: &str, name: &str) -> bool {
 pub(crate) fn command_error(command: &str) -> String {
     let reason = match command.strip_prefix("skep ").map(|it| it.trim_start_matches("container ")) {
         Some("run" | "create") => {
-            "skep has no standalone containers. Use 'skep service create' or 'skep stack deploy', \
+            "skep has no standalone containers. Use 'skep compose run', or 'skep service create' \
              with '--mode replicated-job' for a command that runs once."
         }
-        Some("build" | "buildx" | "builder" | "image build") => {
+        Some("build" | "buildx" | "builder" | "image build" | "compose build") => {
             "skep does not build images. Build on another machine, then push the image to a \
              registry or copy it with 'docker save' and 'skep image load'."
         }
-        Some("compose") => "Use 'skep stack deploy -c FILE STACK' to run a Compose file.",
+        Some("start") => {
+            "A container never starts twice. Use 'skep compose start' or 'skep service update --force'."
+        }
+        Some("compose rm") => "Use 'skep compose down SERVICE'.",
+        Some("compose scale") => "Use 'skep compose up -d --scale SERVICE=COUNT'.",
         _ => {
             return format!("skep: '{command}' is a Docker command that skep does not support yet");
         }

@@ -71,11 +71,16 @@ fn find<'a>(
     types: &[&'a ObjectType],
     name: &str,
 ) -> Result<Option<(&'a ObjectType, String)>, CliError> {
-    let mut unavailable = None;
+    let (mut unavailable, mut replica) = (None, None);
     for it in types {
         match client.get_text(&format!("{}{}{}", it.path.0, encode(name), it.path.1)) {
+            // A service's name means its container only if no other object has that name.
+            Ok(json) if it.name == "container" && is_replica_of(&json, name) => {
+                replica = Some((*it, json.trim().to_owned()));
+            }
             Ok(json) => return Ok(Some((it, json.trim().to_owned()))),
             Err(error) if error.is_not_found() => {}
+            Err(_) if replica.is_some() => {}
             // A name such as `Web` is valid for other types, but not for an image.
             Err(CliError::Daemon { status: 400, .. }) if types.len() > 1 && it.name == "image" => {}
             Err(error) if types.len() > 1 && error.to_string().contains(NOT_MANAGER) => {}
@@ -88,5 +93,10 @@ fn find<'a>(
             Err(error) => return Err(error),
         }
     }
-    unavailable.map_or(Ok(None), Err)
+    unavailable.map_or(Ok(replica), Err)
+}
+
+fn is_replica_of(container: &str, service: &str) -> bool {
+    let container: serde_json::Value = serde_json::from_str(container).unwrap_or_default();
+    container["Config"]["Labels"]["com.docker.swarm.service.name"] == service
 }

@@ -32,6 +32,8 @@ pub(crate) static PAGES: &[Page] = &[
     page!("images"),
     page!("containers"),
     page!("compose"),
+    page!("from-compose"),
+    page!("compose-files"),
     page!("stacks"),
     page!("secrets"),
     page!("storage"),

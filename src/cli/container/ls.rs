@@ -31,7 +31,7 @@ const LISTING: Listing<'_> = Listing {
 };
 
 /// Docker's width of the command column.
-const COMMAND_CHARS: usize = 20;
+pub(in crate::cli) const COMMAND_CHARS: usize = 20;
 
 /// Lists the containers of the nodes that respond, and fails afterwards if one did not.
 pub(super) fn run(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {

@@ -1,7 +1,7 @@
 //! `container …`. The daemon forwards a request for a container to the container's node.
 
-mod cp;
-mod ls;
+pub(super) mod cp;
+pub(super) mod ls;
 mod stats;
 mod top;
 
@@ -86,5 +86,5 @@ fn logs(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     if container.config.tty {
         return log_stream::copy_raw(&mut body, ctx);
     }
-    log_stream::copy_frames(&mut body, ctx, <[u8]>::to_vec)
+    log_stream::copy_frames(&mut body, ctx, false, <[u8]>::to_vec)
 }

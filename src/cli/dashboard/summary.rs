@@ -82,6 +82,7 @@ fn service(service: &Service, updated: u64) -> Value {
         "stack": service.spec.labels.get(LABEL_NAMESPACE).map_or("", String::as_str),
         "image": image(&service.spec.task_template),
         "mode": mode(service),
+        "stopped": service.spec.stopped,
         "running": status.running_tasks,
         "desired": status.desired_tasks,
         "completed": status.completed_tasks,

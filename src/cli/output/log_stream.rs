@@ -28,10 +28,11 @@ fn connection_error(error: io::Error) -> CliError {
     CliError::Connection { request: "read logs".to_owned(), source: error }
 }
 
-/// Prints each frame on the stream it came from.
+/// Prints each frame on the stream it came from, or with `merge` on standard output.
 pub(in crate::cli) fn copy_frames(
     body: &mut BufReader<impl Read>,
     ctx: &mut Context,
+    merge: bool,
     mut format: impl FnMut(&[u8]) -> Vec<u8>,
 ) -> Result<(), CliError> {
     loop {
@@ -51,11 +52,13 @@ pub(in crate::cli) fn copy_frames(
         let mut payload = vec![0; length as usize];
         body.read_exact(&mut payload).map_err(connection_error)?;
         match stream {
-            StdStream::Stdin | StdStream::Stdout => ctx.write_bytes(&format(&payload))?,
-            StdStream::Stderr => {
+            StdStream::Stderr if !merge => {
                 ctx.flush()?;
                 let line = format(&payload);
                 io::stderr().write_all(&line).map_err(CliError::Output)?;
+            }
+            StdStream::Stdin | StdStream::Stdout | StdStream::Stderr => {
+                ctx.write_bytes(&format(&payload))?
             }
             StdStream::SystemError => {
                 let text = String::from_utf8_lossy(&payload);

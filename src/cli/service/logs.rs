@@ -59,18 +59,43 @@ pub(crate) fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     if tty && !args.raw {
         return Err(plain("tty service logs only supported with --raw"));
     }
-    stream(ctx, &format!("{base}/logs?"), args, StreamOptions { tty, local, slot_width })
+    stream(
+        ctx,
+        &format!("{base}/logs?"),
+        args,
+        StreamOptions { tty, local, slot_width, project: None },
+    )
 }
 
 /// Streams the merged logs of several services. `args.target` is not used.
 pub(crate) fn run_merged(ids: &[&str], args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
     let route = format!("/skep/logs?service={}&", ids.join(","));
-    stream(ctx, &route, args, StreamOptions { tty: false, local: false, slot_width: 1 })
+    stream(ctx, &route, args, StreamOptions::default())
+}
+
+/// Streams the logs at `route` in Docker Compose's layout.
+pub(crate) fn run_for_project(
+    route: &str,
+    tty: bool,
+    project: ProjectStyle<'_>,
+    args: &Logs,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    stream(ctx, route, args, StreamOptions { tty, project: Some(project), ..<_>::default() })
+}
+
+/// Docker Compose's layout: `web-1  | TIME message`, all on standard output.
+#[derive(Clone, Copy)]
+pub(crate) struct ProjectStyle<'a> {
+    pub name: &'a str,
+    /// The width of the longest `SERVICE-SLOT`.
+    pub width: usize,
 }
 
 /// How a log stream is displayed.
-#[derive(Clone, Copy)]
-struct StreamOptions {
+#[derive(Clone, Copy, Default)]
+struct StreamOptions<'a> {
+    project: Option<ProjectStyle<'a>>,
     /// The stream has no frames.
     tty: bool,
     /// The cluster has no quorum, so names come from the local tasks.
@@ -84,9 +109,9 @@ fn stream(
     ctx: &mut Context,
     route: &str,
     args: &Logs,
-    options: StreamOptions,
+    options: StreamOptions<'_>,
 ) -> Result<(), CliError> {
-    let StreamOptions { tty, local, slot_width } = options;
+    let StreamOptions { tty, local, slot_width, project } = options;
     let response = ctx.client.stream("GET", &request_path(route, args)?, Payload::None)?;
     let client = ctx.client.clone();
     let mut prefixes = Prefixes {
@@ -95,13 +120,14 @@ fn stream(
         tasks: BTreeMap::new(),
         local: local.then_some(&client),
         slot_width,
+        project,
         args,
     };
     let mut body = BufReader::new(response.body);
     if tty {
         return copy_raw(&mut body, ctx);
     }
-    copy_frames(&mut body, ctx, |line| prefixes.line(line))
+    copy_frames(&mut body, ctx, project.is_some(), |line| prefixes.line(line))
 }
 
 /// The path, terminal flag and slot width of a local task or its service.
@@ -185,6 +211,7 @@ struct Prefixes<'a> {
     /// Set without a quorum: names and slots then come from the list of local tasks.
     local: Option<&'a Client>,
     slot_width: usize,
+    project: Option<ProjectStyle<'a>>,
     args: &'a Logs,
 }
 
@@ -209,7 +236,8 @@ impl Prefixes<'_> {
             out.extend_from_slice(time);
             out.push(b' ');
         }
-        out.extend(self.prefix(context).bytes());
+        let at = if self.project.is_some() { 0 } else { out.len() };
+        out.splice(at..at, self.prefix(context).bytes());
         if self.args.details {
             let rest: Vec<String> =
                 fields.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -233,7 +261,15 @@ impl Prefixes<'_> {
         }
         let node = self.names.node(node);
         let pad = self.slot_width.saturating_sub(slot.to_string().len());
-        let prefix = format!("{name}@{node}{}    | ", " ".repeat(pad));
+        let prefix = match self.project {
+            None => format!("{name}@{node}{}    | ", " ".repeat(pad)),
+            Some(ProjectStyle { name: project, width }) => {
+                let service = self.names.service(service);
+                let key = service.strip_prefix(&format!("{project}_")).unwrap_or(&service);
+                let replica = if slot == 0 { node } else { slot.to_string() };
+                format!("{:width$}  | ", format!("{key}-{replica}"))
+            }
+        };
         let prefix = escape::single_line(&prefix).into_owned();
         self.cache.insert(context, prefix.clone());
         prefix

@@ -70,6 +70,9 @@ pub(crate) fn mode(service: &Service) -> &'static str {
 fn replicas(service: &Service) -> String {
     let status = service.service_status.clone().unwrap_or_default();
     let mut text = format!("{}/{}", status.running_tasks, status.desired_tasks);
+    if service.spec.stopped {
+        return text + " (stopped)";
+    }
     let placement = service.spec.task_template.placement.as_ref();
     let max_per_node = placement.map_or(0, |placement| placement.max_replicas);
     if service.spec.mode.replicated.is_some() && max_per_node > 0 {

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::load::{self, HostFiles, LoadOptions};
+use super::load::{self, LoadOptions};
+use super::options::{DeployOptions, Goal};
 use super::payloads::PayloadPlan;
 use super::plan::Plan;
 use super::remove;
@@ -16,22 +17,38 @@ use crate::cli::CliError;
 use crate::cli::args::stack::Deploy;
 use crate::cli::context::Context;
 use crate::cli::error::plain;
-use crate::compose::translate::translate;
+use crate::compose::stack::{Defaults, Stack};
 use crate::model::engine::Created;
 
 pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
     let project = load::load(&LoadOptions {
-        files: args.compose_file.clone(),
+        files: load::split_files(&args.compose_file),
         name: args.stack.clone(),
         env_files: args.env_file.clone(),
         profiles: args.profile.clone(),
-        skip_interpolation: false,
+        ..LoadOptions::default()
     })?;
-    let (stack, diagnostics) = translate(&project, &HostFiles);
-    load::report(diagnostics)?;
-    let mut plan = Plan::new(ctx, stack, args)?;
+    let options = DeployOptions {
+        goal: if args.detach == Some(false) { Goal::Stable } else { Goal::Written },
+        dry_run: args.dry_run,
+        quiet: args.quiet,
+        prune: args.prune,
+        resolve_image: args.resolve_image,
+        with_registry_auth: args.with_registry_auth,
+        ..DeployOptions::default()
+    };
+    deploy(ctx, load::to_stack(&project, Defaults::Swarm)?, &options)
+}
+
+/// Plans the changes and applies them.
+pub(super) fn deploy(
+    ctx: &mut Context,
+    stack: Stack,
+    options: &DeployOptions,
+) -> Result<(), CliError> {
+    let mut plan = Plan::new(ctx, stack, options)?;
     plan.notes.iter().try_for_each(|note| ctx.print_line(note))?;
-    if args.dry_run {
+    if options.dry_run {
         return plan.describe().iter().try_for_each(|line| ctx.print_line(line));
     }
     for network in &plan.networks {
@@ -60,7 +77,7 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
         let claimed = ctx.client.post("/skep/bind-claims", claim);
         claimed.map_err(failed_to("claim", "bind source", &claim.path))?;
     }
-    Rollout::new(&plan, args).run(ctx)?;
+    Rollout::new(&plan, options).run(ctx)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
 }
 

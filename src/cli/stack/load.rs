@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::base::escape;
@@ -10,6 +11,8 @@ use crate::cli::error::{CliError, plain};
 use crate::compose::diagnostic::{Diagnostic, Diagnostics};
 use crate::compose::load::{self as loader, STANDARD_INPUT, limits};
 use crate::compose::project::{Files, Project};
+use crate::compose::stack::{Defaults, Stack};
+use crate::compose::translate::{clean, translate};
 
 /// The errors, and the warnings, that are printed. A last line says that there are more.
 const PRINTED_MAX: usize = 50;
@@ -18,9 +21,9 @@ const PRINTED_MAX: usize = 50;
 const LINE_BYTES_MAX: usize = 1000;
 
 /// The flags that select and configure Compose files.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LoadOptions {
-    /// The values of `-c`, each a comma-separated list as in Docker. `-` is standard input.
+    /// The files. `-` is standard input.
     pub files: Vec<String>,
     /// The stack's name, which overrides the name in the files.
     pub name: Option<String>,
@@ -28,6 +31,10 @@ pub(crate) struct LoadOptions {
     pub env_files: Vec<String>,
     /// The values of `--profile`.
     pub profiles: Vec<String>,
+    /// The services that the command names.
+    pub services: Vec<String>,
+    /// The value of `--project-directory`.
+    pub project_directory: Option<String>,
     /// Whether `--skip-interpolation` is given.
     pub skip_interpolation: bool,
 }
@@ -40,6 +47,10 @@ impl Files for HostFiles {
     fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
         read_limited(File::open(path)?, limit)
     }
+
+    fn is_executable(&self, path: &Path) -> bool {
+        path.metadata().is_ok_and(|it| it.is_file() && it.mode() & 0o111 != 0)
+    }
 }
 
 fn read_limited(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {
@@ -48,14 +59,24 @@ fn read_limited(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Splits the values of `-c`, each a comma-separated list as in Docker.
+pub(super) fn split_files(lists: &[String]) -> Vec<String> {
+    lists.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect()
+}
+
+/// Translates a project, prints its warnings, and returns its errors as one.
+pub(super) fn to_stack(project: &Project, defaults: Defaults) -> Result<Stack, CliError> {
+    let (stack, diagnostics) = translate(project, &HostFiles, defaults);
+    report(diagnostics).map(|()| stack)
+}
+
 /// Loads a project, prints its warnings, and returns its errors as one.
 pub(crate) fn load(options: &LoadOptions) -> Result<Project, CliError> {
-    let files = options.files.iter().flat_map(|list| list.split(','));
-    let files: Vec<String> = files.map(str::to_owned).collect();
+    let files = options.files.clone();
     let standard_input = match files.iter().filter(|file| *file == STANDARD_INPUT).count() {
         0 => None,
         1 => Some(read_limited(io::stdin(), limits::FILE_BYTES_MAX).map_err(CliError::Input)?),
-        _ => return Err(plain("standard input can be read only once: give \"-c -\" once")),
+        _ => return Err(plain("standard input can be read only once: name the file \"-\" once")),
     };
     let working_directory = std::env::current_dir()
         .map_err(|error| plain(format!("cannot determine the working directory: {error}")))?;
@@ -64,6 +85,11 @@ pub(crate) fn load(options: &LoadOptions) -> Result<Project, CliError> {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     let options = loader::Options {
+        project_directory: options
+            .project_directory
+            .as_ref()
+            .map(|it| clean(&working_directory.join(it))),
+        services: options.services.clone(),
         working_directory,
         environment,
         files,

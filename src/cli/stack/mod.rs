@@ -1,20 +1,25 @@
 //! `stack …`: applications that Compose files describe.
 
 mod cluster;
+pub(super) mod compose;
 mod config;
 mod data;
 mod deploy;
+mod images;
 mod list;
 pub mod load;
 mod logs;
+mod options;
 mod order;
 mod payloads;
 mod plan;
 mod progress;
 mod remove;
 mod resources;
+mod restarts;
 mod rollout;
 mod services;
+mod socket;
 
 use super::args::stack::StackCommand;
 use super::context::Context;

@@ -1,31 +1,31 @@
 //! Compares a stack with the cluster and lists the changes. Planning writes nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::cluster::{Cluster, stack_of};
+use super::images::{Images, digest_note};
+use super::options::DeployOptions;
 use super::payloads::PayloadPlan;
-use super::progress::{self, Snapshot};
+use super::progress::{Snapshot, has_ended};
 use super::remove::Removal;
 use super::services::{Planner, ServicePlan, image_of};
-use super::{data, load, order, resources};
+use super::{data, load, order, resources, restarts, socket};
 use crate::cli::CliError;
-use crate::cli::args::stack::Deploy;
 use crate::cli::client::data::inspect;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::Stack;
+use crate::compose::stack::{Defaults, Stack};
+use crate::model::compose_labels::{self, is_one_off};
 use crate::model::engine::network::NetworkCreate;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::engine::volume::BindClaim;
 
-/// The service label with a checksum of the dependencies that have `restart: true`. It makes the
-/// restart due until the service is written, even if the deploy is interrupted.
-const LABEL_DEPENDENCIES: &str = "skep.stack.dependencies";
-
 /// The changes of one deploy, in the order in which they are applied.
+#[derive(Default)]
 pub(super) struct Plan {
     pub stack: String,
+    pub defaults: Defaults,
     /// Informational messages about the changes.
     pub notes: Vec<String>,
     /// The services that `--prune` removes.
@@ -42,69 +42,69 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Prints warnings, and fails with all errors that the cluster would report.
-    pub(super) fn new(ctx: &mut Context, stack: Stack, args: &Deploy) -> Result<Self, CliError> {
+    pub(super) fn new(
+        ctx: &mut Context,
+        stack: Stack,
+        options: &DeployOptions,
+    ) -> Result<Self, CliError> {
         let mut cluster = Cluster::fetch(&ctx.client, &stack.name)?;
         let mut diagnostics = Diagnostics::default();
         let networks = resources::plan_networks(&stack, &cluster, &mut diagnostics);
-        resources::check_external_volumes(&ctx.client, &stack, &cluster, &mut diagnostics)?;
-        if ctx.client.is_remote() {
-            resources::reject_relative_binds(&stack, &mut diagnostics);
-        } else {
-            resources::check_bind_sources(&stack, &cluster, &mut diagnostics);
-        }
+        check_mounts(ctx, &stack, &cluster, &mut diagnostics)?;
         let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
         let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
-        let in_file: BTreeSet<String> =
-            stack.services.iter().map(|it| it.spec.name.clone()).collect();
-        let is_orphan = |it: &Service| {
-            stack_of(&it.spec.labels) == Some(&stack.name) && !in_file.contains(&it.spec.name)
-        };
+        let is_compose = stack.defaults == Defaults::Compose;
+        let (orphans, prune) = find_orphans(&stack, &cluster, options.prune);
         let mut planner = Planner {
             cluster: &cluster,
             secrets: &secrets,
             configs: &configs,
-            resolve_image: args.resolve_image,
-            with_registry_auth: args.with_registry_auth,
-            lookups: BTreeMap::new(),
+            images: Images::new(stack.defaults, options),
+            with_registry_auth: options.with_registry_auth,
         };
         let mut services = Vec::new();
         for desired in stack.services {
             services.extend(planner.plan(ctx, desired, &mut diagnostics)?);
         }
         let external = stack.external_volumes.into_iter().map(|(name, _)| name).collect();
-        let orphans: Vec<_> = cluster.services.iter().filter(|it| is_orphan(it)).cloned().collect();
-        data::mark_image_volumes(&services, &mut cluster);
-        let names = data::names_to_inspect(&services, &orphans, &cluster);
-        cluster.statuses = inspect(&ctx.client, &cluster.nodes, &names, false);
+        services.iter_mut().for_each(|it| it.is_skipped = options.skipped.contains(it.name()));
+        services.iter_mut().for_each(keep_job_unnamed);
+        inspect_data(ctx, &services, &orphans, &mut cluster);
         let input = data::Input {
             cluster: &cluster,
             orphans: &orphans,
-            prune: args.prune,
+            prune: options.prune,
             external: &external,
         };
-        let data::DataPlan { claims, mut notes } =
+        let socket_notes = socket::place(&mut services, input, &mut diagnostics);
+        let data::DataPlan { mut claims, mut notes } =
             data::plan(&mut services, input, &mut diagnostics);
-        let (pruned, retained): (Vec<&Service>, Vec<&Service>) =
-            cluster.services.iter().partition(|it| args.prune && is_orphan(it));
+        notes.extend(socket_notes);
+        let snapshot = Snapshot::fetch(&ctx.client, &stack.name)?;
+        let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
+        claims.retain(|claim| !options.skipped.contains(&claim.service));
+        remove_skipped(&mut services, &options.skipped, &mut diagnostics);
+        let mut retained: Vec<&Service> = cluster.services.iter().collect();
+        retained.retain(|service| prune.iter().all(|it| it.id != service.id));
         order::check_ports(&mut services, &retained, &mut diagnostics);
-        let mut services = order::sort(services, &mut diagnostics);
+        let services = order::sort(services, &mut diagnostics);
+        notes.extend(services.iter().filter_map(digest_note));
+        notes.extend(orphans.iter().filter(|_| !options.prune).map(keeping_note));
+        if is_compose {
+            use_compose_flags(&mut diagnostics, &mut notes);
+        }
         load::report(diagnostics)?;
-        if args.with_registry_auth && services.iter().all(|it| it.registry_auth.is_none()) {
-            // Warns that there is no login, with one image as the example.
-            let images = services.iter().map(|it| image_of(&it.desired.spec));
-            let image = images.max_by_key(|image| image.matches('/').count());
-            registry_auth::requested_header(ctx, image.unwrap_or_default())?;
+        for warning in exited.into_iter().chain(defaults_warning(stack.defaults_warning, &services))
+        {
+            ctx.print_error(&format!("WARNING: {warning}"))?;
         }
-        add_restarts(&mut services, &Snapshot::fetch(&ctx.client, &stack.name)?);
-        notes.extend(orphans.iter().filter(|_| !args.prune).map(keeping_note));
-        let mut obsolete = Vec::new();
-        if args.prune || services.iter().any(ServicePlan::needs_write) {
-            let used = used_payloads(&services, &retained);
-            obsolete = [secrets.obsolete(&used), configs.obsolete(&used)].concat();
+        if options.with_registry_auth && !is_compose {
+            warn_without_login(ctx, &services)?;
         }
-        let prune = pruned.into_iter().map(Removal::of_service).collect();
-        Ok(Self {
-            stack: stack.name,
+        let Stack { name: stack, defaults, .. } = stack;
+        let mut plan = Self {
+            stack,
+            defaults,
             notes,
             prune,
             networks,
@@ -112,8 +112,17 @@ impl Plan {
             configs,
             claims,
             services,
-            obsolete,
-        })
+            obsolete: Vec::new(),
+        };
+        plan.find_obsolete(&retained, options.prune);
+        Ok(plan)
+    }
+
+    fn find_obsolete(&mut self, retained: &[&Service], prune: bool) {
+        if prune || self.services.iter().any(ServicePlan::needs_write) {
+            let used = used_payloads(&self.services, retained);
+            self.obsolete = [self.secrets.obsolete(&used), self.configs.obsolete(&used)].concat();
+        }
     }
 
     /// The output of `--dry-run`.
@@ -141,46 +150,118 @@ impl Plan {
     }
 }
 
+fn check_mounts(
+    ctx: &Context,
+    stack: &Stack,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Result<(), CliError> {
+    resources::check_external_volumes(&ctx.client, stack, cluster, diagnostics)?;
+    if ctx.client.is_remote() {
+        resources::reject_relative_binds(stack, diagnostics);
+    } else {
+        resources::check_bind_sources(stack, cluster, diagnostics);
+    }
+    Ok(())
+}
+
+/// Asks the nodes about the volumes and host paths that the plan depends on.
+fn inspect_data(
+    ctx: &Context,
+    services: &[ServicePlan],
+    orphans: &[Service],
+    cluster: &mut Cluster,
+) {
+    data::mark_image_volumes(services, cluster);
+    let names = data::names_to_inspect(services, orphans, cluster);
+    cluster.statuses = inspect(&ctx.client, &cluster.nodes, &names, false);
+}
+
+/// Warns if no service has a registry login, with one image as the example.
+fn warn_without_login(ctx: &mut Context, services: &[ServicePlan]) -> Result<(), CliError> {
+    if services.iter().all(|it| it.registry_auth.is_none()) {
+        let images = services.iter().map(|it| image_of(&it.desired.spec));
+        let image = images.max_by_key(|image| image.matches('/').count());
+        registry_auth::requested_header(ctx, image.unwrap_or_default())?;
+    }
+    Ok(())
+}
+
+/// Any update runs a job again, so a job of an older release gets the label for `container_name`
+/// only when its task changes.
+fn keep_job_unnamed(service: &mut ServicePlan) {
+    let spec = &mut service.desired.spec;
+    let Some(current) = service.current.as_ref().filter(|it| it.job_status.is_some()) else {
+        return;
+    };
+    let (old, new) = (&current.spec.task_template, &spec.task_template);
+    // The placement is not final yet.
+    let is_unchanged = old.container_spec == new.container_spec && old.networks == new.networks;
+    if is_unchanged && !current.spec.labels.contains_key(compose_labels::CONTAINER_NAME) {
+        spec.labels.remove(compose_labels::CONTAINER_NAME);
+    }
+}
+
+/// The stack's services that are not in the file, and the removals if `prune` is set. These include
+/// the one-off tasks that have ended.
+fn find_orphans(stack: &Stack, cluster: &Cluster, prune: bool) -> (Vec<Service>, Vec<Removal>) {
+    let is_orphan = |Service { id, spec, .. }: &Service| {
+        let is_running = || cluster.tasks.iter().any(|it| it.service_id == *id && !has_ended(it));
+        let is_exempt = (is_one_off(&spec.labels) && is_running())
+            || (stack.defaults == Defaults::Compose && stack.inactive.contains(&spec.name));
+        stack_of(&spec.labels) == Some(&stack.name)
+            && stack.services.iter().all(|it| it.spec.name != spec.name)
+            && !is_exempt
+    };
+    let orphans = cluster.services.iter().filter(|it| is_orphan(it));
+    let removals = orphans.clone().filter(|_| prune).map(Removal::of_service).collect();
+    (orphans.filter(|it| !is_one_off(&it.spec.labels)).cloned().collect(), removals)
+}
+
 fn keeping_note(orphan: &Service) -> String {
     format!("Keeping service {}, which is not in the file: --prune removes it", orphan.spec.name)
 }
 
-/// Restarts services for reasons other than their own spec: a failed rollout, or a changed
-/// dependency with `restart: true`.
-fn add_restarts(services: &mut [ServicePlan], snapshot: &Snapshot) {
-    let checksums: BTreeMap<String, u32> =
-        services.iter().map(|it| (it.name().to_owned(), it.checksum)).collect();
-    for service in services {
-        let watched = service.desired.depends_on.iter().filter(|it| it.restart);
-        let sum =
-            watched.filter_map(|it| checksums.get(&it.service).copied()).reduce(u32::wrapping_add);
-        let label = sum.map(|sum| format!("{sum:08x}"));
-        service
-            .desired
-            .spec
-            .labels
-            .extend(label.clone().map(|it| (LABEL_DEPENDENCIES.to_owned(), it)));
-        let Some(current) = &service.current else { continue };
-        let previous = current.spec.labels.get(LABEL_DEPENDENCIES);
-        let mut restart =
-            previous.zip(label.as_ref()).is_some_and(|(previous, now)| previous != now);
-        if !service.needs_write() {
-            let is_paused = current.update_status.as_ref().is_some_and(|it| it.state == "paused");
-            let has_failed_permanently = progress::has_failed_permanently(current, snapshot);
-            service.retry = is_paused || has_failed_permanently;
-            restart = has_failed_permanently && !is_paused;
-        }
-        let template = &mut service.desired.spec.task_template;
-        if restart && *template == current.spec.task_template {
-            template.force_update = template.force_update.wrapping_add(1);
-        }
+/// Adapts the remedies to the command that the user has typed.
+fn use_compose_flags(diagnostics: &mut Diagnostics, notes: &mut [String]) {
+    for message in diagnostics.errors.iter_mut().map(|it| &mut it.message).chain(notes) {
+        *message = message.replace(" --prune", " --remove-orphans");
     }
+}
+
+/// Leaves out the services that are only planned, their warnings, and the waits for them.
+fn remove_skipped(
+    services: &mut Vec<ServicePlan>,
+    skipped: &BTreeSet<String>,
+    diagnostics: &mut Diagnostics,
+) {
+    let removed: Vec<_> = services.extract_if(.., |service| service.is_skipped).collect();
+    // A one-off task has the key of its service.
+    let has_key =
+        |all: &[ServicePlan], key: &str| all.iter().any(|it| it.desired.origin.key == key);
+    diagnostics.warnings.retain(|it| !has_key(&removed, &it.key) || has_key(services, &it.key));
+    for service in services {
+        service.desired.depends_on.retain(|it| !skipped.contains(&it.service));
+        service.port_predecessors.retain(|it| !skipped.contains(it));
+    }
+}
+
+/// The warning for a `stack deploy` that changes services of a file or a project for Compose.
+fn defaults_warning(of_file: Option<String>, services: &[ServicePlan]) -> Option<String> {
+    let is_switched = |service: &ServicePlan| {
+        let has_label = |spec: &ServiceSpec| spec.labels.contains_key(compose_labels::PROJECT);
+        service.current.iter().any(|it| has_label(&it.spec)) && !has_label(&service.desired.spec)
+    };
+    let switch = "the stack was deployed with 'compose up', and now restarts with the defaults of \
+                  'stack deploy': see 'skep help compose'";
+    let switch = services.iter().any(is_switched).then(|| switch.to_owned());
+    switch.or(of_file.filter(|_| services.iter().any(ServicePlan::needs_write)))
 }
 
 /// The IDs of the secrets and configs in any current or previous spec after the deploy.
 fn used_payloads<'a>(planned: &'a [ServicePlan], retained: &[&'a Service]) -> BTreeSet<&'a str> {
     let is_changed =
-        |name: &str| planned.iter().any(|it| it.name() == name && !it.changed_fields().is_empty());
+        |name: &str| planned.iter().any(|it| it.name() == name && it.changes_definition());
     let mut specs: Vec<&ServiceSpec> = planned.iter().map(|it| &it.desired.spec).collect();
     for service in retained {
         specs.push(&service.spec);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::cluster;
+use super::progress::has_ended;
 use crate::cli::CliError;
 use crate::cli::args::stack::Rm;
 use crate::cli::client::Client;
@@ -30,6 +31,29 @@ impl Removal {
         Self { kind: "service", name: service.spec.name.clone(), id: service.id.clone() }
     }
 
+    /// The name of a service that uses this network, secret or config.
+    fn find_user(&self, client: &Client) -> Result<Option<String>, CliError> {
+        let is_user = |service: &Service| {
+            let template = &service.spec.task_template;
+            template.networks.iter().any(|it| it.target == self.id)
+                || template.container_spec.iter().any(|container| {
+                    container.secrets.iter().any(|it| it.secret_id == self.id)
+                        || container.configs.iter().any(|it| it.config_id == self.id)
+                })
+        };
+        Ok(client
+            .get::<Vec<Service>>("/services")?
+            .into_iter()
+            .find(is_user)
+            .map(|it| it.spec.name))
+    }
+
+    /// Removes the object, or says which service still uses it.
+    pub(super) fn apply_if_unused(&self, ctx: &mut Context) -> Result<(), CliError> {
+        let Some(user) = self.find_user(&ctx.client)? else { return self.apply(ctx) };
+        ctx.print_line(&format!("Keeping {} {}, which service {user} uses", self.kind, self.name))
+    }
+
     /// Announces and removes the object. It may already be gone.
     pub(super) fn apply(&self, ctx: &mut Context) -> Result<(), CliError> {
         let Self { kind, name, id } = self;
@@ -45,7 +69,7 @@ impl Removal {
 }
 
 pub(super) fn run(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
-    let mut incomplete = Vec::new();
+    let (mut incomplete, mut shared) = (Vec::new(), Vec::new());
     for stack in &args.stacks {
         let removals = list_removals(&ctx.client, stack)?;
         if removals.is_empty() {
@@ -53,7 +77,10 @@ pub(super) fn run(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
         }
         let mut failed = false;
         for removal in removals {
-            if let Err(error) = removal.apply(ctx) {
+            if removal.kind == "network" && removal.find_user(&ctx.client)?.is_some() {
+                // Its user may be in one of the following stacks.
+                shared.push(removal);
+            } else if let Err(error) = removal.apply(ctx) {
                 ctx.print_error(&error.to_string())?;
                 failed = true;
             }
@@ -64,11 +91,12 @@ pub(super) fn run(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
             wait_until_stopped(ctx, stack, |_| true)?;
         }
     }
+    shared.iter().try_for_each(|network| network.apply_if_unused(ctx))?;
     if incomplete.is_empty() { Ok(()) } else { Err(plain(incomplete.join("\n"))) }
 }
 
 /// The stack's objects in removal order: services before the objects that they use.
-fn list_removals(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
+pub(super) fn list_removals(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError> {
     let services: Vec<Service> = cluster::list(client, "/services", stack)?;
     let mut groups = vec![services.iter().map(Removal::of_service).collect::<Vec<_>>()];
     for kind in ["secret", "config"] {
@@ -83,8 +111,8 @@ fn list_removals(client: &Client, stack: &str) -> Result<Vec<Removal>, CliError>
     Ok(groups.concat())
 }
 
-/// Waits for the tasks of the removed services whose IDs `is_removed` accepts. It does not wait for
-/// nodes that are down, which cannot report.
+/// Waits for the tasks of the removed or stopped services whose IDs `is_removed` accepts. It warns of
+/// those on nodes that are down, which cannot report.
 pub(super) fn wait_until_stopped(
     ctx: &mut Context,
     stack: &str,
@@ -94,10 +122,15 @@ pub(super) fn wait_until_stopped(
     loop {
         let tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", stack)?;
         let nodes: Vec<Node> = ctx.client.get("/nodes")?;
-        let is_up = |id: &str| nodes.iter().any(|it| it.id == id && it.status.state != "down");
-        let mut tasks = tasks.iter().filter(|it| is_removed(&it.service_id) && is_up(&it.node_id));
-        if tasks.all(super::progress::has_ended) {
-            return Ok(());
+        let live = tasks.iter().filter(|it| is_removed(&it.service_id) && !has_ended(it));
+        let mut busy = nodes.iter().filter(|node| live.clone().any(|it| it.node_id == node.id));
+        if busy.clone().all(|node| node.status.state == "down") {
+            return busy.try_for_each(|node| {
+                let name = &node.description.hostname;
+                ctx.print_error(&format!(
+                    "WARNING: node {name} is down, and stops its tasks when it reconnects"
+                ))
+            });
         }
         std::thread::sleep(POLL_INTERVAL);
     }

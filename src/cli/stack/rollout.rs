@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use super::cluster;
 use super::deploy::failed_to;
+use super::options::{DeployOptions, Goal};
 use super::plan::Plan;
 use super::progress::{self, Progress, Snapshot};
 use super::services::{ServicePlan, image_of};
 use crate::cli::CliError;
-use crate::cli::args::stack::Deploy;
 use crate::cli::client::query::{Filters, ellipsis};
 use crate::cli::client::{encode, retry_on_conflict};
 use crate::cli::context::{Context, columns};
@@ -18,10 +18,10 @@ use crate::cli::node_warnings;
 use crate::cli::output::task_pull;
 use crate::cli::service::progress::Screen;
 use crate::cli::service::{self, update};
-use crate::compose::stack::Condition;
+use crate::compose::stack::{Condition, Defaults};
 use crate::model::engine::service::Service;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a service can be written.
 enum Readiness {
@@ -36,7 +36,7 @@ pub(super) struct Rollout<'a> {
     plan: &'a Plan,
     /// Wait until all services have converged.
     attached: bool,
-    quiet: bool,
+    options: &'a DeployOptions,
     /// The services that are not yet written, in the plan's order.
     pending: Vec<&'a ServicePlan>,
     /// The other services.
@@ -49,11 +49,11 @@ pub(super) struct Rollout<'a> {
 }
 
 impl<'a> Rollout<'a> {
-    pub(super) fn new(plan: &'a Plan, args: &Deploy) -> Self {
+    pub(super) fn new(plan: &'a Plan, options: &'a DeployOptions) -> Self {
         Self {
             plan,
-            attached: args.detach == Some(false),
-            quiet: args.quiet,
+            attached: options.goal != Goal::Written,
+            options,
             pending: plan.services.iter().collect(),
             progress: BTreeMap::new(),
             skipped: BTreeMap::new(),
@@ -78,6 +78,12 @@ impl<'a> Rollout<'a> {
             let has_settled = |it: &Progress| it.converged || it.failure.is_some();
             if self.pending.is_empty() && self.progress.values().all(has_settled) {
                 break;
+            }
+            if let Some(seconds) = self.options.timeout.filter(|it| now / 1_000 >= (*it).into()) {
+                let waiting = self.progress.iter().filter(|it| !it.1.converged).map(|it| *it.0);
+                let names: Vec<_> =
+                    waiting.chain(self.pending.iter().map(|it| it.name())).collect();
+                return Err(plain(format!("not ready after {seconds} s: {}", names.join(", "))));
             }
             if self.pending.iter().all(|it| matches!(self.readiness(it), Readiness::Waiting(..))) {
                 std::thread::sleep(POLL_INTERVAL);
@@ -123,12 +129,15 @@ impl<'a> Rollout<'a> {
             if progress.is_some_and(|progress| condition.is_none_or(|it| progress.satisfies(it))) {
                 continue;
             }
-            let has_failed = progress.is_some_and(|it| it.failure.is_some());
+            let is_unhealthy =
+                condition == Some(Condition::Healthy) && progress.is_some_and(|it| it.is_unhealthy);
+            let has_failed = is_unhealthy || progress.is_some_and(|it| it.failure.is_some());
             if !has_failed && !self.skipped.contains_key(name.as_str()) {
                 readiness =
                     Readiness::Waiting(name.clone(), condition.unwrap_or(Condition::Started));
             } else if required {
-                return Readiness::Blocked(format!("not deployed, because it needs {name}"));
+                let state = if is_unhealthy { ", which is unhealthy" } else { "" };
+                return Readiness::Blocked(format!("not deployed, because it needs {name}{state}"));
             }
         }
         readiness
@@ -139,8 +148,12 @@ impl<'a> Rollout<'a> {
             match self.readiness(service) {
                 Readiness::Ready => {
                     self.write(ctx, service)?;
-                    let progress =
-                        Progress::new(service.needs_write(), service.current.as_ref(), before);
+                    let progress = Progress::new(
+                        self.options.goal,
+                        service.needs_write(),
+                        service.current.as_ref(),
+                        before,
+                    );
                     self.progress.insert(service.name(), progress);
                 }
                 Readiness::Waiting(dependency, condition) => {
@@ -154,7 +167,8 @@ impl<'a> Rollout<'a> {
                         .progress
                         .get(dependency.as_str())
                         .is_some_and(|it| !it.summary.is_empty());
-                    if is_underway && !self.quiet && self.announced.insert(message.clone()) {
+                    if is_underway && !self.options.quiet && self.announced.insert(message.clone())
+                    {
                         self.print_line(ctx, &message)?;
                     }
                     self.pending.push(service);
@@ -176,11 +190,22 @@ impl<'a> Rollout<'a> {
                     .post("/services/create", spec)
                     .map_err(failed_to("create", "service", name))?;
             }
-            Some(Service { id, .. }) if service.needs_write() => {
-                self.print_line(ctx, &format!("Updating service {name} (id: {id})"))?;
+            Some(Service { id, spec: planned_against, .. }) if service.needs_write() => {
+                let line = match self.plan.defaults {
+                    Defaults::Swarm => format!("Updating service {name} (id: {id})"),
+                    _ if service.changes_definition() => format!("Updating service {name}"),
+                    _ if service.retry || planned_against.stopped => {
+                        format!("Starting service {name}")
+                    }
+                    _ => format!("Restarting service {name}"),
+                };
+                self.print_line(ctx, &line)?;
                 // The version also changes with the service's status.
                 let written = retry_on_conflict(|| {
                     let newest: Service = client.get(&format!("/services/{id}"))?;
+                    if newest.spec != *planned_against && newest.spec != *spec {
+                        return Err(plain("another client has changed it during this deploy"));
+                    }
                     update::send(&client, id, newest.version.index, spec, "")
                 });
                 written.map_err(failed_to("update", "service", name))?;
@@ -205,21 +230,25 @@ impl<'a> Rollout<'a> {
     }
 
     fn draw(&mut self, ctx: &mut Context) -> Result<(), CliError> {
-        if self.quiet || !self.attached {
+        if self.options.quiet || !self.attached {
             return Ok(());
         }
         let width = if ctx.is_terminal { columns().max(2) - 1 } else { usize::MAX };
         let line = |(name, progress): (&&str, &Progress)| {
             let outcome = match (&progress.failure, progress.converged) {
                 (Some(_), _) => "failed: ",
-                (None, true) => "converged: ",
-                (None, false) => "",
+                (None, true) if self.plan.defaults == Defaults::Swarm => "converged: ",
+                (None, _) => "",
             };
             let pull = progress.pull.as_ref().map(|pull| task_pull::format(pull, ctx.is_terminal));
             let pull = pull.map(|text| format!(": {text}")).unwrap_or_default();
             ellipsis(&format!("{name}: {outcome}{}{pull}", progress.summary), width)
         };
-        let lines: Vec<String> = self.progress.iter().map(line).collect();
+        // Without a terminal, each intermediate state would be a line of its own.
+        let shows_all = ctx.is_terminal || self.plan.defaults == Defaults::Swarm;
+        let shown =
+            self.progress.iter().filter(|(_, it)| shows_all || it.converged || it.pull.is_some());
+        let lines: Vec<String> = shown.map(line).collect();
         self.screen.draw(ctx, &lines)
     }
 
@@ -233,7 +262,11 @@ impl<'a> Rollout<'a> {
             return Ok(());
         }
         let stack = &self.plan.stack;
-        lines.push(format!("See 'skep stack logs {stack}', fix the cause, and deploy again."));
+        let logs = match self.plan.defaults {
+            Defaults::Swarm => format!("stack logs {stack}"),
+            Defaults::Compose => format!("compose -p {stack} logs"),
+        };
+        lines.push(format!("See 'skep {logs}', fix the cause, and deploy again."));
         Err(plain(lines.join("\n")))
     }
 }

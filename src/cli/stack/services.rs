@@ -1,22 +1,22 @@
 //! Plans each service: resolves its image and references, and has the daemon validate its spec.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 
 use super::cluster::{Cluster, stack_of};
+use super::images::Images;
 use super::payloads::PayloadPlan;
 use crate::cli::CliError;
 use crate::cli::client::Client;
-use crate::cli::client::query::strip_digest;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
-use crate::cli::service::image::{self, Lookup};
+use crate::cli::error::plain;
 use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::{ResolveImage, Service as Wanted};
+use crate::compose::stack::Service as Wanted;
+use crate::model::compose_labels::is_one_off;
 use crate::model::engine::container_spec::{ContainerSpec, Mount};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
-use crate::model::engine::task::TaskSpec;
 use crate::model::network::PREDEFINED;
 
 /// What a deploy does with one service.
@@ -35,6 +35,8 @@ pub(super) struct ServicePlan {
     pub port_predecessors: BTreeSet<String>,
     /// The spec is written even if it is unchanged, because its last rollout failed.
     pub retry: bool,
+    /// The command does not name the service, so it is not written.
+    pub is_skipped: bool,
     /// Changes when its container does. Dependents with `restart: true` store it.
     pub checksum: u32,
 }
@@ -51,6 +53,11 @@ impl ServicePlan {
 
     pub(super) fn needs_write(&self) -> bool {
         self.retry || self.current.as_ref().is_none_or(|it| it.spec != self.desired.spec)
+    }
+
+    /// Whether the write does more than start or restart an existing service.
+    pub(super) fn changes_definition(&self) -> bool {
+        self.changed_fields().iter().any(|it| !matches!(it.as_str(), "ForceUpdate" | "Stopped"))
     }
 
     /// The fields of the current spec that change. Their values may be confidential.
@@ -93,11 +100,8 @@ pub(super) struct Planner<'a> {
     pub cluster: &'a Cluster,
     pub secrets: &'a PayloadPlan,
     pub configs: &'a PayloadPlan,
-    /// The value of `--resolve-image`.
-    pub resolve_image: Option<ResolveImage>,
+    pub images: Images<'a>,
     pub with_registry_auth: bool,
-    /// The result of each registry lookup, so that an image is looked up once.
-    pub lookups: BTreeMap<String, (TaskSpec, Lookup)>,
 }
 
 impl Planner<'_> {
@@ -110,6 +114,12 @@ impl Planner<'_> {
     ) -> Result<Option<ServicePlan>, CliError> {
         let current = self.cluster.service(&desired.spec.name).cloned();
         if let Some(current) = &current {
+            if is_one_off(&current.spec.labels) {
+                return Err(plain(format!(
+                    "the one-off task {} already exists",
+                    current.spec.name
+                )));
+            }
             if stack_of(&current.spec.labels) != stack_of(&desired.spec.labels) {
                 let name = &current.spec.name;
                 let message =
@@ -123,8 +133,6 @@ impl Planner<'_> {
             true => registry_auth::header(image_of(&desired.spec))?,
             false => None,
         };
-        let lookup =
-            self.pin_image(ctx, &mut desired, current.as_ref(), registry_auth.as_deref())?;
         let references = container(&mut desired.spec);
         for secret in &mut references.secrets {
             self.secrets.resolve(&mut secret.secret_name, &mut secret.secret_id);
@@ -132,11 +140,10 @@ impl Planner<'_> {
         for config in &mut references.configs {
             self.configs.resolve(&mut config.config_name, &mut config.config_id);
         }
-        let check = match self.check(
-            &ctx.client.with_registry_auth(registry_auth.as_deref()),
-            &desired.spec,
-            lookup,
-        ) {
+        let auth = registry_auth.as_deref();
+        let client = ctx.client.with_registry_auth(auth);
+        let check = |spec: &ServiceSpec, query: &str| check(&client, self.cluster, spec, query);
+        let check = match self.images.pin(ctx, &mut desired, current.as_ref(), auth, &check) {
             Ok(check) => check,
             Err(CliError::Daemon { message, .. }) => {
                 let cause = message.split_once(" desc = ").map_or(&*message, |(_, cause)| cause);
@@ -166,57 +173,26 @@ impl Planner<'_> {
             ..<_>::default()
         }))
     }
+}
 
-    fn pin_image(
-        &mut self,
-        ctx: &mut Context,
-        desired: &mut Wanted,
-        current: Option<&Service>,
-        auth: Option<&str>,
-    ) -> Result<Lookup, CliError> {
-        let policy = self.resolve_image.or(desired.resolve_image).unwrap_or(ResolveImage::Always);
-        let lookup = image::pin(ctx, &mut desired.spec.task_template, false, auth)?;
-        let name = image_of(&desired.spec).to_owned();
-        let template = &mut desired.spec.task_template;
-        let is_same = |it: &&Service| {
-            [image_of(&it.spec), strip_digest(image_of(&it.spec))].contains(&&*name)
-        };
-        if let Some(current) = current.filter(is_same).filter(|_| policy != ResolveImage::Always) {
-            image::copy_pin(template, &current.spec.task_template);
-            return Ok(lookup);
-        }
-        if policy == ResolveImage::Never {
-            return Ok(lookup);
-        }
-        if let Some((pinned, lookup)) = self.lookups.get(&name) {
-            image::copy_pin(template, pinned);
-            return Ok(*lookup);
-        }
-        let lookup = image::pin(ctx, template, true, auth)?;
-        self.lookups.insert(name, (template.clone(), lookup));
-        Ok(lookup)
+/// Has the daemon validate `spec` and fill in its defaults, without networks that do not exist.
+fn check(
+    client: &Client,
+    cluster: &Cluster,
+    spec: &ServiceSpec,
+    query: &str,
+) -> Result<ServiceCheck, CliError> {
+    let mut request = spec.clone();
+    let exists = |name: &str| PREDEFINED.contains(&name) || cluster.network(name).is_some();
+    request.task_template.networks.retain(|network| exists(&network.target));
+    let mut check: ServiceCheck =
+        client.post_json(&format!("/skep/services/check{query}"), &request)?;
+    if request.task_template.networks != spec.task_template.networks {
+        let networks = &spec.task_template.networks;
+        check.spec.task_template.networks.clone_from(networks);
+        check.warnings.extend(networks.iter().find_map(|network| network.warning()));
     }
-
-    /// Has the daemon validate `spec` and fill in its defaults, without networks that do not exist.
-    fn check(
-        &self,
-        client: &Client,
-        spec: &ServiceSpec,
-        lookup: Lookup,
-    ) -> Result<ServiceCheck, CliError> {
-        let mut request = spec.clone();
-        let exists =
-            |name: &str| PREDEFINED.contains(&name) || self.cluster.network(name).is_some();
-        request.task_template.networks.retain(|network| exists(&network.target));
-        let path = format!("/skep/services/check{}", lookup.parameter('?'));
-        let mut check: ServiceCheck = client.post_json(&path, &request)?;
-        if request.task_template.networks != spec.task_template.networks {
-            let networks = &spec.task_template.networks;
-            check.spec.task_template.networks.clone_from(networks);
-            check.warnings.extend(networks.iter().find_map(|network| network.warning()));
-        }
-        Ok(check)
-    }
+    Ok(check)
 }
 
 /// Covers the container without IDs, which are not known before its first deploy.

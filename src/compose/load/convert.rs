@@ -76,7 +76,8 @@ impl Converter<'_> {
                 self.list_to_map(node, |text, item| (text.to_owned(), value(item)));
                 self.map(node, *entry, "a list of names or a mapping");
             }
-            Kind::Labels | Kind::Variables => self.pairs(node),
+            Kind::Labels => self.pairs(node),
+            Kind::Variables => self.variables(node),
             Kind::Hosts => self.hosts(node),
             Kind::List(item) => self.list(node, *item),
             Kind::Keyed(item, key) => {
@@ -227,6 +228,18 @@ impl Converter<'_> {
             None => (text.to_owned(), Value::Null),
         });
         self.map(node, Kind::Text, "a mapping or a list of KEY=VALUE");
+    }
+
+    /// Refuses `- NAME = value`. A blank inside a name, or in a key of a mapping, is deliberate.
+    fn variables(&mut self, node: &mut Node) {
+        for item in node.items() {
+            let name = item.as_str().and_then(|text| text.split_once('=')).map_or("", |it| it.0);
+            if name != name.trim() {
+                let message = format!("the name {name:?} has a blank; write NAME=VALUE");
+                self.error(&item.location, message);
+            }
+        }
+        self.pairs(node);
     }
 
     fn hosts(&mut self, node: &mut Node) {

@@ -47,8 +47,9 @@ pub(super) fn discover(
     let mut env_files: Vec<Source> = options.env_files.iter().filter_map(read).collect();
     // The working directory's `.env` may set `COMPOSE_FILE`.
     let reads_local_env = options.env_files.is_empty() && options.files.is_empty();
+    let start = options.project_directory.as_ref().unwrap_or(working_directory);
     if reads_local_env {
-        env_files.extend(reader.optional(&working_directory.join(".env"), session));
+        env_files.extend(reader.optional(&start.join(".env"), session));
     }
     environment.add_files(&env_files, session);
 
@@ -69,12 +70,14 @@ pub(super) fn discover(
     };
     let mut files: Vec<Source> = names.iter().filter_map(read).collect();
     if names.is_empty() {
-        files = default_files(working_directory, reader, session);
+        files = default_files(start, reader, session);
     }
 
-    let directory =
-        files.first().map_or(working_directory.clone(), |file| directory_of(&file.path));
-    if options.env_files.is_empty() && !(reads_local_env && directory == *working_directory) {
+    let directory = files
+        .first()
+        .filter(|_| options.project_directory.is_none())
+        .map_or(start.clone(), |file| directory_of(&file.path));
+    if options.env_files.is_empty() && !(reads_local_env && directory == *start) {
         let file = reader.optional(&directory.join(".env"), session);
         environment.add_files(file.as_slice(), session);
     }
@@ -96,7 +99,7 @@ fn default_files(start: &Path, reader: &mut Reader<'_>, session: &mut Session) -
     }
     if !session.is_incomplete {
         let message = format!(
-            "no Compose file found; name one with -c, or create one of: {}, {}",
+            "no Compose file found; name one with -f (stack: -c), or create one of: {}, {}",
             NAMES.join(", "),
             STACK_NAMES.join(", ")
         );
@@ -115,7 +118,8 @@ fn first_of(
     let mut found = names.iter().filter_map(read).collect::<Vec<_>>().into_iter();
     let first = found.next()?;
     for other in found {
-        let message = format!("ignored in favour of {}; choose a file with -c", first.name);
+        let message =
+            format!("ignored in favour of {}; choose a file with -f (stack: -c)", first.name);
         session.warning(&other.line(0), "", message);
     }
     Some(first)

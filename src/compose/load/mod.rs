@@ -70,6 +70,10 @@ pub struct Options {
     pub env_files: Vec<String>,
     /// The active profiles. If there are none, `COMPOSE_PROFILES` lists them.
     pub profiles: Vec<String>,
+    /// The services that the command names. Their profiles are active too.
+    pub services: Vec<String>,
+    /// Replaces the directory of the first file.
+    pub project_directory: Option<PathBuf>,
     /// Leaves variables and `env_file` unresolved, and references unchecked.
     pub skip_interpolation: bool,
 }
@@ -113,7 +117,11 @@ fn load_project(
         session.error(&first_file, "", "the file is empty; define services under \"services:\"");
     }
     finish::finish(&mut root, session);
-    let inactive = normalise::apply_profiles(&mut root, &active_profiles(options, &environment));
+    let named = options.services.iter().filter_map(|name| root.get("services")?.get(name));
+    let implied: Vec<Node> = named.flat_map(|it| it.items_at("profiles")).cloned().collect();
+    let mut active = active_profiles(options, &environment);
+    active.extend(implied.iter().filter_map(Node::as_str));
+    let inactive = normalise::apply_profiles(&mut root, &active);
     normalise::normalise(&mut root, &name, session);
     if !options.skip_interpolation {
         environment.read_service_files(&mut root, &directory, reader, session);
@@ -121,7 +129,9 @@ fn load_project(
     }
     warn_of_unknown_profiles(options, &root, &first_file, session);
     variables.extend(environment.variables);
-    Some(Project { directory, environment: variables, root })
+    let files = files.into_iter().map(|file| file.source.path).collect();
+    let inactive = inactive.into_keys().collect();
+    Some(Project { directory, files, environment: variables, root, inactive })
 }
 
 /// The name from the environment, the last file that has one, or the directory, in Compose's

@@ -372,7 +372,7 @@ fn unusable_files_are_explained() {
     ];
     reports += &report(&Options { profiles: strings(&["typo"]), ..defaults() }, &files);
     expect![[r#"
-        /home/app: no Compose file found; name one with -c, or create one of: compose.yaml, compose.yml, docker-compose.yml, docker-compose.yaml, docker-stack.yml, stack.yml
+        /home/app: no Compose file found; name one with -f (stack: -c), or create one of: compose.yaml, compose.yml, docker-compose.yml, docker-compose.yaml, docker-stack.yml, stack.yml
         compose.yaml: the file is empty; define services under "services:"
         compose.yaml:1: this is not a Compose file: expected a mapping with a "services:" key
         compose.yaml:1: services at the top level are the obsolete format of version 1; indent them under a "services:" key
@@ -395,7 +395,7 @@ fn unusable_files_are_explained() {
         compose.yaml:1: services.a.extends: cannot read absent.yaml: no such file; create it or correct the path
         warning: b.yaml:1: services.a: merged with another definition at a.yaml:1
         warning: compose.yaml: no service is in the profile "typo"
-        warning: docker-compose.yml: ignored in favour of compose.yaml; choose a file with -c
+        warning: docker-compose.yml: ignored in favour of compose.yaml; choose a file with -f (stack: -c)
     "#]].assert_eq(&reports);
 }
 
@@ -485,4 +485,25 @@ fn mutated_input_never_panics_and_what_loads_can_be_printed() {
         }
     }
     assert!((30..570).contains(&loaded), "{loaded} of 600 loaded");
+}
+
+#[test]
+fn only_comments_of_env_files_may_be_latin_1() {
+    let compose = service_with("env_file: .env");
+    let files = |env: &'static [u8]| [("compose.yaml", compose.as_bytes()), (".env", env)];
+    let loaded = as_json(project(&defaults(), &files(b"# caf\xe9\r\nA=1 # \xe9\r\n")));
+    assert_eq!(loaded["services"]["a"]["environment"], json!({"A": "1"}));
+    for env in [&b"# \xe9\nA=caf\xe9"[..], b"\nA='\n# \xe9\n'"] {
+        let expected = ".env:2: the file is not valid UTF-8; save it as UTF-8\n";
+        assert_eq!(report(&defaults(), &files(env)), expected);
+    }
+}
+
+#[test]
+fn a_blank_after_a_variable_name_is_refused() {
+    let text = service_with("environment: [TZ = Europe/Rome, A= b, map to guest=never]");
+    assert_eq!(
+        report(&defaults(), &[("compose.yaml", text)]),
+        "compose.yaml:4: services.a.environment: the name \"TZ \" has a blank; write NAME=VALUE\n"
+    );
 }

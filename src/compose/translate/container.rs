@@ -4,6 +4,9 @@ use std::net::IpAddr;
 
 use super::Scope;
 use super::field::Field;
+use crate::compose::stack::Defaults;
+use crate::model::compose_labels::{CONTAINER_NAME, EXPOSE, parse_ports};
+use crate::model::engine::Labels;
 use crate::model::engine::container_spec::{
     ContainerSpec, DeviceMapping, DnsConfig, HealthConfig, Privileges, Ulimit,
 };
@@ -23,16 +26,16 @@ pub(super) fn translate(scope: &Scope<'_>, service: &Field<'_>) -> ContainerSpec
     service.choice("userns_mode", &["host"]);
     service.choice("cgroup", &["private"]);
     let (command, args) = command(service);
-    let environment = service.text_map("environment").into_iter();
     let ipc = service.choice("ipc", &["host", "private", "shareable"]).filter(|it| *it == "host");
     let ulimits = service.get("ulimits").map(|it| it.entries()).unwrap_or_default();
+    let mut sysctls = service.text_map("sysctls");
     ContainerSpec {
         image: image(service),
-        labels: scope.labels(Some(service)),
+        labels: labels(scope, service),
         command,
         args,
-        hostname: hostname(service),
-        env: environment.map(|(name, value)| format!("{name}={}", escape(&value))).collect(),
+        hostname: hostname(scope, service, &mut sysctls),
+        env: environment(scope, service),
         dir: service.text("working_dir").unwrap_or_default(),
         user: service.text("user").unwrap_or_default(),
         groups: service.texts("group_add"),
@@ -46,7 +49,7 @@ pub(super) fn translate(scope: &Scope<'_>, service: &Field<'_>) -> ContainerSpec
         healthcheck: service.get("healthcheck").map(|check| healthcheck(&check)),
         hosts: service.list("extra_hosts").iter().filter_map(|it| it.parse(host)).collect(),
         dns_config: Some(dns(service)),
-        sysctls: service.text_map("sysctls"),
+        sysctls,
         capability_add: capabilities(service, "cap_add"),
         capability_drop: capabilities(service, "cap_drop"),
         ulimits: ulimits.iter().filter_map(|(name, limit)| ulimit(name, limit)).collect(),
@@ -60,6 +63,49 @@ pub(super) fn translate(scope: &Scope<'_>, service: &Field<'_>) -> ContainerSpec
         cpu_shares: service.number("cpu_shares").unwrap_or_default(),
         ..ContainerSpec::default()
     }
+}
+
+/// A name without a value removes the image's variable, as in Docker Compose.
+fn environment(scope: &Scope<'_>, service: &Field<'_>) -> Vec<String> {
+    let variables = service.get("environment").map(|it| it.entries()).unwrap_or_default();
+    let entries = variables.into_iter().filter_map(|(name, value)| match value.as_text() {
+        Some(value) => Some(format!("{name}={}", escape(&value))),
+        None => (scope.defaults == Defaults::Compose).then(|| name.to_owned()),
+    });
+    entries.collect()
+}
+
+fn labels(scope: &Scope<'_>, service: &Field<'_>) -> Labels {
+    let mut labels = scope.labels(Some(service));
+    if scope.defaults == Defaults::Swarm {
+        let is_route =
+            |(key, value): (&String, &String)| key.starts_with("traefik.") && value != "false";
+        if let Some(field) = service.get("labels").filter(|_| labels.iter().any(is_route)) {
+            field.warning(
+                "Traefik sees these labels only on its own node: deploy Traefik with 'skep compose \
+                 up', or move them to deploy.labels and use its swarm provider",
+            );
+        }
+        return labels;
+    }
+    let exposed: Vec<_> = service.list("expose").iter().filter_map(exposed_ports).collect();
+    let name = service.text("container_name").unwrap_or_default();
+    for (key, value) in [(EXPOSE, exposed.join(",")), (CONTAINER_NAME, name)] {
+        if !value.is_empty() {
+            labels.insert(key.to_owned(), value);
+        }
+    }
+    labels
+}
+
+fn exposed_ports(entry: &Field<'_>) -> Option<String> {
+    let text = entry.as_text()?.to_lowercase();
+    let is_valid =
+        matches!(parse_ports(&text), Some((range, "tcp" | "udp" | "sctp")) if !range.is_empty());
+    if !is_valid {
+        entry.ignore("write PORT[-PORT][/PROTOCOL], such as 80 or 53/udp");
+    }
+    is_valid.then_some(text)
 }
 
 fn image(service: &Field<'_>) -> String {
@@ -91,7 +137,8 @@ fn command(service: &Field<'_>) -> (Vec<String>, Vec<String>) {
     }
 }
 
-fn hostname(service: &Field<'_>) -> String {
+/// The full name, for DNS and `/etc/hosts`. The runtime removes `kernel.domainname` from its end.
+fn hostname(scope: &Scope<'_>, service: &Field<'_>, sysctls: &mut Labels) -> String {
     let node_hostname = service.choice("uts", &["host"]).map(|_| "{{.Node.Hostname}}".to_owned());
     let hostname = service.text("hostname").or(node_hostname).unwrap_or_default();
     let Some(field) = service.get("domainname") else { return hostname };
@@ -99,7 +146,11 @@ fn hostname(service: &Field<'_>) -> String {
     if hostname.is_empty() {
         field.ignore("it needs a `hostname`");
     } else if !domain.is_empty() {
-        field.warning(format!("the host name becomes {hostname}.{domain}"));
+        if scope.defaults == Defaults::Compose {
+            sysctls.insert("kernel.domainname".to_owned(), domain.clone());
+        } else {
+            field.warning(format!("the host name becomes {hostname}.{domain}"));
+        }
         return format!("{hostname}.{domain}");
     }
     hostname
@@ -107,7 +158,7 @@ fn hostname(service: &Field<'_>) -> String {
 
 /// Quotes each `{{` that does not start a placeholder of Docker Swarm. Applications such as
 /// Watchtower take their own templates from the environment.
-fn escape(value: &str) -> String {
+pub(crate) fn escape(value: &str) -> String {
     let mut parts = value.split("{{");
     let mut escaped = parts.next().unwrap_or_default().to_owned();
     for part in parts {

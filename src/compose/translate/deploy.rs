@@ -3,6 +3,7 @@
 
 use super::field::Field;
 use crate::base::units::NANO_CPUS;
+use crate::compose::stack::Defaults;
 use crate::model::engine::Empty;
 use crate::model::engine::service::{ReplicatedJob, ReplicatedService, ServiceMode, UpdateConfig};
 use crate::model::engine::task::{
@@ -38,15 +39,19 @@ pub(super) fn mode(service: &Field<'_>, is_awaited: bool) -> ServiceMode {
     result
 }
 
-/// Without any setting, a service with a `deploy` section restarts always, as in Docker Swarm.
-/// One without it comes from a file for Docker Compose, where it may be a command that should run
-/// once, so it restarts only after a failure. A job runs once.
-pub(super) fn restart_policy(service: &Field<'_>, is_job: bool) -> RestartPolicy {
+/// Without any setting, a service with a `deploy` section restarts always under Swarm's defaults.
+/// Any other may be a command that should run once, so it restarts only after a failure. A job runs
+/// once.
+pub(super) fn restart_policy(
+    service: &Field<'_>,
+    is_job: bool,
+    defaults: Defaults,
+) -> RestartPolicy {
     let deploy = service.get("deploy");
     let default = match (is_job, &deploy) {
         (true, _) => "none",
-        (false, Some(_)) => "any",
-        (false, None) => "on-failure",
+        (false, Some(_)) if defaults == Defaults::Swarm => "any",
+        (false, _) => "on-failure",
     };
     let short = service.get("restart").and_then(|restart| restart.parse(parse_restart));
     let (condition, max_attempts) = short.unwrap_or((default, None));
@@ -96,14 +101,20 @@ pub(super) fn update_config(config: &Field<'_>, is_job: bool) -> Option<UpdateCo
     })
 }
 
-/// The update settings of a single task that may exit for good. By default, its exit would pause
-/// the update as a failure, although there is no other replica to protect.
-pub(super) fn run_once_update(mode: &ServiceMode, restart: &RestartPolicy) -> Option<UpdateConfig> {
+/// The update settings of a single task that may exit for good, or that has Compose's defaults. Its
+/// exit would otherwise pause the update, although there is no other replica to protect.
+pub(super) fn single_task_update(
+    mode: &ServiceMode,
+    restart: &RestartPolicy,
+    defaults: Defaults,
+) -> Option<UpdateConfig> {
     let is_single = mode.replicated.as_ref().is_some_and(|mode| mode.replicas == Some(1));
-    (is_single && restart.condition != "any").then(|| UpdateConfig {
-        parallelism: 1,
-        failure_action: "continue".to_owned(),
-        ..UpdateConfig::default()
+    (is_single && (restart.condition != "any" || defaults == Defaults::Compose)).then(|| {
+        UpdateConfig {
+            parallelism: 1,
+            failure_action: "continue".to_owned(),
+            ..UpdateConfig::default()
+        }
     })
 }
 
@@ -154,9 +165,14 @@ pub(super) fn placement(service: &Field<'_>) -> Placement {
             placement.preferences.push(PlacementPreference { spread });
         }
     }
-    // skep emulates no other architecture, so the task needs a node of this one.
     let platform = service.text("platform").unwrap_or_default();
     let architecture = platform.split('/').find(|part| !matches!(*part, "" | "linux"));
-    placement.constraints.extend(architecture.map(|it| format!("node.platform.arch=={it}")));
+    // skep emulates no other architecture, but a 64-bit node runs the 32-bit programs of its family.
+    let conditions = match architecture {
+        Some("arm") => vec!["!=amd64".to_owned()],
+        Some("386") => vec!["!=arm".to_owned(), "!=arm64".to_owned()],
+        other => Vec::from_iter(other.map(|it| format!("=={it}"))),
+    };
+    placement.constraints.extend(conditions.iter().map(|it| format!("node.platform.arch{it}")));
     placement
 }

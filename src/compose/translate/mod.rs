@@ -4,6 +4,7 @@
 //! read, and [`unsupported`] reports all others.
 
 mod container;
+mod defaults;
 mod deploy;
 mod field;
 mod mounts;
@@ -17,10 +18,11 @@ mod tests;
 
 use std::path::{Component, Path, PathBuf};
 
+pub(crate) use self::container::escape as escape_templates;
 use self::field::{Field, Reader};
 use super::diagnostic::Diagnostics;
 use super::project::{Files, Project};
-use super::stack::{LABEL_NAMESPACE, Stack};
+use super::stack::{Defaults, LABEL_NAMESPACE, Stack};
 use crate::model::engine::Labels;
 use crate::model::name::Name;
 use crate::model::payload::PayloadKind;
@@ -29,7 +31,9 @@ use crate::model::payload::PayloadKind;
 struct Scope<'a> {
     /// The stack's name.
     stack: &'a str,
+    defaults: Defaults,
     project: &'a Project,
+    files: &'a dyn Files,
     root: Field<'a>,
 }
 
@@ -72,7 +76,8 @@ impl<'a> Scope<'a> {
     }
 }
 
-fn clean(path: &Path) -> PathBuf {
+/// Removes `.` and `..` without reading the file system.
+pub(crate) fn clean(path: &Path) -> PathBuf {
     let mut cleaned = PathBuf::new();
     for component in path.components() {
         match component {
@@ -86,7 +91,11 @@ fn clean(path: &Path) -> PathBuf {
 
 /// Translates `project`. The stack is only usable if the diagnostics contain no error.
 #[must_use]
-pub(crate) fn translate(project: &Project, files: &dyn Files) -> (Stack, Diagnostics) {
+pub(crate) fn translate(
+    project: &Project,
+    files: &dyn Files,
+    defaults: Defaults,
+) -> (Stack, Diagnostics) {
     let reader = Reader::default();
     let root = reader.root(&project.root);
     let name = root.text("name").unwrap_or_default();
@@ -94,7 +103,7 @@ pub(crate) fn translate(project: &Project, files: &dyn Files) -> (Stack, Diagnos
         root.error(format!("invalid stack name {name:?}: {error}; pass another name"));
         return (Stack::default(), reader.finish());
     }
-    let scope = Scope { stack: &name, project, root: root.clone() };
+    let scope = Scope { stack: &name, defaults, project, files, root: root.clone() };
     let services = service::translate_all(&scope);
     if services.is_empty() {
         root.error(
@@ -105,11 +114,14 @@ pub(crate) fn translate(project: &Project, files: &dyn Files) -> (Stack, Diagnos
         |section| project.root.get(section).into_iter().flat_map(|it| it.entries()).map(|it| it.0);
     let payloads = |kind: PayloadKind| {
         keys(payloads::section(kind))
-            .filter_map(|key| payloads::define(&scope, kind, key, files))
+            .filter_map(|key| payloads::define(&scope, kind, key))
             .collect()
     };
     let stack = Stack {
         name: name.clone(),
+        defaults,
+        defaults_warning: defaults::warning(&scope, &services),
+        inactive: project.inactive.iter().map(|key| scope.service_name(key)).collect(),
         services,
         networks: keys("networks").filter_map(|key| networks::define(&scope, key)).collect(),
         secrets: payloads(PayloadKind::Secret),

@@ -166,7 +166,7 @@ fn short_tmpfs(text: &str) -> Result<Mount, String> {
     let mut options = TmpfsOptions::default();
     for option in list.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=') {
-            Some(("size", size)) => {
+            Some(("size", size)) if !size.ends_with('%') => {
                 options.size_bytes = parse_ram(size).map_err(|e| e.to_string())?
             }
             Some(("mode", mode)) => options.mode = octal(mode)?,

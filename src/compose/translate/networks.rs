@@ -88,8 +88,9 @@ fn network_mode(mode: &str) -> Result<String, String> {
         _ if NETWORK_MODES.contains(&mode) => Ok(mode.to_owned()),
         "default" => Ok("bridge".to_owned()),
         _ if mode.starts_with("service:") || mode.starts_with("container:") => Err(format!(
-            "{mode:?} is not supported, because tasks cannot share a network namespace: put both \
-             services on one network and connect by name, or run both programs in one image"
+            "{mode:?} is not supported, because tasks cannot share a network namespace: run both \
+             programs in one image. Services on one network can connect by name, but their traffic \
+             will not pass through the other service or its VPN"
         )),
         _ => Err(format!("use host, bridge or none, or list {mode:?} under `networks`")),
     }

@@ -2,8 +2,7 @@
 
 use super::Scope;
 use super::field::Field;
-use crate::compose::project::Files;
-use crate::compose::stack::Payload;
+use crate::compose::stack::{Defaults, Payload};
 use crate::model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
 use crate::model::payload::{PayloadKind, check_name};
 
@@ -41,24 +40,34 @@ fn references(
     let mut found = Vec::new();
     for item in service.list(section(kind)) {
         let key = item.text("source").unwrap_or_default();
+        let definition = scope.definition(section(kind), &key);
+        let source = definition.as_ref().and_then(|(it, _)| it.get("file"));
         let file = FileTarget {
             name: item.text("target").unwrap_or_else(|| key.clone()),
             uid: item.number::<u32>("uid").unwrap_or(0).to_string(),
             gid: item.number::<u32>("gid").unwrap_or(0).to_string(),
-            mode: item.mode("mode").unwrap_or(0o444),
+            mode: item.mode("mode").unwrap_or_else(|| default_mode(scope, &item, source.as_ref())),
         };
-        found.extend(scope.definition(section(kind), &key).map(|(_, name)| (name, file)));
+        found.extend(definition.map(|(_, name)| (name, file)));
     }
     found
 }
 
+/// Docker Compose binds the source `file`, so a script stays executable. Docker Swarm uses 0444.
+fn default_mode(scope: &Scope<'_>, reference: &Field<'_>, file: Option<&Field<'_>>) -> u32 {
+    let path = file.and_then(|file| Some(scope.resolve(file, &file.as_text()?)));
+    if path.is_some_and(|path| scope.files.is_executable(&path)) {
+        if scope.defaults == Defaults::Compose {
+            return 0o555;
+        }
+        reference
+            .warning("the file is executable, but its copy is not: set `mode` to 0555 or 0444");
+    }
+    0o444
+}
+
 /// The secret or config that the file calls `key`.
-pub(super) fn define(
-    scope: &Scope<'_>,
-    kind: PayloadKind,
-    key: &str,
-    files: &dyn Files,
-) -> Option<Payload> {
+pub(super) fn define(scope: &Scope<'_>, kind: PayloadKind, key: &str) -> Option<Payload> {
     let (field, name) = scope.definition(section(kind), key)?;
     let mut payload = Payload { origin: field.origin(), name, ..Payload::default() };
     if field.flag("external") {
@@ -70,10 +79,8 @@ pub(super) fn define(
     }
     payload.labels = scope.labels(Some(&field));
     payload.templating = field.choice("template_driver", &["golang"]).is_some();
-    let (source, data) = content(scope, kind, &field, files)?;
-    if data.is_empty() {
-        source.error("the content is empty, but it needs at least one byte");
-    } else if data.len() >= kind.size_limit() {
+    let (source, data) = content(scope, kind, &field)?;
+    if data.len() >= kind.size_limit() {
         source.error(format!(
             "the content must be smaller than {} KiB: use a bind mount for larger files",
             kind.size_limit() >> 10
@@ -87,12 +94,11 @@ fn content<'a>(
     scope: &Scope<'_>,
     kind: PayloadKind,
     definition: &Field<'a>,
-    files: &dyn Files,
 ) -> Option<(Field<'a>, Vec<u8>)> {
     if let Some(file) = definition.get("file") {
         let data = file.parse(|text| {
             let path = scope.resolve(&file, text);
-            let read = files.read(&path, kind.size_limit());
+            let read = scope.files.read(&path, kind.size_limit());
             read.map_err(|error| format!("cannot read {}: {error}", path.display()))
         })?;
         return Some((file, data));

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::field::Field;
-use super::{Scope, container, deploy, mounts, networks, payloads};
-use crate::compose::stack::{Condition, Dependency, LABEL_IMAGE, ResolveImage, Service};
+use super::{Scope, container, defaults, deploy, mounts, networks, payloads};
+use crate::compose::stack::{Condition, Defaults, Dependency, LABEL_IMAGE, ResolveImage, Service};
 use crate::model::engine::Driver;
 use crate::model::engine::service::{EndpointSpec, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
@@ -31,7 +31,13 @@ pub(super) fn translate_all(scope: &Scope<'_>) -> Vec<Service> {
         let ports = networks::ports(field, &attachments);
         service.spec.endpoint_spec.get_or_insert_default().ports = ports;
         service.spec.task_template.networks = attachments;
-        services.push(Service { depends_on, ..service });
+        service.depends_on = depends_on;
+        if scope.defaults == Defaults::Compose {
+            defaults::apply_compose(scope, key, &mut service);
+        } else {
+            defaults::apply_swarm(field, &mut service);
+        }
+        services.push(service);
     }
     services
 }
@@ -44,6 +50,10 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         local_paths.clear();
     }
     let mut container = container::translate(scope, field);
+    let on_unhealthy =
+        extensions.as_ref().and_then(|it| it.choice("on_unhealthy", &["keep", "replace"]));
+    container.keep_unhealthy =
+        on_unhealthy.map_or(scope.defaults == Defaults::Compose, |it| it == "keep");
     container.mounts = mounts;
     container.secrets = payloads::secrets(scope, field);
     container.configs = payloads::configs(scope, field);
@@ -55,9 +65,10 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
     let on_disconnect = extensions.and_then(|it| it.choice("on_disconnect", &["keep", "stop"]));
     let endpoint_mode =
         deploy.as_ref().and_then(|it| it.choice("endpoint_mode", &["vip", "dnsrr"]));
-    let restart_policy = deploy::restart_policy(field, is_job);
+    let restart_policy = deploy::restart_policy(field, is_job, scope.defaults);
     let update_config = rollout("update_config");
-    let update_config = update_config.or_else(|| deploy::run_once_update(&mode, &restart_policy));
+    let update_config = update_config
+        .or_else(|| deploy::single_task_update(&mode, &restart_policy, scope.defaults));
     let spec = ServiceSpec {
         name: scope.service_name(key),
         labels,
@@ -85,16 +96,13 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
 }
 
 fn dependencies(scope: &Scope<'_>, service: &Field<'_>) -> Vec<Dependency> {
-    let conditions = ["service_started", "service_healthy", "service_completed_successfully"];
     let mut found = Vec::new();
     for (key, field) in service.get("depends_on").map(|it| it.entries()).unwrap_or_default() {
         let dependency = Dependency {
             service: scope.service_name(key),
-            condition: match field.choice("condition", &conditions) {
-                Some("service_healthy") => Condition::Healthy,
-                Some("service_completed_successfully") => Condition::Completed,
-                _ => Condition::Started,
-            },
+            condition: Condition::from_name(
+                field.choice("condition", &Condition::NAMES).unwrap_or_default(),
+            ),
             required: field.boolean("required").unwrap_or(true),
             restart: field.flag("restart"),
         };
@@ -112,7 +120,7 @@ fn resolve_image(policy: &Field<'_>) -> Option<ResolveImage> {
         "missing" | "if_not_present" => Some(ResolveImage::Changed),
         "never" => Some(ResolveImage::Never),
         _ => {
-            policy.ignore("every deploy looks up the image's digest");
+            policy.ignore("use always, missing or never");
             None
         }
     }

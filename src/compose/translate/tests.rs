@@ -9,7 +9,7 @@ use super::translate;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::load::{Options, load};
 use crate::compose::project::Files;
-use crate::compose::stack::{Condition, Stack};
+use crate::compose::stack::{Condition, Defaults, Stack};
 
 /// A project in `/srv/shop` with this Compose file.
 struct Directory<'a>(&'a str);
@@ -18,15 +18,23 @@ impl Files for Directory<'_> {
     fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
         match path.to_str().unwrap() {
             "/srv/shop/compose.yaml" => Ok(self.0.into()),
-            "/srv/shop/key.txt" => Ok(b"from a file".into()),
+            "/srv/shop/key.txt" | "/srv/shop/run.sh" => Ok(b"from a file".into()),
             "/srv/shop/empty" => Ok(Vec::new()),
             "/srv/shop/large" => Ok(vec![0; limit + 1]),
             _ => Err(io::ErrorKind::NotFound.into()),
         }
     }
+
+    fn is_executable(&self, path: &Path) -> bool {
+        path == Path::new("/srv/shop/run.sh")
+    }
 }
 
 fn run(text: &str) -> (Stack, Diagnostics) {
+    run_with(text, Defaults::Swarm)
+}
+
+fn run_with(text: &str, defaults: Defaults) -> (Stack, Diagnostics) {
     let variables = [("HOME", "/home/pi"), ("TOKEN", "from a variable")];
     let options = Options {
         working_directory: PathBuf::from("/srv/shop"),
@@ -35,7 +43,7 @@ fn run(text: &str) -> (Stack, Diagnostics) {
     };
     let (project, diagnostics) = load(&options, &Directory(text));
     assert_eq!(diagnostics.errors, [], "{text}");
-    translate(&project.unwrap(), &Directory(text))
+    translate(&project.unwrap(), &Directory(text), defaults)
 }
 
 /// The service `start_web` with these keys, after the top-level keys that follow a `|`.
@@ -138,6 +146,11 @@ fn scheduling_keys() {
                 "Placement/Constraints",
                 json!(["node.platform.arch==arm64"]),
             ),
+            (
+                "platform: linux/arm/v7",
+                "Placement/Constraints",
+                json!(["node.platform.arch!=amd64"]),
+            ),
             ("x-skep: {on_disconnect: stop}", "OnDisconnect", json!("stop")),
             (
                 "logging: {driver: loki, options: {url: a}}",
@@ -213,6 +226,7 @@ fn mount_keys() {
             (device, "VolumeOptions/DriverConfig/Options/device", json!("/srv/shop/d")),
             (unpinned, "VolumeOptions/Labels/skep.pinned", json!("false")),
             ("tmpfs: '/run:rw,exec,size=64M,mode=1770,uid=5'", "TmpfsOptions", tmpfs),
+            ("tmpfs: '/tmp:size=10%'", "TmpfsOptions", json!({"Options": [["size", "10%"]]})),
             (
                 "volumes: [{type: tmpfs, target: /a, tmpfs: {mode: 0o770}}]",
                 "TmpfsOptions/Mode",
@@ -351,10 +365,6 @@ fn unsupported_keys_get_an_error_with_a_remedy() {
                 "3: secrets.a.file: cannot read /srv/shop/missing",
             ),
             (
-                "secrets: [a] | secrets: {a: {file: empty}}",
-                "3: secrets.a.file: the content is empty",
-            ),
-            (
                 "secrets: [a] | secrets: {a: {file: large}}",
                 "3: secrets.a.file: the content must be smaller than 500 KiB",
             ),
@@ -364,4 +374,22 @@ fn unsupported_keys_get_an_error_with_a_remedy() {
             ),
         ],
     );
+}
+
+#[test]
+fn executable_files_and_unset_variables_depend_on_the_defaults() {
+    let text = file(
+        "environment: {X: }, configs: [a, {source: a, target: /c, mode: 0400}, b] | \
+         configs: {a: {file: run.sh}, b: {file: empty}}",
+    );
+    for (defaults, mode, warnings, env) in
+        [(Defaults::Compose, 0o555, 0, json!(["X"])), (Defaults::Swarm, 0o444, 1, Value::Null)]
+    {
+        let (stack, diagnostics) = run_with(&text, defaults);
+        assert_eq!((diagnostics.errors, diagnostics.warnings.len()), (vec![], warnings));
+        let container = &spec(&stack, "shop_web")["TaskTemplate"]["ContainerSpec"];
+        let modes = [0, 1, 2].map(|index| container["Configs"][index]["File"]["Mode"].clone());
+        assert_eq!(modes, [mode, 0o400, 0o444]);
+        assert_eq!(container["Env"], env);
+    }
 }

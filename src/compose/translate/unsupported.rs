@@ -17,7 +17,7 @@ const IGNORED_KEYS: &[(&[&str], &str)] = &[
     (&["selinux"], "skep does not relabel files for SELinux"),
     (&["priority", "gw_priority"], "skep chooses the order of a task's networks"),
     (&["app_protocol"], "the routing mesh treats all protocols alike"),
-    (&["pull_refresh_after"], "every deploy looks up the image's digest"),
+    (&["pull_refresh_after"], "set pull_policy to always, or run 'skep compose pull'"),
 ];
 
 /// Keys that change what an application does, and the remedy.
@@ -46,7 +46,8 @@ const REJECTED_KEYS: &[(&[&str], &str)] = &[
 ];
 
 /// The keys of the `x-skep` mappings, for suggestions.
-const EXTENSIONS: [&str; 7] = [
+const EXTENSIONS: [&str; 8] = [
+    "on_unhealthy",
     "on_disconnect",
     "shared_binds",
     "pinned",

@@ -28,6 +28,9 @@ struct Cached {
     /// hostnames of tasks. Other clusters keep a file that an older release can read.
     #[serde(with = "Since::<6>")]
     has_advisory_fields: bool,
+    /// The same for the flags of fallback tasks.
+    #[serde(with = "Since::<8>")]
+    has_fallbacks: bool,
 }
 
 /// The cache file. Failures are only logged, since the cache is an optimization.
@@ -45,6 +48,7 @@ impl MeshCache {
         let cached = Cached {
             update: records.full_update(),
             has_advisory_fields: records.has_outbound_only_node() || records.has_hostnames(),
+            has_fallbacks: records.has_fallbacks(),
         };
         if let Err(err) =
             state_file::write_unsynced(&self.path, Kind::MESH, FORMAT_VERSION, &cached)

@@ -42,7 +42,8 @@ impl ImageStore {
         let reference = reference.clone().with_default_tag();
         let config = self.single_attempt();
         let session = Session::new(&self.inner, &config, &reference, credentials);
-        let fetched = session.manifest(&reference)?;
+        let fetched =
+            self.inner.unresponsive.guard(reference.domain(), || session.manifest(&reference))?;
         let limits = &config.limits;
         let what = format!("manifest of {reference}");
         let platforms = match manifest::read_document(&fetched.bytes, &what, limits)? {
@@ -61,7 +62,7 @@ impl ImageStore {
     }
 
     /// The paths that an image declares with `VOLUME`. Without a local copy, it queries the
-    /// registry, but only for a reference with a digest, whose registry has just responded.
+    /// registry, but only for a reference with a digest.
     ///
     /// # Errors
     /// The image is not on this node, and the registry does not provide it for this platform.
@@ -77,7 +78,11 @@ impl ImageStore {
         let config = self.single_attempt();
         let session = Session::new(&self.inner, &config, reference, credentials);
         let what = format!("manifest of {reference}");
-        let root = session.manifest(reference)?.bytes;
+        let root = self
+            .inner
+            .unresponsive
+            .guard(reference.domain(), || session.manifest(reference))?
+            .bytes;
         let (_, image) = self
             .inner
             .choose_manifest(&root, &what, None, false, &|it| session.child_manifest(it))?;

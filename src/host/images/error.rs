@@ -132,6 +132,9 @@ pub enum ImageError {
         #[source]
         source: Box<ureq::Error>,
     },
+    /// A recent lookup at this registry got no response, so this one was not sent.
+    #[error("{host} has just failed to respond, and is asked again in {secs} s: {cause}")]
+    Unresponsive { host: String, secs: u64, cause: String },
     /// An interrupted download.
     #[error("cannot download {what}: {reason}")]
     Download {
@@ -332,6 +335,7 @@ impl ImageError {
             | Self::Input { .. } => ErrorKind::Invalid,
             Self::Status { .. }
             | Self::Transport { .. }
+            | Self::Unresponsive { .. }
             | Self::Download { .. }
             | Self::NoSource { .. }
             | Self::Slow { .. } => ErrorKind::Unavailable,

@@ -57,6 +57,7 @@ mod tail;
 mod tests;
 mod throughput;
 mod unpack;
+mod unresponsive;
 mod variants;
 mod writeback;
 mod xattr;

@@ -98,7 +98,9 @@ impl ImageStore {
             verify_stored: true,
             ..Request::new(reference, cancelled)
         };
-        self.run_pull(&request, progress)
+        let image = self.run_pull(&request, progress)?;
+        self.inner.unresponsive.forget(reference.domain());
+        Ok(image)
     }
 
     /// Pulls an image for a task with the credentials that the leader `delivered`. Below feature

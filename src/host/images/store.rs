@@ -23,6 +23,7 @@ use super::record::{self, ImageRecord, LayerRecord, Origin, StoredImage, StoredN
 use super::recover::quarantine;
 use super::registry::RegistryConfig;
 use super::roots::Roots;
+use super::unresponsive::Unresponsive;
 use crate::base::error_chain;
 use crate::host::os::failpoint::Point;
 use crate::host::os::tree::remove_tree;
@@ -49,6 +50,7 @@ pub(super) struct Inner {
     pub(super) active_pulls: Mutex<ActivePulls>,
     pub(super) hello: Mutex<Option<HelloImage>>,
     pub(super) credentials: Mutex<CredentialCache>,
+    pub(super) unresponsive: Unresponsive,
     state: Mutex<State>,
     changed: Condvar,
     temp_counter: AtomicU64,
@@ -115,6 +117,7 @@ impl ImageStore {
             active_pulls: Mutex::default(),
             hello: Mutex::new(None),
             credentials: Mutex::default(),
+            unresponsive: Unresponsive::default(),
             state: Mutex::new(State::default()),
             changed: Condvar::new(),
             temp_counter: AtomicU64::new(first_temp),

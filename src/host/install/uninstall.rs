@@ -26,7 +26,9 @@ const LOCK: &str = "lock";
 
 /// The entries of a data root and of an exec root.
 const DATA_ROOT_ENTRIES: [&str; 7] = ["images", "node", "raft", "sealed", "tasks", "volumes", LOCK];
-const EXEC_ROOT_ENTRIES: [&str; 23] = [
+const EXEC_ROOT_ENTRIES: [&str; 25] = [
+    "all.sock",
+    "allro.sock",
     "api.sock",
     "boot-id",
     "daemon.log",

@@ -23,7 +23,7 @@ pub(crate) struct DnsConfig {
 }
 
 /// Renders `/etc/hosts`: Docker's standard entries, the service's extra hosts in order, then the
-/// task's hostname for each of its addresses.
+/// task's hostname and its first label for each of its addresses.
 #[must_use]
 pub(crate) fn render_hosts(
     hostname: &str,
@@ -37,8 +37,9 @@ pub(crate) fn render_hosts(
     for (name, address) in extra {
         writeln!(text, "{address}\t{name}").expect("writing to a string does not fail");
     }
+    let alias = hostname.split_once('.').map(|(label, _)| format!(" {label}")).unwrap_or_default();
     for address in addresses {
-        writeln!(text, "{address}\t{hostname}").expect("writing to a string does not fail");
+        writeln!(text, "{address}\t{hostname}{alias}").expect("writing to a string does not fail");
     }
     text
 }

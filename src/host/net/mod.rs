@@ -35,6 +35,7 @@ mod ports;
 pub mod probe;
 mod program;
 pub(crate) mod reachability;
+mod resolver;
 mod ruleset;
 mod steps;
 mod sysctl;
@@ -210,6 +211,22 @@ impl Net {
     /// cleans up.
     pub fn setup_task(&self, task: &TaskNet) -> Result<TaskEndpoint> {
         self.ensure_until(task, Step::Routed)
+    }
+
+    /// Runs `work` on a helper thread in the task's network namespace.
+    fn in_namespace(&self, task: TaskId, work: &(dyn Fn() -> Result<()> + Sync)) -> Result<()> {
+        let enter_and_work = || {
+            enter_or_create(&self.netns_path(task))
+                .map_err(|source| NetError::Netns { task, source })?;
+            work()
+        };
+        thread::scope(|scope| {
+            let thread = thread::Builder::new()
+                .name("netns".to_owned())
+                .spawn_scoped(scope, enter_and_work)
+                .map_err(|source| NetError::Thread { task, source })?;
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     /// Adds the task to the table, so that its packets are accepted.

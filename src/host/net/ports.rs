@@ -14,9 +14,8 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
-use std::thread;
 
-use super::{Net, NetError, Result, TaskAddress, TaskNet, netns};
+use super::{Net, NetError, Result, TaskAddress, TaskNet};
 use crate::model::network::Connectivity;
 use crate::model::service::{Port, Protocol};
 
@@ -34,18 +33,8 @@ impl Net {
         let Some(table) = render(&task.addresses, &ports, self.names.gateway) else {
             return Ok(());
         };
-        let task = task.task;
-        let install = || {
-            netns::enter_or_create(&self.netns_path(task))
-                .map_err(|source| NetError::Netns { task, source })?;
+        self.in_namespace(task.task, &|| {
             self.nft.apply("redirect published ports", &table).map_err(NetError::Nft)
-        };
-        thread::scope(|scope| {
-            let thread = thread::Builder::new()
-                .name("netns".to_owned())
-                .spawn_scoped(scope, install)
-                .map_err(|source| NetError::Thread { task, source })?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 }

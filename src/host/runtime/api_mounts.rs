@@ -12,7 +12,8 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, soc
 
 use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
-use crate::base::api_access::{ApiAccess, READ_ONLY_SOCKET, TASK_SOCKET};
+use crate::base::api_access::{ApiAccess, ApiView, LABEL_VIEW, VIEW_CLUSTER};
+use crate::model::service::Labels;
 
 /// Symbolic links that are followed from a bind source. A longer chain is an ordinary bind mount.
 const LINKS_MAX: usize = 8;
@@ -46,25 +47,25 @@ impl ApiMounts<'_> {
         Ok(access.map(|access| self.task_dir.join(access.socket_name())))
     }
 
-    /// The shim's arguments for the relay sockets among `mounts`.
-    pub(super) fn shim_args(&self, mounts: &[BindMount]) -> Vec<OsString> {
+    /// The shim's arguments for the relay sockets among `mounts`. `labels` are the container's.
+    pub(super) fn shim_args(&self, mounts: &[BindMount], labels: &Labels) -> Vec<OsString> {
+        let view = match labels.get(LABEL_VIEW).map(String::as_str) {
+            Some(VIEW_CLUSTER) => ApiView::Cluster,
+            _ => ApiView::Node,
+        };
         let is_mounted = |access: &ApiAccess| {
             let socket = self.task_dir.join(access.socket_name());
             mounts.iter().any(|mount| mount.source == socket)
         };
         let pair = |access: ApiAccess| {
-            let name = match access {
-                ApiAccess::Full => TASK_SOCKET,
-                ApiAccess::ReadOnly => READ_ONLY_SOCKET,
-            };
-            [access.socket_name().into(), self.exec_root.join(name).into()]
+            [access.socket_name().into(), self.exec_root.join(access.daemon_socket(view)).into()]
         };
         ApiAccess::ALL.into_iter().filter(is_mounted).flat_map(pair).collect()
     }
 
     /// Which of the daemon's sockets `source` names, directly or through symbolic links.
     fn own_socket(&self, source: &Path) -> Option<ApiAccess> {
-        let read_only = self.exec_root.join(READ_ONLY_SOCKET);
+        let read_only = self.exec_root.join(ApiAccess::ReadOnly.daemon_socket(ApiView::Node));
         let own = [(ApiAccess::Full, self.api_socket), (ApiAccess::ReadOnly, read_only.as_path())];
         // Other sources may be on a file system that hangs, and are only accessed with a timeout.
         let is_candidate = own.iter().any(|(access, socket)| {

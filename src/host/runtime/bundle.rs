@@ -11,6 +11,7 @@ use super::inputs::{ContainerInputs, Netns};
 use super::mounts::BindMount;
 use super::seccomp;
 use super::user::User;
+use crate::base::exec_protocol::{FLAG_AWAIT, INIT_PATH};
 use crate::model::service::{Confinement, DeviceRule, Ulimit};
 
 /// Kernel paths that are masked in containers.
@@ -43,7 +44,8 @@ const CPU_PERIOD_US: u64 = 100_000;
 const HOSTNAME_BYTES_MAX: usize = 64;
 
 /// Namespaced sysctls that a container may set, in addition to `net.*` and `fs.mqueue.*`.
-const SYSCTLS: [&str; 8] = [
+const SYSCTLS: [&str; 9] = [
+    "kernel.domainname",
     "kernel.msgmax",
     "kernel.msgmnb",
     "kernel.msgmni",
@@ -176,8 +178,10 @@ fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
         ));
     }
     if parts.init {
-        let init = [super::mounts::INIT_PATH.to_owned(), "--".to_owned()];
-        argv.splice(0..0, init);
+        argv.splice(0..0, [INIT_PATH, "--"].map(str::to_owned));
+    }
+    if parts.inputs.container.options.await_attach {
+        argv.splice(0..0, [INIT_PATH, FLAG_AWAIT].map(str::to_owned));
     }
     let env = parts.inputs.env(parts.hostname);
     if let Some(invalid) = argv.iter().chain(&env).find(|value| value.contains('\0')) {

@@ -64,10 +64,13 @@ pub struct ContainerInputs {
 }
 
 impl ContainerInputs {
-    /// The configured host name, or else the short task id.
+    /// The configured host name without the domain in `kernel.domainname`, or else the short task id.
     #[must_use]
     pub(crate) fn hostname(&self, task: TaskId) -> String {
-        match self.container.hostname.as_str() {
+        let name = &self.container.hostname;
+        let domain = self.container.sysctls.get("kernel.domainname");
+        let short = domain.and_then(|domain| name.strip_suffix(domain)?.strip_suffix('.'));
+        match short.unwrap_or(name) {
             "" => task.short(),
             name => name.to_owned(),
         }

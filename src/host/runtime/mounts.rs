@@ -21,9 +21,6 @@ use crate::base::id::TaskId;
 use crate::host::os::mount_table;
 use crate::model::service::{Labels, Mount, MountKind, Propagation};
 
-/// Mount point of the init process for `--init`.
-pub(super) const INIT_PATH: &str = "/sbin/docker-init";
-
 /// One mount of the bundle besides Docker's defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BindMount {

@@ -13,7 +13,7 @@ use super::bundle::{self, BundleInputs, HostFeatures};
 use super::cgroup::CgroupVersion;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::inputs::ContainerInputs;
-use super::mounts::{self, BindMount, INIT_PATH};
+use super::mounts::{self, BindMount};
 use super::overlay::{create_dir, mount_root};
 use super::rootdir::RootDir;
 use super::shim_client::ShimClient;
@@ -22,8 +22,10 @@ use super::{
     CREATE_TIMEOUT, Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths, caps, has_shim, signals,
     try_lock, user,
 };
+use crate::base::exec_protocol::INIT_PATH;
 use crate::base::id::TaskId;
 use crate::base::shim_wire::{Phase, Request};
+use crate::base::units::parse_decimal_size;
 use crate::host::os::failpoint::{Point, hit};
 use crate::model::service::{LogDriver, MountKind};
 
@@ -106,7 +108,7 @@ impl Runtime {
         let hostname = &inputs.hostname(task);
         write_etc_files(inputs, paths, hostname, mounts)?;
         let init = spec.init == Some(true);
-        if init {
+        if init || spec.options.await_attach {
             mounts.push(BindMount::bind(&self.config.exe, INIT_PATH, true));
         }
         let workdir = workdir(inputs.workdir(), dir)?;
@@ -124,7 +126,7 @@ impl Runtime {
                  (on a Raspberry Pi: add cgroup_enable=memory to cmdline.txt)"
             );
         }
-        let api_args = self.api_mounts(paths).shim_args(mounts);
+        let api_args = self.api_mounts(paths).shim_args(mounts, &spec.labels);
         let config = bundle::config(&BundleInputs {
             inputs,
             host,
@@ -378,12 +380,17 @@ fn log_options(driver: Option<&LogDriver>) -> Result<LogOptions, RuntimeError> {
         }
     }
     for (key, value) in &driver.options {
-        let invalid = || RuntimeError::Spec(format!("invalid value for {key}: {value}"));
+        let invalid =
+            |hint: &str| RuntimeError::Spec(format!("invalid value for {key}: {value} ({hint})"));
         match key.as_str() {
-            "max-size" => options.bytes_max = parse_size(value).ok_or_else(invalid)?,
+            "max-size" => {
+                options.bytes_max =
+                    log_size(value).ok_or_else(|| invalid("use a size such as 10m"))?;
+            }
             "max-file" => {
                 let files = value.parse().ok().filter(|n| (1..=LOG_FILES_MAX).contains(n));
-                options.files_max = files.ok_or_else(invalid)?;
+                options.files_max =
+                    files.ok_or_else(|| invalid(&format!("use 1 to {LOG_FILES_MAX}")))?;
             }
             // Docker options that are accepted and ignored.
             "compress" | "labels" | "labels-regex" | "env" | "env-regex" | "tag" | "mode"
@@ -398,19 +405,11 @@ fn log_options(driver: Option<&LogDriver>) -> Result<LogOptions, RuntimeError> {
 }
 
 /// A size as Docker's log options write it: decimal units, `10m` is 10,000,000; −1 is no limit.
-fn parse_size(text: &str) -> Option<u64> {
+fn log_size(text: &str) -> Option<u64> {
     if text == "-1" {
         return Some(u64::MAX);
     }
-    let lower = text.trim().to_ascii_lowercase();
-    let lower = lower.strip_suffix('b').unwrap_or(&lower);
-    let (digits, unit) = match lower.as_bytes().last()? {
-        b'k' => (&lower[..lower.len() - 1], 1_000),
-        b'm' => (&lower[..lower.len() - 1], 1_000_000),
-        b'g' => (&lower[..lower.len() - 1], 1_000_000_000),
-        _ => (lower, 1),
-    };
-    digits.parse::<u64>().ok()?.checked_mul(unit).filter(|encoded| *encoded > 0)
+    u64::try_from(parse_decimal_size(text.trim()).ok()?).ok().filter(|bytes| *bytes > 0)
 }
 
 /// The CPU thermal throttling paths. Docker masks them because they reveal other workloads'
@@ -463,12 +462,14 @@ mod tests {
 
     #[test]
     fn sizes_of_logs() {
-        assert_eq!(parse_size("10m"), Some(10_000_000));
-        assert_eq!(parse_size("1kb"), Some(1_000));
-        assert_eq!(parse_size("5"), Some(5));
-        assert_eq!(parse_size("-1"), Some(u64::MAX));
-        for invalid in ["", "m", "0", "-2", "x", "1.5m", "99999999999999999999"] {
-            assert_eq!(parse_size(invalid), None, "{invalid}");
+        assert_eq!(log_size("10m"), Some(10_000_000));
+        assert_eq!(log_size("1kb"), Some(1_000));
+        assert_eq!(log_size("1.5m"), Some(1_500_000));
+        assert_eq!(log_size("10MiB"), Some(10_000_000));
+        assert_eq!(log_size("5"), Some(5));
+        assert_eq!(log_size("-1"), Some(u64::MAX));
+        for invalid in ["", "m", "0", "-2", "x", "0.1", "99999999999999999999"] {
+            assert_eq!(log_size(invalid), None, "{invalid}");
         }
     }
 

@@ -2,11 +2,13 @@
 //! [`Survey`], which a manager collects from the nodes when it needs one.
 //!
 //! * [`tags`]: which loaded image a tag stands for.
+//! * [`pulled`]: which pulled image a tag stands for.
 //! * [`turns`]: which node may fetch an image now, and from which nodes.
 //! * [`standby`]: which node gets a second copy.
 
 #[cfg(test)]
 mod fixture;
+pub mod pulled;
 pub mod standby;
 pub mod tags;
 pub mod turns;

@@ -66,7 +66,9 @@ pub fn choose<'a>(
         _ => {}
     }
     // Pinning a service whose nodes agree would only restart it.
-    if same_tag.is_some() && !is_pinned && !all.iter().any(differs) {
+    let is_outdated =
+        || all.iter().any(differs) || runs_other_image(view, survey, requested, &chosen);
+    if same_tag.is_some() && !is_pinned && !is_outdated() {
         return Choice::None;
     }
     let explicit = requested.clone().with_digest(chosen.image.digest);
@@ -101,6 +103,22 @@ pub fn choose<'a>(
     }
 }
 
+/// Whether a node runs a task with the unpinned `tag`, although it lacks the image of `copy`.
+#[must_use]
+pub fn runs_other_image(
+    view: &View,
+    survey: &Survey,
+    tag: &Reference,
+    copy: &ImageCopy<'_>,
+) -> bool {
+    let mut tasks = view.tasks.iter().filter(|task| task.should_run() && task.has_run());
+    tasks.any(|task| {
+        let inventory = task.node.and_then(|node| survey.get(&node));
+        Reference::parse(&task.spec.container.image).is_ok_and(|it| it.with_default_tag() == *tag)
+            && inventory.is_some_and(|it| it.images.iter().all(|it| it.digest != copy.image.digest))
+    })
+}
+
 /// Whether the user has loaded a separate image for each architecture under one tag.
 fn has_copy_per_platform(copies: &[ImageCopy<'_>]) -> bool {
     let usable = || copies.iter().filter(|it| it.runs_on(it.node));
@@ -110,7 +128,8 @@ fn has_copy_per_platform(copies: &[ImageCopy<'_>]) -> bool {
 }
 
 /// Whether the copy is on a manager, and did not come from a node that may be a worker.
-fn is_trusted(view: &View, copy: &ImageCopy<'_>) -> bool {
+#[must_use]
+pub fn is_trusted(view: &View, copy: &ImageCopy<'_>) -> bool {
     view.voters.contains(&copy.node.id) && (copy.image.original || !copy.image.loaded)
 }
 
@@ -282,6 +301,14 @@ mod tests {
         ] {
             assert_eq!(choice(&view, &held, current), expected, "{held:?} from {current:?}");
         }
+    }
+
+    #[test]
+    fn a_new_build_replaces_the_untagged_copy_of_an_unpinned_service() {
+        let mut view = view(&["amd64"; 3]);
+        add_service(&mut view, 1, "app:1", &[3]);
+        assert_eq!(choice(&view, &[(1, image(1)), (3, untagged(1))], "app:1"), "none");
+        assert_eq!(choice(&view, &[(1, image(2)), (3, untagged(1))], "app:1"), "pin 2");
     }
 
     #[test]

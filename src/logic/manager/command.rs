@@ -12,6 +12,7 @@ use crate::base::id::{NodeId, RequestId, ServiceId};
 use crate::base::time::Now;
 use crate::logic::allocator;
 use crate::logic::orchestrator::{history_limit, jobs};
+use crate::logic::restore::hold_reason;
 use crate::logic::scheduler::TASKS_PER_NODE_MAX;
 use crate::model::entry::{Change, Precondition};
 use crate::model::image::tag_record;
@@ -180,7 +181,8 @@ impl Manager {
         }
         let mut service = old.as_ref().clone();
         service.update_status = None;
-        let spec = match spec {
+        let is_rollback = spec.is_none();
+        let mut spec = match spec {
             Some(spec) => spec.into_spec(),
             None => {
                 service.update_status = Some(UpdateStatus {
@@ -201,6 +203,16 @@ impl Manager {
                 })?
             }
         };
+        if old.spec.stopped {
+            spec.stopped |= is_rollback;
+            // A start replaces the stopped tasks, whatever their restart policy.
+            spec.task.force_update =
+                old.spec.task.force_update.wrapping_add(u64::from(!spec.stopped));
+        }
+        // A stop does not confirm the definition of a held service.
+        if spec.stopped && !old.spec.stopped && hold_reason(old).is_some() {
+            service.update_status.clone_from(&old.update_status);
+        }
         check_change(&service.spec, &spec)?;
         self.check_spec(&spec, id)?;
         let ports = self.lease_ports(&spec, id, &service.ports)?;
@@ -208,10 +220,10 @@ impl Manager {
         if is_new_job_run || spec.differs_for_tasks(&service.spec) || ports != service.ports {
             service.spec_version = self.raft.last_index() + 1;
         }
-        // An update that changes at most how the spec is written keeps the rollback target.
+        // An update that keeps the definition also keeps the rollback target.
         let replaced = std::mem::replace(&mut service.spec, spec);
-        if !replaced.has_same_effect(&service.spec) || service.previous_spec.is_none() {
-            service.previous_spec = Some(Box::new(replaced));
+        if !replaced.has_same_definition(&service.spec) || service.previous_spec.is_none() {
+            service.previous_spec = Some(Box::new(ServiceSpec { stopped: false, ..replaced }));
         }
         service.ports = ports;
         service.job = jobs::next_run(service.spec.mode, service.job, now.wall);

@@ -259,15 +259,17 @@ fn service_record(network: &Network, service: &Service) -> Option<MeshRecord> {
     })
 }
 
-/// A task's record on a network. On ingress, only serving tasks have one. Elsewhere, starting and
-/// stopping tasks do too, because peers that they call may look them up.
+/// A task's record on a network. On ingress, only serving and fallback tasks have one. Elsewhere,
+/// starting and stopping tasks do too, because peers that they call may look them up.
 fn task_record(store: &Store, network: &Network, task: &Task) -> Option<MeshRecord> {
     let address = task.addresses.iter().find(|address| address.network == network.id)?;
     let state = task.status.state;
-    let serves = state == TaskState::Running && task.should_run();
+    let serves = state == TaskState::Running && task.should_run() && !task.status.is_unhealthy();
+    let fallback =
+        !serves && task.keeps_unhealthy() && task.is_active() && state >= TaskState::Starting;
     let ports = PublishedPort::ingress_ports(&task.ports);
     let has_record = match network.ingress {
-        true => serves && !ports.is_empty(),
+        true => (serves || fallback) && !ports.is_empty(),
         false => {
             network.connectivity() != Connectivity::ExternalOnly
                 && state >= TaskState::Assigned
@@ -286,6 +288,7 @@ fn task_record(store: &Store, network: &Network, task: &Task) -> Option<MeshReco
         node: task.node?,
         address: address.address,
         serving: serves,
+        fallback,
         ports: if network.ingress { ports } else { Vec::new() },
         hostname: context.as_ref().map(task_hostname).unwrap_or_default(),
     })

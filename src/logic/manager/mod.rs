@@ -369,7 +369,9 @@ impl Manager {
             let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now)
                 .with_last_contact(&leader.last_contact)
                 .with_deferred(&leader.deferred_descriptions);
-            if let Some(service) = leader.planned.service(id).filter(|_| is_suspended) {
+            if let Some(service) =
+                leader.planned.service(id).filter(|it| is_suspended && !it.spec.stopped)
+            {
                 orchestrator::stop_unsafe_tasks(&mut tx, service);
             } else if let Some(service) = leader.planned.service(id) {
                 let state = leader.service_states.entry(id).or_default();

@@ -183,7 +183,7 @@ fn check_version(current: u64, expected: u64) -> Result<(), CommandError> {
 }
 
 fn check_payload(kind: PayloadKind, new: &Payload) -> Result<(), CommandError> {
-    check_name(&new.name).and_then(|()| kind.check_size(new.data.len())).map_err(|text| {
+    check_name(&new.name).and_then(|()| kind.check_data(&new.data, &new.labels)).map_err(|text| {
         CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
     })
 }

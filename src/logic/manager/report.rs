@@ -186,6 +186,10 @@ impl Manager {
         let early = status.state < TaskState::Running;
         let wait = match early {
             _ if advances_handover(&self.leader.planned, task, status.state) => Span::ZERO,
+            // Other nodes may route to such a task as soon as it starts.
+            true if status.state == TaskState::Starting && task.keeps_unhealthy() => {
+                self.config.report_batch
+            }
             true => EARLY_STATE_DELAY,
             false => self.config.report_batch,
         };

@@ -18,6 +18,7 @@ use crate::model::encoding::schema::{Advisory, Since};
 use crate::model::protocol::route::{ListenKey, Source};
 use crate::model::service::{Port, PublishMode};
 
+mod caller_names;
 mod floating_ip;
 mod hostnames;
 mod relay;
@@ -72,7 +73,7 @@ pub enum MeshRecord {
         /// Ports published on every node. Non-empty exactly on the ingress network.
         ports: Vec<PublishedPort>,
     },
-    /// A task's address on a network. On the ingress network, only serving tasks are included.
+    /// A task's address on a network. The ingress network has only serving and fallback tasks.
     Task {
         network: NetworkId,
         task: TaskId,
@@ -82,13 +83,16 @@ pub enum MeshRecord {
         /// The node that runs it.
         node: NodeId,
         address: Ipv4Addr,
-        /// The task is running and desired to run.
+        /// The task is running, healthy and desired to run.
         serving: bool,
         /// Ports published on every node; only on the ingress network.
         ports: Vec<PublishedPort>,
         /// The DNS name for the hostname that its service sets; empty if there is none.
         #[serde(with = "Advisory::<6>")]
         hostname: String,
+        /// The task is starting or unhealthy, and serves if its service has no healthy task.
+        #[serde(with = "Advisory::<8>")]
+        fallback: bool,
     },
     /// The cluster's floating IP. Nodes below its feature level do not receive it.
     FloatingIp(#[serde(serialize_with = "Since::<6>::variant")] FloatingIpRecord),
@@ -253,6 +257,11 @@ impl MeshRecords {
     pub(crate) fn has_hostnames(&self) -> bool {
         self.iter()
             .any(|it| matches!(it, MeshRecord::Task { hostname, .. } if !hostname.is_empty()))
+    }
+
+    /// Whether any task is a fallback.
+    pub(crate) fn has_fallbacks(&self) -> bool {
+        self.iter().any(|it| matches!(it, MeshRecord::Task { fallback: true, .. }))
     }
 
     /// The records of one network: services first, then tasks.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use super::caller_names;
 use super::hostnames::Hostnames;
 use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort, relay};
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
@@ -35,6 +36,8 @@ pub struct LocalTask {
     pub hostname: String,
     /// It is in rotation: connections may go to it.
     pub serving: bool,
+    /// It is in rotation if its service has no healthy task.
+    pub fallback: bool,
 }
 
 impl PartialEq for LocalTask {
@@ -46,6 +49,7 @@ impl PartialEq for LocalTask {
             && self.hostname == other.hostname
             && self.servers == other.servers
             && self.serving == other.serving
+            && self.fallback == other.fallback
             && self.ports == other.ports
             && self.attached == other.attached
     }
@@ -53,11 +57,11 @@ impl PartialEq for LocalTask {
 
 /// A service on a network.
 #[derive(Debug, Default)]
-struct Service {
-    name: String,
-    aliases: Vec<String>,
+pub(super) struct Service {
+    pub(super) name: String,
+    pub(super) aliases: Vec<String>,
     vip: Option<Ipv4Addr>,
-    backends: Vec<Backend>,
+    pub(super) backends: Vec<Backend>,
     /// The addresses of all its tasks, including those out of rotation.
     task_addresses: BTreeSet<Ipv4Addr>,
 }
@@ -66,6 +70,8 @@ struct Service {
 struct TableBuilder {
     table: RouteTable,
     first_error: Option<RouteError>,
+    /// The services that have a healthy task, and so do not use their fallback tasks.
+    healthy: BTreeSet<ServiceId>,
 }
 
 /// Builds the table of node `own`. Also returns the error for the first route that did not fit.
@@ -76,7 +82,16 @@ pub fn table(
     locals: &[LocalTask],
     records: &MeshRecords,
 ) -> (RouteTable, Option<RouteError>) {
-    let mut builder = TableBuilder { table: RouteTable::new(), first_error: None };
+    let mut healthy = BTreeSet::new();
+    healthy.extend(locals.iter().filter(|it| it.serving).map(|it| it.task.service));
+    for record in records.iter() {
+        if let MeshRecord::Task { service, node, serving: true, .. } = record
+            && *node != local_node
+        {
+            healthy.insert(*service);
+        }
+    }
+    let mut builder = TableBuilder { table: RouteTable::new(), first_error: None, healthy };
     // Peers go first, so the remaining routes still work if the table overflows.
     builder.add_peers(local_node, records);
     builder.add_listeners(local_node, interfaces, locals, records);
@@ -171,6 +186,10 @@ impl ListenerBuilder<'_> {
 }
 
 impl TableBuilder {
+    fn in_rotation(&self, service: ServiceId, serving: bool, fallback: bool) -> bool {
+        serving || (fallback && !self.healthy.contains(&service))
+    }
+
     fn add_route(&mut self, route: OverlayRoute) {
         if let Err(err) = self.table.insert_overlay(route) {
             self.first_error.get_or_insert(err);
@@ -208,8 +227,9 @@ impl TableBuilder {
                 ports.iter().for_each(|port| all.claim_service_port(*service, port));
             }
         }
-        for LocalTask { task, advertised_id, ports, serving, has_external_access, .. } in locals {
-            let lease = task.addresses.first().filter(|_| *serving);
+        for local in locals {
+            let LocalTask { task, advertised_id, ports, has_external_access, .. } = local;
+            let in_rotation = self.in_rotation(task.service, local.serving, local.fallback);
             let mut ports = ports.clone();
             // Without external connectivity, the task can reply only to its gateway.
             let client_source_ports = ports
@@ -217,13 +237,19 @@ impl TableBuilder {
                 .filter(|port| !has_external_access && port.source == Source::Client);
             client_source_ports.for_each(|port| port.source = Source::Gateway);
             for port in &ports {
+                // No other replica can serve a host-mode port.
+                let serves = in_rotation || (local.fallback && port.mode == PublishMode::Host);
+                let lease = task.addresses.first().filter(|_| serves);
                 let addr = lease.map(|it| SocketAddr::new(IpAddr::V4(it.address), port.target));
                 let backend = addr.map(|addr| Backend { task: *advertised_id, addr, node: None });
                 all.add_task_port(task.service, port, backend);
             }
         }
         for record in records.iter() {
-            if let MeshRecord::Task { task, service, node, address, ports, .. } = record
+            if let MeshRecord::Task {
+                task, service, node, address, ports, serving, fallback, ..
+            } = record
+                && self.in_rotation(*service, *serving, *fallback)
                 && *node != local_node
             {
                 for port in ports {
@@ -248,6 +274,7 @@ impl TableBuilder {
         let (mut names, mut hostnames) = (DnsNames::default(), Hostnames::default());
         for local in locals {
             let LocalTask { task, advertised_id, attached, servers, serving, .. } = local;
+            let in_rotation = self.in_rotation(task.service, *serving, local.fallback);
             for (Address { network, address }, name) in attached {
                 names.add(*network, &format!("{NETWORK_NAME_PREFIX}{name}"), &[]);
                 let service = services.entry((*network, task.service)).or_insert_with(|| {
@@ -262,7 +289,7 @@ impl TableBuilder {
                     task: *advertised_id,
                     node: None,
                 };
-                self.add_task(&location, *serving, service);
+                self.add_task(&location, in_rotation, service);
                 let container = TaskAddress { task: task.id, ..location };
                 names.add_container(&container, service, task.slot, local_node);
                 hostnames.add(*network, &local.hostname, *address, *serving);
@@ -270,8 +297,10 @@ impl TableBuilder {
                     names.add(*network, ISOLATED_TASKS_NAME, &[*address]);
                 }
                 if !servers.is_empty() {
-                    let (name, addresses) =
-                        (format!("{DNS_SERVERS_PREFIX}{address}"), servers.clone());
+                    let name = format!("{DNS_SERVERS_PREFIX}{address}");
+                    // The resolver reaches a server in the container at the task's address.
+                    let reachable = |it: &Ipv4Addr| if it.is_loopback() { *address } else { *it };
+                    let addresses = servers.iter().map(reachable).collect();
                     self.add_route(OverlayRoute::Name { network: *network, name, addresses });
                 }
             }
@@ -287,26 +316,29 @@ impl TableBuilder {
                 serving,
                 ports,
                 hostname,
+                fallback,
             } = record
                 && ports.is_empty()
                 && *node != local_node
             {
+                let in_rotation = self.in_rotation(*service, *serving, *fallback);
                 let service = services.entry((*network, *service)).or_default();
                 let (network, address, task) = (*network, *address, *task);
                 let location = TaskAddress { network, address, task, node: Some(*node) };
-                self.add_task(&location, *serving, service);
+                self.add_task(&location, in_rotation, service);
                 names.add_container(&location, service, *slot, *node);
                 hostnames.add(network, hostname, address, *serving);
             }
         }
-        for ((network, _), service) in services {
-            names.add_service(network, &service, &hostnames);
+        for (&(network, _), service) in &services {
+            names.add_service(network, service, &hostnames);
             if let Some(address) = service.vip {
-                let mut backends = service.backends;
+                let mut backends = service.backends.clone();
                 backends.truncate(BACKENDS_MAX);
                 self.add_route(OverlayRoute::Service { address, network, backends });
             }
         }
+        caller_names::add(&mut names, locals, &services, &hostnames);
         self.add_names(names, hostnames);
     }
 
@@ -358,10 +390,10 @@ struct TaskAddress {
 
 /// DNS names and their addresses. An alias shared by two services resolves to both.
 #[derive(Default)]
-struct DnsNames(BTreeMap<(NetworkId, String), Vec<Ipv4Addr>>);
+pub(super) struct DnsNames(pub(super) BTreeMap<(NetworkId, String), Vec<Ipv4Addr>>);
 
 impl DnsNames {
-    fn add(&mut self, network: NetworkId, name: &str, addresses: &[Ipv4Addr]) {
+    pub(super) fn add(&mut self, network: NetworkId, name: &str, addresses: &[Ipv4Addr]) {
         if !name.is_empty() {
             self.0.entry((network, name.to_ascii_lowercase())).or_default().extend(addresses);
         }
@@ -389,7 +421,12 @@ impl DnsNames {
     }
 
     /// Adds a service's names. They exist even if no task runs.
-    fn add_service(&mut self, network: NetworkId, service: &Service, hostnames: &Hostnames) {
+    pub(super) fn add_service(
+        &mut self,
+        network: NetworkId,
+        service: &Service,
+        hostnames: &Hostnames,
+    ) {
         if service.name.is_empty() {
             return;
         }

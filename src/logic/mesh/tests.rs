@@ -55,6 +55,7 @@ fn task(network: NetworkId, id: u8, on: u128, serving: bool, ports: &[u16]) -> M
         node: NodeId::new(on),
         address: [10, 0, third, id].into(),
         serving,
+        fallback: false,
         ports: ports.iter().copied().map(port).collect(),
         hostname: String::new(),
     }
@@ -76,6 +77,7 @@ fn local(id: u8, serving: bool, ports: &[u16], attached: bool) -> LocalTask {
         task: Arc::new(task),
         ports: ports.iter().copied().map(port).collect(),
         serving,
+        fallback: false,
     }
 }
 
@@ -373,6 +375,7 @@ fn overlay_routes_and_names() {
 fn local_backends_survive_truncation() {
     let many = u128::try_from(BACKENDS_MAX).unwrap() + 5;
     let put = (100..100 + many).map(|id| MeshRecord::Task {
+        fallback: false,
         network: INGRESS,
         task: TaskId::new(id),
         service: ServiceId::new(1),
@@ -394,6 +397,7 @@ fn local_backends_survive_truncation() {
 #[test]
 fn peer_routes_survive_table_overflow() {
     let many = (0..=u32::try_from(OVERLAY_MAX).unwrap()).map(|n| MeshRecord::Task {
+        fallback: false,
         network: NET,
         task: TaskId::new(u128::from(n)),
         service: ServiceId::new(1),
@@ -523,5 +527,53 @@ fn hostnames_are_sent_from_level_6() {
     assert_eq!(wire::decode_mesh(&bytes).unwrap(), update("db"));
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     expect_file!["../../../tests/data/wire/hostnames-level-6.txt"]
+        .assert_eq(&format!("mesh.task {hex}\n"));
+}
+
+/// Task 3 on node 2, which is not healthy.
+fn fallback_task(network: NetworkId, ports: &[u16]) -> MeshRecord {
+    let mut record = task(network, 3, 2, false, ports);
+    if let MeshRecord::Task { fallback, .. } = &mut record {
+        *fallback = true;
+    }
+    record
+}
+
+#[test]
+fn fallback_tasks_serve_only_without_a_healthy_task() {
+    let render = |healthy: &[MeshRecord]| {
+        let put = [
+            service(NET, 1, "web", 9, &[]),
+            fallback_task(NET, &[]),
+            fallback_task(INGRESS, &[80]),
+        ];
+        let records = records([&put, healthy].concat());
+        let local = LocalTask { fallback: true, ..local(5, false, &[80], true) };
+        let text = format_table(&table(LOCAL_NODE, &interfaces(), &[local], &records).0);
+        let is_balanced =
+            |line: &&str| ["80", "service", "name tasks.web"].iter().any(|it| line.starts_with(it));
+        text.lines().filter(is_balanced).collect::<Vec<_>>().join("\n")
+    };
+    expect![[r#"
+        80/tcp: 10.0.0.5:80 10.0.0.3:80@2
+        service 10.0.1.9: 10.0.1.5:0 10.0.1.3:0@2
+        name tasks.web: [10.0.1.3, 10.0.1.5]"#]]
+    .assert_eq(&render(&[]));
+    expect![[r#"
+        80/tcp: 10.0.0.4:80@2
+        service 10.0.1.9: 10.0.1.4:0@2
+        name tasks.web: [10.0.1.4]"#]]
+    .assert_eq(&render(&[task(NET, 4, 2, true, &[]), task(INGRESS, 4, 2, true, &[80])]));
+}
+
+#[test]
+fn fallback_flags_are_sent_from_level_8() {
+    let update = |record| Update { put: vec![record], ..Update::default() };
+    let (with, without) = (update(fallback_task(NET, &[])), update(task(NET, 3, 2, false, &[])));
+    assert_eq!(wire::encode_mesh(&with, 7).unwrap(), wire::encode_mesh(&without, 1).unwrap());
+    let bytes = wire::encode_mesh(&with, 8).unwrap();
+    assert_eq!(wire::decode_mesh(&bytes).unwrap(), with);
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    expect_file!["../../../tests/data/wire/fallback-level-8.txt"]
         .assert_eq(&format!("mesh.task {hex}\n"));
 }

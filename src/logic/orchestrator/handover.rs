@@ -60,7 +60,8 @@ pub(super) fn discard_successors(tx: &mut Transaction<'_>) {
         for id in ids {
             let unneeded = |task: &Task| {
                 let superseded = task.desired < TaskState::Running && tx.is_outdated(task);
-                let halted = paused && task.status.state < TaskState::Running;
+                let halted = paused
+                    && (task.status.state < TaskState::Running || task.status.is_unhealthy());
                 task.is_active()
                     && (superseded || (halted && !tx.is_outdated(task)))
                     && !predecessors(tx, ids, task).is_empty()

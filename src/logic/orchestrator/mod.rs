@@ -102,8 +102,13 @@ pub fn reconcile(
     let wake = &mut outcome.wake;
     tx.set_service(service.clone());
     service_state.start_times.retain(|id, _| tx.task(*id).is_some());
-    reconcile_slots(tx, service_state, wake);
-    if !service.spec.mode.is_job() {
+    if service.spec.stopped {
+        service_state.reset();
+        stop_all(tx);
+    } else {
+        reconcile_slots(tx, service_state, wake);
+    }
+    if !service.spec.mode.is_job() && !service.spec.stopped {
         // A rollback changes which tasks are outdated, and so which ones each slot keeps. This
         // repeats at most once, because a rollback is never rolled back.
         while update::advance(tx, &mut service_state.update, wake) == Progress::RolledBack {
@@ -119,6 +124,18 @@ pub fn reconcile(
     reaper::reap(tx);
     tx.delete_removed(service.id);
     outcome
+}
+
+/// Shuts down the tasks of a stopped service. They stay in their slots, with their logs.
+fn stop_all(tx: &mut Transaction<'_>) {
+    for id in tx.tasks_of(tx.service().id) {
+        tx.set_desired(id, TaskState::Shutdown);
+    }
+    if !update::is_paused(tx.service()) {
+        tx.service_mut().update_status = None;
+    }
+    nodes::evict(tx);
+    volumes::reconcile_claims(tx);
 }
 
 /// Decides, for the current spec, which slots exist and which tasks they keep or need.

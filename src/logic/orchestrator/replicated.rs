@@ -41,16 +41,20 @@ pub(super) fn scale(tx: &mut Transaction<'_>, replicas: u64) {
 }
 
 /// Gives a task to each slot whose last one was stopped without a successor. That happens to a held
-/// service, and to a task that had ended by the time an older store read its node's tasks.
+/// service, and to a task that had ended by the time an older store read its node's tasks. A
+/// restart by the user also fills all slots without a task at once.
 pub(super) fn refill(tx: &mut Transaction<'_>) {
-    if !restart::may_reschedule(tx.service()) || update::is_paused(tx.service()) {
+    if update::is_paused(tx.service()) {
         return;
     }
     for (key, ids) in &tx.slots().occupied {
         let tasks = || ids.iter().filter_map(|id| tx.task(*id));
         // An update replaces an outdated task at its own pace.
-        let was_stopped =
-            |task: &Task| task.status.state == TaskState::Shutdown && !tx.is_outdated(task);
+        let was_stopped = |task: &Task| {
+            let is_current = task.status.state == TaskState::Shutdown && !tx.is_outdated(task);
+            (is_current && restart::may_reschedule(tx.service()))
+                || task.awaits_restart(tx.service())
+        };
         if !tasks().any(Task::should_run) && tasks().next_back().is_some_and(was_stopped) {
             tx.create(*key, TaskState::Ready, Span::ZERO);
         }

@@ -40,9 +40,9 @@ pub(crate) const BACKOFF_MAX: Span = Span::from_secs(300);
 
 /// Whether the policy allows replacing tasks that did not exit on their own. As in Swarm, condition
 /// `none` also prevents rescheduling to another node. Jobs are always rescheduled, because they
-/// must complete.
+/// must complete, except for a one-off task, whose client would not attach again.
 pub(super) fn may_reschedule(service: &Service) -> bool {
-    service.spec.mode.is_job()
+    (service.spec.mode.is_job() && !service.spec.task.container.options.await_attach)
         || match service.spec.task.restart.condition {
             RestartCondition::None => false,
             RestartCondition::OnFailure | RestartCondition::Any => true,

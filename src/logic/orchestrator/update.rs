@@ -42,6 +42,9 @@ pub(super) struct RollingUpdate {
     failed: BTreeSet<TaskId>,
     /// When the last slot was done.
     last_done: Time,
+    /// The old tasks' `force_update`, if the update only restarts them. The previous spec is then an
+    /// older definition, to which a failure must not roll back.
+    restarted_from: Option<u64>,
 }
 
 /// A slot being replaced.
@@ -93,7 +96,7 @@ pub(super) fn advance(
             }
             return Progress::SameSpec;
         }
-        *update = Some(RollingUpdate::new(tx, outdated_ids.len()));
+        *update = Some(RollingUpdate::new(tx, &outdated_ids));
         if !in_progress {
             set_status(tx, UpdateState::Updating, "update in progress".to_owned());
         }
@@ -103,8 +106,9 @@ pub(super) fn advance(
     }
     let Some(current) = update else { return Progress::SameSpec };
     if let Some(task) = current.monitor(tx, config) {
+        let restarted_from = current.restarted_from;
         *update = None;
-        return handle_failure(tx, config, is_rollback, task);
+        return handle_failure(tx, config, is_rollback, task, restarted_from);
     }
     current.finish_slots(tx, config, wake);
     current.admit_parked(tx, config, wake);
@@ -163,7 +167,7 @@ pub(super) fn starts_first(tx: &Transaction<'_>) -> bool {
 impl RollingUpdate {
     /// Starts an update, or resumes a previous leader's. When resuming, slots whose new task is not
     /// running yet count as in progress.
-    fn new(tx: &mut Transaction<'_>, outdated_count: usize) -> Self {
+    fn new(tx: &mut Transaction<'_>, outdated: &BTreeMap<SlotKey, Vec<TaskId>>) -> Self {
         let mut update = Self {
             spec_version: tx.service().spec_version,
             total: 0,
@@ -173,12 +177,13 @@ impl RollingUpdate {
             new_tasks: BTreeMap::new(),
             failed: BTreeSet::new(),
             last_done: tx.now.mono,
+            restarted_from: restarted_from(tx, outdated),
         };
         let slots = tx.slots();
         let is_starting = |task: &&Task| {
             task.should_run() && task.status.state < TaskState::Running && !tx.is_outdated(task)
         };
-        let mut total = outdated_count.max(1);
+        let mut total = outdated.len().max(1);
         let is_resumed = is_in_progress(tx);
         for (key, ids) in slots.occupied.iter().filter(|(_, ids)| is_resumed && ids.len() > 1) {
             let tasks = || ids.iter().filter_map(|id| tx.task(*id));
@@ -203,8 +208,11 @@ impl RollingUpdate {
     }
 
     /// Monitors the new tasks. Returns a failed one if the failure ratio is exceeded.
-    fn monitor(&mut self, tx: &Transaction<'_>, config: UpdateConfig) -> Option<TaskId> {
+    fn monitor(&mut self, tx: &mut Transaction<'_>, config: UpdateConfig) -> Option<TaskId> {
         let now = tx.now.mono;
+        // Pausing the update of an only replica would protect nothing.
+        let requires_health =
+            config.on_failure == FailureAction::Rollback || tx.slots().occupied.len() > 1;
         let mut newest = None;
         self.new_tasks.retain(|id, since| {
             let Some(task) = tx.task(*id) else { return false };
@@ -212,7 +220,9 @@ impl RollingUpdate {
                 since.get_or_insert(now);
             }
             let in_monitor_period = since.is_none_or(|since| now.since(since) <= config.monitor);
-            if exited_on_its_own(task) && in_monitor_period && self.failed.insert(*id) {
+            let has_failed =
+                exited_on_its_own(task) || (requires_health && task.status.is_unhealthy());
+            if has_failed && in_monitor_period && self.failed.insert(*id) {
                 newest = Some(*id);
             }
             true
@@ -325,6 +335,17 @@ impl RollingUpdate {
     }
 }
 
+/// See [`RollingUpdate::restarted_from`].
+fn restarted_from(tx: &Transaction<'_>, outdated: &BTreeMap<SlotKey, Vec<TaskId>>) -> Option<u64> {
+    let mut force_update = None;
+    for ids in outdated.values() {
+        let old = ids.iter().filter_map(|id| tx.task(*id)).filter(|task| tx.is_outdated(task));
+        let task = old.max_by_key(|task| task.should_run())?;
+        force_update = Some(task.awaits_restart(tx.service()).then_some(task.spec.force_update)?);
+    }
+    force_update
+}
+
 /// Stops the outdated tasks of a slot that are not worth keeping until their successor is prepared.
 fn stop_unless_serving(tx: &mut Transaction<'_>, slot: &[TaskId]) {
     for id in slot {
@@ -430,11 +451,12 @@ fn handle_failure(
     config: UpdateConfig,
     is_rollback: bool,
     task: TaskId,
+    restarted_from: Option<u64>,
 ) -> Progress {
     let cause = format!("due to failure or early termination of task {task}");
     let mut rollback_error = String::new();
     if !is_rollback && config.on_failure == FailureAction::Rollback {
-        match restore_previous_spec(tx) {
+        match restore_previous_spec(tx, restarted_from) {
             Ok(()) => {
                 let message = format!("update rolled back {cause}");
                 set_status(tx, UpdateState::RollbackStarted, message);
@@ -453,14 +475,22 @@ fn handle_failure(
 
 /// Restores the previous spec. Fails if there is none, or if something that it needs is no longer
 /// available.
-fn restore_previous_spec(tx: &mut Transaction<'_>) -> Result<(), String> {
+fn restore_previous_spec(
+    tx: &mut Transaction<'_>,
+    restarted_from: Option<u64>,
+) -> Result<(), String> {
+    let index = tx.index;
+    if let Some(force_update) = restarted_from {
+        let service = tx.service_mut();
+        (service.spec.task.force_update, service.spec_version) = (force_update, index);
+        return Ok(());
+    }
     let service = tx.service();
     let spec = service.previous_spec.clone().ok_or("there is no previous spec")?;
     allocator::check_networks(tx.store, &spec).map_err(|error| error.to_string())?;
     tx.store.check_files(&spec.task.container)?;
     let ports = allocator::ports(tx.store, &spec, service.id, &service.ports);
     let ports = ports.map_err(|error| error.to_string())?;
-    let index = tx.index;
     let service = tx.service_mut();
     service.spec = *spec;
     service.previous_spec = None;

@@ -42,6 +42,7 @@ use crate::model::node::{Availability, Node, NodeDescription, Role};
 use crate::model::object::{Meta, Object};
 use crate::model::protocol::peer::ManagerAddress;
 use crate::model::resource::Resource;
+use crate::model::restore::HELD_PREFIX;
 use crate::model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
 use crate::model::service::{ContainerSpec, Labels, Service, UpdateState};
 use crate::model::task::Task;
@@ -59,9 +60,6 @@ const LOCAL_STATE_VERSION: u16 = 1;
 /// The spec version of a task or service whose spec a node reported. No other service has it,
 /// because the first entry of a log is the membership.
 const REPORTED_VERSION: u64 = 1;
-
-/// Starts the update message of a held service. Any update of the service clears that message.
-const HELD_PREFIX: &str = "held after a restore: ";
 
 /// What a node runs and knows about the cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

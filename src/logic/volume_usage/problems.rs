@@ -71,7 +71,7 @@ pub(crate) fn lines(view: &View) -> Vec<String> {
     lines
 }
 
-/// A claim outlives the mount, and a service may be scaled to zero. A held one may have no task.
+/// A claim outlives the mount, and a service may be stopped. A held one may have no task.
 fn needs_data(view: &View, service: &Service, name: &str) -> bool {
     let mut tasks = view.tasks.iter().filter(|task| task.service == service.id);
     hold_reason(service).is_some()

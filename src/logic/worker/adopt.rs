@@ -76,6 +76,7 @@ impl TaskMachine {
         }
         match self.host {
             HostState::Running => {
+                self.restore_unhealthy();
                 let state = recovered_state(self.is_healthy());
                 if self.status.state < state {
                     let message = if self.is_healthy() { "started" } else { "starting" };

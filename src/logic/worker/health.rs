@@ -8,11 +8,18 @@
 //!
 //! **Effects.** A task stays `Starting`, out of the load balancer rotation, until it is healthy. An
 //! unhealthy task leaves the rotation, is stopped normally, is marked as failed when it exits, and
-//! is then replaced. An unhealthy container never becomes healthy again.
+//! is then replaced.
+//!
+//! **With `keep_unhealthy`** a task is `Running` from its first verdict, and its status says whether
+//! it is unhealthy. Probes continue, so it can recover. Until it is healthy, it is a fallback: it
+//! receives traffic only if its service has no healthy task.
+//!
+//! **Extra probes** run between the regular ones until the first success, so that a long interval
+//! does not delay a start. Their failures neither count nor move the regular schedule.
 //!
 //! **After a daemon restart** the count resets. A task that the manager considers running, or that
 //! no manager has assigned yet, stays in the rotation until it is found unhealthy, so that a
-//! restart does not interrupt service.
+//! restart does not interrupt service. A task whose status is unhealthy stays unhealthy.
 //!
 //! **Jitter.** Tasks that start together do not probe together. The first probe runs up to a
 //! quarter of its interval early, or anywhere in the interval after a daemon restart. The offset
@@ -29,7 +36,7 @@ use super::task_machine::{HostState, TaskMachine};
 use crate::base::id::TaskId;
 use crate::base::time::{Now, Span, Time, Wall};
 use crate::model::service;
-use crate::model::task::TaskState;
+use crate::model::task::{MESSAGE_UNHEALTHY, TaskState};
 
 /// Docker's default probe interval and timeout.
 const INTERVAL: Span = Span::from_secs(30);
@@ -40,6 +47,13 @@ const START_INTERVAL: Span = Span::from_secs(5);
 
 /// Docker's default number of consecutive failures.
 const RETRIES: u32 = 3;
+
+/// The interval of extra probes. It doubles once the container has run for [`EXTRA_SLOW_AFTER`].
+const EXTRA_INTERVAL: Span = Span::from_secs(1);
+const EXTRA_SLOW_AFTER: Span = Span::from_secs(30);
+
+/// A container that has run for this long without a success gets only regular probes.
+const EXTRA_PERIOD_MAX: Span = Span::from_secs(300);
 
 /// Maximum characters of the last line of probe output to report.
 const LINE_CHARS_MAX: usize = 120;
@@ -124,8 +138,12 @@ pub(super) struct Health {
     since: Time,
     /// Consecutive counted failures.
     failures: u32,
-    /// When the next probe starts.
+    /// A probe has succeeded since `since`.
+    has_succeeded: bool,
+    /// When the next regular probe starts. A probe that starts earlier is an extra probe.
     next_probe_at: Time,
+    /// When the next extra probe starts, if the container still needs one.
+    extra_probe_at: Time,
     /// When the probe in progress started.
     probe_started_at: Option<Time>,
     /// Why the last probe failed.
@@ -138,7 +156,8 @@ impl Health {
     fn started(check: HealthCheck, now: Time, task: TaskId) -> Self {
         let first = check.initial_delay();
         let offset = jitter(task, Span(first.0 / 4));
-        Self::new(check, now, now + first - offset)
+        let extra_probe_at = now + EXTRA_INTERVAL - jitter(task, Span(EXTRA_INTERVAL.0 / 4));
+        Self { extra_probe_at, ..Self::new(check, now, now + first - offset) }
     }
 
     /// State for a container that was found running at startup.
@@ -154,7 +173,9 @@ impl Health {
             assumed_healthy: false,
             since,
             failures: 0,
+            has_succeeded: false,
             next_probe_at,
+            extra_probe_at: since,
             probe_started_at: None,
             last_failure: String::new(),
             last_probe: None,
@@ -166,6 +187,19 @@ impl Health {
             HealthStatus::Starting => self.assumed_healthy,
             HealthStatus::Healthy => true,
             HealthStatus::Unhealthy => false,
+        }
+    }
+
+    const fn was_never_healthy(&self) -> bool {
+        !self.has_succeeded && !self.assumed_healthy
+    }
+
+    /// When the next regular or extra probe starts.
+    fn probe_at(&self) -> Time {
+        if self.was_never_healthy() && self.extra_probe_at < self.since + EXTRA_PERIOD_MAX {
+            self.next_probe_at.min(self.extra_probe_at)
+        } else {
+            self.next_probe_at
         }
     }
 
@@ -184,6 +218,12 @@ impl Health {
             self.last_probe =
                 Some(Arc::new(ProbeRecord { started, ended, result: result.clone() }));
         }
+        let factor = if now < self.since + EXTRA_SLOW_AFTER { 1 } else { 2 };
+        self.extra_probe_at = now + Span(EXTRA_INTERVAL.0 * factor);
+        let is_extra = probe_started_at < self.next_probe_at;
+        if is_extra && !matches!(result, ProbeResult::Exited { code: 0, .. }) {
+            return;
+        }
         self.update_status(probe_started_at, result);
         let in_start_period = self.is_in_start_period(now);
         self.next_probe_at =
@@ -195,6 +235,7 @@ impl Health {
             ProbeResult::NotRun => return,
             ProbeResult::Exited { code: 0, .. } => {
                 (self.state, self.failures) = (HealthStatus::Healthy, 0);
+                self.has_succeeded = true;
                 return;
             }
             ProbeResult::Exited { code, output } => {
@@ -248,6 +289,41 @@ impl TaskMachine {
     pub(super) fn resume_health_checks(&mut self, now: Time) {
         let check = self.check.clone();
         self.health = check.map(|check| Health::recovered(check, now, self.task.id));
+        self.restore_unhealthy();
+    }
+
+    /// Takes over an earlier daemon's verdict from the status of a recovered container.
+    pub(super) fn restore_unhealthy(&mut self) {
+        if let Some(health) = &mut self.health
+            && health.assumed_healthy
+            && health.state == HealthStatus::Starting
+            && self.status.is_unhealthy()
+        {
+            (health.state, health.failures) = (HealthStatus::Unhealthy, health.check.retries);
+        }
+    }
+
+    /// Updates the status of a running task after a probe. The cause stays that of the probe that
+    /// made the task unhealthy, because each new status is a write on every manager.
+    fn report_health(&mut self) {
+        let Some(health) = &self.health else { return };
+        if self.is_unhealthy() && !self.status.is_unhealthy() {
+            MESSAGE_UNHEALTHY.clone_into(&mut self.status.message);
+            self.port_err = std::mem::replace(&mut self.status.err, health.last_failure.clone());
+        } else if health.is_healthy() && self.status.is_unhealthy() {
+            "started".clone_into(&mut self.status.message);
+            self.status.err = std::mem::take(&mut self.port_err);
+        }
+    }
+
+    /// Whether the health check ends the task.
+    pub(super) fn must_stop_unhealthy(&self) -> bool {
+        self.is_unhealthy() && !self.task.keeps_unhealthy()
+    }
+
+    /// Whether the health check lets the task be reported as running.
+    fn counts_as_running(&self) -> bool {
+        self.is_healthy() || (self.is_unhealthy() && self.task.keeps_unhealthy())
     }
 
     /// Stops assuming that a recovered container is healthy, because it was never known to be.
@@ -280,7 +356,12 @@ impl TaskMachine {
         let exit =
             if code == 0 { String::new() } else { format!("task: non-zero exit ({code}): ") };
         let last_failure = self.health.as_ref().map_or("", |health| health.last_failure.as_str());
-        format!("{exit}dockerexec: unhealthy container ({last_failure})")
+        let hint = if self.health.as_ref().is_some_and(Health::was_never_healthy) {
+            "; if it needs more time to start, raise start_period (--health-start-period)"
+        } else {
+            ""
+        };
+        format!("{exit}dockerexec: unhealthy container ({last_failure}{hint})")
     }
 
     /// When the next probe starts.
@@ -291,7 +372,7 @@ impl TaskMachine {
             .health
             .as_ref()
             .filter(|health| is_running && health.probe_started_at.is_none())?;
-        Some(health.next_probe_at)
+        Some(health.probe_at())
     }
 
     /// Starts the next probe if it is due.
@@ -309,12 +390,15 @@ impl Worker {
     /// Handles a probe result.
     pub(super) fn handle_probe_result(&mut self, now: Now, id: TaskId, result: &ProbeResult) {
         let Some(state) = self.tasks.get_mut(&id) else { return };
-        let was_healthy = state.is_healthy();
+        let was_running = state.counts_as_running();
         let Some(health) = &mut state.health else { return };
         health.record_result(now, result);
         let is_running = state.host == HostState::Running && state.stopping.is_none();
-        if is_running && !was_healthy && state.is_healthy() {
-            state.mark_running(now);
+        if is_running && !state.is_terminal() && state.counts_as_running() {
+            if !was_running {
+                state.mark_running(now);
+            }
+            state.report_health();
         }
     }
 
@@ -389,6 +473,25 @@ mod tests {
             HealthCheck::resolve(Some(&Spec { retries: Some(1), ..Spec::default() }), None),
             None
         );
+    }
+
+    #[test]
+    fn extra_probes_do_not_count_and_are_bounded() {
+        let check = HealthCheck::resolve(Some(&spec(&["CMD", "x"])), None).expect("a check");
+        let mut health = Health::started(check, Time::default(), TaskId::new(0));
+        let (mut seconds, mut unhealthy_at) = (Vec::new(), None);
+        while seconds.last() < Some(&390) {
+            let mono = health.probe_at();
+            health.probe_started_at = Some(mono);
+            health.record_result(Now { mono, wall: Wall(0) }, &ProbeResult::TimedOut);
+            seconds.push(mono.since(Time::default()).as_std().as_secs());
+            if health.state == HealthStatus::Unhealthy {
+                unhealthy_at = unhealthy_at.or(seconds.last().copied());
+            }
+        }
+        let expected = (1..30).chain((30..=300).step_by(2)).chain([330, 360, 390]);
+        assert_eq!(seconds, expected.collect::<Vec<_>>());
+        assert_eq!(unhealthy_at, Some(90));
     }
 
     #[test]

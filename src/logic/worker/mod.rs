@@ -16,7 +16,7 @@
 //! (`chain`). It never restarts a task while a session is open.
 //!
 //! **Health.** A container with a health check is `Running` and in the rotation only while it is
-//! healthy. An unhealthy one is stopped and marked as failed (`health`).
+//! healthy. An unhealthy one is stopped and marked as failed, unless its spec keeps it (`health`).
 //!
 //! **Temporary failures** (a full disk, no network) are retried indefinitely while disconnected.
 //! While connected, the task is rejected after [`RETRY_TIMEOUT`] and the managers decide what
@@ -361,8 +361,8 @@ impl Worker {
                 .keys(state)
                 .into_iter()
                 .find_map(|key| refused.iter().find(|refused| refused.key == key));
-            let awaiting_health =
-                state.host == HostState::Running && state.status.state < TaskState::Running;
+            let awaiting_health = state.host == HostState::Running
+                && (state.status.state < TaskState::Running || state.status.is_unhealthy());
             let is_starting = awaiting_health || state.current_action == Some(ActionKind::Start);
             let is_dynamic =
                 |number: u16| state.dynamic_ports.iter().any(|(_, taken)| *taken == number);

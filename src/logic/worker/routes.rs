@@ -298,6 +298,7 @@ fn local_task(
         ports: if holds_ports(state) { ports(state).collect() } else { Vec::new() },
         attached: state.task.addresses.iter().filter_map(attached_network).collect(),
         serving: state.in_rotation(),
+        fallback: state.is_fallback(),
     }
 }
 

@@ -76,6 +76,8 @@ pub(super) struct PersistedState {
     started_once: bool,
     /// A scale-down changes this. The host adopts the volumes when it writes the record.
     keeps_image_volumes: bool,
+    /// The task runs although it is unhealthy.
+    unhealthy: bool,
 }
 
 /// The simplified desired state of a task.
@@ -162,7 +164,7 @@ pub(super) struct TaskMachine {
     pub(super) awaiting_interface_since: Option<Time>,
     /// Dynamically assigned host-mode port numbers, by index in `task.ports`.
     pub(super) dynamic_ports: Vec<(usize, u16)>,
-    /// Why a port was refused while the task was starting.
+    /// Why a port was refused while the task was starting or unhealthy.
     pub(super) port_err: String,
     /// How many dynamically assigned port numbers were refused.
     pub(super) dynamic_port_attempts: u32,
@@ -263,7 +265,7 @@ impl TaskMachine {
             _ if self.unassigned => Desired::Removed,
             _ if self.kill_deadline.is_some() => Desired::Stopped,
             // Once it exits, it gets a successor like any other failed task.
-            _ if self.is_unhealthy() && !self.is_terminal() => Desired::Stopped,
+            _ if self.must_stop_unhealthy() && !self.is_terminal() => Desired::Stopped,
             TaskState::Running | TaskState::Complete => Desired::Running,
             TaskState::Shutdown | TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => {
                 Desired::Stopped
@@ -330,6 +332,7 @@ impl TaskMachine {
             retired: done,
             started_once,
             keeps_image_volumes: self.task.keeps_image_volumes(),
+            unhealthy: self.status.is_unhealthy(),
         }
     }
 
@@ -343,7 +346,8 @@ impl TaskMachine {
         let desired = if is_removed { TaskState::Remove } else { self.task.desired };
         self.persisted =
             Some(PersistedState { retired: desired >= TaskState::Shutdown, ..current });
-        let use_local_status = self.is_terminal() || current.started_once;
+        let has_verdict = current.unhealthy || self.task.status.is_unhealthy();
+        let use_local_status = self.is_terminal() || current.started_once || has_verdict;
         let status = if use_local_status { self.status.clone() } else { self.task.status.clone() };
         Some(Task { desired, status, ..self.task.as_ref().clone() })
     }
@@ -373,8 +377,17 @@ impl TaskMachine {
 
     /// Whether the load balancer may send connections to the task.
     pub(super) fn in_rotation(&self) -> bool {
+        self.can_serve() && self.is_healthy()
+    }
+
+    /// Whether the task receives connections only if its service has no healthy task.
+    pub(super) fn is_fallback(&self) -> bool {
+        self.can_serve() && !self.is_healthy() && self.task.keeps_unhealthy()
+    }
+
+    fn can_serve(&self) -> bool {
         let is_running = self.host == HostState::Running && self.desired() >= Desired::Ready;
-        is_running && !self.is_terminal() && self.is_healthy()
+        is_running && !self.is_terminal()
     }
 
     /// Moves to `state` unless the task is already past it. Returns whether it did.
@@ -424,7 +437,7 @@ impl TaskMachine {
         }
     }
 
-    /// Marks the task as running, once its container is started and healthy.
+    /// Marks the task as running, once its container is started and its health check allows it.
     pub(super) fn mark_running(&mut self, now: Now) {
         let is_restart = self.status.state == TaskState::Running || self.exited_by_reboot;
         let message = if is_restart { MESSAGE_RESTARTED } else { "started" };
@@ -467,7 +480,8 @@ impl TaskMachine {
         let Some(exit) = self.exit.clone() else { return };
         let stop_requested = self.stopping.is_some() || self.desired() <= Desired::Stopped;
         let failed = |text: String| (TaskState::Failed, "started", text);
-        let unhealthy = self.is_unhealthy() && !self.unassigned && self.kill_deadline.is_none();
+        let unhealthy =
+            self.must_stop_unhealthy() && !self.unassigned && self.kill_deadline.is_none();
         let (state, message, err) = if unhealthy && self.task.desired <= TaskState::Complete {
             failed(self.unhealthy_err(exit.code))
         } else if stop_requested {

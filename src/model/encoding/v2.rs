@@ -231,6 +231,7 @@ impl From<ServiceSpec> for now::ServiceSpec {
             rollback: old.rollback,
             endpoint: old.endpoint.into(),
             as_written: Default::default(),
+            stopped: false,
         }
     }
 }

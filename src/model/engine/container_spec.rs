@@ -43,6 +43,10 @@ engine! {
             pid_mode: String,
             ipc_mode: String,
             cpu_shares: i64,
+            /// A failing health check does not end the task.
+            keep_unhealthy: bool,
+            /// The program starts only once `compose run` has attached to it.
+            await_attach: bool,
         }
     }
 

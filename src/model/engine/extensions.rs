@@ -9,7 +9,11 @@ use super::{Empty, engine};
 engine! {
     /// The extensions in a `ServiceSpec`.
     ServiceExtensions {
-        omit { task_template: TaskExtensions, endpoint_spec: EndpointExtensions }
+        omit {
+            task_template: TaskExtensions,
+            endpoint_spec: EndpointExtensions,
+            stopped: Option<bool>,
+        }
     }
 
     /// The extensions in a `TaskSpec`.
@@ -27,6 +31,8 @@ engine! {
             pid_mode: Option<String>,
             ipc_mode: Option<String>,
             cpu_shares: Option<i64>,
+            keep_unhealthy: Option<bool>,
+            await_attach: Option<bool>,
             privileges: PrivilegesExtensions,
         }
     }

@@ -39,6 +39,8 @@ engine! {
             /// The deprecated location of `TaskTemplate.Networks`.
             networks: Vec<NetworkAttachmentConfig>,
             endpoint_spec: Option<EndpointSpec>,
+            /// skep's extension: the service runs no task until this is cleared.
+            stopped: bool,
         }
     }
 

@@ -47,6 +47,8 @@ engine! {
         omit {
             /// The pull that the task waits for. Docker does not have this field.
             pull: Option<PullStatus>,
+            /// The task runs although its health check fails. Docker does not have this field.
+            unhealthy: bool,
         }
     }
 

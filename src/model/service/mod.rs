@@ -81,13 +81,18 @@ pub struct ServiceSpec {
     /// The written values that the other fields do not preserve.
     #[serde(with = "Advisory::<4>")]
     pub as_written: AsWritten,
+    /// The service runs no task, but keeps its slots, logs, ports and claims.
+    #[serde(with = "Since::<8>")]
+    pub stopped: bool,
 }
 
 impl ServiceSpec {
-    /// Whether the specs differ at most in how they were written.
+    /// Whether the specs differ at most in how they were written, and by a stop or a restart.
     #[must_use]
-    pub(crate) fn has_same_effect(&self, other: &Self) -> bool {
-        *self == Self { as_written: self.as_written.clone(), ..other.clone() }
+    pub(crate) fn has_same_definition(&self, other: &Self) -> bool {
+        let mut other = Self { as_written: self.as_written.clone(), ..other.clone() };
+        (other.stopped, other.task.force_update) = (self.stopped, self.task.force_update);
+        *self == other
     }
 
     /// Whether the specs differ in a way that affects tasks. An update then replaces the tasks that

@@ -34,6 +34,12 @@ pub struct ContainerOptions {
     /// The AppArmor profile that replaces the default one, even for a privileged container.
     #[serde(with = "Since::<6>")]
     pub apparmor_profile: String,
+    /// A failing health check does not end the task.
+    #[serde(with = "Since::<8>")]
+    pub keep_unhealthy: bool,
+    /// The program starts only once a client has attached to it (`shim::attach`).
+    #[serde(with = "Since::<8>")]
+    pub await_attach: bool,
 }
 
 impl ContainerOptions {

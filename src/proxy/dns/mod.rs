@@ -146,10 +146,6 @@ impl Dns {
             Parsed::Query(query) => query,
         };
         match self.names.resolve(&cx.routes, task, &query.name, query.kind) {
-            // Like Docker, fail on internal networks: a forwarded query could leak data.
-            None if names::is_internal_only(&cx.routes, task) => {
-                self.respond_servfail(cx, client, &query)
-            }
             None => self.forward(cx, client, task, &query, packet),
             Some(mut answer) => {
                 if let Answer::Addresses(addresses) = &mut answer

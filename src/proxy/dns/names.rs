@@ -7,7 +7,7 @@ use super::message::{A, ANY, Answer, PTR, parse_reverse_name};
 use crate::base::id::NetworkId;
 use crate::model::protocol::route::{
     DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, NETWORK_NAME_PREFIX, OverlayKey, OverlayRoute,
-    RouteTable,
+    RouteTable, caller_name,
 };
 use crate::proxy::routing::Routes;
 
@@ -47,7 +47,8 @@ impl Names {
                 .iter()
                 .find_map(|id| find(routes, *id, suffix).and_then(|_| find(routes, *id, name)))
         };
-        let exact = networks.iter().find_map(|network| find(routes, *network, name));
+        let search = |name: &str| networks.iter().find_map(|network| find(routes, *network, name));
+        let exact = search(&caller_name(client, name)).or_else(|| search(name));
         let addresses =
             exact.or_else(|| name.match_indices(NETWORK_NAME_PREFIX).find_map(qualified))?;
         Some(if matches!(kind, A | ANY) {

@@ -94,9 +94,11 @@ impl Dns {
         let mut servers = names::custom_servers(&cx.routes, task);
         servers.retain(|server| *server != cx.gateway);
         let has_custom_servers = !servers.is_empty();
-        // Never forward to cluster network addresses, which may belong to other networks.
-        servers.retain(|server| cx.routes.network_of(*server).is_none());
-        if has_custom_servers && servers.is_empty() {
+        // Like Docker, fail on internal networks: a forwarded query could leak data.
+        let is_internal = names::is_internal_only(&cx.routes, task);
+        // Never forward to other cluster network addresses, which may belong to other networks.
+        servers.retain(|it| *it == task || (!is_internal && cx.routes.network_of(*it).is_none()));
+        if (has_custom_servers || is_internal) && servers.is_empty() {
             return self.respond_servfail(cx, client, query);
         }
         let content = QueryKey { servers, query: packet[2..].to_vec() };

@@ -22,7 +22,7 @@ mod local_tasks;
 mod ports;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
 use self::balancer::Balancer;
 pub(super) use self::balancer::{BackendSlot, Picked};
@@ -256,11 +256,11 @@ impl Routes {
         client: IpAddr,
         task: SocketAddr,
     ) -> Option<Ipv4Addr> {
-        // Tasks have no IPv6.
-        let (IpAddr::V4(client), IpAddr::V4(task)) =
-            (self.visible_address(target, client).to_canonical(), task.ip().to_canonical())
-        else {
-            return None;
+        let IpAddr::V4(task) = task.ip().to_canonical() else { return None };
+        let client = match self.visible_address(target, client).to_canonical() {
+            IpAddr::V4(client) => client,
+            IpAddr::V6(client) if client.is_loopback() => return None,
+            IpAddr::V6(client) => pseudo_ipv4(client),
         };
         // Responses to a loopback address would not reach the proxy, and a task drops packets whose
         // source is its own address.
@@ -270,4 +270,13 @@ impl Routes {
             && !self.local_tasks.is_same_task(client, task))
         .then_some(client)
     }
+}
+
+/// The address that represents an IPv6 client to a task, which has only IPv4. The gateway's address
+/// would make the client look local. This one is in the reserved block 240.0.0.0/8, and is a hash of
+/// the client's /64 prefix, so that bans and rate limits work through every node.
+fn pseudo_ipv4(client: Ipv6Addr) -> Ipv4Addr {
+    let prefix = u64::try_from(client.to_bits() >> 64).unwrap_or(0);
+    let [b, c, d, ..] = prefix.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
+    Ipv4Addr::new(240, b, c, d)
 }

@@ -171,7 +171,8 @@ fn a_stopped_container_is_replaced_and_keeps_its_exit_code() {
     docker.ok(&["stop", &first]);
     assert_eq!(state(&first), "exited 3");
     assert!(docker.fails(&["kill", &first]).contains("is not running"));
-    assert!(docker.fails(&["start", &first]).contains("service update --force web"));
+    let refusal = Docker::on(&cluster.nodes[1]).fails(&["start", &first]);
+    assert!(refusal.contains("service update --force web"), "{refusal}");
 
     let second = running_task(manager, &first);
     let counts = "{{.Containers}} {{.ContainersRunning}} {{.ContainersStopped}}";
@@ -183,7 +184,7 @@ fn a_stopped_container_is_replaced_and_keeps_its_exit_code() {
 
     manager.ok(&["service", "update", "-d", "--restart-condition", "none", "web"]);
     let fourth = running_task(manager, &third);
-    assert!(manager.fails(&["restart", &fourth]).err.contains("might not replace"));
+    assert!(cluster.nodes[1].fails(&["restart", &fourth]).err.contains("might not replace"));
     assert_eq!(state(&fourth), "running 0");
 }
 

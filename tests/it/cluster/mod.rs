@@ -12,6 +12,9 @@ use crate::budgets::time_budget;
 
 mod address_change;
 mod backup;
+mod cluster_view;
+mod compose;
+mod container_names;
 mod containers;
 mod damaged_files;
 mod data_safety;

@@ -70,6 +70,10 @@ impl World {
     }
 
     fn is_service_converged(&self, service: &Service) -> bool {
+        if service.spec.stopped {
+            let mut tasks = self.reference.store.tasks_of_service(service.id);
+            return tasks.all(|task| task.status.state.is_terminal());
+        }
         let image = service.spec.task.container.image.as_str();
         let completes = service.spec.mode.is_job() && image.starts_with("exit-0-");
         if !(completes || matches!(image, "run" | "stubborn" | "well")) {

@@ -189,10 +189,13 @@ impl World {
         Some(Command::UpdateCluster { version, spec: Box::new(spec) })
     }
 
+    /// Scales, restarts, stops or starts a service.
     fn scale_service(&mut self, service: &Service) -> Command {
         let replicas = self.rng.below(6).min(volumes::replicas_max(&service.spec));
         update(service, |spec| {
-            if let Mode::Replicated { replicas: old } = &mut spec.mode {
+            if spec.stopped || service.meta.version.is_multiple_of(4) {
+                spec.stopped = !spec.stopped;
+            } else if let Mode::Replicated { replicas: old } = &mut spec.mode {
                 *old = replicas;
             } else {
                 spec.task.force_update += 1;
@@ -445,6 +448,7 @@ pub(super) fn spec(name: &str, image: &str, mode: Mode, port: u16) -> ServiceSpe
         name: Name::new(name).unwrap(),
         labels: BTreeMap::new(),
         as_written: Default::default(),
+        stopped: false,
         task: TaskSpec {
             container: ContainerSpec {
                 image: image.to_owned(),

@@ -41,7 +41,7 @@ pub(in crate::api::handlers) fn get(
         }
         Err(error) if error.status == 404 => {
             let view = search_view(engine, name_or_id)?;
-            let task = Arc::new(lookup(&view.tasks, name_or_id)?.clone());
+            let task = Arc::new(lookup(&view, name_or_id)?.clone());
             let has_container = task.status.pid != 0 || task.status.exit_code.is_some();
             if !has_container && is_id(&task, name_or_id) {
                 return Err(no_container(name_or_id));

@@ -1,12 +1,13 @@
 //! Stops, kills and restarts containers.
 //!
 //! To the orchestrator these are ordinary exits: it replaces the task according to the service's
-//! restart policy. A task never starts a second time.
+//! restart policy. A task never starts a second time. Where the policy would not replace a task,
+//! `start` and `restart` use [`replace`].
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::{Container, find, find_running, list_local, not_running};
+use super::{Container, find, find_running, list_local, not_running, replace};
 use crate::api::Api;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
@@ -14,12 +15,13 @@ use crate::api::respond::Reply;
 use crate::base::id::TaskId;
 use crate::base::time::Span;
 use crate::daemon::exports::parse_signal;
+use crate::model::compose_labels;
 use crate::model::event::{Event, Scope};
 use crate::model::service::RestartCondition;
 use crate::model::task::{Task, TaskState};
 
 /// Docker's default time between the stop signal and SIGKILL.
-const STOP_GRACE: Duration = Duration::from_secs(10);
+pub(super) const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// How long to wait for the exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,13 +30,24 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
-/// `POST /containers/{id}/start`. Returns 304 for a running container, otherwise 409.
-pub(in crate::api::handlers) fn start(api: &Api, name_or_id: &str) -> Result<Reply, ApiError> {
+/// `POST /containers/{id}/start`. Returns 304 for a running container.
+pub(in crate::api::handlers) fn start(
+    api: &Api,
+    name_or_id: &str,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    if let Some(reply) = replace::run(api, name_or_id, "start", request)? {
+        return Ok(reply);
+    }
     let container = find(api.engine.as_ref(), name_or_id)?;
     if container.pid.is_some() {
         return Ok(Reply::empty(304));
     }
-    Err(needs_update(&container.task, "only the orchestrator starts the container of a task"))
+    Err(needs_update(
+        &container.task,
+        "start",
+        "only a manager starts a container, and only a single replica",
+    ))
 }
 
 /// `POST /containers/{id}/stop`.
@@ -56,16 +69,30 @@ pub(in crate::api::handlers) fn restart(
     name_or_id: &str,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let container = find(api.engine.as_ref(), name_or_id)?;
-    let (task, policy) = (&container.task, &container.task.spec.restart);
-    if container.pid.is_none() {
-        return Err(needs_update(task, "the container is not running"));
+    if let Some(reply) = replace::run(api, name_or_id, "restart", request)? {
+        return Ok(reply);
     }
-    let always_replaced = policy.condition == RestartCondition::Any && policy.max_attempts == 0;
-    if !always_replaced || task.desired != TaskState::Running {
-        return Err(needs_update(task, "the restart policy might not replace the stopped task"));
+    let container = find(api.engine.as_ref(), name_or_id)?;
+    let task = &container.task;
+    if container.pid.is_none() {
+        return Err(needs_update(task, "restart", "the container is not running"));
+    }
+    if !is_always_replaced(task) {
+        return Err(needs_update(
+            task,
+            "restart",
+            "the restart policy might not replace the stopped task",
+        ));
     }
     stop_gracefully(api, task, request)
+}
+
+/// Whether the restart policy replaces the task, whatever its exit code.
+pub(super) fn is_always_replaced(task: &Task) -> bool {
+    let policy = &task.spec.restart;
+    policy.condition == RestartCondition::Any
+        && policy.max_attempts == 0
+        && task.desired == TaskState::Running
 }
 
 /// `POST /containers/{id}/kill`. Waits for the exit only after SIGKILL, as Docker does.
@@ -161,7 +188,12 @@ fn signal(request: &ApiRequest<'_>) -> Result<Option<i32>, ApiError> {
     text.map(parse_signal).transpose().map_err(|error| ApiError::invalid(error.to_string()))
 }
 
-fn needs_update(task: &Task, reason: &str) -> ApiError {
-    let service = &task.service_name;
-    ApiError::new(409, format!("{reason}: use `service update --force {service}` instead"))
+fn needs_update(task: &Task, action: &str, reason: &str) -> ApiError {
+    let labels = &task.spec.container.labels;
+    let action = if compose_labels::is_one_off(labels) { "run" } else { action };
+    let command = match compose_labels::project_and_service(labels) {
+        Some((project, service)) => format!("skep compose -p {project} {action} {service}"),
+        None => format!("service update --force {}", task.service_name),
+    };
+    ApiError::new(409, format!("{reason}: use `{command}` instead"))
 }

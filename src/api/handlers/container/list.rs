@@ -1,6 +1,9 @@
-//! `GET /containers/json`: this node's containers, the newest first.
+//! `GET /containers/json`: the containers of this node or of the cluster, the newest first.
 
-use super::{Container, find_in};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{Container, find, lookup};
 use crate::api::convert::container_inspect::{health_status, status, summary};
 use crate::api::convert::int;
 use crate::api::engine::Engine;
@@ -8,9 +11,14 @@ use crate::api::errors::ApiError;
 use crate::api::query::Filters;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
+use crate::api::{Api, cluster_view, peer};
 use crate::base::time::Wall;
+use crate::daemon::executor::inspect::ContainerDetails;
 use crate::daemon::exports::Containers;
+use crate::daemon::handle::View;
+use crate::model::compose_labels::{CONTAINER_NAME, parse_ports};
 use crate::model::engine::container::{ContainerSummary, SummaryPort};
+use crate::model::task::Task;
 
 const FILTERS: [&str; 14] = [
     "ancestor", "before", "exited", "expose", "health", "id", "is-task", "label", "name",
@@ -23,9 +31,10 @@ const STATUSES: [&str; 7] =
 const HEALTH_STATUSES: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 
 pub(in crate::api::handlers) fn get(
-    engine: &dyn Engine,
+    api: &Api,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
+    let engine = api.engine.as_ref();
     let filters = request.query.filters(&FILTERS)?;
     check(&filters)?;
     let limit = match request.query.text("limit") {
@@ -36,34 +45,77 @@ pub(in crate::api::handlers) fn get(
         }
     };
     let all = request.query.flag("all") || limit.is_some() || !filters.values("status").is_empty();
-    let Containers { mut containers, networks } = engine.containers()?;
-    let created = |it: &Container| (it.task.meta.created, it.task.id);
-    let created_of = |filter: &str| {
-        let name = filters.values(filter).last();
-        name.map(|name| find_in(containers.clone(), name).map(|it| created(&it))).transpose()
+    let view = request.has_cluster_view().then(|| api.cluster_view.begin_list(engine)).flatten();
+    let Containers { containers, networks } = engine.containers()?;
+    let position = |task: &Task| (task.meta.created, task.id.to_string());
+    let position_of = |name: &String| match &view {
+        Some(view) => lookup(view, name).map(position),
+        None => find(engine, name).map(|it| position(&it.task)),
     };
-    let (before, since) = (created_of("before")?, created_of("since")?);
+    let bound = |filter| filters.values(filter).last().map(position_of).transpose();
+    let (before, since) = (bound("before")?, bound("since")?);
     let is_task = filters.boolean("is-task")?.unwrap_or(true);
-    containers.retain(|it| {
-        is_task
-            && (all || it.pid.is_some())
-            && before.is_none_or(|before| created(it) < before)
-            && since.is_none_or(|since| created(it) > since)
-            && matches_state(&filters, it)
-    });
-    containers.sort_by_key(|it| std::cmp::Reverse(created(it)));
+    let is_selected =
+        |it: &Container| is_task && (all || it.pid.is_some()) && matches_state(&filters, it);
     let image_id = |name: &String| engine.images().resolve(name).ok().map(|it| it.id.to_string());
     let ancestors: Vec<String> = filters.values("ancestor").iter().filter_map(image_id).collect();
-    let now = now();
-    let summaries = containers
+    let matches = |it: &ContainerSummary| matches_summary(&filters, &ancestors, it);
+    let (now, with_size) = (now(), request.query.flag("size"));
+    let mut summaries: Vec<_> = containers
         .iter()
+        .filter(|it| is_selected(it))
         .map(|it| summary(it, &engine.container_details(&it.task), &networks, now))
-        .filter(|it| matches_summary(&filters, &ancestors, it));
-    let mut summaries: Vec<_> = summaries.take(limit.unwrap_or(usize::MAX)).collect();
-    if request.query.flag("size") {
+        .filter(matches)
+        .collect();
+    if with_size {
         add_sizes(engine, &mut summaries)?;
     }
+    if let Some(view) = &view {
+        let query = format!("all={all}&size={with_size}&filters={}", node_filters(&filters));
+        summaries.extend(of_other_nodes(engine, view, &query, &|it| {
+            let summary = summary(it, &ContainerDetails::from_task(&it.task), &view.networks, now);
+            (is_selected(it) && matches(&summary)).then_some(summary)
+        }));
+    }
+    // `Created` has only whole seconds, so the order comes from the tasks.
+    let tasks = containers.iter().map(|it| &it.task).chain(view.iter().flat_map(|it| &it.tasks));
+    let created: BTreeMap<_, _> = tasks.map(|it| (it.id.to_string(), it.meta.created)).collect();
+    let position = |it: &ContainerSummary| (*created.get(&it.id).unwrap_or(&now), it.id.clone());
+    summaries.retain(|it| {
+        before.as_ref().is_none_or(|before| position(it) < *before)
+            && since.as_ref().is_none_or(|since| position(it) > *since)
+    });
+    summaries.sort_unstable_by_key(|it| std::cmp::Reverse(position(it)));
+    summaries.truncate(limit.unwrap_or(usize::MAX));
     Ok(Reply::json(&summaries))
+}
+
+/// The containers of the other nodes. For a node that does not respond, `describe` receives what the
+/// store knows of each container.
+fn of_other_nodes(
+    engine: &dyn Engine,
+    view: &View,
+    query: &str,
+    describe: &dyn Fn(&Container) -> Option<ContainerSummary>,
+) -> Vec<ContainerSummary> {
+    let (mut summaries, unresponsive) = cluster_view::list(engine, view, query);
+    for task in view.tasks.iter().filter(|task| task.has_run()) {
+        if task.node.is_some_and(|node| unresponsive.contains(&node)) {
+            summaries.extend(describe(&Container::from_status(Arc::clone(task))));
+        }
+    }
+    summaries
+}
+
+/// Encodes the filters that another node can apply. It may lack the containers that the others name.
+fn node_filters(filters: &Filters) -> String {
+    let mut json = serde_json::json!({});
+    for name in FILTERS {
+        if !matches!(name, "before" | "since") && !filters.values(name).is_empty() {
+            json[name] = filters.values(name).into();
+        }
+    }
+    peer::encode(&json.to_string())
 }
 
 /// All containers, without their sizes.
@@ -128,7 +180,9 @@ fn matches_summary(filters: &Filters, ancestors: &[String], it: &ContainerSummar
         })
     };
     // Docker matches names both with and without their leading slash.
-    let mut names = it.names.iter().flat_map(|name| [name, name.trim_start_matches('/')]);
+    let aliases = ["com.docker.swarm.task.name", CONTAINER_NAME].map(|key| it.labels.get(key));
+    let names = it.names.iter().chain(aliases.into_iter().flatten());
+    let mut names = names.flat_map(|name| [name, name.trim_start_matches('/')]);
     let networks = &it.network_settings.networks;
     names.any(|name| filters.pattern("name", name))
         && filters.labels("label", &it.labels)
@@ -142,11 +196,4 @@ fn matches_summary(filters: &Filters, ancestors: &[String], it: &ContainerSummar
         })
         && filters.any("expose", |value| has_port(value, |port| port.private_port))
         && filters.any("publish", |value| has_port(value, |port| port.public_port))
-}
-
-/// Parses `PORT[-PORT][/PROTOCOL]`.
-fn parse_ports(text: &str) -> Option<(std::ops::RangeInclusive<u16>, &str)> {
-    let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let (first, last) = range.split_once('-').unwrap_or((range, range));
-    Some((first.parse().ok()?..=last.parse().ok()?, protocol))
 }

@@ -6,11 +6,13 @@
 pub(super) mod inspect;
 pub(super) mod lifecycle;
 pub(super) mod list;
+mod names;
+mod replace;
 
 use std::sync::Arc;
 
-use super::task;
-use crate::api::convert;
+pub(super) use self::names::lookup;
+use crate::api::Api;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::base::id::NodeId;
@@ -41,7 +43,7 @@ pub(super) fn find_running(engine: &dyn Engine, name_or_id: &str) -> Result<Cont
 
 fn find_in(containers: Vec<Container>, name_or_id: &str) -> Result<Container, ApiError> {
     let tasks: Vec<_> = containers.iter().map(|it| Arc::clone(&it.task)).collect();
-    let id = lookup(&tasks, name_or_id)?.id;
+    let id = lookup(&View { tasks, ..View::default() }, name_or_id)?.id;
     containers.into_iter().find(|it| it.task.id == id).ok_or_else(|| no_container(name_or_id))
 }
 
@@ -53,28 +55,48 @@ pub(in crate::api) struct Location {
     pub(in crate::api) name_or_id: String,
 }
 
-/// Finds the node of a container. `None` leaves the lookup to this node's handlers.
+/// Finds the node that serves `action` for a container. `None` leaves the lookup to this node's
+/// handlers.
 pub(in crate::api) fn locate(
-    engine: &dyn Engine,
+    api: &Api,
     name_or_id: &str,
+    action: &str,
 ) -> Result<Option<Location>, ApiError> {
-    let is_exact = |it: &Container| {
-        it.task.id.to_string() == name_or_id || convert::task::name(&it.task) == name_or_id
+    let engine = api.engine.as_ref();
+    let is_exact =
+        |task: &Task| task.id.to_string() == name_or_id || task.container_name() == name_or_id;
+    let SwarmState::Active { manager: true, node: local, .. } = engine.swarm() else {
+        return Ok(None);
     };
-    let is_manager = matches!(engine.swarm(), SwarmState::Active { manager: true, .. });
-    if !is_manager || list_local(engine)?.iter().any(is_exact) {
+    let containers = list_local(engine)?;
+    if containers.iter().any(|it| is_exact(&it.task)) {
         return Ok(None);
     }
-    let view = search_view(engine, name_or_id)?;
-    let task = match lookup(&view.tasks, name_or_id) {
-        Err(error) if error.status == 404 => return Ok(None),
+    // A container that the cluster view lists without a quorum can also be inspected.
+    let listed = api.cluster_view.last_view().filter(|view| {
+        view.tasks.iter().any(|it| is_exact(it)) && matches!(engine.view_if_quorum(), Ok(None))
+    });
+    let view = listed.map_or_else(|| search_view(engine, name_or_id), Ok)?;
+    let has_prefix = |it: &Container| it.task.id.to_string().starts_with(name_or_id);
+    let is_service = names::is_service(&view, name_or_id);
+    let task = match lookup(&view, name_or_id) {
+        // A container can outlive its task in the store. It then keeps its ID, but not its names.
+        Err(error) if error.status == 404 && !is_service && containers.iter().any(has_prefix) => {
+            return Ok(None);
+        }
+        // After a 404, `docker inspect` goes on to the service with this name.
+        Err(error) if action == "json" && is_service => {
+            return Err(ApiError::not_found(error.message));
+        }
         found => found?,
     };
+    let is_replaced = replace::service_to_update(&view, task, action).is_some();
+    let node = task.node.filter(|_| !is_replaced).unwrap_or(local);
     let id = Some(task.id.to_string()).filter(|id| id.starts_with(name_or_id));
-    Ok(task.node.map(|node| Location {
+    Ok(Some(Location {
         node,
         is_down: view.nodes.iter().any(|(it, state)| it.id == node && *state == NodeState::Down),
-        name_or_id: id.unwrap_or_else(|| convert::task::name(task)),
+        name_or_id: id.unwrap_or_else(|| task.container_name()),
     }))
 }
 
@@ -85,7 +107,7 @@ pub(super) fn search_view(engine: &dyn Engine, name_or_id: &str) -> Result<Arc<V
         Ok(Some(view)) => Ok(view),
         Ok(None) => {
             let view = super::local::view(engine)?;
-            match lookup(&view.tasks, name_or_id) {
+            match lookup(&view, name_or_id) {
                 // It may run elsewhere. Wait for a leader, or report why there is none.
                 Err(error) if error.status == 404 => Ok(engine.view()?),
                 Ok(_) | Err(_) => Ok(Arc::new(view)),
@@ -94,27 +116,6 @@ pub(super) fn search_view(engine: &dyn Engine, name_or_id: &str) -> Result<Arc<V
         Err(RequestError::NotManager) => Ok(Arc::new(super::local::view(engine)?)),
         Err(RequestError::NoSwarm) => Err(no_container(name_or_id)),
         Err(failure) => Err(failure.into()),
-    }
-}
-
-/// Resolves an ID, a container name, or `service.slot`, which selects that slot's running task.
-pub(super) fn lookup<'a>(tasks: &'a [Arc<Task>], name_or_id: &str) -> Result<&'a Task, ApiError> {
-    let name_or_id = name_or_id.trim_start_matches('/');
-    let in_slot = tasks.iter().filter(|task| {
-        let name = convert::task::name(task);
-        let is_slot = name.rsplit_once('.').is_some_and(|(slot, _)| slot == name_or_id);
-        is_slot && !task.status.state.is_terminal()
-    });
-    match in_slot.max_by_key(|task| (task.status.state, task.meta.created.0)) {
-        Some(task) => Ok(task),
-        // `stop db` must not stop an unrelated container whose ID starts with the service's name.
-        None if tasks.iter().any(|task| task.service_name.as_str() == name_or_id) => {
-            Err(no_container(name_or_id))
-        }
-        None => task::lookup_in(tasks, name_or_id).map_err(|error| match error.status {
-            404 => no_container(name_or_id),
-            _ => error,
-        }),
     }
 }
 

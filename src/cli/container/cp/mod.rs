@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::{O_DIRECTORY, O_NOFOLLOW, O_PATH};
 
-use self::paths::{Existing, Source, requires_directory, resolve_destination, split_container};
+pub(in crate::cli) use self::paths::split_container;
+use self::paths::{Existing, Source, requires_directory, resolve_destination};
 use crate::archive::{self, ArchiveError, ExtractOptions, Owner, Packer, Rename, Symlinks, Tree};
 use crate::base::base64;
 use crate::base::units::human_size;
@@ -32,7 +33,7 @@ struct Remote<'a> {
     container: &'a str,
 }
 
-pub(super) fn run(args: &Cp, ctx: &mut Context) -> Result<(), CliError> {
+pub(in crate::cli) fn run(args: &Cp, ctx: &mut Context) -> Result<(), CliError> {
     let client = ctx.client.clone();
     let shows_progress = !args.quiet && ctx.is_terminal && args.destination != "-";
     let bytes = match (split_container(&args.source), split_container(&args.destination)) {

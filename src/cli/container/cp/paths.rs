@@ -7,7 +7,7 @@ use crate::cli::error::{CliError, plain};
 
 /// Splits `CONTAINER:PATH`. Returns `None` for a local path, which must start with `/` or `.` if it
 /// contains a colon.
-pub(super) fn split_container(argument: &str) -> Option<(&str, &str)> {
+pub(in crate::cli) fn split_container(argument: &str) -> Option<(&str, &str)> {
     argument.split_once(':').filter(|_| !argument.starts_with(['/', '.', ':']))
 }
 

@@ -156,6 +156,7 @@ function taskHealth(task, isWanted) {
 function serviceHealth(service, tasks) {
   const { running, desired, update, warnings } = service;
   if (warnings.length > 0) return health("bad", "Blocked", warnings.map((text) => `${capitalize(text)}.`).join(" "));
+  if (service.stopped) return running > 0 ? health("busy", "Stopping") : health("idle", "Stopped");
   const isJob = service.mode.endsWith("job");
   const failed = tasks.find((task) => task.state === "failed" || task.state === "rejected");
   const failure = failed ? `${failed.name} ${failed.state} ${ago(failed.time)}: ${failed.error}` : "";
@@ -174,6 +175,8 @@ function serviceHealth(service, tasks) {
   }
   if (running < desired) {
     const isStarting = tasks.some((task) => task.isCurrent && task.level === "busy");
+    const hasExited = !isStarting && tasks.find((task) => !task.isCurrent)?.state === "complete";
+    if (hasExited && !cause && !isJob) return health("idle", "Exited", "The restart policy does not replace the task.");
     if (!cause && (isStarting || !failure)) return health("busy", "Starting");
     return running > 0 ? health("warn", "Degraded", cause || failure) : health("bad", "Down", cause || failure);
   }

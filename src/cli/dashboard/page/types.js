@@ -21,6 +21,7 @@
  * @property {string} stack
  * @property {string} image
  * @property {string} mode
+ * @property {boolean} stopped
  * @property {number} running
  * @property {number} desired
  * @property {number} completed

@@ -22,6 +22,7 @@ Service Warnings:[]text
 Version Index:number
 ServiceSpec Annotations:@ Name Labels:{}text TaskTemplate:TaskSpec Mode:ServiceMode UpdateConfig:*UpdateConfig
 ServiceSpec RollbackConfig:*UpdateConfig Networks:[]NetworkAttachmentConfig EndpointSpec:*EndpointSpec
+ServiceSpec Stopped:truth
 ServiceMode Replicated:*ReplicatedService Global:*Empty ReplicatedJob:*ReplicatedJob GlobalJob:*Empty
 ReplicatedService Replicas:*number
 ReplicatedJob MaxConcurrent:*number TotalCompletions:*number
@@ -55,7 +56,7 @@ ContainerSpec Mounts:[]Mount StopGracePeriod:*span Healthcheck:*HealthConfig Hos
 ContainerSpec Secrets:[]SecretReference Configs:[]ConfigReference Isolation Sysctls:{}text
 ContainerSpec CapabilityAdd:[]text CapabilityDrop:[]text Ulimits:[]Ulimit OomScoreAdj:number
 ContainerSpec Devices:[]DeviceMapping Privileged:truth DeviceCgroupRules:[]text ShmSize:number
-ContainerSpec PidMode IpcMode CpuShares:number
+ContainerSpec PidMode IpcMode CpuShares:number KeepUnhealthy:truth AwaitAttach:truth
 Privileges CredentialSpec:*Empty SELinuxContext:*SeLinuxContext Seccomp:*SecurityProfile
 Privileges AppArmor:*SecurityProfile NoNewPrivileges:truth SystemPathsUnconfined:truth
 Privileges AppArmorProfile

@@ -78,6 +78,8 @@ struct TaskLine {
 pub struct Watch {
     /// The time since which all tasks have been running, in milliseconds.
     running_since: Option<u64>,
+    /// The time since which all replicas that do not run have been without a successor.
+    exited_since: Option<u64>,
     /// Whether an update was seen in progress. Until then, `on_completed` refers to an earlier update.
     saw_update: bool,
     rollback: Option<String>,
@@ -110,6 +112,10 @@ impl Watch {
     pub(crate) fn step(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
         self.errors = self.task_errors.take_due(now, snapshot);
         self.pull = task_pull::combined(&snapshot.tasks);
+        if snapshot.service.spec.stopped {
+            self.overall_line = format!("Service {} is stopped", self.name);
+            return Some(WaitOutcome::Converged);
+        }
         let mode = &snapshot.service.spec.mode;
         if mode.replicated_job.is_some() || mode.global_job.is_some() {
             return self.step_job(snapshot);
@@ -138,6 +144,16 @@ impl Watch {
         }
         let (running, desired) = self.count_tasks(snapshot);
         let all_running = desired.is_some_and(|desired| running >= desired);
+        let exited = exited_replicas(snapshot);
+        let is_final = !all_running && desired.is_some_and(|desired| running + exited >= desired);
+        self.exited_since = is_final.then(|| self.exited_since.unwrap_or(now));
+        if self.exited_since.is_some_and(|since| now - since >= STABLE_MILLIS) && !self.saw_update {
+            return Some(WaitOutcome::Failed(format!(
+                "{exited} of the tasks have exited, and the restart policy does not replace them: \
+                 'skep service update --force {}' starts them",
+                self.name
+            )));
+        }
         let monitor =
             snapshot.service.spec.update_config.as_ref().and_then(|it| it.monitor).unwrap_or(0);
         let stable = match u64::try_from(monitor / 1_000_000) {
@@ -312,6 +328,15 @@ fn current_tasks(snapshot: &ServiceSnapshot) -> BTreeMap<String, &Task> {
         }
     }
     slots
+}
+
+/// The number of replicas that have only tasks which are shut down.
+fn exited_replicas(snapshot: &ServiceSnapshot) -> u64 {
+    let mut slots = BTreeMap::new();
+    for task in snapshot.tasks.iter().filter(|task| task.slot != 0) {
+        *slots.entry(task.slot).or_insert(true) &= task.desired_state == "shutdown";
+    }
+    slots.into_values().map(u64::from).sum()
 }
 
 fn is_unplaced(task: &Task) -> bool {

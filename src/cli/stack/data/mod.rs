@@ -29,6 +29,7 @@ use super::cluster::Cluster;
 use super::services::ServicePlan;
 use crate::base::escape;
 use crate::compose::diagnostic::Diagnostics;
+use crate::model::compose_labels::is_one_off;
 use crate::model::engine::service::Service;
 use crate::model::engine::volume::BindClaim;
 use crate::model::local_data::{DataLabels, path_volume_name};
@@ -85,6 +86,23 @@ pub(super) fn names_to_inspect(
     names.into_iter().collect()
 }
 
+/// For each service, the nodes that its existing data and the constraints of its group allow.
+pub(super) fn allowed_nodes(services: &[ServicePlan], input: Input<'_>) -> Vec<Vec<String>> {
+    let (labels, groups) = labels::derive(services, input.cluster);
+    let mut allowed = vec![Vec::new(); services.len()];
+    for members in &groups {
+        for group in Group::resolve(members, services, &labels, input, &mut Diagnostics::default())
+        {
+            let has_data = |node: &str| group.nodes.is_empty() || group.nodes.contains(&node);
+            for (index, service) in &group.members {
+                allowed[*index].clone_from(&service.eligible_nodes);
+                allowed[*index].retain(|node| group.admits(node) && has_data(node));
+            }
+        }
+    }
+    allowed
+}
+
 /// Adds the labels to the services' specs, or the pins below the feature level of claims.
 pub(super) fn plan(
     services: &mut [ServicePlan],
@@ -103,9 +121,14 @@ pub(super) fn plan(
             let nodes = pin.map_or_else(|| group.nodes.clone(), |node| vec![node]);
             for (index, service) in &group.members {
                 pins[*index] = pin.map(str::to_owned);
+                // A skipped service is checked too: another one could create its misspelt volume.
+                if is_one_off(&service.desired.spec.labels) {
+                    continue;
+                }
                 let is_kept = has_claims || pin.is_some();
                 let binds = if is_kept { &labels[*index].binds[..] } else { &[] };
-                plan.notes.extend(note(service, binds, &nodes, cluster));
+                plan.notes
+                    .extend(note(service, binds, &nodes, cluster).filter(|_| !service.is_skipped));
                 changes::check(service, binds, cluster, diagnostics);
                 warnings::check(service, binds, services, input, diagnostics);
             }

@@ -11,6 +11,7 @@ use super::sources::{
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, image_of, mounts};
 use crate::compose::diagnostic::Diagnostics;
+use crate::model::compose_labels::is_one_off;
 use crate::model::engine::container_spec::Mount;
 use crate::model::engine::service::{Service, ServiceSpec};
 use crate::model::host_path::may_hold_data;
@@ -33,7 +34,7 @@ pub(super) fn names_to_inspect(
 
 pub(super) fn check(services: &[ServicePlan], input: Input<'_>, diagnostics: &mut Diagnostics) {
     for orphan in input.orphans {
-        for service in services {
+        for service in services.iter().filter(|it| !is_one_off(&it.desired.spec.labels)) {
             let writer = || second_writer(service, orphan, input.cluster).filter(|_| !input.prune);
             if let Some(message) = left_behind(service, orphan, services, input).or_else(writer) {
                 service.desired.origin.error(diagnostics, message);

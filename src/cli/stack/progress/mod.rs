@@ -1,23 +1,22 @@
 //! Follows the services of a stack until they run, complete or fail.
 
+mod snapshot;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster;
+pub(super) use self::snapshot::{Outage, Snapshot, correct_states, has_ended};
+use self::snapshot::{has_failed, is_periodic};
+use super::options::Goal;
 use crate::base::escape;
-use crate::cli::CliError;
-use crate::cli::client::Client;
-use crate::cli::client::query::Filters;
-use crate::cli::output::age::parse_micros;
+use crate::cli::output::age::{now_micros, parse_micros};
 use crate::cli::output::{cause, task_pull};
 use crate::compose::stack::Condition;
+use crate::model::compose_labels;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::{PullStatus, Task};
 
 /// A service fails if one of its slots needs more tasks than this during a deploy.
 const ATTEMPTS_MAX: usize = 3;
-
-/// A service with a longer restart delay than this default runs periodically, so it may exit.
-const RESTART_DELAY_NANOS: i64 = 5_000_000_000;
 
 /// How long a task may wait with an error, such as "no suitable node", before it fails its service.
 const PENDING_TIMEOUT_MILLIS: u64 = 15_000;
@@ -28,94 +27,27 @@ const REPLACEMENT_TIMEOUT_MILLIS: u64 = 1_000;
 /// How long new tasks must run before their service counts as converged.
 const STABLE_MILLIS: u64 = 5_000;
 
-/// The services of a stack, and their tasks that have the current spec.
-#[derive(Debug, Default)]
-pub(super) struct Snapshot {
-    pub services: Vec<Service>,
-    pub tasks: Vec<Task>,
-    /// The tasks of earlier specs that should still run.
-    outdated: Vec<Task>,
-}
+/// The same for a lower goal, unless a task has just failed. It detects a program that exits at once.
+const STARTED_MILLIS: u64 = 300;
 
-impl Snapshot {
-    pub(super) fn fetch(client: &Client, stack: &str) -> Result<Self, CliError> {
-        let label = cluster::label_filter(stack);
-        let filters = Filters::default().with("label", &label);
-        let outdated =
-            filters.clone().with("_up-to-date", "false").with("desired-state", "running");
-        Ok(Self {
-            services: cluster::list(client, "/services", stack)?,
-            outdated: client.get(&outdated.append_to("/tasks")?)?,
-            tasks: client.get(&filters.with("_up-to-date", "true").append_to("/tasks")?)?,
-        })
-    }
-
-    fn has_outdated(&self, service: &Service) -> bool {
-        self.outdated.iter().any(|task| task.service_id == service.id)
-    }
-
-    /// A global service wants at least one task, and one on each node that the manager has given
-    /// one. `latest` is the newest task of each slot.
-    fn desired_tasks(&self, service: &Service, latest: &[&Task]) -> u64 {
-        let mode = &service.spec.mode;
-        let replicas = mode.replicated.as_ref().and_then(|it| it.replicas);
-        let total = mode.replicated_job.as_ref().and_then(|it| it.total_completions);
-        replicas.or(total).unwrap_or_else(|| {
-            let outdated = self.outdated.iter().filter(|task| task.service_id == service.id);
-            let is_stopped = |task: &Task| matches!(&*task.status.state, "shutdown" | "orphaned");
-            let tasks = latest.iter().copied().chain(outdated).filter(|task| !is_stopped(task));
-            let nodes: BTreeSet<&str> = tasks.map(|task| task.node_id.as_str()).collect();
-            nodes.len().max(1) as u64
-        })
-    }
-
-    /// The tasks of each slot, oldest first. For a job, those of its latest run.
-    fn slots(&self, service: &Service) -> BTreeMap<(u64, &str), Vec<&Task>> {
-        let run = service.job_status.as_ref().map(|job| job.job_iteration.index);
-        let is_global =
-            service.spec.mode.global.is_some() || service.spec.mode.global_job.is_some();
-        let mut slots: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
-        for task in self.tasks.iter().filter(|task| task.service_id == service.id) {
-            let task_run = task.job_iteration.as_ref().map_or(0, |run| run.index);
-            let is_leaving = task.desired_state == "remove"
-                || (task.desired_state == "shutdown" && !has_ended(task));
-            if run.is_none_or(|run| run == task_run) && !is_leaving {
-                let node = if is_global { task.node_id.as_str() } else { "" };
-                slots.entry((task.slot, node)).or_default().push(task);
-            }
-        }
-        for tasks in slots.values_mut() {
-            tasks.sort_by_key(|task| (!has_ended(task), parse_micros(&task.created_at)));
-        }
-        slots
-    }
-}
-
-pub(super) fn has_ended(task: &Task) -> bool {
-    has_failed(task) || matches!(task.status.state.as_str(), "complete" | "shutdown" | "orphaned")
-}
-
-fn has_failed(task: &Task) -> bool {
-    matches!(task.status.state.as_str(), "failed" | "rejected")
-}
-
-/// Whether every slot of the service has ended, and at least one with a failure.
-pub(super) fn has_failed_permanently(service: &Service, snapshot: &Snapshot) -> bool {
-    let slots = snapshot.slots(service);
-    let latest = || slots.values().filter_map(|tasks| tasks.last().copied());
-    latest().all(has_ended) && latest().any(has_failed)
-}
+/// A task that started this shortly before the deploy, after a failed one, may be in a crash loop.
+const RECENT_START_MICROS: i64 = 10_000_000;
 
 /// The rollout progress of one service.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
+    goal: Goal,
+    /// A task has failed during the deploy or just before it.
+    has_crashed: bool,
+    /// A task runs although its health check fails.
+    pub is_unhealthy: bool,
     /// This deploy has created or updated the service.
     is_written: bool,
     /// Tasks that had ended before the deploy.
     preexisting: BTreeSet<String>,
     /// The other tasks of each slot. The manager may delete them before the deploy ends.
     attempts: BTreeMap<(u64, String), BTreeSet<String>>,
-    /// When each task, or the service without tasks, was first seen in a state that must not last.
+    /// When each task, slot or service without tasks was first seen in a state that must not last.
     stuck_since: BTreeMap<String, u64>,
     /// When all slots were first seen ready, with the tasks that they have now.
     ready_since: Option<(u64, Vec<String>)>,
@@ -132,19 +64,35 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Call this before a deploy writes the service. `before` is the state at the deploy's start.
-    pub(super) fn new(is_written: bool, service: Option<&Service>, before: &Snapshot) -> Self {
+    pub(super) fn new(
+        goal: Goal,
+        is_written: bool,
+        service: Option<&Service>,
+        before: &Snapshot,
+    ) -> Self {
         let tasks =
             before.tasks.iter().filter(|it| service.is_some_and(|owner| owner.id == it.service_id));
         let preexisting =
             tasks.filter(|task| has_ended(task)).map(|task| task.id.clone()).collect();
-        Self { is_written, preexisting, ..Self::default() }
+        let is_restarting = |tasks: &Vec<&Task>| match tasks.as_slice() {
+            [.., previous, last] if !has_ended(last) => {
+                has_failed(previous)
+                    && (!last.not_before.is_empty()
+                        || parse_micros(&last.status.timestamp)
+                            > Some(now_micros() - RECENT_START_MICROS))
+            }
+            tasks => tasks.last().is_some_and(|it| has_failed(it)),
+        };
+        let has_crashed = service
+            .is_some_and(|it| !it.spec.stopped && before.slots(it).values().any(is_restarting));
+        Self { goal, has_crashed, is_written, preexisting, ..Self::default() }
     }
 
     pub(super) const fn satisfies(&self, condition: Condition) -> bool {
         match condition {
             Condition::Started => self.started,
-            // A task with a health check stays in the state `starting` until it is healthy.
-            Condition::Healthy => self.ready,
+            // A task with a health check stays in the state `starting` until the first verdict.
+            Condition::Healthy => self.ready && !self.is_unhealthy,
             Condition::Completed => self.completed,
         }
     }
@@ -158,9 +106,8 @@ impl Progress {
         let running = count("running");
         let is_job = service.job_status.is_some();
         let policy = service.spec.task_template.restart_policy.as_ref();
-        let may_exit = is_job
-            || policy
-                .is_some_and(|it| it.condition != "any" || it.delay > Some(RESTART_DELAY_NANOS));
+        let may_exit =
+            is_job || is_periodic(service) || policy.is_some_and(|it| it.condition != "any");
         let has_exited = |tasks: &&Vec<&Task>| {
             let last_run = tasks.iter().rfind(|it| has_ended(it) || it.status.state == "running");
             may_exit && last_run.is_some_and(|task| task.status.state == "complete")
@@ -169,12 +116,27 @@ impl Progress {
         let desired = snapshot.desired_tasks(service, &latest);
         self.completed = done >= desired;
         self.ready = running + done >= desired;
-        self.started = self.started || running + done + count("starting") >= desired;
+        let has_started = running + done + count("starting") >= desired;
+        // A program may fail between two polls.
+        self.started |= has_started
+            || (is_compose(service)
+                && desired == 1
+                && slots
+                    .values()
+                    .flatten()
+                    .any(|it| it.status.state == "failed" && !self.preexisting.contains(&it.id)));
+        self.is_unhealthy = latest.iter().any(|task| task.status.unhealthy);
         self.summary = match (is_job, done) {
             (true, _) => format!("{done}/{desired} complete"),
             (false, 0) => format!("{running}/{desired} running"),
             (false, _) => format!("{running}/{desired} running, {done} exited"),
         };
+        if self.is_unhealthy {
+            self.summary.push_str(", unhealthy");
+            if matches!(self.goal, Goal::Healthy | Goal::Stable) {
+                self.failure.get_or_insert_with(|| "its health check fails".to_owned());
+            }
+        }
         self.pull = task_pull::combined(latest.iter().copied());
         let waiting = slots.values().find(|it| it.last().is_some_and(|it| !is_settled(it)));
         if let Some(tasks) = waiting.filter(|_| !self.ready) {
@@ -196,16 +158,35 @@ impl Progress {
                 self.failure.get_or_insert_with(|| "no node can run the service".to_owned());
             }
         }
+        let is_up = if self.goal == Goal::Started { has_started } else { self.ready };
         let ids: Vec<String> = latest.iter().map(|task| task.id.clone()).collect();
         let unchanged = self.ready_since.take().filter(|(_, previous)| *previous == ids);
-        self.ready_since = self.ready.then(|| unchanged.unwrap_or((now, ids)));
+        self.ready_since = is_up.then(|| unchanged.unwrap_or((now, ids)));
+        self.has_crashed |= self.attempts.values().any(|tasks| tasks.len() > 1);
+        self.update_convergence(now, service);
+    }
+
+    fn update_convergence(&mut self, now: u64, service: &Service) {
         let update = service.update_status.as_ref().map_or("", |status| &status.state);
-        // The manager has already monitored the tasks of a completed update.
-        let is_verified = self.completed || update == "completed" || (!self.is_written && now == 0);
-        let is_stable = self.ready_since.as_ref().is_some_and(|it| now - it.0 >= STABLE_MILLIS);
-        let is_done =
-            if is_job { self.completed } else { self.ready && (is_verified || is_stable) };
-        self.converged = self.converged || (is_done && (self.completed || update != "updating"));
+        let up_for = self.ready_since.as_ref().map(|it| now - it.0);
+        if self.goal == Goal::Stable {
+            // The manager has already monitored the tasks of a completed update.
+            let is_verified = update == "completed" || (!self.is_written && now == 0);
+            let is_stable = up_for >= Some(if is_verified { 0 } else { STABLE_MILLIS });
+            self.converged |= self.completed
+                || (service.job_status.is_none() && is_stable && update != "updating");
+            return;
+        }
+        let needed = match (self.has_crashed, self.is_written) {
+            (true, _) => STABLE_MILLIS,
+            (false, true) => STARTED_MILLIS,
+            (false, false) => 0,
+        };
+        let may_roll_back = update == "updating"
+            && service.spec.update_config.iter().any(|it| it.failure_action == "rollback");
+        let must_complete = service.job_status.is_some();
+        self.converged =
+            self.completed || (up_for >= Some(needed) && !may_roll_back && !must_complete);
     }
 
     fn update_failure(&self, service: &Service) -> Option<String> {
@@ -226,10 +207,26 @@ impl Progress {
             tasks.iter().map(|it| it.id.clone()).filter(|it| !self.preexisting.contains(it)),
         );
         let latest = *tasks.last().filter(|_| !self.ready)?;
-        if attempts.len() > ATTEMPTS_MAX {
+        let since = match attempts.len() {
+            ..=1 => now,
+            _ => *self.stuck_since.entry(format!("{slot}.{node}")).or_insert(now),
+        };
+        // With Compose's short restart delay, a program that waits for its database fails more
+        // often, so time counts instead of attempts.
+        let (is_looping, count) = match is_compose(service) {
+            true => {
+                let is_down =
+                    !matches!(latest.status.state.as_str(), "starting" | "running" | "complete")
+                        && latest.status.pull.is_none();
+                let count = attempts.len().saturating_sub(1);
+                (is_down && now - since >= PENDING_TIMEOUT_MILLIS, count)
+            }
+            false => (attempts.len() > ATTEMPTS_MAX, ATTEMPTS_MAX),
+        };
+        if is_looping {
             let failed = tasks.iter().rfind(|task| has_failed(task));
             let cause = failed.map_or("a task exited".to_owned(), |task| describe(task, service));
-            return Some(format!("{cause} ({ATTEMPTS_MAX} attempts)"));
+            return Some(format!("{cause} ({count} attempts)"));
         }
         let limit = match (has_failed(latest), latest.status.err.is_empty()) {
             (true, _) => REPLACEMENT_TIMEOUT_MILLIS,
@@ -239,6 +236,10 @@ impl Progress {
         let since = *self.stuck_since.entry(latest.id.clone()).or_insert(now);
         (now - since >= limit).then(|| describe(latest, service))
     }
+}
+
+fn is_compose(service: &Service) -> bool {
+    compose_labels::project_and_service(&service.spec.labels).is_some()
 }
 
 fn is_settled(task: &Task) -> bool {

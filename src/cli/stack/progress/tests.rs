@@ -12,7 +12,7 @@ fn outcomes(restart: &str, snapshots: &[&str]) -> Vec<String> {
     service.spec.mode.replicated = Some(ReplicatedService { replicas: Some(1) });
     let policy = RestartPolicy { condition: restart.to_owned(), ..RestartPolicy::default() };
     service.spec.task_template.restart_policy = Some(policy);
-    let mut progress = Progress::new(true, None, &Snapshot::default());
+    let mut progress = Progress::new(Goal::Stable, true, None, &Snapshot::default());
     let mut step = |text: &&str| {
         let (second, tokens) = text.split_once(": ").unwrap();
         let mut snapshot = Snapshot::default();

@@ -7,6 +7,7 @@
 mod image_volumes;
 mod recovery;
 
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{Scope, ScopedJoinHandle};
@@ -29,6 +30,7 @@ use crate::host::os::clock::Clock;
 use crate::host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtime, RuntimeError};
 use crate::host::secrets::sealed_copies::SealedCopies;
 use crate::logic::manager::io::Fence;
+use crate::logic::mesh;
 use crate::logic::worker::io::{Action, Exit, Outcome, PersistedTask, Prepare};
 use crate::logic::worker::shim_grace;
 use crate::model::image::reference::Reference;
@@ -272,6 +274,7 @@ impl ActionRunner {
             let redirected = spawn_scoped(scope, move || {
                 if let Some(net) = net.as_ref() {
                     self.redirect_ports(net, prepare);
+                    self.redirect_dns(net, prepare);
                 }
             })?;
             let created = self.runtime.create(task);
@@ -299,6 +302,23 @@ impl ActionRunner {
             log::warn!(
                 "the published ports of task {} work only on its first address (listen on 0.0.0.0, \
                  and publish UDP ports with source=client): {}",
+                net.task,
+                error_chain::format(&err)
+            );
+        }
+    }
+
+    /// A failure does not reject the task, whose `resolv.conf` names the gateway.
+    fn redirect_dns(&self, net: &TaskNet, prepare: &Prepare) {
+        if prepare.task.spec.networks.is_empty() {
+            return;
+        }
+        let servers = mesh::name_servers(prepare.container.dns.as_ref(), prepare.networks.iter());
+        if let Err(err) =
+            self.net.redirect_dns(net, servers.into_iter().find(Ipv4Addr::is_loopback))
+        {
+            log::warn!(
+                "task {} has no resolver on 127.0.0.11: {}",
                 net.task,
                 error_chain::format(&err)
             );

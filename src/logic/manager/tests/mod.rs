@@ -26,6 +26,7 @@ mod local_data;
 mod mesh;
 mod networks;
 mod older_store;
+mod stopped;
 mod volume_moves;
 mod wire;
 

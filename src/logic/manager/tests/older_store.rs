@@ -7,6 +7,7 @@ use crate::base::id::NodeId;
 use crate::logic::manager::io::{Command, Fence, Input};
 use crate::logic::raft::io::Entry;
 use crate::logic::restore::{self, LocalState, ReturningNode};
+use crate::model::cluster::FEATURE_LEVEL;
 use crate::model::encoding::wire::HardState;
 use crate::model::node::NodeState;
 use crate::model::volume_copy::{LEVEL, Stamp};
@@ -18,7 +19,8 @@ impl Harness {
     }
 
     fn boot(&mut self, (log, hard_state): (Vec<Entry>, HardState)) {
-        self.manager = manager_at_level(LEVEL, &log, hard_state, self.wall());
+        self.manager =
+            manager_at_level(self.manager.config.feature_level, &log, hard_state, self.wall());
         (self.log, self.hard_state) = (log, hard_state);
         self.step(Input::Tick);
     }
@@ -90,6 +92,24 @@ fn an_updated_service_is_held_however_late_its_node_returns() {
             swarm.0.tasks("db").into_iter().filter(|it| it.is_active() && it.is_assigned());
         assert_eq!(assigned.map(|it| it.id).collect::<Vec<_>>(), [newer.id]);
     }
+}
+
+#[test]
+fn a_service_that_was_started_since_keeps_running_and_a_stop_keeps_its_hold() {
+    let mut swarm = Swarm::with_identified_database();
+    swarm.0.manager.config.feature_level = FEATURE_LEVEL;
+    swarm.execute(Command::FinalizeUpgrade(FEATURE_LEVEL)).unwrap();
+    swarm.0.update_service("db", |it| it.stopped = true);
+    let image = swarm.0.image();
+    swarm.0.update_service("db", |it| it.stopped = false);
+    swarm.assert_runs_on(&["db"], "pi1");
+    let node = swarm.0.snapshot_of(1);
+    swarm.0.boot(image);
+    reconnect(&mut swarm, &node);
+    assert!(swarm.0.tasks("db").iter().any(|it| it.is_active()));
+    swarm.0.update_service("db", |it| it.stopped = true);
+    assert!(swarm.0.tasks("db").iter().all(|it| !it.is_active()));
+    assert!(swarm.0.hold().is_some());
 }
 
 #[test]

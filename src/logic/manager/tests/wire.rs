@@ -460,6 +460,25 @@ fn level_7_messages() {
 }
 
 #[test]
+fn level_8_messages() {
+    let (mut golden, mut objects) = (Golden::new(8), sample::objects());
+    for object in &mut objects {
+        match object {
+            Object::Service(it) => {
+                (it.spec.stopped, it.spec.task.container.options.keep_unhealthy) = (true, true)
+            }
+            Object::Task(it) => it.spec.container.options.await_attach = true,
+            _ => {}
+        }
+    }
+    let entry = sample::entry(objects);
+    let refused = CodecError::Wire(WireError::Level { needed: 8, supported: 7 });
+    assert_eq!(codec::encode_entry(&entry, 7), Err(refused));
+    golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
+    expect_file!["../../../../tests/data/wire/messages-level-8.txt"].assert_eq(&golden.text);
+}
+
+#[test]
 fn an_older_peer_never_receives_a_newer_format() {
     let refused = Err(CodecError::Wire(WireError::Level { needed: 2, supported: 1 }));
     let request =

@@ -32,7 +32,8 @@ pub(super) fn stop_tasks(tx: &mut Transaction<'_>) {
         }
         stopped.into_iter().for_each(|id| tx.set_desired(*id, TaskState::Shutdown));
         let has_successor = ids.iter().any(|id| tx.task(*id).is_some_and(Task::is_active));
-        if !has_successor && !tx.service().spec.mode.is_global() {
+        let spec = &tx.service().spec;
+        if !has_successor && !spec.mode.is_global() && !spec.task.container.options.await_attach {
             tx.create(*key, TaskState::Ready, Span::ZERO);
         }
     }

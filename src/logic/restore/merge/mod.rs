@@ -4,6 +4,7 @@
 //! |-----------------------------------|----------------------------------------------------------|
 //! | A task ended or was replaced      | It becomes history, and its successor is stored          |
 //! | A service was updated or scaled   | Its tasks are stored, and the service is held            |
+//! | A stopped service was started     | The same, and it is no longer stopped                    |
 //! | A service or network was created  | It is rebuilt from the tasks, and the service is held    |
 //! | A task with a volume was stopped  | The service is held, since the data may be newer         |
 //! | A task waited for the node's data | The service is held, for the same reason                 |
@@ -292,6 +293,12 @@ impl Merge {
             }
         }
         let service = match self.service_of(&task) {
+            Some(service) if service.spec.stopped && service.meta.version < self.record.index => {
+                let mut started = Service::clone(&service);
+                started.spec.stopped = false;
+                self.put(Object::Service(Box::new(started.clone())));
+                Arc::new(started)
+            }
             Some(service) => service,
             None => Arc::new(self.reconstruct_service(&task, state)?),
         };
@@ -422,6 +429,7 @@ impl Merge {
                 rollback: None,
                 endpoint: EndpointSpec { ports: task.ports.clone(), ..EndpointSpec::default() },
                 as_written: Default::default(),
+                stopped: false,
             },
             previous_spec: None,
             spec_version: REPORTED_VERSION,

@@ -386,6 +386,7 @@ impl Harness {
         let ports = vec![PublishedPort::new(&port, port.published)];
         let task = task(u8::try_from(id.0.0).unwrap());
         let record = MeshRecord::Task {
+            fallback: false,
             network: NETWORK,
             task: task.id,
             service: task.service,

@@ -336,9 +336,9 @@ fn newest_common_version_is_negotiated() {
     assert_eq!(hello(1, PROTOCOL_OLDEST), Ok(oldest));
     let levels = [3, 4, u16::MAX].map(|newest| hello(3, newest).unwrap().level());
     assert_eq!(levels, [1, 2, FEATURE_LEVEL]);
-    assert_eq!(hello(0, 9), Ok(Welcome { version: PROTOCOL_NEWEST }));
+    assert_eq!(hello(0, u16::MAX), Ok(Welcome { version: PROTOCOL_NEWEST }));
     let none = Err(Refusal::Version { oldest: PROTOCOL_OLDEST, newest: PROTOCOL_NEWEST });
-    assert_eq!(hello(PROTOCOL_NEWEST + 1, 9), none);
+    assert_eq!(hello(PROTOCOL_NEWEST + 1, u16::MAX), none);
     assert_eq!(hello(0, PROTOCOL_OLDEST - 1), none);
     assert_eq!(hello(2, 1), none);
 }

@@ -13,7 +13,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::overlay::{DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX};
+pub(crate) use self::overlay::{
+    DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX, RESOLVER_ADDRESS, caller_name,
+};
 pub use self::overlay::{
     FloatingIpRoute, ISOLATED_TASKS_NAME, OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole,
     RelayRoute,

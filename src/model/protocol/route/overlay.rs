@@ -26,6 +26,14 @@ pub(crate) const NETWORK_NAME_PREFIX: &str = ".";
 /// instead of its node's: `..10.0.1.5`.
 pub(crate) const DNS_SERVERS_PREFIX: &str = "..";
 
+/// Docker's fixed address of the resolver in a container.
+pub(crate) const RESOLVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
+/// The reserved name that replaces `name` for the task at `caller`: `..10.0.1.5.db`.
+pub(crate) fn caller_name(caller: Ipv4Addr, name: &str) -> String {
+    format!("{DNS_SERVERS_PREFIX}{caller}.{name}")
+}
+
 /// An overlay route's identity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum OverlayKey {

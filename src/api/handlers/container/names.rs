@@ -1,0 +1,89 @@
+//! Resolves the names of containers.
+//!
+//! An ID or a full task name means one task. Every other name means a slot, and so survives the
+//! replacement of its task.
+
+use std::sync::Arc;
+
+use super::no_container;
+use crate::api::errors::ApiError;
+use crate::api::handlers::task;
+use crate::daemon::handle::View;
+use crate::model::compose_labels::CONTAINER_NAME;
+use crate::model::task::{Task, TaskState};
+
+/// An error lists this many of the containers that an ambiguous name matches.
+const CHOICES_MAX: usize = 20;
+
+/// Finds the task that `name_or_id` means. Names take precedence over ID prefixes, so that `stop db`
+/// never stops an unrelated container.
+pub(in crate::api::handlers) fn lookup<'a>(
+    view: &'a View,
+    name_or_id: &str,
+) -> Result<&'a Task, ApiError> {
+    let name = name_or_id.trim_start_matches('/');
+    let rules: [&dyn Fn(&Task) -> bool; 4] = [
+        &|task| task.id.to_string() == name || task.container_name() == name,
+        &|task| task.slot_name() == name,
+        &|task| task.display_name() == name || declared_name(view, task) == Some(name),
+        &|task| task.service_name.as_str() == name,
+    ];
+    for matches in rules {
+        match current_tasks(view, matches)[..] {
+            [] => {}
+            [task] => return Ok(task),
+            ref several => return Err(ambiguous(name, several)),
+        }
+    }
+    if is_service(view, name) {
+        return Err(no_container(name));
+    }
+    task::lookup_in(&view.tasks, name).map_err(|error| match error.status {
+        404 => no_container(name),
+        _ => error,
+    })
+}
+
+pub(super) fn is_service(view: &View, name: &str) -> bool {
+    view.services.iter().any(|service| service.spec.name.as_str() == name)
+}
+
+/// The `container_name` in the file. A service's labels can be newer than its task's copy of them.
+fn declared_name<'a>(view: &'a View, task: &'a Task) -> Option<&'a str> {
+    let service = view.services.iter().find(|service| service.id == task.service);
+    let labels = service.map_or(&task.service_labels, |service| &service.spec.labels);
+    task.spec
+        .container
+        .labels
+        .get(CONTAINER_NAME)
+        .or(labels.get(CONTAINER_NAME))
+        .map(String::as_str)
+}
+
+/// One task for each slot that matches: the running one, else the last that ran, else the newest.
+/// A slot that is shut down or being removed counts only if no other one matches.
+fn current_tasks<'a>(view: &'a View, matches: &dyn Fn(&Task) -> bool) -> Vec<&'a Task> {
+    let slot = |task: &Task| (task.service, task.slot, task.node.filter(|_| task.slot == 0));
+    let rank = |task: &&Task| {
+        let is_current = task.should_run() && task.has_running_container();
+        (is_current.then_some(task.status.state), task.has_run(), task.meta.created)
+    };
+    let mut tasks: Vec<&Task> =
+        view.tasks.iter().map(Arc::as_ref).filter(|it| matches(it)).collect();
+    tasks.sort_unstable_by_key(|task| slot(task));
+    let slots = || tasks.chunk_by(|a, b| slot(a) == slot(b));
+    let relevance = |tasks: &[&Task]| {
+        tasks.iter().map(|it| (it.should_run(), it.desired != TaskState::Remove)).max()
+    };
+    let highest = slots().filter_map(relevance).max();
+    let relevant = slots().filter(|tasks| relevance(tasks) == highest);
+    relevant.filter_map(|tasks| tasks.iter().copied().max_by_key(rank)).collect()
+}
+
+fn ambiguous(name: &str, tasks: &[&Task]) -> ApiError {
+    let choices: Vec<_> = tasks.iter().take(CHOICES_MAX).map(|task| task.slot_name()).collect();
+    let (count, choices) = (tasks.len(), choices.join(", "));
+    ApiError::invalid(format!(
+        "container {name} is ambiguous ({count} matches found): use one of {choices}"
+    ))
+}

@@ -1,0 +1,173 @@
+//! Pins the service of a deploy to an image that the cluster already has, without a pull.
+//!
+//! `POST /skep/services/check` selects this with `presentImage`. If the service keeps its tag, the
+//! client sends the image that the service has now.
+
+use super::registry_auth;
+use super::service_image::{pin, platforms, platforms_of_copy};
+use crate::api::convert;
+use crate::api::engine::Engine;
+use crate::api::errors::ApiError;
+use crate::api::request::ApiRequest;
+use crate::daemon::exports::loaded_tags::{self, Choice};
+use crate::daemon::exports::{Distribution, ErrorKind, ImageCopy, ImageError, copies, pulled_tags};
+use crate::daemon::handle::View;
+use crate::model::engine::task::{Platform, TaskSpec};
+use crate::model::image::digest::Digest;
+use crate::model::image::reference::Reference;
+use crate::model::service::Service;
+
+/// Which images may replace the tag.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Policy {
+    /// Loaded ones, as for `stack deploy` without a lookup.
+    Loaded,
+    /// Loaded and pulled ones. The registry decides doubtful cases.
+    Missing,
+    /// Loaded and pulled ones, without any request to the registry.
+    Never,
+}
+
+/// Adjusts `template`. Returns a warning if it passes over a loaded image.
+pub(super) fn resolve(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+    view: &View,
+    service: Option<&Service>,
+    template: &mut TaskSpec,
+) -> Result<Option<String>, ApiError> {
+    let policy = match request.query.text("presentImage") {
+        "" => return Ok(None),
+        "loaded" => Policy::Loaded,
+        "missing" => Policy::Missing,
+        "never" => Policy::Never,
+        other => return Err(ApiError::invalid(format!("invalid presentImage '{other}'"))),
+    };
+    let Some(requested) = image_of(template) else { return Ok(None) };
+    let tag = requested.clone().without_digest();
+    let current = current_image(service).filter(|it| *it == requested);
+    let survey = engine.survey_images(view);
+    let mut pulled = pulled_tags::candidates(view, &survey, &tag, requested.digest());
+    let keeps_own_copies = current.as_ref().is_some_and(|it| it.digest().is_none())
+        && pulled.newest.is_none_or(|it| {
+            pulled.needs_proof || !loaded_tags::runs_other_image(view, &survey, &tag, &it)
+        });
+    if policy == Policy::Loaded || keeps_own_copies {
+        pulled = Default::default();
+    }
+    let (image, mut warning) = (|digest| tag.clone().with_digest(digest), None);
+    match loaded_tags::choose(view, &survey, &tag, current.as_ref()) {
+        Choice::Pin(copy) if Some(copy.image.digest) == requested.digest() => {}
+        // Only the registry's failure makes a worker's image a default.
+        Choice::Pin(copy) if policy == Policy::Missing && !loaded_tags::is_trusted(view, &copy) => {
+        }
+        Choice::Pin(copy)
+            if pulled.newest.is_none_or(|it| it.image.created <= copy.image.created) =>
+        {
+            pin(template, image(copy.image.digest).to_string(), platforms_of_copy(&copy));
+            return Ok(None);
+        }
+        Choice::Keep(reason) => {
+            warning = Some(format!("The service keeps its current image. {reason}"));
+        }
+        Choice::Pin(_) | Choice::Refuse(_) | Choice::None => {}
+    }
+    let credentials =
+        registry_auth::from_header(request)?.or_else(|| registry_auth::stored(engine, &tag));
+    let ask = |reference: &Reference| {
+        (policy == Policy::Missing)
+            .then(|| engine.images().distribution(reference, credentials.as_ref()))
+    };
+    let confirmed = (!pulled.ambiguous.is_empty()).then(|| ask(&tag)?.ok()).flatten();
+    let chosen = match confirmed.filter(|it| pulled.ambiguous.contains(&it.digest)) {
+        Some(found) => Some((found.digest, platforms(found))),
+        None => pulled.newest.and_then(|copy| {
+            let digest = copy.image.digest;
+            let is_undisputed =
+                copies(view, &survey, &tag).iter().all(|it| it.image.digest == digest);
+            let found = known_platforms(engine, view, &tag, digest).or_else(|| {
+                checked_platforms(&copy, ask(&image(digest)), pulled.needs_proof, is_undisputed)
+            });
+            Some((digest, found?))
+        }),
+    };
+    let Some((digest, platforms)) = chosen else { return Ok(warning) };
+    pin(template, image(digest).to_string(), platforms);
+    Ok(None)
+}
+
+/// The platforms of a pulled image, from a service that uses it or from this node's copy.
+fn known_platforms(
+    engine: &dyn Engine,
+    view: &View,
+    tag: &Reference,
+    digest: Digest,
+) -> Option<Vec<Platform>> {
+    if let Some(service) = pulled_tags::service_with(view, tag, digest) {
+        let placement = convert::container::task_spec(&service.spec.task).placement;
+        return Some(placement.unwrap_or_default().platforms);
+    }
+    engine.images().local_distribution(tag).filter(|it| it.digest == digest).map(platforms)
+}
+
+/// The platforms of another node's copy, or `None` if that copy must not be used. Without a
+/// `response` from the registry, a worker's copy counts only if no node has another one.
+fn checked_platforms(
+    copy: &ImageCopy<'_>,
+    response: Option<Result<Distribution, ImageError>>,
+    needs_proof: bool,
+    is_undisputed: bool,
+) -> Option<Vec<Platform>> {
+    let is_usable = match response {
+        Some(Ok(found)) => return Some(platforms(found)),
+        Some(Err(error)) if error.kind() != ErrorKind::Unavailable => !needs_proof,
+        Some(Err(_)) | None => !needs_proof || is_undisputed,
+    };
+    is_usable.then(|| platforms_of_copy(copy))
+}
+
+/// With `requireImage`, refuses a new tag that the registry has not resolved and no node has.
+pub(super) fn require(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+    view: &View,
+    service: Option<&Service>,
+    template: &TaskSpec,
+) -> Result<(), ApiError> {
+    let tag = image_of(template).filter(|it| it.digest().is_none());
+    let Some(tag) = tag.filter(|_| request.query.flag("requireImage")) else { return Ok(()) };
+    if current_image(service).as_ref() == Some(&tag)
+        || !copies(view, &engine.survey_images(view), &tag).is_empty()
+    {
+        return Ok(());
+    }
+    Err(ApiError::not_found(format!(
+        "no node has the image {tag}, and it was not pulled: correct its name, or use 'skep pull' \
+         or 'skep image load'"
+    )))
+}
+
+/// The warning for a deploy that pins another image than the one loaded under the tag on this node.
+pub(super) fn loaded_image_warning(engine: &dyn Engine, template: &TaskSpec) -> Option<String> {
+    let image = image_of(template)?;
+    let (digest, tag) = (image.digest()?, image.without_digest());
+    let mut held = engine.images().inventory().into_iter();
+    let loaded = held.find(|it| it.original && it.tags.contains(&tag.canonical()))?;
+    (loaded.digest != digest).then(|| {
+        format!(
+            "The service does not use the image that was loaded as {tag} on this node. Name it as \
+             {tag}@{}, or remove it with 'skep image rm'.",
+            loaded.digest
+        )
+    })
+}
+
+/// `None` for an invalid name, which validation reports, and for the built-in image.
+fn image_of(template: &TaskSpec) -> Option<Reference> {
+    let image = Reference::parse(&template.container_spec.as_ref()?.image).ok()?;
+    Some(image.with_default_tag()).filter(|it| !it.is_hello())
+}
+
+fn current_image(service: Option<&Service>) -> Option<Reference> {
+    Reference::parse(&service?.spec.task.container.image).ok().map(Reference::with_default_tag)
+}

@@ -1,0 +1,421 @@
+//! `compose …`.
+
+use argh::{ArgsInfo, FromArgs};
+
+use crate::cli::parse::value;
+
+/// Run the application of a Compose file
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "compose")]
+pub struct Compose {
+    /// read variables from this file instead of .env
+    #[argh(option, arg_name = "list")]
+    pub env_file: Vec<String>,
+    /// path to a Compose file, or "-" to read from stdin (default: compose.yaml)
+    #[argh(option, arg_name = "list", short = 'f')]
+    pub file: Vec<String>,
+    /// enable the services of a profile
+    #[argh(option, arg_name = "list")]
+    pub profile: Vec<String>,
+    /// resolve relative paths against this directory (default: that of the first file)
+    #[argh(option, arg_name = "string")]
+    pub project_directory: Option<String>,
+    /// project name
+    #[argh(option, arg_name = "string", short = 'p')]
+    pub project_name: Option<String>,
+    /// the command
+    #[argh(subcommand)]
+    pub command: ComposeCommand,
+}
+
+/// Subcommands of `compose`.
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand)]
+#[allow(missing_docs, reason = "each variant carries the documented arguments of one command")]
+pub enum ComposeCommand {
+    Config(Config),
+    Cp(Cp),
+    Down(Down),
+    Exec(Exec),
+    Logs(Logs),
+    Ls(Ls),
+    Ps(Ps),
+    Pull(Pull),
+    Restart(Restart),
+    Run(Run),
+    Start(Start),
+    Stop(Stop),
+    Up(Up),
+}
+
+/// Print the Compose files after merging and interpolation
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "config", note = "[SERVICE...]")]
+pub struct Config {
+    /// only these services, and their dependencies
+    #[argh(positional)]
+    pub names: Vec<String>,
+    /// print only the names of the profiles
+    #[argh(switch)]
+    pub profiles: bool,
+    /// output format, "yaml" or "json" (default "yaml")
+    #[argh(option, arg_name = "string")]
+    pub format: Option<String>,
+    /// print only the images
+    #[argh(switch)]
+    pub images: bool,
+    /// do not interpolate variables
+    #[argh(switch)]
+    pub no_interpolate: bool,
+    /// only validate the files
+    #[argh(switch, short = 'q')]
+    pub quiet: bool,
+    /// print only the names of the services
+    #[argh(switch)]
+    pub services: bool,
+    /// print only the names of the volumes
+    #[argh(switch)]
+    pub volumes: bool,
+}
+
+/// Copy files between the local file system and a running service
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "cp", note = "SERVICE:SRC_PATH|SRC_PATH|- DEST_PATH|SERVICE:DEST_PATH|-")]
+pub struct Cp {
+    /// from a service, keep the owners (needs root); to a service, give the files to its user
+    #[argh(switch, short = 'a')]
+    pub archive: bool,
+    /// always follow a symbolic link in SRC_PATH
+    #[argh(switch, short = 'L')]
+    pub follow_link: bool,
+    /// the replica (default: from the first, and to all)
+    #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
+    pub index: Option<u64>,
+    /// the source
+    #[argh(positional)]
+    pub source: String,
+    /// the destination
+    #[argh(positional)]
+    pub destination: String,
+}
+
+/// Stop and remove services, with their networks, secrets and configs
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "down", note = "[SERVICE...]")]
+pub struct Down {
+    /// also remove the services that are not in the file
+    #[argh(switch)]
+    pub remove_orphans: bool,
+    /// seconds until SIGKILL (default: the stop_grace_period)
+    #[argh(option, arg_name = "uint", from_str_fn(value::uint), short = 't')]
+    pub timeout: Option<u64>,
+    /// also remove the volumes on all nodes, except external ones
+    #[argh(switch, short = 'v')]
+    pub volumes: bool,
+    /// only these services
+    #[argh(positional)]
+    pub services: Vec<String>,
+}
+
+/// Execute a command in a running service
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "exec", note = "SERVICE COMMAND [ARG...]")]
+pub struct Exec {
+    /// run the command in the background
+    #[argh(switch, short = 'd')]
+    pub detach: bool,
+    /// the replica (default: the first)
+    #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
+    pub index: Option<u64>,
+    /// give extended privileges to the command
+    #[argh(switch)]
+    pub privileged: bool,
+    /// set environment variables
+    #[argh(option, arg_name = "list", short = 'e')]
+    pub env: Vec<String>,
+    /// forward standard input (default true)
+    #[argh(option, arg_name = "bool", from_str_fn(value::boolean), short = 'i')]
+    pub interactive: Option<bool>,
+    /// do not allocate a terminal
+    #[argh(switch, short = 'T')]
+    pub no_tty: bool,
+    /// allocate a terminal (default: if this command has one)
+    #[argh(option, arg_name = "bool", from_str_fn(value::boolean), short = 't')]
+    pub tty: Option<bool>,
+    /// run as this user
+    #[argh(option, arg_name = "string", short = 'u')]
+    pub user: Option<String>,
+    /// working directory in the container
+    #[argh(option, arg_name = "string", short = 'w')]
+    pub workdir: Option<String>,
+    /// the service, the command and its arguments
+    #[argh(positional, greedy)]
+    pub words: Vec<String>,
+}
+
+/// Print the logs of the services
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "logs", note = "[SERVICE...]")]
+pub struct Logs {
+    /// only the current container of this replica
+    #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
+    pub index: Option<u64>,
+    /// follow log output
+    #[argh(switch, short = 'f')]
+    pub follow: bool,
+    /// print no colours, which is always the case
+    #[argh(switch)]
+    pub no_color: bool,
+    /// do not prefix log lines with their service
+    #[argh(switch)]
+    pub no_log_prefix: bool,
+    /// show logs since a time (e.g. "2013-01-02T13:23:37Z") or duration (e.g. "42m")
+    #[argh(option, arg_name = "string")]
+    pub since: Option<String>,
+    /// number of lines to show from the end of each task's log (default "all")
+    #[argh(option, arg_name = "string", short = 'n')]
+    pub tail: Option<String>,
+    /// show timestamps
+    #[argh(switch, short = 't')]
+    pub timestamps: bool,
+    /// show logs before a time or duration
+    #[argh(option, arg_name = "string")]
+    pub until: Option<String>,
+    /// only these services
+    #[argh(positional)]
+    pub services: Vec<String>,
+}
+
+/// List projects
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "ls")]
+pub struct Ls {
+    /// only projects whose name contains a text, as "name=TEXT"
+    #[argh(option, arg_name = "string")]
+    pub filter: Option<String>,
+    /// also list stopped projects
+    #[argh(switch, short = 'a')]
+    pub all: bool,
+    /// format output: "table", "table TEMPLATE", "json" or a Go template
+    #[argh(option, arg_name = "string")]
+    pub format: Option<String>,
+    /// only display names
+    #[argh(switch, short = 'q')]
+    pub quiet: bool,
+}
+
+/// List the containers of the project
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "ps", note = "[SERVICE...]")]
+pub struct Ps {
+    /// also list stopped containers and one-off tasks
+    #[argh(switch, short = 'a')]
+    pub all: bool,
+    /// only containers in a state, as "status=STATE"
+    #[argh(option, arg_name = "string")]
+    pub filter: Option<String>,
+    /// format output: "table", "table TEMPLATE", "json" or a Go template
+    #[argh(option, arg_name = "string")]
+    pub format: Option<String>,
+    /// do not truncate output
+    #[argh(switch)]
+    pub no_trunc: bool,
+    /// only display IDs
+    #[argh(switch, short = 'q')]
+    pub quiet: bool,
+    /// only display the names of the services
+    #[argh(switch)]
+    pub services: bool,
+    /// only containers in this state: "created", "running", "restarting" or "exited"
+    #[argh(option, arg_name = "list")]
+    pub status: Vec<String>,
+    /// only these services
+    #[argh(positional)]
+    pub names: Vec<String>,
+}
+
+/// Pull the images of the services, for the next "up"
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "pull", note = "[SERVICE...]")]
+pub struct Pull {
+    /// exit with 0 even if an image cannot be pulled
+    #[argh(switch)]
+    pub ignore_pull_failures: bool,
+    /// also pull the images of dependencies
+    #[argh(switch)]
+    pub include_deps: bool,
+    /// suppress progress output
+    #[argh(switch, short = 'q')]
+    pub quiet: bool,
+    /// only these services
+    #[argh(positional)]
+    pub services: Vec<String>,
+}
+
+/// Restart services, without applying changes of the file
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "restart", note = "[SERVICE...]")]
+pub struct Restart {
+    /// do not restart dependents that have "restart: true"
+    #[argh(switch)]
+    pub no_deps: bool,
+    /// seconds until SIGKILL (default: the stop_grace_period)
+    #[argh(option, arg_name = "uint", from_str_fn(value::uint), short = 't')]
+    pub timeout: Option<u64>,
+    /// only these services
+    #[argh(positional)]
+    pub services: Vec<String>,
+}
+
+/// Run a one-off command with the settings and data of a service
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "run", note = "SERVICE [COMMAND] [ARG...]")]
+pub struct Run {
+    /// run in the background, and print the container's ID
+    #[argh(switch, short = 'd')]
+    pub detach: bool,
+    /// override the entrypoint
+    #[argh(option, arg_name = "string")]
+    pub entrypoint: Option<String>,
+    /// set a container label
+    #[argh(option, arg_name = "list", short = 'l')]
+    pub label: Vec<String>,
+    /// do not start dependencies
+    #[argh(switch)]
+    pub no_deps: bool,
+    /// publish a port
+    #[argh(option, arg_name = "list", short = 'p')]
+    pub publish: Vec<String>,
+    /// when to pull images: "always", "missing" or "never" (default "missing")
+    #[argh(option, arg_name = "string")]
+    pub pull: Option<String>,
+    /// remove the services that are not in the file
+    #[argh(switch)]
+    pub remove_orphans: bool,
+    /// remove the task when it exits, which always happens without --detach
+    #[argh(switch)]
+    pub rm: bool,
+    /// publish the service's ports
+    #[argh(switch, short = 'P')]
+    pub service_ports: bool,
+    /// use the service's names on its networks
+    #[argh(switch)]
+    pub use_aliases: bool,
+    /// mount a volume or path, as SOURCE:TARGET[:ro]
+    #[argh(option, arg_name = "list", short = 'v')]
+    pub volume: Vec<String>,
+    /// set environment variables
+    #[argh(option, arg_name = "list", short = 'e')]
+    pub env: Vec<String>,
+    /// forward standard input (default true)
+    #[argh(option, arg_name = "bool", from_str_fn(value::boolean), short = 'i')]
+    pub interactive: Option<bool>,
+    /// do not allocate a terminal
+    #[argh(switch, short = 'T')]
+    pub no_tty: bool,
+    /// allocate a terminal (default: if this command has one)
+    #[argh(option, arg_name = "bool", from_str_fn(value::boolean), short = 't')]
+    pub tty: Option<bool>,
+    /// run as this user
+    #[argh(option, arg_name = "string", short = 'u')]
+    pub user: Option<String>,
+    /// working directory in the container
+    #[argh(option, arg_name = "string", short = 'w')]
+    pub workdir: Option<String>,
+    /// the service, the command and its arguments
+    #[argh(positional, greedy)]
+    pub words: Vec<String>,
+}
+
+/// Start services that are stopped or have exited
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "start", note = "[SERVICE...]")]
+pub struct Start {
+    /// wait until the services are healthy
+    #[argh(switch)]
+    pub wait: bool,
+    /// only these services
+    #[argh(positional)]
+    pub services: Vec<String>,
+}
+
+/// Stop services until the next "start" or "up"
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "stop", note = "[SERVICE...]")]
+pub struct Stop {
+    /// seconds until SIGKILL (default: the stop_grace_period)
+    #[argh(option, arg_name = "uint", from_str_fn(value::uint), short = 't')]
+    pub timeout: Option<u64>,
+    /// only these services
+    #[argh(positional)]
+    pub services: Vec<String>,
+}
+
+/// Create, update and start services
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "up", note = "[SERVICE...]")]
+pub struct Up {
+    /// fail if a service has a build section, because skep builds no images
+    #[argh(switch)]
+    pub build: bool,
+    /// create services, but leave them stopped
+    #[argh(switch)]
+    pub no_start: bool,
+    /// stop all services when a container exits
+    #[argh(switch)]
+    pub abort_on_container_exit: bool,
+    /// stop all services when a container fails
+    #[argh(switch)]
+    pub abort_on_container_failure: bool,
+    /// exit once the services have started, instead of following their logs
+    #[argh(switch, short = 'd')]
+    pub detach: bool,
+    /// print what would be created, changed and removed, and change nothing
+    #[argh(switch)]
+    pub dry_run: bool,
+    /// exit with this service's status; implies --abort-on-container-exit
+    #[argh(option, arg_name = "string")]
+    pub exit_code_from: Option<String>,
+    /// replace the containers even if nothing has changed
+    #[argh(switch)]
+    pub force_recreate: bool,
+    /// build no images, which is always the case
+    #[argh(switch)]
+    pub no_build: bool,
+    /// print no colours, which is always the case
+    #[argh(switch)]
+    pub no_color: bool,
+    /// do not prefix log lines with their service
+    #[argh(switch)]
+    pub no_log_prefix: bool,
+    /// do not start dependencies
+    #[argh(switch)]
+    pub no_deps: bool,
+    /// do not apply changes to existing services
+    #[argh(switch)]
+    pub no_recreate: bool,
+    /// when to pull images: "always", "missing" or "never" (default "missing")
+    #[argh(option, arg_name = "string")]
+    pub pull: Option<String>,
+    /// suppress progress output
+    #[argh(switch)]
+    pub quiet_pull: bool,
+    /// remove the services that are not in the file
+    #[argh(switch)]
+    pub remove_orphans: bool,
+    /// override a number of replicas, as SERVICE=COUNT
+    #[argh(option, arg_name = "list")]
+    pub scale: Vec<String>,
+    /// show timestamps
+    #[argh(switch)]
+    pub timestamps: bool,
+    /// wait until the services are healthy; implies --detach
+    #[argh(switch)]
+    pub wait: bool,
+    /// fail after this many seconds of waiting
+    #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
+    pub wait_timeout: Option<u64>,
+    /// only these services
+    #[argh(positional)]
+    pub services: Vec<String>,
+}

@@ -1,0 +1,41 @@
+//! The settings of one deploy, from the flags of `stack deploy` or of a `compose` command.
+
+use std::collections::BTreeSet;
+
+use crate::compose::stack::ResolveImage;
+
+#[derive(Debug, Default)]
+pub(super) struct DeployOptions {
+    pub goal: Goal,
+    /// The deploy fails if it has not reached its goal after this many seconds.
+    pub timeout: Option<u64>,
+    pub dry_run: bool,
+    pub quiet: bool,
+    /// Remove the stack's services that are not in the file.
+    pub prune: bool,
+    /// Overrides the `pull_policy` of all services.
+    pub resolve_image: Option<ResolveImage>,
+    pub with_registry_auth: bool,
+    /// The services that are planned, because they may share data with others, but not written.
+    pub skipped: BTreeSet<String>,
+    /// The services that restart even if they are unchanged.
+    pub recreated: BTreeSet<String>,
+    /// Existing services keep their definition, and are only started.
+    pub keep_definitions: bool,
+    /// New services are created stopped, and those that are down stay down.
+    pub no_start: bool,
+}
+
+/// What a deploy waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Goal {
+    /// All services are written.
+    #[default]
+    Written,
+    /// Their tasks have started, and have not failed at once.
+    Started,
+    /// The tasks have also passed their health checks.
+    Healthy,
+    /// The tasks have also run for a while, and the updates are complete.
+    Stable,
+}

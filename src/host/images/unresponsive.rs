@@ -1,0 +1,85 @@
+//! Remembers the registries that have just kept a lookup waiting in vain, so that a deploy waits
+//! once for each of them and not once for each service. Pulls are not affected.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::error::{ImageError, Result};
+use crate::base::error_chain;
+
+/// A lookup that fails sooner is cheap to repeat.
+const SLOW: Duration = Duration::from_secs(1);
+
+/// How long the lookups at such a registry fail at once.
+const LIFETIME: Duration = Duration::from_secs(30);
+
+/// Registries that are kept. A further one replaces the oldest.
+const REGISTRIES_MAX: usize = 16;
+
+/// The time, host and cause of each recent failure, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Unresponsive(Mutex<VecDeque<(Instant, String, String)>>);
+
+impl Unresponsive {
+    /// Runs `lookup`, unless the registry at `host` has recently failed to respond.
+    pub(super) fn guard<T>(&self, host: &str, lookup: impl FnOnce() -> Result<T>) -> Result<T> {
+        let start = Instant::now();
+        self.check(start, host)?;
+        lookup().inspect_err(|error| self.record(start, Instant::now(), host, error))
+    }
+
+    /// Allows lookups again, because the registry has responded.
+    pub(super) fn forget(&self, host: &str) {
+        self.lock().retain(|(_, failed, _)| failed != host);
+    }
+
+    fn check(&self, now: Instant, host: &str) -> Result<()> {
+        let mut failures = self.lock();
+        failures.retain(|(at, ..)| now.duration_since(*at) < LIFETIME);
+        let Some((at, _, cause)) = failures.iter().find(|(_, failed, _)| failed == host) else {
+            return Ok(());
+        };
+        let secs = (LIFETIME - now.duration_since(*at)).as_secs() + 1;
+        Err(ImageError::Unresponsive { host: host.to_owned(), secs, cause: cause.clone() })
+    }
+
+    fn record(&self, start: Instant, now: Instant, host: &str, error: &ImageError) {
+        let own = if let ImageError::Mirrors { error, .. } = error { error } else { error };
+        let is_silent = matches!(own, ImageError::Transport { .. } | ImageError::Slow { .. });
+        if is_silent && now.duration_since(start) >= SLOW {
+            let mut failures = self.lock();
+            if failures.len() == REGISTRIES_MAX {
+                failures.pop_front();
+            }
+            failures.push_back((now, host.to_owned(), error_chain::format(error)));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<(Instant, String, String)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_failure_without_a_response_is_remembered() {
+        let (registries, start) = (Unresponsive::default(), Instant::now());
+        let source = Box::new(ureq::Error::HostNotFound);
+        let silent = ImageError::Transport { operation: "fetch", url: "url".to_owned(), source };
+        let unknown = ImageError::ManifestUnknown { name: "app:1".to_owned() };
+        let end = start + SLOW;
+        registries.record(start, end, "silent", &silent);
+        registries.record(start, end, "slow", &unknown);
+        registries.record(end, end, "refusing", &silent);
+        let is_asked = |now, host| registries.check(now, host).is_ok();
+        assert_eq!(["silent", "slow", "refusing"].map(|it| is_asked(end, it)), [false, true, true]);
+        assert!(is_asked(end + LIFETIME, "silent"));
+        registries.record(start, end, "silent", &silent);
+        registries.forget("silent");
+        assert!(is_asked(end, "silent"));
+    }
+}

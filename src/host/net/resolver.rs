@@ -1,0 +1,51 @@
+//! Connects a task's loopback interface to the node's resolver, with an nft table in the task's own
+//! namespace. The table is deleted with the namespace.
+//!
+//! - Queries to 127.0.0.11 go to the gateway. No socket is bound, so the task can use port 53.
+//! - If the task's name server is on its own loopback, the resolver forwards queries to the task's
+//!   address. They arrive at that server from 127.0.0.1.
+//!
+//! Both need `route_localnet`. That exposes nothing, because the host forwards no packet for a
+//! loopback address.
+
+use std::net::Ipv4Addr;
+
+use super::steps::TASK_LINK;
+use super::{Net, NetError, Result, TaskNet, sysctl};
+use crate::model::protocol::route::RESOLVER_ADDRESS;
+
+impl Net {
+    /// Installs the table. Call it after [`Net::setup_task`]. Idempotent.
+    ///
+    /// # Errors
+    /// When the namespace cannot be entered or nft rejects the table.
+    pub(crate) fn redirect_dns(&self, task: &TaskNet, own_server: Option<Ipv4Addr>) -> Result<()> {
+        // The resolver knows a task by its last address.
+        let Some(last) = task.addresses.last() else { return Ok(()) };
+        let table = render(last.address, self.names.gateway, own_server);
+        self.in_namespace(task.task, &|| {
+            sysctl::set(&format!("ipv4/conf/{TASK_LINK}/route_localnet"), "1")
+                .map_err(NetError::Sysctl)?;
+            self.nft.apply("redirect DNS queries", &table).map_err(NetError::Nft)
+        })
+    }
+}
+
+/// The table as one transaction.
+fn render(address: Ipv4Addr, gateway: Ipv4Addr, own_server: Option<Ipv4Addr>) -> String {
+    let mut text = String::from("add table ip skep_dns\nflush table ip skep_dns\n");
+    let mut add = |hook: &str, priority: i32, rule: String| {
+        text += &format!(
+            "add chain ip skep_dns {hook} {{ type nat hook {hook} priority {priority}; }}\n\
+             add rule ip skep_dns {hook} udp dport 53 {rule}\n\
+             add rule ip skep_dns {hook} tcp dport 53 {rule}\n"
+        );
+    };
+    add("output", -100, format!("ip daddr {RESOLVER_ADDRESS} dnat to {gateway}"));
+    add("postrouting", 100, format!("ip saddr 127.0.0.0/8 ip daddr {gateway} snat to {address}"));
+    if let Some(server) = own_server {
+        add("prerouting", -100, format!("ip saddr {gateway} ip daddr {address} dnat to {server}"));
+        add("input", 100, format!("ip saddr {gateway} ip daddr {server} snat to 127.0.0.1"));
+    }
+    text
+}

@@ -1,0 +1,84 @@
+//! Adds the DNS names whose answer depends on the task that asks.
+//!
+//! - A name of a service in the task's own stack hides the same name of any other service.
+//! - The names of the task's own service resolve to the task while the service has no task in
+//!   rotation, so that a health check can use them. If there is such a task, the names keep leading
+//!   to it, because a new member of a clustered program joins that way.
+//!
+//! The table has an entry only where the answer differs from the network's.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use super::hostnames::Hostnames;
+use super::table::{DnsNames, LocalTask, Service};
+use crate::base::id::{NetworkId, ServiceId};
+use crate::model::local_data::LABEL_NAMESPACE;
+use crate::model::protocol::route::caller_name;
+
+type Services = BTreeMap<(NetworkId, ServiceId), Service>;
+
+/// Adds the entries of all local tasks to `names`, which must have the names of all services.
+pub(super) fn add(
+    names: &mut DnsNames,
+    locals: &[LocalTask],
+    services: &Services,
+    hostnames: &Hostnames,
+) {
+    for local in locals {
+        let mut networks: Vec<NetworkId> = local.attached.iter().map(|it| it.0.network).collect();
+        // The resolver searches the networks in this order.
+        networks.sort_unstable();
+        let preferred = preferred_names(local, services, hostnames);
+        for (_, name) in preferred.0.keys() {
+            let answer = resolve(&preferred, &Hostnames::default(), &networks, name);
+            if answer != resolve(names, hostnames, &networks, name) {
+                for (own, _) in &local.attached {
+                    names.add(own.network, &caller_name(own.address, name), &answer);
+                }
+            }
+        }
+    }
+}
+
+/// The answer from the first of `networks` that has the name.
+fn resolve(
+    names: &DnsNames,
+    hostnames: &Hostnames,
+    networks: &[NetworkId],
+    name: &str,
+) -> Vec<Ipv4Addr> {
+    let on_network = |network: &NetworkId| {
+        let service = names.0.get(&(*network, name.to_owned())).map(Vec::as_slice);
+        service.or_else(|| Some(hostnames.get(*network, name)).filter(|it| !it.is_empty()))
+    };
+    networks.iter().find_map(on_network).unwrap_or_default().to_vec()
+}
+
+/// The names of the task's own stack and service, on its networks.
+fn preferred_names(local: &LocalTask, services: &Services, hostnames: &Hostnames) -> DnsNames {
+    let stack = local.task.service_labels.get(LABEL_NAMESPACE);
+    let mut names = DnsNames::default();
+    for (own, _) in &local.attached {
+        for ((network, _), service) in services {
+            if *network == own.network && stack.is_some_and(|stack| is_in_stack(service, stack)) {
+                names.add_service(*network, service, hostnames);
+            }
+        }
+        if let Some(service) = services.get(&(own.network, local.task.service))
+            && service.backends.is_empty()
+        {
+            for name in std::iter::once(&service.name).chain(&service.aliases) {
+                names.0.insert((own.network, name.to_ascii_lowercase()), vec![own.address]);
+            }
+        }
+    }
+    names
+}
+
+/// A stack's service is named `STACK_KEY` and has the alias `KEY`. The alias shows that
+/// `shop_old_db` belongs to the stack `shop_old`, and not to `shop`.
+fn is_in_stack(service: &Service, stack: &str) -> bool {
+    let key = service.name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
+    service.aliases.iter().any(|alias| Some(alias.as_str()) == key)
+}
