@@ -1,0 +1,37 @@
+# shellcheck shell=bash disable=SC2154,SC2034 # The variables are shared with observe.sh.
+# Times `up -d` of ten services. A cold `up` has the image, but no network or container.
+
+# Appends the duration in milliseconds to the file $1.
+time_up() {
+  local began=${EPOCHREALTIME/./}
+  compose up -d >>"$results/timing.$side.log" 2>&1 || die "up failed; see $results/timing.$side.log"
+  echo $(((${EPOCHREALTIME/./} - began) / 1000)) >>"$1"
+  [ "$(line_count compose ps -q --status running)" = 10 ] || die "$side: up returned before ten services ran"
+}
+
+# Prints the median, the minimum and the maximum. The first round pulls the image and does not count.
+summarise_times() {
+  sed 1d "$swarm_dir/$1/timing/$2" | sort -n | awk '{ v[NR] = $1 } END { print v[int((NR + 1) / 2)], v[1], v[NR] }'
+}
+
+compare_timing() {
+  local group=timing order=(docker skep) side kind slower=
+  for _ in $(seq 0 "${ROUNDS:-5}"); do
+    for side in "${order[@]}"; do
+      enter_project
+      jq -n '{services: [range(10) | {"app\(.)": {image: env.IMAGE}}] | add}' >compose.yaml
+      time_up cold
+      time_up unchanged
+      compose down >>"$results/timing.$side.log" 2>&1 || die "down failed; see $results/timing.$side.log"
+    done
+    order=("${order[1]}" "${order[0]}")
+  done
+  cd "$top" || exit
+  for kind in cold unchanged; do
+    echo "$kind $(summarise_times skep $kind) $(summarise_times docker $kind)" | awk '{
+      printf "up -d of ten services, %s: skep %d ms (%d to %d), Docker Compose %d ms (%d to %d), ratio %.2f\n",
+        $1, $2, $3, $4, $5, $6, $7, $2 / $5
+      exit ($2 > $5) }' || slower+=" $kind"
+  done
+  [ -z "$slower" ] || die "skep is slower than Docker Compose:$slower"
+}
