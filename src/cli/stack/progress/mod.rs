@@ -223,6 +223,9 @@ impl Progress {
             }
             false => (attempts.len() > ATTEMPTS_MAX, ATTEMPTS_MAX),
         };
+        if is_looping && !has_ended(latest) && !latest.status.err.is_empty() {
+            return Some(describe(latest, service));
+        }
         if is_looping {
             let failed = tasks.iter().rfind(|task| has_failed(task));
             let cause = failed.map_or("a task exited".to_owned(), |task| describe(task, service));
