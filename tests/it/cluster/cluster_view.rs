@@ -57,6 +57,19 @@ fn keys(object: &Value) -> Vec<&String> {
     object.as_object().unwrap().keys().collect()
 }
 
+/// The proxy can reach the address and knows the ports that the socket reports.
+fn assert_web_is_reachable(manager: &Node, socket: &Socket) {
+    let web = socket.get("/containers/app-web-1/json");
+    assert_eq!(keys(&web["Config"]["ExposedPorts"]), ["53/udp", "80/tcp", "81/tcp", "82/tcp"]);
+    let networks = &web["NetworkSettings"]["Networks"];
+    assert_eq!(keys(networks), ["app_default"]);
+    let url = format!("http://{}/", networks["app_default"]["IPAddress"].as_str().unwrap());
+    manager.wait("the address is reachable", || {
+        let output = manager.skep(&["exec", "app_proxy", "busybox", "wget", "-qO-", &url]);
+        (output.out == "hello\n").then_some(())
+    });
+}
+
 #[test]
 fn a_replicated_service_sees_the_containers_and_events_of_all_nodes() {
     let cluster = start(&["worker", "worker"]);
@@ -90,15 +103,7 @@ fn a_replicated_service_sees_the_containers_and_events_of_all_nodes() {
         );
     };
     socket.request("POST /containers/app-web-1/stop", "403");
-    let web = socket.get("/containers/app-web-1/json");
-    assert_eq!(keys(&web["Config"]["ExposedPorts"]), ["53/udp", "80/tcp", "81/tcp", "82/tcp"]);
-    let networks = &web["NetworkSettings"]["Networks"];
-    assert_eq!(keys(networks), ["app_default"]);
-    let url = format!("http://{}/", networks["app_default"]["IPAddress"].as_str().unwrap());
-    manager.wait("the address is reachable", || {
-        let output = manager.skep(&["exec", "app_proxy", "busybox", "wget", "-qO-", &url]);
-        (output.out == "hello\n").then_some(())
-    });
+    assert_web_is_reachable(manager, &socket);
 
     services.push_str(
         "
