@@ -41,7 +41,7 @@ test("says why a task waits, and why one failed", async () => {
   await create("transcoder", "--constraint", "node.labels.gpu==yes", "shop/api:1");
   await see(page, ".problem", /transcoder.1 is pending: no suitable node/);
   await create("backup", "--restart-delay", "30s", "shop/api:1", "sh", "-c", "echo disk not found >&2; exit 3");
-  await see(page, ".problem", /backup.1 failed.*non-zero exit \(3\).*next try in \d+ s/);
+  await see(page, ".problem", /backup.1 failed.*non-zero exit \(3\).*next run in \d+ s/);
   await see(page, ".event", "backup.1 exited with 3");
   await page.locator(".problem .name", { hasText: "backup" }).click();
   await page.locator(".task", { hasText: "Failed" }).locator(".name").first().click();

@@ -46,6 +46,26 @@ test("a service that waits for the user shows the cause and the remedy", async (
   await see(page, ".tile", "49 of 50");
 });
 
+test("an unhealthy task and a failed periodic run are problems, but a scheduled run is not", async () => {
+  const [service, task] = structuredClone([mock.services[2], mock.tasks[20]]);
+  Object.assign(mock.tasks[20].Status, { Unhealthy: true, Err: "no response" });
+  await see(page, ".problem", /Degradedshop_db.*shop_db.1 is unhealthy: no response/);
+
+  const NotBefore = new Date(Date.now() + 86_000_000).toISOString();
+  mock.services[2].Spec.TaskTemplate.RestartPolicy = { Delay: 86_400e9 };
+  mock.services[2].ServiceStatus.RunningTasks = 9;
+  mock.tasks.push({ ...task, ID: "next", DesiredState: "ready", Status: { State: "ready" }, NotBefore });
+  Object.assign(mock.tasks[20], { DesiredState: "shutdown", Status: { State: "failed", Err: "disk full" } });
+  await see(page, ".problem", /shop_db.*disk full.*next run in 23 h/);
+  mock.tasks[20].Status = { State: "complete" };
+  await see(page, ".service", /shop_db.*Scheduled/);
+  assert.deepEqual(await texts(".problem .name"), ["ci_mail", "pi40"]);
+
+  mock.tasks.pop();
+  [mock.services[2], mock.tasks[20]] = [service, task];
+  await see(page, ".tile", "499 of 500");
+});
+
 test("a refresh keeps the scroll position, the focus and the selection", async () => {
   await page.getByRole("button", { name: "Show all 50 nodes" }).click();
   assert.equal(await page.locator(".node").count(), 50);

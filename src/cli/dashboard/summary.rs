@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::cli::client::query::{ellipsis, strip_digest};
 use crate::cli::output::{age, cause};
 use crate::cli::service::ls::mode;
+use crate::cli::stack::progress::is_periodic;
 use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
@@ -83,6 +84,7 @@ fn service(service: &Service, updated: u64) -> Value {
         "image": image(&service.spec.task_template),
         "mode": mode(service),
         "stopped": service.spec.stopped,
+        "periodic": is_periodic(service),
         "running": status.running_tasks,
         "desired": status.desired_tasks,
         "completed": status.completed_tasks,
@@ -128,6 +130,7 @@ fn task(task: &Task) -> Value {
         "image": image(&task.spec),
         "state": task.status.state,
         "desired": task.desired_state,
+        "unhealthy": task.status.unhealthy,
         "error": error(&task.status.err),
         "time": millis(&task.status.timestamp),
         "pull": task.status.pull.as_ref().map(ToString::to_string),

@@ -13,7 +13,7 @@ mod options;
 mod order;
 mod payloads;
 mod plan;
-mod progress;
+pub(super) mod progress;
 mod remove;
 mod resources;
 mod restarts;

@@ -129,14 +129,15 @@ impl<'a> Rollout<'a> {
             if progress.is_some_and(|progress| condition.is_none_or(|it| progress.satisfies(it))) {
                 continue;
             }
-            let is_unhealthy =
-                condition == Some(Condition::Healthy) && progress.is_some_and(|it| it.is_unhealthy);
-            let has_failed = is_unhealthy || progress.is_some_and(|it| it.failure.is_some());
+            let problem = progress
+                .and_then(Progress::health_problem)
+                .filter(|_| condition == Some(Condition::Healthy));
+            let has_failed = problem.is_some() || progress.is_some_and(|it| it.failure.is_some());
             if !has_failed && !self.skipped.contains_key(name.as_str()) {
                 readiness =
                     Readiness::Waiting(name.clone(), condition.unwrap_or(Condition::Started));
             } else if required {
-                let state = if is_unhealthy { ", which is unhealthy" } else { "" };
+                let state = problem.map(|it| format!(", which {it}")).unwrap_or_default();
                 return Readiness::Blocked(format!("not deployed, because it needs {name}{state}"));
             }
         }

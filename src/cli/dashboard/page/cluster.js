@@ -1,7 +1,7 @@
 // Links the nodes, services and tasks of the state stream, and rates the health of each.
 
 /** @import { NodeSummary, NodeUsage, ServiceSummary, State, TaskSummary, TaskUsage } from "./types.js" */
-import { ago, capitalize, dotted } from "./format.js";
+import { ago, capitalize, dotted, duration } from "./format.js";
 
 /** @typedef {"bad" | "warn" | "busy" | "ok" | "idle"} Level */
 /** @typedef {{level: Level, label: string, reason: string}} Health */
@@ -125,7 +125,7 @@ function linkTask(task, service, node) {
   const isWanted = task.desired !== "shutdown" && task.desired !== "remove";
   return {
     ...task,
-    ...(isLost ? health("bad", "Lost", `${node.name} is down`) : taskHealth(task, isWanted)),
+    ...(isLost ? health("bad", "Lost", `${node.name} is down`) : taskHealth(task, isWanted, service.periodic)),
     name: task.slot ? `${service.name}.${task.slot}` : service.name,
     nodeName: node?.name ?? task.node.slice(0, 12),
     isCurrent: !hasEnded && (isWanted || (task.state === "running" && !isLost)),
@@ -136,17 +136,22 @@ function linkTask(task, service, node) {
 /**
  * @param {TaskSummary} task
  * @param {boolean} isWanted
+ * @param {boolean} isPeriodic
  */
-function taskHealth(task, isWanted) {
+function taskHealth(task, isWanted, isPeriodic) {
   const label = capitalize(task.state);
   if (task.state === "failed" || task.state === "rejected") return health("bad", label, task.error);
   if (ENDED.includes(task.state)) return health("idle", label, task.error);
   if (!isWanted) return task.state === "running" ? health("busy", "Stopping") : health("idle", "Cancelled");
+  if (task.unhealthy) return health("warn", "Unhealthy", task.error);
   if (task.state === "running") return health("ok", label, task.error);
   if (task.pull) return health("busy", "Pulling", capitalize(task.pull));
   if (task.error) return health("warn", label, task.error);
   const delay = Math.ceil(((task.retryAt ?? 0) - Date.now()) / 1000);
-  return delay > 0 ? health("warn", "Waiting", `next try in ${delay} s`) : health("busy", label);
+  if (delay <= 0) return health("busy", label);
+  return isPeriodic
+    ? health("idle", "Waiting", `next run in ${duration(delay)}`)
+    : health("warn", "Waiting", `next try in ${delay} s`);
 }
 
 /**
@@ -176,6 +181,9 @@ function serviceHealth(service, tasks) {
   if (running < desired) {
     const isStarting = tasks.some((task) => task.isCurrent && task.level === "busy");
     const hasExited = !isStarting && tasks.find((task) => !task.isCurrent)?.state === "complete";
+    if (service.periodic && delayed && !blocked && lastRunsSucceeded(tasks)) {
+      return health("idle", "Scheduled", `${capitalize(delayed.reason)}.`);
+    }
     if (hasExited && !cause && !isJob) return health("idle", "Exited", "The restart policy does not replace the task.");
     if (!cause && (isStarting || !failure)) return health("busy", "Starting");
     return running > 0 ? health("warn", "Degraded", cause || failure) : health("bad", "Down", cause || failure);
@@ -186,6 +194,17 @@ function serviceHealth(service, tasks) {
   }
   if (blocked) return health("warn", "Degraded", cause);
   return recentFailure ? health("warn", "Restarted", recentFailure) : health("ok", "Running");
+}
+
+/**
+ * Whether each waiting task follows one that has exited with 0.
+ * @param {Task[]} tasks Newest first.
+ */
+function lastRunsSucceeded(tasks) {
+  const ended = tasks.filter((task) => !task.isCurrent);
+  return tasks
+    .filter((task) => task.isCurrent && task.label === "Waiting")
+    .every(({ slot, node }) => ended.find((it) => (slot ? it.slot === slot : it.node === node))?.state === "complete");
 }
 
 /** @param {number | null | undefined} time */

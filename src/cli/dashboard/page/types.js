@@ -22,6 +22,7 @@
  * @property {string} image
  * @property {string} mode
  * @property {boolean} stopped
+ * @property {boolean} periodic Its restart delay runs it on a schedule.
  * @property {number} running
  * @property {number} desired
  * @property {number} completed
@@ -43,6 +44,7 @@
  * @property {number | null} time When the state last changed.
  * @property {string | null} pull The progress of the image pull that the task waits for.
  * @property {number | null} retryAt When the restart delay ends.
+ * @property {boolean} unhealthy It runs although its health check fails.
  */
 
 /**

@@ -4,8 +4,9 @@ mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::snapshot::has_failed;
+pub(in crate::cli) use self::snapshot::is_periodic;
 pub(super) use self::snapshot::{Outage, Snapshot, correct_states, has_ended};
-use self::snapshot::{has_failed, is_periodic};
 use super::options::Goal;
 use crate::base::escape;
 use crate::cli::output::age::{now_micros, parse_micros};
@@ -40,7 +41,9 @@ pub(super) struct Progress {
     /// A task has failed during the deploy or just before it.
     has_crashed: bool,
     /// A task runs although its health check fails.
-    pub is_unhealthy: bool,
+    is_unhealthy: bool,
+    /// A task that should become healthy has exited for good.
+    has_exited: bool,
     /// This deploy has created or updated the service.
     is_written: bool,
     /// Tasks that had ended before the deploy.
@@ -92,8 +95,34 @@ impl Progress {
         match condition {
             Condition::Started => self.started,
             // A task with a health check stays in the state `starting` until the first verdict.
-            Condition::Healthy => self.ready && !self.is_unhealthy,
+            Condition::Healthy => self.ready && self.health_problem().is_none(),
             Condition::Completed => self.completed,
+        }
+    }
+
+    /// Why the service does not become healthy, as a predicate.
+    pub(super) const fn health_problem(&self) -> Option<&'static str> {
+        match (self.is_unhealthy, self.has_exited) {
+            (true, _) => Some("is unhealthy"),
+            (false, true) => Some("has exited"),
+            (false, false) => None,
+        }
+    }
+
+    fn check_health(&mut self, service: &Service, latest: &[&Task], has_exited: bool) {
+        let container = service.spec.task_template.container_spec.iter();
+        let mut tests = container.flat_map(|it| &it.healthcheck).filter_map(|it| it.test.first());
+        let has_check = tests.any(|it| it != "NONE");
+        // The check may be the image's, and Compose accepts no dependency that has exited.
+        self.has_exited = has_exited && !is_periodic(service) && (has_check || is_compose(service));
+        self.is_unhealthy = latest.iter().any(|task| task.status.unhealthy);
+        if self.is_unhealthy {
+            self.summary.push_str(", unhealthy");
+            if matches!(self.goal, Goal::Healthy | Goal::Stable) {
+                self.failure.get_or_insert_with(|| "its health check fails".to_owned());
+            }
+        } else if self.has_exited && has_check && self.goal == Goal::Healthy {
+            self.failure.get_or_insert_with(|| "it has a health check, but has exited".to_owned());
         }
     }
 
@@ -125,18 +154,12 @@ impl Progress {
                     .values()
                     .flatten()
                     .any(|it| it.status.state == "failed" && !self.preexisting.contains(&it.id)));
-        self.is_unhealthy = latest.iter().any(|task| task.status.unhealthy);
         self.summary = match (is_job, done) {
             (true, _) => format!("{done}/{desired} complete"),
             (false, 0) => format!("{running}/{desired} running"),
             (false, _) => format!("{running}/{desired} running, {done} exited"),
         };
-        if self.is_unhealthy {
-            self.summary.push_str(", unhealthy");
-            if matches!(self.goal, Goal::Healthy | Goal::Stable) {
-                self.failure.get_or_insert_with(|| "its health check fails".to_owned());
-            }
-        }
+        self.check_health(service, &latest, done > 0 && !is_job);
         self.pull = task_pull::combined(latest.iter().copied());
         let waiting = slots.values().find(|it| it.last().is_some_and(|it| !is_settled(it)));
         if let Some(tasks) = waiting.filter(|_| !self.ready) {

@@ -130,7 +130,7 @@ pub(super) fn has_failed(task: &Task) -> bool {
     matches!(task.status.state.as_str(), "failed" | "rejected")
 }
 
-pub(super) fn is_periodic(service: &Service) -> bool {
+pub(in crate::cli) fn is_periodic(service: &Service) -> bool {
     let policy = service.spec.task_template.restart_policy.as_ref();
     policy.is_some_and(|it| it.delay > Some(RESTART_DELAY_NANOS))
 }
