@@ -36,6 +36,7 @@ impl Runtime {
         task: TaskId,
         deadline: Option<Instant>,
     ) -> Result<Option<u32>, RuntimeError> {
+        self.refresh_binds(task)?;
         let paths = self.paths(task);
         let Some(client) = self.connect(&paths)? else {
             return self.exited_or_missing(task).map(Some);

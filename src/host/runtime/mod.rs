@@ -61,6 +61,7 @@ pub mod runc;
 mod seccomp;
 mod shim_client;
 pub mod signals;
+mod stale_binds;
 mod standard_files;
 mod subpath;
 mod user;
@@ -204,6 +205,11 @@ impl TaskPaths {
     /// The tmpfs with the task's secrets and configs.
     fn files(&self) -> PathBuf {
         self.exec.join("files")
+    }
+
+    /// The inodes of the bind sources when the container was created; no file without binds.
+    fn bind_sources(&self) -> PathBuf {
+        self.exec.join("bind-sources")
     }
 
     fn shim_args(&self) -> PathBuf {

@@ -66,6 +66,7 @@ impl Runtime {
         let api = self.api_mounts(&paths);
         let (mut mounts, copy_ups) =
             mounts::user_mounts(inputs, task, &self.volumes, &api, self.has_recursive_read_only)?;
+        super::stale_binds::record(&paths, &inputs.container.mounts)?;
         mounts.extend(super::files::write(&paths.files(), &inputs.files)?);
         hit(Point::ContainerVolumes);
         let root = paths.root();

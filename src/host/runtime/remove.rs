@@ -115,7 +115,7 @@ impl Runtime {
     }
 
     /// Kills the container and asks its shim to exit. Kills an unresponsive shim.
-    fn stop_shim(&self, task: TaskId, paths: &TaskPaths) -> Result<(), RuntimeError> {
+    pub(super) fn stop_shim(&self, task: TaskId, paths: &TaskPaths) -> Result<(), RuntimeError> {
         if !has_shim(paths)? {
             return Ok(());
         }

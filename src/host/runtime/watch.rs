@@ -24,8 +24,14 @@ use crate::base::shim_wire::{Phase, Reply, Request};
 /// Retry interval for a shim that does not accept connections.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A task to be watched, with a connection to its shim if there is one yet.
-type WatchRequest = (TaskId, Option<ShimClient>);
+/// A change of the watched tasks.
+#[derive(Debug)]
+enum WatchRequest {
+    /// With a connection to the task's shim, if there is one yet.
+    Add(TaskId, Option<ShimClient>),
+    /// The thread closes the channel once it has removed the task.
+    Remove(TaskId, Sender<()>),
+}
 
 /// Handle to the thread, which exits when this is dropped.
 #[derive(Debug)]
@@ -81,12 +87,19 @@ impl Watcher {
     /// Takes over a connection that has sent its handshake. A duplicate for the same task is
     /// harmless.
     pub(super) fn watch(&self, task: TaskId, client: ShimClient) {
-        self.watch_new(task, Some(client));
+        self.send(WatchRequest::Add(task, Some(client)));
     }
 
     /// Watches a task whose shim is not accepting connections.
     pub(super) fn watch_unconnected(&self, task: TaskId) {
-        self.watch_new(task, None);
+        self.send(WatchRequest::Add(task, None));
+    }
+
+    /// Returns once the thread no longer reports the exit of the task's container.
+    pub(super) fn unwatch(&self, task: TaskId) {
+        let (sender, removed) = bounded(1);
+        self.send(WatchRequest::Remove(task, sender));
+        while removed.recv_blocking().is_ok() {}
     }
 
     /// Resends the handshake to all shims, which makes them reread the lease.
@@ -95,8 +108,8 @@ impl Watcher {
         self.wake();
     }
 
-    fn watch_new(&self, task: TaskId, client: Option<ShimClient>) {
-        lock(&self.requests).push((task, client));
+    fn send(&self, request: WatchRequest) {
+        lock(&self.requests).push(request);
         self.wake();
     }
 
@@ -179,10 +192,15 @@ impl WatchLoop {
             if ready[0] {
                 // Its value does not matter.
                 while self.wake.read().is_ok_and(|value| value > 1) {}
-                for (task, client) in std::mem::take(&mut *lock(&self.requests)) {
-                    match client {
-                        Some(client) => self.shims.push((task, client)),
-                        None => self.unconnected.push(task),
+                for request in std::mem::take(&mut *lock(&self.requests)) {
+                    match request {
+                        WatchRequest::Add(task, Some(client)) => self.shims.push((task, client)),
+                        WatchRequest::Add(task, None) => self.unconnected.push(task),
+                        WatchRequest::Remove(task, _closed_on_drop) => {
+                            self.shims.retain(|(id, _)| *id != task);
+                            self.unconnected.retain(|id| *id != task);
+                            disconnected.retain(|id| *id != task);
+                        }
                     }
                 }
                 if self.resend_hello.swap(false, Ordering::AcqRel) {

@@ -1,0 +1,65 @@
+//! Creates a waiting container again if the source of one of its binds has been replaced.
+//!
+//! A container is created before its restart delay, and a mount keeps its inode. Without this check,
+//! the container would start on a file that an editor has replaced since, or on a directory that the
+//! user has moved away to restore a backup.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::error::{IoContext, RuntimeError, ignore_not_found};
+use super::{Runtime, SHIM_TIMEOUT, TaskPaths, fs_timeout};
+use crate::base::id::TaskId;
+use crate::base::shim_wire::Phase;
+use crate::model::service::{Mount, MountKind};
+
+/// Records the files that the binds among `mounts` name. Call it before the container is created.
+pub(super) fn record(paths: &TaskPaths, mounts: &[Mount]) -> Result<(), RuntimeError> {
+    let mut text = String::new();
+    for mount in mounts {
+        if let MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } = &mount.kind
+        {
+            text += &entry(source)?;
+        }
+    }
+    let path = paths.bind_sources();
+    if text.is_empty() { Ok(()) } else { std::fs::write(&path, text).context("write", &path) }
+}
+
+/// `DEVICE:INODE PATH` and a null byte. The numbers are 0 if the path does not exist.
+fn entry(source: &str) -> Result<String, RuntimeError> {
+    let path = PathBuf::from(source);
+    let identify = move || Ok(path.metadata().map_or((0, 0), |it| (it.dev(), it.ino())));
+    let (device, inode) =
+        fs_timeout::run(Path::new(source), &format!("the file system of {source}"), identify)?;
+    Ok(format!("{device}:{inode} {source}\0"))
+}
+
+impl Runtime {
+    /// Replaces the container if it has not started and one of its bind sources is another file now.
+    pub(super) fn refresh_binds(&self, task: TaskId) -> Result<(), RuntimeError> {
+        let paths = self.paths(task);
+        let path = paths.bind_sources();
+        let recorded = ignore_not_found(std::fs::read_to_string(&path)).context("read", &path)?;
+        let mut current = String::new();
+        for (_, source) in recorded.split('\0').filter_map(|entry| entry.split_once(' ')) {
+            current += &entry(source)?;
+        }
+        if current == recorded || !self.awaits_start(&paths)? {
+            return Ok(());
+        }
+        // The end of the old container is not the task's exit.
+        self.watcher.unwatch(task);
+        self.stop_shim(task, &paths)?;
+        let exit = paths.exit_record();
+        ignore_not_found(std::fs::remove_file(&exit)).context("remove", &exit)?;
+        self.create(task)?;
+        std::fs::write(&path, current).context("write", &path)
+    }
+
+    fn awaits_start(&self, paths: &TaskPaths) -> Result<bool, RuntimeError> {
+        let Some(client) = self.connect(paths)? else { return Ok(false) };
+        client.hello()?;
+        Ok(client.wait_state(SHIM_TIMEOUT, |_| true)?.is_some_and(|it| it.phase == Phase::Created))
+    }
+}
