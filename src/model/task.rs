@@ -106,6 +106,12 @@ impl Task {
         }
     }
 
+    /// Whether `compose up` or `compose run` has created its service.
+    #[must_use]
+    pub(crate) fn is_from_compose(&self) -> bool {
+        project_and_service(&self.spec.container.labels).is_some()
+    }
+
     /// Whether its container runs, healthy or not.
     #[must_use]
     pub(crate) const fn has_running_container(&self) -> bool {
@@ -132,7 +138,7 @@ impl Task {
             ("task.name", self.container_name()),
         ];
         let mut labels = self.spec.container.labels.clone();
-        if project_and_service(&labels).is_some() && !is_one_off(&labels) {
+        if self.is_from_compose() && !is_one_off(&labels) {
             labels.insert(CONTAINER_NUMBER.to_owned(), self.slot.max(1).to_string());
         }
         if let Some(name) = self.service_labels.get(CONTAINER_NAME) {

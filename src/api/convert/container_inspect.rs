@@ -10,6 +10,7 @@ use crate::daemon::exports::{Container, HealthReport, HealthStatus, ProbeResult}
 use crate::model::engine::container as json;
 use crate::model::engine::image::GraphDriver;
 use crate::model::engine::{Empty, Labels};
+use crate::model::image::reference::strip_digest;
 use crate::model::network::Network;
 use crate::model::service::{Confinement, ContainerSpec};
 use crate::model::task::Task;
@@ -59,7 +60,7 @@ pub(crate) fn summary(
         size_root_fs: 0,
         id: task.id.to_string(),
         names: vec![format!("/{}", task.display_name())],
-        image: spec.image.clone(),
+        image: image_name(task, spec),
         image_id: image_id(details),
         command: spec.command.iter().chain(&spec.args).map(quote).collect::<Vec<_>>().join(" "),
         created: int(task.meta.created.0 / 1_000_000),
@@ -127,7 +128,7 @@ pub(crate) fn inspect(
             env: spec.env.clone(),
             cmd: spec.args.clone(),
             healthcheck: spec.health.as_ref().map(super::container::health),
-            image: spec.image.clone(),
+            image: image_name(task, spec),
             working_dir: spec.dir.clone(),
             entrypoint: spec.command.clone(),
             labels: labels(task, spec),
@@ -138,6 +139,11 @@ pub(crate) fn inspect(
         network_settings: container_network::settings(container, &details.exposed_ports, networks),
         ..json::ContainerInspect::default()
     }
+}
+
+/// Compose shows the tag without the digest, and update checkers look that name up.
+fn image_name(task: &Task, spec: &ContainerSpec) -> String {
+    if task.is_from_compose() { strip_digest(&spec.image) } else { &spec.image }.to_owned()
 }
 
 /// The image's ID, or its reference if the ID is unknown.

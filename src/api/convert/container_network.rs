@@ -11,6 +11,7 @@ use crate::model::engine::container::{
     EndpointSettings, NetworkSettings, PortBinding, PortMap, SummaryPort,
 };
 use crate::model::network::{GWBRIDGE, HOST, Network};
+use crate::model::service::PublishMode;
 use crate::model::task::Task;
 
 /// Further ports of `expose` are not reported.
@@ -100,10 +101,13 @@ fn endpoints(task: &Task, networks: &[Arc<Network>]) -> BTreeMap<String, Endpoin
     endpoints
 }
 
-/// The task's host-mode ports. Ingress ports belong to the service, not to a container.
+/// The task's published ports. Swarm shows an ingress port only on the service, and Compose shows
+/// every port on the container.
 pub(super) fn bindings(task: &Task) -> PortMap {
     let mut ports = PortMap::new();
-    for port in &task.status.ports {
+    let ingress =
+        task.ports.iter().filter(|it| it.mode == PublishMode::Ingress && task.is_from_compose());
+    for port in task.status.ports.iter().chain(ingress) {
         let key = format!("{}/{}", port.target, service::port(port).protocol);
         ports.entry(key).or_default().get_or_insert_default().push(PortBinding {
             host_ip: port.host_ip.map_or_else(|| "0.0.0.0".to_owned(), |ip| ip.to_string()),

@@ -6,6 +6,7 @@ use super::{Client, encode};
 use crate::cli::CliError;
 use crate::cli::parse::value::Filter;
 use crate::model::engine::system::Info;
+pub(crate) use crate::model::image::reference::{has_tag, strip_digest};
 
 /// `filters=…` of a query: `{"key":{"value":true}}`.
 #[derive(Clone, Debug, Default)]
@@ -52,21 +53,6 @@ pub(crate) fn resolve_node(client: &Client, name: &str) -> Result<String, CliErr
         client.get_text("/nodes/self")?;
     }
     Ok(info.swarm.node_id)
-}
-
-/// Strips the digest from a tagged image, for tables.
-#[must_use]
-pub(crate) fn strip_digest(image: &str) -> &str {
-    match image.split_once('@') {
-        Some((name, _)) if has_tag(name) => name,
-        _ => image,
-    }
-}
-
-/// Whether the last part of an image's name carries a tag.
-#[must_use]
-pub(crate) fn has_tag(name: &str) -> bool {
-    name.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
 /// Truncates to `length` characters, ending in `…` if truncated.

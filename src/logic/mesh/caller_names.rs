@@ -4,6 +4,8 @@
 //! - The names of the task's own service resolve to the task while the service has no task in
 //!   rotation, so that a health check can use them. If there is such a task, the names keep leading
 //!   to it, because a new member of a clustered program joins that way.
+//! - Under `compose up`, they also resolve to the task if no other one is in rotation, so that a
+//!   server can listen on its own name.
 //!
 //! The table has an entry only where the answer differs from the network's.
 
@@ -14,7 +16,7 @@ use super::hostnames::Hostnames;
 use super::table::{DnsNames, LocalTask, Service};
 use crate::base::id::{NetworkId, ServiceId};
 use crate::model::local_data::LABEL_NAMESPACE;
-use crate::model::protocol::route::caller_name;
+use crate::model::protocol::route::{Backend, caller_name};
 
 type Services = BTreeMap<(NetworkId, ServiceId), Service>;
 
@@ -57,16 +59,18 @@ fn resolve(
 
 /// The names of the task's own stack and service, on its networks.
 fn preferred_names(local: &LocalTask, services: &Services, hostnames: &Hostnames) -> DnsNames {
-    let stack = local.task.service_labels.get(LABEL_NAMESPACE);
+    let stack = local.task.service_labels.get(LABEL_NAMESPACE).map(String::as_str);
     let mut names = DnsNames::default();
     for (own, _) in &local.attached {
         for ((network, _), service) in services {
-            if *network == own.network && stack.is_some_and(|stack| is_in_stack(service, stack)) {
+            if *network == own.network && service.stack_and_key().any(|it| Some(it.0) == stack) {
                 names.add_service(*network, service, hostnames);
             }
         }
+        let is_itself =
+            |it: &Backend| it.task == local.advertised_id && local.task.is_from_compose();
         if let Some(service) = services.get(&(own.network, local.task.service))
-            && service.backends.is_empty()
+            && service.backends.iter().all(is_itself)
         {
             for name in std::iter::once(&service.name).chain(&service.aliases) {
                 names.0.insert((own.network, name.to_ascii_lowercase()), vec![own.address]);
@@ -74,11 +78,4 @@ fn preferred_names(local: &LocalTask, services: &Services, hostnames: &Hostnames
         }
     }
     names
-}
-
-/// A stack's service is named `STACK_KEY` and has the alias `KEY`. The alias shows that
-/// `shop_old_db` belongs to the stack `shop_old`, and not to `shop`.
-fn is_in_stack(service: &Service, stack: &str) -> bool {
-    let key = service.name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
-    service.aliases.iter().any(|alias| Some(alias.as_str()) == key)
 }

@@ -66,6 +66,23 @@ pub(super) struct Service {
     task_addresses: BTreeSet<Ipv4Addr>,
 }
 
+impl Service {
+    /// The ways to read its name as `STACK_KEY`. A stack's service has the alias `KEY`, which shows
+    /// that `shop_old_db` belongs to the stack `shop_old`, and not to `shop`.
+    pub(super) fn stack_and_key(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.aliases.iter().filter_map(|key| {
+            Some((self.name.strip_suffix(key.as_str())?.strip_suffix('_')?, key.as_str()))
+        })
+    }
+
+    /// The names of a task that give way to all others: its hostname, and Compose's container name.
+    fn task_hostnames(&self, hostname: &str, slot: u64) -> Vec<String> {
+        let replicas = self.stack_and_key().filter(|_| slot != 0);
+        let generated = replicas.map(|(stack, key)| format!("{stack}-{key}-{slot}"));
+        generated.chain([hostname.to_owned()]).collect()
+    }
+}
+
 /// A table under construction. Routes that do not fit are omitted.
 struct TableBuilder {
     table: RouteTable,
@@ -292,7 +309,9 @@ impl TableBuilder {
                 self.add_task(&location, in_rotation, service);
                 let container = TaskAddress { task: task.id, ..location };
                 names.add_container(&container, service, task.slot, local_node);
-                hostnames.add(*network, &local.hostname, *address, *serving);
+                for name in service.task_hostnames(&local.hostname, task.slot) {
+                    hostnames.add(*network, &name, *address, *serving);
+                }
                 if !local.has_external_access {
                     names.add(*network, ISOLATED_TASKS_NAME, &[*address]);
                 }
@@ -327,7 +346,9 @@ impl TableBuilder {
                 let location = TaskAddress { network, address, task, node: Some(*node) };
                 self.add_task(&location, in_rotation, service);
                 names.add_container(&location, service, *slot, *node);
-                hostnames.add(network, hostname, address, *serving);
+                for name in service.task_hostnames(hostname, *slot) {
+                    hostnames.add(network, &name, address, *serving);
+                }
             }
         }
         for (&(network, _), service) in &services {

@@ -9,8 +9,10 @@ use super::{InterfaceAddresses, LocalTask, MeshRecord, MeshRecords, PublishedPor
 use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::logic::fixture;
 use crate::logic::manager::wire;
+use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use crate::model::local_data::LABEL_NAMESPACE;
 use crate::model::protocol::route::{
-    BACKENDS_MAX, Backend, OVERLAY_MAX, OverlayRoute, RouteTable, Source,
+    BACKENDS_MAX, Backend, OVERLAY_MAX, OverlayKey, OverlayRoute, RouteTable, Source, caller_name,
 };
 use crate::model::service::{NetworkAttachment, Port, PublishMode};
 use crate::model::task::Address;
@@ -576,4 +578,58 @@ fn fallback_flags_are_sent_from_level_8() {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     expect_file!["../../../tests/data/wire/fallback-level-8.txt"]
         .assert_eq(&format!("mesh.task {hex}\n"));
+}
+
+/// A service with the alias `db` and the virtual IP 10.0.1.`vip`.
+fn database(id: u128, name: &str, vip: u8) -> MeshRecord {
+    let mut record = service(NET, id, name, vip, &[]);
+    if let MeshRecord::Service { aliases, .. } = &mut record {
+        *aliases = vec!["db".to_owned()];
+    }
+    record
+}
+
+/// The last bytes of the addresses that `name` has for `caller`.
+fn resolve_for(caller: &LocalTask, put: &[MeshRecord], name: &str) -> Vec<u8> {
+    let locals = std::slice::from_ref(caller);
+    let (table, _) = table(LOCAL_NODE, &interfaces(), locals, &records(put.to_vec()));
+    let find = |name| table.overlay(&OverlayKey::Name(NET, name));
+    match find(caller_name(caller.attached[0].0.address, name)).or(find(name.to_owned())) {
+        Some(OverlayRoute::Name { addresses, .. }) => {
+            addresses.iter().map(|it| it.octets()[3]).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+#[test]
+fn a_short_name_means_the_service_of_the_callers_stack() {
+    let put = [database(2, "shop_db", 20), database(3, "shop_old_db", 30)];
+    for (stack, expected) in [("shop", &[20][..]), ("shop_old", &[30]), ("other", &[20, 30])] {
+        let mut caller = local(5, true, &[], true);
+        let labels = &mut Arc::make_mut(&mut caller.task).service_labels;
+        labels.insert(LABEL_NAMESPACE.to_owned(), stack.to_owned());
+        assert_eq!(resolve_for(&caller, &put, "db"), expected, "{stack}");
+    }
+}
+
+#[test]
+fn a_task_resolves_its_own_service_and_its_replicas() {
+    for case @ (is_compose, serves, other_serves, name, expected) in [
+        (false, false, false, "db", 5),
+        (false, true, false, "db", 9),
+        (false, false, true, "db", 9),
+        (true, true, false, "db", 5),
+        (true, true, true, "db", 9),
+        (true, true, false, "shop-db-3", 3),
+        (true, true, true, "shop-db-5", 5),
+    ] {
+        let mut caller = local(5, serves, &[], true);
+        for label in [PROJECT, SERVICE, ONE_OFF].into_iter().filter(|_| is_compose) {
+            let labels = &mut Arc::make_mut(&mut caller.task).spec.container.labels;
+            labels.insert(label.to_owned(), String::new());
+        }
+        let put = [database(1, "shop_db", 9), task(NET, 3, 2, other_serves, &[])];
+        assert_eq!(resolve_for(&caller, &put, name), [expected], "{case:?}");
+    }
 }

@@ -205,6 +205,21 @@ pub(crate) fn registry_of(address: &str) -> &str {
     }
 }
 
+/// Strips the digest from a tagged image, for tables.
+#[must_use]
+pub(crate) fn strip_digest(image: &str) -> &str {
+    match image.split_once('@') {
+        Some((name, _)) if has_tag(name) => name,
+        _ => image,
+    }
+}
+
+/// Whether the last part of an image's name carries a tag.
+#[must_use]
+pub(crate) fn has_tag(name: &str) -> bool {
+    name.rsplit('/').next().is_some_and(|last| last.contains(':'))
+}
+
 impl fmt::Display for Reference {
     /// The familiar form: `nginx:alpine`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -280,3 +280,15 @@ fn pseudo_ipv4(client: Ipv6Addr) -> Ipv4Addr {
     let [b, c, d, ..] = prefix.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
     Ipv4Addr::new(240, b, c, d)
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_ipv6_prefix_has_one_reserved_ipv4_address() {
+        let [first, neighbour, other] = ["2001:db8:0:1::1", "2001:db8:0:1:f::2", "2001:db8:0:2::1"]
+            .map(|client| super::pseudo_ipv4(client.parse().unwrap()));
+        assert_eq!(first, neighbour);
+        assert_ne!(first, other);
+        assert_eq!([first.octets()[0], other.octets()[0]], [240, 240]);
+    }
+}

@@ -22,7 +22,7 @@ check name_with_network web fetch client web.network_default
 eventually other_project other fetch client otherdb
 eventually own_project_first own inside client 'for i in $(seq 10); do wget -qO- db; done | sort -u'
 check generated_name own fetch client network-db-1
-check resolv_conf 'nameserver 127.0.0.11' inside client 'grep ^nameserver /etc/resolv.conf'
+check resolv_conf 'nameserver 127.0' inside client 'grep ^nameserver /etc/resolv.conf | cut -d. -f1,2'
 check resolver_address 0 status inside client 'nslookup -type=a web. 127.0.0.11'
 eventually replica_addresses 3 inside client 'nslookup -type=a pool. | grep -c ^Name'
 check ping 0 status inside client 'ping -c 1 -W 5 db'

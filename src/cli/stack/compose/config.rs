@@ -1,7 +1,5 @@
 //! `compose config`. It needs no daemon.
 
-use std::collections::BTreeSet;
-
 use super::project::{check_keys, closure};
 use crate::cli::CliError;
 use crate::cli::args::compose::Config;
@@ -25,7 +23,7 @@ pub(super) fn run(
     }
     let entries = project.root.entries_at(if args.volumes { "volumes" } else { "services" });
     let entries: Vec<_> = entries.collect();
-    let lines: BTreeSet<&str> = match args {
+    let mut lines: Vec<&str> = match args {
         Config { quiet: true, .. } => return Ok(()),
         Config { services: true, .. } | Config { volumes: true, .. } => {
             entries.iter().map(|it| it.0).collect()
@@ -40,6 +38,11 @@ pub(super) fn run(
             .collect(),
         _ => return ctx.print(&print(project, format, !args.no_interpolate)),
     };
+    lines.sort_unstable();
+    // Compose prints an image once for each service.
+    if !args.images {
+        lines.dedup();
+    }
     lines.iter().try_for_each(|line| ctx.print_line(line))
 }
 
