@@ -91,7 +91,7 @@ impl TaskMachine {
                     self.status.pid = self.pid;
                 }
             }
-            HostState::Partial if self.rebooted && self.has_run_once() => {
+            HostState::Partial if self.has_run_once() => {
                 self.host = HostState::Exited;
                 self.set_state(TaskState::Failed, now.wall, "started", ERR_WENT_DOWN.to_owned());
             }

@@ -37,8 +37,8 @@ pub struct ContainerExit {
 }
 
 impl ContainerExit {
-    /// The code of a failed task that has none, for example because its shim died.
-    const UNKNOWN_CODE: i32 = 255;
+    /// The code of a container whose exit was not seen, because its shim or its host died.
+    pub(super) const UNKNOWN_CODE: i32 = 255;
 
     /// `None` if the task has not terminated, or has done so without a container.
     fn from_status(status: &TaskStatus) -> Option<Self> {

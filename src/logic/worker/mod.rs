@@ -414,6 +414,10 @@ impl Worker {
                     });
                 }
             } else if should_stop && !state.is_terminal() && !is_starting {
+                if state.host == HostState::Partial && state.status.state == TaskState::Running {
+                    // The container ended with its host.
+                    state.status.exit_code = Some(ContainerExit::UNKNOWN_CODE);
+                }
                 let err = state.stop_err();
                 state.set_state(TaskState::Shutdown, now.wall, "shutdown", err);
             } else if state.host == HostState::Empty

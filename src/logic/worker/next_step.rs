@@ -67,7 +67,9 @@ fn desired_step(state: &TaskMachine, now: Time, applied: u64) -> Step {
         (HostState::Empty | HostState::Partial, Desired::Ready | Desired::Running)
         | (HostState::Cleaned, Desired::Running) => Step::Act(ActionKind::Prepare),
         // It may have run until the reboot, so keep its log and volumes as history.
-        (HostState::Partial | HostState::Created, Desired::Stopped) if state.rebooted => {
+        (HostState::Partial | HostState::Created, Desired::Stopped)
+            if state.rebooted || state.status.exit_code.is_some() =>
+        {
             Step::Act(ActionKind::Clean)
         }
         // A task that never ran has no log to keep.

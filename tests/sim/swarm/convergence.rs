@@ -212,11 +212,13 @@ impl World {
         })
     }
 
-    /// A task that is never healthy must not be reported as running, even across daemon restarts.
+    /// A task that is never healthy must not be reported as healthy, even across daemon restarts.
     fn no_unhealthy_task_serves(&self) -> bool {
         let sick = |task: &Task| task.spec.container.image == "sick";
         let mut tasks = self.reference.store.tasks().filter(|task| sick(task));
-        tasks.all(|task| task.status.state != TaskState::Running)
+        let is_kept =
+            |task: &Task| task.spec.container.options.keep_unhealthy && task.status.is_unhealthy();
+        tasks.all(|task| task.status.state != TaskState::Running || is_kept(task))
     }
 
     fn no_orphan_runs(&self) -> bool {

@@ -231,6 +231,8 @@ impl World {
             } else {
                 image.clone_into(&mut spec.task.container.image);
                 spec.task.container.health = health(image);
+                spec.task.container.options.keep_unhealthy =
+                    health(image).is_some() && service.meta.version.is_multiple_of(2);
             }
         })
     }

@@ -10,7 +10,7 @@
 //! ```text
 //! assign T desired=ready port=80 hostport=8080 link=eth0 open=1 net=9 grace=3 env=K=V state=orphaned slot=2 volume=NAME
 //!          health=INTERVAL,TIMEOUT,RETRIES[,START PERIOD] leased=1 restart=none|on-failure|any delay=5 attempts=3 window=60
-//!          bind=PATH claims=PATH
+//!          bind=PATH claims=PATH unhealthy=keep
 //! decided T key=value…          the same, but not yet sent to the worker
 //! all [T…]                     sends a complete assignment set (default: all tasks)
 //! removed T (no manager has it on this node) | fence [[EPOCH.]TERM.]INDEX (of the assignments that follow)
@@ -526,7 +526,7 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adopt, backoff, chain, cutoff, exits, fencing, health, health_found, lease, life, mesh, mounts, offline, once, policy, ports, removed, replaced,
+    adopt, backoff, chain, cutoff, exits, fencing, health, health_found, health_kept, lease, life, mesh, mounts, offline, once, policy, ports, removed, replaced,
     retries, stop, writers, writers_of_binds
 }
 
@@ -601,4 +601,21 @@ fn an_address_reassigned_to_a_wanted_task_does_not_block_a_removal() {
     harness.run_all("did a persisted; assign a net=9 desired=remove");
     assert!(harness.run_all("assign b net=9").contains("b: prepare"));
     assert!(harness.run_all("did a removed").contains("a is gone"));
+}
+
+#[test]
+fn a_task_that_is_stopped_during_a_power_cut_keeps_its_container_as_history() {
+    let mut harness = Harness::new();
+    harness.run_all("assign a; did a prepared; did a started; decided a desired=shutdown");
+    harness.run_all("restart a=none rebooted; all; did a cleaned");
+    let containers = harness.worker.containers().containers;
+    assert_eq!(containers.iter().find_map(|it| Some(it.exit?.code)), Some(255));
+}
+
+#[test]
+fn a_task_that_runs_once_is_not_repeated_if_its_container_vanishes_without_a_reboot() {
+    let mut harness = Harness::new();
+    harness.run_all("assign a restart=none; did a prepared; did a started");
+    let output = harness.run_all("restart a=none; all");
+    assert!(output.contains("a is failed") && !output.contains("a: prepare"), "{output}");
 }

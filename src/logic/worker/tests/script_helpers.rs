@@ -108,6 +108,7 @@ pub(super) fn apply_options(task: &mut Task, text: &str) {
             "delay" => task.spec.restart.delay = Span::from_secs(value.parse().unwrap()),
             "attempts" => task.spec.restart.max_attempts = value.parse().unwrap(),
             "window" => task.spec.restart.window = Span::from_secs(value.parse().unwrap()),
+            "unhealthy" => task.spec.container.options.keep_unhealthy = value == "keep",
             "health" => task.spec.container.health = Some(parse_health_check(value)),
             _ => panic!("unknown key {key}"),
         }
