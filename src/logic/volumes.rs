@@ -3,6 +3,7 @@
 
 use crate::base::id::NodeId;
 use crate::logic::template::{self, Context};
+use crate::model::compose_labels::is_compose;
 use crate::model::local_data::DataLabels;
 use crate::model::node::{Node, NodeDescription};
 use crate::model::service::{Labels, Mode, Mount, MountKind, ServiceSpec, TaskSpec};
@@ -19,7 +20,9 @@ enum Scope {
     Slot,
     /// The tasks of one slot on one node.
     SlotOnNode,
-    /// Several replicas.
+    /// Several replicas that share one copy, as under Docker Compose.
+    Service,
+    /// The replicas on one node.
     Replicas,
 }
 
@@ -30,13 +33,14 @@ pub(crate) struct NamedMount<'a> {
     pub name: &'a str,
     labels: &'a Labels,
     mount: &'a Mount,
+    container_labels: &'a Labels,
 }
 
 /// The named volumes that a task spec mounts.
 pub(crate) fn named_mounts(spec: &TaskSpec) -> impl Iterator<Item = NamedMount<'_>> {
     spec.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Volume { name, labels, .. } if !name.is_empty() => {
-            Some(NamedMount { name, labels, mount })
+            Some(NamedMount { name, labels, mount, container_labels: &spec.container.labels })
         }
         _ => None,
     })
@@ -167,7 +171,7 @@ impl NamedMount<'_> {
     /// Whether a task of a service in this mode must run where the volume's data is.
     #[must_use]
     pub(crate) fn pins(&self, mode: Mode) -> bool {
-        self.scope(mode) == Scope::Slot
+        matches!(self.scope(mode), Scope::Slot | Scope::Service)
             && !self.has_label(LABEL_PINNED, "false")
             && self.is_node_local()
     }
@@ -213,12 +217,12 @@ impl NamedMount<'_> {
             Mode::Replicated { replicas } => replicas,
             Mode::ReplicatedJob { max_concurrent, total } => max_concurrent.min(total),
         };
-        if replicas > 1 && !self.is_per_slot() {
-            Scope::Replicas
-        } else if actions().any(|action| action.starts_with(".Node.")) {
-            Scope::SlotOnNode
-        } else {
-            Scope::Slot
+        let is_per_node = actions().any(|action| action.starts_with(".Node."));
+        match (replicas > 1 && !self.is_per_slot(), is_per_node) {
+            (true, false) if is_compose(self.container_labels) => Scope::Service,
+            (true, _) => Scope::Replicas,
+            (false, true) => Scope::SlotOnNode,
+            (false, false) => Scope::Slot,
         }
     }
 }

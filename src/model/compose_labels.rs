@@ -36,6 +36,12 @@ pub(crate) fn project_and_service(labels: &Labels) -> Option<(&String, &String)>
     labels.get(PROJECT).zip(labels.get(SERVICE)).filter(|_| labels.contains_key(ONE_OFF))
 }
 
+/// Whether `compose up` or `run` has set the labels.
+#[must_use]
+pub(crate) fn is_compose(labels: &Labels) -> bool {
+    project_and_service(labels).is_some()
+}
+
 /// Parses `PORT[-PORT][/PROTOCOL]`.
 #[must_use]
 pub(crate) fn parse_ports(text: &str) -> Option<(RangeInclusive<u16>, &str)> {

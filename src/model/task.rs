@@ -109,7 +109,7 @@ impl Task {
     /// Whether `compose up` or `compose run` has created its service.
     #[must_use]
     pub(crate) fn is_from_compose(&self) -> bool {
-        project_and_service(&self.spec.container.labels).is_some()
+        super::compose_labels::is_compose(&self.spec.container.labels)
     }
 
     /// Whether its container runs, healthy or not.

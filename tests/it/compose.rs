@@ -23,7 +23,7 @@ impl<'a> Project<'a> {
         project
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.node.dir.join("app").join(name)
     }
 
@@ -168,6 +168,78 @@ fn up_starts_what_is_down_and_fails_if_it_stays_down() {
 }
 
 #[test]
+fn a_service_that_has_exited_is_not_healthy() {
+    let node = Node::swarm();
+    let project = Project::new(
+        &node,
+        "
+  db: {<<: *box, command: 'true', healthcheck: {test: 'false'}}
+  web: {<<: *box, depends_on: {db: {condition: service_healthy}}}",
+    );
+    for line in ["up -d", "up --wait db", "run web true"] {
+        assert!(project.exits(1, line).err.contains("has exited"), "{line}");
+    }
+    assert_eq!(project.states(), "db=exited");
+}
+
+#[test]
+fn a_waiting_task_starts_on_the_binds_that_replaced_its_own() {
+    let node = Node::swarm();
+    let project = Project::new(
+        &node,
+        "
+  app:
+    <<: *box
+    command: sh -c 'cat /conf /data/row; test $(cat /conf) = good && sleep 999'
+    volumes: ['./conf:/conf', './data:/data', '/var/run/docker-readonly.sock:/api']
+    deploy: {restart_policy: {delay: 10s}}",
+    );
+    let write = |text: &str| {
+        fs::create_dir(project.path("data")).unwrap();
+        ["conf", "data/row"].map(|name| fs::write(project.path(name), text).unwrap())
+    };
+    write("bad\n");
+    let file = project.path("compose.yaml");
+    node.ok(&["stack", "deploy", "-c", file.to_str().unwrap(), "app"]);
+    node.wait("the first run", || node.tasks("app_app", "failed").pop());
+    let waiting = node.wait("its successor", || node.tasks("app_app", "ready").pop());
+    fs::remove_file(project.path("conf")).unwrap();
+    fs::rename(project.path("data"), project.path("damaged")).unwrap();
+    write("good\n");
+    let id = waiting["ID"].as_str().unwrap();
+    let log =
+        node.wait("its output", || Some(node.ok(&["logs", id])).filter(|it| it.contains('\n')));
+    assert_eq!(log, "good\ngood");
+    assert_eq!(node.wait_running("app_app", 1)[0]["ID"], id);
+    node.ok(&["kill", id]);
+    node.wait("its exit", || (node.tasks("app_app", "failed").len() == 2).then_some(()));
+}
+
+#[test]
+fn a_server_listens_on_its_own_name_and_is_inspected_as_in_compose() {
+    let node = Node::swarm();
+    let project = Project::new(
+        &node,
+        "
+  client: *box
+  web:
+    <<: *box
+    command: sh -c 'httpd -f -h /www -p $(nslookup -type=a web. | tail -n +4 | sed -n s/^Address:.//p):80'
+    restart: 'no'
+    ports: ['8080:80']",
+    );
+    project.ok("up -d");
+    let page = node.wait("the published port", || node.get("127.0.0.1:8080"));
+    for name in ["web", "app-web-1"] {
+        assert_eq!(project.ok(&format!("exec client wget -qO- {name}")), page.trim());
+    }
+    let container = node.api("/containers/app-web-1/json");
+    assert_eq!(container["Config"]["Image"], "busybox:1");
+    assert_eq!(container["NetworkSettings"]["Ports"]["80/tcp"][0]["HostPort"], "8080");
+    assert_eq!(project.ok("config --images"), "busybox:1 busybox:1");
+}
+
+#[test]
 fn attached_up_prints_the_logs_and_stops_the_project() {
     let node = Node::swarm();
     let project = Project::new(
@@ -284,4 +356,60 @@ fn no_command_removes_or_bypasses_data_that_it_does_not_own() {
         project.ok(line);
         assert_eq!(node.ok(&["volume", "ls", "-q"]), "app_data", "{line}");
     }
+    project.write(" [");
+    assert!(project.exits(1, "-p app down -v").err.contains("may declare external volumes"));
+}
+
+#[test]
+fn down_waits_for_the_containers_of_an_interrupted_down() {
+    let node = Node::swarm();
+    let file = "\n  db: {<<: *box, stop_signal: SIGTERM, stop_grace_period: 5s}";
+    let project = Project::new(&node, file);
+    project.ok("up -d");
+    node.ok(&["service", "rm", "app_db"]);
+    project.ok("down");
+    assert_eq!(node.api("/containers/json"), serde_json::json!([]));
+}
+
+#[test]
+fn down_with_volumes_gives_up_a_lost_volume() {
+    let mut node = Node::swarm();
+    let project =
+        Project::new(&node, "\n  db: {<<: *box, volumes: ['data:/data']}\nvolumes: {data: }");
+    project.ok("up -d");
+    project.ok("stop");
+    node.stop_daemon();
+    fs::remove_dir_all(node.data_root().join("volumes/app_data")).unwrap();
+    node.start_daemon();
+    node.wait("the loss", || {
+        node.api("/skep/volumes").to_string().contains("no longer").then_some(())
+    });
+    let project = Project { node: &node };
+    assert!(project.exits(0, "down -v").err.contains("Releasing volume app_data"));
+    project.ok("up -d");
+}
+
+#[test]
+fn a_profile_turns_a_service_into_a_job_and_back_with_its_data() {
+    let node = Node::swarm();
+    let project = Project::new(
+        &node,
+        "
+  init: {<<: *box, command: sh -c 'echo >>/state/runs; wc -l </state/runs', volumes: [/state]}
+  test: {<<: *box, profiles: [test], depends_on: {init: {condition: service_completed_successfully}}}",
+    );
+    for (line, runs) in [("up -d", 1), ("run test true", 2), ("up -d", 3)] {
+        project.ok(line);
+        node.wait("the exit", || (project.states() == "init=exited").then_some(()));
+        assert_eq!(project.ok("logs init"), format!("init-1  | {runs}"));
+    }
+}
+
+#[test]
+fn up_warns_of_a_port_on_an_unknown_address() {
+    let node = Node::swarm();
+    let project =
+        Project::new(&node, "\n  web: {<<: *box, ports: ['192.0.2.77:81:80', '127.0.0.1:82:80']}");
+    let output = project.exits(0, "up --dry-run").err;
+    assert!(output.contains("port 81 is open only") && !output.contains("port 82"), "{output}");
 }

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use crate::budgets::time_budget;
 use crate::busybox::busybox_archive;
 use crate::client::Docker;
+use crate::compose::Project;
 use crate::node::Node;
-use crate::test_registry::{Registry, push};
+use crate::test_registry::{Registry, noise_archive, push, push_archive};
 
 /// Pushes the image of a web server that responds with `greeting`.
 fn build_and_push(node: &Node, name: &str, greeting: &str) {
@@ -169,4 +170,59 @@ fn unresponsive_registry_blocks_only_its_own_tasks() {
     time_budget(start.elapsed(), Duration::from_secs(20));
     assert_eq!(node.tasks("dead0", "preparing").len(), 1, "the stalled pull must continue");
     drop(dead);
+}
+
+#[test]
+fn an_unresponsive_registry_delays_a_deploy_once() {
+    let node = Node::swarm();
+    let service = |n| {
+        node.load_busybox(&format!("127.0.0.1:5000/app{n}:1"));
+        format!("\n  app{n}: {{<<: *box, image: '127.0.0.1:5000/app{n}:1'}}")
+    };
+    let project = Project::new(&node, &(0..4).map(service).collect::<String>());
+    let dead = dead_registry(&node);
+    dead.set_nonblocking(true).unwrap();
+    let connections = || dead.incoming().take_while(Result::is_ok).count();
+    project.ok("up -d");
+    assert_eq!(connections(), 0);
+    node.ok(&["stack", "deploy", "-c", project.path("compose.yaml").to_str().unwrap(), "other"]);
+    let count = connections();
+    assert!((1..=2).contains(&count), "one lookup tries HTTPS and HTTP, but there were {count}");
+}
+
+#[test]
+fn both_deploys_roll_out_a_loaded_build_and_print_its_digest() {
+    let node = Node::swarm();
+    let project = Project::new(&node, "\n  web: {<<: *box, pull_policy: never}");
+    let file = project.path("compose.yaml");
+    let deploy = || {
+        let stack = node.ok(&["stack", "deploy", "-c", file.to_str().unwrap(), "other"]);
+        [("other_web", stack), ("app_web", project.exits(0, "up -d").err)]
+    };
+    deploy();
+    node.ok(&["image", "load", "-q", "-i", &noise_archive(&node, "busybox:1", 1, 8)]);
+    for (name, output) in deploy() {
+        assert!(output.contains(&format!("busybox:1 of service {name} changes from")), "{output}");
+        let has_new_file = || node.skep(&["exec", name, "test", "-e", "/noise"]).code == 0;
+        node.wait("the new build", || has_new_file().then_some(()));
+    }
+    assert!(deploy().iter().all(|(_, output)| output.contains("is up to date")));
+}
+
+#[test]
+fn down_and_up_keep_an_image_that_the_node_had_under_another_tag() {
+    let node = Node::swarm();
+    let _registry = Registry::start(&node);
+    let [numbered, latest] = ["127.0.0.1:5000/db:1", "127.0.0.1:5000/db:latest"];
+    let archive = noise_archive(&node, "db:1", 1, 8);
+    [numbered, latest].iter().for_each(|image| push_archive(&node, &archive, image));
+    node.ok(&["pull", numbered]);
+    let project = Project { node: &node };
+    project.write(&format!("\n  db: {{<<: *box, image: '{latest}'}}"));
+    project.ok("up -d");
+    let before = project.ok("exec db $ md5sum /noise");
+    push_archive(&node, &noise_archive(&node, "db:1", 2, 8), latest);
+    project.ok("down");
+    project.ok("up -d");
+    assert_eq!(project.ok("exec db $ md5sum /noise"), before);
 }

@@ -11,7 +11,8 @@ use crate::daemon::exports::{check_task_spec, preview};
 use crate::daemon::handle::RequestError;
 use crate::model::engine::service::{ServiceCheck, ServiceSpec};
 
-/// Treats the spec as an update if a service has its name, and otherwise as a new service.
+/// Treats the spec as an update if a service has its name, and otherwise as a new service. With
+/// `replace`, the client will remove that service first, so the mode may change.
 pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let mut requested_spec: ServiceSpec = http_request.json()?;
     let view = api.engine.view()?;
@@ -26,7 +27,11 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     warnings.extend(kept.or_else(|| passed_over().filter(|_| !is_explained)));
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?.into_spec();
     check_task_spec(&spec.task).map_err(|error| ApiError::invalid(error.to_string()))?;
-    let nodes = preview(&view, &spec).map_err(RequestError::Refused)?;
+    let mut update = spec.clone();
+    if let Some(replaced) = current.filter(|_| http_request.query.flag("replace")) {
+        update.mode = replaced.spec.mode;
+    }
+    let nodes = preview(&view, &update).map_err(RequestError::Refused)?;
     warnings.extend(start_first_warning(&view, &spec));
     warnings.extend(copy_choice_warning(&view, &spec));
     let current = current.map(|service| &service.spec);

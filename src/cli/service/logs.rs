@@ -18,6 +18,7 @@ use crate::cli::context::Context;
 use crate::cli::error::plain;
 use crate::cli::output::age;
 use crate::cli::output::log_stream::{copy_frames, copy_raw};
+use crate::model::compose_labels::CONTAINER_NAME;
 use crate::model::engine::service::Service;
 use crate::model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK};
 use crate::model::engine::task::{LocalTasks, Task};
@@ -286,7 +287,12 @@ impl Prefixes<'_> {
             return *slot;
         }
         let found = self.names.find_task(task);
-        let slot = found.map_or(0, |task| task.slot);
+        let slot = found.map_or(0, |task| {
+            // A job's only task has slot 0, and Compose calls it replica 1.
+            let is_named =
+                task.spec.container_spec.iter().any(|it| it.labels.contains_key(CONTAINER_NAME));
+            task.slot.max((is_named && self.project.is_some()).into())
+        });
         self.tasks.insert(task.to_owned(), slot);
         slot
     }

@@ -8,7 +8,7 @@ use super::options::DeployOptions;
 use super::payloads::PayloadPlan;
 use super::progress::{Snapshot, has_ended};
 use super::remove::Removal;
-use super::services::{Planner, ServicePlan, image_of};
+use super::services::{Planner, ServicePlan, image_of, needs_replacement};
 use super::{data, load, order, resources, restarts, socket};
 use crate::cli::CliError;
 use crate::cli::client::data::inspect;
@@ -28,7 +28,7 @@ pub(super) struct Plan {
     pub defaults: Defaults,
     /// Informational messages about the changes.
     pub notes: Vec<String>,
-    /// The services that `--prune` removes.
+    /// The services that `--prune` removes, and those that are created again.
     pub prune: Vec<Removal>,
     pub networks: Vec<NetworkCreate>,
     pub secrets: PayloadPlan,
@@ -50,11 +50,11 @@ impl Plan {
         let mut cluster = Cluster::fetch(&ctx.client, &stack.name)?;
         let mut diagnostics = Diagnostics::default();
         let networks = resources::plan_networks(&stack, &cluster, &mut diagnostics);
-        check_mounts(ctx, &stack, &cluster, &mut diagnostics)?;
+        check_resources(ctx, &stack, &cluster, &mut diagnostics)?;
         let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
         let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
         let is_compose = stack.defaults == Defaults::Compose;
-        let (orphans, prune) = find_orphans(&stack, &cluster, options.prune);
+        let (orphans, mut prune) = find_orphans(&stack, &cluster, options.prune);
         let mut planner = Planner {
             cluster: &cluster,
             secrets: &secrets,
@@ -77,13 +77,13 @@ impl Plan {
             external: &external,
         };
         let socket_notes = socket::place(&mut services, input, &mut diagnostics);
-        let data::DataPlan { mut claims, mut notes } =
+        let data::DataPlan { claims, mut notes } =
             data::plan(&mut services, input, &mut diagnostics);
         notes.extend(socket_notes);
         let snapshot = Snapshot::fetch(&ctx.client, &stack.name)?;
         let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
-        claims.retain(|claim| !options.skipped.contains(&claim.service));
         remove_skipped(&mut services, &options.skipped, &mut diagnostics);
+        prune.extend(services.iter_mut().filter_map(replace));
         let mut retained: Vec<&Service> = cluster.services.iter().collect();
         retained.retain(|service| prune.iter().all(|it| it.id != service.id));
         order::check_ports(&mut services, &retained, &mut diagnostics);
@@ -150,12 +150,13 @@ impl Plan {
     }
 }
 
-fn check_mounts(
+fn check_resources(
     ctx: &Context,
     stack: &Stack,
     cluster: &Cluster,
     diagnostics: &mut Diagnostics,
 ) -> Result<(), CliError> {
+    resources::check_port_addresses(&ctx.client, stack, cluster, diagnostics)?;
     resources::check_external_volumes(&ctx.client, stack, cluster, diagnostics)?;
     if ctx.client.is_remote() {
         resources::reject_relative_binds(stack, diagnostics);
@@ -216,6 +217,12 @@ fn find_orphans(stack: &Stack, cluster: &Cluster, prune: bool) -> (Vec<Service>,
     let orphans = cluster.services.iter().filter(|it| is_orphan(it));
     let removals = orphans.clone().filter(|_| prune).map(Removal::of_service).collect();
     (orphans.filter(|it| !is_one_off(&it.spec.labels)).cloned().collect(), removals)
+}
+
+/// Plans a removal and a creation in place of an update that is not possible.
+fn replace(service: &mut ServicePlan) -> Option<Removal> {
+    let old = service.current.take_if(|it| needs_replacement(&it.spec, &service.desired.spec))?;
+    Some(Removal::of_service(&old))
 }
 
 fn keeping_note(orphan: &Service) -> String {

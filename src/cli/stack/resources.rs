@@ -1,5 +1,6 @@
-//! Checks a stack's networks, external volumes and bind sources against the cluster.
+//! Checks a stack's networks, port addresses, external volumes and bind sources against the cluster.
 
+use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 
 use super::cluster::{Cluster, stack_of};
@@ -11,6 +12,7 @@ use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::{Network, Stack};
 use crate::model::engine::container_spec::Mount;
 use crate::model::engine::network::{Ipam, NetworkCreate, NetworkResource};
+use crate::model::engine::swarm::Swarm;
 use crate::model::network::Subnet;
 
 /// Returns the networks to create.
@@ -136,6 +138,35 @@ pub(super) fn check_bind_sources(stack: &Stack, cluster: &Cluster, diagnostics: 
             }
         }
     }
+}
+
+/// Warns of a port on an address that no node is known to have, such as that of a former host. Only
+/// a node with the address listens, so no task would report it.
+pub(super) fn check_port_addresses(
+    client: &Client,
+    stack: &Stack,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Result<(), CliError> {
+    for service in &stack.services {
+        for port in service.spec.endpoint_spec.iter().flat_map(|it| &it.ports) {
+            let Ok(ip) = port.host_ip.parse::<IpAddr>() else { continue };
+            let is_known = ip.is_loopback()
+                || ip.is_unspecified()
+                || cluster.nodes.iter().any(|it| it.status.addr == port.host_ip)
+                || (!client.is_remote() && UdpSocket::bind((ip, 0)).is_ok())
+                || client.get::<Swarm>("/swarm")?.spec.floating_ip.as_ref() == Some(&port.host_ip);
+            if !is_known {
+                let message = format!(
+                    "port {} is open only on a node with the address {ip}, which no node advertises: \
+                     check the address, or omit it",
+                    port.published_port
+                );
+                service.origin.warning(diagnostics, message);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A node would create a missing volume, and the service would start without its data.

@@ -14,7 +14,7 @@ use crate::cli::credentials::registry_auth;
 use crate::cli::error::plain;
 use crate::compose::diagnostic::Diagnostics;
 use crate::compose::stack::Service as Wanted;
-use crate::model::compose_labels::is_one_off;
+use crate::model::compose_labels::{is_compose, is_one_off};
 use crate::model::engine::container_spec::{ContainerSpec, Mount};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::network::PREDEFINED;
@@ -80,6 +80,15 @@ fn collect_differences(old: &Value, new: &Value, fields: &mut Vec<String>) {
             _ => fields.push(key.clone()),
         }
     }
+}
+
+/// Whether `compose up` turns a replicated service into a job or back, which no update can do. That
+/// happens when another service starts or stops waiting for its completion.
+pub(super) fn needs_replacement(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let changes = |a: &ServiceSpec, b: &ServiceSpec| {
+        a.mode.replicated.is_some() && b.mode.replicated_job.is_some()
+    };
+    is_compose(&new.labels) && (changes(old, new) || changes(new, old))
 }
 
 /// The container of a spec that is being built.
@@ -185,8 +194,11 @@ fn check(
     let mut request = spec.clone();
     let exists = |name: &str| PREDEFINED.contains(&name) || cluster.network(name).is_some();
     request.task_template.networks.retain(|network| exists(&network.target));
-    let mut check: ServiceCheck =
-        client.post_json(&format!("/skep/services/check{query}"), &request)?;
+    let mut path = format!("/skep/services/check{query}");
+    if cluster.service(&spec.name).is_some_and(|it| needs_replacement(&it.spec, spec)) {
+        path += if query.is_empty() { "?replace=1" } else { "&replace=1" };
+    }
+    let mut check: ServiceCheck = client.post_json(&path, &request)?;
     if request.task_template.networks != spec.task_template.networks {
         let networks = &spec.task_template.networks;
         check.spec.task_template.networks.clone_from(networks);

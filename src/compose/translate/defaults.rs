@@ -21,10 +21,14 @@ pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service)
         container.labels.insert(label.to_owned(), value.to_owned());
         spec.labels.insert(label.to_owned(), value.to_owned());
     }
-    // A job's slots start at 0, so its name cannot be derived from the slot.
+    // A job's slots start at 0, so the names of its container and volumes cannot
+    // be derived from the slot.
     if spec.mode.replicated_job.as_ref().is_some_and(|job| job.total_completions <= Some(1)) {
         let name = format!("{}-{key}-1", scope.stack);
         container.labels.entry(CONTAINER_NAME.to_owned()).or_insert(name);
+        for mount in &mut container.mounts {
+            mount.source = mount.source.replace("{{.Task.Slot}}", "1");
+        }
     }
     let has_socket = container.mounts.iter().any(|it| ApiAccess::from_source(&it.source).is_some());
     if has_socket && spec.mode.replicated.is_some() {

@@ -11,8 +11,13 @@ services:
     restart: "no"
     stop_signal: SIGUSR1
     volumes: ["signal:/data"]
+  pool:
+    image: $IMAGE
+    profiles: [pool]
+    deploy: {replicas: 2}
+    volumes: ["pool:/data"]
   stubborn:
     image: $IMAGE
     stop_grace_period: 1s
     environment: {IGNORE_TERM: "1"}
-volumes: {data: {}, signal: {}}
+volumes: {data: {}, signal: {}, pool: {}}

@@ -3,9 +3,11 @@
 use std::io::Read;
 use std::process::Stdio;
 
-use super::Cluster;
+use super::{Cluster, address};
 use crate::compose::Project;
 use crate::crash_recovery::power_cut;
+use crate::node::Node;
+use crate::test_registry::{Registry, noise_archive, push_archive};
 
 #[test]
 fn stop_run_and_down_follow_the_data_through_a_power_cut() {
@@ -48,4 +50,51 @@ fn stop_run_and_down_follow_the_data_through_a_power_cut() {
     cluster.wait_state(0, 1, "ready");
     project.ok("down -v");
     assert_eq!(cluster.nodes[1].ok(&["volume", "ls", "-q"]), "");
+}
+
+#[test]
+fn up_uses_a_workers_image_only_if_the_registry_knows_its_digest() {
+    let host = format!("{}:5000", address(0));
+    let start = |_| Node::start_with(&["--insecure-registry", &host]);
+    let cluster = Cluster::from_nodes((0..2).map(start).collect());
+    let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
+    manager.ok(&["init", "--advertise-addr", &address(0)]);
+    worker.ok(&["join", "--token", &manager.ok(&["join-token", "-q", "worker"]), &address(0)]);
+    cluster.wait_state(0, 1, "ready");
+    let (_registry, image) = (Registry::start(manager), format!("{host}/web:1"));
+    let push = |seed| push_archive(manager, &noise_archive(manager, "web:1", seed, 8), &image);
+    let project = Project::new(manager, &format!("\n  web: {{image: '{image}', scale: 0}}"));
+    let deploy = || {
+        project.ok("up -d");
+        let spec = manager.api("/services/app_web")["Spec"].take();
+        project.ok("down");
+        let pinned = spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap();
+        pinned.split_once('@').expect("a digest").1.to_owned()
+    };
+    push(1);
+    let pulled = worker.ok(&["pull", &image]);
+    push(2);
+    assert!(pulled.contains(&deploy()), "the image is not missing");
+    std::fs::remove_dir_all(manager.dir.join("registry")).unwrap();
+    push(2);
+    assert!(!pulled.contains(&deploy()), "only the worker knows that image");
+}
+
+#[test]
+fn replicas_share_their_volume_and_move_with_it() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let file = "\n  web: {<<: *box, scale: 2, volumes: ['data:/data']}\nvolumes: {data: }";
+    let project = Project::new(&cluster.nodes[0], file);
+    let read = |index| project.ok(&format!("exec --index {index} web cat /data/file"));
+    project.ok("up -d");
+    project.ok("exec --index 1 web $ echo row >/data/file");
+    assert_eq!(read(2), "row");
+
+    let empty = cluster.nodes.iter().find(|it| it.ok(&["volume", "ls", "-q"]).is_empty());
+    let target = empty.expect("a node without a copy").api("/info")["Swarm"]["NodeID"].take();
+    project.node.ok(&["volume", "move", "app_data", target.as_str().unwrap()]);
+    project.ok("run web $ echo moved >>/data/file");
+    project.ok("down");
+    project.ok("up -d --scale web=3");
+    assert_eq!([1, 2, 3].map(read), ["row moved"; 3]);
 }

@@ -45,6 +45,12 @@ pub(super) fn add_volume(spec: &mut ServiceSpec, number: u64) {
         Mode::Global => PER_NODE.to_owned(),
         Mode::GlobalJob | Mode::ReplicatedJob { .. } => return,
         Mode::Replicated { .. } if number.is_multiple_of(3) => PER_SLOT.to_owned(),
+        // Compose's labels make all replicas share one copy.
+        Mode::Replicated { .. } if number % 5 == 2 => {
+            let label = |key| (format!("com.docker.compose.{key}"), String::new());
+            spec.task.container.labels.extend(["project", "service", "oneoff"].map(label));
+            format!("shared-{number}")
+        }
         Mode::Replicated { .. } => {
             spec.mode = Mode::Replicated { replicas: 1 };
             format!("single-{}", number % 4)

@@ -49,7 +49,7 @@ pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliErr
         ComposeCommand::Down(args) => {
             let mut project = find(files.clone(), &args.services)?;
             if args.volumes {
-                project.read_external_volumes(&files);
+                project.read_external_volumes(&files)?;
             }
             down::run(&args, &project, progress)
         }

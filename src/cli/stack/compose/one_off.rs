@@ -1,5 +1,6 @@
 //! Derives the job of `compose run` from a service of the file and the flags.
 
+use super::volumes::{SLOT, is_unnamed};
 use crate::cli::args::compose::Run;
 use crate::cli::error::{CliError, plain};
 use crate::cli::parse::{port, words};
@@ -8,14 +9,11 @@ use crate::cli::stack::services::{container, mounts};
 use crate::compose::project::Project;
 use crate::compose::stack::{Service, Stack};
 use crate::compose::translate::{clean, escape_templates};
-use crate::model::compose_labels::{CONTAINER_NAME, DEPENDS_ON, ONE_OFF, SERVICE};
+use crate::model::compose_labels::{CONTAINER_NAME, DEPENDS_ON, ONE_OFF, SERVICE, is_compose};
 use crate::model::engine::container_spec::{BindOptions, ContainerSpec, HealthConfig, Mount};
 use crate::model::engine::service::{PortConfig, ReplicatedJob, ServiceMode};
 use crate::model::engine::task::{RestartPolicy, Task};
-use crate::model::local_data::path_volume_name;
 use crate::model::volume::LABEL_PINNED;
-
-const SLOT: &str = "{{.Task.Slot}}";
 
 /// The job `name` with the settings of `service`. `replica` is a task of that service, if it has one.
 pub(super) fn derive(
@@ -56,11 +54,13 @@ pub(super) fn derive(
 /// Gives the job the volumes of the service's first replica. As in Compose, unnamed ones are new.
 fn share_volumes(job: &mut Service, replica: Option<&Task>) {
     let (name, mode) = (job.spec.name.clone(), &job.spec.mode);
-    let has_copies =
-        mode.replicated_job.is_none() && mode.replicated.iter().all(|it| it.replicas > Some(1));
+    let shares_one =
+        replica.iter().flat_map(|it| &it.spec.container_spec).any(|it| is_compose(&it.labels));
+    let has_copies = mode.replicated_job.is_none()
+        && mode.replicated.iter().all(|it| it.replicas > Some(1) && !shares_one);
     let mut node = None;
     for mount in container(&mut job.spec).mounts.iter_mut().filter(|it| it.r#type != "tmpfs") {
-        if mount.source == path_volume_name(&name, &mount.target, SLOT) {
+        if is_unnamed(mount, &name) {
             mount.source.clear();
         } else if mount.source.contains(SLOT) {
             mount.source = mount.source.replace(SLOT, "1");

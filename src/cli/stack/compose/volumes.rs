@@ -11,6 +11,7 @@ use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::stack::cluster::{Cluster, stack_of};
 use crate::cli::stack::services::mounts;
+use crate::model::engine::container_spec::Mount;
 use crate::model::engine::service::Service;
 use crate::model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList, VolumeList};
 use crate::model::local_data::{parse_volume_name, path_volume_name};
@@ -20,7 +21,13 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-const SLOT: &str = "{{.Task.Slot}}";
+pub(super) const SLOT: &str = "{{.Task.Slot}}";
+
+/// Whether the file gives the mount no volume name. An external volume has no label of the stack.
+pub(super) fn is_unnamed(mount: &Mount, service: &str) -> bool {
+    mount.volume_options.iter().any(|it| stack_of(&it.labels).is_some())
+        && mount.source.replace(SLOT, "1") == path_volume_name(service, &mount.target, 1)
+}
 
 /// Which volumes belong to the removed services.
 #[derive(Default)]
@@ -43,7 +50,7 @@ impl Selection {
         for Service { spec, .. } in removed {
             selection.services.push(spec.name.clone());
             for mount in mounts(spec).iter().filter(|it| it.r#type == "volume") {
-                let is_unnamed = mount.source == path_volume_name(&spec.name, &mount.target, SLOT);
+                let is_unnamed = is_unnamed(mount, &spec.name);
                 if project.file.is_none() || is_unnamed {
                     let owner = mount.volume_options.as_ref().and_then(|it| stack_of(&it.labels));
                     selection.add(&mount.source, owner.is_none());
@@ -105,11 +112,14 @@ pub(super) fn remove(
     };
     let has_prefix = |name: &str| name.starts_with(&format!("{}_", project.name));
     let (mut reached, mut deleted, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+    let mut lost = Vec::new();
     for node in cluster.nodes.iter().filter(|node| node.status.state != "down") {
         let (client, host) = (ctx.client.on_node(&node.id), &node.description.hostname);
         // The managers' list has no labels, and may lack a new volume.
         let Ok(VolumeList { volumes, .. }) = client.get("/volumes") else { continue };
         reached.push(&node.id);
+        let claimed = cluster.volumes.iter().filter(|it| it.node_id == node.id && it.claimed);
+        lost.extend(claimed.filter(|copy| volumes.iter().all(|it| it.name != copy.name)));
         for volume in volumes {
             let (owner, name) = (stack_of(&volume.labels), volume.name);
             let keeps_image_path = cluster.copies(&name).any(|it| !it.image_path.is_empty());
@@ -152,7 +162,31 @@ pub(super) fn remove(
         renew_claim(&ctx.client, bind, &selection)?;
     }
     wait_for_reports(&ctx.client, &deleted)?;
-    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+    if !errors.is_empty() {
+        return Err(plain(errors.join("\n")));
+    }
+    lost.iter().try_for_each(|copy| release_lost(ctx, copy, &selection))
+}
+
+/// Drops the claim on a volume that its node has lost. Otherwise the next `up` would wait for it.
+fn release_lost(
+    ctx: &mut Context,
+    copy: &ClusterVolume,
+    selection: &Selection,
+) -> Result<(), CliError> {
+    let is_own = copy.claimed_by.iter().all(|it| selection.services.contains(it));
+    if is_own
+        && !copy.problem.is_empty()
+        && selection.contains(&copy.name, !copy.image_path.is_empty(), true)
+    {
+        ctx.print_line(&format!(
+            "Releasing volume {}, which {} has lost",
+            copy.name,
+            copy.node_label()
+        ))?;
+        ctx.client.post_empty(&format!("/skep/volumes/{}/release", encode(&copy.name)))?;
+    }
+    Ok(())
 }
 
 fn delete(client: &Client, name: &str) -> Result<(), CliError> {

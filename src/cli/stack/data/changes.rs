@@ -2,8 +2,8 @@
 
 use super::locate::own_claim;
 use super::sources::{
-    SLOT, image_volumes, is_missing, is_single, local_volumes, mount_at, mounts_path, source,
-    subpath, volume_name,
+    SLOT, has_one_copy, image_volumes, is_missing, is_single, local_volumes, mount_at, mounts_path,
+    source, subpath, volume_name,
 };
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
@@ -16,7 +16,7 @@ use crate::model::volume::describe;
 /// The host paths and volumes whose content [`check`] needs.
 pub(super) fn names_to_inspect(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
     let former = unmounted_binds(service, cluster).chain(former_data(service, cluster));
-    let former = former.map(|it| it.name.clone());
+    let former = former.chain(left_by_job(service, cluster)).map(|it| it.name.clone());
     dropped(service, cluster).map(|(name, _)| name).chain(former).collect()
 }
 
@@ -41,6 +41,15 @@ pub(super) fn check(
             origin.warning(diagnostics, message);
         }
     }
+    for copy in left_by_job(service, cluster).filter(|it| cluster.may_have_content(&it.name)) {
+        let ClusterVolume { name, image_path, .. } = copy;
+        let message = format!(
+            "the service becomes a job, which does not keep the image's {image_path}: mount \
+             '{name}:{image_path}' as an external volume, or run 'skep service rm {}' first to start empty",
+            service.name()
+        );
+        origin.error(diagnostics, message);
+    }
     for copy in former_data(service, cluster).filter(|it| cluster.may_have_content(&it.name)) {
         let message = format!(
             "the service does not get the data that it had in {} on {} before it was removed",
@@ -53,6 +62,17 @@ pub(super) fn check(
     for message in spread.chain(moved_image_paths(service, cluster)) {
         origin.warning(diagnostics, message);
     }
+}
+
+/// The image volumes of a replicated service that becomes a job.
+fn left_by_job<'a>(
+    service: &'a ServicePlan,
+    cluster: &'a Cluster,
+) -> impl Iterator<Item = &'a ClusterVolume> {
+    let spec = &service.desired.spec;
+    let was_replicated = service.current.iter().any(|it| it.spec.mode.replicated.is_some());
+    image_volumes(spec, cluster)
+        .filter(move |_| was_replicated && spec.mode.replicated_job.is_some())
 }
 
 /// Why the service would find nothing at `target`, where it had the data `name`, and the remedy.
@@ -116,8 +136,8 @@ fn former_data<'a>(
 /// Warnings for the claims that stop applying when a single replica becomes several.
 fn spread_volumes(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
     let spec = &service.desired.spec;
-    let was_single = service.current.as_ref().is_some_and(|it| is_single(&it.spec));
-    if !was_single || is_single(spec) || service.eligible_nodes.len() < 2 {
+    let had_one_copy = service.current.as_ref().is_some_and(|it| has_one_copy(&it.spec));
+    if !had_one_copy || is_single(spec) || service.eligible_nodes.len() < 2 {
         return Vec::new();
     }
     let warning = |name: String| {
@@ -128,7 +148,8 @@ fn spread_volumes(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
         ))
     };
     let declared = service.current.iter().flat_map(|it| image_volumes(&it.spec, cluster));
-    declared.map(|it| it.name.clone()).chain(local_volumes(spec)).filter_map(warning).collect()
+    let named = local_volumes(spec).into_iter().filter(|_| !has_one_copy(spec));
+    declared.map(|it| it.name.clone()).chain(named).filter_map(warning).collect()
 }
 
 /// Warnings for an image that declares a new path in place of one that has a volume.

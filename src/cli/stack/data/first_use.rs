@@ -4,10 +4,11 @@
 
 use super::group::Group;
 use super::locate::{Basis, Location};
-use super::sources::{image_volumes, local_volumes, slot_volumes, volume_name};
+use super::sources::{has_one_copy, image_volumes, local_volumes, slot_volumes, volume_name};
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
 use crate::compose::diagnostic::Diagnostics;
+use crate::model::compose_labels::is_compose;
 use crate::model::volume::{describe, is_bind};
 use crate::model::volume_copy::LEVEL;
 
@@ -66,8 +67,11 @@ fn lost_bind(Location { service, name, .. }: &Location<'_>, cluster: &Cluster) -
 fn several_copies(location: &Location<'_>, group: &Group<'_>, cluster: &Cluster) -> Option<String> {
     let Location { service, name, nodes, .. } = location;
     let mount_in = |spec| mounts(spec).iter().find(|it| volume_name(it).as_ref() == Some(name));
-    let is_new_writer = mount_in(&service.desired.spec).is_none_or(|it| !it.read_only)
-        && service.current.iter().all(|it| mount_in(&it.spec).is_none());
+    let spec = &service.desired.spec;
+    // After a switch to `compose up`, replicas with a copy each have to share one.
+    let merges_copies = |old| !has_one_copy(old) && is_compose(&spec.labels);
+    let is_new_writer = mount_in(spec).is_none_or(|it| !it.read_only)
+        && service.current.iter().all(|it| mount_in(&it.spec).is_none() || merges_copies(&it.spec));
     let nodes: Vec<_> = nodes.iter().copied().filter(|node| group.admits(node)).collect();
     let is_undecided = nodes.len() > 1 && cluster.may_have_content(name);
     (is_new_writer && is_undecided && cluster.feature_level >= LEVEL).then(|| {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::sources::{self, constraints, has_label, host_path, is_relative, is_single, task_count};
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
+use crate::model::compose_labels::is_compose;
 use crate::model::engine::container_spec::Mount;
 use crate::model::engine::volume::{KIND_DEVICE, KIND_SOCKET};
 use crate::model::host_path::may_hold_data;
@@ -49,7 +50,10 @@ pub(super) fn derive(
 /// The host paths that each service claims, sorted.
 pub(super) fn claimed_binds(services: &[ServicePlan], cluster: &Cluster) -> Vec<Vec<String>> {
     let is_own = |service: &ServicePlan, mount: &Mount, path: &str| {
-        is_relative(service, path) || (!mount.read_only && is_single(&service.desired.spec))
+        let spec = &service.desired.spec;
+        is_relative(service, path)
+            || is_compose(&spec.labels)
+            || (!mount.read_only && is_single(spec))
     };
     let own: Vec<String> = services
         .iter()

@@ -116,7 +116,10 @@ pub(super) fn plan(
     for members in &groups {
         for group in Group::resolve(members, services, &labels, input, diagnostics) {
             first_use::check(&group, cluster, diagnostics);
-            plan.claims.extend(group.claims(cluster).into_iter().filter(|_| has_claims));
+            // The binds of a skipped member also decide where the group's volumes are created.
+            if has_claims && group.members.iter().any(|(_, it)| !it.is_skipped) {
+                plan.claims.extend(group.claims(cluster));
+            }
             let pin = if has_claims { None } else { pins::for_group(&group, cluster) };
             let nodes = pin.map_or_else(|| group.nodes.clone(), |node| vec![node]);
             for (index, service) in &group.members {
@@ -134,7 +137,8 @@ pub(super) fn plan(
             }
         }
     }
-    plan.claims.extend(services.iter().flat_map(|it| changes::obsolete_claims(it, cluster)));
+    let written = services.iter().filter(|it| !it.is_skipped);
+    plan.claims.extend(written.flat_map(|it| changes::obsolete_claims(it, cluster)));
     // A claim replaces a stale one of the same service, which must not be dropped afterwards.
     plan.claims.sort_by_key(|claim| !claim.node_id.is_empty());
     for ((service, labels), pin) in services.iter_mut().zip(labels).zip(pins) {

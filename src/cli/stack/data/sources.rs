@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
+use crate::model::compose_labels::is_compose;
 use crate::model::engine::Labels;
 use crate::model::engine::container_spec::Mount;
 use crate::model::engine::service::ServiceSpec;
@@ -24,6 +25,11 @@ pub(super) fn task_count(spec: &ServiceSpec) -> Option<u64> {
 
 pub(super) fn is_single(spec: &ServiceSpec) -> bool {
     task_count(spec).is_some_and(|count| count <= 1)
+}
+
+/// Whether all tasks use one copy of each volume. Under `compose up`, replicas do.
+pub(super) fn has_one_copy(spec: &ServiceSpec) -> bool {
+    is_single(spec) || (task_count(spec).is_some() && is_compose(&spec.labels))
 }
 
 pub(super) fn constraints(spec: &ServiceSpec) -> &[String] {
@@ -112,8 +118,9 @@ pub(super) fn slot_volumes(spec: &ServiceSpec) -> impl Iterator<Item = String> {
 }
 
 /// Other services have a copy of each volume on every node that runs one of their tasks.
-fn runs_on_one_node(service: &ServicePlan, binds: &[String]) -> bool {
-    is_single(&service.desired.spec) || !binds.is_empty()
+pub(super) fn runs_on_one_node(service: &ServicePlan, binds: &[String]) -> bool {
+    let spec = &service.desired.spec;
+    is_single(spec) || !binds.is_empty() || (has_one_copy(spec) && !local_volumes(spec).is_empty())
 }
 
 /// The volumes that decide the node of a service which claims these binds.

@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::*;
 use crate::cli::stack::services::container;
+use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::volume::{ClusterVolume, DataStatus};
 use crate::model::local_data::LABEL_PINNED_NODE;
@@ -12,7 +13,8 @@ const NODES: [&str; 3] = ["here", "n2", "n3"];
 
 /// Parses `NAME WORD…`. A word is `only:NODE`, `replicas:N`, `global`, `shared`, `image:PATH` for an
 /// image volume, `listed:PATH` for a declared bind, `pin:NODE`, `arg:TEXT`, `subpath[:PATH]` or
-/// `device:PATH` for the last mount, or a mount `SOURCE[:TARGET][:ro]`.
+/// `device:PATH` for the last mount, `compose`, `job`, `skipped`, or a mount
+/// `SOURCE[:TARGET][:ro]`.
 /// The source `./a` is `/p/a`, `mem` is a tmpfs, `nfs` is NFS, `any` is shareable, `ext` is external
 /// and `own` is named after the service.
 fn service(text: &str) -> ServicePlan {
@@ -43,6 +45,15 @@ fn service(text: &str) -> ServicePlan {
                 mount.volume_options = serde_json::from_value(options).unwrap();
             }
             ["arg", arg] => container(&mut spec).args.push(arg.into()),
+            ["compose"] => {
+                spec.labels.extend([PROJECT, SERVICE, ONE_OFF].map(|it| (it.into(), String::new())))
+            }
+            ["skipped"] => plan.is_skipped = true,
+            ["job"] => {
+                spec.mode =
+                    serde_json::from_value(json!({"ReplicatedJob": {"TotalCompletions": 1}}))
+                        .unwrap()
+            }
             ["global"] => spec.mode.replicated = None,
             ["shared"] => plan.desired.shared_binds = true,
             ["image", path] => plan.image_volumes.push(path.into()),
@@ -507,4 +518,38 @@ fn the_notes_say_where_the_data_is() {
         "Service b keeps w on the node where it first starts",
     ];
     assert_eq!(notes, expected);
+}
+
+#[test]
+fn replicas_under_compose_share_one_copy() {
+    let spread = "runs n2 a v replicas:2, copy v n2, copy v n3, content v n2";
+    let scaled = "runs n2 a v replicas:2 compose, claim v n2 a";
+    for (file, facts, note, message) in [
+        ("a v replicas:2 compose, b v compose", "copy v n2", "v on n2", ""),
+        ("a ext replicas:2 compose", "copy ext n2", "ext on n2", ""),
+        ("a /srv/a replicas:2 compose", "content /srv/a n3", "/srv/a on n3", ""),
+        ("a v replicas:3 compose", scaled, "v on n2", ""),
+        ("a /srv/a:ro compose", "content /srv/a n3", "/srv/a on n3", ""),
+        ("a v replicas:2 compose", spread, "", "E volume release --to"),
+        ("a v replicas:2", scaled, "", "W do not stay with volume v"),
+    ] {
+        let outcome = deploy(file, facts);
+        outcome.assert_message(message, file);
+        assert!(outcome.plan.notes.concat().contains(note), "{file}: {:?}", outcome.plan.notes);
+    }
+}
+
+#[test]
+fn a_skipped_service_claims_its_binds_only_for_its_group() {
+    let claims = deploy("a v, b v ./b:/b skipped, c ./c skipped", "").plan.claims;
+    let claims: Vec<_> = claims.iter().map(|it| (&*it.path, &*it.node_id)).collect();
+    assert_eq!(claims, [("/p/b", "here")]);
+}
+
+#[test]
+fn a_service_with_data_in_an_image_volume_does_not_become_a_job() {
+    for (status, message) in [("content", "E mount 'a_data_1:/data'"), ("empty", "")] {
+        let facts = format!("runs n2 a, image a_data_1 n2 a, {status} a_data_1 n2");
+        deploy("a job compose", &facts).assert_message(message, status);
+    }
 }

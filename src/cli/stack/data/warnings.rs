@@ -7,7 +7,7 @@ use super::labels::is_local_data;
 use super::locate::own_claim;
 use super::sources::{
     all_image_volumes, host_path, is_missing, is_relative, local_volumes, mount_at, mounts_path,
-    source, task_count, volume_name,
+    runs_on_one_node, source, task_count, volume_name,
 };
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
@@ -64,12 +64,12 @@ pub(super) fn check(
         return origin
             .warning(diagnostics, "no node satisfies the constraints, so the service will wait");
     }
-    let mut warnings = Vec::new();
-    for volume in local_volumes(&service.desired.spec).iter().filter(|_| binds.is_empty()) {
+    let (mut warnings, may_spread) = (Vec::new(), !runs_on_one_node(service, binds));
+    for volume in local_volumes(&service.desired.spec).iter().filter(|_| may_spread) {
         warnings.extend(unshared_volume(service, volume, all));
     }
     for volume in local_volumes(&service.desired.spec).intersection(input.external) {
-        check_external(service, volume, binds.is_empty(), cluster, diagnostics);
+        check_external(service, volume, may_spread, cluster, diagnostics);
     }
     let unclaimed = |mount: &&Mount| host_path(mount).is_some_and(|path| !binds.contains(&path));
     let unclaimed = mounts(&service.desired.spec).iter().filter(unclaimed);
@@ -121,7 +121,7 @@ fn check_external(
             copy.node_label()
         );
         origin.error(diagnostics, message);
-    } else if !lacking.is_empty() && may_spread && task_count(&service.desired.spec) != Some(1) {
+    } else if !lacking.is_empty() && may_spread {
         origin.warning(diagnostics, format!("tasks on {nodes} will get an empty volume {volume}"));
     }
 }

@@ -265,7 +265,7 @@ impl Progress {
 }
 
 fn is_compose(service: &Service) -> bool {
-    compose_labels::project_and_service(&service.spec.labels).is_some()
+    compose_labels::is_compose(&service.spec.labels)
 }
 
 fn is_settled(task: &Task) -> bool {
