@@ -19,6 +19,7 @@ use super::{ServiceState, WakeTime, handover, jobs, reaper, update};
 use crate::base::id::TaskId;
 use crate::base::time::{Span, Time, Wall};
 use crate::logic::volumes::exclusive_volume;
+use crate::model::compose_labels::is_compose;
 use crate::model::service::{RestartCondition, RestartPolicy, Service};
 use crate::model::task::{Task, TaskState};
 
@@ -40,9 +41,9 @@ pub(crate) const BACKOFF_MAX: Span = Span::from_secs(300);
 
 /// Whether the policy allows replacing tasks that did not exit on their own. As in Swarm, condition
 /// `none` also prevents rescheduling to another node. Jobs are always rescheduled, because they
-/// must complete, except for a one-off task, whose client would not attach again.
+/// must complete, except under Compose: a migration or a one-off task must not run twice.
 pub(super) fn may_reschedule(service: &Service) -> bool {
-    (service.spec.mode.is_job() && !service.spec.task.container.options.await_attach)
+    (service.spec.mode.is_job() && !is_compose(&service.spec.labels))
         || match service.spec.task.restart.condition {
             RestartCondition::None => false,
             RestartCondition::OnFailure | RestartCondition::Any => true,

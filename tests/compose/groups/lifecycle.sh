@@ -70,4 +70,4 @@ step compose up -d signal
 eventually down_volumes_after_down start events signal
 step compose up -d pool
 step compose exec -T --index 1 pool touch /data/mark
-check replicas_share_volume mark compose exec -T --index 2 pool ls /data
+check replicas_share_volume /data/mark compose exec -T --index 2 pool ls /data/mark

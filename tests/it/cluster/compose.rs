@@ -98,3 +98,29 @@ fn replicas_share_their_volume_and_move_with_it() {
     project.ok("up -d --scale web=3");
     assert_eq!([1, 2, 3].map(read), ["row moved"; 3]);
 }
+
+#[test]
+fn a_migration_is_repeated_only_by_the_next_up() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let [manager, worker] =
+        [0, 1].map(|it| cluster.nodes[it].api("/info")["Swarm"]["NodeID"].take());
+    let project = Project::new(
+        &cluster.nodes[0],
+        "
+  migrate: *box
+  web: {<<: *box, depends_on: {migrate: {condition: service_completed_successfully}}}",
+    );
+    let set = |id: &serde_json::Value, state| {
+        project.node.ok(&["node", "update", "--availability", state, id.as_str().unwrap()])
+    };
+    for (node, other) in [(&worker, &manager), (&manager, &worker)] {
+        set(other, "pause");
+        let mut up = project.command("up -d").stderr(Stdio::null()).spawn().unwrap();
+        project.node.wait("the job", || (project.states() == "migrate=running").then_some(()));
+        set(other, "active");
+        set(node, "drain");
+        project.node.wait("the end of the command", || up.try_wait().unwrap());
+        assert_eq!(up.wait().unwrap().code(), Some(1));
+        assert_eq!(project.states(), "migrate=exited");
+    }
+}

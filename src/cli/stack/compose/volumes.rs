@@ -112,14 +112,11 @@ pub(super) fn remove(
     };
     let has_prefix = |name: &str| name.starts_with(&format!("{}_", project.name));
     let (mut reached, mut deleted, mut errors) = (Vec::new(), Vec::new(), Vec::new());
-    let mut lost = Vec::new();
     for node in cluster.nodes.iter().filter(|node| node.status.state != "down") {
         let (client, host) = (ctx.client.on_node(&node.id), &node.description.hostname);
         // The managers' list has no labels, and may lack a new volume.
         let Ok(VolumeList { volumes, .. }) = client.get("/volumes") else { continue };
         reached.push(&node.id);
-        let claimed = cluster.volumes.iter().filter(|it| it.node_id == node.id && it.claimed);
-        lost.extend(claimed.filter(|copy| volumes.iter().all(|it| it.name != copy.name)));
         for volume in volumes {
             let (owner, name) = (stack_of(&volume.labels), volume.name);
             let keeps_image_path = cluster.copies(&name).any(|it| !it.image_path.is_empty());
@@ -161,32 +158,35 @@ pub(super) fn remove(
     for bind in cluster.binds.iter().filter(|it| it.used && reached.contains(&&it.node_id)) {
         renew_claim(&ctx.client, bind, &selection)?;
     }
-    wait_for_reports(&ctx.client, &deleted)?;
-    if !errors.is_empty() {
-        return Err(plain(errors.join("\n")));
+    if errors.is_empty() {
+        cluster.volumes.iter().try_for_each(|copy| release_lost(ctx, copy, &selection))?;
     }
-    lost.iter().try_for_each(|copy| release_lost(ctx, copy, &selection))
+    wait_for_reports(&ctx.client, &deleted)?;
+    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
 }
 
-/// Drops the claim on a volume that its node has lost. Otherwise the next `up` would wait for it.
+/// Drops the claim on a copy that was missing or outdated, once its node has no such volume.
+/// Otherwise the next `up` would wait for it.
 fn release_lost(
     ctx: &mut Context,
     copy: &ClusterVolume,
     selection: &Selection,
 ) -> Result<(), CliError> {
-    let is_own = copy.claimed_by.iter().all(|it| selection.services.contains(it));
-    if is_own
-        && !copy.problem.is_empty()
-        && selection.contains(&copy.name, !copy.image_path.is_empty(), true)
+    let is_own = copy.claimed_by.iter().all(|it| selection.services.contains(it))
+        && selection.contains(&copy.name, !copy.image_path.is_empty(), false);
+    let (node, path) =
+        (ctx.client.on_node(&copy.node_id), format!("/volumes/{}", encode(&copy.name)));
+    if !is_own
+        || copy.problem.is_empty()
+        || !node.get_text(&path).is_err_and(|it| it.is_not_found())
     {
-        ctx.print_line(&format!(
-            "Releasing volume {}, which {} has lost",
-            copy.name,
-            copy.node_label()
-        ))?;
-        ctx.client.post_empty(&format!("/skep/volumes/{}/release", encode(&copy.name)))?;
+        return Ok(());
     }
-    Ok(())
+    ctx.print_line(&format!("Releasing volume {} on {}", copy.name, copy.node_label()))?;
+    match ctx.client.post_empty(&format!("/skep{path}/release")) {
+        Err(error) if error.to_string().contains("has no claim") => Ok(()),
+        result => result.map(drop),
+    }
 }
 
 fn delete(client: &Client, name: &str) -> Result<(), CliError> {

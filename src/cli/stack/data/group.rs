@@ -208,6 +208,7 @@ fn split(mut pair: [(&Location<'_>, &str); 2], cluster: &Cluster) -> String {
         (cluster.node(node).is_some(), is_bind(&location.name), location.basis != Basis::Content)
     });
     let is_lost = cluster.node(pair[0].1).is_none();
+    let is_manager = cluster.node(pair[0].1).is_some_and(|it| it.spec.role != "worker");
     let [(moved, from), (other, to)] = pair.map(|(it, node)| (it, cluster.node_name(node)));
     let mut remedy = match is_bind(&moved.name) {
         true => move_bind(&moved.name, &to, cluster),
@@ -217,7 +218,8 @@ fn split(mut pair: [(&Location<'_>, &str); 2], cluster: &Cluster) -> String {
         ),
         false => format!("run 'skep volume move {} {to}' first", moved.name),
     };
-    if is_bind(&other.name) && !is_bind(&moved.name) && !is_lost && other.basis == Basis::Content {
+    if is_bind(&other.name) && !is_bind(&moved.name) && is_manager && other.basis == Basis::Content
+    {
         remedy.push_str(&format!(", or deploy on {from}"));
     }
     if moved.service.current.as_ref().and_then(pins::previous).is_some() {

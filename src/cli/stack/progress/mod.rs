@@ -257,6 +257,7 @@ impl Progress {
         let limit = match (has_failed(latest), latest.status.err.is_empty()) {
             (true, _) => REPLACEMENT_TIMEOUT_MILLIS,
             (false, false) if !has_ended(latest) => PENDING_TIMEOUT_MILLIS,
+            (false, _) if is_interrupted_job(latest, service) => REPLACEMENT_TIMEOUT_MILLIS,
             (false, _) => return None,
         };
         let since = *self.stuck_since.entry(latest.id.clone()).or_insert(now);
@@ -266,6 +267,13 @@ impl Progress {
 
 fn is_compose(service: &Service) -> bool {
     compose_labels::is_compose(&service.spec.labels)
+}
+
+/// Whether a stop, a drain or the removal of its node has ended a job that is not rescheduled.
+fn is_interrupted_job(task: &Task, service: &Service) -> bool {
+    is_compose(service)
+        && service.spec.mode.replicated_job.is_some()
+        && matches!(task.status.state.as_str(), "shutdown" | "orphaned")
 }
 
 fn is_settled(task: &Task) -> bool {
@@ -278,7 +286,8 @@ pub(super) fn describe(task: &Task, service: &Service) -> String {
     let state = &task.status.state;
     let verb = if state == "failed" { "" } else { "is " };
     let error = cause::lead_with_cause(&task.status.err);
-    format!("task {}{slot} {verb}{state}: {}", service.spec.name, escape::single_line(&error))
+    let colon = if error.is_empty() { "" } else { ": " };
+    format!("task {}{slot} {verb}{state}{colon}{}", service.spec.name, escape::single_line(&error))
 }
 
 #[cfg(test)]

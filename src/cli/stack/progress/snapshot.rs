@@ -69,7 +69,9 @@ impl Snapshot {
             }
             [.., last] if has_failed(last) => Some(Outage::Failed),
             [.., last]
-                if last.status.state == "complete" || (has_ended(last) && last.slot != 0) =>
+                if last.status.state == "complete"
+                    || (has_ended(last)
+                        && (last.slot != 0 || service.spec.mode.replicated_job.is_some())) =>
             {
                 Some(Outage::Exited)
             }
