@@ -19,6 +19,9 @@ const PER_NODE: &str = "per-node";
 /// The volumes of a service with one for each slot.
 const PER_SLOT: &str = "{{.Service.Name}}-{{.Task.Slot}}";
 
+/// Starts the name of a volume that several replicas write. Their updates may start first.
+const SHARED: &str = "shared-";
+
 /// Where data has been written.
 #[derive(Debug, Default)]
 pub(super) struct VolumeData {
@@ -49,7 +52,7 @@ pub(super) fn add_volume(spec: &mut ServiceSpec, number: u64) {
         Mode::Replicated { .. } if number % 5 == 2 => {
             let label = |key| (format!("com.docker.compose.{key}"), String::new());
             spec.task.container.labels.extend(["project", "service", "oneoff"].map(label));
-            format!("shared-{number}")
+            format!("{SHARED}{number}")
         }
         Mode::Replicated { .. } => {
             spec.mode = Mode::Replicated { replicas: 1 };
@@ -116,7 +119,8 @@ impl World {
             // A recreated service has the same name, and so the same slots.
             let service = task.service_name.to_string();
             assert!(
-                slots.insert((service.clone(), task.slot, volume.clone())),
+                slots.insert((service.clone(), task.slot, volume.clone()))
+                    || volume.starts_with(SHARED),
                 "invariant_one_task_of_a_slot_writes_a_volume: {service}.{} on {machine}",
                 task.slot
             );
