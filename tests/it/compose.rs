@@ -403,6 +403,9 @@ fn a_profile_turns_a_service_into_a_job_and_back_with_its_data() {
         node.wait("the exit", || (project.states() == "init=exited").then_some(()));
         assert_eq!(project.ok("logs init"), format!("init-1  | {runs}"));
     }
+    node.ok(&["service", "update", "-d", "--args", "sleep 999", "app_init"]);
+    node.wait_running("app_init", 1);
+    assert!(project.exits(1, "run test true").err.contains("still runs"));
 }
 
 #[test]

@@ -83,7 +83,7 @@ impl Plan {
         let snapshot = Snapshot::fetch(&ctx.client, &stack.name)?;
         let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
         remove_skipped(&mut services, &options.skipped, &mut diagnostics);
-        prune.extend(services.iter_mut().filter_map(replace));
+        prune.extend(services.iter_mut().filter_map(|it| replace(it, &cluster, &mut diagnostics)));
         let mut retained: Vec<&Service> = cluster.services.iter().collect();
         retained.retain(|service| prune.iter().all(|it| it.id != service.id));
         order::check_ports(&mut services, &retained, &mut diagnostics);
@@ -220,8 +220,18 @@ fn find_orphans(stack: &Stack, cluster: &Cluster, prune: bool) -> (Vec<Service>,
 }
 
 /// Plans a removal and a creation in place of an update that is not possible.
-fn replace(service: &mut ServicePlan) -> Option<Removal> {
+fn replace(
+    service: &mut ServicePlan,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Option<Removal> {
     let old = service.current.take_if(|it| needs_replacement(&it.spec, &service.desired.spec))?;
+    let mut tasks = cluster.tasks.iter().filter(|it| it.service_id == old.id);
+    if tasks.any(|it| matches!(it.status.state.as_str(), "starting" | "running")) {
+        let message = "the service still runs, and must be created again because it becomes a job or \
+                       stops being one: wait for its exit, or use 'skep compose stop'";
+        service.desired.origin.error(diagnostics, message);
+    }
     Some(Removal::of_service(&old))
 }
 

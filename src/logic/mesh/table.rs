@@ -75,11 +75,24 @@ impl Service {
         })
     }
 
-    /// The names of a task that give way to all others: its hostname, and Compose's container name.
-    fn task_hostnames(&self, hostname: &str, slot: u64) -> Vec<String> {
-        let replicas = self.stack_and_key().filter(|_| slot != 0);
-        let generated = replicas.map(|(stack, key)| format!("{stack}-{key}-{slot}"));
-        generated.chain([hostname.to_owned()]).collect()
+    /// Adds the names of a task that give way to all others: its hostname, and Compose's name for it.
+    fn add_hostnames(
+        &self,
+        hostnames: &mut Hostnames,
+        location: &TaskAddress,
+        hostname: &str,
+        slot: u64,
+        serving: bool,
+    ) {
+        hostnames.add(location.network, hostname, location.address, serving);
+        for (stack, key) in self.stack_and_key().filter(|_| slot != 0) {
+            hostnames.add(
+                location.network,
+                &format!("{stack}-{key}-{slot}"),
+                location.address,
+                serving,
+            );
+        }
     }
 }
 
@@ -309,9 +322,8 @@ impl TableBuilder {
                 self.add_task(&location, in_rotation, service);
                 let container = TaskAddress { task: task.id, ..location };
                 names.add_container(&container, service, task.slot, local_node);
-                for name in service.task_hostnames(&local.hostname, task.slot) {
-                    hostnames.add(*network, &name, *address, *serving);
-                }
+                let hostname = &local.hostname;
+                service.add_hostnames(&mut hostnames, &location, hostname, task.slot, *serving);
                 if !local.has_external_access {
                     names.add(*network, ISOLATED_TASKS_NAME, &[*address]);
                 }
@@ -346,9 +358,7 @@ impl TableBuilder {
                 let location = TaskAddress { network, address, task, node: Some(*node) };
                 self.add_task(&location, in_rotation, service);
                 names.add_container(&location, service, *slot, *node);
-                for name in service.task_hostnames(hostname, *slot) {
-                    hostnames.add(network, &name, address, *serving);
-                }
+                service.add_hostnames(&mut hostnames, &location, hostname, *slot, *serving);
             }
         }
         for (&(network, _), service) in &services {

@@ -83,12 +83,13 @@ fn up_uses_a_workers_image_only_if_the_registry_knows_its_digest() {
 #[test]
 fn replicas_share_their_volume_and_move_with_it() {
     let cluster = Cluster::swarm(&["worker"]);
-    let file = "\n  web: {<<: *box, scale: 2, volumes: ['data:/data']}\nvolumes: {data: }";
+    let file = "\n  web: {<<: *box, scale: 2, volumes: ['data:/data', /own]}\nvolumes: {data: }";
     let project = Project::new(&cluster.nodes[0], file);
     let read = |index| project.ok(&format!("exec --index {index} web cat /data/file"));
     project.ok("up -d");
     project.ok("exec --index 1 web $ echo row >/data/file");
     assert_eq!(read(2), "row");
+    project.ok("exec --index 2 web touch /own/file");
 
     let empty = cluster.nodes.iter().find(|it| it.ok(&["volume", "ls", "-q"]).is_empty());
     let target = empty.expect("a node without a copy").api("/info")["Swarm"]["NodeID"].take();
@@ -97,6 +98,7 @@ fn replicas_share_their_volume_and_move_with_it() {
     project.ok("down");
     project.ok("up -d --scale web=3");
     assert_eq!([1, 2, 3].map(read), ["row moved"; 3]);
+    assert_eq!(project.ok("exec --index 2 web ls /own"), "file");
 }
 
 #[test]

@@ -159,7 +159,15 @@ pub(super) fn remove(
         renew_claim(&ctx.client, bind, &selection)?;
     }
     if errors.is_empty() {
-        cluster.volumes.iter().try_for_each(|copy| release_lost(ctx, copy, &selection))?;
+        let is_lost = |it: &&ClusterVolume| {
+            it.claimed
+                && (!it.problem.is_empty() || !deleted.contains(&(it.name.clone(), &it.node_id)))
+        };
+        cluster
+            .volumes
+            .iter()
+            .filter(is_lost)
+            .try_for_each(|copy| release_lost(ctx, copy, &selection))?;
     }
     wait_for_reports(&ctx.client, &deleted)?;
     if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
@@ -176,10 +184,7 @@ fn release_lost(
         && selection.contains(&copy.name, !copy.image_path.is_empty(), false);
     let (node, path) =
         (ctx.client.on_node(&copy.node_id), format!("/volumes/{}", encode(&copy.name)));
-    if !is_own
-        || copy.problem.is_empty()
-        || !node.get_text(&path).is_err_and(|it| it.is_not_found())
-    {
+    if !is_own || !node.get_text(&path).is_err_and(|it| it.is_not_found()) {
         return Ok(());
     }
     ctx.print_line(&format!("Releasing volume {} on {}", copy.name, copy.node_label()))?;

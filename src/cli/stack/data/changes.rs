@@ -8,15 +8,18 @@ use super::sources::{
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
 use crate::compose::diagnostic::Diagnostics;
+use crate::model::compose_labels::is_compose;
 use crate::model::engine::container_spec::Mount;
 use crate::model::engine::volume::{BindClaim, ClusterVolume};
+use crate::model::local_data::path_volume_name;
 use crate::model::protocol::delivery::clean_path;
 use crate::model::volume::describe;
 
 /// The host paths and volumes whose content [`check`] needs.
 pub(super) fn names_to_inspect(service: &ServicePlan, cluster: &Cluster) -> Vec<String> {
     let former = unmounted_binds(service, cluster).chain(former_data(service, cluster));
-    let former = former.chain(left_by_job(service, cluster)).map(|it| it.name.clone());
+    let former =
+        former.chain(left_by_job(service, cluster).map(|it| it.0)).map(|it| it.name.clone());
     dropped(service, cluster).map(|(name, _)| name).chain(former).collect()
 }
 
@@ -41,12 +44,13 @@ pub(super) fn check(
             origin.warning(diagnostics, message);
         }
     }
-    for copy in left_by_job(service, cluster).filter(|it| cluster.may_have_content(&it.name)) {
-        let ClusterVolume { name, image_path, .. } = copy;
+    for (copy, path) in
+        left_by_job(service, cluster).filter(|it| cluster.may_have_content(&it.0.name))
+    {
+        let (name, node) = (&copy.name, copy.node_label());
         let message = format!(
-            "the service becomes a job, which does not keep the image's {image_path}: mount \
-             '{name}:{image_path}' as an external volume, or run 'skep service rm {}' first to start empty",
-            service.name()
+            "the job would start with an empty {path}: mount '{name}:{path}' as an external volume, or \
+             remove the service and run 'skep volume rm --node {node} {name}'"
         );
         origin.error(diagnostics, message);
     }
@@ -64,15 +68,25 @@ pub(super) fn check(
     }
 }
 
-/// The image volumes of a replicated service that becomes a job.
+/// The volumes, with their paths, that a job of `compose up` does not get: the image volumes that it
+/// had as a service, and the unnamed ones of `stack deploy`, which have a node's ID as their slot.
 fn left_by_job<'a>(
     service: &'a ServicePlan,
     cluster: &'a Cluster,
-) -> impl Iterator<Item = &'a ClusterVolume> {
+) -> impl Iterator<Item = (&'a ClusterVolume, &'a String)> {
     let spec = &service.desired.spec;
-    let was_replicated = service.current.iter().any(|it| it.spec.mode.replicated.is_some());
+    let unnamed =
+        mounts(spec).iter().filter(|it| it.source == path_volume_name(&spec.name, &it.target, 1));
+    let of_nodes = unnamed.flat_map(move |Mount { target, .. }| {
+        let is_former =
+            move |it: &&ClusterVolume| it.name == path_volume_name(&spec.name, target, &it.node_id);
+        cluster.volumes.iter().filter(is_former).map(move |copy| (copy, target))
+    });
+    let is_job = spec.mode.replicated_job.is_some() && is_compose(&spec.labels);
     image_volumes(spec, cluster)
-        .filter(move |_| was_replicated && spec.mode.replicated_job.is_some())
+        .map(|it| (it, &it.image_path))
+        .chain(of_nodes)
+        .filter(move |_| is_job)
 }
 
 /// Why the service would find nothing at `target`, where it had the data `name`, and the remedy.

@@ -36,6 +36,11 @@ pub(super) fn check(group: &Group<'_>, cluster: &Cluster, diagnostics: &mut Diag
     }
     for (_, service) in &group.members {
         let spec = &service.desired.spec;
+        for name in local_volumes(spec) {
+            if let Some(message) = copies_of_replicas(service, &name, cluster) {
+                service.desired.origin.error(diagnostics, message);
+            }
+        }
         let is_new = image_volumes(spec, cluster).next().is_none();
         let path = service.image_volumes.first().filter(|_| is_new);
         let volume = slot_volumes(spec).find(|name| cluster.copies(name).next().is_none());
@@ -67,20 +72,35 @@ fn lost_bind(Location { service, name, .. }: &Location<'_>, cluster: &Cluster) -
 fn several_copies(location: &Location<'_>, group: &Group<'_>, cluster: &Cluster) -> Option<String> {
     let Location { service, name, nodes, .. } = location;
     let mount_in = |spec| mounts(spec).iter().find(|it| volume_name(it).as_ref() == Some(name));
-    let spec = &service.desired.spec;
-    // After a switch to `compose up`, replicas with a copy each have to share one.
-    let merges_copies = |old| !has_one_copy(old) && is_compose(&spec.labels);
-    let is_new_writer = mount_in(spec).is_none_or(|it| !it.read_only)
-        && service.current.iter().all(|it| mount_in(&it.spec).is_none() || merges_copies(&it.spec));
+    let is_new_writer = mount_in(&service.desired.spec).is_none_or(|it| !it.read_only)
+        && service.current.iter().all(|it| mount_in(&it.spec).is_none());
     let nodes: Vec<_> = nodes.iter().copied().filter(|node| group.admits(node)).collect();
     let is_undecided = nodes.len() > 1 && cluster.may_have_content(name);
-    (is_new_writer && is_undecided && cluster.feature_level >= LEVEL).then(|| {
-        format!(
-            "volume {name:?} has copies on {}, and skep does not know which is current: choose one \
-             with 'skep volume release --to NODE {name}', which lists them first",
-            cluster.node_names(&nodes, ", ")
-        )
-    })
+    (is_new_writer && is_undecided && cluster.feature_level >= LEVEL)
+        .then(|| choose_a_copy(name, &nodes, cluster))
+}
+
+/// After a switch to `compose up`, replicas that had a copy on each node have to share one.
+fn copies_of_replicas(service: &ServicePlan, name: &str, cluster: &Cluster) -> Option<String> {
+    let (old, new) = (&service.current.as_ref()?.spec, &service.desired.spec);
+    let is_switched = !has_one_copy(old)
+        && local_volumes(old).contains(name)
+        && has_one_copy(new)
+        && is_compose(&new.labels)
+        && !service.is_skipped;
+    let copies = cluster.copies(name).filter(|it| !it.released && !it.remote);
+    let nodes: Vec<_> = copies.map(|it| it.node_id.as_str()).collect();
+    let is_undecided = nodes.len() > 1 && cluster.copies(name).all(|it| it.claimed_by.is_empty());
+    (is_switched && is_undecided && cluster.may_have_content(name))
+        .then(|| choose_a_copy(name, &nodes, cluster))
+}
+
+fn choose_a_copy(name: &str, nodes: &[&str], cluster: &Cluster) -> String {
+    format!(
+        "volume {name:?} has copies on {}, and skep does not know which is current: choose one with \
+         'skep volume release --to NODE {name}', which lists them first",
+        cluster.node_names(nodes, ", ")
+    )
 }
 
 fn absent_node(data: &str, group: &Group<'_>, cluster: &Cluster) -> Option<String> {

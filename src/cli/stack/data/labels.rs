@@ -1,11 +1,13 @@
 //! Decides which binds each service claims, and which services form a group.
 //!
-//! The result depends on the file, and on whether a path is a socket, a device or on a network file
-//! system. A path that a service already claims is not examined again.
+//! The result depends on the file, and on whether a path is a socket, a device, on all nodes or on a
+//! network file system. A path that a service already claims is not examined again.
 
 use std::collections::BTreeSet;
 
-use super::sources::{self, constraints, has_label, host_path, is_relative, is_single, task_count};
+use super::sources::{
+    self, constraints, has_label, has_one_copy, host_path, is_relative, task_count,
+};
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::{ServicePlan, mounts};
 use crate::model::compose_labels::is_compose;
@@ -51,9 +53,14 @@ pub(super) fn derive(
 pub(super) fn claimed_binds(services: &[ServicePlan], cluster: &Cluster) -> Vec<Vec<String>> {
     let is_own = |service: &ServicePlan, mount: &Mount, path: &str| {
         let spec = &service.desired.spec;
-        is_relative(service, path)
-            || is_compose(&spec.labels)
-            || (!mount.read_only && is_single(spec))
+        let needs_node = match mount.read_only {
+            true => {
+                is_compose(&spec.labels)
+                    && (is_listed(service, path) || !is_everywhere(service, path, cluster))
+            }
+            false => has_one_copy(spec),
+        };
+        is_relative(service, path) || needs_node
     };
     let own: Vec<String> = services
         .iter()
@@ -65,6 +72,12 @@ pub(super) fn claimed_binds(services: &[ServicePlan], cluster: &Cluster) -> Vec<
         })
     };
     services.iter().map(binds).collect()
+}
+
+/// Whether several of the service's nodes have responded, all with content at the path.
+fn is_everywhere(service: &ServicePlan, path: &str, cluster: &Cluster) -> bool {
+    let mut statuses = service.eligible_nodes.iter().filter_map(|node| cluster.status(path, node));
+    statuses.clone().count() > 1 && statuses.all(|it| it.has_content)
 }
 
 /// Whether the service's current spec claims the path.

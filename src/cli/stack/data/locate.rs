@@ -6,6 +6,7 @@ use super::pins;
 use super::sources::{is_relative, local_volumes, mounts_path};
 use crate::cli::stack::cluster::Cluster;
 use crate::cli::stack::services::ServicePlan;
+use crate::model::compose_labels::is_compose;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 use crate::model::engine::volume::ClusterVolume;
@@ -89,8 +90,14 @@ impl<'a> Locator<'a> {
         if let Some(node) = kept_claim(service, path, cluster) {
             return self.location(path, vec![node], Basis::OwnClaim);
         }
+        // `stack deploy` runs readers and replicas also on nodes that lack the files.
+        let may_have_files = |node: &&str| {
+            !is_compose(&service.desired.spec.labels)
+                || cluster.status(path, node).is_none_or(|it| it.has_content)
+                || cluster.nodes_with_content(path).is_empty()
+        };
         let current = service.current.as_ref().filter(|it| mounts_path(&it.spec, path));
-        if let Some(node) = current.and_then(|it| node_of(it, cluster)) {
+        if let Some(node) = current.and_then(|it| node_of(it, cluster)).filter(may_have_files) {
             return self.location(path, vec![node], Basis::Service);
         }
         // A renamed service, or a new member of a group.
@@ -101,7 +108,7 @@ impl<'a> Locator<'a> {
         let is_used = |copy: &&ClusterVolume| copy.services.iter().any(|it| it != service.name());
         let claimed =
             cluster.copies(path).filter(is_used).map(|it| (&*it.node_id, Basis::OtherClaim));
-        let used = claimed.chain(users.map(|node| (node, Basis::Service)));
+        let used = claimed.chain(users.filter(may_have_files).map(|node| (node, Basis::Service)));
         let used = used.filter(|(node, _)| !self.is_foreign(path, node));
         match used.min_by_key(|(node, _)| !service.admits(node)) {
             Some((node, basis)) => self.location(path, vec![node], basis),

@@ -11,6 +11,8 @@ use crate::model::local_data::LABEL_PINNED_NODE;
 
 const NODES: [&str; 3] = ["here", "n2", "n3"];
 
+const JOB: &str = r#"{"ReplicatedJob": {"TotalCompletions": 1}}"#;
+
 /// Parses `NAME WORD…`. A word is `only:NODE`, `replicas:N`, `global`, `shared`, `image:PATH` for an
 /// image volume, `listed:PATH` for a declared bind, `pin:NODE`, `arg:TEXT`, `subpath[:PATH]` or
 /// `device:PATH` for the last mount, `compose`, `job`, `skipped`, or a mount
@@ -49,11 +51,7 @@ fn service(text: &str) -> ServicePlan {
                 spec.labels.extend([PROJECT, SERVICE, ONE_OFF].map(|it| (it.into(), String::new())))
             }
             ["skipped"] => plan.is_skipped = true,
-            ["job"] => {
-                spec.mode =
-                    serde_json::from_value(json!({"ReplicatedJob": {"TotalCompletions": 1}}))
-                        .unwrap()
-            }
+            ["job"] => spec.mode = serde_json::from_str(JOB).unwrap(),
             ["global"] => spec.mode.replicated = None,
             ["shared"] => plan.desired.shared_binds = true,
             ["image", path] => plan.image_volumes.push(path.into()),
@@ -530,6 +528,15 @@ fn replicas_under_compose_share_one_copy() {
         ("a /srv/a replicas:2 compose", "content /srv/a n3", "/srv/a on n3", ""),
         ("a v replicas:3 compose", scaled, "v on n2", ""),
         ("a /srv/a:ro compose", "content /srv/a n3", "/srv/a on n3", ""),
+        ("a /s:ro compose", "runs n2 a /s:ro, empty /s n2, content /s n3", "/s on n3", ""),
+        (
+            "a /s:ro compose",
+            "content /s here, content /s n2, content /s n3",
+            "",
+            "W whichever node",
+        ),
+        ("a v:ro replicas:2 compose", spread, "", "E volume release --to"),
+        ("a v replicas:2 compose skipped", spread, "", ""),
         ("a v replicas:2 compose", spread, "", "E volume release --to"),
         ("a v replicas:2", scaled, "", "W do not stay with volume v"),
     ] {
@@ -552,4 +559,8 @@ fn a_service_with_data_in_an_image_volume_does_not_become_a_job() {
         let facts = format!("runs n2 a, image a_data_1 n2 a, {status} a_data_1 n2");
         deploy("a job compose", &facts).assert_message(message, status);
     }
+    let removed = "image a_data_1 n2 a, content a_data_1 n2";
+    deploy("a job compose", removed).assert_message("E mount 'a_data_1:/data'", removed);
+    let of_stack = "copy a_d_n2 n2, content a_d_n2 n2";
+    deploy("a a_d_1:/d job compose", of_stack).assert_message("E mount 'a_d_n2:/d'", of_stack);
 }

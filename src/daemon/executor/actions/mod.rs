@@ -228,7 +228,10 @@ impl ActionRunner {
         self.ensure_open()?;
         // Held until the task record references the image and so protects it.
         let lease = self.images.lease(image.id)?;
-        self.tag_image(&prepare.container.image, &image);
+        // The node may have had the image without this tag, which the next `up` would then pull.
+        if prepare.task.is_from_compose() {
+            self.tag_image(&prepare.container.image, &image);
+        }
         std::fs::create_dir_all(self.data.task(task)).map_err(|err| {
             StepError::host(format!("cannot create the directory of task {task}: {err}"))
         })?;
@@ -296,8 +299,6 @@ impl ActionRunner {
         Ok(waiting.unwrap_or_else(prepared))
     }
 
-    /// Records the task's tag, also if the node had the image under another name. Without the tag, a
-    /// later `compose up` would take the image for missing and pull a newer one.
     fn tag_image(&self, name: &str, image: &ImageRecord) {
         if let Ok(reference) = Reference::parse(name)
             && let Err(err) = self.images.tag_pulled(&reference, image.id)
@@ -445,6 +446,7 @@ impl ActionRunner {
                 let image = image
                     .map_err(|error| StepError::pulling(*error, &image_ref, has_credentials))?;
                 let lease = Arc::new(self.images.lease(image.id)?);
+                self.tag_image(name, &image);
                 // In the background, because a collection may wait for a manager.
                 let images = Arc::clone(&self.images);
                 smol::unblock(move || images.collect_if_needed()).detach();

@@ -270,6 +270,12 @@ fn candidate_slots(service: &Service, name: &str, image_path: &str) -> BTreeSet<
             slots.extend(numbers.filter_map(|number| number.parse::<u64>().ok()));
         } else if mount.name == name || mount.name.contains("{{") {
             slots.insert(1);
+            // Replicas that share the volume move with it, and so do their own volumes.
+            if let Mode::Replicated { replicas } = service.spec.mode
+                && mount.pins(service.spec.mode)
+            {
+                slots.extend(1..=replicas);
+            }
         }
     }
     slots
