@@ -17,7 +17,7 @@ mod logs;
 mod network;
 mod node;
 mod payload;
-mod present_image;
+pub(super) mod present_image;
 mod prune;
 mod registry_auth;
 mod service;

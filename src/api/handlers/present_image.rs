@@ -3,14 +3,18 @@
 //! `POST /skep/services/check` selects this with `presentImage`. If the service keeps its tag, the
 //! client sends the image that the service has now.
 
+use std::sync::{Arc, Mutex, PoisonError};
+
 use super::registry_auth;
 use super::service_image::{pin, platforms, platforms_of_copy};
-use crate::api::convert;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
+use crate::api::{Api, convert};
 use crate::daemon::exports::loaded_tags::{self, Choice};
-use crate::daemon::exports::{Distribution, ErrorKind, ImageCopy, ImageError, copies, pulled_tags};
+use crate::daemon::exports::{
+    Distribution, ErrorKind, ImageCopy, ImageError, Survey, copies, pulled_tags,
+};
 use crate::daemon::handle::View;
 use crate::model::engine::task::{Platform, TaskSpec};
 use crate::model::image::digest::Digest;
@@ -28,9 +32,26 @@ enum Policy {
     Never,
 }
 
+/// The survey of the latest deploy, so that it asks the nodes once and not once for each service.
+#[derive(Default)]
+pub(in crate::api) struct LastSurvey(Mutex<(String, Arc<Survey>)>);
+
+impl LastSurvey {
+    /// `deploy` is the client's ID for one command, or empty.
+    fn get(&self, deploy: &str, collect: impl FnOnce() -> Survey) -> Arc<Survey> {
+        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (last, mut survey) = lock().clone();
+        if deploy.is_empty() || last != deploy {
+            survey = Arc::new(collect());
+            *lock() = (deploy.to_owned(), Arc::clone(&survey));
+        }
+        survey
+    }
+}
+
 /// Adjusts `template`. Returns a warning if it passes over a loaded image.
 pub(super) fn resolve(
-    engine: &dyn Engine,
+    api: &Api,
     request: &ApiRequest<'_>,
     view: &View,
     service: Option<&Service>,
@@ -46,7 +67,8 @@ pub(super) fn resolve(
     let Some(requested) = image_of(template) else { return Ok(None) };
     let tag = requested.clone().without_digest();
     let current = current_image(service).filter(|it| *it == requested);
-    let survey = engine.survey_images(view);
+    let engine = api.engine.as_ref();
+    let survey = api.last_survey.get(request.query.text("deploy"), || engine.survey_images(view));
     let mut pulled = pulled_tags::candidates(view, &survey, &tag, requested.digest());
     let keeps_own_copies = current.as_ref().is_some_and(|it| it.digest().is_none())
         && pulled.newest.is_none_or(|it| {

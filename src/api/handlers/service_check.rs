@@ -19,7 +19,7 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     let current = view.services.iter().find(|it| it.spec.name.as_str() == requested_spec.name);
     let (current, template) = (current.map(AsRef::as_ref), &mut requested_spec.task_template);
     let engine = api.engine.as_ref();
-    let kept = present_image::resolve(engine, http_request, &view, current, template)?;
+    let kept = present_image::resolve(api, http_request, &view, current, template)?;
     let mut warnings = service_image::resolve(api, http_request, &view, current, template)?;
     present_image::require(engine, http_request, &view, current, template)?;
     let is_explained = !warnings.is_empty();

@@ -13,6 +13,7 @@ use super::services::{ServicePlan, image_of};
 use crate::cli::CliError;
 use crate::cli::client::query::strip_digest;
 use crate::cli::context::Context;
+use crate::cli::output::age::now_micros;
 use crate::cli::service::image::{self, Lookup};
 use crate::compose::stack::{Defaults, ResolveImage, Service as Wanted};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
@@ -26,13 +27,16 @@ pub(super) type Check<'a> = &'a dyn Fn(&ServiceSpec, &str) -> Result<ServiceChec
 pub(super) struct Images<'a> {
     defaults: Defaults,
     options: &'a DeployOptions,
+    /// Identifies the deploy to the daemon, which then lists the nodes' images once.
+    id: String,
     /// The result of each registry lookup, so that an image is looked up once.
     lookups: BTreeMap<String, (TaskSpec, Lookup)>,
 }
 
 impl<'a> Images<'a> {
-    pub(super) const fn new(defaults: Defaults, options: &'a DeployOptions) -> Self {
-        Self { defaults, options, lookups: BTreeMap::new() }
+    pub(super) fn new(defaults: Defaults, options: &'a DeployOptions) -> Self {
+        let id = format!("{}-{}", std::process::id(), now_micros());
+        Self { defaults, options, id, lookups: BTreeMap::new() }
     }
 
     /// Returns the result of `check` for the service with its chosen image.
@@ -69,7 +73,8 @@ impl<'a> Images<'a> {
                 (false, _) if uses_loaded => "loaded",
                 (false, _) => "",
             };
-            let query = format!("{}&presentImage={present}", skipped.parameter('?'));
+            let query =
+                format!("{}&presentImage={present}&deploy={}", skipped.parameter('?'), self.id);
             if is_never || current.is_some() {
                 return check(spec, &(query + required));
             }

@@ -94,6 +94,13 @@ impl<'a> Rollout<'a> {
     }
 
     fn report_node_warnings(&self, ctx: &mut Context) -> Result<(), CliError> {
+        // A repeated `up` starts nothing, so it checks the nodes only for published ports.
+        let needs_check = |it: &ServicePlan| {
+            it.needs_write() || it.desired.spec.endpoint_spec.iter().any(|it| !it.ports.is_empty())
+        };
+        if self.plan.defaults == Defaults::Compose && !self.plan.services.iter().any(needs_check) {
+            return Ok(());
+        }
         let stack = &self.plan.stack;
         let services = cluster::list(&ctx.client, "/services", stack).unwrap_or_default();
         let tasks = Filters::default().with("label", &cluster::label_filter(stack));
