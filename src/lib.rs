@@ -1,11 +1,9 @@
 #![doc = include_str!("ARCHITECTURE.md")]
 // Lint exceptions for whole top-level modules are declared only here.
 
-pub mod base;
-pub mod model;
+pub use skep_core::{base, logic, model};
 
 pub mod compose;
-pub mod logic;
 
 macro_rules! io_shell {
     ($($(#[$attr:meta])* $name:ident),* $(,)?) => { $(

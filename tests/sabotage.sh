@@ -30,7 +30,7 @@ while IFS= read -r name; do
   replace "$work/tree/$file" "$old" "${new//BUG/crate::has_bug(${#names[@]})}"
   names+=("$name") tests+=("$test") expected+=("$expect")
 done <tests/data/sim/sabotage.txt
-cat >>"$work/tree/tests/sim/lib.rs" <<'EOF'
+cat >>"$work/tree/src/core/lib.rs" <<'EOF'
 
 /// Whether the bug with this number is enabled.
 #[must_use]

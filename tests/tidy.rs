@@ -153,7 +153,8 @@ fn rust_files(tree: &Tree) -> impl Iterator<Item = (&str, &str)> {
 
 /// The top-level module of a file under `src/`.
 fn module(path: &str) -> Option<&str> {
-    let first = path.strip_prefix("src/")?.split('/').next()?;
+    let rest = path.strip_prefix("src/core/").or_else(|| path.strip_prefix("src/"))?;
+    let first = rest.split('/').next()?;
     let name = first.strip_suffix(".rs").unwrap_or(first);
     (!["main", "lib", "compat"].contains(&name)).then_some(name)
 }
@@ -170,7 +171,8 @@ fn edges(tree: &Tree) -> Vec<String> {
             continue;
         };
         let code = rust::strip_comments_and_literals(text);
-        let is_root = path == format!("src/{from}/mod.rs") || path == format!("src/{from}.rs");
+        let is_root = [format!("src/{from}/mod.rs"), format!("src/{from}.rs")]
+            .contains(&path.replace("src/core/", "src/"));
         let mut named = rust::names_after(&code, "crate");
         named.extend(rust::names_after(&code, "skep"));
         if is_root {
@@ -383,7 +385,7 @@ fn test_data(tree: &Tree) -> Vec<String> {
 /// Finds platform-dependent integer types in serialized types.
 fn wire_sizes(tree: &Tree) -> Vec<String> {
     let mut violations = Vec::new();
-    for (path, text) in rust_files(tree).filter(|(path, _)| path.starts_with("src/model/")) {
+    for (path, text) in rust_files(tree).filter(|(path, _)| path.starts_with("src/core/model/")) {
         let code = rust::strip_comments_and_literals(text);
         for (line, item) in rust::items_deriving(&code, "Serialize") {
             if rust::words(item).iter().any(|(_, word)| ["usize", "isize"].contains(word)) {

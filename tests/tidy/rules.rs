@@ -16,10 +16,10 @@ fn every_rule_passes_on_a_tidy_tree() {
         let files = [
             ("Cargo.lock", LOCK),
             ("src/lib.rs", "#![doc = include_str!(\"ARCHITECTURE.md\")]\npub mod base;"),
-            ("src/base/mod.rs", "//! Leaves.\n"),
+            ("src/core/base/mod.rs", "//! Leaves.\n"),
             ("src/docs/services.md", "# Services\n"),
             (
-                "src/logic/mod.rs",
+                "src/core/logic/mod.rs",
                 "//! See crate::host. \nuse crate::model::x;\nuse std::net::IpAddr;",
             ),
             ("tests/it/main.rs", "//! Tests.\nconst X: &str = \"tests/data/a/b.txt\";"),
@@ -35,8 +35,8 @@ fn edges() {
     let expected = ["src/host/a.rs:3: host must not use logic"];
     check("edges", &[("src/host/a.rs", host)], &expected);
     let logic = "//! x\nfn f() { skep::host::disk::open() }";
-    let expected = ["src/logic/a/b.rs:2: logic must not use host"];
-    check("edges", &[("src/logic/a/b.rs", logic)], &expected);
+    let expected = ["src/core/logic/a/b.rs:2: logic must not use host"];
+    check("edges", &[("src/core/logic/a/b.rs", logic)], &expected);
     let shim = "//! x\nuse super::model::a;";
     check("edges", &[("src/shim/mod.rs", shim)], &["src/shim/mod.rs:2: shim must not use model"]);
     check("edges", &[("src/shim/a.rs", shim)], &[]);
@@ -51,21 +51,25 @@ fn edges() {
 fn purity() {
     let text = "use std::{fs, collections::BTreeMap};\nuse std::time::{Duration, Instant};";
     let expected = [
-        "src/model/a.rs:1: std::fs in a pure module",
-        "src/model/a.rs:2: std::time::Instant in a pure module",
-        "src/model/a.rs:2: Instant in a pure module",
+        "src/core/model/a.rs:1: std::fs in a pure module",
+        "src/core/model/a.rs:2: std::time::Instant in a pure module",
+        "src/core/model/a.rs:2: Instant in a pure module",
     ];
-    check("purity", &[("src/model/a.rs", text), ("src/host/a.rs", text)], &expected);
+    check("purity", &[("src/core/model/a.rs", text), ("src/host/a.rs", text)], &expected);
     let text =
         "use std::net::{IpAddr, TcpStream};\nfn f() { std::env::args(); ::std::process::id() }";
     let expected = [
-        "src/logic/a.rs:1: std::net::TcpStream in a pure module",
-        "src/logic/a.rs:2: std::env::args in a pure module",
-        "src/logic/a.rs:2: std::process::id in a pure module",
+        "src/core/logic/a.rs:1: std::net::TcpStream in a pure module",
+        "src/core/logic/a.rs:2: std::env::args in a pure module",
+        "src/core/logic/a.rs:2: std::process::id in a pure module",
     ];
-    check("purity", &[("src/logic/a.rs", text)], &expected);
+    check("purity", &[("src/core/logic/a.rs", text)], &expected);
     let text = "type T = nix::Result<()>;";
-    check("purity", &[("src/base/a.rs", text)], &["src/base/a.rs:1: nix in a pure module"]);
+    check(
+        "purity",
+        &[("src/core/base/a.rs", text)],
+        &["src/core/base/a.rs:1: nix in a pure module"],
+    );
 }
 
 #[test]
@@ -142,8 +146,8 @@ fn test_data() {
 fn wire_sizes() {
     let text = "#[derive(Debug)]\nstruct A { n: usize }\n#[derive(Debug, Serialize)]\n\
                 struct B(u8);\n#[derive(Serialize)]\npub struct C { n: Vec<usize> }";
-    let expected = ["src/model/a.rs:5: usize in a type that is stored or sent"];
-    check("wire_sizes", &[("src/model/a.rs", text), ("src/host/a.rs", text)], &expected);
+    let expected = ["src/core/model/a.rs:5: usize in a type that is stored or sent"];
+    check("wire_sizes", &[("src/core/model/a.rs", text), ("src/host/a.rs", text)], &expected);
 }
 
 #[test]

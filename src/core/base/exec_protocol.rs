@@ -1,0 +1,26 @@
+//! Protocol constants shared by the daemon and the exec shim (`skep shim exec`).
+//!
+//! Only the daemon that started a shim talks to it, so this protocol is not frozen. The daemon
+//! passes the process's stdio over a stream socket with a one-byte message. The shim replies with
+//! [`STARTED`] (plus the PTY master, if any) and later a one-byte exit status, or with [`FAILED`]
+//! and the reason.
+
+/// The process started.
+pub const STARTED: u8 = b'S';
+
+/// The process failed to start; the reason follows.
+pub const FAILED: u8 = b'F';
+
+/// Sent by the daemon: keep the process running after a disconnect.
+pub const DETACH: u8 = b'K';
+
+/// The OCI process spec in the shim's directory.
+pub const PROCESS_FILE: &str = "process.json";
+
+/// Where a container has skep's own binary, for `--init` and for attaching to a one-off task.
+pub const INIT_PATH: &str = "/sbin/docker-init";
+
+/// The flags of that binary for `shim::attach`. The CLI sends the last two, so they are frozen.
+pub const FLAG_AWAIT: &str = "--await-attach";
+pub const FLAG_ATTACH: &str = "--attach";
+pub const FLAG_START: &str = "--start";

@@ -1,0 +1,5 @@
+//! The part of skep that performs no I/O. The binary and the simulator both depend on it.
+
+pub mod base;
+pub mod logic;
+pub mod model;

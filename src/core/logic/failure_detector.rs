@@ -1,0 +1,536 @@
+//! The leader's failure detector: a pure state machine that derives each node's state from its
+//! session, probes of its kernel, and gossip.
+//!
+//! Gossip alone never moves a task. A gossip heartbeat counts against Down. A missing one only
+//! shortens a new leader's grace period, during which the node's kernel is probed.
+//!
+//! The kernel of an outbound-only worker cannot be probed, so it is assumed to respond. Such a
+//! worker survives a restart of its daemon or a new NAT mapping, but its loss takes longer to detect.
+
+use std::collections::BTreeMap;
+
+use crate::base::id::NodeId;
+use crate::base::time::{Span, Time};
+use crate::model::dispatcher::HEARTBEAT_MIN;
+use crate::model::node::NodeState;
+use crate::model::protocol::peer::CloseReason;
+
+/// Interval between session pings.
+pub const PING_INTERVAL: Span = HEARTBEAT_MIN;
+
+/// Timeout for a session, and for kernel probes.
+pub const SESSION_TIMEOUT: Span = Span::from_millis(1_200);
+
+/// A node whose host responds but whose daemon does not is Down after this long.
+pub(crate) const DAEMON_TIMEOUT: Span = Span::from_secs(10);
+
+/// Replaces [`DAEMON_TIMEOUT`] if the daemon announced a restart.
+pub(crate) const RESTART_TIMEOUT: Span = Span::from_secs(60);
+
+/// A gossip heartbeat counts against Down for this long. Heartbeats come every half second, and one
+/// datagram may be lost.
+pub(crate) const GOSSIP_TIMEOUT: Span = Span::from_millis(1_100);
+
+/// The part of [`SESSION_TIMEOUT`] that a new leader grants a node without recent gossip heartbeats: enough
+/// for one kernel probe.
+pub(crate) const NEW_LEADER_GRACE: Span = Span::from_millis(500);
+
+/// The node's kernel is probed once its session has been idle this long.
+const PROBE_AFTER: Span = Span(PING_INTERVAL.0 + PING_INTERVAL.0 / 2);
+
+/// While a node's state can change, it is evaluated at least every [`PROBE_AFTER`]. A gap longer than
+/// this means that the local process stalled: it was stopped, suspended or overloaded.
+const STALL_THRESHOLD: Span = Span(PING_INTERVAL.0 * 2);
+
+/// The leader's liveness data for one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Liveness {
+    /// Time of the last session message, or when this manager became leader.
+    pub last_message: Time,
+    /// Time of the last response from the node's kernel.
+    pub last_probe_response: Time,
+    /// Time of the last gossip heartbeat, direct or relayed.
+    pub last_gossip: Time,
+    /// The shutdown reason that the daemon announced.
+    pub close_reason: CloseReason,
+}
+
+impl Liveness {
+    /// Initial data for a new session or a new leader. `gossip` is the last gossip heartbeat, or
+    /// `now` if gossip does not know the node. An old heartbeat shortens the grace period.
+    #[must_use]
+    pub(crate) fn new(now: Time, gossip: Time) -> Self {
+        let oldest = Time(now.0.saturating_sub(SESSION_TIMEOUT.0 - NEW_LEADER_GRACE.0));
+        let close_reason = CloseReason::Silent;
+        Self {
+            last_message: now,
+            last_probe_response: gossip.max(oldest),
+            last_gossip: gossip,
+            close_reason,
+        }
+    }
+
+    /// Records a session message.
+    pub(crate) const fn record_message(&mut self, now: Time) {
+        (self.last_message, self.last_probe_response, self.close_reason) =
+            (now, now, CloseReason::Silent);
+    }
+
+    /// Time of the last sign of life from any source.
+    fn last_contact(&self) -> Time {
+        self.last_message.max(self.last_probe_response).max(self.last_gossip)
+    }
+
+    /// Discounts `gap`, during which this node could not receive.
+    fn discount_gap(&mut self, now: Time, gap: Span) {
+        for timestamp in
+            [&mut self.last_message, &mut self.last_probe_response, &mut self.last_gossip]
+        {
+            *timestamp = (*timestamp + gap).min(now);
+        }
+    }
+
+    /// Ready while the session is live. Down once session, kernel and gossip have all timed out,
+    /// the daemon has been unresponsive too long, or it announced a host shutdown. Otherwise
+    /// Unknown: the containers may still run.
+    #[must_use]
+    pub(crate) fn node_state(&self, now: Time, has_session: bool) -> NodeState {
+        let idle = now.since(self.last_message);
+        let host_timed_out = now.since(self.last_probe_response) > SESSION_TIMEOUT
+            && now.since(self.last_gossip) > GOSSIP_TIMEOUT;
+        if has_session && idle <= SESSION_TIMEOUT {
+            NodeState::Ready
+        } else if self.daemon_timeout().is_none_or(|timeout| idle > timeout) || host_timed_out {
+            NodeState::Down
+        } else {
+            NodeState::Unknown
+        }
+    }
+
+    /// How long the daemon may be unresponsive while its host responds.
+    const fn daemon_timeout(&self) -> Option<Span> {
+        match self.close_reason {
+            CloseReason::Silent => Some(DAEMON_TIMEOUT),
+            CloseReason::Restart => Some(RESTART_TIMEOUT),
+            CloseReason::Shutdown => None,
+        }
+    }
+
+    /// When the state may next change without further input.
+    #[must_use]
+    pub(crate) fn next_deadline(&self, now: Time, has_session: bool) -> Option<Time> {
+        if !has_session && self.close_reason == CloseReason::Shutdown {
+            return None;
+        }
+        let deadlines = [
+            has_session.then(|| self.last_message + PROBE_AFTER),
+            has_session.then(|| self.last_message + SESSION_TIMEOUT),
+            Some(
+                (self.last_probe_response + SESSION_TIMEOUT).max(self.last_gossip + GOSSIP_TIMEOUT),
+            ),
+            self.daemon_timeout().map(|timeout| self.last_message + timeout),
+        ];
+        deadlines.into_iter().flatten().filter(|at| *at >= now).min().map(|at| at + Span(1))
+    }
+}
+
+/// The leader's liveness data for all nodes.
+#[derive(Debug, Default)]
+pub struct FailureDetector {
+    nodes: BTreeMap<NodeId, TrackedNode>,
+    /// Time of the last evaluation.
+    last_evaluated: Option<Time>,
+    /// Since when the leader has appeared to be isolated from all nodes.
+    isolated_since: Option<Time>,
+}
+
+#[derive(Debug)]
+struct TrackedNode {
+    liveness: Liveness,
+    has_session: bool,
+    is_outbound_only: bool,
+    reported: Option<NodeState>,
+}
+
+impl FailureDetector {
+    /// Starts tracking a node, unless it is tracked already. For `gossip`, see [`Liveness::new`].
+    pub fn track(&mut self, now: Time, node: NodeId, gossip: Time) {
+        let new = || TrackedNode {
+            liveness: Liveness::new(now, gossip),
+            has_session: false,
+            is_outbound_only: false,
+            reported: None,
+        };
+        self.nodes.entry(node).or_insert_with(new);
+    }
+
+    /// Records whether a node accepts no inbound connections.
+    pub fn set_outbound_only(&mut self, node: NodeId, is_outbound_only: bool) {
+        if let Some(tracked) = self.nodes.get_mut(&node) {
+            tracked.is_outbound_only = is_outbound_only;
+        }
+    }
+
+    /// Stops tracking a removed node.
+    pub fn untrack(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+    }
+
+    /// Records a new session, from which the manager already infers Ready.
+    pub fn session_opened(&mut self, now: Time, node: NodeId) {
+        self.track(now, node, now);
+        if let Some(tracked) = self.nodes.get_mut(&node) {
+            tracked.liveness.record_message(now);
+            (tracked.has_session, tracked.reported) = (true, Some(NodeState::Ready));
+        }
+    }
+
+    /// Records a session message.
+    pub fn record_message(&mut self, now: Time, node: NodeId) {
+        if let Some(tracked) = self.nodes.get_mut(&node) {
+            tracked.liveness.record_message(now);
+        }
+    }
+
+    /// Records the end of a session.
+    pub fn session_closed(&mut self, node: NodeId, close_reason: CloseReason) {
+        if let Some(tracked) = self.nodes.get_mut(&node) {
+            (tracked.has_session, tracked.liveness.close_reason) = (false, close_reason);
+        }
+    }
+
+    /// Records a response from the node's kernel.
+    pub fn record_probe_response(&mut self, now: Time, node: NodeId) {
+        if let Some(tracked) = self.nodes.get_mut(&node) {
+            tracked.liveness.last_probe_response = tracked.liveness.last_probe_response.max(now);
+        }
+    }
+
+    /// Records a gossip heartbeat received at `at`.
+    pub fn record_gossip(&mut self, at: Time, node: NodeId) {
+        if let Some(tracked) = self.nodes.get_mut(&node) {
+            tracked.liveness.last_gossip = tracked.liveness.last_gossip.max(at);
+        }
+    }
+
+    /// Detects local isolation. If several nodes are not Down and all have gone quiet, the local
+    /// link is the likely cause; returns the time of the last contact. With several managers an
+    /// isolated leader soon steps down, but a sole manager would move all tasks to itself.
+    fn detect_isolation(&self, now: Time) -> Option<Time> {
+        let not_down = || self.nodes.values().filter(|it| it.reported != Some(NodeState::Down));
+        let last = not_down().map(|it| it.liveness.last_contact()).max()?;
+        (not_down().count() > 1 && now.since(last) > PROBE_AFTER).then_some(last)
+    }
+
+    fn node_state(tracked: &TrackedNode, now: Time, isolated: bool) -> NodeState {
+        // Ignore kernel timeouts while isolated, except for nodes that were already Down.
+        let not_down = tracked.reported != Some(NodeState::Down);
+        let assumed_up = (isolated || tracked.is_outbound_only) && not_down;
+        let last_probe_response =
+            if assumed_up { now } else { tracked.liveness.last_probe_response };
+        Liveness { last_probe_response, ..tracked.liveness }.node_state(now, tracked.has_session)
+    }
+
+    /// Returns the nodes whose state changed since the last report.
+    pub fn evaluate(&mut self, now: Time) -> Vec<(NodeId, NodeState)> {
+        let gap = self
+            .last_evaluated
+            .replace(now)
+            .map_or(Span::ZERO, |last_evaluated| now.since(last_evaluated));
+        if gap > STALL_THRESHOLD {
+            // Nodes that were already Down stay Down.
+            let not_down =
+                self.nodes.values_mut().filter(|it| it.reported != Some(NodeState::Down));
+            not_down.for_each(|tracked| tracked.liveness.discount_gap(now, gap));
+        }
+        let isolated = self.detect_isolation(now);
+        if let (Some(since), None) = (self.isolated_since, isolated) {
+            // Connectivity is back: give the other nodes time to reconnect.
+            let not_down =
+                self.nodes.values_mut().filter(|it| it.reported != Some(NodeState::Down));
+            not_down.for_each(|tracked| tracked.liveness.discount_gap(now, now.since(since)));
+        }
+        self.isolated_since = isolated;
+        let mut changed = Vec::new();
+        for (node, tracked) in &mut self.nodes {
+            let state = Self::node_state(tracked, now, isolated.is_some());
+            if tracked.reported != Some(state) {
+                tracked.reported = Some(state);
+                changed.push((*node, state));
+            }
+        }
+        changed
+    }
+
+    /// Whether the node's last reported state is Ready.
+    #[must_use]
+    pub fn is_ready(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|tracked| tracked.reported == Some(NodeState::Ready))
+    }
+
+    /// What a node announced when its session ended.
+    #[must_use]
+    pub fn close_reason(&self, node: NodeId) -> CloseReason {
+        self.nodes.get(&node).map_or(CloseReason::Silent, |tracked| tracked.liveness.close_reason)
+    }
+
+    /// When to call `evaluate` next, absent other input.
+    #[must_use]
+    pub fn deadline(&self, now: Time) -> Option<Time> {
+        let isolated = self.detect_isolation(now).is_some();
+        let due = |tracked: &TrackedNode| {
+            let reported = tracked.reported == Some(Self::node_state(tracked, now, isolated));
+            if !reported {
+                return Some(now);
+            }
+            let next = tracked.liveness.next_deadline(now, tracked.has_session);
+            // No probe timer runs for this node, and a longer sleep would count as a stall.
+            let is_waiting =
+                tracked.is_outbound_only && tracked.reported == Some(NodeState::Unknown);
+            next.into_iter()
+                .chain(is_waiting.then(|| self.last_evaluated.unwrap_or(now) + PROBE_AFTER))
+                .min()
+        };
+        let check_at = self
+            .last_evaluated
+            .filter(|_| isolated)
+            .map(|last_evaluated| last_evaluated + PROBE_AFTER);
+        self.nodes.values().filter_map(due).chain(check_at).min()
+    }
+
+    /// Nodes whose kernels need probing: the daemon is unresponsive and the result can still affect
+    /// their state.
+    pub(crate) fn nodes_to_probe(&self, now: Time) -> impl Iterator<Item = NodeId> {
+        let idle = move |tracked: &TrackedNode| {
+            let idle = now.since(tracked.liveness.last_message);
+            let matters = tracked.liveness.daemon_timeout().is_some_and(|timeout| idle <= timeout);
+            matters && !tracked.is_outbound_only && (!tracked.has_session || idle > PROBE_AFTER)
+        };
+        self.nodes.iter().filter(move |(_, tracked)| idle(tracked)).map(|(id, _)| *id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Time {
+        Time(1_000_000_000) + Span::from_millis(millis)
+    }
+
+    #[test]
+    fn an_outbound_only_node_is_down_after_the_daemon_timeout() {
+        for (is_outbound_only, down_ms) in [(false, 1_200), (true, 10_000)] {
+            let (mut detector, node, mut now) = (FailureDetector::default(), NodeId::new(1), at(0));
+            detector.session_opened(now, node);
+            detector.set_outbound_only(node, is_outbound_only);
+            while !detector.evaluate(now).contains(&(node, NodeState::Down)) {
+                assert!(!is_outbound_only || detector.nodes_to_probe(now).next().is_none());
+                now = detector.deadline(now).unwrap();
+            }
+            assert_eq!(now, at(down_ms) + Span(1));
+        }
+    }
+
+    #[test]
+    fn state_follows_session_kernel_and_gossip() {
+        let liveness = Liveness::new(at(0), at(0));
+        let alive = |ms| Liveness { last_probe_response: at(ms), ..liveness };
+        let gossip = |ms| Liveness { last_gossip: at(ms), ..liveness };
+        let ended =
+            |close_reason| Liveness { close_reason, last_probe_response: at(59_900), ..liveness };
+        let announced = ended(CloseReason::Restart);
+        for (liveness, now, has_session, state) in [
+            (liveness, 1_000, true, NodeState::Ready),
+            (liveness, 1_200, true, NodeState::Ready),
+            // The daemon was killed, but the kernel responds.
+            (liveness, 1_000, false, NodeState::Unknown),
+            // The link is down.
+            (liveness, 1_300, true, NodeState::Down),
+            (liveness, 1_300, false, NodeState::Down),
+            (alive(1_300), 1_300, true, NodeState::Unknown),
+            (alive(9_900), 9_900, false, NodeState::Unknown),
+            (alive(10_100), 10_100, false, NodeState::Down),
+            (announced, 59_900, false, NodeState::Unknown),
+            (announced, 60_100, false, NodeState::Down),
+            // Other nodes still reach it: only its link to this leader is broken.
+            (gossip(600), 1_700, false, NodeState::Unknown),
+            (gossip(600), 1_701, false, NodeState::Down),
+            (gossip(9_900), 10_100, false, NodeState::Down),
+            (ended(CloseReason::Shutdown), 1, false, NodeState::Down),
+            // A new leader without gossip from the node probes its kernel before deciding.
+            (Liveness::new(at(9_000), at(0)), 9_499, false, NodeState::Unknown),
+            (Liveness::new(at(9_000), at(0)), 9_501, false, NodeState::Down),
+            (Liveness::new(at(9_000), at(8_900)), 10_100, false, NodeState::Unknown),
+            (Liveness::new(at(9_000), at(8_900)), 10_101, false, NodeState::Down),
+            (Liveness::new(at(5), at(5)), 6, false, NodeState::Unknown),
+        ] {
+            assert_eq!(
+                liveness.node_state(at(now), has_session),
+                state,
+                "{liveness:?} at {now} ms"
+            );
+        }
+    }
+
+    #[test]
+    fn nothing_changes_before_it_is_due() {
+        let step = Span::from_millis(50);
+        for has_session in [false, true] {
+            for (alive, gossip) in [(0, 0), (700, 0), (9_500, 0), (0, 900), (9_500, 9_600)] {
+                let mut liveness = Liveness::new(at(0), at(0));
+                (liveness.last_probe_response, liveness.last_gossip) = (at(alive), at(gossip));
+                let mut now = at(alive.max(gossip));
+                for _ in 0..400 {
+                    let (before, due) = (
+                        liveness.node_state(now, has_session),
+                        liveness.next_deadline(now, has_session),
+                    );
+                    let next = now + step;
+                    if due.is_none_or(|due| due > next) {
+                        assert_eq!(
+                            liveness.node_state(next, has_session),
+                            before,
+                            "{next:?} {due:?}"
+                        );
+                    }
+                    now = next;
+                }
+                assert_eq!(
+                    liveness.next_deadline(now, has_session),
+                    None,
+                    "Down is final until the node responds"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn each_change_is_reported_once() {
+        let (a, b) = (NodeId::new(1), NodeId::new(2));
+        let mut detector = FailureDetector::default();
+        detector.track(at(0), a, at(0));
+        detector.track(at(0), b, Time(0));
+        assert_eq!(detector.deadline(at(0)), Some(at(0)));
+        assert_eq!(detector.evaluate(at(0)), [(a, NodeState::Unknown), (b, NodeState::Unknown)]);
+        assert_eq!(detector.deadline(at(0)), Some(at(500) + Span(1)));
+        assert_eq!(detector.evaluate(at(1)), []);
+        detector.session_opened(at(100), a);
+        assert_eq!(detector.evaluate(at(100)), [], "a new session implies Ready");
+        assert_eq!(detector.nodes_to_probe(at(200)).collect::<Vec<_>>(), [b]);
+        detector.record_message(at(500), a);
+        assert_eq!(detector.deadline(at(501)), Some(at(501)), "b is due");
+        assert_eq!(detector.evaluate(at(501)), [(b, NodeState::Down)]);
+        assert_eq!(detector.nodes_to_probe(at(1_200)).collect::<Vec<_>>(), [a, b]);
+        detector.record_gossip(at(1_000), a);
+        for check_at in [900, 1_300, 1_700] {
+            assert_eq!(detector.evaluate(at(check_at)), [], "{check_at}");
+        }
+        assert_eq!(detector.evaluate(at(1_800)), [(a, NodeState::Unknown)]);
+        assert_eq!(detector.evaluate(at(2_101)), [(a, NodeState::Down)]);
+        detector.session_opened(at(2_200), a);
+        detector.session_closed(a, CloseReason::Restart);
+        detector.record_probe_response(at(3_000), a);
+        assert_eq!(detector.evaluate(at(4_000)), [(a, NodeState::Unknown)]);
+        detector.untrack(a);
+        assert_eq!(detector.evaluate(at(99_000)), []);
+        assert_eq!(detector.deadline(at(99_000)), None, "b is Down until it responds");
+    }
+
+    #[test]
+    fn local_stall_does_not_count_toward_timeouts() {
+        let (a, b) = (NodeId::new(1), NodeId::new(2));
+        let mut detector = FailureDetector::default();
+        detector.session_opened(at(0), a);
+        detector.session_opened(at(0), b);
+        assert_eq!(detector.deadline(at(0)), Some(at(600) + Span(1)), "the kernel probe is due");
+        assert_eq!(detector.evaluate(at(0)), []);
+        // This daemon stalled for 5 s, and a has closed the session.
+        detector.session_closed(a, CloseReason::Silent);
+        assert_eq!(detector.evaluate(at(5_000)), [(a, NodeState::Unknown)]);
+        detector.session_opened(at(5_100), a);
+        // b was unplugged meanwhile, which is detected after the usual timeout.
+        for check_at in [5_400, 5_800, 6_200] {
+            detector.record_message(at(check_at), a);
+            assert_eq!(detector.evaluate(at(check_at)), [], "{check_at}");
+        }
+        assert_eq!(detector.evaluate(at(6_201)), [(b, NodeState::Down)]);
+        // A Down node stays Down across any stall.
+        detector.untrack(a);
+        assert_eq!(detector.evaluate(at(99_000)), []);
+    }
+
+    /// Calls `evaluate` at every deadline and returns the state changes.
+    fn run_between(detector: &mut FailureDetector, from: u64, to: u64) -> Vec<(NodeId, NodeState)> {
+        let (mut now, mut changes) = (at(from), Vec::new());
+        for _ in 0..1_000 {
+            changes.extend(detector.evaluate(now));
+            now = detector.deadline(now).unwrap_or(Time(u64::MAX));
+            if now > at(to) {
+                return changes;
+            }
+        }
+        panic!("a deadline that stays in the past");
+    }
+
+    #[test]
+    fn losing_all_nodes_is_treated_as_local_isolation() {
+        let nodes = [1, 2, 3].map(NodeId::new);
+        let reported = |state| nodes.map(|node| (node, state)).to_vec();
+        let mut detector = FailureDetector::default();
+        nodes.iter().for_each(|node| detector.session_opened(at(0), *node));
+        assert_eq!(run_between(&mut detector, 0, 1_500), reported(NodeState::Unknown));
+        nodes.iter().for_each(|node| detector.session_closed(*node, CloseReason::Silent));
+        assert_eq!(run_between(&mut detector, 1_500, 8_000), []);
+        // The switch is back: one node reconnects first, and the others get a grace period.
+        detector.session_opened(at(8_000), nodes[0]);
+        assert_eq!(run_between(&mut detector, 8_000, 8_400), []);
+        detector.session_opened(at(8_400), nodes[1]);
+        assert_eq!(run_between(&mut detector, 8_400, 8_900), []);
+        detector.record_message(at(8_900), nodes[0]);
+        detector.record_message(at(8_900), nodes[1]);
+        // The third was unplugged meanwhile.
+        assert_eq!(run_between(&mut detector, 8_900, 9_500), [(nodes[2], NodeState::Down)]);
+        // The wait is bounded.
+        let rest = run_between(&mut detector, 9_500, 30_000);
+        let down = rest.iter().filter(|(_, state)| *state == NodeState::Down);
+        assert_eq!(down.map(|(node, _)| *node).collect::<Vec<_>>(), nodes[..2]);
+        assert_eq!(
+            detector.nodes_to_probe(at(60_000)).count(),
+            0,
+            "a probe cannot change any state"
+        );
+    }
+
+    #[test]
+    fn announced_shutdown_is_down_until_reconnect() {
+        let a = NodeId::new(1);
+        let mut detector = FailureDetector::default();
+        detector.session_opened(at(0), a);
+        detector.session_closed(a, CloseReason::Shutdown);
+        assert_eq!(detector.deadline(at(10)), Some(at(10)), "at once");
+        assert_eq!(detector.evaluate(at(10)), [(a, NodeState::Down)]);
+        // Its kernel still responds while it stops its containers.
+        detector.record_probe_response(at(300), a);
+        assert_eq!((detector.evaluate(at(300)), detector.deadline(at(300))), (vec![], None));
+        detector.session_opened(at(20_000), a);
+        detector.session_closed(a, CloseReason::Silent);
+        assert_eq!(
+            detector.evaluate(at(20_001)),
+            [(a, NodeState::Unknown)],
+            "the old reason is cleared"
+        );
+    }
+
+    #[test]
+    fn session_message_clears_announced_shutdown() {
+        for close_reason in [CloseReason::Restart, CloseReason::Shutdown] {
+            let mut liveness = Liveness { close_reason, ..Liveness::new(at(0), at(0)) };
+            liveness.record_message(at(100));
+            assert_eq!(
+                liveness,
+                Liveness { last_gossip: at(0), ..Liveness::new(at(100), at(100)) }
+            );
+        }
+    }
+}

@@ -1,0 +1,405 @@
+//! Handles client commands: validates each against the planned store (committed plus in-flight
+//! entries), then proposes it.
+
+use std::sync::Arc;
+
+use super::io::{Command, CommandError, Output, Reply, View};
+use super::nodes::NewNode;
+use super::spec_rules::{check_change, check_expressions};
+use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
+use super::{Leadership, Manager, QUEUED_COMMANDS_MAX, credentials};
+use crate::base::id::{NodeId, RequestId, ServiceId};
+use crate::base::time::Now;
+use crate::logic::allocator;
+use crate::logic::orchestrator::{history_limit, jobs};
+use crate::logic::restore::hold_reason;
+use crate::logic::scheduler::TASKS_PER_NODE_MAX;
+use crate::model::entry::{Change, Precondition};
+use crate::model::image::tag_record;
+use crate::model::object::{Meta, Object, ObjectId};
+use crate::model::protocol::route::LISTENERS_MAX;
+use crate::model::security::registry_auth;
+use crate::model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus};
+use crate::model::spec_check::ValidSpec;
+
+/// An immediate reply, or `None` if an entry was proposed and the reply follows its commit.
+pub(super) type CommandOutcome = Result<Option<Reply>, CommandError>;
+
+impl Manager {
+    pub(super) fn handle_command(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        command: Command,
+        out: &mut Vec<Output>,
+    ) {
+        if matches!(command, Command::Read) {
+            return self.start_read(now, request, out);
+        }
+        match self.leadership {
+            Leadership::Active => {}
+            Leadership::Elected(_) if self.leader.queued_commands.len() < QUEUED_COMMANDS_MAX => {
+                return self.leader.queued_commands.push_back((request, command));
+            }
+            Leadership::Elected(_) => {
+                let text = "this manager has just become the leader; try again in a moment";
+                let reply = Err(CommandError::Busy(text.to_owned()));
+                return out.push(Output::Reply { request, reply });
+            }
+            Leadership::Follower => {
+                let reply = Err(CommandError::NotLeader { leader: self.raft.leader() });
+                return out.push(Output::Reply { request, reply });
+            }
+        }
+        if let Some(result) = self.committed.cached_result(request) {
+            return out.push(Output::Reply { request, reply: reply(result) });
+        }
+        if self.leader.in_flight.attach_retry(request) {
+            return;
+        }
+        match self.execute(now, request, command, out) {
+            Ok(None) => {}
+            Ok(Some(reply)) => out.push(Output::Reply { request, reply: Ok(reply) }),
+            Err(error) => out.push(Output::Reply { request, reply: Err(error) }),
+        }
+    }
+
+    /// Validates a write against the planned store, and proposes it.
+    fn execute(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        command: Command,
+        out: &mut Vec<Output>,
+    ) -> CommandOutcome {
+        match command {
+            Command::CreateService { spec } => self.create_service(now, request, *spec),
+            Command::UpdateService { id, version, spec } => {
+                self.update_service(now, request, id, version, spec.map(|spec| *spec))
+            }
+            Command::RemoveService { id } => self.remove_service(now, request, id),
+            Command::AddNode { id, description, role, address, manager } => {
+                let new = NewNode { id, description: *description, role, address, manager };
+                self.add_node(now, request, new)
+            }
+            Command::UpdateNode { id, version, spec } => {
+                self.update_node(now, request, id, version, spec)
+            }
+            Command::RemoveNode { id, force } => self.remove_node(now, request, id, force),
+            Command::CreateSecret(new) => self.create_secret(now, request, *new),
+            Command::CreateConfig(new) => self.create_config(now, request, *new),
+            Command::LabelSecret { id, version, labels } => {
+                self.label_secret(now, request, id, version, labels)
+            }
+            Command::LabelConfig { id, version, labels } => {
+                self.label_config(now, request, id, version, labels)
+            }
+            Command::RemoveSecret { id } => self.remove_secret(now, request, id),
+            Command::RemoveConfig { id } => self.remove_config(now, request, id),
+            Command::SetResource { kind, name, payload } => {
+                self.set_resource(now, request, (kind, name), None, payload)
+            }
+            Command::ReplaceResource { kind, name, version, payload } => {
+                self.set_resource(now, request, (kind, name), Some(version), payload)
+            }
+            Command::RemoveResource { id } => self.remove_resource(now, request, id),
+            Command::UpdateCluster { version, spec } => {
+                self.update_cluster(now, request, version, *spec)
+            }
+            Command::CreateNetwork(requested) => self.create_network(now, request, *requested),
+            Command::RemoveNetwork { id } => self.remove_network(now, request, id),
+            Command::Transfer { to } => self.transfer_leadership(now, to, out),
+            Command::FinalizeUpgrade(level) => self.finalize_upgrade(now, request, level),
+            Command::ReleaseVolume(name) => self.release_volume(now, request, &name),
+            Command::MoveVolume(command) => self.move_volume(now, request, command),
+            Command::ClaimData(command) => self.claim_data(now, request, &command),
+            Command::Read => Ok(None),
+        }
+    }
+
+    /// Starts a linearizable read, which completes once a quorum confirms that this manager is up
+    /// to date.
+    fn start_read(&mut self, now: Now, request: RequestId, out: &mut Vec<Output>) {
+        let mut raft_outputs = Vec::new();
+        self.raft.read(now.mono, request, &mut raft_outputs);
+        self.handle_raft_outputs(now, raft_outputs, out);
+    }
+
+    fn transfer_leadership(
+        &mut self,
+        now: Now,
+        to: Option<NodeId>,
+        out: &mut Vec<Output>,
+    ) -> CommandOutcome {
+        let mut raft_outputs = Vec::new();
+        let result = self.raft.transfer(now.mono, to, &mut raft_outputs);
+        result.map_err(|error| self.proposal_error(error))?;
+        self.handle_raft_outputs(now, raft_outputs, out);
+        Ok(Some(Reply::Done))
+    }
+
+    fn create_service(&mut self, now: Now, request: RequestId, spec: ValidSpec) -> CommandOutcome {
+        let spec = spec.into_spec();
+        if self.leader.planned.service_named(&spec.name).is_some() {
+            return Err(CommandError::Conflict(format!(
+                "rpc error: code = AlreadyExists desc = name conflicts with an existing object: \
+                 service {} already exists",
+                spec.name
+            )));
+        }
+        let id = ServiceId::new(self.rng.next_u128());
+        self.check_spec(&spec, id)?;
+        let ports = self.lease_ports(&spec, id, &[])?;
+        let service = Service {
+            id,
+            meta: Meta::default(),
+            job: jobs::next_run(spec.mode, None, now.wall),
+            spec,
+            previous_spec: None,
+            spec_version: self.raft.last_index() + 1,
+            ports,
+            update_status: None,
+            vips: Vec::new(),
+        };
+        let absent = Precondition::Absent(ObjectId::Service(id));
+        let put = Change::Put(Object::Service(Box::new(service)));
+        self.write_request(now, request, vec![absent], vec![put])?;
+        Ok(None)
+    }
+
+    fn update_service(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        id: ServiceId,
+        version: u64,
+        spec: Option<ValidSpec>,
+    ) -> CommandOutcome {
+        let old = self.leader.planned.service(id).ok_or_else(|| service_not_found(id))?;
+        if old.meta.version != version {
+            return Err(CommandError::OutOfSequence);
+        }
+        let mut service = old.as_ref().clone();
+        service.update_status = None;
+        let is_rollback = spec.is_none();
+        let mut spec = match spec {
+            Some(spec) => spec.into_spec(),
+            None => {
+                service.update_status = Some(UpdateStatus {
+                    state: UpdateState::RollbackStarted,
+                    started: Some(now.wall),
+                    completed: None,
+                    message: "manually requested rollback".to_owned(),
+                });
+                let previous = service.previous_spec.take();
+                if let Some(previous) = &previous {
+                    self.check_rollback_files(&previous.task.container)?;
+                }
+                *previous.ok_or_else(|| {
+                    CommandError::Invalid(format!(
+                        "rpc error: code = FailedPrecondition desc = service {id} does not have a \
+                         previous spec"
+                    ))
+                })?
+            }
+        };
+        if old.spec.stopped {
+            spec.stopped |= is_rollback;
+            // A start replaces the stopped tasks, whatever their restart policy.
+            spec.task.force_update =
+                old.spec.task.force_update.wrapping_add(u64::from(!spec.stopped));
+        }
+        // A stop does not confirm the definition of a held service.
+        if spec.stopped && !old.spec.stopped && hold_reason(old).is_some() {
+            service.update_status.clone_from(&old.update_status);
+        }
+        check_change(&service.spec, &spec)?;
+        self.check_spec(&spec, id)?;
+        let ports = self.lease_ports(&spec, id, &service.ports)?;
+        let is_new_job_run = spec.mode.is_job();
+        if is_new_job_run || spec.differs_for_tasks(&service.spec) || ports != service.ports {
+            service.spec_version = self.raft.last_index() + 1;
+        }
+        // An update that keeps the definition also keeps the rollback target.
+        let replaced = std::mem::replace(&mut service.spec, spec);
+        if !replaced.has_same_definition(&service.spec) || service.previous_spec.is_none() {
+            service.previous_spec = Some(Box::new(ServiceSpec { stopped: false, ..replaced }));
+        }
+        service.ports = ports;
+        service.job = jobs::next_run(service.spec.mode, service.job, now.wall);
+        let current = Precondition::Version(ObjectId::Service(id), version);
+        let unused =
+            credentials::remove_unused(&self.leader.planned, now.wall, old, Some(&service));
+        let mut changes = vec![Change::Put(Object::Service(Box::new(service)))];
+        changes.extend(unused);
+        self.write_request(now, request, vec![current], changes)?;
+        Ok(None)
+    }
+
+    /// Writes one object.
+    pub(super) fn put(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        condition: Precondition,
+        object: Object,
+    ) -> CommandOutcome {
+        self.write_request(now, request, vec![condition], vec![Change::Put(object)])?;
+        Ok(None)
+    }
+
+    /// Removes one object that is at this version.
+    pub(super) fn remove(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        id: ObjectId,
+        version: u64,
+    ) -> CommandOutcome {
+        let current = Precondition::Version(id, version);
+        self.write_request(now, request, vec![current], vec![Change::Remove(id)])?;
+        Ok(None)
+    }
+
+    fn remove_service(&mut self, now: Now, request: RequestId, id: ServiceId) -> CommandOutcome {
+        let service = self.leader.planned.service(id).ok_or_else(|| service_not_found(id))?;
+        let version = service.meta.version;
+        let current = Precondition::Version(ObjectId::Service(id), version);
+        let mut changes = vec![Change::Remove(ObjectId::Service(id))];
+        changes.extend(credentials::remove_unused(&self.leader.planned, now.wall, service, None));
+        self.write_request(now, request, vec![current], changes)?;
+        Ok(None)
+    }
+
+    /// Validates a spec against the rest of the cluster.
+    fn check_spec(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
+        check_expressions(spec)?;
+        self.check_files(&spec.task.container)?;
+        let planned = &self.leader.planned;
+        let requested = replicas(&spec.mode);
+        let current = planned.service(id).map_or(0, |service| replicas(&service.spec.mode));
+        let others = planned.services().filter(|other| other.id != id);
+        let total_other = others.fold(0u64, |total_other, other| {
+            // A job's completed tasks do not count.
+            let live =
+                || planned.tasks_of_service(other.id).filter(|task| task.is_active()).count();
+            let now = if other.spec.mode.is_job() { u64::try_from(live()).ok() } else { None };
+            total_other.saturating_add(now.unwrap_or_else(|| replicas(&other.spec.mode)))
+        });
+        let nodes = u64::try_from(planned.nodes().count()).unwrap_or(1).max(1);
+        let limit = TASKS_PER_NODE_MAX.saturating_mul(nodes);
+        if requested > current && total_other.saturating_add(requested) > limit {
+            return Err(CommandError::Busy(format!(
+                "{requested} replicas plus {total_other} of other services exceed the {limit} that \
+                 {nodes} nodes can hold"
+            )));
+        }
+        self.check_state_size(spec, id)?;
+        self.check_networks(spec)?;
+        self.check_ports(spec, id)
+    }
+
+    /// Checks that the service's tasks and their history fit in the state. Each task holds a copy
+    /// of the spec, and the managers' internal writes are never rejected for size.
+    fn check_state_size(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
+        let planned = &self.leader.planned;
+        let nodes = u64::try_from(planned.nodes().count()).unwrap_or(u64::MAX);
+        let history = planned.cluster().map_or(0, |it| it.task_history_limit);
+        let bytes_needed = |spec: &ServiceSpec| {
+            let tasks = match spec.mode {
+                Mode::Replicated { replicas } => replicas,
+                Mode::ReplicatedJob { total, .. } => total,
+                Mode::Global | Mode::GlobalJob => nodes,
+            };
+            let history_tasks = u64::try_from(history_limit(spec, history)).unwrap_or(u64::MAX);
+            tasks.saturating_mul(1 + history_tasks).saturating_mul(spec_bytes(spec))
+        };
+        let requested = bytes_needed(spec);
+        let current = planned.service(id).map_or(0, |service| bytes_needed(&service.spec));
+        let others = planned.services().filter(|other| other.id != id);
+        let total_bytes = others.fold(requested, |total_bytes, other| {
+            total_bytes.saturating_add(bytes_needed(&other.spec))
+        });
+        if requested > current && total_bytes > STATE_BYTES_MAX {
+            return Err(CommandError::Busy(format!(
+                "the tasks of all services would use {} MiB of manager memory, but the limit is \
+                 {} MiB; use fewer replicas or a smaller spec, or retain fewer \
+                 finished tasks (--restart-max-attempts, --task-history-limit)",
+                total_bytes >> 20,
+                STATE_BYTES_MAX >> 20
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that one node can listen on all published ports. An existing service may still be
+    /// updated if it adds no ports.
+    fn check_ports(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
+        let requested = spec.endpoint.ports.len();
+        let current =
+            self.leader.planned.service(id).map_or(0, |service| service.spec.endpoint.ports.len());
+        let others = self.leader.planned.services().filter(|other| other.id != id);
+        let total_other: usize = others.map(|other| other.spec.endpoint.ports.len()).sum();
+        if requested > current && total_other + requested > LISTENERS_MAX {
+            return Err(CommandError::Busy(format!(
+                "{requested} published ports plus {total_other} of other services exceed the \
+                 {LISTENERS_MAX} that a node can listen on"
+            )));
+        }
+        Ok(())
+    }
+
+    fn lease_ports(
+        &self,
+        spec: &ServiceSpec,
+        id: ServiceId,
+        old: &[Port],
+    ) -> Result<Vec<Port>, CommandError> {
+        allocator::ports(&self.leader.planned, spec, id, old).map_err(|error| {
+            CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {error}"))
+        })
+    }
+
+    /// The committed state as this manager has it, without confirming that it is current.
+    pub fn view(&self) -> View {
+        let store = &self.committed;
+        let state = |id| self.node_state(id);
+        View {
+            index: store.index(),
+            cluster: store.cluster().cloned(),
+            dispatcher: self.dispatcher(),
+            node: Some(self.config.node),
+            leader: self.raft.leader(),
+            voters: self.raft.members().voters.clone(),
+            nodes: store.nodes().map(|node| (Arc::clone(node), state(node.id))).collect(),
+            networks: store.networks().cloned().collect(),
+            services: store.services().cloned().collect(),
+            secrets: store.secrets().cloned().collect(),
+            configs: store.configs().cloned().collect(),
+            registry_auths: store
+                .resources()
+                .filter(|it| it.kind == registry_auth::KIND)
+                .cloned()
+                .collect(),
+            image_tags: store
+                .resource_named(tag_record::RESOURCE_KIND, tag_record::RESOURCE_NAME)
+                .cloned(),
+            tasks: store.tasks().map(|task| self.leader.reports.newest(task)).collect(),
+            volumes: store.volumes().collect(),
+            volume_moves: store.volume_moves(),
+        }
+    }
+}
+
+/// The number of a service's tasks that run concurrently, or 0 for global modes.
+fn replicas(mode: &Mode) -> u64 {
+    match *mode {
+        Mode::Replicated { replicas } => replicas,
+        Mode::ReplicatedJob { max_concurrent, total } => max_concurrent.min(total),
+        Mode::Global | Mode::GlobalJob => 0,
+    }
+}
+
+fn service_not_found(id: ServiceId) -> CommandError {
+    CommandError::NotFound(format!("service {id} not found"))
+}

@@ -1,0 +1,327 @@
+//! Adds, updates and removes nodes, and tracks their sessions and health.
+
+use super::command::CommandOutcome;
+use super::io::CommandError;
+use super::maintenance::ABANDONED_JOIN_TIMEOUT;
+use super::write::LOSS_OF_QUORUM;
+use super::{LeaderState, Leadership, Manager};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::time::{Now, Span, Time};
+use crate::logic::failure_detector::SESSION_TIMEOUT;
+use crate::logic::orchestrator::{self, ORPHAN_AFTER, Transaction};
+use crate::model::dispatcher::{self, Dispatcher};
+use crate::model::encoding::schema;
+use crate::model::entry::{Change, Precondition};
+use crate::model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
+use crate::model::object::{Meta, Object, ObjectId};
+use crate::model::resource::Resource;
+use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+
+impl Manager {
+    /// Adds a node that joined, or updates the address of an existing one.
+    pub(super) fn add_node(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        new: NewNode,
+    ) -> CommandOutcome {
+        let NewNode { id, description, role, address, manager } = new;
+        let (condition, node) = match self.leader.planned.node(id) {
+            // Preserve the existing spec.
+            Some(old) => {
+                let condition = Precondition::Version(ObjectId::Node(id), old.meta.version);
+                let mut node = old.as_ref().clone();
+                (node.description, node.address, node.manager) = (description, address, manager);
+                (condition, node)
+            }
+            None => {
+                let availability = Availability::Active;
+                let spec = NodeSpec { role, availability, ..NodeSpec::default() };
+                let meta = Meta::default();
+                let node = Node { id, meta, spec, description, address, manager };
+                (Precondition::Absent(ObjectId::Node(id)), node)
+            }
+        };
+        let put = Change::Put(Object::Node(Box::new(node)));
+        self.write_request(now, request, vec![condition], vec![put])?;
+        Ok(None)
+    }
+
+    /// Replaces a node's spec.
+    pub(super) fn update_node(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        id: NodeId,
+        version: u64,
+        spec: NodeSpec,
+    ) -> CommandOutcome {
+        let old = self.leader.planned.node(id).ok_or_else(|| node_not_found(id))?;
+        if old.meta.version != version {
+            return Err(CommandError::OutOfSequence);
+        }
+        if old.spec.role == Role::Manager && spec.role == Role::Worker {
+            let managers = self.leader.planned.nodes().filter(|it| it.spec.role == Role::Manager);
+            if managers.count() <= 1 {
+                return Err(CommandError::Precondition(LAST_MANAGER.to_owned()));
+            }
+            if !self.has_quorum_without(now, id) {
+                return Err(CommandError::Precondition(LOSS_OF_QUORUM.to_owned()));
+            }
+        }
+        let is_promotion = old.spec.role == Role::Worker && spec.role == Role::Manager;
+        if is_promotion && old.description.outbound_only.is_some() {
+            return Err(CommandError::Precondition(format!(
+                "node {} cannot be a manager, because the managers cannot connect to it: open or \
+                 forward 2377/tcp, 7946/udp and 7947/tcp to it, and restart its daemon",
+                old.display_name()
+            )));
+        }
+        if is_promotion && self.is_too_old(id) {
+            return Err(CommandError::Precondition(format!(
+                "node {} does not support the swarm's feature level {}: upgrade skep on it before \
+                 promoting it",
+                old.display_name(),
+                self.log_level()
+            )));
+        }
+        let mut node = old.as_ref().clone();
+        node.spec = spec;
+        let current = Precondition::Version(ObjectId::Node(id), version);
+        let put = Change::Put(Object::Node(Box::new(node)));
+        self.write_request(now, request, vec![current], vec![put])?;
+        Ok(None)
+    }
+
+    /// Removes a node and revokes its certificate.
+    pub(super) fn remove_node(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        id: NodeId,
+        force: bool,
+    ) -> CommandOutcome {
+        let node = self.leader.planned.node(id).ok_or_else(|| node_not_found(id))?;
+        let members = self.raft.members();
+        let member = members.voters.contains(&id) || members.learners.contains(&id);
+        if node.spec.role == Role::Manager || member {
+            return Err(CommandError::Precondition(format!(
+                "rpc error: code = FailedPrecondition desc = node {id} is a cluster manager and is \
+                 a member of the raft cluster. It must be demoted to worker before removal"
+            )));
+        }
+        if !force && self.leader.nodes.state(id) == NodeState::Ready {
+            return Err(CommandError::Precondition(format!(
+                "rpc error: code = FailedPrecondition desc = node {id} is not down and can't be \
+                 removed"
+            )));
+        }
+        let current = Precondition::Version(ObjectId::Node(id), node.meta.version);
+        let mut changes: Vec<Change> = self.revoke_certificate(id).into_iter().collect();
+        changes.push(Change::Remove(ObjectId::Node(id)));
+        self.write_request(now, request, vec![current], changes)?;
+        // Orphan its tasks. If this write is lost, reconciling the services repeats it.
+        let leader = &self.leader;
+        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now);
+        orchestrator::orphan_all(&mut tx, id);
+        let changes = tx.into_changes();
+        // On a full disk, a non-urgent write would get the removal rejected along with it.
+        if !self.is_blocked(now) || changes.iter().all(Change::frees_space) {
+            self.write_internal(now, changes);
+        }
+        Ok(None)
+    }
+
+    /// The change that revokes a node's certificate. It shares an entry with the removal, so that a
+    /// leader change cannot lose it. `None` if the trust resource is missing or from a newer
+    /// release, in which case this manager issues no certificates.
+    pub(super) fn revoke_certificate(&self, id: NodeId) -> Option<Change> {
+        let old = self.leader.planned.resource_named(RESOURCE_KIND, RESOURCE_NAME)?;
+        let mut trust = ClusterTrust::decode(&old.payload).ok()?;
+        trust.revoke(id);
+        let resource = Resource { payload: trust.encode().ok()?, ..old.as_ref().clone() };
+        Some(Change::Put(Object::Resource(Box::new(resource))))
+    }
+
+    /// Handles a new worker session.
+    pub(super) fn worker_joined(
+        &mut self,
+        now: Now,
+        id: NodeId,
+        description: NodeDescription,
+        feature_level: u32,
+    ) {
+        if self.leadership == Leadership::Follower {
+            return;
+        }
+        self.leader.last_contact.insert(id, now.mono);
+        // The record must change before the node receives a fence of this leader.
+        self.leader.joined.insert(id);
+        self.record_absent_nodes(now);
+        self.leader.dispatch.join(id, self.leader.planned.index(), feature_level);
+        self.leader.mesh.join(id);
+        self.leader.descriptions.insert(id, description);
+        if self.leader.levels.insert(id, feature_level) != Some(feature_level) {
+            // The node may have been waiting for an upgrade to become a Raft member.
+            self.leader.reconcile_members_at = Some(now.mono);
+        }
+        let down = self.leader.nodes.state(id) == NodeState::Down;
+        if down && self.leader.planned.tasks_of_node(id).any(|task| task.is_active()) {
+            self.leader.returning.insert(id);
+        } else {
+            self.set_state(now, id, NodeState::Ready);
+        }
+    }
+
+    /// Writes changed node descriptions to the log, retaining each until it is committed.
+    pub(super) fn write_descriptions(&mut self, now: Now) {
+        let (mut changes, mut described) = (Vec::new(), Vec::new());
+        let (level, committed) = (self.log_level(), &self.committed);
+        let LeaderState { descriptions, deferred_descriptions, planned, dirty, .. } =
+            &mut self.leader;
+        descriptions.retain(|id, reported| {
+            let was_deferred = deferred_descriptions.remove(id);
+            let Some(node) = planned.node(*id) else { return false };
+            let downgraded = schema::downgraded(reported, level);
+            if downgraded.is_some() {
+                deferred_descriptions.insert(*id, reported.clone());
+            }
+            let description = downgraded.as_ref().unwrap_or(reported);
+            if node.description != *description {
+                let mut node = node.as_ref().clone();
+                node.description = description.clone();
+                changes.push(Change::Put(Object::Node(Box::new(node))));
+                described.push(*id);
+            } else if downgraded.is_some() && was_deferred.as_ref() != Some(reported) {
+                dirty.extend(planned.tasks_of_node(*id).map(|task| task.service));
+            }
+            committed.node(*id).is_none_or(|node| node.description != *description)
+        });
+        if self.write_internal(now, changes) && !described.is_empty() {
+            self.update_volume_records(now, &described);
+        }
+    }
+
+    /// Handles a change in a node's health.
+    pub(super) fn on_health_changed(&mut self, now: Now, id: NodeId, state: NodeState) {
+        if self.leadership == Leadership::Follower {
+            return;
+        }
+        if state == NodeState::Ready {
+            self.leader.last_contact.insert(id, now.mono);
+            if self.leader.returning.contains(&id) {
+                return;
+            }
+        }
+        self.leader.returning.remove(&id);
+        self.set_state(now, id, state);
+    }
+
+    /// A node announced that it shuts down or leaves.
+    pub(super) fn node_shut_down(&mut self, now: Now, id: NodeId) {
+        if self.leadership != Leadership::Follower {
+            self.leader.failover.shut_down(now.mono, id);
+            self.leader.mesh.state_changed(&self.committed, id);
+            self.on_health_changed(now, id, NodeState::Down);
+        }
+    }
+
+    /// A node's state as users and the mesh see it.
+    #[must_use]
+    pub fn node_state(&self, id: NodeId) -> NodeState {
+        if self.leader.failover.is_down(id) { NodeState::Down } else { self.leader.nodes.state(id) }
+    }
+
+    /// When the tasks of a node that is down will be replaced. `None` if they are not waiting.
+    #[must_use]
+    pub(crate) fn eviction_time(&self, id: NodeId) -> Option<Time> {
+        self.leader.failover.eviction_time(id)
+    }
+
+    /// The cluster's heartbeat setting.
+    pub(super) fn dispatcher(&self) -> Dispatcher {
+        let stored =
+            self.committed.resource_named(dispatcher::RESOURCE_KIND, dispatcher::RESOURCE_NAME);
+        stored.and_then(|it| Dispatcher::decode(&it.payload).ok()).unwrap_or_default()
+    }
+
+    /// Lets the orchestrator replace the tasks of nodes whose failover delay is over.
+    pub(super) fn evict_nodes(&mut self, now: Now) {
+        if self.leader.failover.deadline().is_none() {
+            return;
+        }
+        // A node has already been silent for `SESSION_TIMEOUT` when it is marked down.
+        let delay = self.dispatcher().replace_after().0.saturating_sub(SESSION_TIMEOUT.0);
+        self.leader.failover.set_delay(Span(delay));
+        for id in self.leader.failover.evict_due(now.mono) {
+            self.set_scheduling_state(now, id, NodeState::Down);
+        }
+    }
+
+    fn set_state(&mut self, now: Now, id: NodeId, state: NodeState) {
+        let LeaderState { failover, mesh, .. } = &mut self.leader;
+        let was_down = failover.is_down(id);
+        match state {
+            NodeState::Ready => failover.ready(now.mono, id),
+            NodeState::Unknown => failover.unknown(id),
+            NodeState::Down => {
+                failover.retain(|other| other == id || self.committed.node(other).is_some());
+                failover.down(now.mono, id);
+            }
+        }
+        if was_down != failover.is_down(id) {
+            mesh.state_changed(&self.committed, id);
+        }
+        // The orchestrator leaves the tasks of an unknown node alone, until `evict_nodes` runs.
+        let awaits_eviction = state == NodeState::Down && !failover.is_evicted(id);
+        self.set_scheduling_state(
+            now,
+            id,
+            if awaits_eviction { NodeState::Unknown } else { state },
+        );
+    }
+
+    /// Sets the state that the orchestrator and the scheduler see.
+    fn set_scheduling_state(&mut self, now: Now, id: NodeId, state: NodeState) {
+        let timeout =
+            if self.has_never_connected(id) { ABANDONED_JOIN_TIMEOUT } else { ORPHAN_AFTER };
+        let leader = &mut self.leader;
+        if state == NodeState::Down {
+            leader.down.entry(id).or_insert(now.mono + timeout);
+            leader.checks_absent_nodes = true;
+        } else {
+            leader.down.remove(&id);
+        }
+        if leader.nodes.state(id) != state {
+            leader.nodes.set_state(id, state);
+            self.node_changed(id);
+            self.schedule_rebalance(now);
+        }
+    }
+
+    /// Marks a reconnected node ready once it has reported its tasks. Doing so earlier could
+    /// withdraw the replacement of a task that turns out to be dead.
+    pub(super) fn on_node_returned(&mut self, now: Now, id: NodeId) {
+        if self.leader.returning.remove(&id) {
+            self.set_state(now, id, NodeState::Ready);
+        }
+    }
+}
+
+/// The fields of a join request.
+#[derive(Debug)]
+pub(super) struct NewNode {
+    pub(super) id: NodeId,
+    pub(super) description: NodeDescription,
+    pub(super) role: Role,
+    pub(super) address: String,
+    pub(super) manager: Option<String>,
+}
+
+/// Swarm's error text for demoting the last manager.
+const LAST_MANAGER: &str = "rpc error: code = FailedPrecondition desc = attempting to demote the \
+    last manager of the swarm";
+
+fn node_not_found(id: NodeId) -> CommandError {
+    CommandError::NotFound(format!("node {id} not found"))
+}

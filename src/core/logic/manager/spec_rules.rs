@@ -1,0 +1,59 @@
+//! The manager's rules for a service spec that do not depend on the planned store. The API also
+//! applies them to validate a spec without writing it.
+
+use super::io::{CommandError, View};
+use crate::base::id::NodeId;
+use crate::logic::scheduler::constraint::Constraint;
+use crate::logic::template;
+use crate::model::encoding::schema;
+use crate::model::service::ServiceSpec;
+
+/// Validates `spec` as the first or next spec of its service, and returns the nodes that satisfy its
+/// constraints. Whether its ports are free and its references exist is left to the caller.
+pub fn preview(view: &View, spec: &ServiceSpec) -> Result<Vec<NodeId>, CommandError> {
+    if let Some(current) = view.services.iter().find(|it| it.spec.name == spec.name) {
+        check_change(&current.spec, spec).map_err(|error| {
+            let remedy =
+                format!("run 'skep service rm {}' first, which keeps its volumes", spec.name);
+            CommandError::Unimplemented(format!("{error}: {remedy}"))
+        })?;
+    }
+    let constraints = check_expressions(spec)?;
+    let needed = schema::required_level(spec).max(spec.task.container.implicit_level());
+    if let Some(cluster) = view.cluster.as_ref().filter(|it| it.feature_level < needed) {
+        return Err(CommandError::Precondition(format!(
+            "the service needs feature level {needed}, but the swarm is at level {}: upgrade all \
+             managers, then run 'skep upgrade --finalize'",
+            cluster.feature_level
+        )));
+    }
+    let nodes = view.nodes.iter().map(|(node, _)| node);
+    Ok(nodes.filter(|node| constraints.iter().all(|it| it.matches(node))).map(|it| it.id).collect())
+}
+
+/// Checks the spec's constraints and templates. Returns the constraints.
+pub(super) fn check_expressions(spec: &ServiceSpec) -> Result<Vec<Constraint<'_>>, CommandError> {
+    let mut constraints = Vec::new();
+    for text in &spec.task.placement.constraints {
+        let checked = Constraint::parse(text).and_then(|it| it.check().map(|()| it));
+        constraints.push(checked.map_err(|error| {
+            CommandError::Invalid(format!("rpc error: code = Unknown desc = {error}"))
+        })?);
+    }
+    template::expand_container(&spec.task.container, None).map_err(|text| {
+        CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
+    })?;
+    Ok(constraints)
+}
+
+/// An update cannot change a service's name or mode.
+pub(super) fn check_change(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), CommandError> {
+    let refuse = |text: &str| {
+        Err(CommandError::Unimplemented(format!("rpc error: code = Unimplemented desc = {text}")))
+    };
+    if old.name != new.name {
+        return refuse("renaming services is not supported");
+    }
+    let same_mode = std::mem::discriminant(&old.mode) == std::mem::discriminant(&new.mode);
+    if same_mode { Ok(()) } else { refuse("service mode change is not allowed") }
+}

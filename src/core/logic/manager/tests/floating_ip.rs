@@ -1,0 +1,68 @@
+//! Golden bytes of the floating IP's formats, and their compatibility with older nodes.
+
+use std::net::Ipv4Addr;
+
+use crate::base::id::{NodeId, RequestId};
+use crate::logic::fixture;
+use crate::logic::manager::io::Command;
+use crate::logic::manager::wire::{self, ForwardedCommand};
+use crate::logic::mesh::{FloatingIpRecord, MeshRecord, NodeAccess, RecordKey, Update};
+use crate::model::cluster::Cluster;
+use crate::model::encoding::schema;
+use crate::model::floating_ip::{FloatingIp, ProbeReport, Usage};
+use crate::model::network::Subnet;
+use crate::model::protocol::peer::Message;
+use crate::model::protocol::route::{FloatingIpRoute, OverlayRoute};
+
+const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 168, 1, 50);
+const SUBNET: Subnet = Subnet { base: Ipv4Addr::new(192, 168, 1, 0), prefix: 24 };
+const SETTING: FloatingIp = FloatingIp { address: ADDRESS, subnet: SUBNET };
+
+fn update() -> Update {
+    let record = FloatingIpRecord { setting: SETTING, drained: vec![NodeId::new(2)] };
+    let node = MeshRecord::Node {
+        node: NodeId::new(1),
+        address: SUBNET.base.into(),
+        access: NodeAccess::default(),
+    };
+    let put = vec![node, MeshRecord::FloatingIp(record)];
+    Update { removed: vec![RecordKey::FloatingIp(())], put, ..Update::default() }
+}
+
+#[test]
+fn level_6_formats() {
+    let cluster = Cluster { floating_ip: Some(SETTING), ..fixture::cluster(5) };
+    let command = Command::UpdateCluster { version: 3, spec: Box::new(cluster.spec()) };
+    let command = ForwardedCommand { request: RequestId::new(11), command };
+    assert!(wire::encode_command(&command, 5).is_err());
+    assert_eq!(schema::required_level(&cluster), 6);
+    let route = FloatingIpRoute { address: ADDRESS, drained: false, connected: true };
+    let route = OverlayRoute::FloatingIp(route);
+    let mut messages = Vec::new();
+    Message::ProbeAddress(ADDRESS).encode_into(6, &mut messages).unwrap();
+    for usage in [Usage::Unused, Usage::Holder(ADDRESS), Usage::Host([2; 6])] {
+        let report = ProbeReport { subnet: SUBNET, node_address: SUBNET.base, usage };
+        Message::AddressProbed(Some(report)).encode_into(6, &mut messages).unwrap();
+    }
+    let samples = [
+        ("cluster", schema::encode(&cluster, 6).unwrap().bytes),
+        ("command", wire::encode_command(&command, 6).unwrap()),
+        ("mesh", wire::encode_mesh(&update(), 6).unwrap()),
+        ("route", schema::encode(&(route.key(), route), 6).unwrap().bytes),
+        ("probe", messages),
+    ];
+    let lines = samples.map(|(name, bytes)| {
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{name} {hex}\n")
+    });
+    expect_test::expect_file!["../../../../../tests/data/wire/floating-level-6.txt"]
+        .assert_eq(&lines.concat());
+}
+
+#[test]
+fn an_older_worker_receives_the_mesh_update_without_the_floating_ip() {
+    let received =
+        |level| wire::decode_mesh(&wire::encode_mesh(&update(), level).unwrap()).unwrap();
+    assert_eq!(received(6), update());
+    assert_eq!(received(5), Update { put: update().put[..1].to_vec(), ..Update::default() });
+}

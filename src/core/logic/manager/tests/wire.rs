@@ -1,0 +1,497 @@
+//! Golden bytes of commands, responses, assignments and reports.
+//!
+//! The file of a released feature level never changes. A new level adds a file.
+
+use std::collections::BTreeSet;
+use std::fmt::{Debug, Write as _};
+use std::sync::Arc;
+
+use expect_test::expect_file;
+use serde::de::DeserializeOwned;
+
+use crate::base::id::{
+    ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
+};
+use crate::logic::codec::{self, CodecError};
+use crate::logic::fixture;
+use crate::logic::manager::io::{
+    Adopted, Assignments, Command, CommandError, Fence, Payload, Report,
+};
+use crate::logic::manager::wire;
+use crate::logic::manager::wire::{CommandResponse, ForwardedCommand};
+use crate::model::as_written::AsWritten;
+use crate::model::cluster::{ClusterSpec, FEATURE_LEVEL};
+use crate::model::encoding::wire::WireError;
+use crate::model::fixture as sample;
+use crate::model::network::{Network, NetworkSpec};
+use crate::model::node::{Node, Role};
+use crate::model::object::Object;
+use crate::model::protocol::delivery::{Content, Delivery, Key};
+use crate::model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
+use crate::model::service::{ContainerOptions, LocalNetwork};
+use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::model::volume::{ClaimCommand, NodeVolume, VolumeRecord};
+use crate::model::volume_copy::{ClaimedCopy, Stamp};
+use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
+
+/// The text of a golden file: one line of name and hex digits for each message.
+struct Golden {
+    level: u32,
+    text: String,
+}
+
+impl Golden {
+    const fn new(level: u32) -> Self {
+        Self { level, text: String::new() }
+    }
+
+    /// Adds a message. Its bytes must decode to the same value, and be the same for newer readers.
+    fn add<T: Debug>(
+        &mut self,
+        name: &str,
+        value: &T,
+        encode: fn(&T, u32) -> Result<Vec<u8>, CodecError>,
+        decode: fn(&[u8]) -> Result<T, CodecError>,
+    ) {
+        let bytes = encode(value, self.level).unwrap();
+        assert_eq!(encode(value, FEATURE_LEVEL).unwrap(), bytes, "{name}");
+        assert_eq!(format!("{:?}", decode(&bytes).unwrap()), format!("{value:?}"));
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        writeln!(self.text, "{name} {hex}").unwrap();
+    }
+
+    fn add_command(&mut self, command: Command) {
+        let name = format!("command.{}", variant(&command));
+        let request = ForwardedCommand { request: RequestId::new(11), command };
+        self.add(&name, &request, wire::encode_command, wire::decode_command);
+    }
+}
+
+fn variant(value: &impl Debug) -> String {
+    format!("{value:?}").chars().take_while(char::is_ascii_alphanumeric).collect()
+}
+
+/// Checks that `samples` has every variant of its enum. Serde lists them when it rejects a name.
+fn assert_exhaustive<T: DeserializeOwned + Debug>(samples: &[T]) {
+    let error = serde_json::from_str::<T>("\"?\"").unwrap_err().to_string();
+    let declared: BTreeSet<String> = error.split('`').skip(3).step_by(2).map(Into::into).collect();
+    assert_eq!(samples.iter().map(variant).collect::<BTreeSet<_>>(), declared);
+}
+
+fn commands() -> Vec<Command> {
+    let spec = Box::new(fixture::spec("web", "nginx", 2).validate().unwrap());
+    let Node { id, spec: node_spec, description, address, manager, .. } = sample::node();
+    let Network { labels, subnet, range, gateway, options, .. } = sample::network();
+    let (kind, name, data) = (|| "kind".to_owned(), || "name".to_owned(), || b"data".to_vec());
+    let (labels, version) = (|| labels.clone(), 300);
+    let payload = Payload {
+        name: name(),
+        labels: labels(),
+        data: data(),
+        templating: true,
+        as_written: Default::default(),
+    };
+    let cluster = ClusterSpec {
+        labels: labels(),
+        task_history_limit: -1,
+        rebalance: true,
+        floating_ip: None,
+        as_written: Default::default(),
+    };
+    let network = NetworkSpec {
+        name: name(),
+        labels: labels(),
+        subnet: Some(subnet),
+        range,
+        gateway: Some(gateway),
+        ingress: false,
+        internal: true,
+        attachable: false,
+        options,
+        as_written: Default::default(),
+    };
+    let description = Box::new(description);
+    vec![
+        Command::CreateService { spec: spec.clone() },
+        Command::UpdateService { id: ServiceId::new(4), version, spec: Some(spec) },
+        Command::RemoveService { id: ServiceId::new(4) },
+        Command::AddNode { id, description, role: Role::Manager, address, manager },
+        Command::UpdateNode { id, version, spec: node_spec },
+        Command::RemoveNode { id, force: true },
+        Command::CreateSecret(Box::new(payload.clone())),
+        Command::CreateConfig(Box::new(payload)),
+        Command::LabelSecret { id: SecretId::new(6), version, labels: labels() },
+        Command::LabelConfig { id: ConfigId::new(7), version, labels: labels() },
+        Command::RemoveSecret { id: SecretId::new(6) },
+        Command::RemoveConfig { id: ConfigId::new(7) },
+        Command::SetResource { kind: kind(), name: name(), payload: data() },
+        Command::RemoveResource { id: ResourceId::new(8) },
+        Command::Transfer { to: Some(id) },
+        Command::Read,
+        Command::UpdateCluster { version, spec: Box::new(cluster) },
+        Command::ReplaceResource { kind: kind(), name: name(), version, payload: data() },
+        Command::CreateNetwork(Box::new(network)),
+        Command::RemoveNetwork { id: NetworkId::new(3) },
+    ]
+}
+
+fn level_2_commands() -> Vec<Command> {
+    vec![Command::FinalizeUpgrade(2), Command::ReleaseVolume("data".to_owned())]
+}
+
+fn level_2_task() -> Task {
+    let mut task = sample::task();
+    task.spec.container.mounts[0].create_source = true;
+    task.spec.container.mounts[1].driver_options.insert("type".to_owned(), "nfs".to_owned());
+    task
+}
+
+fn level_3_container_task() -> Task {
+    let mut task = sample::task();
+    task.spec.container.mounts[2].tmpfs_options = vec!["exec".to_owned(), "uid=1000".to_owned()];
+    task.spec.container.options = ContainerOptions {
+        privileged: true,
+        unconfined: [Seccomp, AppArmor, SeLinux, SystemPaths].into(),
+        device_rules: vec!["c 188:* rwm".to_owned()],
+        shm_bytes: 1 << 20,
+        host_pid: false,
+        host_ipc: true,
+        cpu_shares: 512,
+        network: Some(LocalNetwork::None),
+        ..ContainerOptions::default()
+    };
+    task
+}
+
+fn level_2_node() -> Node {
+    let mut node = sample::node();
+    node.description.feature_level = Some(2);
+    node.description.volumes =
+        Some(vec![NodeVolume { name: "data".to_owned(), local: true, ..<_>::default() }]);
+    node
+}
+
+fn errors() -> Vec<CommandError> {
+    let reason = || "reason".to_owned();
+    vec![
+        CommandError::NotFound(reason()),
+        CommandError::Conflict(reason()),
+        CommandError::Invalid(reason()),
+        CommandError::Unimplemented(reason()),
+        CommandError::OutOfSequence,
+        CommandError::Storage(reason()),
+        CommandError::Busy(reason()),
+        CommandError::NotLeader { leader: Some(NodeId::new(2)) },
+        CommandError::Unavailable,
+        CommandError::Precondition(reason()),
+    ]
+}
+
+fn responses() -> Vec<CommandResponse> {
+    let successes = [CommandResponse::Created(ServiceId::new(4).0), CommandResponse::Done];
+    successes.into_iter().chain(errors().into_iter().map(CommandResponse::Refused)).collect()
+}
+
+const TASK_STATES: [TaskState; 14] = [
+    TaskState::New,
+    TaskState::Pending,
+    TaskState::Assigned,
+    TaskState::Accepted,
+    TaskState::Preparing,
+    TaskState::Ready,
+    TaskState::Starting,
+    TaskState::Running,
+    TaskState::Complete,
+    TaskState::Shutdown,
+    TaskState::Failed,
+    TaskState::Rejected,
+    TaskState::Remove,
+    TaskState::Orphaned,
+];
+
+fn assignments(task: Task) -> Assignments {
+    Assignments {
+        fence: Fence { epoch: 1, term: 2, index: 300 },
+        complete: true,
+        tasks: vec![Arc::new(task)],
+        removed: vec![TaskId::new(9)],
+        networks: vec![Arc::new(sample::network())],
+        delivery: Delivery::default(),
+        claims: None,
+    }
+}
+
+fn report(task: Task) -> Report {
+    let status = task.status.clone();
+    Report {
+        statuses: TASK_STATES.map(|state| (task.id, TaskStatus { state, ..status.clone() })).into(),
+        cleaned: vec![TaskId::new(7)],
+        removed: vec![TaskId::new(8)],
+        requested: Vec::new(),
+        adopted: vec![Adopted {
+            base: TaskId::new(1),
+            status: Some(status.clone()),
+            ended: vec![(TaskId::new(2), status)],
+            task,
+        }],
+    }
+}
+
+#[test]
+fn every_variant_has_golden_bytes() {
+    assert_exhaustive(
+        &[commands(), level_2_commands(), level_5_commands(), level_7_commands()].concat(),
+    );
+    assert_exhaustive(&claim_commands());
+    assert_exhaustive(&move_commands());
+    assert_exhaustive(&MOVE_PHASES);
+    assert_exhaustive(&errors());
+    assert_exhaustive(&responses());
+    assert_exhaustive(&TASK_STATES);
+}
+
+#[test]
+fn level_1_messages() {
+    let mut golden = Golden::new(1);
+    commands().into_iter().for_each(|command| golden.add_command(command));
+    for response in responses() {
+        let name = match &response {
+            CommandResponse::Refused(error) => format!("response.{}", variant(error)),
+            success => format!("response.{}", variant(success)),
+        };
+        golden.add(&name, &response, wire::encode_response, wire::decode_response);
+    }
+    let assignments = assignments(sample::task());
+    golden.add("assignments", &assignments, wire::encode_assignments, wire::decode_assignments);
+    golden.add("report", &report(sample::task()), wire::encode_report, wire::decode_report);
+    expect_file!["../../../../../tests/data/wire/messages-level-1.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_2_messages() {
+    let mut golden = Golden::new(2);
+    level_2_commands().into_iter().for_each(|command| golden.add_command(command));
+    let assignments = assignments(level_2_task());
+    golden.add("assignments", &assignments, wire::encode_assignments, wire::decode_assignments);
+    let objects = vec![Object::Node(level_2_node().into()), Object::Task(level_2_task().into())];
+    golden.add("entry", &sample::entry(objects), codec::encode_entry, codec::decode_entry);
+    expect_file!["../../../../../tests/data/wire/messages-level-2.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_3_messages() {
+    let mut golden = Golden::new(3);
+    let options = assignments(level_3_container_task());
+    assert!(wire::encode_assignments(&options, 2).is_err());
+    golden.add("container-options", &options, wire::encode_assignments, wire::decode_assignments);
+    expect_file!["../../../../../tests/data/wire/messages-level-3.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_6_apparmor_profile() {
+    let (mut golden, mut task) = (Golden::new(6), sample::task());
+    task.spec.container.options.apparmor_profile = "web".to_owned();
+    let options = assignments(task);
+    assert!(wire::encode_assignments(&options, 5).is_err());
+    golden.add("apparmor-profile", &options, wire::encode_assignments, wire::decode_assignments);
+    expect_file!["../../../../../tests/data/wire/apparmor-level-6.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_3_delivery() {
+    let content = |templating| Content { data: b"data"[..].into(), templating };
+    let keys = vec![Key::Secret(SecretId::new(6)), Key::Config(ConfigId::new(7))];
+    let delivery = Delivery {
+        autolock: true,
+        credentials: Some([(Key::Registry("example.org/app".to_owned()), content(false))].into()),
+        files: keys.iter().map(|key| (key.clone(), content(true))).collect(),
+        denied: vec![Key::Secret(SecretId::new(8))],
+    };
+    let plain = Assignments { tasks: Vec::new(), ..assignments(sample::task()) };
+    let response = Assignments { delivery, ..plain.clone() };
+    let request = Report { requested: keys, ..Report::default() };
+    let mut golden = Golden::new(3);
+    golden.add("assignments", &response, wire::encode_assignments, wire::decode_assignments);
+    golden.add("report", &request, wire::encode_report, wire::decode_report);
+    expect_file!["../../../../../tests/data/wire/delivery-level-3.txt"].assert_eq(&golden.text);
+    assert_eq!(wire::encode_assignments(&response, 2), wire::encode_assignments(&plain, 2));
+}
+
+/// Sets the level 4 field of a command. Returns `None` if the command has none.
+fn with_written_values(mut command: Command) -> Option<Command> {
+    match &mut command {
+        Command::CreateService { spec } => {
+            let mut changed = spec.as_spec().clone();
+            changed.as_written = written_values();
+            **spec = changed.validate().unwrap();
+        }
+        Command::UpdateNode { spec, .. } => spec.name = "name".to_owned(),
+        Command::UpdateCluster { spec, .. } => spec.as_written = written_values(),
+        Command::CreateNetwork(spec) => spec.as_written = written_values(),
+        Command::CreateSecret(spec) => spec.as_written = written_values(),
+        _ => return None,
+    }
+    Some(command)
+}
+
+fn written_values() -> AsWritten {
+    AsWritten(r#"{"Name":"a"}"#.to_owned())
+}
+
+#[test]
+fn level_4_messages() {
+    let mut golden = Golden::new(4);
+    let encode = |command, level| {
+        wire::encode_command(&ForwardedCommand { request: RequestId::new(11), command }, level)
+    };
+    for plain in commands() {
+        let Some(command) = with_written_values(plain.clone()) else { continue };
+        assert_eq!(encode(command.clone(), 3), encode(plain, 3), "an older leader gets the rest");
+        golden.add_command(command);
+    }
+    let mut objects = sample::objects();
+    for object in &mut objects {
+        match object {
+            Object::Cluster(it) => it.as_written = written_values(),
+            Object::Node(it) => it.spec.name = "name".to_owned(),
+            Object::Network(it) => it.as_written = written_values(),
+            Object::Service(it) => it.spec.as_written = written_values(),
+            Object::Secret(it) => it.as_written = written_values(),
+            Object::Config(it) => it.as_written = written_values(),
+            _ => {}
+        }
+    }
+    let (entry, plain) = (sample::entry(objects), sample::entry(sample::objects()));
+    assert_eq!(codec::encode_entry(&entry, 3), codec::encode_entry(&plain, 3));
+    golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
+    expect_file!["../../../../../tests/data/wire/messages-level-4.txt"].assert_eq(&golden.text);
+}
+
+const MOVE_PHASES: [Phase; 7] = [
+    Phase::Copying,
+    Phase::Stopping,
+    Phase::Committed,
+    Phase::Published,
+    Phase::Completed,
+    Phase::Aborting,
+    Phase::Failed,
+];
+
+fn move_commands() -> Vec<MoveCommand> {
+    vec![
+        MoveCommand::Start { volume: "data".to_owned(), from: None, to: Some(NodeId::new(3)) },
+        MoveCommand::Advance { id: 300, phase: Phase::Stopping },
+        MoveCommand::Abort { id: 300, phase: Phase::Committed, error: "reason".to_owned() },
+        MoveCommand::Cancel { id: 300 },
+    ]
+}
+
+fn level_5_commands() -> Vec<Command> {
+    move_commands().into_iter().map(Command::MoveVolume).collect()
+}
+
+#[test]
+fn level_5_messages() {
+    let mut golden = Golden::new(5);
+    for command in level_5_commands() {
+        let forwarded = ForwardedCommand { request: RequestId::new(11), command: command.clone() };
+        let refused = CodecError::Wire(WireError::Level { needed: 5, supported: 4 });
+        assert_eq!(wire::encode_command(&forwarded, 4), Err(refused));
+        golden.add_command(command);
+    }
+    for phase in MOVE_PHASES {
+        let record = VolumeMove {
+            id: 300,
+            volumes: vec!["data".to_owned(), "wal".to_owned()],
+            services: vec!["db".to_owned()],
+            from: NodeId::new(2),
+            from_name: "pi2".to_owned(),
+            to: NodeId::new(3),
+            to_name: "pi3".to_owned(),
+            phase,
+            error: "reason".to_owned(),
+        };
+        let name = format!("volume-move.{}", phase.as_str());
+        let encode = |it: &VolumeMove, _| it.encode().map_err(CodecError::Wire);
+        golden.add(&name, &record, encode, |it| VolumeMove::decode(it).map_err(CodecError::Wire));
+    }
+    expect_file!["../../../../../tests/data/wire/messages-level-5.txt"].assert_eq(&golden.text);
+}
+
+fn claim_commands() -> Vec<ClaimCommand> {
+    let (node, service) = (NodeId::new(3), "db".to_owned());
+    vec![
+        ClaimCommand::Choose { name: "data".to_owned(), node },
+        ClaimCommand::Bind { path: "/srv/db".to_owned(), service, node: Some(node) },
+    ]
+}
+
+fn level_7_commands() -> Vec<Command> {
+    claim_commands().into_iter().map(Command::ClaimData).collect()
+}
+
+#[test]
+fn level_7_messages() {
+    let mut golden = Golden::new(7);
+    level_7_commands().into_iter().for_each(|command| golden.add_command(command));
+    let (stamp, image_path) = (Stamp { id: 300, generation: 2 }, "/db".to_owned());
+    let claimed = ClaimedCopy { stamp, generation: 3 };
+
+    let plain = assignments(sample::task());
+    let sent = Assignments { claims: Some([("data".to_owned(), claimed)].into()), ..plain.clone() };
+    assert_eq!(wire::encode_assignments(&sent, 6), wire::encode_assignments(&plain, 6));
+    golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
+
+    let mut node = level_2_node();
+    let volume =
+        NodeVolume { name: "data".to_owned(), local: true, stamp, image_path: image_path.clone() };
+    (node.description.volumes, node.description.removed_copies) = (Some(vec![volume]), vec![299]);
+    let [entry, plain] =
+        [node, level_2_node()].map(|it| sample::entry(vec![Object::Node(Box::new(it)); 2]));
+    assert_eq!(codec::encode_entry(&entry, 6), codec::encode_entry(&plain, 6));
+    golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
+
+    let copies = [(NodeId::new(2), claimed)].into();
+    let record =
+        VolumeRecord { copies, generation: 3, image_path, lost_generation: 2, ..<_>::default() };
+    let encode = |it: &VolumeRecord, _| it.encode().map_err(CodecError::Wire);
+    golden.add("volume", &record, encode, |it| VolumeRecord::decode(it).map_err(CodecError::Wire));
+    expect_file!["../../../../../tests/data/wire/messages-level-7.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_8_messages() {
+    let (mut golden, mut objects) = (Golden::new(8), sample::objects());
+    for object in &mut objects {
+        match object {
+            Object::Service(it) => {
+                (it.spec.stopped, it.spec.task.container.options.keep_unhealthy) = (true, true)
+            }
+            Object::Task(it) => it.spec.container.options.await_attach = true,
+            _ => {}
+        }
+    }
+    let entry = sample::entry(objects);
+    let refused = CodecError::Wire(WireError::Level { needed: 8, supported: 7 });
+    assert_eq!(codec::encode_entry(&entry, 7), Err(refused));
+    golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
+    expect_file!["../../../../../tests/data/wire/messages-level-8.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn an_older_peer_never_receives_a_newer_format() {
+    let refused = Err(CodecError::Wire(WireError::Level { needed: 2, supported: 1 }));
+    let request =
+        ForwardedCommand { request: RequestId::new(11), command: Command::FinalizeUpgrade(2) };
+    assert_eq!(wire::encode_command(&request, 1), refused);
+    assert_eq!(wire::encode_assignments(&assignments(level_2_task()), 1), refused);
+    assert_eq!(wire::encode_report(&report(level_2_task()), 1), refused);
+
+    let mut objects = sample::objects();
+    let Some(Object::Resource(resource)) = objects.last_mut() else { unreachable!() };
+    resource.payload = wire::encode_command(&request, 2).unwrap();
+    assert_eq!(codec::encode_entry(&sample::entry(objects), 1), refused, "nested in a resource");
+
+    let describe = |node: Node| wire::encode_description(&node.description, 1).unwrap();
+    assert_eq!(describe(level_2_node()), describe(sample::node()), "advisory fields are left out");
+}

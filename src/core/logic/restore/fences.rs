@@ -1,0 +1,89 @@
+//! Detects a store that is older than a node, from the fence that the node has accepted.
+//!
+//! A leader knows the highest fence that its predecessors can have sent: the end of the log that it
+//! has inherited. A node with a higher one has followed entries that this log lacks. That happens
+//! after `init --force-new-cluster` on a manager that was behind, and when a manager starts from an
+//! old disk image.
+//!
+//! The log keeps growing while a node is away, so a sole manager stores that limit for each absent
+//! node. A later leader then still recognizes the node as ahead.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::{NodeId, ResourceId};
+use crate::logic::store::Store;
+use crate::model::cluster::Fence;
+use crate::model::encoding::wire::{self, Kind};
+use crate::model::object::{Meta, Object};
+use crate::model::resource::Resource;
+use crate::model::service::Labels;
+
+const RESOURCE_KIND: &str = "fences";
+const RESOURCE_NAME: &str = "cluster";
+
+/// Size limit of the record, which suffices for 10,000 absent nodes. A larger one is not written.
+const RECORD_BYTES_MAX: usize = 512 << 10;
+
+const VERSION: u16 = 1;
+
+/// What the store knows about the fences of its nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FenceRecord {
+    /// Added to the Raft term in each fence, so that nodes that were ahead accept this log's leaders.
+    pub term_offset: u64,
+    /// The highest fence that the store accounts for, for nodes without a session since then.
+    pub absent: BTreeMap<NodeId, Fence>,
+}
+
+impl FenceRecord {
+    #[must_use]
+    pub(crate) fn read(store: &Store) -> Self {
+        let decode = |resource: &Resource| {
+            let (frame, _rest) = wire::split(&resource.payload, RECORD_BYTES_MAX).ok()?;
+            frame.decode(Kind::FENCE_RECORD, VERSION).ok()
+        };
+        let resource = store.resource_named(RESOURCE_KIND, RESOURCE_NAME);
+        resource.and_then(|it| decode(it)).unwrap_or_default()
+    }
+
+    /// The resource that holds the record. It gets `new_id` if the store has none yet.
+    #[must_use]
+    pub(crate) fn to_object(&self, store: &Store, new_id: ResourceId) -> Option<Object> {
+        Some(Object::Resource(Box::new(Resource {
+            id: store.resource_named(RESOURCE_KIND, RESOURCE_NAME).map_or(new_id, |it| it.id),
+            meta: Meta::default(),
+            kind: RESOURCE_KIND.to_owned(),
+            name: RESOURCE_NAME.to_owned(),
+            labels: Labels::new(),
+            payload: wire::encode(Kind::FENCE_RECORD, VERSION, self, RECORD_BYTES_MAX).ok()?,
+        })))
+    }
+}
+
+/// Whether a node with this fence has followed entries beyond `limit`. The lost entries may have a
+/// lower term, because both logs have counted terms on their own.
+#[must_use]
+pub(crate) fn exceeds(fence: Fence, limit: Fence) -> bool {
+    fence > limit || (fence.epoch == limit.epoch && fence.index > limit.index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_format_is_stable() {
+        let absent = [(NodeId::new(2), Fence { epoch: 1, term: 3, index: 300 })].into();
+        let record = FenceRecord { term_offset: 4, absent };
+        let Some(Object::Resource(resource)) =
+            record.to_object(&Store::default(), ResourceId::new(1))
+        else {
+            panic!("the record fits")
+        };
+        let text: String = resource.payload.iter().map(|byte| format!("{byte:02x}")).collect();
+        expect_test::expect_file!["../../../../tests/data/wire/fence-record-1.hex"]
+            .assert_eq(&format!("{text}\n"));
+    }
+}

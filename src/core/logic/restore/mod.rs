@@ -1,0 +1,316 @@
+//! Recovers from a store that is older than its nodes: a restored backup, a manager that was behind
+//! when it forced a new cluster, or an old disk image. [`fences`] detects the last two.
+//!
+//! [`rebuild`] turns the backup into the store of a new epoch. The restoring machine is a new node
+//! and the only manager. The old managers become workers and keep their volume claims, so their
+//! stateful tasks wait for them like those of any node that is down.
+//!
+//! A node gets no assignments until the leader has fetched its tasks and merged them into the store
+//! ([`merge`]), because it would stop every task that the backup lacks. The orchestrator skips
+//! the restored services until all workers are back or [`WORKER_TIMEOUT`] has passed. It also skips
+//! a *held* service, one that the backup no longer describes, until the user updates it.
+//!
+//! **Invariant:** no task is created from a spec that a node reported, and no secret is delivered
+//! for one, until the user has updated the service.
+
+mod fences;
+mod merge;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::fences::{FenceRecord, exceeds};
+pub(crate) use self::merge::merge;
+use crate::base::id::{NodeId, ResourceId};
+use crate::base::time::{Span, Wall};
+use crate::logic::codec::{self, CodecError};
+use crate::logic::mesh::MeshRecord;
+use crate::logic::orchestrator::satisfies_constraints;
+use crate::logic::store::{INTERNAL_REQUEST, Store};
+use crate::logic::volumes::copy_problem;
+use crate::logic::worker::Worker;
+use crate::model::address::stored_address;
+use crate::model::cluster::{Cluster, FEATURE_LEVEL, Fence};
+use crate::model::encoding::wire::{Kind, WireError};
+use crate::model::engine::restore::{HeldService, MissingNode, RestoreStatus};
+use crate::model::entry::{Change, Entry};
+use crate::model::network::Network;
+use crate::model::node::{Availability, Node, NodeDescription, Role};
+use crate::model::object::{Meta, Object};
+use crate::model::protocol::peer::ManagerAddress;
+use crate::model::resource::Resource;
+use crate::model::restore::HELD_PREFIX;
+use crate::model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
+use crate::model::service::{ContainerSpec, Labels, Service, UpdateState};
+use crate::model::task::Task;
+use crate::model::volume::{self, VolumeRecord};
+use crate::model::volume_move::{self, Phase, VolumeMove};
+
+/// How long a leader waits for the workers before it replaces their tasks.
+pub(crate) const WORKER_TIMEOUT: Span = Span::from_secs(120);
+
+/// Size limit of an encoded [`LocalState`]. A node that exceeds it gets no session.
+pub const LOCAL_STATE_BYTES_MAX: usize = 16 << 20;
+
+const LOCAL_STATE_VERSION: u16 = 1;
+
+/// The spec version of a task or service whose spec a node reported. No other service has it,
+/// because the first entry of a log is the membership.
+const REPORTED_VERSION: u64 = 1;
+
+/// What a node runs and knows about the cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct LocalState {
+    pub tasks: Vec<Task>,
+    pub networks: Vec<Network>,
+    /// The mesh records of nodes and services.
+    pub records: Vec<MeshRecord>,
+    pub managers: Vec<ManagerAddress>,
+}
+
+/// A node that asks for a session, and may be ahead of the store.
+#[derive(Clone, Debug)]
+pub struct ReturningNode {
+    pub id: NodeId,
+    /// Its `host:port`.
+    pub address: String,
+    pub description: NodeDescription,
+    /// `None` if its release cannot report it. The node then gets the tasks in the backup.
+    pub state: Option<LocalState>,
+    /// The highest fence that it has accepted. An older release reports none.
+    pub fence: Fence,
+}
+
+impl LocalState {
+    /// The state of this node, whose last known managers are `managers`.
+    #[must_use]
+    pub fn new(worker: &Worker, managers: &[ManagerAddress]) -> Self {
+        let records = worker.mesh_records().iter();
+        let records =
+            records.filter(|it| matches!(it, MeshRecord::Node { .. } | MeshRecord::Service { .. }));
+        Self {
+            tasks: worker.tasks().iter().map(|task| Task::clone(task)).collect(),
+            networks: worker.networks().cloned().collect(),
+            records: records.cloned().collect(),
+            managers: managers.to_vec(),
+        }
+    }
+
+    /// Whether a node with this fence reports its state to a leader of this epoch. A manager of an
+    /// earlier epoch was left behind by a recovery.
+    #[must_use]
+    pub const fn is_disclosed(fence: Fence, epoch: u64) -> bool {
+        epoch >= fence.epoch
+    }
+
+    /// Encodes the state for a manager at feature level `level`.
+    pub fn encode(&self, level: u32) -> Result<Vec<u8>, CodecError> {
+        let level = level.min(FEATURE_LEVEL);
+        let (kind, version) = (Kind::LOCAL_STATE, LOCAL_STATE_VERSION);
+        codec::frame(kind, version, self, level, LOCAL_STATE_BYTES_MAX)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let frame = codec::parse_frame(bytes, LOCAL_STATE_BYTES_MAX)?;
+        frame.decode(Kind::LOCAL_STATE, LOCAL_STATE_VERSION).map_err(CodecError::Wire)
+    }
+}
+
+/// Turns the store of a backup into that of a new epoch, with `manager` as its only manager.
+///
+/// The epoch is at least the time in seconds. It therefore exceeds those that the lost cluster, or
+/// an earlier restore of the same backup, has used since.
+///
+/// # Errors
+/// If the backup has too many nodes for the record.
+pub fn rebuild(
+    store: &mut Store,
+    cluster: &Cluster,
+    manager: Node,
+    now: Wall,
+) -> Result<(), WireError> {
+    let epoch = cluster.epoch.max(now.0 / Span::from_secs(1).0).saturating_add(1);
+    let mut record = RestoreRecord { index: store.index() + 1, ..RestoreRecord::default() };
+    // The backup may come from a restored cluster that still misses some former managers.
+    record
+        .former_managers
+        .extend(missing_managers(store).into_iter().map(|it| (it.node, it.address)));
+    let mut objects = vec![Object::Cluster(Box::new(Cluster { epoch, ..cluster.clone() }))];
+    for node in store.nodes() {
+        record.pending.insert(node.id);
+        if node.spec.role == Role::Manager || node.manager.is_some() {
+            record.former_managers.insert(node.id, stored_address(node));
+            let mut node = Node::clone(node);
+            (node.spec.role, node.manager) = (Role::Worker, None);
+            objects.push(Object::Node(Box::new(node)));
+        }
+    }
+    objects.extend(store.resources().filter_map(|it| fail_move(store, it)).flatten());
+    objects.push(to_object(store, &record, ResourceId(manager.id.0))?);
+    objects.push(Object::Node(Box::new(manager)));
+    apply(store, objects, now);
+    Ok(())
+}
+
+/// Ends an unfinished volume move without any further step. The move may have ended long ago, and
+/// resuming it could then remove or overwrite the only current copy.
+fn fail_move(store: &Store, resource: &Resource) -> Option<Vec<Object>> {
+    if resource.kind != volume_move::RESOURCE_KIND {
+        return None;
+    }
+    let old = VolumeMove::decode(&resource.payload).ok().filter(|it| !it.phase.is_finished())?;
+    // The target may never have published its copy, and then only the source has the data.
+    let unpublished = old.volumes.iter().filter(|_| old.phase == Phase::Committed);
+    let volumes = unpublished.filter_map(|name| {
+        let mut record = store.volume(name);
+        record.released.remove(&old.from);
+        volume_object(store, name, &record, None)
+    });
+    let mut objects: Vec<_> = volumes.collect();
+    let error = "the swarm was restored from a backup".to_owned();
+    let payload = VolumeMove { phase: Phase::Failed, error, ..old }.encode().ok()?;
+    objects.push(Object::Resource(Box::new(Resource { payload, ..resource.clone() })));
+    Some(objects)
+}
+
+/// The volume's resource, with `record` as its payload. It must exist, unless there is a `new_id`.
+fn volume_object(
+    store: &Store,
+    name: &str,
+    record: &VolumeRecord,
+    new_id: Option<ResourceId>,
+) -> Option<Object> {
+    Some(Object::Resource(Box::new(Resource {
+        id: store.resource_named(volume::RESOURCE_KIND, name).map(|it| it.id).or(new_id)?,
+        meta: Meta::default(),
+        kind: volume::RESOURCE_KIND.to_owned(),
+        name: name.to_owned(),
+        labels: Labels::new(),
+        payload: record.encode().ok()?,
+    })))
+}
+
+/// Writes the objects as the store's next entry.
+fn apply(store: &mut Store, objects: Vec<Object>, time: Wall) {
+    let changes = objects.into_iter().map(Change::Put).collect();
+    let entry = Entry { request: INTERNAL_REQUEST, time, preconditions: Vec::new(), changes };
+    store.apply(store.index() + 1, &entry);
+}
+
+/// The record of the latest restore, if the cluster was ever restored.
+#[must_use]
+pub fn read(store: &Store) -> Option<RestoreRecord> {
+    RestoreRecord::decode(&store.resource_named(RESOURCE_KIND, RESOURCE_NAME)?.payload).ok()
+}
+
+/// The resource that holds `record`. It gets `new_id` if the store has none yet.
+pub(crate) fn to_object(
+    store: &Store,
+    record: &RestoreRecord,
+    new_id: ResourceId,
+) -> Result<Object, WireError> {
+    Ok(Object::Resource(Box::new(Resource {
+        id: store.resource_named(RESOURCE_KIND, RESOURCE_NAME).map_or(new_id, |it| it.id),
+        meta: Meta::default(),
+        kind: RESOURCE_KIND.to_owned(),
+        name: RESOURCE_NAME.to_owned(),
+        labels: Labels::new(),
+        payload: record.encode()?,
+    })))
+}
+
+/// Whether the leader must merge a node's tasks before it accepts a session. A node that has a
+/// valid certificate but is not in the store has joined after the backup.
+#[must_use]
+pub(crate) fn needs_merge(store: &Store, node: NodeId) -> bool {
+    read(store).is_some_and(|it| it.pending.contains(&node) || store.node(node).is_none())
+}
+
+/// Whether a node has neither reconnected nor been removed since a restore.
+#[must_use]
+pub fn has_missing_nodes(store: &Store) -> bool {
+    read(store).is_some_and(|it| it.pending.iter().any(|id| store.node(*id).is_some()))
+}
+
+/// The former managers that have not reconnected, with their addresses.
+#[must_use]
+pub(crate) fn missing_managers(store: &Store) -> Vec<ManagerAddress> {
+    let RestoreRecord { former_managers, pending, .. } = read(store).unwrap_or_default();
+    let all = former_managers.into_iter().map(|(node, address)| ManagerAddress { node, address });
+    all.filter(|it| pending.contains(&it.node) && store.node(it.node).is_some()).collect()
+}
+
+/// Why a service is held, if it is.
+#[must_use]
+pub fn hold_reason(service: &Service) -> Option<&str> {
+    let status = service.update_status.as_ref().filter(|it| it.state == UpdateState::Paused)?;
+    status.message.strip_prefix(HELD_PREFIX)
+}
+
+/// Whether a service was rebuilt from its tasks, and the user has not updated it since.
+fn is_reconstructed(service: &Service) -> bool {
+    service.spec_version == REPORTED_VERSION && hold_reason(service).is_some()
+}
+
+/// The spec whose secrets, configs and registry credentials a task's node may receive. For a task
+/// that the node itself reported, that is what the scheduler could have given the node anyway.
+#[must_use]
+pub(crate) fn authorized_spec<'a>(store: &'a Store, task: &'a Task) -> Option<&'a ContainerSpec> {
+    if task.spec_version != REPORTED_VERSION || read(store).is_none() {
+        return Some(&task.spec.container);
+    }
+    let service = store.service(task.service).filter(|it| !is_reconstructed(it))?;
+    let spec = &service.spec.task;
+    satisfies_constraints(store.node(task.node?)?, &spec.placement.constraints)
+        .then_some(&spec.container)
+}
+
+/// What the user should resolve before ending the hold of a service.
+fn warnings(store: &Store, service: &Service) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    for (name, record) in store.volumes() {
+        let claims = record.claims.iter().filter(|it| it.service == service.spec.name.as_str());
+        for node in claims.filter_map(|claim| store.node(claim.node)) {
+            warnings.extend(copy_problem(&name, &record, node, store.nodes().map(AsRef::as_ref)));
+        }
+    }
+    let active = store.tasks_of_service(service.id).filter(|it| it.is_active());
+    let nodes = active.filter_map(|task| store.node(task.node?));
+    for node in nodes.filter(|it| it.spec.availability == Availability::Drain) {
+        let name = node.display_name();
+        warnings.insert(format!("it runs on {name}, which is drained: activate that node first"));
+    }
+    warnings
+}
+
+/// What is left to do after the latest restore. `None` if the cluster was never restored, and no
+/// node is absent since it was forced.
+#[must_use]
+pub fn status(store: &Store) -> Option<RestoreStatus> {
+    // A forced cluster has no record until a node proves that the store is older.
+    let (epoch, mut absent) = (store.cluster()?.epoch, FenceRecord::read(store).absent);
+    absent.retain(|_, fence| fence.epoch < epoch);
+    let settled = || RestoreRecord { settled: true, ..RestoreRecord::default() };
+    let mut record = read(store).or_else(|| (!absent.is_empty()).then(settled))?;
+    record.pending.extend(absent.into_keys());
+    let missing = record.pending.iter().filter_map(|id| store.node(*id)).map(|node| {
+        let claimed = store.volumes().filter(|(_, it)| it.claims.iter().any(|c| c.node == node.id));
+        MissingNode {
+            id: node.id.to_string(),
+            hostname: node.description.hostname.clone(),
+            address: node.address.clone(),
+            was_manager: record.former_managers.contains_key(&node.id),
+            volumes: claimed.map(|(name, _)| name).collect(),
+        }
+    });
+    let held = store.services().filter_map(|service| {
+        let mut reason = hold_reason(service)?.to_owned();
+        reason.extend(warnings(store, service).iter().map(|it| format!("; {it}")));
+        Some(HeldService { name: service.spec.name.to_string(), reason })
+    });
+    let (missing, held) = (missing.collect(), held.collect());
+    Some(RestoreStatus { settled: record.settled, missing, held, stopped: record.stopped })
+}

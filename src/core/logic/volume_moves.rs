@@ -1,0 +1,176 @@
+//! The protocol of a volume move, and the next step of its coordinator.
+//!
+//! A move is a record in the store. The leader's coordinator does the work of the record's phase,
+//! then sends a command that names that phase. The leader refuses the command if the phase has
+//! changed, so a repeated step or a deposed coordinator changes nothing.
+//!
+//! ```text
+//! phase      tasks           claims   the coordinator's work
+//! Copying    on the source   source   has the target fetch the images, and stages the files there
+//! Stopping   stop and wait   source   waits for the tasks, copies the changes, verifies
+//! Committed  wait            target   turns the staging directory into the volume
+//! Published  on the target   target   removes the source's copy
+//! Aborting   on the source   source   removes the staging directory
+//! ```
+//!
+//! **Invariants:** no task writes to either copy from the final copy until `Published`, so every
+//! earlier phase can abort. `Committed` does so only while the source has its copy. The source's
+//! copy is removed only after the target has reported the volume. The copy without the claims is
+//! marked as released, so it attracts no task.
+
+use std::collections::BTreeSet;
+
+use super::manager::io::View;
+use super::volumes::named_mounts;
+use crate::base::id::NodeId;
+use crate::base::time::Span;
+use crate::model::node::{Node, NodeState};
+use crate::model::task::{Task, TaskState};
+use crate::model::volume_move::{Phase, VolumeMove};
+
+/// How long a task may take to stop and be cleaned up, in addition to its stop grace period.
+const STOP_MARGIN: Span = Span::from_secs(60);
+
+/// What the coordinator does next for a move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Does the work of the phase, then advances the move.
+    Work,
+    /// Waits without a time limit, for this reason.
+    Wait(String),
+    /// Waits for this reason, and aborts the phase after this time.
+    WaitUpTo(String, Span),
+    /// Waits for this reason, and aborts the phase after its [`retry_limit`].
+    Retry(String),
+    /// Aborts the phase for this reason.
+    Abort(String),
+}
+
+/// How long a phase may fail without progress before it is aborted.
+#[must_use]
+pub const fn retry_limit(phase: Phase) -> Span {
+    match phase {
+        // Long enough for a node to reboot. The services are not affected.
+        Phase::Copying | Phase::Aborting => Span::from_secs(300),
+        // The services are down, and an abort lets them run again.
+        _ => Span::from_secs(30),
+    }
+}
+
+/// The next step of an unfinished move.
+#[must_use]
+pub fn next_step(view: &View, current: &VolumeMove) -> Step {
+    let find = |id: NodeId| view.nodes.iter().find(|(node, _)| node.id == id);
+    let source = (find(current.from), &current.from_name);
+    let target = (find(current.to), &current.to_name);
+    let required = match current.phase {
+        Phase::Copying | Phase::Stopping | Phase::Published => vec![source, target],
+        _ => vec![target],
+    };
+    if let Some((_, name)) = required.iter().find(|(node, _)| node.is_none()) {
+        return Step::Abort(format!("{name} was removed from the swarm"));
+    }
+    let is_absent = |node: Option<&(_, NodeState)>| node.is_some_and(|it| it.1 != NodeState::Ready);
+    if let Some((_, name)) = required.iter().find(|(node, _)| is_absent(*node)) {
+        let reason = format!("{name} is not connected");
+        let has_source = source.0.is_some_and(|(node, state)| {
+            *state == NodeState::Ready && !lacks_volumes(node, current)
+        });
+        let may_abort =
+            current.phase < Phase::Committed || (current.phase == Phase::Committed && has_source);
+        return if may_abort { Step::Retry(reason) } else { Step::Wait(reason) };
+    }
+    match current.phase {
+        Phase::Copying if view.volume_moves.iter().any(|other| precedes(other, current)) => {
+            Step::Wait(format!("an earlier move from {} is in progress", current.from_name))
+        }
+        Phase::Stopping => {
+            let grace = |task: &Task| task.spec.container.stop_grace.unwrap_or(Span::ZERO);
+            let blockers = view.tasks.iter().filter(|task| blocks_final_copy(current, task));
+            blockers.max_by_key(|task| grace(task)).map_or(Step::Work, |task| {
+                let reason = format!("service {} is stopping", task.service_name);
+                Step::WaitUpTo(reason, grace(task) + STOP_MARGIN)
+            })
+        }
+        Phase::Published if target.0.is_some_and(|(node, _)| lacks_volumes(node, current)) => {
+            Step::Retry(format!("{} does not report the volume", current.to_name))
+        }
+        _ => Step::Work,
+    }
+}
+
+/// Whether the source can receive the abort of the move, whatever the state of the target.
+#[must_use]
+pub fn can_abort_source(view: &View, current: &VolumeMove) -> bool {
+    current.phase == Phase::Aborting
+        && view.nodes.iter().any(|(it, state)| it.id == current.from && *state == NodeState::Ready)
+}
+
+/// The images of the running tasks that the move will stop. The target needs them beforehand.
+#[must_use]
+pub fn required_images<'a>(view: &'a View, current: &VolumeMove) -> BTreeSet<&'a str> {
+    let running = view.tasks.iter().filter(|task| task.status.state == TaskState::Running);
+    let stopped = running.filter(|task| task.should_run() && blocks_final_copy(current, task));
+    stopped.map(|task| task.spec.container.image.as_str()).collect()
+}
+
+/// The state of the tasks that replace those that a move has stopped.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Successors {
+    /// A service whose task does not run yet.
+    pub starting: Option<String>,
+    /// The error of a task that was rejected or has failed on the target.
+    pub error: Option<String>,
+}
+
+/// Empty until the move is published.
+#[must_use]
+pub fn successors(view: &View, current: &VolumeMove) -> Successors {
+    let mut found = Successors::default();
+    if !matches!(current.phase, Phase::Published | Phase::Completed) {
+        return found;
+    }
+    let is_successor = |task: &Task| {
+        task.meta.version > current.start_index()
+            && task.node.is_none_or(|node| node == current.to)
+            && current.services.iter().any(|name| name == task.service_name.as_str())
+            && mounted_volume(current, task).is_some()
+    };
+    for task in view.tasks.iter().filter(|task| is_successor(task)) {
+        let (service, state) = (&task.service_name, task.status.state);
+        if matches!(state, TaskState::Rejected | TaskState::Failed) {
+            let (host, err) = (&current.to_name, &task.status.err);
+            found.error = Some(format!("service {service} has failed on {host}: {err}"));
+        } else if task.should_run() && state < TaskState::Running {
+            found.starting = Some(service.to_string());
+        }
+    }
+    found
+}
+
+/// Whether `other` has to finish its transfer first. Moves from one node run one at a time, so that
+/// a first copy does not slow down a final one, during which a service is down.
+fn precedes(other: &VolumeMove, current: &VolumeMove) -> bool {
+    other.from == current.from && other.id < current.id && other.phase <= Phase::Stopping
+}
+
+/// Whether the task may still write to the source's copy. A disconnected worker restarts a task
+/// that has ended, until the worker has reported the task's addresses as free.
+#[must_use]
+pub(crate) fn blocks_final_copy(current: &VolumeMove, task: &Task) -> bool {
+    let state = task.status.state;
+    let may_run = !state.is_terminal() || task.may_start(state) || !task.addresses.is_empty();
+    let is_on_source = task.is_assigned() && task.node == Some(current.from);
+    is_on_source && may_run && mounted_volume(current, task).is_some()
+}
+
+/// The first of the move's volumes that the task mounts.
+#[must_use]
+pub(crate) fn mounted_volume(current: &VolumeMove, task: &Task) -> Option<String> {
+    named_mounts(&task.spec).map(|it| it.name_for(task)).find(|it| current.volumes.contains(it))
+}
+
+/// Whether the node's report is complete and omits one of the move's volumes.
+pub(crate) fn lacks_volumes(node: &Node, current: &VolumeMove) -> bool {
+    current.volumes.iter().any(|name| node.lacks_volume(name))
+}

@@ -1,0 +1,115 @@
+//! Why services need the user: they are held, or their data is missing, outdated or split.
+//! Every command and page that reports this uses these texts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::NodeId;
+use crate::logic::manager::io::View;
+use crate::logic::restore::hold_reason;
+use crate::logic::volumes::{copy_problem, local_data, named_mounts};
+use crate::model::service::Service;
+use crate::model::volume::is_bind;
+use crate::model::volume_copy::MESSAGE_AWAITS_DATA;
+
+/// Why no task may use the claimed copy of a volume on a node, with the remedy.
+#[must_use]
+pub fn of_copy(view: &View, name: &str, node: NodeId) -> Option<String> {
+    // The target of a move may not have reported its copy yet.
+    let mut moves = view.volume_moves.iter().filter(|it| !it.phase.is_finished());
+    if moves.any(|it| it.to == node && it.volumes.iter().any(|it| it == name)) {
+        return None;
+    }
+    let nodes = || view.nodes.iter().map(|(node, _)| node.as_ref());
+    copy_problem(name, view.volumes.get(name)?, nodes().find(|it| it.id == node)?, nodes())
+}
+
+/// The causes and remedies for each service that has any, by the service's name.
+#[must_use]
+pub fn by_service(view: &View) -> BTreeMap<&str, Vec<String>> {
+    let mut found = BTreeMap::<&str, BTreeSet<String>>::new();
+    let service_named = |name: &str| view.services.iter().find(|it| it.spec.name.as_str() == name);
+    for (name, record) in &view.volumes {
+        for claim in &record.claims {
+            if let Some(text) = of_copy(view, name, claim.node)
+                && let Some(service) = service_named(&claim.service)
+                && needs_data(view, service, name)
+            {
+                found.entry(service.spec.name.as_str()).or_default().insert(text);
+            }
+        }
+    }
+    // Only its node knows that a bind source is missing.
+    let waiting = view.tasks.iter().filter(|it| it.status.message == MESSAGE_AWAITS_DATA);
+    for task in waiting.filter(|it| it.is_active()) {
+        found.entry(task.service_name.as_str()).or_insert_with(|| [task.status.err.clone()].into());
+    }
+    for (service, text) in split_groups(view) {
+        found.entry(service).or_insert_with(|| [text].into());
+    }
+    let mut found: BTreeMap<_, Vec<_>> =
+        found.into_iter().map(|(name, texts)| (name, texts.into_iter().collect())).collect();
+    for service in &view.services {
+        let (name, Some(reason)) = (service.spec.name.as_str(), hold_reason(service)) else {
+            continue;
+        };
+        found.entry(name).or_default().push(format!(
+            "it is held, so its tasks are not replaced: {reason}. Deploy or update it with its \
+             current definition, or accept what 'skep service inspect {name}' shows with 'skep \
+             service update --force {name}'"
+        ));
+    }
+    found
+}
+
+/// One line for each problem, with the name of its service.
+#[must_use]
+pub fn lines(view: &View) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (service, texts) in by_service(view) {
+        lines.extend(texts.iter().map(|text| format!("service {service}: {text}")));
+    }
+    lines
+}
+
+/// A claim outlives the mount, and a service may be stopped. A held one may have no task.
+fn needs_data(view: &View, service: &Service, name: &str) -> bool {
+    let mut tasks = view.tasks.iter().filter(|task| task.service == service.id);
+    hold_reason(service).is_some()
+        || tasks.any(|task| {
+            task.is_active() && local_data(&service.spec, task).iter().any(|it| it.name == name)
+        })
+}
+
+/// The services that share a tmpfs with another one, but have their data on another node, as after
+/// two releases. Constraints may separate services on purpose.
+fn split_groups(view: &View) -> Vec<(&str, String)> {
+    let (mut first_users, mut found) = (BTreeMap::new(), Vec::new());
+    for service in view.services.iter().filter(|it| it.spec.task.placement.constraints.is_empty()) {
+        let (name, mounts) = (service.spec.name.as_str(), named_mounts(&service.spec.task));
+        for tmpfs in
+            mounts.filter(|it| it.is_shared_tmpfs(service.spec.mode) && !it.name.contains("{{"))
+        {
+            let claimed = view.volumes.iter().find_map(|(data, record)| {
+                let claim = record.claims.iter().find(|claim| claim.service == name)?;
+                let (node, _) = view.nodes.iter().find(|(node, _)| node.id == claim.node)?;
+                needs_data(view, service, data).then_some((data, node))
+            });
+            let Some((data, node)) = claimed else { continue };
+            let (other, target) = *first_users.entry(tmpfs.name).or_insert((name, node));
+            if target.id == node.id {
+                continue;
+            }
+            let host = target.display_name();
+            let remedy = match is_bind(data) {
+                true => format!("move {data} there; see 'skep help stacks'"),
+                false => format!("run 'skep volume move {data} {host}'"),
+            };
+            let tmpfs = tmpfs.name;
+            found.push((
+                name,
+                format!("it does not share the tmpfs {tmpfs:?} with {other} on {host}: {remedy}"),
+            ));
+        }
+    }
+    found
+}

@@ -1,0 +1,147 @@
+//! Warnings about the data of a service that is being created or updated.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::image_path;
+use crate::logic::manager::io::View;
+use crate::logic::orchestrator::satisfies_constraints;
+use crate::logic::volumes::{exclusive_volume, local_data, named_mounts};
+use crate::model::host_path::may_hold_data;
+use crate::model::local_data::DataLabels;
+use crate::model::node::Node;
+use crate::model::protocol::delivery::clean_path;
+use crate::model::service::{Mode, Mount, MountKind, Service, ServiceSpec, UpdateOrder};
+use crate::model::task::Task;
+use crate::model::volume::{Claim, describe};
+
+/// The warning for a spec whose start-first order has no effect because of a volume.
+#[must_use]
+pub fn start_first_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
+    let starts_first =
+        spec.update.iter().chain(&spec.rollback).any(|it| it.order == UpdateOrder::StartFirst);
+    if !starts_first || spec.mode == (Mode::Replicated { replicas: 0 }) {
+        return None;
+    }
+    let Some(volume) = exclusive_volume(&spec.task, spec.mode) else {
+        let (service, path) = (&spec.name, kept_image_path(view, spec)?);
+        return Some(format!(
+            "service {service} uses stop-first instead of start-first, because two tasks would \
+             write to its image's VOLUME {path} at once. If that data is not needed, mount a tmpfs \
+             there."
+        ));
+    };
+    Some(format!(
+        "service {} uses stop-first instead of start-first, because two tasks would write to \
+         volume {volume:?} at once. If that is safe, add volume-shareable to the mount (with \
+         Docker's CLI: volume-label=skep.shareable=true).",
+        spec.name
+    ))
+}
+
+/// A path of the image for which the service has claimed a volume, and which no mount replaces.
+fn kept_image_path(view: &View, spec: &ServiceSpec) -> Option<String> {
+    let is_own = |claim: &Claim| claim.service == spec.name.as_str();
+    let claimed = view.volumes.iter().filter(|(_, record)| record.claims.iter().any(is_own));
+    let mounts = &spec.task.container.mounts;
+    claimed
+        .map(|(name, _)| image_path(view, name))
+        .find(|path| !path.is_empty() && mounts.iter().all(|it| clean_path(&it.target) != *path))
+}
+
+/// The warning for a spec that is about to claim one of several copies of a volume, or whose
+/// constraints exclude all copies.
+#[must_use]
+pub fn copy_choice_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
+    if spec.mode == (Mode::Replicated { replicas: 0 }) {
+        return None;
+    }
+    let (service, constraints) = (&spec.name, &spec.task.placement.constraints);
+    let mut mounts = named_mounts(&spec.task).filter(|it| it.is_writable() && it.pins(spec.mode));
+    mounts.find_map(|mount| {
+        let name = mount.name;
+        let record = view.volumes.get(name).cloned().unwrap_or_default();
+        let has_copy = |node: &&Arc<Node>| {
+            !record.released.contains(&node.id) && node.volume(name).is_some_and(|it| it.local)
+        };
+        let nodes: Vec<_> = view.nodes.iter().map(|(node, _)| node).filter(has_copy).collect();
+        let first = nodes.first()?.display_name();
+        let hosts = nodes.iter().map(|node| node.display_name()).collect::<Vec<_>>().join(", ");
+        if constraints.is_empty() && record.claims.is_empty() && nodes.len() > 1 {
+            return Some(format!(
+                "volume {name:?} exists on {hosts}, and no service has claimed it. Without a \
+                 constraint such as node.hostname=={first}, service {service} starts on any of \
+                 these copies."
+            ));
+        }
+        // A service with a claim waits instead.
+        let starts_empty = record.claims.iter().all(|it| it.service != service.as_str())
+            && !nodes.iter().any(|node| satisfies_constraints(node, constraints));
+        starts_empty.then(|| {
+            format!(
+                "volume {name:?} is on {hosts}, which the constraints exclude, so service {service} \
+                 starts with an empty volume: to use the data, change the constraints, or first run \
+                 'skep volume move {name} NODE'"
+            )
+        })
+    })
+}
+
+/// The warning for the writable binds that a spec adds, if nothing keeps its tasks with their data.
+#[must_use]
+pub fn unclaimed_bind_warning(current: Option<&ServiceSpec>, spec: &ServiceSpec) -> Option<String> {
+    let written = |spec: &ServiceSpec| -> BTreeSet<String> {
+        let mounts = spec.task.container.mounts.iter().filter(|mount| !mount.read_only);
+        let binds = mounts.filter(|mount| !matches!(mount.kind, MountKind::Volume { .. }));
+        binds.filter_map(Mount::host_path).filter(|path| may_hold_data(path)).collect()
+    };
+    let (known, claimed) =
+        (current.map(written).unwrap_or_default(), DataLabels::read(&spec.labels).binds);
+    let mut paths = Vec::from_iter(written(spec));
+    paths.retain(|path| !known.contains(path) && !claimed.contains(path));
+    let can_move = !spec.mode.is_global() && spec.task.placement.constraints.is_empty();
+    (can_move && !paths.is_empty()).then(|| {
+        format!(
+            "service {} writes to {} on whichever node runs it, and leaves that data behind when it \
+             moves: use a named volume, add a constraint, or deploy it with 'skep stack deploy'",
+            spec.name,
+            paths.join(" and ")
+        )
+    })
+}
+
+/// The warning for an update or rollback to `spec` after which a task lacks data that it has claimed.
+#[must_use]
+pub fn dropped_data_warning(view: &View, service: &Service, spec: &ServiceSpec) -> Option<String> {
+    let mut tasks = view.tasks.iter().filter(|it| it.service == service.id && it.is_active());
+    let service_name = &spec.name;
+    let constraints = &spec.task.placement.constraints;
+    let can_spread = spec.mode != service.spec.mode
+        && view.nodes.iter().filter(|(node, _)| satisfies_constraints(node, constraints)).count()
+            > 1;
+    tasks.find_map(|task| {
+        let mut next = Task { spec: spec.task.clone(), ..Task::clone(task) };
+        for mount in task.spec.container.mounts.iter().filter(|it| it.keeps_image_path()) {
+            next.spec.container.mounts.extend(next.image_mount(&mount.target));
+        }
+        let paths = next.spec.container.mounts.iter().filter_map(Mount::host_path);
+        let kept: Vec<_> =
+            named_mounts(&next.spec).map(|it| it.name_for(task)).chain(paths).collect();
+        let mut claimed = local_data(&service.spec, task);
+        claimed.retain(|it| it.makes_claim);
+        if let Some(dropped) = claimed.iter().find(|it| !kept.contains(&it.name)) {
+            return Some(format!(
+                "service {service_name} no longer has {}; that data is kept, and 'skep service \
+                 rollback {service_name}' returns to it",
+                describe(&dropped.name)
+            ));
+        }
+        let unpinned =
+            claimed.first().filter(|_| can_spread && local_data(spec, &next).is_empty())?;
+        Some(format!(
+            "several replicas of service {service_name} do not stay with {}, and start empty on \
+             other nodes: constrain the service to one node, or use NFS",
+            describe(&unpinned.name)
+        ))
+    })
+}

@@ -1,0 +1,279 @@
+//! How a service uses its local data: which volumes and bind sources pin its tasks, which allow one
+//! writer, and whether a claimed copy is safe to use.
+
+use crate::base::id::NodeId;
+use crate::logic::template::{self, Context};
+use crate::model::compose_labels::is_compose;
+use crate::model::local_data::DataLabels;
+use crate::model::node::{Node, NodeDescription};
+use crate::model::service::{Labels, Mode, Mount, MountKind, ServiceSpec, TaskSpec};
+use crate::model::task::Task;
+use crate::model::volume::{self, LABEL_PINNED, LABEL_SHAREABLE, VolumeRecord};
+use crate::model::volume_copy::{LEVEL, Mismatch};
+
+/// Which tasks of a service see the same data under a volume name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    /// The name is different for each task.
+    Task,
+    /// The tasks of one slot, wherever they run.
+    Slot,
+    /// The tasks of one slot on one node.
+    SlotOnNode,
+    /// Several replicas that share one copy, as under Docker Compose.
+    Service,
+    /// The replicas on one node.
+    Replicas,
+}
+
+/// A mount of a named volume.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NamedMount<'a> {
+    /// The volume's name, which may be a template.
+    pub name: &'a str,
+    labels: &'a Labels,
+    mount: &'a Mount,
+    container_labels: &'a Labels,
+}
+
+/// The named volumes that a task spec mounts.
+pub(crate) fn named_mounts(spec: &TaskSpec) -> impl Iterator<Item = NamedMount<'_>> {
+    spec.container.mounts.iter().filter_map(|mount| match &mount.kind {
+        MountKind::Volume { name, labels, .. } if !name.is_empty() => {
+            Some(NamedMount { name, labels, mount, container_labels: &spec.container.labels })
+        }
+        _ => None,
+    })
+}
+
+/// The first volume that two tasks of a slot must not write at once. With one, updates stop first.
+#[must_use]
+pub(crate) fn exclusive_volume(spec: &TaskSpec, mode: Mode) -> Option<&str> {
+    named_mounts(spec).find(|mount| mount.is_exclusive(mode)).map(|mount| mount.name)
+}
+
+/// A volume or bind source that pins a task to the node that has it.
+#[derive(Clone, Debug)]
+pub struct LocalData {
+    /// The name of its record.
+    pub name: String,
+    /// False for a volume that the task only reads. Such a task follows the claims of others.
+    pub makes_claim: bool,
+}
+
+/// The local data of a task whose service has this spec.
+#[must_use]
+pub fn local_data(spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
+    let volumes = named_mounts(&task.spec).filter(|mount| mount.pins(spec.mode));
+    let mut data: Vec<_> = volumes
+        .map(|mount| LocalData { name: mount.name_for(task), makes_claim: mount.is_writable() })
+        .collect();
+    if !spec.mode.is_global() {
+        let paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
+        let claimed = paths.filter(|path| DataLabels::read(&spec.labels).binds.contains(path));
+        data.extend(claimed.map(|name| LocalData { name, makes_claim: true }));
+    }
+    data
+}
+
+/// The volume names and host paths through which a service belongs to a group on one node.
+#[must_use]
+pub(crate) fn shared_data(spec: &ServiceSpec) -> Vec<String> {
+    if spec.mode.is_global() {
+        return Vec::new();
+    }
+    let is_shared = |mount: &NamedMount<'_>| {
+        !mount.name.contains("{{") && (mount.pins(spec.mode) || mount.is_shared_tmpfs(spec.mode))
+    };
+    let DataLabels { binds, group, .. } = DataLabels::read(&spec.labels);
+    let volumes = named_mounts(&spec.task).filter(is_shared).map(|mount| mount.name.to_owned());
+    volumes.chain(binds).chain(group).collect()
+}
+
+/// Why no task may use the claimed copy on `node`, with the remedy. `nodes` are all nodes.
+pub(crate) fn copy_problem<'a>(
+    name: &str,
+    record: &VolumeRecord,
+    node: &Node,
+    nodes: impl Iterator<Item = &'a Node>,
+) -> Option<String> {
+    let claim = record.claims.iter().find(|claim| claim.node == node.id)?;
+    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
+    let found = node.volume(name).map(|volume| volume.stamp);
+    let mismatch = match claimed {
+        _ if record.is_missing(claim) && found.is_none() => Some(Mismatch::Missing),
+        Some(claimed) if found.is_some() || node.lacks_volume(name) => {
+            claimed.check(found, &node.description.removed_copies).err()
+        }
+        Some(_) | None => None,
+    };
+    newer_copy(name, record, node, nodes)
+        .or_else(|| Some(mismatch?.explain(name, &node.display_name())))
+}
+
+/// The part of [`copy_problem`] that concerns the copies of other nodes.
+#[must_use]
+pub(crate) fn newer_copy<'a>(
+    name: &str,
+    record: &VolumeRecord,
+    node: &Node,
+    mut nodes: impl Iterator<Item = &'a Node>,
+) -> Option<String> {
+    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
+    let found = node.volume(name).map(|volume| volume.stamp);
+    // Only a leader issues generations, so such a copy was in use at a time that the store has lost.
+    let is_newer = |other: &&Node| {
+        let generation = other.volume(name).map_or(0, |volume| volume.stamp.generation);
+        let own = claimed.map_or(0, |it| it.generation).max(found.map_or(0, |it| it.generation));
+        let is_released = record.released.contains(&other.id);
+        let is_lost = generation > 0 && generation == record.lost_generation && !is_released;
+        let is_known = is_released
+            && generation <= record.generation
+            && claimed.is_none_or(|it| it.generation != generation);
+        (is_lost || generation >= own.max(1)) && !is_known && !record.is_claimed_on(other.id)
+    };
+    let newer = nodes.find(is_newer).filter(|_| record.is_claimed_on(node.id))?;
+    let (host, newer) = (node.display_name(), newer.display_name());
+    Some(format!(
+        "volume {name:?} is claimed on {host}, but {newer} has a copy that may be newer: choose one, \
+         as with 'skep volume release --to {newer} {name}'"
+    ))
+}
+
+impl NamedMount<'_> {
+    /// Whether the volume is in a node's memory, where only tasks of that node can share it.
+    #[must_use]
+    pub(crate) fn is_shared_tmpfs(&self, mode: Mode) -> bool {
+        let kind = self.mount.driver_options.get("type");
+        kind.is_some_and(|it| matches!(it.as_str(), "tmpfs" | "ramfs"))
+            && self.scope(mode) == Scope::Slot
+            && !self.has_label(LABEL_PINNED, "false")
+    }
+
+    /// Whether the task may write to the volume.
+    #[must_use]
+    pub(crate) const fn is_writable(&self) -> bool {
+        !self.mount.read_only
+    }
+
+    /// Whether the task writes to the volume, and the user has not marked it as shareable.
+    #[must_use]
+    pub(crate) fn needs_single_writer(&self) -> bool {
+        self.is_writable() && !self.has_label(LABEL_SHAREABLE, "true")
+    }
+
+    /// Whether the volume has a single writer, and belongs to the task's slot alone.
+    #[must_use]
+    pub(crate) fn is_exclusive(&self, mode: Mode) -> bool {
+        self.needs_single_writer() && matches!(self.scope(mode), Scope::Slot | Scope::SlotOnNode)
+    }
+
+    /// Whether a task of a service in this mode must run where the volume's data is.
+    #[must_use]
+    pub(crate) fn pins(&self, mode: Mode) -> bool {
+        matches!(self.scope(mode), Scope::Slot | Scope::Service)
+            && !self.has_label(LABEL_PINNED, "false")
+            && self.is_node_local()
+    }
+
+    /// Whether the mount's own driver options keep the data on the node.
+    #[must_use]
+    pub(crate) fn is_node_local(&self) -> bool {
+        volume::is_node_local(&self.mount.driver_options)
+    }
+
+    /// Whether the mount defines the volume with driver options.
+    #[must_use]
+    pub(crate) fn has_driver_options(&self) -> bool {
+        !self.mount.driver_options.is_empty()
+    }
+
+    /// Whether each slot has a volume of its own.
+    #[must_use]
+    pub(crate) fn is_per_slot(&self) -> bool {
+        template::actions(self.name).any(|action| action == ".Task.Slot")
+    }
+
+    /// The volume's name for a task. Node fields other than the id expand to nothing.
+    #[must_use]
+    pub(crate) fn name_for(&self, task: &Task) -> String {
+        let node = task.node.unwrap_or(NodeId::new(0));
+        let context = Context { task, node, description: &NodeDescription::default() };
+        // The template was checked when the service was created.
+        template::expand(self.name, Some(&context)).unwrap_or_else(|_| self.name.to_owned())
+    }
+
+    fn has_label(&self, key: &str, value: &str) -> bool {
+        self.labels.get(key).is_some_and(|found| found == value)
+    }
+
+    fn scope(&self, mode: Mode) -> Scope {
+        let actions = || template::actions(self.name);
+        if actions().any(|action| matches!(action, ".Task.ID" | ".Task.Name")) {
+            return Scope::Task;
+        }
+        let replicas = match mode {
+            Mode::Global | Mode::GlobalJob => return Scope::SlotOnNode,
+            Mode::Replicated { replicas } => replicas,
+            Mode::ReplicatedJob { max_concurrent, total } => max_concurrent.min(total),
+        };
+        let is_per_node = actions().any(|action| action.starts_with(".Node."));
+        match (replicas > 1 && !self.is_per_slot(), is_per_node) {
+            (true, false) if is_compose(self.container_labels) => Scope::Service,
+            (true, _) => Scope::Replicas,
+            (false, true) => Scope::SlotOnNode,
+            (false, false) => Scope::Slot,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::logic::fixture;
+    use crate::model::volume::{Claim, NodeVolume};
+    use crate::model::volume_copy::{ClaimedCopy, Stamp};
+
+    /// Whether node 1, which reports `found`, may not use its claimed copy 1 of generation 1. Node 2
+    /// has a released copy of generation `other`, and the store has issued generation 2.
+    fn has_problem(level: u32, found: u64, other: u64) -> bool {
+        let node = |id, stamp| {
+            let mut node = fixture::node(id);
+            let volume = NodeVolume { name: "data".into(), local: true, stamp, ..<_>::default() };
+            node.description.volumes = Some(vec![volume]);
+            node.description.feature_level = Some(level);
+            node
+        };
+        let nodes = [
+            node(1, Stamp { id: found, generation: 1 }),
+            node(2, Stamp { id: 9, generation: other }),
+        ];
+        let (service, node_name, id) = ("db".to_owned(), String::new(), nodes[0].id);
+        let claimed = ClaimedCopy { stamp: Stamp { id: 1, generation: 1 }, generation: 1 };
+        let record = VolumeRecord {
+            claims: vec![Claim { service, node: id, node_name, provisional: None }],
+            copies: [(id, claimed)].into(),
+            released: [nodes[1].id].into(),
+            generation: 2,
+            ..VolumeRecord::default()
+        };
+        copy_problem("data", &record, &nodes[0], nodes.iter()).is_some()
+    }
+
+    #[test]
+    fn a_released_copy_is_newer_only_with_a_generation_that_the_store_never_issued() {
+        assert_eq!([2, 3].map(|other| has_problem(LEVEL, 1, other)), [false, true]);
+    }
+
+    #[test]
+    fn the_copy_of_a_node_below_the_feature_level_is_not_checked() {
+        assert_eq!([LEVEL - 1, LEVEL].map(|level| has_problem(level, 0, 0)), [false, true]);
+    }
+
+    #[test]
+    fn a_global_service_belongs_to_no_group() {
+        let mut spec = ServiceSpec { mode: Mode::Global, ..fixture::spec("agent", "image", 1) };
+        DataLabels { binds: vec!["/srv".into()], ..<_>::default() }.write(&mut spec.labels);
+        assert!(shared_data(&spec).is_empty());
+    }
+}

@@ -1,0 +1,310 @@
+//! Builds the proxy's route table from the local tasks and the leader's mesh records, and sends it
+//! when it changes.
+//!
+//! A port is bound as soon as a task that publishes it is prepared, so that a conflict is detected
+//! before the task starts. Tasks of one service share its ports.
+//!
+//! A task leaves the table before it stops. It gets its stop signal when the proxy acknowledges
+//! that table, after a timeout, or immediately if its lease expires. Existing connections stay open
+//! until the task closes them, so it can finish its responses within the grace period.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::chain::RestartChain;
+use super::io::{Config, Output, RefusedPort};
+use super::next_step::INTERFACE_TIMEOUT;
+use super::task_machine::{Desired, HostState, TaskMachine};
+use crate::base::id::{NetworkId, TaskId};
+use crate::base::time::Now;
+use crate::logic::mesh::{self, InterfaceAddresses, LocalTask, MeshRecords, PublishedPort, Update};
+use crate::logic::template::Context;
+use crate::model::network::{Connectivity, Network};
+use crate::model::protocol::route::{ListenKey, Listener, OverlayRoute, RouteTable};
+use crate::model::service::{Port, PublishMode};
+use crate::model::task::{Address, TaskState};
+
+/// The range for dynamically assigned host-mode ports (the kernel's ephemeral range).
+pub const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32_768..=60_999;
+
+/// A task is rejected after this many dynamically assigned port numbers were refused.
+pub(crate) const DYNAMIC_PORT_ATTEMPTS_MAX: u32 = 8;
+
+/// The route table, its inputs and the generation that the proxy applied.
+#[derive(Debug, Default)]
+pub(super) struct Routes {
+    generation: u64,
+    applied: u64,
+    table: Arc<RouteTable>,
+    /// The local tasks from which the table was built.
+    locals: Vec<LocalTask>,
+    records: MeshRecords,
+    interfaces: InterfaceAddresses,
+    /// The worker has a session with a leader.
+    connected: bool,
+    /// An input other than `locals` changed since the table was built.
+    dirty: bool,
+    /// The proxy may hold a table of an earlier run.
+    stale: bool,
+}
+
+impl Routes {
+    /// `stale` is true if the proxy may still have a table of an earlier run; `records` are that
+    /// run's mesh records.
+    pub(super) fn new(stale: bool, records: MeshRecords) -> Self {
+        Self { stale, records, ..Self::default() }
+    }
+
+    pub(super) const fn records(&self) -> &MeshRecords {
+        &self.records
+    }
+
+    pub(super) const fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    pub(super) const fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        self.table.overlays().any(|route| matches!(route, OverlayRoute::Peer { .. }))
+    }
+
+    /// The services' ingress ports, without addresses. Empty until the proxy has applied a table
+    /// that was built from the current records.
+    pub(super) fn applied_ingress_ports(&self) -> Vec<ListenKey> {
+        let mut keys = Vec::new();
+        for record in self.records.iter().filter(|_| !self.dirty && self.applied == self.generation)
+        {
+            if let mesh::MeshRecord::Service { ports, .. } = record {
+                keys.extend(ports.iter().map(|port| ListenKey { ip: None, ..port.key }));
+            }
+        }
+        keys
+    }
+
+    /// Records that the proxy applied a table.
+    pub(super) fn mark_applied(&mut self, generation: u64) {
+        self.applied = self.applied.max(generation.min(self.generation));
+    }
+
+    /// Applies a mesh update from the leader.
+    pub(super) fn apply_mesh_update(&mut self, update: Update) {
+        self.records.apply(update);
+        self.dirty = true;
+    }
+
+    /// Sets the addresses of the host's interfaces.
+    pub(super) fn set_interfaces(&mut self, interfaces: InterfaceAddresses) {
+        self.dirty |= interfaces != self.interfaces;
+        self.interfaces = interfaces;
+    }
+
+    /// Sets whether the worker has a session, which only the route of a floating IP depends on.
+    pub(super) fn set_connected(&mut self, connected: bool) {
+        self.dirty |= connected != self.connected && self.records.floating_ip().is_some();
+        self.connected = connected;
+    }
+
+    /// The addresses on which this node listens for a task.
+    pub(super) fn keys(&self, state: &TaskMachine) -> Vec<ListenKey> {
+        ports(state).flat_map(|port| port.keys(&self.interfaces).collect::<Vec<_>>()).collect()
+    }
+
+    /// Makes a task wait while the interface of a host-mode port has no address, since the port
+    /// cannot be bound. Running tasks are unaffected, and ingress ports stay reachable through the
+    /// nodes that have the interface.
+    pub(super) fn await_interface(&self, state: &mut TaskMachine, now: Now) {
+        let is_starting = state.ports_generation.is_none() && state.host != HostState::Running;
+        let unbindable = if is_starting { self.unbindable_port(state) } else { None };
+        let Some(PublishedPort { key, interface, .. }) = unbindable else {
+            if state.awaiting_interface_since.take().is_some() {
+                state.status.err.clear();
+            }
+            return;
+        };
+        let key = ListenKey { ip: None, ..key };
+        let err =
+            format!("cannot publish port {key}: this node has no address on interface {interface}");
+        // Reject at once if the interface is missing, as another node may have it. After a reboot
+        // it existed before, so wait.
+        let may_appear = state.rebooted || self.interfaces.contains_key(&interface);
+        let since = *state.awaiting_interface_since.get_or_insert(now.mono);
+        if may_appear && now.mono < since + INTERFACE_TIMEOUT {
+            state.status.err = err;
+        } else {
+            state.set_state(TaskState::Rejected, now.wall, "preparing", err);
+        }
+    }
+
+    /// The task's first host-mode port that has no address to listen on.
+    fn unbindable_port(&self, state: &TaskMachine) -> Option<PublishedPort> {
+        let mut host_mode = ports(state).filter(|port| port.mode == PublishMode::Host);
+        host_mode.find(|port| port.keys(&self.interfaces).next().is_none())
+    }
+
+    /// Rebuilds the table if its inputs changed, and sends it if it differs.
+    pub(super) fn update(
+        &mut self,
+        config: &Config,
+        tasks: &BTreeMap<TaskId, TaskMachine>,
+        networks: &BTreeMap<NetworkId, Arc<Network>>,
+        chains: &BTreeMap<TaskId, RestartChain>,
+        out: &mut Vec<Output>,
+    ) {
+        let states = tasks.values().filter(|it| holds_ports(it) || it.host == HostState::Running);
+        let of_chain =
+            |(base, chain): (&TaskId, &RestartChain)| chain.newest().map(|newest| (newest, *base));
+        let advertised: BTreeMap<TaskId, TaskId> = chains.iter().filter_map(of_chain).collect();
+        let locals: Vec<LocalTask> = states
+            .map(|state| {
+                let advertised = advertised.get(&state.task.id).copied();
+                local_task(state, advertised.unwrap_or(state.task.id), networks, config)
+            })
+            .collect();
+        let stale = std::mem::take(&mut self.stale);
+        if !std::mem::take(&mut self.dirty) && !stale && locals == self.locals {
+            return;
+        }
+        let floating_ip = self.records.floating_ip();
+        let floating_ip =
+            floating_ip.and_then(|it| it.route(config.node, self.connected, &self.interfaces));
+        let interfaces = floating_ip.as_ref().map_or(&self.interfaces, |(_, extended)| extended);
+        let (mut table, mut first_error) =
+            mesh::table(config.node, interfaces, &locals, &self.records);
+        if let Some((route, _)) = floating_ip {
+            first_error =
+                first_error.or(table.insert_overlay(OverlayRoute::FloatingIp(route)).err());
+        }
+        self.locals = locals;
+        if stale || table != *self.table {
+            self.generation += 1;
+            self.table = Arc::new(table);
+            let (generation, table) = (self.generation, Arc::clone(&self.table));
+            out.push(Output::Routes { generation, table, first_error });
+        }
+    }
+
+    /// Assigns a number to each dynamic port that has none. The choice is deterministic per task,
+    /// so that a restarted daemon requests the port that the proxy already holds.
+    pub(super) fn assign_dynamic_ports(&self, state: &mut TaskMachine) {
+        for (index, port) in state.task.ports.iter().enumerate() {
+            if !is_dynamic(port)
+                || state.dynamic_ports.iter().any(|(port_index, _)| *port_index == index)
+            {
+                continue;
+            }
+            let span = u64::from(*EPHEMERAL_PORTS.end() - *EPHEMERAL_PORTS.start()) + 1;
+            let seed = [
+                u64::try_from(state.task.id.0.0 & u128::from(u64::MAX)).unwrap_or(0),
+                u64::try_from(index).unwrap_or(0),
+                u64::from(state.dynamic_port_attempts),
+            ];
+            let mix = |hash: u64, value: u64| (hash ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let hash = seed.into_iter().fold(0, mix) >> 16;
+            let free = (0..span)
+                .filter_map(|n| u16::try_from((hash.wrapping_add(n)) % span).ok())
+                .map(|n| *EPHEMERAL_PORTS.start() + n)
+                .find(|number| {
+                    let taken = |listener: &Listener| {
+                        listener.key.port == *number && listener.key.protocol == port.protocol
+                    };
+                    !self.table.listeners().any(taken)
+                });
+            state.dynamic_ports.extend(free.map(|number| (index, number)));
+        }
+    }
+}
+
+impl TaskMachine {
+    /// Restores the dynamically assigned port numbers from the task's status.
+    pub(super) fn restore_dynamic_ports(&mut self) {
+        for (index, port) in self.task.ports.iter().enumerate() {
+            let same = |reported: &&Port| {
+                reported.target == port.target
+                    && reported.protocol == port.protocol
+                    && reported.published != 0
+            };
+            if is_dynamic(port)
+                && let Some(reported) = self.status.ports.iter().find(same)
+            {
+                self.dynamic_ports.retain(|(other, _)| *other != index);
+                self.dynamic_ports.push((index, reported.published));
+            }
+        }
+    }
+
+    /// The published number of a port on this node, or 0 if none is assigned yet.
+    pub(super) fn published(&self, index: usize, port: &Port) -> u16 {
+        let dynamic = self.dynamic_ports.iter().find(|(port_index, _)| *port_index == index);
+        dynamic.map_or(port.published, |(_, number)| *number)
+    }
+
+    pub(super) fn host_ports(&self) -> Vec<Port> {
+        let ports = self.task.ports.iter().enumerate();
+        let host = ports.filter(|(_, port)| port.mode == PublishMode::Host);
+        host.map(|(index, port)| Port { published: self.published(index, port), ..port.clone() })
+            .collect()
+    }
+}
+
+/// A host-mode port whose number the node picks.
+fn is_dynamic(port: &Port) -> bool {
+    port.mode == PublishMode::Host && port.published == 0
+}
+
+/// A task holds its ports from preparation until it should stop.
+pub(super) fn holds_ports(state: &TaskMachine) -> bool {
+    state.desired() >= Desired::Ready && !state.is_terminal()
+}
+
+/// The ports of a task on this node.
+fn ports(state: &TaskMachine) -> impl Iterator<Item = PublishedPort> {
+    state.task.ports.iter().enumerate().filter_map(|(index, port)| {
+        let published = state.published(index, port);
+        (published != 0).then(|| PublishedPort::new(port, published))
+    })
+}
+
+/// Describes a local task for the mesh table.
+fn local_task(
+    state: &TaskMachine,
+    advertised_id: TaskId,
+    networks: &BTreeMap<NetworkId, Arc<Network>>,
+    config: &Config,
+) -> LocalTask {
+    let is_running = state.host == HostState::Running;
+    let attached_network = |address: &Address| {
+        let network = networks
+            .get(&address.network)
+            .filter(|it| it.connectivity() != Connectivity::ExternalOnly)?;
+        is_running.then(|| (*address, network.name.clone()))
+    };
+    let is_internal = |attachment: &Address| {
+        networks.get(&attachment.network).is_some_and(|network| network.internal)
+    };
+    let dns = state.task.spec.container.dns.as_ref();
+    let attachment =
+        state.task.addresses.iter().filter_map(|attachment| networks.get(&attachment.network));
+    let context =
+        Context { task: &state.task, node: config.node, description: &config.description };
+    LocalTask {
+        hostname: mesh::task_hostname(&context),
+        task: Arc::clone(&state.task),
+        advertised_id,
+        has_external_access: !state.task.addresses.iter().all(is_internal),
+        servers: mesh::name_servers(dns, attachment.map(Arc::as_ref)),
+        ports: if holds_ports(state) { ports(state).collect() } else { Vec::new() },
+        attached: state.task.addresses.iter().filter_map(attached_network).collect(),
+        serving: state.in_rotation(),
+        fallback: state.is_fallback(),
+    }
+}
+
+/// The error message for a task whose port could not be bound.
+pub(super) fn bind_error(port: &RefusedPort) -> String {
+    let ListenKey { port: published, protocol, .. } = port.key;
+    let key = ListenKey::any(published, protocol);
+    format!("cannot publish port {key}: {}", port.reason)
+}

@@ -1,0 +1,57 @@
+//! Docker Compose's labels, which `compose up` sets in addition to the label of the stack.
+
+use std::ops::RangeInclusive;
+
+use super::service::Labels;
+
+/// On services and containers: the project's name.
+pub const PROJECT: &str = "com.docker.compose.project";
+
+/// On services and containers: the service's name in the file.
+pub const SERVICE: &str = "com.docker.compose.service";
+
+/// On services and containers: `True` for `compose run`, otherwise `False`.
+pub const ONE_OFF: &str = "com.docker.compose.oneoff";
+
+/// On services: the paths of the files, separated by commas.
+pub const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
+
+/// On services: `SERVICE:CONDITION:RESTART` for each dependency, separated by commas.
+pub const DEPENDS_ON: &str = "com.docker.compose.depends_on";
+
+/// On containers: the replica's number. The API derives it from the slot.
+pub(crate) const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
+
+/// The file's `container_name`. `compose up` sets it on the container. `stack deploy` sets it on the
+/// service, where it restarts no task.
+pub const CONTAINER_NAME: &str = "skep.container_name";
+
+/// On containers: the entries of `expose`, separated by commas.
+pub const EXPOSE: &str = "skep.expose";
+
+/// The names of the project and the service, if `compose up` or `run` has set the labels. Some
+/// stack files set these two themselves, to group containers in a dashboard.
+#[must_use]
+pub fn project_and_service(labels: &Labels) -> Option<(&String, &String)> {
+    labels.get(PROJECT).zip(labels.get(SERVICE)).filter(|_| labels.contains_key(ONE_OFF))
+}
+
+/// Whether `compose up` or `run` has set the labels.
+#[must_use]
+pub fn is_compose(labels: &Labels) -> bool {
+    project_and_service(labels).is_some()
+}
+
+/// Parses `PORT[-PORT][/PROTOCOL]`.
+#[must_use]
+pub fn parse_ports(text: &str) -> Option<(RangeInclusive<u16>, &str)> {
+    let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    Some((first.parse().ok()?..=last.parse().ok()?, protocol))
+}
+
+/// Whether the labels are those of a one-off task or its service.
+#[must_use]
+pub fn is_one_off(labels: &Labels) -> bool {
+    labels.get(ONE_OFF).is_some_and(|value| value == "True")
+}

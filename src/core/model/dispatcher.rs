@@ -1,0 +1,87 @@
+//! The `--dispatcher-heartbeat` setting. As in Docker, a node's tasks are replaced after three
+//! missed heartbeat periods. The setting does not change how often sessions ping, or when routing
+//! to a node stops.
+
+use serde::{Deserialize, Serialize};
+
+use super::encoding::wire;
+use super::encoding::wire::{Kind, WireError};
+use crate::base::time::Span;
+
+/// The resource's kind in the store.
+pub const RESOURCE_KIND: &str = "dispatcher";
+
+/// The resource's name.
+pub const RESOURCE_NAME: &str = "cluster";
+
+/// The largest record, in bytes.
+const RECORD_BYTES_MAX: usize = 64;
+
+const VERSION: u16 = 1;
+
+/// The default and shortest period: the interval at which sessions ping.
+pub const HEARTBEAT_MIN: Span = Span::from_millis(400);
+
+/// The number of missed periods after which a node's tasks are replaced.
+const MISSED_HEARTBEATS: u64 = 3;
+
+/// The stored dispatcher settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Dispatcher {
+    /// The heartbeat period.
+    pub heartbeat: Span,
+}
+
+impl Default for Dispatcher {
+    fn default() -> Self {
+        Self { heartbeat: HEARTBEAT_MIN }
+    }
+}
+
+impl Dispatcher {
+    /// How long a node must be unresponsive before its tasks are replaced.
+    #[must_use]
+    pub const fn replace_after(self) -> Span {
+        Span::from_nanos(self.heartbeat.as_nanos().saturating_mul(MISSED_HEARTBEATS))
+    }
+
+    /// Encodes the record for the store.
+    ///
+    /// # Errors
+    /// Cannot fail for this type.
+    pub fn encode(&self) -> Result<Vec<u8>, WireError> {
+        wire::encode(Kind::DISPATCHER, VERSION, self, RECORD_BYTES_MAX)
+    }
+
+    /// Decodes a stored record.
+    ///
+    /// # Errors
+    /// Fails if the version is unknown or the bytes are malformed.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        let (frame, _rest) = wire::split(bytes, RECORD_BYTES_MAX)?;
+        let stored: Self = frame.decode(Kind::DISPATCHER, VERSION)?;
+        // Release 0.1.0 stored any period.
+        Ok(Self { heartbeat: stored.heartbeat.max(HEARTBEAT_MIN) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_format_is_stable() {
+        let record = Dispatcher { heartbeat: Span::from_secs(30) };
+        let bytes = record.encode().unwrap();
+        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        expect_test::expect_file!["../../../tests/data/wire/dispatcher-1.hex"]
+            .assert_eq(&format!("{text}\n"));
+        assert_eq!(Dispatcher::decode(&bytes), Ok(record));
+    }
+
+    #[test]
+    fn a_stored_period_below_the_minimum_reads_as_the_default() {
+        let bytes = Dispatcher { heartbeat: Span::from_millis(10) }.encode().unwrap();
+        assert_eq!(Dispatcher::decode(&bytes), Ok(Dispatcher::default()));
+    }
+}

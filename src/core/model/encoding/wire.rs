@@ -1,0 +1,574 @@
+//! The frame format for everything that is stored or sent: kind, version, length and a postcard
+//! payload.
+//!
+//! The low byte of the version identifies the kind's layout. The high byte is the payload's feature
+//! level minus one ([`schema`]). An unknown kind, layout or level is an error, never skipped.
+//! Checksums, encryption and file I/O are in `host::disk`.
+//!
+//! Invariant: [`split`] never reads past the given length, and [`Frame::decode`] rejects trailing
+//! bytes.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::schema::{self, BASE_LEVEL, Encoded};
+use crate::base::id::NodeId;
+use crate::model::cluster::FEATURE_LEVEL;
+
+/// Bytes before the payload: kind (2), version (2), length (4), little endian.
+pub const HEADER_BYTES: usize = 8;
+
+/// Maximum size of a snapshot on disk (framed membership and store). A larger store could be
+/// neither compacted nor sent to a follower, so users cannot add data beyond half of it. All other
+/// snapshot limits derive from this one.
+pub const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
+
+/// The largest payload of one record of the log. Above the largest proposal (1.5 MiB).
+pub const RECORD_BYTES_MAX: usize = 2 << 20;
+
+/// The type of a payload. Numbers are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Kind(pub u16);
+
+impl Kind {
+    // 1–63: records of the log.
+    /// [`Entry`].
+    pub(crate) const ENTRY: Self = Self(1);
+    /// [`HardState`].
+    pub(crate) const HARD_STATE: Self = Self(2);
+    /// [`LogRecord::SnapshotMark`].
+    pub(crate) const SNAPSHOT_MARK: Self = Self(3);
+    /// [`LogRecord::Truncated`].
+    pub(crate) const TRUNCATED: Self = Self(4);
+    /// [`LogRecord::TruncationRepaired`].
+    pub(crate) const TRUNCATION_REPAIRED: Self = Self(5);
+    // 64–127: state files.
+    /// The encryption key of the Raft log.
+    pub const LOG_KEY: Self = Self(64);
+    /// This node's identity.
+    pub const NODE: Self = Self(65);
+    /// The worker's persisted state for one task.
+    pub const TASK: Self = Self(66);
+    // 67 is reserved.
+    /// One image of the store.
+    pub const IMAGE: Self = Self(68);
+    /// One volume.
+    pub const VOLUME: Self = Self(69);
+    /// The driver options of one volume.
+    pub const VOLUME_OPTIONS: Self = Self(82);
+    /// The ID and generation of a node's copy of a volume.
+    pub const VOLUME_STAMP: Self = Self(110);
+    /// The claims on a node's copies, and the copies that the user removed.
+    pub const NODE_CLAIMS: Self = Self(111);
+    /// The latest move of one volume from or to this node.
+    pub const VOLUME_TRANSFER: Self = Self(97);
+    /// Names of the volumes that a task uses.
+    pub const TASK_VOLUMES: Self = Self(74);
+    /// The worker's fence and address book.
+    pub const WORKER: Self = Self(70);
+    /// The last known manager addresses.
+    pub const MANAGERS: Self = Self(72);
+    /// A node's key, certificate and roots.
+    pub const CREDENTIALS: Self = Self(71);
+    /// Key material that unlocks an autolocked manager.
+    pub const VAULT: Self = Self(73);
+    /// The gossip generation: the number of starts on this node.
+    pub const GENERATION: Self = Self(76);
+    /// The last received gossip keys.
+    pub const GOSSIP_KEYS: Self = Self(77);
+    /// The mapping from names to images.
+    pub const IMAGE_NAMES: Self = Self(80);
+    /// An unpacked layer.
+    pub const IMAGE_LAYER: Self = Self(81);
+    /// The root digests of the images, and their origins.
+    pub const IMAGE_ROOTS: Self = Self(85);
+    /// An encrypted secret, config or registry credential of this node's tasks.
+    pub const SEALED_COPY: Self = Self(90);
+    /// The key of those copies.
+    pub const SEALED_KEY: Self = Self(91);
+    // 128–191: frames between the processes of one node.
+    // 192–: what the log's entries and the snapshots hold.
+    /// An entry of the store.
+    pub const STORE_ENTRY: Self = Self(192);
+    /// A snapshot of the store.
+    pub const STORE_SNAPSHOT: Self = Self(193);
+    /// A Raft message.
+    pub(crate) const RAFT_MESSAGE: Self = Self(194);
+    /// A no-op entry.
+    pub(crate) const RAFT_NOOP: Self = Self(195);
+    /// A membership entry.
+    pub(crate) const RAFT_MEMBERS: Self = Self(196);
+    /// A store snapshot with its membership.
+    pub(crate) const RAFT_SNAPSHOT: Self = Self(197);
+    /// A command that a manager forwards to the leader.
+    pub const COMMAND: Self = Self(198);
+    /// The leader's response.
+    pub(crate) const COMMAND_RESPONSE: Self = Self(199);
+    /// A worker's assignments.
+    pub(crate) const ASSIGNMENTS: Self = Self(200);
+    /// A worker's status report.
+    pub(crate) const REPORT: Self = Self(201);
+    /// A node's description.
+    pub(crate) const DESCRIPTION: Self = Self(202);
+    /// Service mesh data for a node.
+    pub const MESH: Self = Self(206);
+    /// Root, secrets and keys of the cluster.
+    pub(crate) const CLUSTER_TRUST: Self = Self(203);
+    /// The autolock key.
+    pub(crate) const AUTOLOCK: Self = Self(204);
+    /// The workers' reporting interval.
+    pub(crate) const DISPATCHER: Self = Self(205);
+    /// The nodes that hold a volume.
+    pub(crate) const VOLUME_RECORD: Self = Self(207);
+    /// The credentials for one image repository.
+    pub(crate) const REGISTRY_AUTH: Self = Self(208);
+    /// The digests of tags that the leader has resolved.
+    pub(crate) const IMAGE_TAGS: Self = Self(220);
+    /// The progress of a restore from a backup.
+    pub(crate) const RESTORE_RECORD: Self = Self(230);
+    /// What a node runs, for the leader of a restored cluster.
+    pub(crate) const LOCAL_STATE: Self = Self(231);
+    /// The highest fences that a store can have sent to absent nodes.
+    pub(crate) const FENCE_RECORD: Self = Self(232);
+    /// A move of volumes between nodes.
+    pub(crate) const VOLUME_MOVE: Self = Self(215);
+    /// The virtual IPs of the services on a node's networks.
+    pub const VIRTUAL_IPS: Self = Self(221);
+    // 256–: frames between nodes (`model::protocol::peer`).
+    /// Starts the handshake.
+    pub const PEER_HELLO: Self = Self(256);
+    /// Accepts the request.
+    pub const PEER_WELCOME: Self = Self(257);
+    /// Rejects or terminates the request.
+    pub const PEER_REFUSED: Self = Self(258);
+    /// A join request.
+    pub const PEER_JOIN: Self = Self(259);
+    /// The response to a successful join.
+    pub(crate) const PEER_JOINED: Self = Self(260);
+    /// A certificate renewal request.
+    pub(crate) const PEER_RENEW: Self = Self(261);
+    /// The renewed certificate.
+    pub(crate) const PEER_RENEWED: Self = Self(262);
+    /// A Raft message.
+    pub const PEER_RAFT: Self = Self(263);
+    /// Assignments.
+    pub(crate) const PEER_ASSIGN: Self = Self(264);
+    /// A worker's report.
+    pub(crate) const PEER_REPORT: Self = Self(265);
+    /// Other session updates for a node.
+    pub(crate) const PEER_SESSION_UPDATE: Self = Self(266);
+    /// A keepalive.
+    pub const PEER_PING: Self = Self(267);
+    /// The response to a keepalive.
+    pub(crate) const PEER_PONG: Self = Self(268);
+    /// A command for the leader.
+    pub const PEER_FORWARD: Self = Self(269);
+    /// The leader's response.
+    pub(crate) const PEER_FORWARDED: Self = Self(270);
+    /// A node's description, sent at the start of its session.
+    pub(crate) const PEER_REGISTER: Self = Self(271);
+    /// A leading chunk of assignments or of a report that exceeds one frame.
+    pub(crate) const PEER_PART: Self = Self(272);
+    /// A node's daemon is exiting gracefully.
+    pub(crate) const PEER_RESTARTING: Self = Self(273);
+    /// A node's host is shutting down.
+    pub(crate) const PEER_SHUTTING_DOWN: Self = Self(280);
+    /// A manager's log request.
+    pub(crate) const PEER_LOGS_REQUEST: Self = Self(281);
+    /// Log lines.
+    pub(crate) const PEER_LOGS: Self = Self(282);
+    /// The end of the log stream.
+    pub(crate) const PEER_LOGS_END: Self = Self(283);
+    /// A manager's request to exec a process in a task's container.
+    pub(crate) const PEER_EXEC_REQUEST: Self = Self(290);
+    /// A message of a running exec session.
+    pub(crate) const PEER_EXEC: Self = Self(291);
+    /// Volume names: a worker's own, or those of them that services refer to.
+    pub(crate) const PEER_VOLUME_NAMES: Self = Self(295);
+    /// A manager asks whether tasks run a stale image.
+    pub(crate) const PEER_CHECK_IMAGES: Self = Self(297);
+    /// The response to that request.
+    pub(crate) const PEER_IMAGES_STALE: Self = Self(298);
+    /// Service mesh data for a node.
+    pub(crate) const PEER_MESH: Self = Self(300);
+    /// A manager's request about a node's images.
+    pub(crate) const PEER_IMAGE_COMMAND: Self = Self(320);
+    /// A node's images.
+    pub(crate) const PEER_INVENTORY: Self = Self(321);
+    /// A node's request to the leader for an image.
+    pub(crate) const PEER_IMAGE_REQUEST: Self = Self(322);
+    /// The leader's response.
+    pub(crate) const PEER_IMAGE_RESPONSE: Self = Self(323);
+    /// A node's request to another for a blob.
+    pub(crate) const PEER_BLOB_REQUEST: Self = Self(324);
+    /// The images that a node under disk pressure could remove.
+    pub(crate) const PEER_IMAGE_NAMES: Self = Self(330);
+    /// Which of those the cluster needs.
+    pub(crate) const PEER_IMAGE_USES: Self = Self(331);
+    /// The leader of a restored cluster requests a node's tasks.
+    pub(crate) const PEER_LOCAL_STATE_REQUEST: Self = Self(340);
+    /// A manager asks a node who uses an address.
+    pub(crate) const PEER_PROBE_ADDRESS: Self = Self(360);
+    /// The response to [`Self::PEER_PROBE_ADDRESS`].
+    pub(crate) const PEER_ADDRESS_PROBED: Self = Self(361);
+    /// A worker asks a manager to connect to it.
+    pub(crate) const PEER_DIAL_BACK: Self = Self(370);
+    /// Whether the manager could connect.
+    pub(crate) const PEER_DIAL_BACK_RESULT: Self = Self(371);
+}
+
+/// A frame with its payload not yet decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Frame<'a> {
+    pub kind: Kind,
+    /// Layout and feature level.
+    pub version: u16,
+    /// The postcard bytes.
+    pub payload: &'a [u8],
+}
+
+/// A frame encoding or decoding error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WireError {
+    /// The input is shorter than the header or the declared length.
+    #[error("truncated frame: expected {need} bytes, found {have}")]
+    Short { need: usize, have: usize },
+    /// The payload exceeds the limit, when encoding or decoding.
+    #[error("kind {} version {version} has {length} bytes, the limit is {limit}", kind.0)]
+    TooLong { kind: Kind, version: u16, length: usize, limit: usize },
+    /// The reader does not know this kind or version.
+    #[error("unknown record kind {} version {version}", kind.0)]
+    Unknown { kind: Kind, version: u16 },
+    /// The value uses a feature that its reader does not support.
+    #[error(
+        "the data needs feature level {needed}, but its reader supports only level \
+         {supported}: upgrade skep on that node"
+    )]
+    Level {
+        /// The value's level.
+        needed: u32,
+        /// The reader's level.
+        supported: u32,
+    },
+    /// The payload does not match the layout of its kind and version.
+    #[error("malformed record (kind {}, version {version})", kind.0)]
+    Malformed { kind: Kind, version: u16 },
+}
+
+/// Appends one frame for local storage to `out`; leaves `out` as it was on an error. Advisory fields
+/// do not raise its level, so they never prevent a rollback.
+pub fn encode_into<T: Serialize + ?Sized>(
+    kind: Kind,
+    version: u16,
+    value: &T,
+    limit: usize,
+    out: &mut Vec<u8>,
+) -> Result<(), WireError> {
+    let payload = schema::encode(value, BASE_LEVEL);
+    let payload = payload.map_err(|_postcard| WireError::Malformed { kind, version })?;
+    append(kind, version, &payload, limit, out)
+}
+
+/// Appends one frame that a reader at feature level `level` can decode; leaves `out` as it was on an
+/// error.
+pub(crate) fn encode_for<T: Serialize + ?Sized>(
+    level: u32,
+    kind: Kind,
+    version: u16,
+    value: &T,
+    limit: usize,
+    out: &mut Vec<u8>,
+) -> Result<(), WireError> {
+    let payload = schema::encode(value, level);
+    let payload = payload.map_err(|_postcard| WireError::Malformed { kind, version })?;
+    check_level(payload.level, level)?;
+    append(kind, version, &payload, limit, out)
+}
+
+/// Checks that a reader at level `supported` can decode data of level `needed`.
+pub(crate) const fn check_level(needed: u32, supported: u32) -> Result<(), WireError> {
+    if needed > supported { Err(WireError::Level { needed, supported }) } else { Ok(()) }
+}
+
+fn append(
+    kind: Kind,
+    version: u16,
+    payload: &Encoded,
+    limit: usize,
+    out: &mut Vec<u8>,
+) -> Result<(), WireError> {
+    let high = u8::try_from(payload.level - BASE_LEVEL);
+    let high = high.map_err(|_range| WireError::Malformed { kind, version })?;
+    encode_raw_into(kind, u16::from(high) << 8 | version, &payload.bytes, limit, out)
+}
+
+/// Appends one frame with a raw payload; leaves `out` unchanged on an error.
+pub fn encode_raw_into(
+    kind: Kind,
+    version: u16,
+    payload: &[u8],
+    limit: usize,
+    out: &mut Vec<u8>,
+) -> Result<(), WireError> {
+    let too_long = WireError::TooLong { kind, version, length: payload.len(), limit };
+    let length = u32::try_from(payload.len()).map_err(|_range| too_long)?;
+    if payload.len() > limit {
+        return Err(too_long);
+    }
+    out.reserve(HEADER_BYTES + payload.len());
+    out.extend_from_slice(&kind.0.to_le_bytes());
+    out.extend_from_slice(&version.to_le_bytes());
+    out.extend_from_slice(&length.to_le_bytes());
+    out.extend_from_slice(payload);
+    Ok(())
+}
+
+/// Encodes one frame into a new buffer.
+pub fn encode<T: Serialize + ?Sized>(
+    kind: Kind,
+    version: u16,
+    value: &T,
+    limit: usize,
+) -> Result<Vec<u8>, WireError> {
+    let mut out = Vec::new();
+    encode_into(kind, version, value, limit, &mut out)?;
+    Ok(out)
+}
+
+/// Splits `bytes` into the first frame and the remainder.
+pub fn split(bytes: &[u8], limit: usize) -> Result<(Frame<'_>, &[u8]), WireError> {
+    let short = |need| WireError::Short { need, have: bytes.len() };
+    let (header, rest) =
+        bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(|| short(HEADER_BYTES))?;
+    let [k0, k1, v0, v1, l0, l1, l2, l3] = *header;
+    let kind = Kind(u16::from_le_bytes([k0, k1]));
+    let version = u16::from_le_bytes([v0, v1]);
+    let length = usize::try_from(u32::from_le_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
+    if length > limit {
+        return Err(WireError::TooLong { kind, version, length, limit });
+    }
+    let (payload, rest) =
+        rest.split_at_checked(length).ok_or_else(|| short(HEADER_BYTES + length))?;
+    Ok((Frame { kind, version, payload }, rest))
+}
+
+impl<'a> Frame<'a> {
+    /// The feature level at which the payload was written.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        BASE_LEVEL + u32::from(self.version >> 8)
+    }
+
+    /// The raw payload, if the frame has this kind and version.
+    pub fn raw(&self, kind: Kind, version: u16) -> Result<&'a [u8], WireError> {
+        if (self.kind, self.version) != (kind, version) {
+            return Err(WireError::Unknown { kind: self.kind, version: self.version });
+        }
+        Ok(self.payload)
+    }
+
+    /// The payload as a value, if the frame is of this kind and version and nothing is left over.
+    pub fn decode<T: DeserializeOwned>(&self, kind: Kind, version: u16) -> Result<T, WireError> {
+        let payload = Self { version: self.version & 0xff, ..*self }.raw(kind, version)?;
+        check_level(self.level(), FEATURE_LEVEL)?;
+        schema::decode(payload, self.level()).ok_or(WireError::Malformed { kind, version })
+    }
+}
+
+/// A Raft log entry. The store interprets `data`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// The term in which the leader appended it.
+    pub term: u64,
+    /// The log index, starting at 1.
+    pub index: u64,
+    /// The command.
+    pub data: Vec<u8>,
+}
+
+/// The Raft state that a member must persist besides its log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HardState {
+    /// The newest term it has seen.
+    pub term: u64,
+    /// Its vote in that term.
+    pub vote: Option<NodeId>,
+    /// The commit index; may lag behind.
+    pub commit: u64,
+}
+
+/// One record of the write-ahead log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogRecord {
+    /// An entry. If its index already exists, it replaces that entry and all later ones.
+    Entry(Entry),
+    /// The latest one wins.
+    HardState(HardState),
+    /// A snapshot from the leader replaced the log, which continues after this index. Has no effect
+    /// if the log contains this exact entry.
+    SnapshotMark {
+        /// The last index that the snapshot covers.
+        index: u64,
+        /// The term of that entry.
+        term: u64,
+    },
+    /// The file was truncated after this index when it was opened.
+    Truncated {
+        /// The last index that was kept.
+        index: u64,
+    },
+    /// The entries that the last truncation may have lost have been restored.
+    TruncationRepaired,
+}
+
+impl LogRecord {
+    /// The version that this release writes, of every kind of record.
+    const VERSION: u16 = 1;
+
+    /// Upper bound of the bytes that the record's frame takes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        const FIXED: usize = 64;
+        match self {
+            Self::Entry(entry) => FIXED + entry.data.len(),
+            Self::HardState(_)
+            | Self::SnapshotMark { .. }
+            | Self::Truncated { .. }
+            | Self::TruncationRepaired => FIXED,
+        }
+    }
+
+    /// Appends the record's frame to `out`.
+    pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), WireError> {
+        const MAX: usize = RECORD_BYTES_MAX;
+        let v = Self::VERSION;
+        match self {
+            Self::Entry(entry) => encode_into(Kind::ENTRY, v, entry, MAX, out),
+            Self::HardState(state) => encode_into(Kind::HARD_STATE, v, state, MAX, out),
+            Self::SnapshotMark { index, term } => {
+                encode_into(Kind::SNAPSHOT_MARK, v, &(*index, *term), MAX, out)
+            }
+            Self::Truncated { index } => encode_into(Kind::TRUNCATED, v, index, MAX, out),
+            Self::TruncationRepaired => encode_into(Kind::TRUNCATION_REPAIRED, v, &(), MAX, out),
+        }
+    }
+
+    /// Decodes a record from a frame.
+    pub fn decode(frame: &Frame<'_>) -> Result<Self, WireError> {
+        let v = Self::VERSION;
+        match frame.kind {
+            Kind::ENTRY => frame.decode(Kind::ENTRY, v).map(Self::Entry),
+            Kind::HARD_STATE => frame.decode(Kind::HARD_STATE, v).map(Self::HardState),
+            Kind::SNAPSHOT_MARK => frame
+                .decode(Kind::SNAPSHOT_MARK, v)
+                .map(|(index, term)| Self::SnapshotMark { index, term }),
+            Kind::TRUNCATED => {
+                frame.decode(Kind::TRUNCATED, v).map(|index| Self::Truncated { index })
+            }
+            Kind::TRUNCATION_REPAIRED => {
+                frame.decode(Kind::TRUNCATION_REPAIRED, v).map(|()| Self::TruncationRepaired)
+            }
+            kind => Err(WireError::Unknown { kind, version: frame.version }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn record() -> impl Strategy<Value = LogRecord> {
+        let vote = proptest::option::of(any::<u128>().prop_map(NodeId::new));
+        prop_oneof![
+            (any::<u64>(), any::<u64>(), proptest::collection::vec(any::<u8>(), 0..64))
+                .prop_map(|(term, index, data)| LogRecord::Entry(Entry { term, index, data })),
+            (any::<u64>(), vote, any::<u64>()).prop_map(|(term, vote, commit)| {
+                LogRecord::HardState(HardState { term, vote, commit })
+            }),
+            any::<(u64, u64)>().prop_map(|(index, term)| LogRecord::SnapshotMark { index, term }),
+            any::<u64>().prop_map(|index| LogRecord::Truncated { index }),
+            Just(LogRecord::TruncationRepaired),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn concatenated_records_round_trip(
+            records in proptest::collection::vec(record(), 0..8)
+        ) {
+            let mut bytes = Vec::new();
+            for record in &records {
+                record.encode_into(&mut bytes).unwrap();
+            }
+            let mut rest = &bytes[..];
+            for record in &records {
+                let (frame, after) = split(rest, RECORD_BYTES_MAX).unwrap();
+                prop_assert_eq!(&LogRecord::decode(&frame).unwrap(), record);
+                rest = after;
+            }
+            prop_assert!(rest.is_empty());
+        }
+
+        #[test]
+        fn arbitrary_bytes_are_rejected_or_round_trip(
+            bytes in proptest::collection::vec(any::<u8>(), 0..64)
+        ) {
+            if let Ok((frame, _)) = split(&bytes, 32) {
+                prop_assert!(frame.payload.len() <= 32);
+                if let Ok(record) = LogRecord::decode(&frame) {
+                    let mut encoded = Vec::new();
+                    record.encode_into(&mut encoded).unwrap();
+                    let (frame, rest) = split(&encoded, RECORD_BYTES_MAX).unwrap();
+                    prop_assert_eq!(LogRecord::decode(&frame).unwrap(), record);
+                    prop_assert!(rest.is_empty());
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn truncated_frame_is_reported_as_short() {
+        let whole = encode(Kind::NODE, 1, "name", 100).unwrap();
+        for length in 0..whole.len() {
+            assert!(
+                matches!(split(&whole[..length], 100), Err(WireError::Short { .. })),
+                "{length}"
+            );
+        }
+    }
+
+    #[test]
+    fn limits_kinds_versions_and_leftovers_are_checked() {
+        let text = "x".repeat(101);
+        let too_long = encode(Kind::NODE, 1, &text, 100);
+        assert!(matches!(too_long, Err(WireError::TooLong { length: 102, limit: 100, .. })));
+        let long = encode(Kind::NODE, 1, &text, 200).unwrap();
+        assert!(matches!(split(&long, 100), Err(WireError::TooLong { .. })));
+
+        let bytes = encode(Kind::NODE, 1, &7u8, 100).unwrap();
+        let (frame, _) = split(&bytes, 100).unwrap();
+        assert_eq!(frame.decode::<u8>(Kind::NODE, 1), Ok(7));
+        let other = frame.decode::<u8>(Kind::NODE, 2).unwrap_err();
+        assert_eq!(other.to_string(), "unknown record kind 65 version 1");
+        assert!(matches!(frame.decode::<()>(Kind::NODE, 1), Err(WireError::Malformed { .. })));
+        assert!(matches!(frame.decode::<u128>(Kind::TASK, 1), Err(WireError::Unknown { .. })));
+    }
+
+    #[test]
+    fn a_frame_of_a_later_level_is_rejected() {
+        let version = u16::try_from(FEATURE_LEVEL << 8 | 1).unwrap();
+        let frame = Frame { kind: Kind::NODE, version, payload: &[7] };
+        let error = WireError::Level { needed: FEATURE_LEVEL + 1, supported: FEATURE_LEVEL };
+        assert_eq!(frame.decode::<u8>(Kind::NODE, 1), Err(error));
+    }
+
+    #[test]
+    fn an_unknown_record_is_an_error() {
+        for (kind, version) in [(Kind(63), 1), (Kind::ENTRY, 2), (Kind::TRUNCATION_REPAIRED, 0)] {
+            let frame = Frame { kind, version, payload: &[] };
+            assert_eq!(LogRecord::decode(&frame), Err(WireError::Unknown { kind, version }));
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The responses of `/skep/warnings` and `/skep/check`, which Docker does not have.
+
+use super::engine;
+
+/// [`Warning::kind`]: the node cannot open a published port.
+pub const KIND_PORT: &str = "port";
+/// [`Warning::kind`]: a network or firewall problem that affects all tasks of the node.
+pub const KIND_NETWORK: &str = "network";
+/// [`Warning::kind`]: the data root is almost full.
+pub const KIND_DISK: &str = "disk";
+/// [`Warning::kind`]: any other problem.
+pub const KIND_OTHER: &str = "other";
+
+/// [`PortProbe::error`] for a TCP port that is closed, or that a firewall rejects.
+pub const REFUSED: &str = "connection refused";
+/// The error of a probe that timed out.
+pub const NO_RESPONSE: &str = "no response";
+
+engine! {
+    /// `GET /skep/warnings`: the current problems of one node.
+    NodeWarnings {
+        always {
+            warnings: Vec<Warning>,
+            /// The ingress ports that the node has opened or failed to open, such as `80/tcp`.
+            /// Empty while its proxy applies a change.
+            applied_ports: Vec<String>,
+        }
+    }
+
+    /// One problem of a node.
+    Warning {
+        always {
+            kind: String,
+            /// The cause and the remedy.
+            text: String,
+        }
+        omit {
+            /// The refused port, such as `80/tcp`.
+            port: String,
+        }
+    }
+
+    /// `GET /skep/check`: the cluster as one manager knows it. Needs no quorum.
+    Membership {
+        always { has_quorum: bool, feature_level: u32, members: Vec<Member> }
+        omit {
+            /// Why services are held or cannot use their data, with the remedies.
+            service_warnings: Vec<String>,
+        }
+    }
+
+    /// A node of the cluster.
+    Member {
+        always {
+            id: String = "ID",
+            hostname: String,
+            addr: String,
+            /// Outdated without a quorum.
+            is_down: bool,
+            is_manager: bool,
+            /// The manager that sent the response.
+            is_local: bool,
+            /// A worker that accepts no inbound connections.
+            is_outbound_only: bool,
+            version: String,
+            /// The highest level that its release supports.
+            feature_level: u32,
+        }
+    }
+
+    /// `POST /skep/check`: the results of one node's probes.
+    NodeProbes {
+        always {
+            /// The node's own RPC port; 0 if it has no address.
+            rpc_port: u16 = "RPCPort",
+            /// Whether its proxy should be listening for other nodes.
+            needs_proxy: bool,
+            ports: Vec<PortProbe>,
+            name_servers: Vec<NameServerProbe>,
+        }
+        omit {
+            /// The node's firewall, if it blocks inbound connections by default.
+            firewall: String,
+        }
+    }
+
+    /// The result of a probe of another node's port.
+    PortProbe {
+        always {
+            node: String,
+            /// `rpc`, `gossip` or `tunnel`.
+            purpose: String,
+            port: u16,
+        }
+        omit { error: String }
+    }
+
+    /// The result of a query to a name server.
+    NameServerProbe {
+        always { addr: String }
+        omit { error: String }
+    }
+}
+
+/// [`PortProbe::purpose`] of 2377/tcp.
+pub const RPC: &str = "rpc";
+/// [`PortProbe::purpose`] of 7946/udp.
+pub const GOSSIP: &str = "gossip";
+/// [`PortProbe::purpose`] of 7947/tcp.
+pub const TUNNEL: &str = "tunnel";
+
+impl Warning {
+    #[must_use]
+    pub fn new(kind: &str, text: String) -> Self {
+        Self { kind: kind.to_owned(), text, port: String::new() }
+    }
+}

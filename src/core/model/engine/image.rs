@@ -1,0 +1,148 @@
+//! Images as the Engine API shows them.
+
+use super::container_spec::HealthConfig;
+use super::{Empty, Labels, engine};
+use std::collections::BTreeMap;
+
+/// The error that skep's CLI gets if no registry has resolved a tag, but the
+/// node has loaded it. That is the normal case without a registry, so the CLI does not warn.
+pub const LOADED_NOT_IN_REGISTRY: &str = "the image was loaded, and is not in a registry";
+
+/// The response header of `GET /images/get` that has the archive's size. Docker does not send it.
+pub const ARCHIVE_SIZE_HEADER: &str = "X-Skep-Archive-Size";
+
+engine! {
+    /// An element of `GET /images/json`.
+    ImageSummary {
+        always {
+            id: String,
+            parent_id: String,
+            repo_tags: Vec<String>,
+            repo_digests: Vec<String>,
+            /// Seconds since 1970.
+            created: i64,
+            size: i64,
+            shared_size: i64,
+            labels: Labels,
+            containers: i64,
+        }
+        omit { virtual_size: i64 }
+    }
+
+    /// An element of `GET /images/{name}/history`.
+    HistoryItem {
+        always {
+            id: String,
+            /// Seconds since 1970.
+            created: i64,
+            created_by: String,
+            tags: Vec<String>,
+            size: i64,
+            comment: String,
+        }
+    }
+
+    /// `GET /images/{name}/json`.
+    ImageInspect {
+        always {
+            id: String,
+            repo_tags: Vec<String>,
+            repo_digests: Vec<String>,
+            parent: String,
+            comment: String,
+            created: String,
+            docker_version: String,
+            author: String,
+            config: ImageConfig,
+            architecture: String,
+            os: String,
+            size: i64,
+            graph_driver: GraphDriver,
+            root_fs: RootFs = "RootFS",
+            metadata: ImageMetadata,
+        }
+        omit { variant: String }
+    }
+
+    /// An image's defaults for its containers.
+    ImageConfig {
+        always {
+            env: Vec<String>,
+            cmd: Vec<String>,
+            entrypoint: Vec<String>,
+            labels: Labels,
+            working_dir: String,
+            user: String,
+        }
+        omit {
+            exposed_ports: BTreeMap<String, Empty>,
+            volumes: BTreeMap<String, Empty>,
+            stop_signal: String,
+            healthcheck: Option<HealthConfig>,
+        }
+    }
+
+    /// The storage driver.
+    GraphDriver {
+        always { name: String, data: Labels }
+    }
+
+    /// The uncompressed layers' digests.
+    RootFs {
+        always { r#type: String }
+        omit { layers: Vec<String> }
+    }
+
+    /// Local metadata that is not part of the image.
+    ImageMetadata {
+        always { last_tag_time: String }
+    }
+
+    /// One step of a removal.
+    ImageDelete {
+        omit { untagged: String, deleted: String }
+    }
+
+    /// The response to `POST /images/prune`.
+    ImagesPruneReport {
+        always { images_deleted: Vec<ImageDelete>, space_reclaimed: u64 }
+    }
+
+    /// `GET /distribution/{name}/json`.
+    DistributionInspect {
+        always { descriptor: Descriptor, platforms: Vec<OciPlatform> }
+    }
+
+    /// An OCI content descriptor.
+    Descriptor {
+        always { media_type: String = "mediaType", digest: String = "digest", size: i64 = "size" }
+    }
+
+    /// An OCI platform.
+    OciPlatform {
+        always { architecture: String = "architecture", os: String = "os" }
+        omit { variant: String = "variant", os_version: String = "os.version" }
+    }
+
+    /// The response of `/skep/registry-auth`.
+    RegistryAuthResponse {
+        always {
+            /// The repositories whose credentials were stored or removed.
+            repositories: Vec<String>,
+            warnings: Vec<String>,
+        }
+    }
+
+    /// The content of `X-Registry-Auth`, base64url-encoded. docker-py sends whatever its credential
+    /// store returns.
+    AuthConfig {
+        omit {
+            username: String = "username",
+            password: String = "password",
+            auth: String = "auth",
+            serveraddress: String = "serveraddress",
+            identitytoken: String = "identitytoken",
+            registrytoken: String = "registrytoken",
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! The JSON types of the Docker Engine API, which `api` serves and `cli` requests.
+//!
+//! These types do no validation: values are interpreted where they are parsed into the model. A
+//! missing or `null` field gets its default, unknown fields are ignored and keys match
+//! case-insensitively. Durations are nanoseconds and times are RFC 3339, as in Docker.
+
+pub mod archive;
+pub mod container;
+pub mod container_spec;
+pub mod decode;
+pub mod diagnosis;
+pub mod disk_usage;
+pub mod event;
+pub mod exec;
+pub mod extensions;
+pub mod image;
+pub mod network;
+pub mod node;
+pub mod payload;
+pub mod restore;
+mod security_opt;
+pub mod service;
+pub mod stats;
+pub mod stream;
+pub mod swarm;
+pub mod system;
+pub mod task;
+pub mod usage;
+pub mod volume;
+
+use std::collections::BTreeMap;
+
+use serde::Serializer;
+
+/// `Labels` and every other string map, in the order Docker prints them.
+pub type Labels = BTreeMap<String, String>;
+
+/// Declares structs of the API. The fields of `always` are written even when they are empty, those
+/// of `omit` only when they are not; a name after `=` is used instead of the field's own in
+/// PascalCase. The order is the one in which Docker writes them.
+macro_rules! engine {
+    (@name $field:ident) => { stringify!($field) };
+    (@name $field:ident $json:literal) => { $json };
+    (@decode $name:ident $($field:ident $($json:literal)?,)*) => {
+        impl $crate::model::engine::decode::Object for $name {
+            const NAME: &'static str = stringify!($name);
+            const FIELDS: &'static [&'static str] = &[$(engine!(@name $field $($json)?)),*];
+
+            fn read<'de, M>(&mut self, field: &str, map: &mut M) -> Result<(), M::Error>
+            where
+                M: serde::de::MapAccess<'de>,
+            {
+                match field {
+                    $(engine!(@name $field $($json)?) => {
+                        $crate::model::engine::decode::value(&mut self.$field, map)
+                    })*
+                    _ => $crate::model::engine::decode::skip(map),
+                }
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                $crate::model::engine::decode::object(from)
+            }
+        }
+    };
+    ($(
+        $(#[$meta:meta])*
+        $name:ident {
+            $(omit { $($(#[$fm:meta])* $f:ident : $ft:ty $(= $fj:literal)?),* $(,)? })?
+            $(
+                always { $($(#[$am:meta])* $a:ident : $at:ty $(= $aj:literal)?),* $(,)? }
+                $(omit { $($(#[$om:meta])* $o:ident : $ot:ty $(= $oj:literal)?),* $(,)? })?
+            )*
+        }
+    )*) => { $(
+        $(#[$meta])*
+        #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
+        #[serde(rename_all = "PascalCase")]
+        #[allow(missing_docs, reason = "the fields are those of the Docker Engine API")]
+        pub struct $name {
+            $($(
+                $(#[$fm])*
+                #[serde(
+                    $(rename = $fj,)?
+                    skip_serializing_if = "crate::model::engine::unset"
+                )]
+                pub $f: $ft,
+            )*)?
+            $(
+                $(
+                    $(#[$am])*
+                    $(#[serde(rename = $aj)])?
+                    pub $a: $at,
+                )*
+                $($(
+                    $(#[$om])*
+                    #[serde(
+                        $(rename = $oj,)?
+                        skip_serializing_if = "crate::model::engine::unset"
+                    )]
+                    pub $o: $ot,
+                )*)?
+            )*
+        }
+
+        engine!(@decode $name $($($f $($fj)?,)*)? $($($a $($aj)?,)* $($($o $($oj)?,)*)?)*);
+    )* };
+}
+pub(crate) use engine;
+
+/// Serializes a whole number as Go does: `0`, not `0.0`.
+fn short<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> {
+    // 2^53: above this, an `f64` cannot represent every integer.
+    const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
+    if number.fract() == 0.0 && number.abs() < EXACT_INTEGER_MAX {
+        #[allow(clippy::cast_possible_truncation, reason = "range checked above")]
+        return serializer.serialize_i64(*number as i64);
+    }
+    serializer.serialize_f64(*number)
+}
+
+/// Serializes an empty list as Go does a nil slice.
+fn null_if_empty<S: Serializer>(items: &[String], serializer: S) -> Result<S::Ok, S::Error> {
+    if items.is_empty() { serializer.serialize_none() } else { serializer.collect_seq(items) }
+}
+
+/// Whether a field of an `omit` group is left out.
+fn unset<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+engine! {
+    /// An object's version: `?version=` of an update must equal it.
+    Version {
+        omit { index: u64 }
+    }
+
+    /// The body of every error response.
+    ErrorBody {
+        always { message: String = "message" }
+    }
+
+    /// The response to a create request.
+    Created {
+        always { id: String = "ID" }
+        omit { warnings: Vec<String> }
+    }
+
+    /// The response to a change of a node or the swarm, if it has warnings. Docker sends no body.
+    Warnings {
+        always { warnings: Vec<String> }
+    }
+
+    /// A log, volume or network driver and its options.
+    Driver {
+        omit { name: String, options: Labels }
+    }
+
+    /// An object without fields, where only its presence matters.
+    Empty {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_missing_and_unknown_fields_are_accepted() {
+        let driver: Driver =
+            serde_json::from_str(r#"{"Name": null, "Options": null, "New": [1]}"#).unwrap();
+        assert_eq!(driver, Driver::default());
+        assert_eq!(serde_json::to_string(&driver).unwrap(), "{}");
+        assert_eq!(serde_json::to_string(&Created::default()).unwrap(), r#"{"ID":""}"#);
+    }
+
+    #[test]
+    fn field_names_match_dockers() {
+        let spec = service::ServiceSpec {
+            name: "web".to_owned(),
+            mode: service::ServiceMode {
+                global: Some(Empty::default()),
+                ..service::ServiceMode::default()
+            },
+            ..service::ServiceSpec::default()
+        };
+        let text = serde_json::to_string(&spec).unwrap();
+        assert_eq!(
+            text,
+            r#"{"Name":"web","Labels":{},"TaskTemplate":{"ForceUpdate":0},"Mode":{"Global":{}}}"#
+        );
+        assert_eq!(serde_json::from_str::<service::ServiceSpec>(&text).unwrap(), spec);
+    }
+
+    #[test]
+    fn fields_are_in_dockers_order() {
+        let config = |ratio| service::UpdateConfig {
+            delay: 5,
+            max_failure_ratio: ratio,
+            ..service::UpdateConfig::default()
+        };
+        for (ratio, written) in [(0.0, "0"), (0.25, "0.25"), (1.0, "1"), (1e300, "1e+300")] {
+            assert_eq!(
+                serde_json::to_string(&config(ratio)).unwrap(),
+                format!(r#"{{"Parallelism":0,"Delay":5,"MaxFailureRatio":{written},"Order":""}}"#)
+            );
+        }
+        let task = task::TaskSpec { runtime: "container".to_owned(), ..Default::default() };
+        let text = serde_json::to_string(&task).unwrap();
+        assert_eq!(text, r#"{"ForceUpdate":0,"Runtime":"container"}"#);
+    }
+}

@@ -1,0 +1,155 @@
+//! Volumes as the Engine API shows them.
+
+use super::{Labels, engine};
+
+/// The response header with the estimated size of a volume's archive.
+pub const EXPORT_SIZE_HEADER: &str = "X-Skep-Archive-Size";
+
+/// Maximum payload of a frame in an export, a multiple of tar's block size. The CLI refuses more.
+pub const EXPORT_FRAME_BYTES_MAX: u32 = 64 << 10;
+
+/// The values of [`DataStatus::kind`]. A named pipe counts as a socket.
+pub const KIND_DIRECTORY: &str = "directory";
+pub const KIND_FILE: &str = "file";
+pub const KIND_SOCKET: &str = "socket";
+pub const KIND_DEVICE: &str = "device";
+
+engine! {
+    /// A named directory of this node.
+    Volume {
+        always {
+            name: String,
+            driver: String,
+            mountpoint: String,
+            labels: Labels,
+            scope: String,
+            options: Labels,
+        }
+        omit { created_at: String, usage_data: Option<UsageData> }
+    }
+
+    /// A volume's size and the number of containers that use it; −1 means unknown.
+    UsageData {
+        always { size: i64, ref_count: i64 }
+    }
+
+    /// `GET /volumes`.
+    VolumeList {
+        always { volumes: Vec<Volume>, warnings: Vec<String> }
+    }
+
+    /// One node's copy of a named volume, or a claimed bind source with its path as the name.
+    ClusterVolume {
+        always {
+            name: String,
+            node_id: String = "NodeID",
+            node_name: String,
+            node_state: String,
+            claimed: bool,
+            services: Vec<String>,
+        }
+        omit {
+            remote: bool,
+            moving_to: String,
+            /// The services with a claim on this copy, including those that do not exist.
+            claimed_by: Vec<String>,
+            /// A task has used this claimed copy, so its node does not create it again.
+            used: bool,
+            /// The user has given up this copy.
+            released: bool,
+            generation: u64,
+            /// The path that the volume keeps because an image declares it as `VOLUME`.
+            image_path: String,
+            /// Why no task may use this claimed copy, with the remedy.
+            problem: String,
+        }
+    }
+
+    /// `GET /skep/data`: what one node has at a host path or in a volume.
+    DataStatus {
+        always {
+            exists: bool,
+            /// It is a file, or a directory that is not empty.
+            has_content: bool,
+            /// Empty if it does not exist.
+            kind: String,
+            /// It is on a network file system, or would be created on one.
+            is_network: bool,
+        }
+        omit { size: Option<DataSize> }
+    }
+
+    /// The total size of some files, and the time of their last change.
+    DataSize {
+        always {
+            bytes: u64,
+            modified_at: String,
+            /// There were more files than the node could measure in time.
+            is_partial: bool,
+        }
+    }
+
+    /// The body of `POST /skep/bind-claims`. Without a node, it drops the service's claim.
+    BindClaim {
+        always { path: String, service: String }
+        omit { node_id: String = "NodeID" }
+    }
+
+    /// The body of `POST /skep/volume-moves`. The leader chooses a node that is not named.
+    VolumeMoveRequest {
+        omit { volume: String, from: String, to: String }
+    }
+
+    /// A move of volumes between two nodes. Only the leader fills in the bytes and `Waiting`.
+    VolumeMove {
+        always {
+            id: u64 = "ID",
+            volumes: Vec<String>,
+            services: Vec<String>,
+            from: String,
+            to: String,
+            phase: String,
+        }
+        omit {
+            bytes_done: u64,
+            bytes_total: u64,
+            waiting: String,
+            error: String,
+            /// A service whose task does not run on the target yet.
+            starting: String,
+            /// Why a task was rejected or has failed on the target.
+            task_error: String,
+        }
+    }
+
+    /// `GET /skep/volume-moves`, oldest first. `LeaderID` is empty on the leader itself.
+    VolumeMoveList {
+        always { moves: Vec<VolumeMove> }
+        omit { leader_id: String = "LeaderID" }
+    }
+
+    /// `GET /skep/volumes`.
+    ClusterVolumeList {
+        always { volumes: Vec<ClusterVolume>, warnings: Vec<String> }
+        omit { binds: Vec<ClusterVolume> }
+    }
+
+    /// The body of `POST /volumes/create`.
+    VolumeCreate {
+        omit { name: String, driver: String, driver_opts: Labels, labels: Labels }
+    }
+
+    /// The response to `POST /volumes/prune`.
+    VolumesPruneReport {
+        always { volumes_deleted: Vec<String>, space_reclaimed: u64 }
+    }
+}
+
+impl ClusterVolume {
+    /// The node's name for a message. A removed node may share its name with its replacement.
+    #[must_use]
+    pub fn node_label(&self) -> String {
+        let suffix = if self.node_state == "removed" { " (removed)" } else { "" };
+        format!("{}{suffix}", self.node_name)
+    }
+}

@@ -1,0 +1,38 @@
+//! The domain model: data types whose constructors reject invalid values. No I/O.
+//!
+//! Everything written to the log or the wire is defined here and encoded with postcard in a (kind,
+//! version, length) record. Released formats are frozen, and [`encoding::schema`] extends them.
+
+pub mod address;
+pub mod as_written;
+pub mod cluster;
+pub mod compose_labels;
+pub mod dispatcher;
+pub mod encoding;
+pub mod engine;
+pub mod entry;
+pub mod event;
+pub mod firewall;
+#[cfg(any(test, feature = "fixtures"))]
+#[allow(clippy::unwrap_used, reason = "only tests use the sample objects")]
+pub mod fixture;
+pub mod floating_ip;
+pub mod host_path;
+pub mod image;
+pub mod local_data;
+pub mod name;
+pub mod network;
+pub mod node;
+pub mod object;
+pub mod payload;
+pub mod protocol;
+pub mod resource;
+pub mod restore;
+pub mod security;
+pub mod service;
+pub mod spec_check;
+pub mod task;
+pub mod volume;
+pub mod volume_copy;
+pub mod volume_move;
+pub mod volume_options;

@@ -1,0 +1,208 @@
+//! The node object: a member of the cluster.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::encoding::schema::{Advisory, BASE_LEVEL};
+use super::network::Subnet;
+use super::object::Meta;
+use super::resource::Generic;
+use super::service::Labels;
+use super::volume::{NODE_VOLUMES_MAX, NodeVolume, is_bind};
+use crate::base::id::NodeId;
+
+/// Maximum number of device paths that a node reports; the last in sort order are omitted.
+pub const DEVICES_MAX: usize = 512;
+
+/// Maximum number of routes that a node reports; the smallest networks are omitted.
+pub const ROUTES_MAX: usize = 64;
+
+/// A node as the store holds it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    pub id: NodeId,
+    /// Version and timestamps.
+    pub meta: Meta,
+    /// The user-defined settings.
+    pub spec: NodeSpec,
+    /// The properties that the node reported.
+    pub description: NodeDescription,
+    /// The advertised address, without a port.
+    pub address: String,
+    /// The manager's `host:port`, if the node is a Raft voter.
+    pub manager: Option<String>,
+}
+
+impl Node {
+    /// The highest feature level that the node is known to support.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        self.description.feature_level.unwrap_or(BASE_LEVEL)
+    }
+
+    /// The node's entry for a named volume, if it reports one.
+    #[must_use]
+    pub fn volume(&self, name: &str) -> Option<&NodeVolume> {
+        self.description.volumes.iter().flatten().find(|volume| volume.name == name)
+    }
+
+    /// Whether the node's complete report does not list the volume. Nodes report no bind sources.
+    #[must_use]
+    pub fn lacks_volume(&self, name: &str) -> bool {
+        let all = self.description.volumes.as_ref();
+        let is_complete = all.is_some_and(|all| all.len() < NODE_VOLUMES_MAX);
+        is_complete && !is_bind(name) && self.volume(name).is_none()
+    }
+
+    /// The host name with control characters escaped, or the id if there is no host name.
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        match self.description.hostname.as_str() {
+            "" => self.id.to_string(),
+            hostname => hostname.escape_debug().to_string(),
+        }
+    }
+}
+
+/// The user-defined settings of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeSpec {
+    /// Labels for constraints.
+    pub labels: Labels,
+    /// Manager or worker.
+    pub role: Role,
+    /// Whether tasks may run there.
+    pub availability: Availability,
+    /// A name for clients. Commands and constraints use the host name.
+    #[serde(with = "Advisory::<4>")]
+    pub name: String,
+}
+
+/// Manager or worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// Runs tasks.
+    #[default]
+    Worker,
+    /// Holds the cluster's state, too.
+    Manager,
+}
+
+impl Role {
+    /// The name in the Engine API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Worker => "worker",
+            Self::Manager => "manager",
+        }
+    }
+}
+
+/// Whether tasks may run on a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Availability {
+    /// Accepts new tasks.
+    #[default]
+    Active,
+    /// Keeps its running tasks but accepts no new ones.
+    Pause,
+    /// Its tasks are moved to other nodes.
+    Drain,
+}
+
+impl Availability {
+    /// The name in the Engine API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Pause => "pause",
+            Self::Drain => "drain",
+        }
+    }
+}
+
+/// A node's liveness. Kept in the leader's memory and never written to the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeState {
+    /// No contact since this manager became leader.
+    Unknown,
+    /// In contact with the leader.
+    Ready,
+    /// Considered down.
+    Down,
+}
+
+impl NodeState {
+    /// The name in the Engine API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Ready => "ready",
+            Self::Down => "down",
+        }
+    }
+
+    /// The Engine API's reachability of a manager in this state.
+    #[must_use]
+    pub const fn reachability(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Ready => "reachable",
+            Self::Down => "unreachable",
+        }
+    }
+}
+
+/// The properties that a node reports about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeDescription {
+    pub hostname: String,
+    /// Platform of its kernel.
+    pub platform: Platform,
+    /// Total CPU capacity, in units of 10⁻⁹ CPUs.
+    pub nano_cpus: u64,
+    /// Memory in bytes.
+    pub memory_bytes: u64,
+    /// User-defined resources, from the daemon's settings.
+    pub generic: Vec<Generic>,
+    /// Labels from the daemon's settings.
+    pub engine_labels: Labels,
+    /// Version of skep; empty until the node has had a session.
+    pub engine_version: String,
+    /// Sorted paths of its devices and of the directories that contain them; at most
+    /// [`DEVICES_MAX`].
+    pub devices: Vec<String>,
+    /// IPv4 networks to which the node has its own routes, excluding this cluster's; at most
+    /// [`ROUTES_MAX`]. New networks avoid them.
+    pub routes: Vec<Subnet>,
+    /// The highest feature level that its release supports. The store has `None` while the node or
+    /// the cluster is at level 1.
+    #[serde(with = "Advisory::<2>")]
+    pub feature_level: Option<u32>,
+    /// Its named volumes, sorted by name; at most [`NODE_VOLUMES_MAX`]. `None` if the
+    /// node has not reported them.
+    #[serde(with = "Advisory::<2>")]
+    pub volumes: Option<Vec<NodeVolume>>,
+    /// Set on a worker that the leader cannot connect to, such as one behind NAT: the RPC address
+    /// that the worker has on its own LAN.
+    #[serde(with = "Advisory::<6>")]
+    pub outbound_only: Option<SocketAddr>,
+    /// The IDs of the copies of volumes that the user has recently removed or replaced.
+    #[serde(with = "Advisory::<7>")]
+    pub removed_copies: Vec<u64>,
+}
+
+/// Operating system and architecture, using Docker's names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Platform {
+    /// `linux`.
+    pub os: String,
+    /// `amd64`, `arm64`, `arm`.
+    pub arch: String,
+    /// `v6`, `v7`, `v8`, or empty.
+    pub variant: String,
+}

@@ -1,0 +1,172 @@
+//! Secrets and configs, and the references through which containers mount them as files.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::as_written::AsWritten;
+use super::encoding::schema::Advisory;
+use super::object::Meta;
+use super::service::Labels;
+use crate::base::id::{ConfigId, SecretId};
+
+/// Size limit of a secret (swarmkit `api/validation/secrets.go`).
+pub(crate) const SECRET_BYTES_MAX: usize = 500 << 10;
+
+/// Size limit of a config (swarmkit `manager/controlapi/config.go`).
+pub(crate) const CONFIG_BYTES_MAX: usize = 1_000 << 10;
+
+/// The longest name of a secret or config (swarmkit `manager/controlapi/common.go`).
+pub const NAME_CHARS_MAX: usize = 64;
+
+/// Checks the name of a secret or config.
+///
+/// # Errors
+/// Returns swarmkit's message for an invalid name.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let is_valid_end = |c: char| c.is_ascii_alphanumeric();
+    let has_valid_ends = name.starts_with(is_valid_end) && name.ends_with(is_valid_end);
+    if has_valid_ends && name.len() <= NAME_CHARS_MAX && name.chars().all(is_allowed) {
+        return Ok(());
+    }
+    Err(format!(
+        "invalid name, only {NAME_CHARS_MAX} [a-zA-Z0-9-_.] characters allowed, and the start and \
+         end character must be [a-zA-Z0-9]"
+    ))
+}
+
+/// Selects secrets or configs where both are handled alike. `Display` gives the lowercase noun.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PayloadKind {
+    /// A [`Secret`].
+    Secret,
+    /// A [`Config`].
+    Config,
+}
+
+impl PayloadKind {
+    /// The data must be smaller than this many bytes.
+    #[must_use]
+    pub const fn size_limit(self) -> usize {
+        match self {
+            Self::Secret => SECRET_BYTES_MAX,
+            Self::Config => CONFIG_BYTES_MAX,
+        }
+    }
+
+    /// Checks the size of the data.
+    ///
+    /// # Errors
+    /// Returns swarmkit's message if the data is empty or too large.
+    pub fn check_size(self, bytes: usize) -> Result<(), String> {
+        let limit = self.size_limit();
+        if (1..limit).contains(&bytes) {
+            return Ok(());
+        }
+        Err(format!("{self} data must be larger than 0 and less than {limit} bytes"))
+    }
+
+    /// Like [`Self::check_size`], but an object of a stack may be empty, as in Docker Compose.
+    pub fn check_data(self, data: &[u8], labels: &Labels) -> Result<(), String> {
+        if data.is_empty() && labels.contains_key(super::local_data::LABEL_NAMESPACE) {
+            return Ok(());
+        }
+        self.check_size(data.len())
+    }
+}
+
+impl fmt::Display for PayloadKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Secret => "secret",
+            Self::Config => "config",
+        })
+    }
+}
+
+/// A secret as the store holds it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secret {
+    pub id: SecretId,
+    /// Version and timestamps.
+    pub meta: Meta,
+    /// Unique among the secrets.
+    pub name: String,
+    pub labels: Labels,
+    /// At most [`SECRET_BYTES_MAX`] bytes. The API never returns it.
+    pub data: Vec<u8>,
+    /// The data is a template (driver `golang`).
+    pub templating: bool,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
+}
+
+impl fmt::Debug for Secret {
+    /// Omits the data, to keep it out of logs.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Secret")
+            .field("id", &self.id)
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A config as the store holds it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Config {
+    pub id: ConfigId,
+    /// Version and timestamps.
+    pub meta: Meta,
+    /// Unique among the configs.
+    pub name: String,
+    pub labels: Labels,
+    /// At most [`CONFIG_BYTES_MAX`].
+    pub data: Vec<u8>,
+    /// The data is a template (driver `golang`).
+    pub templating: bool,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
+}
+
+impl fmt::Debug for Config {
+    /// Omits the data, which can be large.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Config")
+            .field("id", &self.id)
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A secret or config that is mounted as a file in a container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileRef<Id> {
+    pub id: Id,
+    /// Its name when the spec was created.
+    pub name: String,
+    /// The file: an absolute path, or one below `/run/secrets` (secrets) or `/` (configs).
+    pub file: String,
+    /// Owner.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+    /// Permissions, as in `chmod`.
+    pub mode: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::fixture as sample;
+    use crate::model::object::Object;
+
+    #[test]
+    fn debug_output_omits_secret_data() {
+        let secret = sample::objects().remove(5);
+        assert!(matches!(&secret, Object::Secret(it) if it.data == b"secret"));
+        let text = format!("{secret:?}");
+        assert_eq!(text, "Secret(Secret { id: 0000000000000000000000006, name: \"key\", .. })");
+    }
+}

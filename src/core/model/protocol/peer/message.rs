@@ -1,0 +1,191 @@
+//! The messages of the peer protocol, with their encoding and size limits.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use super::{
+    BlobRequest, ExecMessage, ExecRequest, Hello, ImageCommand, ImageRequest, ImageResponse, Join,
+    Joined, LogsRequest, Refusal, Registration, Renewed, SessionUpdate, TaskLine, Welcome,
+};
+use crate::base::id::TaskId;
+use crate::model::encoding::wire;
+use crate::model::encoding::wire::{Frame, Kind, WireError};
+use crate::model::floating_ip::ProbeReport;
+use crate::model::image::collection::{ImageNames, ImageUses};
+use crate::model::image::inventory::Inventory;
+
+/// Size limit of frames with a few numbers or a refusal.
+const SMALL_BYTES_MAX: usize = 4 << 10;
+
+/// Size limit of frames with a node's description, or with certificates and addresses.
+const JOIN_BYTES_MAX: usize = 128 << 10;
+
+/// Size limit of frames that only members send: Raft messages (the largest proposal is sent alone),
+/// assignments, reports and commands.
+pub const MEMBER_BYTES_MAX: usize = 2 << 20;
+
+/// The frame version of formats that never change.
+const FRAME_VERSION: u16 = 1;
+
+/// Generates [`Message`], [`limit`] and the codec from rows of `Variant = frame kind, size limit;`.
+/// The section determines the payload: `typed` is a serde value, `opaque` is a `Vec<u8>` that is
+/// sent unchanged, and `empty` has none.
+macro_rules! messages {
+    (
+        typed { $($(#[$t_doc:meta])* $typed:ident($payload:ty) = $t_kind:ident, $t_max:ident;)* }
+        opaque { $($(#[$o_doc:meta])* $opaque:ident = $o_kind:ident, $o_max:ident;)* }
+        empty { $($(#[$e_doc:meta])* $empty:ident = $e_kind:ident, $e_max:ident;)* }
+    ) => {
+        /// The content of one frame.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum Message {
+            $($(#[$t_doc])* $typed($payload),)*
+            $($(#[$o_doc])* $opaque(Vec<u8>),)*
+            $($(#[$e_doc])* $empty,)*
+        }
+
+        /// The size limit of this kind of frame; 0 for kinds that are not part of the peer protocol.
+        #[must_use]
+        pub const fn limit(kind: Kind) -> usize {
+            match kind {
+                $(Kind::$t_kind => $t_max,)*
+                $(Kind::$o_kind => $o_max,)*
+                $(Kind::$e_kind => $e_max,)*
+                _ => 0,
+            }
+        }
+
+        impl Message {
+            /// The message's frame kind.
+            #[must_use]
+            pub const fn kind(&self) -> Kind {
+                match self {
+                    $(Self::$typed(_) => Kind::$t_kind,)*
+                    $(Self::$opaque(_) => Kind::$o_kind,)*
+                    $(Self::$empty => Kind::$e_kind,)*
+                }
+            }
+
+            /// Appends the message's frame to `out`; leaves `out` as it was on an error.
+            ///
+            /// # Errors
+            /// Fails if the frame exceeds its kind's limit, or a peer at feature level `level`
+            /// cannot decode it.
+            pub fn encode_into(&self, level: u32, out: &mut Vec<u8>) -> Result<(), WireError> {
+                let (kind, version) = (self.kind(), FRAME_VERSION);
+                let max = limit(kind);
+                match self {
+                    $(Self::$typed(it) => wire::encode_for(level, kind, version, it, max, out),)*
+                    $(Self::$opaque(it) => wire::encode_raw_into(kind, version, it, max, out),)*
+                    $(Self::$empty => wire::encode_for(level, kind, version, &(), max, out),)*
+                }
+            }
+
+            /// Decodes a frame.
+            ///
+            /// # Errors
+            /// Fails if the kind or version is unknown, or the payload is malformed.
+            pub fn decode(frame: &Frame<'_>) -> Result<Self, WireError> {
+                let (kind, version) = (frame.kind, FRAME_VERSION);
+                match kind {
+                    $(Kind::$t_kind => frame.decode(kind, version).map(Self::$typed),)*
+                    $(Kind::$o_kind => Ok(Self::$opaque(frame.raw(kind, version)?.to_vec())),)*
+                    $(Kind::$e_kind => frame.decode(kind, version).map(|()| Self::$empty),)*
+                    _ => Err(WireError::Unknown { kind, version: frame.version }),
+                }
+            }
+        }
+    };
+}
+
+messages! {
+    typed {
+        /// Starts every connection.
+        Hello(Hello) = PEER_HELLO, SMALL_BYTES_MAX;
+        /// Accepts the call.
+        Welcome(Welcome) = PEER_WELCOME, SMALL_BYTES_MAX;
+        /// Refuses and ends the call.
+        Refused(Refusal) = PEER_REFUSED, SMALL_BYTES_MAX;
+        /// A join request; the response is `Joined`.
+        Join(Join) = PEER_JOIN, JOIN_BYTES_MAX;
+        /// A new member's credentials.
+        Joined(Joined) = PEER_JOINED, JOIN_BYTES_MAX;
+        /// The renewed certificate.
+        Renewed(Renewed) = PEER_RENEWED, JOIN_BYTES_MAX;
+        /// The caller's first message in a session.
+        Register(Registration) = PEER_REGISTER, JOIN_BYTES_MAX;
+        /// Any other session update.
+        SessionUpdate(SessionUpdate) = PEER_SESSION_UPDATE, JOIN_BYTES_MAX;
+        /// The response, if any, is a `Pong` with the same number.
+        Ping(u64) = PEER_PING, SMALL_BYTES_MAX;
+        /// The response to a `Ping`.
+        Pong(u64) = PEER_PONG, SMALL_BYTES_MAX;
+        /// The leader of a restored cluster, in this epoch, requests the node's tasks.
+        LocalStateRequest(u64) = PEER_LOCAL_STATE_REQUEST, SMALL_BYTES_MAX;
+        /// Asks a manager to connect to the caller, which advertises this `host:port`.
+        DialBack(String) = PEER_DIAL_BACK, SMALL_BYTES_MAX;
+        /// The response to `DialBack`: whether the manager reached the caller.
+        DialBackResult(bool) = PEER_DIAL_BACK_RESULT, SMALL_BYTES_MAX;
+        /// A manager's request for logs.
+        LogsRequest(LogsRequest) = PEER_LOGS_REQUEST, JOIN_BYTES_MAX;
+        /// Log lines in time order. An empty list means that all existing lines were sent.
+        Logs(Vec<TaskLine>) = PEER_LOGS, MEMBER_BYTES_MAX;
+        /// A manager's request to run a process in a container.
+        ExecRequest(ExecRequest) = PEER_EXEC_REQUEST, JOIN_BYTES_MAX;
+        /// A message of a running exec session.
+        Exec(ExecMessage) = PEER_EXEC, JOIN_BYTES_MAX;
+        /// In a request, volumes of the caller. In the response, those that services refer to.
+        VolumeNames(BTreeSet<String>) = PEER_VOLUME_NAMES, MEMBER_BYTES_MAX;
+        /// The images that the caller could remove.
+        ImageNames(Vec<ImageNames>) = PEER_IMAGE_NAMES, MEMBER_BYTES_MAX;
+        /// The response to `ImageNames`.
+        ImageUses(ImageUses) = PEER_IMAGE_USES, MEMBER_BYTES_MAX;
+        /// Asks whether the image tag of one of these tasks now refers to another image.
+        CheckImages(Vec<TaskId>) = PEER_CHECK_IMAGES, JOIN_BYTES_MAX;
+        /// The response to `CheckImages`.
+        ImagesStale(bool) = PEER_IMAGES_STALE, SMALL_BYTES_MAX;
+        /// Asks a node to send ARP probes for an address.
+        ProbeAddress(Ipv4Addr) = PEER_PROBE_ADDRESS, SMALL_BYTES_MAX;
+        /// The response to `ProbeAddress`; `None` if the node is not on the address's subnet.
+        AddressProbed(Option<ProbeReport>) = PEER_ADDRESS_PROBED, SMALL_BYTES_MAX;
+        /// A manager's request about a node's images.
+        ImageCommand(ImageCommand) = PEER_IMAGE_COMMAND, SMALL_BYTES_MAX;
+        /// The response to `ImageCommand`.
+        Inventory(Inventory) = PEER_INVENTORY, MEMBER_BYTES_MAX;
+        /// A node's request to the leader for an image.
+        ImageRequest(ImageRequest) = PEER_IMAGE_REQUEST, SMALL_BYTES_MAX;
+        /// The response to `ImageRequest`.
+        ImageResponse(ImageResponse) = PEER_IMAGE_RESPONSE, JOIN_BYTES_MAX;
+        /// A node's request to another for a blob.
+        BlobRequest(BlobRequest) = PEER_BLOB_REQUEST, SMALL_BYTES_MAX;
+    }
+    opaque {
+        /// A certificate request (PKCS#10, DER); the response is `Renewed`.
+        Renew = PEER_RENEW, SMALL_BYTES_MAX;
+        /// A Raft message, in Raft's codec.
+        Raft = PEER_RAFT, MEMBER_BYTES_MAX;
+        /// A leading fragment of the next `Assign`, `Mesh` or `Report`, which is too large for
+        /// one frame.
+        Part = PEER_PART, MEMBER_BYTES_MAX;
+        /// Assignments, in the dispatcher's codec.
+        Assign = PEER_ASSIGN, MEMBER_BYTES_MAX;
+        /// Mesh records, in the dispatcher's codec.
+        Mesh = PEER_MESH, MEMBER_BYTES_MAX;
+        /// A worker's report, in the dispatcher's codec.
+        Report = PEER_REPORT, MEMBER_BYTES_MAX;
+        /// A command for the leader, in the store's codec; the response is `Forwarded`.
+        Forward = PEER_FORWARD, MEMBER_BYTES_MAX;
+        /// The leader's response.
+        Forwarded = PEER_FORWARDED, MEMBER_BYTES_MAX;
+    }
+    empty {
+        /// The caller's daemon is restarting gracefully.
+        Restarting = PEER_RESTARTING, SMALL_BYTES_MAX;
+        /// The caller's host is shutting down along with its tasks, or the node is leaving the
+        /// cluster. As the first message of a session, it means that the node joined but never ran
+        /// and should be removed.
+        ShuttingDown = PEER_SHUTTING_DOWN, SMALL_BYTES_MAX;
+        /// All logs have ended.
+        LogsEnd = PEER_LOGS_END, SMALL_BYTES_MAX;
+    }
+}

@@ -1,0 +1,496 @@
+//! A service and its specification.
+//!
+//! The shapes follow the Engine API's `ServiceSpec`; units are in the names or the types.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::as_written::AsWritten;
+use super::encoding::schema::{Advisory, Since};
+use super::name::Name;
+use super::network::HOST;
+use super::object::Meta;
+use super::payload::FileRef;
+use super::task::Address;
+use crate::base::id::{ConfigId, NetworkId, SecretId, ServiceId};
+use crate::base::time::{Span, Wall};
+
+mod options;
+mod port;
+mod update;
+
+pub use self::options::{Confinement, ContainerOptions, LocalNetwork};
+pub use self::options::{DEFAULT_APPARMOR_PROFILE, check_apparmor_profile};
+pub use self::options::{DeviceRule, check_tmpfs_option};
+pub use self::port::{Port, Protocol, PublishMode};
+pub use self::update::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
+
+/// Stands for the address of the task's own node in a line of its `/etc/hosts`.
+pub const HOST_GATEWAY: &str = "host-gateway";
+
+/// Key and value pairs in key order.
+pub type Labels = BTreeMap<String, String>;
+
+/// A service as the store holds it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    pub id: ServiceId,
+    pub meta: Meta,
+    /// The desired state.
+    pub spec: ServiceSpec,
+    /// The spec before the last update.
+    pub previous_spec: Option<Box<ServiceSpec>>,
+    /// Index of the Raft entry that last changed the spec. Tasks record it to identify their spec.
+    pub spec_version: u64,
+    /// Allocated ports. `published` is set, except for host-mode ports whose number the node picks.
+    pub ports: Vec<Port>,
+    /// Progress of the last update.
+    pub update_status: Option<UpdateStatus>,
+    /// `None` unless the service is a job.
+    pub job: Option<JobStatus>,
+    /// Its virtual addresses, at most one for each network; none in mode `dnsrr`.
+    pub vips: Vec<Address>,
+}
+
+/// The current run of a job (swarmkit `api/objects.proto` JobStatus).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobStatus {
+    /// Incremented by every service update. Identifies the tasks of this run.
+    pub iteration: u64,
+    /// When this run started.
+    pub last_execution: Wall,
+}
+
+/// The desired state of a service. [`super::spec_check::ValidSpec`] is the validated form.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceSpec {
+    /// Unique in the cluster.
+    pub name: Name,
+    /// Labels of the service, not of its containers.
+    pub labels: Labels,
+    /// What each task runs.
+    pub task: TaskSpec,
+    pub mode: Mode,
+    /// How an update proceeds; swarm's defaults when absent.
+    pub update: Option<UpdateConfig>,
+    /// How a rollback proceeds; swarm's defaults when absent.
+    pub rollback: Option<UpdateConfig>,
+    pub endpoint: EndpointSpec,
+    /// The written values that the other fields do not preserve.
+    #[serde(with = "Advisory::<4>")]
+    pub as_written: AsWritten,
+    /// The service runs no task, but keeps its slots, logs, ports and claims.
+    #[serde(with = "Since::<8>")]
+    pub stopped: bool,
+}
+
+impl ServiceSpec {
+    /// Whether the specs differ at most in how they were written, and by a stop or a restart.
+    #[must_use]
+    pub(crate) fn has_same_definition(&self, other: &Self) -> bool {
+        let mut other = Self { as_written: self.as_written.clone(), ..other.clone() };
+        (other.stopped, other.task.force_update) = (self.stopped, self.task.force_update);
+        *self == other
+    }
+
+    /// Whether the specs differ in a way that affects tasks. An update then replaces the tasks that
+    /// are outdated ([`super::task::Task::is_outdated`]) or violate their placement.
+    #[must_use]
+    pub(crate) fn differs_for_tasks(&self, other: &Self) -> bool {
+        self.task != other.task || self.endpoint != other.endpoint
+    }
+}
+
+/// How many tasks a service has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mode {
+    /// A fixed number of tasks.
+    Replicated { replicas: u64 },
+    /// One task on every eligible node.
+    Global,
+    /// Run to completion: `total` times, `max_concurrent` at once.
+    ReplicatedJob { max_concurrent: u64, total: u64 },
+    /// Run to completion once on every eligible node.
+    GlobalJob,
+}
+
+impl Mode {
+    /// Its tasks run to completion.
+    #[must_use]
+    pub const fn is_job(self) -> bool {
+        match self {
+            Self::ReplicatedJob { .. } | Self::GlobalJob => true,
+            Self::Replicated { .. } | Self::Global => false,
+        }
+    }
+
+    /// One task on each node instead of numbered slots.
+    #[must_use]
+    pub const fn is_global(self) -> bool {
+        match self {
+            Self::Global | Self::GlobalJob => true,
+            Self::Replicated { .. } | Self::ReplicatedJob { .. } => false,
+        }
+    }
+}
+
+impl TaskSpec {
+    /// Its tasks use their node's own network instead of one of their own.
+    #[must_use]
+    pub fn uses_host_network(&self) -> bool {
+        self.networks.iter().any(|attachment| attachment.network == HOST)
+    }
+
+    /// Its tasks have only a loopback interface.
+    #[must_use]
+    pub fn has_no_network(&self) -> bool {
+        self.container.options.network == Some(LocalNetwork::None)
+    }
+
+    /// The cluster's networks that it is attached to.
+    pub fn attached_networks(&self) -> impl Iterator<Item = NetworkId> + Clone {
+        let all = self.networks.iter().map(|attachment| attachment.network);
+        all.filter(|network| *network != HOST)
+    }
+}
+
+/// What one task runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskSpec {
+    pub container: ContainerSpec,
+    /// Limits and reservations.
+    pub resources: Resources,
+    /// When and how often a task is replaced.
+    pub restart: RestartPolicy,
+    /// Where it may run.
+    pub placement: Placement,
+    /// Log driver; the node's default when absent.
+    pub log: Option<LogDriver>,
+    /// Networks it is attached to, besides the ingress network.
+    pub networks: Vec<NetworkAttachment>,
+    /// Incremented by `--force` to replace every task.
+    pub force_update: u64,
+    pub on_disconnect: OnDisconnect,
+}
+
+/// What a worker does with a task while it cannot reach a manager.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnDisconnect {
+    /// Keeps it running, as swarm does. A replacement may run elsewhere at the same time.
+    #[default]
+    Keep,
+    /// Stops it when its lease expires, before the managers may start a replacement, so two never
+    /// run at once.
+    Stop,
+}
+
+impl OnDisconnect {
+    /// The default policy. A task with a device and a reserved generic resource needs exclusive
+    /// access, so it must not run twice.
+    #[must_use]
+    pub const fn default_for(container: &ContainerSpec, resources: &Resources) -> Self {
+        let is_exclusive = !container.devices.is_empty() && !resources.reserve_generic.is_empty();
+        if is_exclusive { Self::Stop } else { Self::Keep }
+    }
+}
+
+/// The container of a task.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerSpec {
+    /// Image reference as the user gave it, with a digest where one was resolved.
+    pub image: String,
+    /// Labels of the container.
+    pub labels: Labels,
+    /// Replaces the image's entrypoint when not empty.
+    pub command: Vec<String>,
+    /// Replaces the image's command when not empty.
+    pub args: Vec<String>,
+    /// Host name; may contain a template.
+    pub hostname: String,
+    /// `K=V` in the user's order; may contain templates.
+    pub env: Vec<String>,
+    /// Working directory; the image's when empty.
+    pub dir: String,
+    /// `user[:group]` by name or number; the image's when empty.
+    pub user: String,
+    /// Extra groups by name or number.
+    pub groups: Vec<String>,
+    /// A terminal instead of pipes.
+    pub tty: bool,
+    /// Keep stdin open.
+    pub open_stdin: bool,
+    /// Root file system read-only.
+    pub read_only: bool,
+    /// A tiny init as process 1; the node's default when absent.
+    pub init: Option<bool>,
+    /// Defaults to the image's stop signal, then SIGTERM, when empty.
+    pub stop_signal: String,
+    /// Time between that signal and SIGKILL; 10 s when absent.
+    pub stop_grace: Option<Span>,
+    pub mounts: Vec<Mount>,
+    /// Extra lines for /etc/hosts in the form `IP name [alias…]`.
+    pub hosts: Vec<String>,
+    /// Resolver settings; the node's when absent.
+    pub dns: Option<Dns>,
+    /// Kernel settings of the container's namespaces.
+    pub sysctls: BTreeMap<String, String>,
+    /// Capabilities added, in the form `CAP_NET_ADMIN`, or `ALL`.
+    pub cap_add: Vec<String>,
+    /// Capabilities dropped.
+    pub cap_drop: Vec<String>,
+    /// Resource limits of the processes.
+    pub ulimits: Vec<Ulimit>,
+    /// Host devices (Docker's services do not support them).
+    pub devices: Vec<Device>,
+    /// No new privileges by setuid files.
+    pub no_new_privileges: bool,
+    /// −1000…1000.
+    pub oom_score_adj: i32,
+    /// Health check; the image's when absent.
+    pub health: Option<Health>,
+    /// Secrets, each a file in memory below `/run/secrets`.
+    pub secrets: Vec<FileRef<SecretId>>,
+    /// Configs, each a file.
+    pub configs: Vec<FileRef<ConfigId>>,
+    /// Options that Docker's services lack, such as `privileged`.
+    #[serde(with = "Since::<3>")]
+    pub options: ContainerOptions,
+}
+
+/// Resolver settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Dns {
+    pub servers: Vec<IpAddr>,
+    pub search: Vec<String>,
+    pub options: Vec<String>,
+}
+
+/// One resource limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ulimit {
+    /// Name without `RLIMIT_`, in lower case: `nofile`.
+    pub name: String,
+    /// Soft limit; −1 is unlimited.
+    pub soft: i64,
+    /// Hard limit; −1 is unlimited.
+    pub hard: i64,
+}
+
+/// A host device exposed to the container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Device {
+    /// Path on the node.
+    pub path_on_host: String,
+    /// Path in the container.
+    pub path_in_container: String,
+    /// Some of `rwm`.
+    pub permissions: String,
+}
+
+/// A health check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Health {
+    /// `["NONE"]`, `["CMD", …]` or `["CMD-SHELL", command]`; empty inherits the image's.
+    pub test: Vec<String>,
+    /// Time between checks.
+    pub interval: Option<Span>,
+    /// Timeout of one check.
+    pub timeout: Option<Span>,
+    /// Failures in a row that make a container unhealthy.
+    pub retries: Option<u32>,
+    /// After the start, failures do not count for this long.
+    pub start_period: Option<Span>,
+    /// Time between checks during the start period.
+    pub start_interval: Option<Span>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mount {
+    /// Absolute path in the container.
+    pub target: String,
+    pub read_only: bool,
+    pub kind: MountKind,
+    /// The node creates the source of a bind mount as a directory if it is missing.
+    #[serde(with = "Since::<2>")]
+    pub create_source: bool,
+    /// Options of the local driver (`type`, `device`, `o`) for a volume that this mount creates.
+    #[serde(with = "Since::<2>")]
+    pub driver_options: Labels,
+    /// Mount options of a tmpfs, such as `exec` or `uid=1000`.
+    #[serde(with = "Since::<3>")]
+    pub tmpfs_options: Vec<String>,
+}
+
+impl Mount {
+    /// A mount with default options.
+    #[must_use]
+    pub const fn new(target: String, read_only: bool, kind: MountKind) -> Self {
+        Self {
+            target,
+            read_only,
+            kind,
+            create_source: false,
+            driver_options: Labels::new(),
+            tmpfs_options: Vec::new(),
+        }
+    }
+}
+
+/// The type and source of a mount.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MountKind {
+    /// A bind mount of a host path.
+    Bind {
+        /// Absolute path; may contain a template.
+        source: String,
+        propagation: Propagation,
+        /// Excludes submounts.
+        non_recursive: bool,
+    },
+    /// A volume, created on first use.
+    Volume {
+        /// Empty for an anonymous volume. May contain a template.
+        name: String,
+        /// Labels for a volume that this mount creates.
+        labels: Labels,
+        /// Do not fill a new volume from the image.
+        no_copy: bool,
+        /// A directory inside the volume; empty means its root.
+        subpath: String,
+    },
+    /// An in-memory file system.
+    Tmpfs {
+        /// 0 means the kernel's default, half of the memory.
+        size_bytes: u64,
+        /// Mode of the root; 0 is 1777.
+        mode: u32,
+    },
+    /// A read-only bind mount with an explicit `bind-recursive` option.
+    BindReadOnly {
+        /// As in [`MountKind::Bind`].
+        source: String,
+        propagation: Propagation,
+        /// Makes submounts read-only too, and rejects the task if the kernel cannot. If false,
+        /// submounts keep their flags.
+        recursive: bool,
+    },
+}
+
+/// Propagation of mounts below a bind mount.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Propagation {
+    /// Docker's default.
+    #[default]
+    Rprivate,
+    /// Not recursive.
+    Private,
+    /// Both ways, recursive.
+    Rshared,
+    /// Both ways.
+    Shared,
+    /// From the node, recursive.
+    Rslave,
+    /// From the node.
+    Slave,
+}
+
+/// Limits and reservations of a task.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resources {
+    /// 10⁻⁹ of a CPU; 0 is no limit.
+    pub limit_nano_cpus: u64,
+    /// 0 is no limit.
+    pub limit_memory_bytes: u64,
+    /// 0 is no limit.
+    pub limit_pids: u64,
+    /// Reserved CPU, in 10⁻⁹ of a CPU.
+    pub reserve_nano_cpus: u64,
+    pub reserve_memory_bytes: u64,
+    /// Counted resources: kind and number.
+    pub reserve_generic: Vec<(String, u64)>,
+}
+
+/// When an exited task is replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestartPolicy {
+    pub condition: RestartCondition,
+    /// Delay before the replacement starts.
+    pub delay: Span,
+    /// 0 is no limit.
+    pub max_attempts: u64,
+    /// Attempts older than this do not count; zero counts all.
+    pub window: Span,
+}
+
+impl Default for RestartPolicy {
+    fn default() -> Self {
+        Self {
+            condition: RestartCondition::Any,
+            delay: Span::from_secs(5),
+            max_attempts: 0,
+            window: Span::ZERO,
+        }
+    }
+}
+
+/// Which task exits cause a restart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestartCondition {
+    /// Never.
+    None,
+    /// Only when it failed.
+    OnFailure,
+    /// Always.
+    #[default]
+    Any,
+}
+
+/// Where tasks may run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// `key==value` or `key!=value`, validated with the spec.
+    pub constraints: Vec<String>,
+    /// `node.labels.X` or `engine.labels.X` to spread over.
+    pub spread: Vec<String>,
+    /// 0 is no limit.
+    pub max_replicas: u64,
+    /// Platforms of the image; empty matches all.
+    pub platforms: Vec<super::node::Platform>,
+}
+
+/// Where a container's output goes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogDriver {
+    /// `json-file`, `local` or `none`.
+    pub name: String,
+    /// `max-size`, `max-file`, …
+    pub options: Labels,
+}
+
+/// A task's attachment to a network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkAttachment {
+    pub network: NetworkId,
+    /// DNS aliases of the service on this network.
+    pub aliases: Vec<String>,
+}
+
+/// How a service is reached.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndpointSpec {
+    pub mode: EndpointMode,
+    /// Published ports as requested.
+    pub ports: Vec<Port>,
+}
+
+/// How a service name resolves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EndpointMode {
+    /// To one virtual IP address.
+    #[default]
+    Vip,
+    /// To the tasks' addresses (DNS round robin).
+    Dnsrr,
+}

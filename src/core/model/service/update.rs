@@ -1,0 +1,93 @@
+//! Configuration and status of service updates and rollbacks.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::time::{Span, Wall};
+
+/// How an update or a rollback proceeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateConfig {
+    /// Slots updated at once; 0 means all.
+    pub parallelism: u64,
+    /// Delay after each update step.
+    pub delay: Span,
+    pub on_failure: FailureAction,
+    /// How long a new task is monitored for failure.
+    pub monitor: Span,
+    /// Tolerated failures in millionths of the slots.
+    pub max_failure_ppm: u32,
+    pub order: UpdateOrder,
+}
+
+impl Default for UpdateConfig {
+    fn default() -> Self {
+        Self {
+            parallelism: 1,
+            delay: Span::ZERO,
+            on_failure: FailureAction::Pause,
+            monitor: Span::from_secs(5),
+            max_failure_ppm: 0,
+            order: UpdateOrder::StopFirst,
+        }
+    }
+}
+
+/// What a failed update does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailureAction {
+    /// Stops and waits for the user.
+    Pause,
+    /// Continues the update.
+    Continue,
+    /// Rolls back to the previous spec.
+    Rollback,
+}
+
+/// Which of the old and the new task goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UpdateOrder {
+    /// The old one stops before the new one starts.
+    StopFirst,
+    /// The new one runs before the old one stops.
+    StartFirst,
+}
+
+/// Progress of an update.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateStatus {
+    pub state: UpdateState,
+    pub started: Option<Wall>,
+    pub completed: Option<Wall>,
+    /// Status message in swarm's wording.
+    pub message: String,
+}
+
+/// The phase of an update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UpdateState {
+    /// Tasks are being replaced.
+    Updating,
+    /// Stopped after a failure.
+    Paused,
+    Completed,
+    /// A rollback is in progress.
+    RollbackStarted,
+    /// The rollback stopped after a failure.
+    RollbackPaused,
+    RollbackCompleted,
+}
+
+impl UpdateState {
+    /// The name in the Engine API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Updating => "updating",
+            Self::Paused => "paused",
+            Self::Completed => "completed",
+            Self::RollbackStarted => "rollback_started",
+            Self::RollbackPaused => "rollback_paused",
+            Self::RollbackCompleted => "rollback_completed",
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! Tasks, the unit of scheduling, with their states and status.
+
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
+
+use super::compose_labels::{CONTAINER_NAME, CONTAINER_NUMBER, is_one_off, project_and_service};
+use super::name::Name;
+use super::object::Meta;
+use super::resource::Generic;
+use super::service::{Labels, Port, RestartCondition, Service, TaskSpec};
+use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use crate::base::time::{Span, Wall};
+
+/// The status message of a preparing task whose node lacks its image.
+pub const MESSAGE_PULLING: &str = "pulling the image";
+
+/// The status message of a running task that is kept although its health check fails.
+pub(crate) const MESSAGE_UNHEALTHY: &str = "unhealthy";
+
+/// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
+/// measured on its monotonic clock.
+pub const LEASE: Span = Span::from_secs(5);
+
+/// If no daemon is running, the shim enforces the lease: it sends the stop signal at expiry, and
+/// SIGKILL after the shorter of the task's grace period and this.
+pub const LEASE_GRACE_SHIM: Span = Span::from_secs(1);
+
+/// The leader waits [`LEASE`] plus this before it starts a replacement. It covers
+/// [`LEASE_GRACE_SHIM`], clock drift, and a deposed leader that has not noticed yet.
+pub const LEASE_MARGIN: Span = Span::from_secs(2);
+
+/// A task as the store holds it. It is never restarted: its successor is a new task in its slot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    /// The task's id, also the name of its container.
+    pub id: TaskId,
+    /// Version and times.
+    pub meta: Meta,
+    pub service: ServiceId,
+    /// The service's name when the task was created.
+    pub service_name: Name,
+    /// 1… in a replicated service, 0 in a global one.
+    pub slot: u64,
+    /// Where it runs, once that is decided.
+    pub node: Option<NodeId>,
+    pub spec: TaskSpec,
+    /// `spec_version` of the service that `spec` is from.
+    pub spec_version: u64,
+    /// The service's labels when the task was created.
+    pub service_labels: Labels,
+    /// The service's ports when the task was created. Traffic reaches the task through these.
+    pub ports: Vec<Port>,
+    /// Its addresses, one for each network.
+    pub addresses: Vec<Address>,
+    /// The desired state. Only the manager writes it, and it never moves backwards.
+    pub desired: TaskState,
+    /// The observed state. Only the worker writes it, and it never moves backwards.
+    pub status: TaskStatus,
+    /// Which run of a job it belongs to.
+    pub job_iteration: u64,
+    /// The end of the restart delay, during which a replacement waits in `Ready`. For display only:
+    /// the manager uses its own deadline.
+    pub not_before: Option<Wall>,
+    /// The node's generic resources that are reserved for this task.
+    pub generic: Vec<Generic>,
+    /// The predecessor, if a disconnected worker created this task itself ([`TaskId::successor`])
+    /// and the managers adopted it later.
+    pub adopted_from: Option<TaskId>,
+}
+
+impl Task {
+    /// `service.slot.taskid`, or `service.nodeid.taskid` for a global service.
+    #[must_use]
+    pub fn container_name(&self) -> String {
+        format!("{}.{}", self.slot_name(), self.id)
+    }
+
+    /// `service.slot`, or `service.nodeid` for a global service.
+    #[must_use]
+    pub fn slot_name(&self) -> String {
+        format!("{}.{}", self.service_name, self.slot_or_node())
+    }
+
+    fn slot_or_node(&self) -> String {
+        match (self.slot, self.node) {
+            (0, Some(node)) => node.to_string(),
+            (slot, _) => slot.to_string(),
+        }
+    }
+
+    /// The name that the API shows for its container: Compose's name under `compose up`, otherwise
+    /// [`Self::container_name`].
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        let labels = &self.spec.container.labels;
+        let Some((project, service)) = project_and_service(labels) else {
+            return self.container_name();
+        };
+        match labels.get(CONTAINER_NAME) {
+            Some(name) => name.clone(),
+            None if is_one_off(labels) => {
+                format!("{project}-{service}-run-{:.12}", self.id.to_string())
+            }
+            None => format!("{project}-{service}-{}", self.slot_or_node()),
+        }
+    }
+
+    /// Whether `compose up` or `compose run` has created its service.
+    #[must_use]
+    pub fn is_from_compose(&self) -> bool {
+        super::compose_labels::is_compose(&self.spec.container.labels)
+    }
+
+    /// Whether its container runs, healthy or not.
+    #[must_use]
+    pub const fn has_running_container(&self) -> bool {
+        matches!(self.status.state, TaskState::Starting | TaskState::Running)
+    }
+
+    /// Whether its container runs or has exited.
+    #[must_use]
+    pub fn has_run(&self) -> bool {
+        self.has_running_container()
+            || self.status.exit_code.is_some()
+            || self.status.state == TaskState::Failed
+    }
+
+    /// The labels of its container: those of the spec, and swarm's own.
+    #[must_use]
+    pub fn container_labels(&self) -> Labels {
+        let swarm = [
+            ("node.id", self.node.map(|node| node.to_string()).unwrap_or_default()),
+            ("service.id", self.service.to_string()),
+            ("service.name", self.service_name.to_string()),
+            ("task", String::new()),
+            ("task.id", self.id.to_string()),
+            ("task.name", self.container_name()),
+        ];
+        let mut labels = self.spec.container.labels.clone();
+        if self.is_from_compose() && !is_one_off(&labels) {
+            labels.insert(CONTAINER_NUMBER.to_owned(), self.slot.max(1).to_string());
+        }
+        if let Some(name) = self.service_labels.get(CONTAINER_NAME) {
+            labels.insert(CONTAINER_NAME.to_owned(), name.clone());
+        }
+        labels.extend(swarm.map(|(key, value)| (format!("com.docker.swarm.{key}"), value)));
+        labels
+    }
+
+    /// Whether the desired state allows the task to run (to completion, for a job).
+    #[must_use]
+    pub fn should_run(&self) -> bool {
+        self.desired <= TaskState::Complete
+    }
+
+    /// Whether its node may still have to start this task, which is in `state`, or a successor.
+    #[must_use]
+    pub fn may_start(&self, state: TaskState) -> bool {
+        let restarts = match self.spec.restart.condition {
+            RestartCondition::None => false,
+            RestartCondition::OnFailure => state != TaskState::Complete,
+            RestartCondition::Any => {
+                (state, self.desired) != (TaskState::Complete, TaskState::Complete)
+            }
+        };
+        self.should_run() && (restarts || !state.is_terminal())
+    }
+
+    /// The lowest feature level at which a node can run the task.
+    #[must_use]
+    pub(crate) fn required_level(&self) -> u32 {
+        super::encoding::schema::required_level(self).max(self.spec.container.implicit_level())
+    }
+
+    /// Whether the task survives a failing health check.
+    #[must_use]
+    pub(crate) fn keeps_unhealthy(&self) -> bool {
+        self.spec.container.options.keep_unhealthy
+    }
+
+    /// The task is past scheduling, so its node receives it.
+    #[must_use]
+    pub fn is_assigned(&self) -> bool {
+        self.status.state >= TaskState::Assigned
+    }
+
+    /// Whether the task is allowed to run and has not terminated.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.should_run() && !self.status.state.is_terminal()
+    }
+
+    /// Whether an update must replace this task. A placement change alone does not count (swarmkit
+    /// `orchestrator.IsTaskDirty`).
+    #[must_use]
+    pub fn is_outdated(&self, service: &Service) -> bool {
+        self.spec_version != service.spec_version
+            && (self.spec.force_update != service.spec.task.force_update
+                || !self.has_definition_of(service))
+    }
+
+    /// Whether the task is outdated only because the user has restarted its service.
+    #[must_use]
+    pub fn awaits_restart(&self, service: &Service) -> bool {
+        self.is_outdated(service) && self.has_definition_of(service)
+    }
+
+    fn has_definition_of(&self, service: &Service) -> bool {
+        let (current, desired) = (&self.spec, &service.spec.task);
+        current.container.is_equivalent(&desired.container)
+            && current.resources == desired.resources
+            && current.restart == desired.restart
+            && current.log == desired.log
+            && current.networks == desired.networks
+            && current.on_disconnect == desired.on_disconnect
+            && self.ports == service.ports
+    }
+}
+
+/// One address of a task, or of a service on a network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Address {
+    pub network: NetworkId,
+    /// The address; a task has it as a /32 on its veth.
+    pub address: Ipv4Addr,
+}
+
+/// The observed or desired state of a task (swarmkit `api/types.proto` TaskState), in lifecycle
+/// order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum TaskState {
+    /// Created by the orchestrator.
+    New,
+    /// Addresses and ports are allocated.
+    Pending,
+    /// A node is chosen.
+    Assigned,
+    /// The node has received it.
+    Accepted,
+    /// The node is pulling the image and creating the container.
+    Preparing,
+    /// Created, not started.
+    Ready,
+    /// Started, not yet healthy.
+    Starting,
+    Running,
+    /// Exited on its own with code 0.
+    Complete,
+    /// Stopped on request.
+    Shutdown,
+    /// Failed at or after its start.
+    Failed,
+    /// Could not be started.
+    Rejected,
+    /// Desired state only: delete the task once it has terminated.
+    Remove,
+    /// Its node has been gone for too long.
+    Orphaned,
+}
+
+impl TaskState {
+    /// The name in the Engine API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Pending => "pending",
+            Self::Assigned => "assigned",
+            Self::Accepted => "accepted",
+            Self::Preparing => "preparing",
+            Self::Ready => "ready",
+            Self::Starting => "starting",
+            Self::Running => "running",
+            Self::Complete => "complete",
+            Self::Shutdown => "shutdown",
+            Self::Failed => "failed",
+            Self::Rejected => "rejected",
+            Self::Remove => "remove",
+            Self::Orphaned => "orphaned",
+        }
+    }
+
+    /// The task will not run any more.
+    #[must_use]
+    pub fn is_terminal(self) -> bool {
+        self > Self::Running
+    }
+}
+
+/// What a worker observed of a task.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskStatus {
+    pub state: TaskState,
+    /// When the task entered `state`.
+    pub timestamp: Wall,
+    /// Swarm's message for the phase: `created`, `preparing`, `started`, …
+    pub message: String,
+    /// What went wrong; empty when nothing did.
+    pub err: String,
+    /// Process id of the container's first process on its node; 0 when there is none.
+    pub pid: u32,
+    /// Set once the container has exited.
+    pub exit_code: Option<i32>,
+    /// Host-mode ports, with the numbers that the node bound.
+    pub ports: Vec<Port>,
+}
+
+impl TaskStatus {
+    /// Whether the task keeps running although its health check fails. `err` has the cause.
+    #[must_use]
+    pub fn is_unhealthy(&self) -> bool {
+        self.state == TaskState::Running && self.message == MESSAGE_UNHEALTHY
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::fixture as sample;
+    use crate::model::object::Object;
+    use crate::model::service::OnDisconnect;
+
+    #[test]
+    fn on_disconnect_change_outdates_a_task_but_placement_does_not() {
+        let mut task = sample::task();
+        let Object::Service(mut service) = sample::objects().remove(3) else { unreachable!() };
+        task.ports.clone_from(&service.ports);
+        service.spec_version += 1;
+        assert!(!task.is_outdated(&service), "the spec is unchanged");
+        service.spec.task.placement.max_replicas += 1;
+        assert!(!task.is_outdated(&service), "only the placement changed");
+        service.spec.task.on_disconnect = OnDisconnect::Keep;
+        assert!(task.is_outdated(&service));
+    }
+}

@@ -1,0 +1,185 @@
+//! The identity of a node's copy of a volume, and the rule that decides whether a task may use it.
+//!
+//! A node gives each copy a random ID. The leader records that ID when a service claims the copy,
+//! and issues a generation that is higher than any earlier one of that volume name. The node stores
+//! both beside the data. A move, an import and a release each lead to a new generation.
+//!
+//! A node also reports the IDs of the copies that the user removed or replaced. That is how the
+//! leader distinguishes a choice from a loss.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The feature level from which claims name a copy, and cover bind mounts.
+pub const LEVEL: u32 = 7;
+
+/// How many IDs of removed copies a node keeps, besides those that a claim still names. The oldest
+/// is dropped first.
+const REMOVED_MAX: usize = 64;
+
+/// The status message of a task that its node does not start, because its data is not there.
+pub const MESSAGE_AWAITS_DATA: &str = "waiting for its data";
+
+/// The identity of one copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stamp {
+    /// 0 if the node cannot store an ID, or runs an older release.
+    pub id: u64,
+    /// 0 until a service claims the copy.
+    pub generation: u64,
+}
+
+impl Stamp {
+    /// The stamp of a copy that a move publishes. The leader and the target both compute it. Each
+    /// volume of the move needs its own ID, because a node reports removals by ID alone.
+    #[must_use]
+    pub fn of_move(id: u64, volume: &str) -> Self {
+        // FNV-1a.
+        let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        let bytes = id.to_le_bytes().into_iter().chain(volume.bytes());
+        Self { id: bytes.fold(0xcbf2_9ce4_8422_2325, mix).max(1), generation: 0 }
+    }
+}
+
+/// What a claim requires of its node's copy. For a bind source it is the default, which only
+/// requires that the path exists.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClaimedCopy {
+    /// The stamp that the node last reported.
+    pub stamp: Stamp,
+    /// The generation that the node has to store.
+    pub generation: u64,
+}
+
+/// The claims on one node, by volume name or bind source.
+pub type Claims = BTreeMap<String, ClaimedCopy>;
+
+/// Why a node's copy is not the claimed one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mismatch {
+    Missing,
+    /// The node has an older copy, or one that it cannot identify.
+    Outdated,
+}
+
+impl ClaimedCopy {
+    /// Whether the user has removed this copy or replaced it with `found`.
+    #[must_use]
+    pub(crate) fn was_removed(&self, found: Option<Stamp>, removed: &[u64]) -> bool {
+        removed.contains(&self.stamp.id) && found.is_none_or(|it| it.id != self.stamp.id)
+    }
+
+    /// Checks that a task may use the node's copy `found`, or create the volume if there is none.
+    ///
+    /// # Errors
+    /// If the task would start on empty or older data that the user has not chosen.
+    pub fn check(&self, found: Option<Stamp>, removed: &[u64]) -> Result<(), Mismatch> {
+        match found {
+            _ if self.was_removed(found, removed) => Ok(()),
+            None => Err(Mismatch::Missing),
+            Some(it) if it.id == self.stamp.id && it.generation >= self.stamp.generation => Ok(()),
+            // The claim is older than the copy, as after a restore.
+            Some(it) if it.generation > self.generation => Ok(()),
+            Some(_) => Err(Mismatch::Outdated),
+        }
+    }
+
+    /// The stamp that the node has to store in place of `found`, if any.
+    #[must_use]
+    pub fn raise(&self, found: Stamp) -> Option<Stamp> {
+        let is_due = (self.stamp.generation..self.generation).contains(&found.generation);
+        (is_due && found.id == self.stamp.id)
+            .then_some(Stamp { generation: self.generation, ..found })
+    }
+}
+
+impl Mismatch {
+    /// The cause and the remedy, for a task's status.
+    #[must_use]
+    pub fn explain(self, name: &str, node: &str) -> String {
+        match self {
+            Self::Missing if super::volume::is_bind(name) => format!(
+                "bind source {name:?} is no longer on {node}: bring it back, create it to start \
+                 empty, or run 'skep volume release {name}'"
+            ),
+            Self::Missing => format!(
+                "volume {name:?} is no longer on {node}: import a backup with 'skep volume import \
+                 {name}', or run 'skep volume release {name}' to use another copy or an empty one. \
+                 If it had driver options, 'skep volume create' it with them instead"
+            ),
+            Self::Outdated => format!(
+                "volume {name:?} on {node} is not the copy that was last in use, and may be older: \
+                 to use it anyway, run 'skep volume release --to {node} {name}'"
+            ),
+        }
+    }
+}
+
+/// Adds the copy `found` of a volume to `removed`, after the user has removed or replaced it.
+pub fn record_removal(removed: &mut Vec<u64>, claims: &Claims, name: &str, found: Stamp) {
+    // A released copy was superseded, so its removal must not satisfy the claim of an older store.
+    if found.id != 0 && (found.generation == 0 || claims.contains_key(name)) {
+        removed.retain(|id| *id != found.id);
+        removed.push(found.id);
+    }
+    let is_unclaimed = |id: &u64| claims.values().all(|it| it.stamp.id != *id);
+    let mut surplus =
+        removed.iter().filter(|id| is_unclaimed(id)).count().saturating_sub(REMOVED_MAX);
+    removed.retain(|id| {
+        let is_dropped = surplus > 0 && is_unclaimed(id);
+        surplus -= usize::from(is_dropped);
+        !is_dropped
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn stamp(id: u64, generation: u64) -> Stamp {
+        Stamp { id, generation }
+    }
+
+    #[test]
+    fn only_the_claimed_copy_or_the_users_choice_passes() {
+        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 3 };
+        for (found, removed, expected, raised) in [
+            (Some(stamp(7, 2)), &[][..], Ok(()), Some(stamp(7, 3))),
+            (Some(stamp(7, 3)), &[], Ok(()), None),
+            (Some(stamp(7, 1)), &[], Err(Mismatch::Outdated), None),
+            (Some(stamp(7, 1)), &[7], Err(Mismatch::Outdated), None),
+            (Some(stamp(8, 2)), &[], Err(Mismatch::Outdated), None),
+            (Some(stamp(8, 4)), &[], Ok(()), None),
+            (Some(stamp(8, 0)), &[7], Ok(()), None),
+            (Some(Stamp::default()), &[], Err(Mismatch::Outdated), None),
+            (None, &[], Err(Mismatch::Missing), None),
+            (None, &[8], Err(Mismatch::Missing), None),
+            (None, &[7], Ok(()), None),
+        ] {
+            assert_eq!(claimed.check(found, removed), expected, "{found:?}, removed {removed:?}");
+            assert_eq!(found.and_then(|it| claimed.raise(it)), raised, "{found:?}");
+        }
+    }
+
+    #[test]
+    fn removing_one_volume_of_a_move_does_not_excuse_the_loss_of_another() {
+        let claimed = ClaimedCopy { stamp: Stamp::of_move(9, "db"), generation: 2 };
+        assert_eq!(claimed.check(None, &[Stamp::of_move(9, "uploads").id]), Err(Mismatch::Missing));
+        assert_eq!(
+            claimed.stamp.id, 0x16b5_f8e4_b878_850e,
+            "nodes of different releases must agree"
+        );
+    }
+
+    #[test]
+    fn removals_are_bounded_and_keep_the_claimed_copy() {
+        let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 2 };
+        let (claims, mut removed) = (Claims::from([("db".to_owned(), claimed)]), Vec::new());
+        record_removal(&mut removed, &claims, "released", stamp(5, 1));
+        record_removal(&mut removed, &claims, "db", claimed.stamp);
+        assert_eq!(removed, [7]);
+        (100..200).for_each(|id| record_removal(&mut removed, &claims, "new", stamp(id, 0)));
+        assert_eq!(removed, [7].into_iter().chain(136..200).collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,157 @@
+//! The stored record of a volume move. `logic::volume_moves` describes the protocol.
+
+use serde::{Deserialize, Serialize};
+
+use super::encoding::wire::{self, Kind, WireError};
+use crate::base::id::NodeId;
+
+/// The kind of the store resources that hold a [`VolumeMove`]. Their name is the move's id.
+pub const RESOURCE_KIND: &str = "volume-move";
+
+/// The feature level that the cluster and both nodes need.
+pub const LEVEL: u32 = 5;
+
+/// The most unfinished moves. A further one is refused.
+pub(crate) const MOVES_MAX: usize = 512;
+
+/// The most finished moves that remain when a move starts. The oldest are removed.
+pub(crate) const HISTORY_MAX: usize = 64;
+
+/// The most volumes in one move. A larger group is refused.
+pub(crate) const GROUP_MAX: usize = 64;
+
+/// The most services that a record names. Others move without being named.
+pub(crate) const SERVICES_MAX: usize = 64;
+
+/// The longest stored error message in bytes. A longer one is truncated.
+pub const ERROR_BYTES_MAX: usize = 1 << 10;
+
+/// A move's id is the log index with the epoch above it, because a recovered cluster may continue
+/// from an older index. After a restore the epoch is a Unix time, which needs 32 bits.
+pub(crate) const EPOCH_SHIFT: u32 = 32;
+
+const RECORD_BYTES_MAX: usize = 64 << 10;
+const VERSION: u16 = 1;
+
+/// A move of a group of volumes from one node to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeMove {
+    /// Higher than the id of every earlier move of the cluster.
+    pub id: u64,
+    /// The requested volume, then those that must be on the same node.
+    pub volumes: Vec<String>,
+    /// The services that mounted them when the move started.
+    pub services: Vec<String>,
+    /// The source node.
+    pub from: NodeId,
+    /// Its name, for messages.
+    pub from_name: String,
+    /// The target node.
+    pub to: NodeId,
+    /// Its name, for messages.
+    pub to_name: String,
+    pub phase: Phase,
+    /// Why the move was aborted, or why a completed move kept the source's copy.
+    pub error: String,
+}
+
+/// The phases of a move, in order. An abort skips to `Aborting`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Phase {
+    /// Tasks run on the source during the first copy.
+    Copying,
+    /// Tasks stop. The final copy follows.
+    Stopping,
+    /// The claims name the target, whose verified copy is not a volume yet. Tasks still wait.
+    Committed,
+    /// Tasks run on the target. The source's copy has yet to be removed.
+    Published,
+    Completed,
+    /// Tasks run on the source. The target's staging copy has yet to be removed.
+    Aborting,
+    Failed,
+}
+
+/// A request to start a move or to change its phase.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveCommand {
+    /// Starts a move. The leader chooses a node that is not given.
+    Start { volume: String, from: Option<NodeId>, to: Option<NodeId> },
+    /// The work of `phase` is done. Refused if the move is in another phase.
+    Advance { id: u64, phase: Phase },
+    /// The work of `phase` has failed. Refused if the move is in another phase.
+    Abort { id: u64, phase: Phase, error: String },
+    /// Aborts a move at the user's request, unless tasks may have started on the target.
+    Cancel { id: u64 },
+}
+
+impl Phase {
+    /// Whether the move needs no more work.
+    #[must_use]
+    pub const fn is_finished(self) -> bool {
+        matches!(self, Self::Completed | Self::Failed)
+    }
+
+    /// Whether the move excludes other moves and releases of its volumes.
+    #[must_use]
+    pub fn locks_volumes(self) -> bool {
+        self <= Self::Published
+    }
+
+    /// Whether tasks that mount the volumes must not run.
+    #[must_use]
+    pub const fn blocks_tasks(self) -> bool {
+        matches!(self, Self::Stopping | Self::Committed)
+    }
+
+    /// The name in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Copying => "copying",
+            Self::Stopping => "stopping",
+            Self::Committed => "committed",
+            Self::Published => "published",
+            Self::Completed => "completed",
+            Self::Aborting => "aborting",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+impl VolumeMove {
+    /// Whether the move includes this volume and [locks](Phase::locks_volumes) it.
+    #[must_use]
+    pub fn locks(&self, volume: &str) -> bool {
+        self.phase.locks_volumes() && self.volumes.iter().any(|name| name == volume)
+    }
+
+    /// The log index at which the move started.
+    #[must_use]
+    pub(crate) const fn start_index(&self) -> u64 {
+        self.id & ((1 << EPOCH_SHIFT) - 1)
+    }
+
+    /// Says that one of the move's volumes is moving.
+    #[must_use]
+    pub fn describe(&self, volume: &str) -> String {
+        format!("volume {volume:?} is moving from {} to {}", self.from_name, self.to_name)
+    }
+
+    /// The payload of the store resource.
+    ///
+    /// # Errors
+    /// When the record is too large.
+    pub fn encode(&self) -> Result<Vec<u8>, WireError> {
+        wire::encode(Kind::VOLUME_MOVE, VERSION, self, RECORD_BYTES_MAX)
+    }
+
+    /// Reads the payload of a store resource.
+    ///
+    /// # Errors
+    /// When the payload is malformed or of an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        let (frame, _rest) = wire::split(bytes, RECORD_BYTES_MAX)?;
+        frame.decode(Kind::VOLUME_MOVE, VERSION)
+    }
+}

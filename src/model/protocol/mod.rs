@@ -1,9 +1,0 @@
-//! Messages between nodes, between proxies, and between the daemon and its proxy.
-
-pub(crate) mod arp;
-pub mod control;
-pub mod delivery;
-pub mod peer;
-pub mod relay;
-pub mod route;
-pub mod tunnel;
