@@ -8,7 +8,7 @@ set -euo pipefail
 binary=$1 licences=$2 version=$3 target=$4 out=$5
 name=skep-$version-$target
 top=$(cd "$(dirname "$0")/.." && pwd)
-completions=$top/src/cli/completion
+completions=$top/src/cli/commands/completion
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-0} LC_ALL=C
 umask 022
 

@@ -4,23 +4,16 @@
 //! running a daemon, are injected as [`Hooks`].
 
 pub mod args;
-mod backup;
 pub mod client;
-mod cluster_check;
 pub mod commands;
-pub mod completion;
-mod container;
 pub mod context;
 pub mod credentials;
-mod dashboard;
 pub mod error;
 pub(crate) mod input;
 mod local_only;
 mod node_warnings;
 pub mod output;
 pub mod parse;
-pub mod service;
-pub mod stack;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -31,7 +24,6 @@ use argh::{ArgsInfo, FromArgs};
 use self::args::argv::EarlyExit;
 use crate::cli::args::argv;
 use crate::cli::args::help;
-use crate::cli::commands::exec;
 use crate::cli::commands::host;
 use crate::cli::commands::image;
 use crate::cli::commands::login;
@@ -42,10 +34,13 @@ use crate::cli::commands::swarm;
 use crate::cli::commands::system;
 use crate::cli::commands::unlock;
 use crate::cli::commands::volume;
+use crate::cli::commands::{
+    backup, cluster_check, completion, container, dashboard, exec, service, stack,
+};
 use crate::cli::input::join_file;
 use args::{Command, Skep};
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use backup::fuzz::header as fuzz_backup_header;
+pub(crate) use commands::backup::fuzz::header as fuzz_backup_header;
 use context::{Context, columns, error_line};
 pub(crate) use error::CliError;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::nodes::{NodeClient, request_all};
 use super::{Client, encode};
-use crate::cli::CliError;
+use crate::cli::error::CliError;
 use crate::model::engine::node::Node;
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::volume::DataStatus;

@@ -11,7 +11,7 @@ use ureq_proto::http::request::Builder;
 use ureq_proto::http::response::Parts;
 
 use super::{Payload, Response};
-use crate::cli::CliError;
+use crate::cli::error::CliError;
 
 /// Maximum size of a response head, and of a line between chunks.
 const HEAD_BYTES_MAX: usize = 64 << 10;

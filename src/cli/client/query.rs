@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Client, encode};
-use crate::cli::CliError;
+use crate::cli::error::CliError;
 use crate::cli::parse::value::Filter;
 use crate::model::engine::system::Info;
 pub(crate) use crate::model::image::reference::{has_tag, strip_digest};

@@ -9,11 +9,11 @@ use crate::base::escape;
 use crate::cli::args::system::Events;
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Payload, encode};
+use crate::cli::commands::service::logs::parse_time;
 use crate::cli::context::{Context, Rendered};
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
 use crate::cli::output::template::Template;
-use crate::cli::service::logs::parse_time;
 use crate::model::engine::event::EventMessage;
 
 pub(crate) fn run(args: &Events, ctx: &mut Context) -> Result<(), CliError> {

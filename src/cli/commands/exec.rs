@@ -15,9 +15,9 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 
 use crate::cli::args::exec::Exec;
 use crate::cli::client::{Client, encode};
+use crate::cli::commands::service::environment;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
-use crate::cli::service::environment;
 use crate::model::engine::exec::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
 use crate::model::engine::stream::{FRAME_HEADER, StdStream};
 

@@ -1,9 +1,9 @@
 //! `inspect`: finds objects by name or ID, whatever their type.
 
-use crate::cli::CliError;
 use crate::cli::args::container::InspectAny;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
+use crate::cli::error::CliError;
 use crate::cli::error::plain;
 use crate::cli::output::format;
 

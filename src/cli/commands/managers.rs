@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::cli::CliError;
 use crate::cli::client::Client;
 use crate::cli::context::Context;
+use crate::cli::error::CliError;
 use crate::model::engine::node::Node;
 
 const WARNING: &str = "WARNING: the swarm now has two managers, and loses its quorum if either one \

@@ -1,5 +1,10 @@
-//! The commands, one module for each Docker command group. `service` and `stack` are one level up.
+//! The commands, one module for each Docker command group.
 
+pub mod backup;
+pub mod cluster_check;
+pub mod completion;
+pub mod container;
+pub mod dashboard;
 pub(crate) mod dial_stdio;
 pub(crate) mod disk_usage;
 pub(crate) mod events;
@@ -16,6 +21,8 @@ pub mod network;
 pub mod node;
 pub mod payload;
 pub(crate) mod prune;
+pub mod service;
+pub mod stack;
 pub mod swarm;
 pub mod system;
 pub mod tasks;

@@ -3,12 +3,12 @@
 use crate::cli::args::network::{Create, Inspect, Ls, NetworkCommand, Prune, Rm};
 use crate::cli::client::encode;
 use crate::cli::client::query::Filters;
+use crate::cli::commands::service::create::labels;
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
 use crate::cli::output::table::natural_cmp;
-use crate::cli::service::create::labels;
 use crate::model::engine::network::{
     Ipam, IpamConfig, NetworkCreate, NetworkCreated, NetworkResource, NetworksPruneReport,
 };

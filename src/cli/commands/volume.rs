@@ -4,13 +4,13 @@ use crate::base::units::human_size;
 use crate::cli::args::volume::{Create, Inspect, Ls, Prune, Rm, VolumeCommand};
 use crate::cli::client::query::{Filters, capitalize};
 use crate::cli::client::{Client, encode};
+use crate::cli::commands::service::create::labels;
+use crate::cli::commands::service::update::warn;
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
 use crate::cli::output::table::natural_cmp;
-use crate::cli::service::create::labels;
-use crate::cli::service::update::warn;
 use crate::model::engine::node::Node;
 use crate::model::engine::system::Info;
 use crate::model::engine::volume::{

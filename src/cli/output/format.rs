@@ -7,8 +7,8 @@ use super::table;
 use super::template::Template;
 use super::template::types::{HEADING, ROW};
 use crate::base::escape;
-use crate::cli::CliError;
 use crate::cli::context::{Context, Rendered};
+use crate::cli::error::CliError;
 use crate::cli::error::plain;
 use crate::model::engine::Labels;
 

@@ -2,8 +2,8 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 
-use crate::cli::CliError;
 use crate::cli::context::Context;
+use crate::cli::error::CliError;
 use crate::cli::error::plain;
 use crate::model::engine::stream::{FRAME_HEADER, StdStream};
 

@@ -130,7 +130,7 @@ fn page_is_small_and_self_contained() {
     let mock = Mock::start(Vec::new());
     let dashboard = Dashboard::start(&mock, &["--listen", "0"]);
     let mut total = 0;
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/dashboard/page");
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/commands/dashboard/page");
     for entry in std::fs::read_dir(folder).unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
         let content = std::fs::read_to_string(entry.path()).unwrap();

@@ -1,0 +1,141 @@
+//! `check --cluster`: has every node run its probes, evaluates the results and prints them.
+//!
+//! This module collects the results through the manager. Every request has a timeout, and a node's
+//! first failed request is also its last. The other modules are pure.
+
+mod evaluate;
+mod findings;
+mod ports;
+#[cfg(test)]
+mod tests;
+
+use std::time::Instant;
+
+use self::findings::Verdict;
+use crate::cli::client::Client;
+use crate::cli::client::nodes::{NodeClient, request_all};
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::cli::node_warnings::{self, labels};
+use crate::cli::output::age::parse_micros;
+use crate::cli::output::table::natural_cmp;
+use crate::model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
+use crate::model::engine::usage::Usage;
+
+/// Longer than the manager takes to report that it cannot connect to a node.
+const TIMEOUT_SECS: u64 = 8;
+
+/// Longer than a node's probes take, and than a manager waits for a leader.
+const PROBE_TIMEOUT_SECS: u64 = 20;
+
+/// A clock is read at most this often, until a round trip is shorter than [`FAST_MICROS`].
+const CLOCK_SAMPLES_MAX: usize = 3;
+const FAST_MICROS: i64 = 500_000;
+
+/// A node and its results.
+#[derive(Clone, Debug)]
+struct CheckedNode {
+    /// Unique within the cluster, and safe to print.
+    name: String,
+    member: Member,
+    report: Result<Report, Unchecked>,
+}
+
+/// Why a node has no results.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Unchecked {
+    OlderRelease,
+    Unreachable(String),
+}
+
+/// The results of one node.
+#[derive(Clone, Debug, Default)]
+struct Report {
+    probes: NodeProbes,
+    warnings: Vec<Warning>,
+    disk_available: u64,
+    clock: ClockSample,
+}
+
+/// A node's wall clock at the start of the check, in microseconds.
+#[derive(Clone, Copy, Debug, Default)]
+struct ClockSample {
+    micros: i64,
+    /// The maximum error: half of the round-trip time.
+    error: i64,
+}
+
+/// Checks the cluster. Fails if any check fails.
+pub(crate) fn run(ctx: &mut Context) -> Result<(), CliError> {
+    let mut cluster: Membership = match ctx.client.get_within("/skep/check", PROBE_TIMEOUT_SECS) {
+        Err(error) if error.is_not_found() => {
+            return Err(plain("this node's daemon is an older release: run 'skep upgrade FILE'"));
+        }
+        response => response?,
+    };
+    let members = std::mem::take(&mut cluster.members);
+    let names: Vec<_> = members.iter().map(|it| (&*it.hostname, &*it.addr)).collect();
+    let client = |(member, hostname): (&Member, String)| NodeClient {
+        id: member.id.clone(),
+        hostname,
+        client: ctx.client.on_node(&member.id),
+    };
+    let clients: Vec<NodeClient> = members.iter().zip(labels(&names)).map(client).collect();
+    let start = Instant::now();
+    // A node that is down is asked too: it may only have lost its own connections to the managers.
+    let reports = request_all(&clients, |client| fetch_report(client, start));
+    let mut nodes = Vec::new();
+    for ((member, client), report) in members.into_iter().zip(clients).zip(reports) {
+        let report = match report {
+            // The read-only socket does not allow probes.
+            Err(error @ CliError::Daemon { status: 403, .. }) if member.is_local => {
+                return Err(error);
+            }
+            report => report.map_err(|error| Unchecked::new(error, &member)),
+        };
+        nodes.push(CheckedNode { name: client.hostname, member, report });
+    }
+    nodes.sort_by(|a, b| natural_cmp(&a.name, &b.name));
+    let findings = evaluate::evaluate(&cluster, &nodes);
+    ctx.print(&findings.render())?;
+    if findings.count(Verdict::Failed) > 0 { Err(CliError::Reported) } else { Ok(()) }
+}
+
+fn fetch_report(client: &Client, start: Instant) -> Result<Report, CliError> {
+    let warnings = node_warnings::fetch(client, TIMEOUT_SECS)?.warnings;
+    let elapsed = || i64::try_from(start.elapsed().as_micros()).unwrap_or(i64::MAX);
+    let (mut clock, mut disk_available) = (ClockSample { micros: 0, error: i64::MAX }, 0);
+    for _ in 0..CLOCK_SAMPLES_MAX {
+        let sent = elapsed();
+        let usage: Usage = client.get_within("/skep/usage?containers=0", TIMEOUT_SECS)?;
+        let error = (elapsed() - sent) / 2;
+        let time = parse_micros(&usage.read).ok_or_else(|| plain("it sent an invalid time"))?;
+        if error < clock.error {
+            clock = ClockSample { micros: time - (sent + error), error };
+        }
+        disk_available = usage.node.disk_available;
+        if 2 * error < FAST_MICROS {
+            break;
+        }
+    }
+    let probes = client.post_within("/skep/check", PROBE_TIMEOUT_SECS)?;
+    Ok(Report { probes, warnings, disk_available, clock })
+}
+
+impl Unchecked {
+    /// Removes the node's ID and address from the reason, so that equal reasons can be grouped.
+    fn new(error: CliError, member: &Member) -> Self {
+        let reason = match error {
+            error if error.is_not_found() => return Self::OlderRelease,
+            CliError::Daemon { message, .. } if message.contains("runs an older release") => {
+                return Self::OlderRelease;
+            }
+            CliError::Daemon { message, .. } => message
+                .replace(&format!("node {} is not available: ", member.id), "")
+                .replace(&format!("{}:", member.addr), "port "),
+            CliError::Connection { .. } => NO_RESPONSE.to_owned(),
+            error => error.to_string(),
+        };
+        Self::Unreachable(reason)
+    }
+}

@@ -1,0 +1,117 @@
+//! Keeps the feed up to date while a page is open.
+//!
+//! Nodes, services, usage and events each have a thread, so that a slow request for one delays none
+//! of the others. An event triggers a poll at once. The regular polls catch changes that have no
+//! event, such as the reason why a task is pending.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use super::feed::{Feed, Resource};
+use super::{events, summary, usage};
+use crate::cli::client::Client;
+use crate::cli::client::query::Filters;
+use crate::cli::error::CliError;
+use crate::model::engine::node::Node;
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Minimum time between two polls of a resource, however many events arrive.
+const POLL_PAUSE: Duration = Duration::from_millis(200);
+
+/// Longer than a manager waits for a leader, so that a lost quorum is reported as such.
+const TIMEOUT_SECS: u64 = 15;
+
+/// Fragments of the daemon's errors, and the condition that the page shows. The first match wins.
+const CONDITIONS: [(&str, &str); 4] = [
+    ("The swarm does not have a leader", "no-quorum"),
+    ("Worker nodes can't be used", "worker"),
+    ("This node is not a swarm manager", "no-swarm"),
+    ("needs to be unlocked", "locked"),
+];
+
+/// The polling threads. They exit after this is dropped.
+#[derive(Debug)]
+pub(super) struct Poller {
+    pub(super) feed: Arc<Feed>,
+}
+
+impl Poller {
+    pub(super) fn start(client: &Client) -> io::Result<Self> {
+        let poller = Self { feed: Arc::default() };
+        let threads: [fn(&Client, &Feed); 4] =
+            [poll_nodes, poll_services, usage::poll, events::follow];
+        for run in threads {
+            let (client, feed) = (client.clone(), Arc::clone(&poller.feed));
+            thread::Builder::new().spawn(move || run(&client, &feed))?;
+        }
+        Ok(poller)
+    }
+}
+
+impl Drop for Poller {
+    fn drop(&mut self) {
+        self.feed.close();
+    }
+}
+
+fn poll_nodes(client: &Client, feed: &Feed) {
+    while feed.is_open() {
+        let result = client.get_within::<Vec<Node>>("/nodes", TIMEOUT_SECS);
+        let ready = result.iter().flatten().filter(|node| node.status.state == "ready");
+        feed.set_ready_nodes(ready.map(|node| node.id.clone()).collect());
+        let result = result.map(|nodes| feed.publish("nodes", &summary::nodes(&nodes)));
+        feed.publish("nodesError", &describe(result));
+        feed.sleep(POLL_PAUSE);
+        feed.wait_until_stale(Resource::Nodes, POLL_INTERVAL);
+    }
+}
+
+fn poll_services(client: &Client, feed: &Feed) {
+    while feed.is_open() {
+        let started = Instant::now();
+        let result = fetch_workload(client).map(|workload| feed.publish("workload", &workload));
+        feed.publish("workloadError", &describe(result));
+        // The task list can be large. This leaves a slow manager idle for half of the time.
+        feed.sleep(started.elapsed().clamp(POLL_PAUSE, POLL_INTERVAL));
+        feed.wait_until_stale(Resource::Services, POLL_INTERVAL);
+    }
+}
+
+fn fetch_workload(client: &Client) -> Result<Value, CliError> {
+    let services: Vec<Service> = client.get_within("/services?status=true", TIMEOUT_SECS)?;
+    let tasks: Vec<Task> = client.get_within("/tasks", TIMEOUT_SECS)?;
+    let mut up_to_date = BTreeSet::new();
+    if services.iter().any(summary::has_unfinished_update) {
+        let filters =
+            Filters::default().with("_up-to-date", "true").with("desired-state", "running");
+        let tasks: Vec<Task> = client.get_within(&filters.append_to("/tasks")?, TIMEOUT_SECS)?;
+        up_to_date.extend(tasks.into_iter().map(|task| task.id));
+    }
+    Ok(summary::workload(&services, &tasks, &up_to_date))
+}
+
+/// The condition and message of a failed poll, or `null`.
+fn describe(result: Result<(), CliError>) -> Value {
+    let (condition, message) = match result {
+        Ok(()) => return Value::Null,
+        Err(CliError::Daemon { message, .. }) => {
+            let known = CONDITIONS.iter().find(|(fragment, _)| message.contains(fragment));
+            (known.map_or("error", |(_, condition)| condition), message)
+        }
+        // serde's message can quote a value from the response.
+        Err(CliError::BadJson(_)) => ("error", "The daemon's response is not valid.".to_owned()),
+        Err(CliError::Connection { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => {
+            ("unreachable", format!("The daemon did not respond within {TIMEOUT_SECS} seconds."))
+        }
+        Err(error) => ("unreachable", error.to_string()),
+    };
+    json!({ "condition": condition, "message": message })
+}

@@ -1,0 +1,156 @@
+//! Copies the fields of nodes, services and tasks that the page shows.
+//!
+//! **Invariant:** this is an allowlist. It has no environment, command, mount, label, secret or
+//! config, because any of them may contain credentials.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use crate::cli::client::query::{ellipsis, strip_digest};
+use crate::cli::commands::service::ls::mode;
+use crate::cli::commands::stack::progress::is_periodic;
+use crate::cli::output::{age, cause};
+use crate::compose::stack::LABEL_NAMESPACE;
+use crate::model::engine::node::Node;
+use crate::model::engine::service::{PortConfig, Service};
+use crate::model::engine::task::{Task, TaskSpec};
+
+/// Maximum number of stopped tasks per slot. Older ones are omitted.
+const SLOT_HISTORY_MAX: usize = 3;
+
+/// Maximum length of an error, in characters. A longer one is truncated.
+const ERROR_CHARS_MAX: usize = 1_000;
+
+pub(super) fn nodes(nodes: &[Node]) -> Value {
+    nodes.iter().map(node).collect()
+}
+
+fn node(node: &Node) -> Value {
+    let (description, manager) = (&node.description, node.manager_status.as_ref());
+    json!({
+        "id": node.id,
+        "name": if description.hostname.is_empty() { &node.id } else { &description.hostname },
+        "role": if manager.is_some_and(|it| it.leader) { "leader" } else { node.spec.role.as_str() },
+        "reachability": manager.map_or("", |it| it.reachability.as_str()),
+        "availability": node.spec.availability,
+        "state": node.status.state,
+        "message": node.status.message,
+        "address": node.status.addr,
+        "architecture": description.platform.architecture,
+        "version": description.engine.engine_version,
+    })
+}
+
+/// Whether an update or a rollback is in progress or paused.
+pub(super) fn has_unfinished_update(service: &Service) -> bool {
+    service.update_status.as_ref().is_some_and(|update| !update.state.ends_with("completed"))
+}
+
+/// Services and tasks. `up_to_date` has the IDs of the tasks that match their service's spec.
+pub(super) fn workload(
+    services: &[Service],
+    tasks: &[Task],
+    up_to_date: &BTreeSet<String>,
+) -> Value {
+    let mut updated = BTreeMap::<&str, u64>::new();
+    for task in
+        tasks.iter().filter(|it| it.status.state == "running" && up_to_date.contains(&it.id))
+    {
+        *updated.entry(&task.service_id).or_default() += 1;
+    }
+    let summarize = |it: &Service| service(it, updated.get(it.id.as_str()).copied().unwrap_or(0));
+    json!({
+        "services": services.iter().map(summarize).collect::<Value>(),
+        "tasks": recent(tasks).into_iter().map(task).collect::<Value>(),
+    })
+}
+
+fn service(service: &Service, updated: u64) -> Value {
+    let status = service.service_status.clone().unwrap_or_default();
+    let update = service.update_status.as_ref().map(|update| {
+        json!({
+            "state": update.state,
+            "message": ellipsis(&update.message, ERROR_CHARS_MAX),
+            "time": update.completed_at.as_deref().or(update.started_at.as_deref()).and_then(millis),
+            "updated": updated,
+        })
+    });
+    json!({
+        "id": service.id,
+        "name": service.spec.name,
+        "stack": service.spec.labels.get(LABEL_NAMESPACE).map_or("", String::as_str),
+        "image": image(&service.spec.task_template),
+        "mode": mode(service),
+        "stopped": service.spec.stopped,
+        "periodic": is_periodic(service),
+        "running": status.running_tasks,
+        "desired": status.desired_tasks,
+        "completed": status.completed_tasks,
+        "ports": service.endpoint.ports.iter().map(port).collect::<Value>(),
+        "update": update,
+        "warnings": service.warnings.iter().map(|it| ellipsis(it, ERROR_CHARS_MAX)).collect::<Value>(),
+    })
+}
+
+fn port(port: &PortConfig) -> String {
+    let protocol =
+        if port.protocol == "tcp" { String::new() } else { format!("/{}", port.protocol) };
+    match port.published_port {
+        0 => format!("{}{protocol}", port.target_port),
+        published => format!("{published}→{}{protocol}", port.target_port),
+    }
+}
+
+/// The tasks that are running or meant to, and the newest others of each slot. Newest first.
+fn recent(tasks: &[Task]) -> Vec<&Task> {
+    let mut tasks: Vec<&Task> = tasks.iter().collect();
+    tasks.sort_by_cached_key(|task| Reverse(age::parse_micros(&task.created_at)));
+    let mut history = BTreeMap::<_, usize>::new();
+    tasks.retain(|task| {
+        if task.desired_state != "shutdown" || task.status.state == "running" {
+            return true;
+        }
+        // A global service has one slot per node.
+        let node = (task.slot == 0).then(|| task.node_id.clone());
+        let count = history.entry((task.service_id.clone(), task.slot, node)).or_default();
+        *count += 1;
+        *count <= SLOT_HISTORY_MAX
+    });
+    tasks
+}
+
+fn task(task: &Task) -> Value {
+    json!({
+        "id": task.id,
+        "service": task.service_id,
+        "slot": task.slot,
+        "node": task.node_id,
+        "image": image(&task.spec),
+        "state": task.status.state,
+        "desired": task.desired_state,
+        "unhealthy": task.status.unhealthy,
+        "error": error(&task.status.err),
+        "time": millis(&task.status.timestamp),
+        "pull": task.status.pull.as_ref().map(ToString::to_string),
+        "retryAt": millis(&task.not_before),
+    })
+}
+
+/// An error in a template quotes the template, which may be an environment value or a secret.
+fn error(text: &str) -> String {
+    if text.contains("expanding ") || text.contains("failed to expand ") {
+        return "cannot expand a template; 'skep service ps --no-trunc' shows why".to_owned();
+    }
+    ellipsis(cause::lead_with_cause(text).trim_start_matches("task: "), ERROR_CHARS_MAX)
+}
+
+fn image(spec: &TaskSpec) -> &str {
+    spec.container_spec.as_ref().map_or("", |container| strip_digest(&container.image))
+}
+
+/// Converts an RFC 3339 time to Unix milliseconds.
+pub(super) fn millis(time: &str) -> Option<i64> {
+    age::parse_micros(time).map(|micros| micros / 1_000)
+}

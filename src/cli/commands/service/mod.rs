@@ -1,0 +1,87 @@
+//! The `service` subcommands. `rm` and `rollback` are here; the others have their own modules.
+
+pub mod create;
+pub mod environment;
+pub mod health;
+pub mod image;
+pub mod inspect;
+pub mod lists;
+pub mod logs;
+pub mod ls;
+pub mod networks;
+pub mod options;
+pub mod payloads;
+pub mod pretty;
+pub mod progress;
+pub mod ps;
+pub mod scale;
+pub mod update;
+pub mod watch;
+
+use crate::cli::args::service::{Rm, Rollback, ServiceCommand};
+use crate::cli::client::{Client, encode};
+use crate::cli::context::Context;
+use crate::cli::error::CliError;
+use crate::cli::error::plain;
+use crate::cli::node_warnings;
+use crate::model::engine::service::Service;
+
+/// Runs one command.
+pub(crate) fn run(command: ServiceCommand, ctx: &mut Context) -> Result<(), CliError> {
+    match command {
+        ServiceCommand::Create(create) => create::run(create, ctx),
+        ServiceCommand::Inspect(args) => inspect::run(&args, ctx),
+        ServiceCommand::Logs(args) => logs::run(&args, ctx),
+        ServiceCommand::Ls(args) => ls::run(&args, ctx),
+        ServiceCommand::Ps(args) => ps::run(&args, ctx),
+        ServiceCommand::Rm(args) => remove(&args, ctx),
+        ServiceCommand::Rollback(args) => rollback(&args, ctx),
+        ServiceCommand::Scale(args) => scale::run(&args, ctx),
+        ServiceCommand::Update(update) => update::run(update, ctx),
+    }
+}
+
+/// Fetches a service by ID, name or ID prefix.
+fn find(client: &Client, name: &str) -> Result<Service, CliError> {
+    client.get(&path(name)).map_err(|error| not_found(error, name))
+}
+
+fn path(name: &str) -> String {
+    format!("/services/{}", encode(name))
+}
+
+/// Maps a 404 to Docker's "No such service" message.
+fn not_found(error: CliError, name: &str) -> CliError {
+    if error.is_not_found() { plain(format!("Error: No such service: {name}")) } else { error }
+}
+
+fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
+    let mut failed = false;
+    for name in &args.services {
+        match ctx.client.delete(&path(name)) {
+            Ok(_) => ctx.print_line(name)?,
+            Err(error) => {
+                ctx.print_error(&not_found(error, name).to_string())?;
+                failed = true;
+            }
+        }
+    }
+    if failed { Err(CliError::Reported) } else { Ok(()) }
+}
+
+fn rollback(args: &Rollback, ctx: &mut Context) -> Result<(), CliError> {
+    let service = find(&ctx.client, &args.service)?;
+    update::send(
+        &ctx.client,
+        &service.id,
+        service.version.index,
+        &service.spec,
+        "&rollback=previous",
+    )
+    .and_then(|warnings| update::warn(ctx, &warnings))?;
+    ctx.print_line(&args.service)?;
+    if args.detach {
+        return node_warnings::report_service(ctx, &service.id, true);
+    }
+    progress::wait(ctx, &service.id, &args.service, args.quiet)
+}

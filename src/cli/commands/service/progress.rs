@@ -1,0 +1,148 @@
+//! Waits for convergence after `create`, `update`, `scale` and `rollback`, showing progress.
+//!
+//! [`Watch`] is a pure state machine: it takes the daemon's state and the time, and returns lines
+//! to show and the outcome. [`wait`] polls every [`POLL_INTERVAL_MILLIS`], draws, and handles Ctrl-C, which
+//! leaves the operation running. On a pipe, only changed lines are printed.
+
+use std::os::fd::AsFd;
+use std::time::Instant;
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+
+use super::path;
+use super::watch::{ServiceSnapshot, WaitOutcome, Watch};
+use crate::cli::client::Client;
+use crate::cli::client::query::Filters;
+use crate::cli::commands::tasks::NameResolver;
+use crate::cli::context::{Context, columns};
+use crate::cli::error::CliError;
+use crate::cli::error::plain;
+use crate::cli::node_warnings;
+use crate::model::engine::node::Node;
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+
+/// Poll interval in milliseconds.
+const POLL_INTERVAL_MILLIS: u16 = 200;
+
+/// Waits until a service converges. `name` is the name that the user typed.
+pub(crate) fn wait(ctx: &mut Context, id: &str, name: &str, quiet: bool) -> Result<(), CliError> {
+    let mut sigint = SigSet::empty();
+    sigint.add(Signal::SIGINT);
+    let signals = sigint
+        .thread_block()
+        .and_then(|()| SignalFd::with_flags(&sigint, SfdFlags::SFD_CLOEXEC))
+        .map_err(|error| plain(format!("wait for signals: {error}")))?;
+    let result = watch(ctx, id, name, quiet, &signals);
+    if let Err(error) = sigint.thread_unblock() {
+        return Err(plain(format!("wait for signals: {error}")));
+    }
+    result
+}
+
+fn watch(
+    ctx: &mut Context,
+    id: &str,
+    name: &str,
+    quiet: bool,
+    signals: &SignalFd,
+) -> Result<(), CliError> {
+    let start = Instant::now();
+    let mut watch = Watch::new(name);
+    let mut screen = Screen::default();
+    ctx.flush()?;
+    loop {
+        let snapshot = fetch_snapshot(&ctx.client, id)?;
+        let millis = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let outcome = watch.step(millis, &snapshot);
+        if !quiet {
+            screen.draw(ctx, &watch.lines(ctx.is_terminal, columns()))?;
+        }
+        for message in watch.take_messages(quiet) {
+            ctx.print_error(&message)?;
+            // The progress lines continue below the message.
+            if ctx.is_terminal {
+                screen.drawn.clear();
+            }
+        }
+        if outcome.is_some() {
+            node_warnings::report_service(ctx, id, false)?;
+        }
+        match outcome {
+            Some(WaitOutcome::Converged) => return Ok(()),
+            Some(WaitOutcome::Failed(reason)) => return Err(plain(reason)),
+            None => {}
+        }
+        let mut fds = [PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
+        match poll(&mut fds, PollTimeout::from(POLL_INTERVAL_MILLIS)) {
+            Ok(0) | Err(nix::errno::Errno::EINTR) => {}
+            Ok(_) => {
+                // Consume the signal, or it would kill the process once it is unblocked.
+                signals
+                    .read_signal()
+                    .map_err(|error| plain(format!("wait for signals: {error}")))?;
+                if !quiet {
+                    ctx.print_line("Operation continuing in background.")?;
+                    ctx.print_line(&format!("Use `skep service ps {name}` to check progress."))?;
+                }
+                return Ok(());
+            }
+            Err(error) => return Err(plain(format!("wait for signals: {error}"))),
+        }
+    }
+}
+
+fn fetch_snapshot(client: &Client, id: &str) -> Result<ServiceSnapshot, CliError> {
+    let service: Service = client.get(&path(id)).map_err(|error| super::not_found(error, id))?;
+    let filters = Filters::default().with("service", id).with("_up-to-date", "true");
+    let tasks: Vec<Task> = client.get(&filters.append_to("/tasks")?)?;
+    let nodes: Vec<Node> = client.get("/nodes")?;
+    // After a rollback the failed task is not up to date, so the list does not contain it.
+    let failed = failed_task(client, &service);
+    Ok(ServiceSnapshot { service, tasks, nodes, failed })
+}
+
+/// The task whose failure paused the service's update or rolled it back.
+pub(crate) fn failed_task(client: &Client, service: &Service) -> Option<Task> {
+    let (_, rest) = service.update_status.as_ref()?.message.split_once(" of task ")?;
+    let id = rest.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
+    NameResolver::new(client, false).find_task(id)
+}
+
+/// The lines currently on screen.
+#[derive(Debug, Default)]
+pub(crate) struct Screen {
+    drawn: Vec<String>,
+}
+
+impl Screen {
+    /// Redraws in place on a terminal; otherwise prints only new lines.
+    pub(crate) fn draw(&mut self, ctx: &mut Context, lines: &[String]) -> Result<(), CliError> {
+        if lines == self.drawn {
+            return Ok(());
+        }
+        if ctx.is_terminal {
+            if !self.drawn.is_empty() {
+                ctx.write_bytes(format!("\x1b[{}A", self.drawn.len()).as_bytes())?;
+            }
+            for line in lines {
+                ctx.write_bytes(b"\x1b[2K")?;
+                ctx.print_line(line)?;
+            }
+            for _ in lines.len()..self.drawn.len() {
+                ctx.write_bytes(b"\x1b[2K\n")?;
+            }
+            if lines.len() < self.drawn.len() {
+                ctx.write_bytes(format!("\x1b[{}A", self.drawn.len() - lines.len()).as_bytes())?;
+            }
+        } else {
+            for line in lines.iter().filter(|line| !self.drawn.contains(line)) {
+                ctx.print_line(line)?;
+            }
+        }
+        self.drawn = lines.to_vec();
+        ctx.flush()
+    }
+}

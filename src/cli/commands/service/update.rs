@@ -1,0 +1,316 @@
+//! `service update`: reads the service, edits its spec by the flags, sends it back.
+
+use super::create::{self, endpoint_mode, reject_unsupported, spread};
+use super::{find, health, image, lists, networks, options, path, payloads, progress};
+use crate::cli::args::service::Rollback;
+use crate::cli::args::update::Update;
+use crate::cli::client::{Client, retry_on_conflict};
+use crate::cli::context::Context;
+use crate::cli::credentials::registry_auth::requested_header;
+use crate::cli::error::CliError;
+use crate::cli::error::plain;
+use crate::cli::node_warnings;
+use crate::model::engine::container_spec::ContainerSpec;
+use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse, UpdateConfig};
+use crate::model::engine::task::TaskSpec;
+
+/// Updates a service and, without `--detach`, waits until it converges.
+pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
+    reject_unsupported(&unsupported(&args))?;
+    if args.rollback {
+        // Never retried on a version conflict: a second rollback would undo the first.
+        let Update { detach, quiet, service, .. } = args;
+        return super::rollback(&Rollback { detach, quiet, service }, ctx);
+    }
+    let mut pinned: Option<TaskSpec> = None;
+    let mut lookup = image::Lookup::Done;
+    let (id, warnings) = retry_on_conflict(|| {
+        let service = find(&ctx.client, &args.service)?;
+        let mut spec = service.spec;
+        apply(&mut spec, &args)?;
+        networks::apply_changes(&ctx.client, &mut spec, &args.network_rm, &args.network_add)?;
+        create::validate_port_count(&spec)?;
+        let container_spec = spec.task_template.container_spec.get_or_insert_default();
+        payloads::apply_changes(
+            ctx,
+            &mut container_spec.secrets,
+            &args.secret_rm,
+            &args.secret_add,
+        )?;
+        payloads::apply_changes(
+            ctx,
+            &mut container_spec.configs,
+            &args.config_rm,
+            &args.config_add,
+        )?;
+        let auth = if args.with_registry_auth {
+            requested_header(ctx, &container_spec.image)?
+        } else {
+            None
+        };
+        if args.image.is_some() {
+            let template = &mut spec.task_template;
+            if let Some(before) = &pinned {
+                image::copy_pin(template, before);
+            } else {
+                lookup = image::pin(ctx, template, !args.no_resolve_image, auth.as_deref())?;
+                pinned = Some(template.clone());
+            }
+        }
+        let options = lookup.parameter('&');
+        let client = ctx.client.with_registry_auth(auth.as_deref());
+        let warnings = send(&client, &service.id, service.version.index, &spec, &options)?;
+        Ok((service.id, warnings))
+    })?;
+    warn(ctx, &warnings)?;
+    ctx.print_line(&args.service)?;
+    if args.detach {
+        return node_warnings::report_service(ctx, &id, true);
+    }
+    progress::wait(ctx, &id, &args.service, args.quiet)
+}
+
+/// Sends a spec and returns the daemon's warnings. `options` is appended to the query.
+pub(crate) fn send(
+    client: &Client,
+    id: &str,
+    version: u64,
+    spec: &ServiceSpec,
+    options: &str,
+) -> Result<Vec<String>, CliError> {
+    let target = format!("{}/update?version={version}&registryAuthFrom=spec{options}", path(id));
+    let response = client.post(&target, spec)?;
+    if response.trim().is_empty() {
+        return Ok(Vec::new());
+    }
+    let response: ServiceUpdateResponse =
+        serde_json::from_str(&response).map_err(CliError::BadJson)?;
+    Ok(response.warnings)
+}
+
+/// Prints warnings on standard error.
+pub(crate) fn warn(ctx: &mut Context, warnings: &[String]) -> Result<(), CliError> {
+    warnings.iter().try_for_each(|warning| ctx.print_error(warning))
+}
+
+fn unsupported(args: &Update) -> Vec<(&'static str, bool)> {
+    vec![
+        ("--credential-spec", args.credential_spec.is_some()),
+        ("--isolation", args.isolation.as_deref().is_some_and(|kind| kind != "default")),
+    ]
+}
+
+/// Applies the flags to a spec.
+pub(crate) fn apply(spec: &mut ServiceSpec, args: &Update) -> Result<(), CliError> {
+    lists::map(&mut spec.labels, &args.label_rm, &args.label_add);
+    if let Some(replicas) = args.replicas {
+        match (&mut spec.mode.replicated, &mut spec.mode.replicated_job) {
+            (Some(mode), _) => mode.replicas = Some(replicas),
+            (None, Some(job)) => job.total_completions = Some(replicas),
+            (None, None) => return Err(plain("replicas can only be used with replicated mode")),
+        }
+    }
+    if let Some(limit) = args.max_concurrent {
+        match &mut spec.mode.replicated_job {
+            Some(job) => job.max_concurrent = Some(limit),
+            None => return Err(plain("max-concurrent can only be used with replicated-job mode")),
+        }
+    }
+    apply_task_flags(&mut spec.task_template, args);
+    let resources = spec.task_template.resources.get_or_insert_default();
+    let reserved = &mut resources.reservations.get_or_insert_default().generic_resources;
+    lists::generic(reserved, &args.generic_resource_rm, &args.generic_resource_add)
+        .map_err(plain)?;
+    let container_spec = spec.task_template.container_spec.get_or_insert_default();
+    health::apply(&mut container_spec.healthcheck, &health::Flags::from(args))?;
+    apply_container_flags(container_spec, args);
+    options::update(container_spec, args)?;
+    let endpoint = spec.endpoint_spec.get_or_insert_default();
+    if args.endpoint_mode.is_some() {
+        endpoint.mode = endpoint_mode(args.endpoint_mode.as_deref());
+    }
+    lists::ports(&mut endpoint.ports, &args.publish_rm, &args.publish_add).map_err(plain)?;
+    update_config(&mut spec.update_config, args);
+    rollback_config(&mut spec.rollback_config, args);
+    Ok(())
+}
+
+fn set<T: Clone>(field: &mut T, value: &Option<T>) {
+    if let Some(value) = value {
+        *field = value.clone();
+    }
+}
+
+fn set_some<T: Clone>(field: &mut Option<T>, value: &Option<T>) {
+    if value.is_some() {
+        field.clone_from(value);
+    }
+}
+
+fn apply_task_flags(template: &mut TaskSpec, args: &Update) {
+    let resources = template.resources.get_or_insert_default();
+    let limits = resources.limits.get_or_insert_default();
+    set(&mut limits.nano_cpus, &args.limit_cpu);
+    set(&mut limits.memory_bytes, &args.limit_memory);
+    set(&mut limits.pids, &args.limit_pids);
+    let reservations = resources.reservations.get_or_insert_default();
+    set(&mut reservations.nano_cpus, &args.reserve_cpu);
+    set(&mut reservations.memory_bytes, &args.reserve_memory);
+    if args.restart_condition.is_some()
+        || args.restart_delay.is_some()
+        || args.restart_max_attempts.is_some()
+        || args.restart_window.is_some()
+    {
+        let restart = template.restart_policy.get_or_insert_default();
+        set(&mut restart.condition, &args.restart_condition);
+        set_some(&mut restart.delay, &args.restart_delay);
+        set_some(&mut restart.max_attempts, &args.restart_max_attempts);
+        set_some(&mut restart.window, &args.restart_window);
+    }
+    let placement = template.placement.get_or_insert_default();
+    lists::values(&mut placement.constraints, &args.constraint_rm, &args.constraint_add);
+    let removed: Vec<_> =
+        args.placement_pref_rm.iter().map(|descriptor| spread(descriptor)).collect();
+    placement.preferences.retain(|old| !removed.contains(old));
+    placement
+        .preferences
+        .extend(args.placement_pref_add.iter().map(|descriptor| spread(descriptor)));
+    set(&mut placement.max_replicas, &args.replicas_max_per_node);
+    // Without `--log-driver`, the options apply to the current driver.
+    let driver =
+        args.log_driver.clone().or_else(|| template.log_driver.as_ref().map(|it| it.name.clone()));
+    if args.log_driver.is_some() || !args.log_opt.is_empty() {
+        template.log_driver = create::log_driver(driver.as_deref(), &args.log_opt);
+    }
+    set(&mut template.on_disconnect, &args.on_disconnect);
+    if args.force {
+        template.force_update = template.force_update.wrapping_add(1);
+    }
+}
+
+fn apply_container_flags(spec: &mut ContainerSpec, args: &Update) {
+    set(&mut spec.image, &args.image);
+    set(&mut spec.args, &args.args);
+    set(&mut spec.command, &args.entrypoint);
+    set(&mut spec.hostname, &args.hostname);
+    set(&mut spec.dir, &args.workdir);
+    set(&mut spec.user, &args.user);
+    set_some(&mut spec.init, &args.init);
+    set(&mut spec.stop_signal, &args.stop_signal);
+    set(&mut spec.tty, &args.tty);
+    set(&mut spec.read_only, &args.read_only);
+    set_some(&mut spec.stop_grace_period, &args.stop_grace_period);
+    set(&mut spec.oom_score_adj, &args.oom_score_adj);
+    lists::map(&mut spec.labels, &args.container_label_rm, &args.container_label_add);
+    lists::map(&mut spec.sysctls, &args.sysctl_rm, &args.sysctl_add);
+    lists::env(&mut spec.env, &args.env_rm, &args.env_add);
+    lists::values(&mut spec.groups, &args.group_rm, &args.group_add);
+    let mounts: Vec<_> =
+        args.mount_add.iter().cloned().map(create::resolve_relative_source).collect();
+    lists::mounts(&mut spec.mounts, &args.mount_rm, &mounts);
+    lists::ulimits(&mut spec.ulimits, &args.ulimit_rm, &args.ulimit_add);
+    lists::devices(&mut spec.devices, &args.device_rm, &args.device_add);
+    lists::hosts(&mut spec.hosts, &args.host_rm, &args.host_add);
+    let dns = spec.dns_config.get_or_insert_default();
+    lists::values(&mut dns.nameservers, &args.dns_rm, &args.dns_add);
+    lists::values(&mut dns.search, &args.dns_search_rm, &args.dns_search_add);
+    lists::values(&mut dns.options, &args.dns_option_rm, &args.dns_option_add);
+    if !args.cap_add.is_empty() || !args.cap_drop.is_empty() {
+        change_capabilities(spec, &args.cap_add, &args.cap_drop);
+    }
+}
+
+/// Adding a dropped capability only cancels the drop, and vice versa. `RESET` clears the list.
+fn change_capabilities(spec: &mut ContainerSpec, add: &[String], drop: &[String]) {
+    let (mut add, mut drop) = (normalize_capabilities(add), normalize_capabilities(drop));
+    if let Some(index) = add.iter().position(|name| name == "RESET") {
+        add.remove(index);
+        spec.capability_add.clear();
+    }
+    if let Some(index) = drop.iter().position(|name| name == "RESET") {
+        drop.remove(index);
+        spec.capability_drop.clear();
+    }
+    drop.retain(|name| !add.contains(name));
+    for name in add {
+        let before = spec.capability_drop.len();
+        spec.capability_drop.retain(|old| *old != name);
+        if before == spec.capability_drop.len() {
+            spec.capability_add.push(name);
+        }
+    }
+    for name in drop {
+        let before = spec.capability_add.len();
+        spec.capability_add.retain(|old| *old != name);
+        if before == spec.capability_add.len() {
+            spec.capability_drop.push(name);
+        }
+    }
+    for list in [&mut spec.capability_add, &mut spec.capability_drop] {
+        list.sort();
+        list.dedup();
+    }
+}
+
+/// Normalizes both lists to sorted `CAP_X` or `ALL`. Adding takes precedence over dropping.
+pub(crate) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
+    let all = |list: Vec<String>| {
+        if list.iter().any(|name| name == "ALL") { vec!["ALL".to_owned()] } else { list }
+    };
+    let (add, mut drop) = (all(normalize_capabilities(add)), all(normalize_capabilities(drop)));
+    drop.retain(|name| !add.contains(name) || name == "ALL");
+    (add, drop)
+}
+
+fn normalize_capabilities(list: &[String]) -> Vec<String> {
+    let name = |text: &String| {
+        let upper = text.trim().to_uppercase();
+        let is_normalized = upper == "ALL" || upper == "RESET" || upper.starts_with("CAP_");
+        if is_normalized { upper } else { format!("CAP_{upper}") }
+    };
+    let mut names: Vec<String> = list.iter().map(name).collect();
+    names.sort();
+    names.dedup();
+    names
+}
+
+fn update_config(config: &mut Option<UpdateConfig>, args: &Update) {
+    let has_flags = args.update_parallelism.is_some()
+        || args.update_delay.is_some()
+        || args.update_monitor.is_some()
+        || args.update_failure_action.is_some()
+        || args.update_max_failure_ratio.is_some()
+        || args.update_order.is_some();
+    if has_flags {
+        let config = config.get_or_insert_with(default_update_config);
+        set(&mut config.parallelism, &args.update_parallelism);
+        set(&mut config.delay, &args.update_delay);
+        config.monitor = args.update_monitor.or(config.monitor);
+        set(&mut config.failure_action, &args.update_failure_action);
+        set(&mut config.max_failure_ratio, &args.update_max_failure_ratio);
+        set(&mut config.order, &args.update_order);
+    }
+}
+
+fn rollback_config(config: &mut Option<UpdateConfig>, args: &Update) {
+    let has_flags = args.rollback_parallelism.is_some()
+        || args.rollback_delay.is_some()
+        || args.rollback_monitor.is_some()
+        || args.rollback_failure_action.is_some()
+        || args.rollback_max_failure_ratio.is_some()
+        || args.rollback_order.is_some();
+    if has_flags {
+        let config = config.get_or_insert_with(default_update_config);
+        set(&mut config.parallelism, &args.rollback_parallelism);
+        set(&mut config.delay, &args.rollback_delay);
+        config.monitor = args.rollback_monitor.or(config.monitor);
+        set(&mut config.failure_action, &args.rollback_failure_action);
+        set(&mut config.max_failure_ratio, &args.rollback_max_failure_ratio);
+        set(&mut config.order, &args.rollback_order);
+    }
+}
+
+/// Swarm's default: one task at a time.
+fn default_update_config() -> UpdateConfig {
+    UpdateConfig { parallelism: 1, ..UpdateConfig::default() }
+}

@@ -1,0 +1,200 @@
+//! `compose stop`, `start` and `restart`. They keep the definitions that the cluster has.
+
+use std::collections::BTreeSet;
+
+use super::project::{Deployed, closure, dependencies, key_of};
+use super::replicas;
+use crate::cli::args::compose::{Restart, Start};
+use crate::cli::client::{Client, Payload, retry_on_conflict};
+use crate::cli::commands::service::update;
+use crate::cli::commands::stack::cluster::is_held;
+use crate::cli::commands::stack::options::{DeployOptions, Goal};
+use crate::cli::commands::stack::plan::Plan;
+use crate::cli::commands::stack::progress::Snapshot;
+use crate::cli::commands::stack::rollout::Rollout;
+use crate::cli::commands::stack::services::ServicePlan;
+use crate::cli::commands::stack::{load, order, remove, restarts};
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::Defaults;
+use crate::model::engine::service::Service;
+
+/// The services, and the containers of each, that a timeout stops at once. The others wait.
+const CONCURRENT_STOPS_MAX: usize = 8;
+
+/// The write that ends a service's tasks.
+type Shutdown = fn(&mut Context, &Service) -> Result<(), CliError>;
+
+pub(super) fn stop(
+    ctx: &mut Context,
+    project: &str,
+    services: Vec<&Service>,
+    timeout: Option<u64>,
+) -> Result<(), CliError> {
+    shut_down(ctx, project, services, timeout, |ctx, Service { id, spec, .. }| {
+        ctx.print(&format!("Stopping service {}\n", spec.name))?;
+        retry_on_conflict(|| {
+            let mut newest: Service = ctx.client.get(&format!("/services/{id}"))?;
+            if std::mem::replace(&mut newest.spec.stopped, true) {
+                return Ok(());
+            }
+            update::send(&ctx.client, id, newest.version.index, &newest.spec, "").map(drop)
+        })
+        .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+    })
+}
+
+/// Applies `write` to each service once its dependents have stopped, and waits for its tasks.
+pub(super) fn shut_down(
+    ctx: &mut Context,
+    project: &str,
+    mut services: Vec<&Service>,
+    timeout: Option<u64>,
+    write: Shutdown,
+) -> Result<(), CliError> {
+    if services.is_empty() {
+        return ctx.print_error(&format!("No service to stop in project: {project}"));
+    }
+    while !services.is_empty() {
+        let needed: Vec<_> = services.iter().flat_map(|it| dependencies(&it.spec)).collect();
+        let is_unneeded =
+            |service: &mut &Service| needed.iter().all(|it| it.service != service.spec.name);
+        let mut batch: Vec<_> = services.extract_if(.., is_unneeded).collect();
+        if batch.is_empty() {
+            // Services from different versions of a file can form a cycle.
+            batch.append(&mut services);
+        }
+        match timeout {
+            None => batch.iter().try_for_each(|service| write(ctx, service))?,
+            // After the write, the node would kill a container at the end of its own grace period.
+            Some(seconds) => concurrently(batch.len(), &|index| {
+                stop_containers(&ctx.client, project, batch[index], seconds)?;
+                write(&mut ctx.for_progress(), batch[index])
+            })?,
+        }
+        remove::wait_until_stopped(ctx, project, |id| batch.iter().any(|it| it.id == id))?;
+    }
+    Ok(())
+}
+
+/// Stops the service's containers, and kills them after `seconds`.
+pub(super) fn stop_containers(
+    client: &Client,
+    project: &str,
+    service: &Service,
+    seconds: u64,
+) -> Result<(), CliError> {
+    let (mut tasks, _) = replicas::fetch_tasks(client, project)?;
+    tasks.retain(|task| task.service_id == service.id && replicas::is_running(task));
+    concurrently(tasks.len(), &|index| {
+        let path = format!("/containers/{}/stop?t={seconds}", tasks[index].id);
+        match client.stream("POST", &path, Payload::None) {
+            Err(error) if !error.is_not_found() => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    })
+}
+
+/// Runs `action` for each index below `count`, and returns the first error.
+fn concurrently(
+    count: usize,
+    action: &(dyn Fn(usize) -> Result<(), CliError> + Sync),
+) -> Result<(), CliError> {
+    std::thread::scope(|scope| {
+        let work = |first| {
+            scope.spawn(move || (first..count).step_by(CONCURRENT_STOPS_MAX).try_for_each(action))
+        };
+        let threads: Vec<_> = (0..count.min(CONCURRENT_STOPS_MAX)).map(work).collect();
+        threads.into_iter().try_for_each(|it| it.join().unwrap_or(Err(CliError::Reported)))
+    })
+}
+
+pub(super) fn start(args: &Start, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    let names = closure(existing(project)?, &|name| {
+        let service = project.services.iter().filter(|it| it.spec.name == name);
+        service.flat_map(|it| dependencies(&it.spec)).map(|it| it.service).collect()
+    });
+    let goal = if args.wait { Goal::Healthy } else { Goal::Started };
+    startable(project, &names)?;
+    roll_out(ctx, &project.name, &names, DeployOptions { goal, ..<_>::default() })
+}
+
+pub(super) fn restart(
+    args: &Restart,
+    project: &Deployed,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let names = closure(existing(project)?, &|name| {
+        let follows = |service: &&Service| {
+            !args.no_deps
+                && dependencies(&service.spec).iter().any(|it| it.restart && it.service == name)
+        };
+        project.services.iter().filter(follows).map(|it| it.spec.name.clone()).collect()
+    });
+    let services = startable(project, &names)?;
+    if args.timeout.is_some() {
+        stop(ctx, &project.name, services, args.timeout)?;
+    }
+    let options = DeployOptions { goal: Goal::Started, recreated: names.clone(), ..<_>::default() };
+    roll_out(ctx, &project.name, &names, options)
+}
+
+/// The full names of the selected services, which must have been created.
+fn existing(project: &Deployed) -> Result<Vec<String>, CliError> {
+    let selected = project.selected();
+    let missing =
+        project.keys.iter().find(|key| selected.iter().all(|it| key_of(&it.spec) != *key));
+    match missing.or(selected.is_empty().then_some(&project.name)) {
+        Some(name) => {
+            Err(plain(format!("{name} has no container to start: run 'skep compose up -d'")))
+        }
+        None => Ok(selected.iter().map(|it| it.spec.name.clone()).collect()),
+    }
+}
+
+/// The services with these names. Fails for a held one, whose definition may be older than its data.
+fn startable<'a>(
+    project: &'a Deployed,
+    names: &BTreeSet<String>,
+) -> Result<Vec<&'a Service>, CliError> {
+    let services: Vec<_> =
+        project.services.iter().filter(|it| names.contains(&it.spec.name)).collect();
+    match services.iter().find(|it| is_held(it)) {
+        Some(held) => Err(plain(format!(
+            "service {} is held since the cluster was recovered: run 'skep compose up -d' with its \
+             current file",
+            held.spec.name
+        ))),
+        None => Ok(services),
+    }
+}
+
+/// Starts the services that are down or in `options.recreated`, in the order of their dependencies.
+fn roll_out(
+    ctx: &mut Context,
+    project: &str,
+    names: &BTreeSet<String>,
+    options: DeployOptions,
+) -> Result<(), CliError> {
+    let options = DeployOptions { keep_definitions: true, ..options };
+    let mut snapshot = Snapshot::fetch(&ctx.client, project)?;
+    snapshot.services.retain(|it| names.contains(&it.spec.name));
+    let plan_service = |current: &Service| {
+        let mut plan = ServicePlan { current: Some(current.clone()), ..<_>::default() };
+        (plan.desired.spec, plan.desired.depends_on) =
+            (current.spec.clone(), dependencies(&current.spec));
+        plan.desired
+            .depends_on
+            .retain(|it| snapshot.services.iter().any(|other| other.spec.name == it.service));
+        plan
+    };
+    let mut diagnostics = Diagnostics::default();
+    let mut services =
+        order::sort(snapshot.services.iter().map(plan_service).collect(), &mut diagnostics);
+    load::report(diagnostics)?;
+    let defaults = Defaults::Compose;
+    restarts::add(&mut services, &snapshot, defaults, &options);
+    let plan = Plan { stack: project.to_owned(), defaults, services, ..Plan::default() };
+    Rollout::new(&plan, &options).run(ctx)
+}

@@ -1,0 +1,42 @@
+//! `compose pull`, and the flag `--pull`.
+
+use std::collections::BTreeSet;
+
+use super::project::{full_names, load_stack, others};
+use crate::cli::args::compose::Pull;
+use crate::cli::args::image::Pull as ImagePull;
+use crate::cli::commands::image;
+use crate::cli::commands::stack::load::LoadOptions;
+use crate::cli::commands::stack::services::image_of;
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::compose::stack::ResolveImage;
+
+pub(super) fn run(args: &Pull, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
+    let (_, stack) = load_stack(files, &args.services)?;
+    let skipped = others(&stack, full_names(&stack, &args.services), args.include_deps);
+    let services = stack.services.iter().filter(|it| !skipped.contains(&it.spec.name));
+    let services = services.filter(|it| it.resolve_image != Some(ResolveImage::Never));
+    let mut has_failed = false;
+    for name in services.map(|it| image_of(&it.spec)).collect::<BTreeSet<_>>() {
+        let request = ImagePull { quiet: args.quiet, image: name.to_owned(), ..<_>::default() };
+        if let Err(error) = image::pull(&request, ctx) {
+            ctx.print_error(&format!("{name}: {error}"))?;
+            has_failed = true;
+        }
+    }
+    if has_failed && !args.ignore_pull_failures { Err(CliError::Reported) } else { Ok(()) }
+}
+
+/// `None` leaves the choice to each service's `pull_policy`.
+pub(super) fn parse_policy(text: Option<&str>) -> Result<Option<ResolveImage>, CliError> {
+    match text {
+        None | Some("policy") => Ok(None),
+        Some("always") => Ok(Some(ResolveImage::Always)),
+        Some("missing") => Ok(Some(ResolveImage::Changed)),
+        Some("never") => Ok(Some(ResolveImage::Never)),
+        Some(other) => {
+            Err(plain(format!("invalid --pull {other:?}: use always, missing or never")))
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! `compose run`: deploys a job beside the service, attaches to it (`shim::attach`), and removes it.
+
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+
+use super::attached::{exit_with, report};
+use super::container::uses_tty;
+use super::project::{load_stack, others, position};
+use super::{one_off, pull, replicas, signals};
+use crate::base::exec_protocol::{FLAG_ATTACH, FLAG_START, INIT_PATH};
+use crate::cli::args::compose::Run;
+use crate::cli::args::exec::Exec;
+use crate::cli::client::Client;
+use crate::cli::commands::exec;
+use crate::cli::commands::stack::cluster;
+use crate::cli::commands::stack::deploy::deploy;
+use crate::cli::commands::stack::load::LoadOptions;
+use crate::cli::commands::stack::options::{DeployOptions, Goal};
+use crate::cli::commands::stack::progress::{Progress, Snapshot, describe, has_ended};
+use crate::cli::commands::stack::remove::wait_until_stopped;
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, plain};
+use crate::model::engine::service::Service;
+use crate::model::engine::task::Task;
+use crate::model::engine::volume::BindClaim;
+use crate::model::local_data::DataLabels;
+use crate::model::name::NAME_BYTES_MAX;
+
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long the managers may take to learn the exit status after the program's streams have closed.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The status of the attaching process, which is killed when the program exits.
+const KILLED: u8 = 137;
+
+/// This many signals are forwarded. The next one kills the program.
+const SIGNALS_MAX: u32 = 2;
+
+/// The attempts at a name, which a concurrent command may take first. Then the command fails.
+const NAME_ATTEMPTS_MAX: u32 = 16;
+
+pub(super) fn run(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
+    let progress = &mut ctx.for_progress();
+    let (project, name) = create(args, files, progress)?;
+    let job: Service = ctx.client.get(&format!("/services/{name}"))?;
+    let result =
+        wait_for_start(&ctx.client, &project, &job).and_then(|id| execute(args, &job, id, ctx));
+    match result {
+        Ok(None) if args.detach => Ok(()),
+        Ok(None) => Err(plain(format!(
+            "the connection ended early, and the program may still run: see 'skep service ps \
+             {name}', and remove it with 'skep service rm {name}'"
+        ))),
+        result => {
+            report(remove(progress, &project, &job));
+            exit_with(result?.unwrap_or_default())
+        }
+    }
+}
+
+/// Deploys the job and its dependencies. Returns the names of the project and the job.
+fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<(String, String), CliError> {
+    let (project, stack) = load_stack(files, &args.words[..1])?;
+    let service = &stack.services[position(&stack, &args.words[0])?];
+    let (tasks, _) = replicas::fetch_tasks(&ctx.client, &stack.name)?;
+    let mut attempts = 0;
+    loop {
+        let deployed: Vec<Service> = cluster::list(&ctx.client, "/services", &stack.name)?;
+        let current = deployed.iter().filter(|it| it.spec.name == service.spec.name);
+        let replica = current.flat_map(|it| replicas::of(it, &tasks)).map(|it| it.task);
+        let replica =
+            replica.filter(|it| !it.node_id.is_empty()).min_by_key(|it| !replicas::is_running(it));
+        let specs =
+            deployed.iter().map(|it| &it.spec).chain(stack.services.iter().map(|it| &it.spec));
+        let name = free_name(&service.spec.name, &specs.map(|it| &it.name).collect::<Vec<_>>());
+        let mut job = one_off::derive(service, &name, replica, args)?;
+        one_off::set_command(&mut job, &project, args)?;
+        for text in &args.volume {
+            one_off::add_mount(&mut job, text, (&project, &stack), ctx.client.is_remote())?;
+        }
+        let mut extended = stack.clone();
+        extended.services.push(job);
+        let options = DeployOptions {
+            prune: args.remove_orphans,
+            resolve_image: pull::parse_policy(args.pull.as_deref())?,
+            with_registry_auth: true,
+            skipped: others(&extended, vec![name.clone()], !args.no_deps),
+            ..DeployOptions::default()
+        };
+        attempts += 1;
+        match deploy(ctx, extended, &options) {
+            Err(error)
+                if attempts < NAME_ATTEMPTS_MAX
+                    && error.to_string().contains(" already exists") => {}
+            result => return result.map(|()| (stack.name.clone(), name)),
+        }
+    }
+}
+
+/// Claims outlive a service under its name, so the names are reused instead of random.
+fn free_name(service: &str, taken: &[&String]) -> String {
+    let name = |number| {
+        let suffix = format!("-run-{number}");
+        format!(
+            "{}{suffix}",
+            &service[..service.floor_char_boundary(NAME_BYTES_MAX - suffix.len())]
+        )
+    };
+    (1..=taken.len() + 1).map(name).find(|it| !taken.contains(&it)).unwrap_or_default()
+}
+
+/// Returns the ID of the job's task once it waits for this client.
+fn wait_for_start(client: &Client, project: &str, job: &Service) -> Result<String, CliError> {
+    let (mut progress, start) =
+        (Progress::new(Goal::Started, true, None, &<_>::default()), Instant::now());
+    loop {
+        let snapshot = Snapshot::fetch(client, project)?;
+        let mut tasks = snapshot.tasks.iter().filter(|it| it.service_id == job.id);
+        if let Some(task) = tasks.find(|it| it.status.state == "running") {
+            return Ok(task.id.clone());
+        }
+        progress.step(
+            u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
+            job,
+            &snapshot,
+        );
+        if let Some(failure) = progress.failure {
+            return Err(plain(failure));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Starts the program. Returns its exit status, or `None` if it may still run.
+fn execute(
+    args: &Run,
+    job: &Service,
+    id: String,
+    ctx: &mut Context,
+) -> Result<Option<u8>, CliError> {
+    let flag = if args.detach { FLAG_START } else { FLAG_ATTACH };
+    let mut request =
+        Exec { words: [&id, INIT_PATH, flag].map(str::to_owned).into(), ..<_>::default() };
+    if args.detach {
+        exec::run(&request, ctx)?;
+        if args.rm {
+            ctx.print_error(
+                "WARNING: a detached task stays until 'down' or 'up --remove-orphans'",
+            )?;
+        }
+        return ctx.print_line(&id).map(|()| None);
+    }
+    (request.interactive, request.tty) =
+        (args.interactive != Some(false), uses_tty(args.tty, args.no_tty));
+    let (client, kill) = (ctx.client.clone(), format!("/containers/{id}/kill"));
+    signals::on_interrupt(Box::new(move |signal, count| {
+        let signal = if count > SIGNALS_MAX { Signal::SIGKILL } else { signal };
+        report(client.post_empty(&format!("{kill}?signal={signal}")).map(drop));
+    }))?;
+    // After any other end, the program has lost input or output, even if it exits with 0.
+    match exec::run(&request, ctx) {
+        Err(CliError::Status(KILLED)) => {}
+        Ok(()) | Err(CliError::Status(_)) => return Ok(None),
+        Err(error @ CliError::Output(_)) => return Err(error),
+        Err(error) => return ctx.print_error(&error.to_string()).map(|()| None),
+    }
+    let start = Instant::now();
+    loop {
+        match ctx.client.get::<Task>(&format!("/tasks/{id}")) {
+            Ok(task) if has_ended(&task) => {
+                return replicas::exit_code(&task)
+                    .map(Some)
+                    .ok_or_else(|| plain(describe(&task, job)));
+            }
+            Err(error) if error.is_not_found() => return Err(plain("the task was removed")),
+            _ if start.elapsed() >= STATUS_TIMEOUT => return Ok(None),
+            _ => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+/// Removes the job and its claims on binds. The next deploy finds those by their content.
+fn remove(ctx: &mut Context, project: &str, job: &Service) -> Result<(), CliError> {
+    match ctx.client.delete(&format!("/services/{}", job.id)) {
+        Err(error) if error.is_not_found() => {}
+        result => drop(result?),
+    }
+    wait_until_stopped(ctx, project, |id| id == job.id)?;
+    for path in DataLabels::read(&job.spec.labels).binds {
+        let claim = BindClaim { path, service: job.spec.name.clone(), node_id: String::new() };
+        match ctx.client.post("/skep/bind-claims", &claim) {
+            // A concurrent command has taken the name.
+            Err(error) if error.to_string().contains("is in use") => {}
+            result => drop(result?),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,566 @@
+//! Labels, claims, pins, refusals and warnings for small stacks on the nodes `here`, `n2` and `n3`.
+
+use serde_json::json;
+
+use super::*;
+use crate::cli::commands::stack::services::container;
+use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use crate::model::engine::service::ServiceSpec;
+use crate::model::engine::volume::{ClusterVolume, DataStatus};
+use crate::model::local_data::LABEL_PINNED_NODE;
+
+const NODES: [&str; 3] = ["here", "n2", "n3"];
+
+const JOB: &str = r#"{"ReplicatedJob": {"TotalCompletions": 1}}"#;
+
+/// Parses `NAME WORD…`. A word is `only:NODE`, `replicas:N`, `global`, `shared`, `image:PATH` for an
+/// image volume, `listed:PATH` for a declared bind, `pin:NODE`, `arg:TEXT`, `subpath[:PATH]` or
+/// `device:PATH` for the last mount, `compose`, `job`, `skipped`, or a mount
+/// `SOURCE[:TARGET][:ro]`.
+/// The source `./a` is `/p/a`, `mem` is a tmpfs, `nfs` is NFS, `any` is shareable, `ext` is external
+/// and `own` is named after the service.
+fn service(text: &str) -> ServicePlan {
+    let mut words = text.split(' ');
+    let mut plan = ServicePlan { eligible_nodes: NODES.map(Into::into).into(), ..<_>::default() };
+    let name = words.next().unwrap();
+    let spec = json!({"Name": name, "Mode": {"Replicated": {"Replicas": 1}}});
+    let mut spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+    container(&mut spec).image = format!("{}:1", &name[..1]);
+    for word in words {
+        match word.split(':').collect::<Vec<_>>()[..] {
+            ["only", node] => {
+                plan.eligible_nodes = vec![node.into()];
+                let placement = spec.task_template.placement.get_or_insert_default();
+                placement.constraints.push(format!("only=={node}"));
+            }
+            ["replicas", count] => {
+                spec.mode.replicated.as_mut().unwrap().replicas = count.parse().ok()
+            }
+            ["subpath", ref path @ ..] => {
+                let mount = container(&mut spec).mounts.last_mut().unwrap();
+                mount.volume_options.as_mut().unwrap().subpath =
+                    path.first().copied().unwrap_or("sub").into();
+            }
+            ["device", path] => {
+                let options = json!({"DriverConfig": {"Options": {"o": "bind", "device": path}}});
+                let mount = container(&mut spec).mounts.last_mut().unwrap();
+                mount.volume_options = serde_json::from_value(options).unwrap();
+            }
+            ["arg", arg] => container(&mut spec).args.push(arg.into()),
+            ["compose"] => {
+                spec.labels.extend([PROJECT, SERVICE, ONE_OFF].map(|it| (it.into(), String::new())))
+            }
+            ["skipped"] => plan.is_skipped = true,
+            ["job"] => spec.mode = serde_json::from_str(JOB).unwrap(),
+            ["global"] => spec.mode.replicated = None,
+            ["shared"] => plan.desired.shared_binds = true,
+            ["image", path] => plan.image_volumes.push(path.into()),
+            ["listed", path] => {
+                DataLabels { binds: vec![path.into()], ..<_>::default() }.write(&mut spec.labels)
+            }
+            ["pin", node] => pins::apply(&mut spec, node),
+            [source, ref rest @ ..] => {
+                let target = rest.first().filter(|it| **it != "ro").unwrap_or(&"/mnt");
+                let resolved = match source {
+                    "own" => format!("{name}_{}_{}", &target[1..], sources::SLOT),
+                    _ => source.replace("./", "/p/"),
+                };
+                plan.desired
+                    .local_paths
+                    .extend(source.starts_with('.').then(|| resolved.clone().into()));
+                let kind = [("mem", "tmpfs"), ("nfs", "nfs")].into_iter().find(|it| it.0 == source);
+                let mount = json!({
+                    "Type": if source.contains('/') { "bind" } else { "volume" },
+                    "Source": resolved,
+                    "Target": target,
+                    "ReadOnly": rest.last() == Some(&"ro"),
+                    "BindOptions": {"CreateMountpoint": true},
+                    "VolumeOptions": {
+                        "Labels": {"skep.shareable": (source == "any").to_string()},
+                        "DriverConfig": {"Options": {"type": kind.map_or("", |it| it.1)}},
+                    },
+                });
+                container(&mut spec).mounts.push(serde_json::from_value(mount).unwrap());
+            }
+            [] => unreachable!("a split has one part"),
+        }
+    }
+    plan.desired.spec = spec;
+    plan
+}
+
+/// Adds a fact: `runs NODE SERVICE`, `level N`, `down NODE`, `held SERVICE`, `unmerged NODE`,
+/// `outdated` for the first volume, or
+/// `KIND NAME NODE [SERVICE]`, where the kind is `claim`, `used`, `copy`, `released`, `image`,
+/// `content`, `empty`, `socket` or `network`. A service `NAME-other` is in another stack.
+/// The node `old-n3` was removed, and had the name `n3`.
+fn add_fact(cluster: &mut Cluster, fact: &str) {
+    match fact.split(' ').collect::<Vec<_>>()[..] {
+        [""] => {}
+        ["level", level] => cluster.feature_level = level.parse().unwrap(),
+        ["down", node] => {
+            cluster.nodes.iter_mut().find(|it| it.id == node).unwrap().status.state = "down".into()
+        }
+        ["outdated"] => cluster.volumes[0].problem = "it may be older".into(),
+        ["unmerged", node] => cluster.unmerged_nodes.push(node.into()),
+        ["held", name] => {
+            let service = cluster.services.iter_mut().find(|it| it.id == name).unwrap();
+            service.warnings.extend(["held"].map(String::from));
+        }
+        ["runs", node, ref words @ ..] => {
+            let (id, spec) = (words[0], service(&words.join(" ")).desired.spec);
+            cluster.services.push(Service { id: id.into(), spec, ..Service::default() });
+            let task = json!({"ServiceID": id, "NodeID": node, "DesiredState": "running", "Status": {"State": "running"}});
+            cluster.tasks.push(serde_json::from_value(task).unwrap());
+        }
+        [
+            kind @ ("claim" | "used" | "copy" | "released" | "image"),
+            name,
+            node,
+            ref owners @ ..,
+        ] => {
+            let claimed_by: Vec<String> = owners.iter().map(|it| (*it).into()).collect();
+            let copy = ClusterVolume {
+                name: name.into(),
+                node_id: node.into(),
+                node_name: node.trim_start_matches("old-").into(),
+                claimed: !owners.is_empty(),
+                services: claimed_by
+                    .iter()
+                    .filter(|it| cluster.service(it).is_some())
+                    .cloned()
+                    .collect(),
+                claimed_by,
+                remote: name == "nfs",
+                used: kind == "used",
+                released: kind == "released",
+                image_path: if kind == "image" { "/data" } else { "" }.into(),
+                ..ClusterVolume::default()
+            };
+            if name.starts_with('/') { &mut cluster.binds } else { &mut cluster.volumes }
+                .push(copy);
+        }
+        [kind, name, node] => {
+            let (has_content, is_network) = (kind == "content", kind == "network");
+            let status =
+                DataStatus { exists: true, has_content, kind: kind.into(), is_network, size: None };
+            cluster.statuses.entry(name.into()).or_default().insert(node.into(), Some(status));
+        }
+        _ => panic!("unknown fact {fact}"),
+    }
+}
+
+struct Outcome {
+    services: Vec<ServicePlan>,
+    plan: DataPlan,
+    /// Errors start with `E`, and warnings with `W`.
+    messages: Vec<String>,
+}
+
+/// Both arguments are lists with commas. Nodes respond only about the names that the plan asks for.
+fn deploy(file: &str, facts: &str) -> Outcome {
+    let node = |id| {
+        let node = json!({"ID": id, "Description": {"Hostname": id}, "Spec": {"Availability": "active"}, "Status": {"State": "ready"}});
+        serde_json::from_value(node).unwrap()
+    };
+    let (local_node, nodes) = ("here".into(), NODES.map(node).into());
+    let mut cluster = Cluster { local_node, nodes, feature_level: LEVEL, ..Cluster::default() };
+    facts.split(", ").filter(|it| *it != "prune").for_each(|fact| add_fact(&mut cluster, fact));
+    let mut services: Vec<_> = file.split(", ").map(service).collect();
+    services.iter_mut().for_each(|it| it.current = cluster.service(it.name()).cloned());
+    let mut orphans = cluster.services.clone();
+    orphans.retain(|old| services.iter().all(|it| it.name() != old.spec.name));
+    orphans.retain(|old| !old.spec.name.ends_with("-other"));
+    mark_image_volumes(&services, &mut cluster);
+    let known = std::mem::take(&mut cluster.statuses);
+    for name in names_to_inspect(&services, &orphans, &cluster) {
+        let mut statuses = known.get(&name).cloned().unwrap_or_default();
+        for node in cluster.nodes.iter().filter(|node| node.status.state == "ready") {
+            statuses.entry(node.id.clone()).or_insert(Some(DataStatus::default()));
+        }
+        cluster.statuses.insert(name, statuses);
+    }
+    let (external, prune) = (&["ext".to_owned()].into(), facts.contains("prune"));
+    let input = Input { cluster: &cluster, orphans: &orphans, prune, external };
+    let mut diagnostics = Diagnostics::default();
+    let plan = plan(&mut services, input, &mut diagnostics);
+    let errors = diagnostics.errors.iter().map(|it| format!("E {}", it.message));
+    let messages = errors.chain(diagnostics.warnings.iter().map(|it| format!("W {}", it.message)));
+    Outcome { services, plan, messages: messages.collect() }
+}
+
+impl Outcome {
+    /// `expected` is empty, or the kind of the only message and a part of its text.
+    fn assert_message(&self, expected: &str, case: &str) {
+        let matches = match (&self.messages[..], expected.split_once(' ')) {
+            ([only], Some((kind, text))) => only.starts_with(kind) && only.contains(text),
+            (all, expected) => all.is_empty() && expected.is_none(),
+        };
+        assert!(matches, "{case}: expected {expected:?}, found {:?}", self.messages);
+    }
+}
+
+#[test]
+fn labels_declare_binds_and_groups() {
+    // For each service: binds | group | constraints.
+    for (file, facts, expected) in [
+        ("a ./x:ro replicas:2, b /srv/b v", "", "/p/x||, /srv/b||"),
+        (
+            "a /srv/a:ro, b /srv/b replicas:2, c /srv/c global, d /srv/d shared",
+            "",
+            "||, ||, ||, ||",
+        ),
+        ("a / /etc/localtime /dev/x /run/a /srv/a.sock /a/{{.Node.ID}}", "", "||"),
+        ("a /srv/a", "socket /srv/a n2", "||"),
+        ("a /nas", "content /nas here, network /nas n2, network /nas n3", "||"),
+        ("a /nas", "network /nas n2", "/nas||"),
+        ("a /nas only:n2", "runs n2 a /nas listed:/nas, network /nas n2", "/nas||"),
+        ("a /srv/a/b, b /srv/a:ro", "", "/srv/a/b|/srv/a /srv/a/b|, /srv/a|/srv/a /srv/a/b|"),
+        (
+            "a v only:n2, b w, c v:ro w:ro, d x",
+            "",
+            "|v w|only==n2, |v w|only==n2, |v w|only==n2, ||",
+        ),
+        ("a mem, b mem, c nfs, d nfs", "", "|mem|, |mem|, ||, ||"),
+    ] {
+        let describe = |service: &ServicePlan| {
+            let DataLabels { binds, group, constraints } =
+                DataLabels::read(&service.desired.spec.labels);
+            [binds, group, constraints].map(|it| it.join(" ")).join("|")
+        };
+        let found: Vec<_> = deploy(file, facts).services.iter().map(describe).collect();
+        assert_eq!(found.join(", "), expected, "{file} with {facts}");
+    }
+}
+
+#[test]
+fn binds_are_claimed_where_their_data_is() {
+    // A claim is `SERVICE@NODE`, and has no node if it is dropped.
+    for (file, facts, claims, message) in [
+        ("a ./x", "", "a@here", ""),
+        ("a ./x only:n2", "", "", "W the constraints exclude this node"),
+        ("a ./x", "content /p/x n3", "a@n3", ""),
+        ("a /s", "", "", ""),
+        ("a /s", "empty /s here, content /s n2", "a@n2", ""),
+        ("a /s", "content /s n2, content /s here", "a@here", "W has content on here, n2"),
+        ("a /s v", "content /s here, content /s n2, copy v n2", "a@n2", "W uses the path on n2"),
+        ("a /s", "down n3", "", "W cannot ask n3"),
+        ("a /s", "runs n3 a /s, content /s here", "a@n3", "W has content on here"),
+        ("a ./x", "runs n3 a ./x pin:n2", "a@n2", ""),
+        ("a ./x", "runs n2 a ./x listed:/p/x, claim /p/x n2 a, content /p/x here", "", ""),
+        ("b ./x", "runs n2 a ./x pin:n2, prune", "b@n2", ""),
+        ("b /s", "runs n2 a /s listed:/s, claim /s n2 a, prune", "", ""),
+        ("a /s only:n2, b /s only:n3", "content /s n2", "a@n2", "W no node suits them all"),
+        // The claims on paths that the service no longer mounts.
+        ("a v", "runs n2 a v, claim /s n2 a", "a@", ""),
+        ("a v", "runs n2 a v, claim /s n2 a, content /s n2", "", ""),
+        ("a v", "runs n2 a v, claim /s n2 a, down n2", "", ""),
+        // The claims of removed services.
+        ("a ./x", "claim /p/x here a", "a@here", ""),
+        ("b ./x", "claim /p/x n2 a", "a@ b@here", ""),
+        ("a /s", "claim /s n2 a, empty /s n2", "a@", ""),
+        ("a /s", "claim /s n2 a, content /s n2, content /s here", "a@n2", "W has content on"),
+        ("a ./x", "claim /p/x n2 a, down n2", "", "W cannot ask n2"),
+        ("a ./x", "claim /p/x n2 a, content /p/x n2, content /p/x here", "a@n2", "W has content"),
+        ("b ./x", "claim /p/x n2 a, content /p/x n2, content /p/x here", "b@n2", "W has content"),
+        ("a /s", "claim /s gone a, content /s n3", "a@ a@n3", ""),
+        ("a /s", "claim /s old-n3 a, content /s n2, content /s n3", "a@ a@n3", "W has content"),
+    ] {
+        let (outcome, case) = (deploy(file, facts), format!("{file} with {facts}"));
+        let found = outcome.plan.claims.iter().map(|it| format!("{}@{}", it.service, it.node_id));
+        assert_eq!(found.collect::<Vec<_>>().join(" "), claims, "{case}");
+        outcome.assert_message(message, &case);
+    }
+}
+
+#[test]
+fn pins_remain_only_below_the_level_of_claims_and_for_global_services() {
+    for (file, facts, pins) in [
+        ("a ./x v, b v, c w", "level 6", "here here -"),
+        ("a ./x", "level 6, runs n2 a ./x pin:n2", "n2"),
+        ("a /s, b /t", "level 6, content /s n3", "n3 -"),
+        ("a v, b v w", "level 6", "- -"),
+        ("a v, b w, c v w", "level 6, claim w n3 b", "n3 n3 n3"),
+        ("a v, b w, c v w", "level 6, runs n2 a v pin:n2", "n2 n2 n2"),
+        ("a ./x, b v", "runs n2 a ./x pin:n2, runs n2 b v pin:n2", "- -"),
+        ("a ./x global, b ./y global", "runs n2 a ./x global pin:n2", "n2 -"),
+    ] {
+        let outcome = deploy(file, facts);
+        let pin = |service: &ServicePlan| {
+            let spec = &service.desired.spec;
+            let node = spec.labels.get(LABEL_PINNED_NODE);
+            assert_eq!(
+                sources::constraints(spec),
+                Vec::from_iter(node.map(|it| format!("node.id=={it}")))
+            );
+            node.map_or("-".to_owned(), Clone::clone)
+        };
+        assert_eq!(
+            outcome.services.iter().map(pin).collect::<Vec<_>>().join(" "),
+            pins,
+            "{file} with {facts}"
+        );
+        assert!(
+            outcome.plan.claims.is_empty() || !facts.contains("level 6"),
+            "{file} with {facts}"
+        );
+    }
+}
+
+#[test]
+fn changes_that_endanger_data_are_refused() {
+    let image = "runs n2 a, image a_data_1 n2 a, content a_data_1 n2, prune";
+    for (file, facts, message) in [
+        (
+            "a ./y",
+            "runs n2 a ./x pin:n2",
+            "E the service has its files on n2, but /p/y is on this node",
+        ),
+        (
+            "a ./y",
+            "runs n2 a ./x listed:/p/x, claim /p/x n2 a",
+            "E the service has its files on n2",
+        ),
+        ("a ./y global", "runs n2 a ./x global pin:n2", "E the service has its files on n2"),
+        (
+            "a ./x",
+            "runs gone a ./x pin:gone",
+            "E is on gone, which was removed: run 'skep service rm a'",
+        ),
+        (
+            "a ./x only:here",
+            "runs n2 a ./x pin:n2",
+            "E is on n2, which the constraints of a exclude",
+        ),
+        ("a /s only:n3", "content /s n2", "E copy the files to n3, or create the path there"),
+        ("a /s only:n3", "content /s n2, empty /s n3", ""),
+        ("a ./x v", "claim v n2 a", "E run 'skep volume move v here' first, or deploy on n2"),
+        ("a v, b w, c v w", "claim v n2 a, claim w n3 b", "E run 'skep volume move v n3'"),
+        ("a v only:n3", "runs n2 a v, claim v n2 a", "E exclude: run 'skep volume move v n3'"),
+        ("b v only:n3", "runs n2 a v, claim v n2 a, copy v n3, prune", "E volume \"v\" is on n2"),
+        ("a v only:n3", "copy v n2", "E 'skep volume rm --node n2 v'"),
+        ("a v only:n3", "released v n2", ""),
+        ("a v, b v:ro only:n3", "claim v n2 a", "E the constraints of b exclude"),
+        ("a v", "claim v n2 a, outdated", "W it may be older"),
+        ("a v", "claim v gone a", "W so the service will wait"),
+        ("a only:n3", image, "E volume \"a_data_1\" is on n2"),
+        (
+            "a ext only:n3 replicas:2",
+            "copy ext n2",
+            "E volume ext is on n2, but the service must run on n3",
+        ),
+        ("a /s", "runs gone a /s listed:/s, claim /s gone a", "E release --to NODE /s'"),
+        ("a /s", "runs old-n3 a /s listed:/s, claim /s old-n3 a", "E release --to n3 /s'"),
+        // A second writer.
+        ("b v", "runs n2 a v", "E service a is not in the file, but still writes to volume \"v\""),
+        ("b /s/t", "runs n2 a /s", "E still writes to bind source \"/s/t\""),
+        ("b v w", "runs n2 a v, runs n2 b w", "E still writes"),
+        ("b v", "runs n2 a v, runs n2 b v", ""),
+        ("b v", "runs n2 a v, prune", ""),
+        ("b v", "runs n2 a v replicas:0", ""),
+        ("b v:ro any", "runs n2 a v any", ""),
+        // A rename. Names with the same first letter have the same image.
+        ("a2", image, "E seems to replace a, but would not get its data in /data"),
+        ("b image:/data", image, "E mount 'a_data_1:/data' as an external volume"),
+        ("b own:/d", "runs n2 a own:/d, copy a_d_1 n2, content a_d_1 n2", "E seems to replace a"),
+        ("a2", &image.replace("_1", "_3"), "E mount 'a_data_3:/data' as an external volume"),
+        ("b", image, ""),
+        ("a2 a_data_1:/data", image, ""),
+        ("a2", "runs n2 a, image a_data_1 n2 a, empty a_data_1 n2", ""),
+        // Warnings.
+        ("a v:/data", &format!("{image}, copy v n2"), "W hides the data in volume a_data_1"),
+        ("a own:/data", image, ""),
+        ("a v:/db image:/db/data", "", "W the image declares /db/data as a volume"),
+        ("a ./settings.json ./db ./conf.d", "", "W /p/settings.json does not exist"),
+        ("a ./settings.json", "content /p/settings.json here", ""),
+        ("a ./x global", "", "W a global service mounts /p/x of each node"),
+        ("a ext replicas:2", "copy ext n2", "W tasks on here, n3 will get an empty volume ext"),
+        ("a v, b v replicas:2", "", "W replicas on different nodes do not share it"),
+        ("a /s replicas:2", "", "W the service writes to /s"),
+        ("a /s:ro /etc/localtime:ro", "", "W the service reads /s"),
+    ] {
+        deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
+    }
+}
+
+#[test]
+fn changes_that_drop_claimed_data_are_reported() {
+    let image = "runs n2 a, image a_data_1 n2 a, content a_data_1 n2";
+    let volume = "runs n2 a v, claim v n2 a, content v n2";
+    let bind = "runs n2 a /s listed:/s, claim /s n2 a, content /s n2";
+    for (file, facts, message) in [
+        ("a w", volume, "E /mnt would start empty, because the new volume \"w\" replaces"),
+        ("a /t", volume, "E the new bind source \"/t\" replaces volume \"v\""),
+        ("a /t", bind, "E the new bind source \"/t\" replaces bind source \"/s\""),
+        ("a /t", &format!("{bind}, empty /t n2"), "W no longer has bind source \"/s\" at /mnt"),
+        ("a w", &format!("{volume}, copy w n2"), "W no longer has volume \"v\""),
+        ("a image:/mnt", bind, "E the image keeps its data in /mnt, which would no longer be bind"),
+        ("a", bind, "W no longer has bind source"),
+        (
+            "a /s only:n3",
+            "runs n2 a /s listed:/s, claim /s n2 a",
+            "E scale a to zero, copy the files to n3, and run 'skep volume release --to n3 /s'",
+        ),
+        ("a w", "runs n2 a v, claim v n2 a, empty v n2", ""),
+        ("a v:/other", volume, "W no longer has volume \"v\" at /mnt"),
+        ("a v:/other image:/mnt", volume, "E mount that at /mnt again, or run 'skep service rm a'"),
+        ("a v subpath", volume, "W no longer has volume \"v\" at /mnt"),
+        ("a image:/d", "runs n2 a replicas:2", ""),
+        ("a v:/old:ro w", volume, ""),
+        ("a image:/d", "runs n2 a own:/d, claim a_d_1 n2 a, content a_d_1 n2", ""),
+        ("a2 w", &format!("{volume}, prune"), "E seems to replace a, but would not get its data"),
+        ("a2 w", volume, ""),
+        ("a2 nfs", &format!("{volume}, prune"), "E seems to replace a"),
+        ("a2 /t /s:/old:ro", &format!("{bind}, prune"), "W the service reads /s"),
+        ("a2 /t", &format!("{bind}, prune"), "E mount '/s:/mnt' and deploy with --prune"),
+        ("a2 /t", &format!("{volume}, prune"), "E seems to replace a"),
+        ("a2 w", &format!("{bind}, prune"), "E seems to replace a"),
+        ("a2 /t", &format!("{bind}, prune, content /t n2"), ""),
+        ("a v:/data", image, "E hides the data in volume a_data_1"),
+        ("a ./x:/data", image, "E or run 'skep service rm a' first"),
+        ("a v:/data", "image a_data_1 n2 a, content a_data_1 n2", "W hides the data"),
+        ("a v:/data", "image a_data_1 n2 a, content a_data_1 n2, claim v n2 a", ""),
+        ("a replicas:2", image, "W several replicas do not stay with volume a_data_1"),
+        (
+            "a w{{.Task.Slot}} replicas:2",
+            "runs n2 a v{{.Task.Slot}} replicas:2, claim v1 n2 a, content v1 n2",
+            "E the new volume \"w1\" replaces",
+        ),
+        ("a w", "claim v n2 a, content v n2", "W the data that it had in v on n2"),
+        ("a2 w", &format!("{volume}, prune, copy w n2"), ""),
+        ("b w", &format!("{volume}, prune"), ""),
+        ("a image:/d only:n3", "copy a_d_1 n2", "E volume \"a_d_1\" is on n2"),
+        ("a image:/d v", "copy a_d_1 n2, copy v n3", "E skep volume move"),
+        ("a image:/data2", image, "W the image now declares /data2 instead of /data"),
+        ("a image:/data image:/data2", image, ""),
+        ("a v replicas:2", volume, "W several replicas do not stay with volume v on n2"),
+        ("a v replicas:2 only:n2", volume, ""),
+        ("a ./y", "claim /p/x n2 a, content /p/x n2", "W the data that it had in /p/x on n2"),
+        ("a ./y", "claim /p/x n2 a, empty /p/x n2", ""),
+        ("a /s", &format!("{bind}, content /s n3"), ""),
+        ("a /s", &format!("{bind}, content /s n3, held a"), "W has content on n2, n3"),
+    ] {
+        deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
+    }
+}
+
+#[test]
+fn a_deploy_does_not_guess_which_data_a_service_gets() {
+    let copies = "copy v n2, copy v n3, content v n3";
+    let images = "image a_data_1 n2, image a_data_1 n3, content a_data_1 n2";
+    for (file, facts, message) in [
+        ("a /s", "used /s n2 a", "E \"/s\" is no longer on n2"),
+        ("b ./x", "used /p/x here a", "E 'skep volume release /p/x'"),
+        ("a /s", "used /s n2 a, content /s n3", "E 'skep volume release --to n3 /s'"),
+        ("a /s", "used /s n2 a, empty /s n2", ""),
+        ("a /s", "claim /s n2 a", ""),
+        ("a v", copies, "E volume \"v\" has copies on n2, n3"),
+        ("a", images, "E release --to NODE a_data_1"),
+        ("a v only:n2", copies, ""),
+        ("a v:ro", copies, ""),
+        ("a v", &format!("{copies}, runs n2 a v replicas:2"), ""),
+        ("a v", "copy v n2, copy v n3", ""),
+        ("a v", "released v n2, copy v n3, content v n2", ""),
+        ("a v", "unmerged n2", "E volume \"v\" would start empty, but may be on n2"),
+        ("a own replicas:2", "unmerged n2, claim a_mnt_1 n3 a", "E \"a_mnt_2\" would start empty"),
+        ("a own replicas:2", "unmerged n2, claim a_mnt_1 n3 a, claim a_mnt_2 n3 a", ""),
+        ("a ./x", "unmerged n2", "E 'skep node rm n2'"),
+        ("a image:/d", "unmerged n2", "E the image's /d would start empty"),
+        ("a v only:n3, b, c w, d /s", "unmerged n2, claim w n3 c, content /s n3", ""),
+    ] {
+        deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
+    }
+}
+
+#[test]
+fn a_renamed_stack_does_not_start_a_second_writer() {
+    let volume = "runs n2 a-other v, claim v n2 a-other";
+    let bind = "runs n2 a-other /s, claim /s n2 a-other";
+    for (file, facts, message) in [
+        ("a v", volume, "E service a-other runs the same image and already writes to volume"),
+        ("a /s", bind, "E already writes to bind source"),
+        ("a v x:/x", "runs n2 a-other v w:/x, claim v n2 a-other", "E shareable: true"),
+        ("a ./s x:/x", "runs n2 a-other ./s w:/x, claim /p/s n2 a-other", "E node.hostname==n2"),
+        ("a /s x:/x", "runs n2 a-other /s w:/x, claim /s n2 a-other", "W already writes to bind"),
+        ("a /t", &format!("{bind}, content /t n2"), "E /s seems to be /t now"),
+        ("a /t", &format!("{bind}, content /t n2, content /s n2"), ""),
+        ("a v arg:worker", volume, "W already writes to volume"),
+        ("a /s", &format!("{bind}, image a-other_data_1 n2 a-other"), "E already writes to bind"),
+        ("a nfs", "runs n2 a-other nfs, copy nfs n2", "E already writes to volume"),
+        ("a ./s", "level 6, runs here a-other ./s pin:here", "E already writes to bind"),
+        ("a v shared", volume, "E already writes to volume"),
+        ("a v", &format!("{volume}, runs n2 a v replicas:0"), "E already writes to volume"),
+        ("a v device:/s", "runs n2 a-other w device:/s, claim /s n2 a-other", "E writes to bind"),
+        (
+            "a /s own:/x",
+            "runs n2 a-other /s own:/x, claim /s n2 a-other, copy a-other_x_1 n2",
+            "E writes to bind",
+        ),
+        ("a v subpath:x", volume, "E already writes to volume"),
+        ("a v subpath:x", "runs n2 a-other v subpath:y, claim v n2 a-other", ""),
+        ("a /s shared", bind, ""),
+        ("b v", volume, ""),
+        ("a v:ro", volume, ""),
+        ("a v only:n3", volume, ""),
+        ("a v", &format!("{volume}, runs n2 a v"), ""),
+    ] {
+        deploy(file, facts).assert_message(message, &format!("{file} with {facts}"));
+    }
+}
+
+#[test]
+fn the_notes_say_where_the_data_is() {
+    let notes = deploy("a v /s image:/data, b w, c, d x replicas:2", "claim v n2 a").plan.notes;
+    let expected = [
+        "Service a keeps v, the image's /data, /s on n2",
+        "Service b keeps w on the node where it first starts",
+    ];
+    assert_eq!(notes, expected);
+}
+
+#[test]
+fn replicas_under_compose_share_one_copy() {
+    let spread = "runs n2 a v replicas:2, copy v n2, copy v n3, content v n2";
+    let scaled = "runs n2 a v replicas:2 compose, claim v n2 a";
+    for (file, facts, note, message) in [
+        ("a v replicas:2 compose, b v compose", "copy v n2", "v on n2", ""),
+        ("a ext replicas:2 compose", "copy ext n2", "ext on n2", ""),
+        ("a /srv/a replicas:2 compose", "content /srv/a n3", "/srv/a on n3", ""),
+        ("a v replicas:3 compose", scaled, "v on n2", ""),
+        ("a /srv/a:ro compose", "content /srv/a n3", "/srv/a on n3", ""),
+        ("a /s:ro compose", "runs n2 a /s:ro, empty /s n2, content /s n3", "/s on n3", ""),
+        (
+            "a /s:ro compose",
+            "content /s here, content /s n2, content /s n3",
+            "",
+            "W whichever node",
+        ),
+        ("a v:ro replicas:2 compose", spread, "", "E volume release --to"),
+        ("a v replicas:2 compose skipped", spread, "", ""),
+        ("a v replicas:2 compose", spread, "", "E volume release --to"),
+        ("a v replicas:2", scaled, "", "W do not stay with volume v"),
+    ] {
+        let outcome = deploy(file, facts);
+        outcome.assert_message(message, file);
+        assert!(outcome.plan.notes.concat().contains(note), "{file}: {:?}", outcome.plan.notes);
+    }
+}
+
+#[test]
+fn a_skipped_service_claims_its_binds_only_for_its_group() {
+    let claims = deploy("a v, b v ./b:/b skipped, c ./c skipped", "").plan.claims;
+    let claims: Vec<_> = claims.iter().map(|it| (&*it.path, &*it.node_id)).collect();
+    assert_eq!(claims, [("/p/b", "here")]);
+}
+
+#[test]
+fn a_service_with_data_in_an_image_volume_does_not_become_a_job() {
+    for (status, message) in [("content", "E mount 'a_data_1:/data'"), ("empty", "")] {
+        let facts = format!("runs n2 a, image a_data_1 n2 a, {status} a_data_1 n2");
+        deploy("a job compose", &facts).assert_message(message, status);
+    }
+    let removed = "image a_data_1 n2 a, content a_data_1 n2";
+    deploy("a job compose", removed).assert_message("E mount 'a_data_1:/data'", removed);
+    let of_stack = "copy a_d_n2 n2, content a_d_n2 n2";
+    deploy("a a_d_1:/d job compose", of_stack).assert_message("E mount 'a_d_n2:/d'", of_stack);
+}

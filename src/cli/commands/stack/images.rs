@@ -1,0 +1,119 @@
+//! Chooses the image of each service of a deploy.
+//!
+//! | Policy    | `stack deploy`                           | `compose up`                            |
+//! |-----------|------------------------------------------|-----------------------------------------|
+//! | `Always`  | The registry's                           | The registry's                          |
+//! | `Changed` | The registry's if the tag is a new one   | The cluster's, or else the registry's   |
+//! | `Never`   | The current or a loaded one, or the tag  | The cluster's                           |
+
+use std::collections::BTreeMap;
+
+use super::options::DeployOptions;
+use super::services::{ServicePlan, image_of};
+use crate::cli::client::query::strip_digest;
+use crate::cli::commands::service::image::{self, Lookup};
+use crate::cli::context::Context;
+use crate::cli::error::CliError;
+use crate::cli::output::age::now_micros;
+use crate::compose::stack::{Defaults, ResolveImage, Service as Wanted};
+use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use crate::model::engine::task::TaskSpec;
+use crate::model::image::reference::Reference;
+
+/// Has the daemon check a spec. The second argument is the query of that request.
+pub(super) type Check<'a> = &'a dyn Fn(&ServiceSpec, &str) -> Result<ServiceCheck, CliError>;
+
+/// The images of one deploy.
+pub(super) struct Images<'a> {
+    defaults: Defaults,
+    options: &'a DeployOptions,
+    /// Identifies the deploy to the daemon, which then lists the nodes' images once.
+    id: String,
+    /// The result of each registry lookup, so that an image is looked up once.
+    lookups: BTreeMap<String, (TaskSpec, Lookup)>,
+}
+
+impl<'a> Images<'a> {
+    pub(super) fn new(defaults: Defaults, options: &'a DeployOptions) -> Self {
+        let id = format!("{}-{}", std::process::id(), now_micros());
+        Self { defaults, options, id, lookups: BTreeMap::new() }
+    }
+
+    /// Returns the result of `check` for the service with its chosen image.
+    pub(super) fn pin(
+        &mut self,
+        ctx: &mut Context,
+        desired: &mut Wanted,
+        current: Option<&Service>,
+        auth: Option<&str>,
+        check: Check<'_>,
+    ) -> Result<ServiceCheck, CliError> {
+        let is_compose = self.defaults == Defaults::Compose;
+        let default = if is_compose { ResolveImage::Changed } else { ResolveImage::Always };
+        let policy = self.options.resolve_image.or(desired.resolve_image).unwrap_or(default);
+        let spec = &mut desired.spec;
+        let skipped = image::pin(ctx, &mut spec.task_template, false, auth)?;
+        let name = image_of(spec).to_owned();
+        let current = current
+            .filter(|it| [image_of(&it.spec), strip_digest(image_of(&it.spec))].contains(&&*name));
+        let is_required = is_compose && !self.options.skipped.contains(&spec.name);
+        let required = if is_required { "&requireImage=1" } else { "" };
+        if policy != ResolveImage::Always {
+            if let Some(current) = current {
+                image::copy_pin(&mut spec.task_template, &current.spec.task_template);
+            }
+            let is_never = policy == ResolveImage::Never;
+            // `--resolve-image never` leaves a new service without a digest.
+            let uses_loaded =
+                current.is_some() || (is_never && self.options.resolve_image.is_none());
+            let present = match (is_compose, is_never) {
+                _ if name.contains('@') => "",
+                (true, true) => "never",
+                (true, false) => "missing",
+                (false, _) if uses_loaded => "loaded",
+                (false, _) => "",
+            };
+            let query =
+                format!("{}&presentImage={present}&deploy={}", skipped.parameter('?'), self.id);
+            if is_never || current.is_some() {
+                return check(spec, &(query + required));
+            }
+            if !present.is_empty() && !self.lookups.contains_key(&name) {
+                let checked = check(spec, &query)?;
+                if image_of(&checked.spec) != name {
+                    return Ok(checked);
+                }
+            }
+        }
+        let lookup = self.look_up(ctx, &mut spec.task_template, name, auth)?;
+        let required = if lookup == Lookup::Done { "" } else { required };
+        check(spec, &(lookup.parameter('?') + required))
+    }
+
+    fn look_up(
+        &mut self,
+        ctx: &mut Context,
+        template: &mut TaskSpec,
+        name: String,
+        auth: Option<&str>,
+    ) -> Result<Lookup, CliError> {
+        if let Some((pinned, lookup)) = self.lookups.get(&name) {
+            image::copy_pin(template, pinned);
+            return Ok(*lookup);
+        }
+        let lookup = image::pin(ctx, template, true, auth)?;
+        self.lookups.insert(name, (template.clone(), lookup));
+        Ok(lookup)
+    }
+}
+
+/// The note for a service whose tag now means another image.
+pub(super) fn digest_note(service: &ServicePlan) -> Option<String> {
+    let (old, new) = (image_of(&service.current.as_ref()?.spec), image_of(&service.desired.spec));
+    let digest = |image: &str| Reference::parse(image).ok()?.digest();
+    let (tag, to) = (strip_digest(new), digest(new)?);
+    let from = digest(old).map_or_else(|| "each node's copy".to_owned(), |it| it.short());
+    (old != new && strip_digest(old) == tag).then(|| {
+        format!("Image {tag} of service {} changes from {from} to {}", service.name(), to.short())
+    })
+}

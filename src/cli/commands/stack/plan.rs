@@ -1,0 +1,293 @@
+//! Compares a stack with the cluster and lists the changes. Planning writes nothing.
+
+use std::collections::BTreeSet;
+
+use super::cluster::{Cluster, stack_of};
+use super::images::{Images, digest_note};
+use super::options::DeployOptions;
+use super::payloads::PayloadPlan;
+use super::progress::{Snapshot, has_ended};
+use super::remove::Removal;
+use super::services::{Planner, ServicePlan, image_of, needs_replacement};
+use super::{data, load, order, resources, restarts, socket};
+use crate::cli::client::data::inspect;
+use crate::cli::context::Context;
+use crate::cli::credentials::registry_auth;
+use crate::cli::error::CliError;
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::{Defaults, Stack};
+use crate::model::compose_labels::{self, is_one_off};
+use crate::model::engine::network::NetworkCreate;
+use crate::model::engine::service::{Service, ServiceSpec};
+use crate::model::engine::volume::BindClaim;
+
+/// The changes of one deploy, in the order in which they are applied.
+#[derive(Default)]
+pub(super) struct Plan {
+    pub stack: String,
+    pub defaults: Defaults,
+    /// Informational messages about the changes.
+    pub notes: Vec<String>,
+    /// The services that `--prune` removes, and those that are created again.
+    pub prune: Vec<Removal>,
+    pub networks: Vec<NetworkCreate>,
+    pub secrets: PayloadPlan,
+    pub configs: PayloadPlan,
+    pub claims: Vec<BindClaim>,
+    /// Each service follows those that it waits for.
+    pub services: Vec<ServicePlan>,
+    /// Old versions of secrets and configs that not even a rollback needs.
+    pub obsolete: Vec<Removal>,
+}
+
+impl Plan {
+    /// Prints warnings, and fails with all errors that the cluster would report.
+    pub(super) fn new(
+        ctx: &mut Context,
+        stack: Stack,
+        options: &DeployOptions,
+    ) -> Result<Self, CliError> {
+        let mut cluster = Cluster::fetch(&ctx.client, &stack.name)?;
+        let mut diagnostics = Diagnostics::default();
+        let networks = resources::plan_networks(&stack, &cluster, &mut diagnostics);
+        check_resources(ctx, &stack, &cluster, &mut diagnostics)?;
+        let secrets = PayloadPlan::new(&ctx.client, "secret", &stack.secrets, &mut diagnostics)?;
+        let configs = PayloadPlan::new(&ctx.client, "config", &stack.configs, &mut diagnostics)?;
+        let is_compose = stack.defaults == Defaults::Compose;
+        let (orphans, mut prune) = find_orphans(&stack, &cluster, options.prune);
+        let mut planner = Planner {
+            cluster: &cluster,
+            secrets: &secrets,
+            configs: &configs,
+            images: Images::new(stack.defaults, options),
+            with_registry_auth: options.with_registry_auth,
+        };
+        let mut services = Vec::new();
+        for desired in stack.services {
+            services.extend(planner.plan(ctx, desired, &mut diagnostics)?);
+        }
+        let external = stack.external_volumes.into_iter().map(|(name, _)| name).collect();
+        services.iter_mut().for_each(|it| it.is_skipped = options.skipped.contains(it.name()));
+        services.iter_mut().for_each(keep_job_unnamed);
+        inspect_data(ctx, &services, &orphans, &mut cluster);
+        let input = data::Input {
+            cluster: &cluster,
+            orphans: &orphans,
+            prune: options.prune,
+            external: &external,
+        };
+        let socket_notes = socket::place(&mut services, input, &mut diagnostics);
+        let data::DataPlan { claims, mut notes } =
+            data::plan(&mut services, input, &mut diagnostics);
+        notes.extend(socket_notes);
+        let snapshot = Snapshot::fetch(&ctx.client, &stack.name)?;
+        let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
+        remove_skipped(&mut services, &options.skipped, &mut diagnostics);
+        prune.extend(services.iter_mut().filter_map(|it| replace(it, &cluster, &mut diagnostics)));
+        let mut retained: Vec<&Service> = cluster.services.iter().collect();
+        retained.retain(|service| prune.iter().all(|it| it.id != service.id));
+        order::check_ports(&mut services, &retained, &mut diagnostics);
+        let services = order::sort(services, &mut diagnostics);
+        notes.extend(services.iter().filter_map(digest_note));
+        notes.extend(orphans.iter().filter(|_| !options.prune).map(keeping_note));
+        if is_compose {
+            use_compose_flags(&mut diagnostics, &mut notes);
+        }
+        load::report(diagnostics)?;
+        for warning in exited.into_iter().chain(defaults_warning(stack.defaults_warning, &services))
+        {
+            ctx.print_error(&format!("WARNING: {warning}"))?;
+        }
+        if options.with_registry_auth && !is_compose {
+            warn_without_login(ctx, &services)?;
+        }
+        let Stack { name: stack, defaults, .. } = stack;
+        let mut plan = Self {
+            stack,
+            defaults,
+            notes,
+            prune,
+            networks,
+            secrets,
+            configs,
+            claims,
+            services,
+            obsolete: Vec::new(),
+        };
+        plan.find_obsolete(&retained, options.prune);
+        Ok(plan)
+    }
+
+    fn find_obsolete(&mut self, retained: &[&Service], prune: bool) {
+        if prune || self.services.iter().any(ServicePlan::needs_write) {
+            let used = used_payloads(&self.services, retained);
+            self.obsolete = [self.secrets.obsolete(&used), self.configs.obsolete(&used)].concat();
+        }
+    }
+
+    /// The output of `--dry-run`.
+    pub(super) fn describe(&self) -> Vec<String> {
+        let remove = |it: &Removal| format!("Would remove {} {}", it.kind, it.name);
+        let mut lines: Vec<String> = self.prune.iter().map(remove).collect();
+        lines.extend(self.networks.iter().map(|it| format!("Would create network {}", it.name)));
+        for PayloadPlan { kind, create, relabel, .. } in [&self.secrets, &self.configs] {
+            lines.extend(create.iter().map(|it| format!("Would create {kind} {}", it.name)));
+            lines.extend(
+                relabel.iter().map(|it| format!("Would update {kind} {}: Labels", it.spec.name)),
+            );
+        }
+        for service in &self.services {
+            let (name, fields) = (service.name(), service.changed_fields());
+            lines.push(match service.current {
+                None => format!("Would create service {name}"),
+                Some(_) if service.retry => format!("Would retry service {name}"),
+                Some(_) if fields.is_empty() => format!("Service {name} is up to date"),
+                Some(_) => format!("Would update service {name}: {}", fields.join(", ")),
+            });
+        }
+        lines.extend(self.obsolete.iter().map(remove));
+        lines
+    }
+}
+
+fn check_resources(
+    ctx: &Context,
+    stack: &Stack,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Result<(), CliError> {
+    resources::check_port_addresses(&ctx.client, stack, cluster, diagnostics)?;
+    resources::check_external_volumes(&ctx.client, stack, cluster, diagnostics)?;
+    if ctx.client.is_remote() {
+        resources::reject_relative_binds(stack, diagnostics);
+    } else {
+        resources::check_bind_sources(stack, cluster, diagnostics);
+    }
+    Ok(())
+}
+
+/// Asks the nodes about the volumes and host paths that the plan depends on.
+fn inspect_data(
+    ctx: &Context,
+    services: &[ServicePlan],
+    orphans: &[Service],
+    cluster: &mut Cluster,
+) {
+    data::mark_image_volumes(services, cluster);
+    let names = data::names_to_inspect(services, orphans, cluster);
+    cluster.statuses = inspect(&ctx.client, &cluster.nodes, &names, false);
+}
+
+/// Warns if no service has a registry login, with one image as the example.
+fn warn_without_login(ctx: &mut Context, services: &[ServicePlan]) -> Result<(), CliError> {
+    if services.iter().all(|it| it.registry_auth.is_none()) {
+        let images = services.iter().map(|it| image_of(&it.desired.spec));
+        let image = images.max_by_key(|image| image.matches('/').count());
+        registry_auth::requested_header(ctx, image.unwrap_or_default())?;
+    }
+    Ok(())
+}
+
+/// Any update runs a job again, so a job of an older release gets the label for `container_name`
+/// only when its task changes.
+fn keep_job_unnamed(service: &mut ServicePlan) {
+    let spec = &mut service.desired.spec;
+    let Some(current) = service.current.as_ref().filter(|it| it.job_status.is_some()) else {
+        return;
+    };
+    let (old, new) = (&current.spec.task_template, &spec.task_template);
+    // The placement is not final yet.
+    let is_unchanged = old.container_spec == new.container_spec && old.networks == new.networks;
+    if is_unchanged && !current.spec.labels.contains_key(compose_labels::CONTAINER_NAME) {
+        spec.labels.remove(compose_labels::CONTAINER_NAME);
+    }
+}
+
+/// The stack's services that are not in the file, and the removals if `prune` is set. These include
+/// the one-off tasks that have ended.
+fn find_orphans(stack: &Stack, cluster: &Cluster, prune: bool) -> (Vec<Service>, Vec<Removal>) {
+    let is_orphan = |Service { id, spec, .. }: &Service| {
+        let is_running = || cluster.tasks.iter().any(|it| it.service_id == *id && !has_ended(it));
+        let is_exempt = (is_one_off(&spec.labels) && is_running())
+            || (stack.defaults == Defaults::Compose && stack.inactive.contains(&spec.name));
+        stack_of(&spec.labels) == Some(&stack.name)
+            && stack.services.iter().all(|it| it.spec.name != spec.name)
+            && !is_exempt
+    };
+    let orphans = cluster.services.iter().filter(|it| is_orphan(it));
+    let removals = orphans.clone().filter(|_| prune).map(Removal::of_service).collect();
+    (orphans.filter(|it| !is_one_off(&it.spec.labels)).cloned().collect(), removals)
+}
+
+/// Plans a removal and a creation in place of an update that is not possible.
+fn replace(
+    service: &mut ServicePlan,
+    cluster: &Cluster,
+    diagnostics: &mut Diagnostics,
+) -> Option<Removal> {
+    let old = service.current.take_if(|it| needs_replacement(&it.spec, &service.desired.spec))?;
+    let mut tasks = cluster.tasks.iter().filter(|it| it.service_id == old.id);
+    if tasks.any(|it| matches!(it.status.state.as_str(), "starting" | "running")) {
+        let message = "the service still runs, and must be created again because it becomes a job or \
+                       stops being one: wait for its exit, or use 'skep compose stop'";
+        service.desired.origin.error(diagnostics, message);
+    }
+    Some(Removal::of_service(&old))
+}
+
+fn keeping_note(orphan: &Service) -> String {
+    format!("Keeping service {}, which is not in the file: --prune removes it", orphan.spec.name)
+}
+
+/// Adapts the remedies to the command that the user has typed.
+fn use_compose_flags(diagnostics: &mut Diagnostics, notes: &mut [String]) {
+    for message in diagnostics.errors.iter_mut().map(|it| &mut it.message).chain(notes) {
+        *message = message.replace(" --prune", " --remove-orphans");
+    }
+}
+
+/// Leaves out the services that are only planned, their warnings, and the waits for them.
+fn remove_skipped(
+    services: &mut Vec<ServicePlan>,
+    skipped: &BTreeSet<String>,
+    diagnostics: &mut Diagnostics,
+) {
+    let removed: Vec<_> = services.extract_if(.., |service| service.is_skipped).collect();
+    // A one-off task has the key of its service.
+    let has_key =
+        |all: &[ServicePlan], key: &str| all.iter().any(|it| it.desired.origin.key == key);
+    diagnostics.warnings.retain(|it| !has_key(&removed, &it.key) || has_key(services, &it.key));
+    for service in services {
+        service.desired.depends_on.retain(|it| !skipped.contains(&it.service));
+        service.port_predecessors.retain(|it| !skipped.contains(it));
+    }
+}
+
+/// The warning for a `stack deploy` that changes services of a file or a project for Compose.
+fn defaults_warning(of_file: Option<String>, services: &[ServicePlan]) -> Option<String> {
+    let is_switched = |service: &ServicePlan| {
+        let has_label = |spec: &ServiceSpec| spec.labels.contains_key(compose_labels::PROJECT);
+        service.current.iter().any(|it| has_label(&it.spec)) && !has_label(&service.desired.spec)
+    };
+    let switch = "the stack was deployed with 'compose up', and now restarts with the defaults of \
+                  'stack deploy': see 'skep help compose'";
+    let switch = services.iter().any(is_switched).then(|| switch.to_owned());
+    switch.or(of_file.filter(|_| services.iter().any(ServicePlan::needs_write)))
+}
+
+/// The IDs of the secrets and configs in any current or previous spec after the deploy.
+fn used_payloads<'a>(planned: &'a [ServicePlan], retained: &[&'a Service]) -> BTreeSet<&'a str> {
+    let is_changed =
+        |name: &str| planned.iter().any(|it| it.name() == name && it.changes_definition());
+    let mut specs: Vec<&ServiceSpec> = planned.iter().map(|it| &it.desired.spec).collect();
+    for service in retained {
+        specs.push(&service.spec);
+        specs.extend(service.previous_spec.iter().filter(|_| !is_changed(&service.spec.name)));
+    }
+    let containers = specs.into_iter().flat_map(|spec| &spec.task_template.container_spec);
+    let ids = containers.flat_map(|container| {
+        let secrets = container.secrets.iter().map(|it| it.secret_id.as_str());
+        secrets.chain(container.configs.iter().map(|it| it.config_id.as_str()))
+    });
+    ids.collect()
+}

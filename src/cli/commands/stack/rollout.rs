@@ -1,0 +1,280 @@
+//! Writes the services of a plan as their dependencies become ready, and waits for the result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use super::cluster;
+use super::deploy::failed_to;
+use super::options::{DeployOptions, Goal};
+use super::plan::Plan;
+use super::progress::{self, Progress, Snapshot};
+use super::services::{ServicePlan, image_of};
+use crate::cli::client::query::{Filters, ellipsis};
+use crate::cli::client::{encode, retry_on_conflict};
+use crate::cli::commands::service::progress::Screen;
+use crate::cli::commands::service::{self, update};
+use crate::cli::context::{Context, columns};
+use crate::cli::error::CliError;
+use crate::cli::error::plain;
+use crate::cli::node_warnings;
+use crate::cli::output::task_pull;
+use crate::compose::stack::{Condition, Defaults};
+use crate::model::engine::service::Service;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Whether a service can be written.
+enum Readiness {
+    Ready,
+    /// Not before this dependency meets this condition.
+    Waiting(String, Condition),
+    /// Never, for this reason.
+    Blocked(String),
+}
+
+pub(super) struct Rollout<'a> {
+    plan: &'a Plan,
+    /// Wait until all services have converged.
+    attached: bool,
+    options: &'a DeployOptions,
+    /// The services that are not yet written, in the plan's order.
+    pending: Vec<&'a ServicePlan>,
+    /// The other services.
+    progress: BTreeMap<&'a str, Progress>,
+    /// Services that are not written because a dependency failed, and why.
+    skipped: BTreeMap<&'a str, String>,
+    /// The messages that were printed and must not be repeated.
+    announced: BTreeSet<String>,
+    screen: Screen,
+}
+
+impl<'a> Rollout<'a> {
+    pub(super) fn new(plan: &'a Plan, options: &'a DeployOptions) -> Self {
+        Self {
+            plan,
+            attached: options.goal != Goal::Written,
+            options,
+            pending: plan.services.iter().collect(),
+            progress: BTreeMap::new(),
+            skipped: BTreeMap::new(),
+            announced: BTreeSet::new(),
+            screen: Screen::default(),
+        }
+    }
+
+    pub(super) fn run(mut self, ctx: &mut Context) -> Result<(), CliError> {
+        let before = Snapshot::fetch(&ctx.client, &self.plan.stack)?;
+        let mut start = None;
+        loop {
+            self.write_ready(ctx, &before)?;
+            if self.pending.is_empty() && !self.attached {
+                break;
+            }
+            let snapshot = Snapshot::fetch(&ctx.client, &self.plan.stack)?;
+            let now = start.map_or(0, |start: Instant| start.elapsed().as_millis());
+            start.get_or_insert_with(Instant::now);
+            self.step(ctx, u64::try_from(now).unwrap_or(u64::MAX), &snapshot);
+            self.draw(ctx)?;
+            let has_settled = |it: &Progress| it.converged || it.failure.is_some();
+            if self.pending.is_empty() && self.progress.values().all(has_settled) {
+                break;
+            }
+            if let Some(seconds) = self.options.timeout.filter(|it| now / 1_000 >= (*it).into()) {
+                let waiting = self.progress.iter().filter(|it| !it.1.converged).map(|it| *it.0);
+                let names: Vec<_> =
+                    waiting.chain(self.pending.iter().map(|it| it.name())).collect();
+                return Err(plain(format!("not ready after {seconds} s: {}", names.join(", "))));
+            }
+            if self.pending.iter().all(|it| matches!(self.readiness(it), Readiness::Waiting(..))) {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        self.report_node_warnings(ctx)?;
+        self.result()
+    }
+
+    fn report_node_warnings(&self, ctx: &mut Context) -> Result<(), CliError> {
+        // A repeated `up` starts nothing, so it checks the nodes only for published ports.
+        let needs_check = |it: &ServicePlan| {
+            it.needs_write() || it.desired.spec.endpoint_spec.iter().any(|it| !it.ports.is_empty())
+        };
+        if self.plan.defaults == Defaults::Compose && !self.plan.services.iter().any(needs_check) {
+            return Ok(());
+        }
+        let stack = &self.plan.stack;
+        let services = cluster::list(&ctx.client, "/services", stack).unwrap_or_default();
+        let tasks = Filters::default().with("label", &cluster::label_filter(stack));
+        node_warnings::report(ctx, &services, &tasks, !self.attached)
+    }
+
+    fn step(&mut self, ctx: &Context, now: u64, snapshot: &Snapshot) {
+        for (name, progress) in &mut self.progress {
+            let Some(service) = snapshot.services.iter().find(|it| it.spec.name == *name) else {
+                progress.failure = Some("the service was removed".to_owned());
+                continue;
+            };
+            let had_failed = progress.failure.is_some();
+            progress.step(now, service, snapshot);
+            if let Some(failure) = progress.failure.as_mut().filter(|_| !had_failed)
+                && let Some(task) = service::progress::failed_task(&ctx.client, service)
+            {
+                failure.push_str(&format!("; {}", progress::describe(&task, service)));
+            }
+        }
+    }
+
+    fn readiness(&self, service: &ServicePlan) -> Readiness {
+        if !service.needs_write() {
+            return Readiness::Ready;
+        }
+        let ports = service.port_predecessors.iter().map(|name| (name, None, true));
+        let dependencies = service.desired.depends_on.iter();
+        let dependencies = dependencies.map(|it| (&it.service, Some(it.condition), it.required));
+        let mut readiness = Readiness::Ready;
+        for (name, condition, required) in ports.chain(dependencies) {
+            let progress = self.progress.get(name.as_str());
+            if progress.is_some_and(|progress| condition.is_none_or(|it| progress.satisfies(it))) {
+                continue;
+            }
+            let problem = progress
+                .and_then(Progress::health_problem)
+                .filter(|_| condition == Some(Condition::Healthy));
+            let has_failed = problem.is_some() || progress.is_some_and(|it| it.failure.is_some());
+            if !has_failed && !self.skipped.contains_key(name.as_str()) {
+                readiness =
+                    Readiness::Waiting(name.clone(), condition.unwrap_or(Condition::Started));
+            } else if required {
+                let state = problem.map(|it| format!(", which {it}")).unwrap_or_default();
+                return Readiness::Blocked(format!("not deployed, because it needs {name}{state}"));
+            }
+        }
+        readiness
+    }
+
+    fn write_ready(&mut self, ctx: &mut Context, before: &Snapshot) -> Result<(), CliError> {
+        for service in std::mem::take(&mut self.pending) {
+            match self.readiness(service) {
+                Readiness::Ready => {
+                    self.write(ctx, service)?;
+                    let progress = Progress::new(
+                        self.options.goal,
+                        service.needs_write(),
+                        service.current.as_ref(),
+                        before,
+                    );
+                    self.progress.insert(service.name(), progress);
+                }
+                Readiness::Waiting(dependency, condition) => {
+                    let goal = match condition {
+                        Condition::Started => "start",
+                        Condition::Healthy => "be healthy",
+                        Condition::Completed => "complete",
+                    };
+                    let message = format!("Waiting for service {dependency} to {goal}");
+                    let is_underway = self
+                        .progress
+                        .get(dependency.as_str())
+                        .is_some_and(|it| !it.summary.is_empty());
+                    if is_underway && !self.options.quiet && self.announced.insert(message.clone())
+                    {
+                        self.print_line(ctx, &message)?;
+                    }
+                    self.pending.push(service);
+                }
+                Readiness::Blocked(reason) => drop(self.skipped.insert(service.name(), reason)),
+            }
+        }
+        ctx.flush()
+    }
+
+    /// The plan has printed the daemon's warnings about the spec, so they are not printed again.
+    fn write(&mut self, ctx: &mut Context, service: &ServicePlan) -> Result<(), CliError> {
+        let (name, spec) = (service.name(), &service.desired.spec);
+        let client = ctx.client.with_registry_auth(service.registry_auth.as_deref());
+        match &service.current {
+            None => {
+                self.print_line(ctx, &format!("Creating service {name}"))?;
+                client
+                    .post("/services/create", spec)
+                    .map_err(failed_to("create", "service", name))?;
+            }
+            Some(Service { id, spec: planned_against, .. }) if service.needs_write() => {
+                let line = match self.plan.defaults {
+                    Defaults::Swarm => format!("Updating service {name} (id: {id})"),
+                    _ if service.changes_definition() => format!("Updating service {name}"),
+                    _ if service.retry || planned_against.stopped => {
+                        format!("Starting service {name}")
+                    }
+                    _ => format!("Restarting service {name}"),
+                };
+                self.print_line(ctx, &line)?;
+                // The version also changes with the service's status.
+                let written = retry_on_conflict(|| {
+                    let newest: Service = client.get(&format!("/services/{id}"))?;
+                    if newest.spec != *planned_against && newest.spec != *spec {
+                        return Err(plain("another client has changed it during this deploy"));
+                    }
+                    update::send(&client, id, newest.version.index, spec, "")
+                });
+                written.map_err(failed_to("update", "service", name))?;
+            }
+            Some(_) => {
+                self.print_line(ctx, &format!("Service {name} is up to date"))?;
+                if service.registry_auth.is_some() {
+                    let path = format!("/skep/registry-auth?image={}", encode(image_of(spec)));
+                    client.post_empty(&path).map_err(failed_to("store", "the login of", name))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints a line above the progress lines.
+    fn print_line(&mut self, ctx: &mut Context, line: &str) -> Result<(), CliError> {
+        if ctx.is_terminal {
+            self.screen.draw(ctx, &[])?;
+        }
+        ctx.print_line(line)
+    }
+
+    fn draw(&mut self, ctx: &mut Context) -> Result<(), CliError> {
+        if self.options.quiet || !self.attached {
+            return Ok(());
+        }
+        let width = if ctx.is_terminal { columns().max(2) - 1 } else { usize::MAX };
+        let line = |(name, progress): (&&str, &Progress)| {
+            let outcome = match (&progress.failure, progress.converged) {
+                (Some(_), _) => "failed: ",
+                (None, true) if self.plan.defaults == Defaults::Swarm => "converged: ",
+                (None, _) => "",
+            };
+            let pull = progress.pull.as_ref().map(|pull| task_pull::format(pull, ctx.is_terminal));
+            let pull = pull.map(|text| format!(": {text}")).unwrap_or_default();
+            ellipsis(&format!("{name}: {outcome}{}{pull}", progress.summary), width)
+        };
+        // Without a terminal, each intermediate state would be a line of its own.
+        let shows_all = ctx.is_terminal || self.plan.defaults == Defaults::Swarm;
+        let shown =
+            self.progress.iter().filter(|(_, it)| shows_all || it.converged || it.pull.is_some());
+        let lines: Vec<String> = shown.map(line).collect();
+        self.screen.draw(ctx, &lines)
+    }
+
+    /// A detached deploy fails only if it could not write a service.
+    fn result(&self) -> Result<(), CliError> {
+        let failed = self.progress.iter().filter(|_| self.attached || !self.skipped.is_empty());
+        let failed = failed.filter_map(|(name, progress)| Some((name, progress.failure.as_ref()?)));
+        let line = |(name, cause)| format!("service {name}: {cause}");
+        let mut lines: Vec<String> = failed.chain(&self.skipped).map(line).collect();
+        if lines.is_empty() {
+            return Ok(());
+        }
+        let stack = &self.plan.stack;
+        let logs = match self.plan.defaults {
+            Defaults::Swarm => format!("stack logs {stack}"),
+            Defaults::Compose => format!("compose -p {stack} logs"),
+        };
+        lines.push(format!("See 'skep {logs}', fix the cause, and deploy again."));
+        Err(plain(lines.join("\n")))
+    }
+}

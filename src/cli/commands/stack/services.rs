@@ -1,0 +1,215 @@
+//! Plans each service: resolves its image and references, and has the daemon validate its spec.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::cluster::{Cluster, stack_of};
+use super::images::Images;
+use super::payloads::PayloadPlan;
+use crate::cli::client::Client;
+use crate::cli::context::Context;
+use crate::cli::credentials::registry_auth;
+use crate::cli::error::CliError;
+use crate::cli::error::plain;
+use crate::compose::diagnostic::Diagnostics;
+use crate::compose::stack::Service as Wanted;
+use crate::model::compose_labels::{is_compose, is_one_off};
+use crate::model::engine::container_spec::{ContainerSpec, Mount};
+use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use crate::model::network::PREDEFINED;
+
+/// What a deploy does with one service.
+#[derive(Clone, Default)]
+pub(super) struct ServicePlan {
+    /// The service from the file. Its spec has all defaults, so it compares with the current one.
+    pub desired: Wanted,
+    pub current: Option<Service>,
+    /// The IDs of the nodes that satisfy its constraints.
+    pub eligible_nodes: Vec<String>,
+    /// The paths that its image declares as `VOLUME`, if it is new or its image or mounts change.
+    pub image_volumes: Vec<String>,
+    /// The `X-Registry-Auth` value for its image.
+    pub registry_auth: Option<String>,
+    /// Services that must be written first, because they give up a port that this one takes.
+    pub port_predecessors: BTreeSet<String>,
+    /// The spec is written even if it is unchanged, because its last rollout failed.
+    pub retry: bool,
+    /// The command does not name the service, so it is not written.
+    pub is_skipped: bool,
+    /// Changes when its container does. Dependents with `restart: true` store it.
+    pub checksum: u32,
+}
+
+impl ServicePlan {
+    pub(super) fn name(&self) -> &str {
+        &self.desired.spec.name
+    }
+
+    /// Whether the constraints in the file admit the node with this ID.
+    pub(super) fn admits(&self, node: &str) -> bool {
+        self.eligible_nodes.iter().any(|it| it == node)
+    }
+
+    pub(super) fn needs_write(&self) -> bool {
+        self.retry || self.current.as_ref().is_none_or(|it| it.spec != self.desired.spec)
+    }
+
+    /// Whether the write does more than start or restart an existing service.
+    pub(super) fn changes_definition(&self) -> bool {
+        self.changed_fields().iter().any(|it| !matches!(it.as_str(), "ForceUpdate" | "Stopped"))
+    }
+
+    /// The fields of the current spec that change. Their values may be confidential.
+    pub(super) fn changed_fields(&self) -> Vec<String> {
+        let json = |spec: &ServiceSpec| serde_json::to_value(spec).unwrap_or_default();
+        let mut fields = Vec::new();
+        if let Some(current) = &self.current {
+            collect_differences(&json(&current.spec), &json(&self.desired.spec), &mut fields);
+        }
+        fields
+    }
+}
+
+fn collect_differences(old: &Value, new: &Value, fields: &mut Vec<String>) {
+    let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
+    for key in keys.collect::<BTreeSet<_>>() {
+        match key.as_str() {
+            _ if old[key] == new[key] => {}
+            "TaskTemplate" | "ContainerSpec" => collect_differences(&old[key], &new[key], fields),
+            _ => fields.push(key.clone()),
+        }
+    }
+}
+
+/// Whether `compose up` turns a replicated service into a job or back, which no update can do. That
+/// happens when another service starts or stops waiting for its completion.
+pub(super) fn needs_replacement(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let changes = |a: &ServiceSpec, b: &ServiceSpec| {
+        a.mode.replicated.is_some() && b.mode.replicated_job.is_some()
+    };
+    is_compose(&new.labels) && (changes(old, new) || changes(new, old))
+}
+
+/// The container of a spec that is being built.
+pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
+    spec.task_template.container_spec.get_or_insert_default()
+}
+
+pub(super) fn mounts(spec: &ServiceSpec) -> &[Mount] {
+    spec.task_template.container_spec.as_ref().map_or(&[], |container| &container.mounts)
+}
+
+pub(super) fn image_of(spec: &ServiceSpec) -> &str {
+    spec.task_template.container_spec.as_ref().map_or("", |container| &container.image)
+}
+
+/// Plans the services of one deploy.
+pub(super) struct Planner<'a> {
+    pub cluster: &'a Cluster,
+    pub secrets: &'a PayloadPlan,
+    pub configs: &'a PayloadPlan,
+    pub images: Images<'a>,
+    pub with_registry_auth: bool,
+}
+
+impl Planner<'_> {
+    /// Returns `None` after recording an error.
+    pub(super) fn plan(
+        &mut self,
+        ctx: &mut Context,
+        mut desired: Wanted,
+        diagnostics: &mut Diagnostics,
+    ) -> Result<Option<ServicePlan>, CliError> {
+        let current = self.cluster.service(&desired.spec.name).cloned();
+        if let Some(current) = &current {
+            if is_one_off(&current.spec.labels) {
+                return Err(plain(format!(
+                    "the one-off task {} already exists",
+                    current.spec.name
+                )));
+            }
+            if stack_of(&current.spec.labels) != stack_of(&desired.spec.labels) {
+                let name = &current.spec.name;
+                let message =
+                    format!("service {name} exists outside this stack: rename or remove one");
+                desired.origin.error(diagnostics, message);
+                return Ok(None);
+            }
+            desired.spec.task_template.force_update = current.spec.task_template.force_update;
+        }
+        let registry_auth = match self.with_registry_auth {
+            true => registry_auth::header(image_of(&desired.spec))?,
+            false => None,
+        };
+        let references = container(&mut desired.spec);
+        for secret in &mut references.secrets {
+            self.secrets.resolve(&mut secret.secret_name, &mut secret.secret_id);
+        }
+        for config in &mut references.configs {
+            self.configs.resolve(&mut config.config_name, &mut config.config_id);
+        }
+        let auth = registry_auth.as_deref();
+        let client = ctx.client.with_registry_auth(auth);
+        let check = |spec: &ServiceSpec, query: &str| check(&client, self.cluster, spec, query);
+        let check = match self.images.pin(ctx, &mut desired, current.as_ref(), auth, &check) {
+            Ok(check) => check,
+            Err(CliError::Daemon { message, .. }) => {
+                let cause = message.split_once(" desc = ").map_or(&*message, |(_, cause)| cause);
+                desired.origin.error(diagnostics, cause);
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        };
+        // Services with the same image get the same warning.
+        for warning in check.warnings {
+            if diagnostics.warnings.iter().all(|earlier| earlier.message != warning) {
+                desired.origin.warning(diagnostics, warning);
+            }
+        }
+        desired.spec = check.spec;
+        // A daemon that predates this field responds with a normalised spec.
+        let normalised = check.normalised_container;
+        let checksum = checksum(normalised.unwrap_or_else(|| container(&mut desired.spec).clone()));
+        let eligible_nodes = check.nodes;
+        Ok(Some(ServicePlan {
+            desired,
+            current,
+            eligible_nodes,
+            image_volumes: check.image_volumes,
+            registry_auth,
+            checksum,
+            ..<_>::default()
+        }))
+    }
+}
+
+/// Has the daemon validate `spec` and fill in its defaults, without networks that do not exist.
+fn check(
+    client: &Client,
+    cluster: &Cluster,
+    spec: &ServiceSpec,
+    query: &str,
+) -> Result<ServiceCheck, CliError> {
+    let mut request = spec.clone();
+    let exists = |name: &str| PREDEFINED.contains(&name) || cluster.network(name).is_some();
+    request.task_template.networks.retain(|network| exists(&network.target));
+    let mut path = format!("/skep/services/check{query}");
+    if cluster.service(&spec.name).is_some_and(|it| needs_replacement(&it.spec, spec)) {
+        path += if query.is_empty() { "?replace=1" } else { "&replace=1" };
+    }
+    let mut check: ServiceCheck = client.post_json(&path, &request)?;
+    if request.task_template.networks != spec.task_template.networks {
+        let networks = &spec.task_template.networks;
+        check.spec.task_template.networks.clone_from(networks);
+        check.warnings.extend(networks.iter().find_map(|network| network.warning()));
+    }
+    Ok(check)
+}
+
+/// Covers the container without IDs, which are not known before its first deploy.
+fn checksum(mut container: ContainerSpec) -> u32 {
+    container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
+    container.configs.iter_mut().for_each(|it| it.config_id.clear());
+    crc32fast::hash(&serde_json::to_vec(&container).unwrap_or_default())
+}
