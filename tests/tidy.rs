@@ -38,7 +38,50 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The modules of `daemon`. Each may use only those after it, so they form no import cycle.
+/// Directories of `src/` with their modules. Each module may use only those after it, so they form
+/// no import cycle.
+const LAYERS: &[(&str, &[&str])] =
+    &[("daemon", DAEMON_LAYERS), ("cli", CLI_LAYERS), ("api/convert", CONVERT_LAYERS)];
+
+const CLI_LAYERS: &[&str] = &[
+    "tests",
+    "commands",
+    "local_only",
+    "node_warnings",
+    "credentials",
+    "input",
+    "output",
+    "args",
+    "context",
+    "client",
+    "parse",
+    "manual",
+    "hooks",
+    "text",
+    "error",
+    "defaults",
+];
+
+const CONVERT_LAYERS: &[&str] = &[
+    "extensions",
+    "service_request",
+    "service_spec",
+    "container_spec",
+    "container_inspect",
+    "container_network",
+    "task",
+    "service",
+    "container",
+    "container_options",
+    "payload",
+    "network",
+    "node",
+    "swarm",
+    "image",
+    "as_written",
+    "validate",
+];
+
 const DAEMON_LAYERS: &[&str] = &[
     "lifecycle",
     "event_loop",
@@ -188,26 +231,33 @@ fn edges(tree: &Tree) -> Vec<String> {
     violations
 }
 
-/// Finds modules of `daemon` that use a higher layer, or are in no layer.
-fn daemon_layers(tree: &Tree) -> Vec<String> {
+/// Finds modules that use a higher layer of their directory, or are in no layer.
+fn layers(tree: &Tree) -> Vec<String> {
+    LAYERS.iter().flat_map(|(dir, modules)| layers_of(tree, dir, modules)).collect()
+}
+
+fn layers_of(tree: &Tree, dir: &str, modules: &[&str]) -> Vec<String> {
     let mut violations = Vec::new();
-    let layer = |name: &str| DAEMON_LAYERS.iter().position(|it| *it == name);
+    let layer = |name: &str| modules.iter().position(|it| *it == name);
+    let (path_prefix, module_prefix) = (format!("src/{dir}/"), dir.replace('/', "::") + "::");
     for (path, text) in rust_files(tree) {
-        let Some(rest) = path.strip_prefix("src/daemon/").filter(|it| *it != "mod.rs") else {
+        let Some(rest) = path.strip_prefix(&path_prefix).filter(|it| *it != "mod.rs") else {
             continue;
         };
         let from = rest.split(['/', '.']).next().unwrap_or("");
         if layer(from).is_none() {
-            violations.push(format!("{path}: {from} is not in the daemon's layers"));
+            violations.push(format!("{path}: {from} is not in the layers of {dir}"));
             continue;
         }
         let code = rust::strip_comments_and_literals(text);
-        let named = rust::names_after(&code, "crate").into_iter();
+        // The unit tests at the end of a file may use any layer.
+        let code = code.split("\nmod tests {").next().unwrap_or("");
+        let named = rust::names_after(code, "crate").into_iter();
         let mut named: Vec<_> = named
-            .filter_map(|(line, name)| Some((line, name.strip_prefix("daemon::")?.to_owned())))
+            .filter_map(|(line, name)| Some((line, name.strip_prefix(&module_prefix)?.to_owned())))
             .collect();
         if rest == format!("{from}.rs") || rest == format!("{from}/mod.rs") {
-            named.extend(rust::names_after(&code, "super"));
+            named.extend(rust::names_after(code, "super"));
         }
         for (line, name) in named {
             let to = name.split("::").next().unwrap_or("");
@@ -400,7 +450,7 @@ type Rule = fn(&Tree) -> Vec<String>;
 
 const RULES: &[(&str, Rule)] = &[
     ("edges", edges),
-    ("daemon_layers", daemon_layers),
+    ("layers", layers),
     ("module_files", module_files),
     ("purity", purity),
     ("module_docs", module_docs),

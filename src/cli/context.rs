@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 
 use super::client::Client;
-use super::error::CliError;
+use super::error::{CliError, error_line};
 use crate::base::escape;
 
 /// Default width when there is no terminal.
@@ -103,11 +103,6 @@ impl Context {
         self.flush()?;
         error_line(text)
     }
-}
-
-/// Writes a line to standard error.
-pub(crate) fn error_line(text: &str) -> Result<(), CliError> {
-    writeln!(io::stderr(), "{}", escape::multi_line(text)).map_err(CliError::Output)
 }
 
 /// The width of the terminal, where there is one.

@@ -1,10 +1,10 @@
 //! CLI errors and their user-facing messages.
 
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 
-use super::DEFAULT_HOST;
-use super::commands::host::DATA_ROOT_DEFAULT;
+use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
+use crate::base::escape;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -48,9 +48,6 @@ pub(crate) enum CliError {
     /// The response is not valid JSON.
     #[error("the daemon's response is not valid JSON: {0}")]
     BadJson(#[source] serde_json::Error),
-    /// A `--format` template failed to parse or execute.
-    #[error(transparent)]
-    Template(#[from] super::output::template::TemplateError),
     /// Opening a local file failed.
     #[error("open {path}: {}", go_style_message(.source))]
     File { path: String, source: io::Error },
@@ -112,4 +109,9 @@ fn go_style_message(error: &io::Error) -> String {
 /// Creates an error that prints `text` as is.
 pub(crate) fn plain(text: impl Into<String>) -> CliError {
     CliError::Plain(text.into())
+}
+
+/// Writes a line to standard error.
+pub(crate) fn error_line(text: &str) -> Result<(), CliError> {
+    writeln!(io::stderr(), "{}", escape::multi_line(text)).map_err(CliError::Output)
 }

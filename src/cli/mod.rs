@@ -8,15 +8,18 @@ pub mod client;
 pub mod commands;
 pub mod context;
 pub mod credentials;
+mod defaults;
 pub mod error;
+mod hooks;
 pub(crate) mod input;
 mod local_only;
+pub mod manual;
 mod node_warnings;
 pub mod output;
 pub mod parse;
+mod text;
 
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use argh::{ArgsInfo, FromArgs};
@@ -24,93 +27,23 @@ use argh::{ArgsInfo, FromArgs};
 use self::args::argv::EarlyExit;
 use crate::cli::args::argv;
 use crate::cli::args::help;
-use crate::cli::commands::host;
-use crate::cli::commands::image;
-use crate::cli::commands::login;
-use crate::cli::commands::network;
-use crate::cli::commands::node;
-use crate::cli::commands::payload;
-use crate::cli::commands::swarm;
-use crate::cli::commands::system;
-use crate::cli::commands::unlock;
-use crate::cli::commands::volume;
 use crate::cli::commands::{
-    backup, cluster_check, completion, container, dashboard, exec, service, stack,
+    backup, cluster_check, completion, container, dashboard, exec, host, image, login, network,
+    node, payload, service, stack, swarm, system, unlock, volume,
 };
 use crate::cli::input::join_file;
 use args::{Command, Skep};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use commands::backup::fuzz::header as fuzz_backup_header;
-use context::{Context, columns, error_line};
-pub(crate) use error::CliError;
-
-/// The daemon's default socket.
-pub(crate) const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
+use context::{Context, columns};
+use error::{CliError, error_line};
+pub use hooks::{CheckResult, Hooks, StartOptions};
 
 /// Default name prefix for the demo's machines.
 const DEMO_NAME: &str = "skep-demo";
 
 /// The environment variable that names the daemon's socket.
-pub(crate) const HOST_VARIABLE: &str = "SKEP_HOST";
-
-/// Host operations that the CLI delegates to its caller.
-#[derive(Clone, Copy, Debug)]
-pub struct Hooks {
-    /// The data root of a daemon without flags. Fails if the configuration file is invalid.
-    pub configured_data_root: fn() -> Result<PathBuf, String>,
-    /// Starts a daemon and waits until it responds.
-    pub start_daemon: fn(&StartOptions) -> Result<(), String>,
-    /// Validates the advertise address (`None` for a join) and the listen address. Each is empty if
-    /// not given.
-    pub check_addresses: fn(Option<&str>, &str) -> Result<(), String>,
-    /// Checks the host's requirements for a daemon with this data root, optionally including ports.
-    pub check_host: fn(&Path, bool) -> Result<Vec<CheckResult>, String>,
-    /// Replaces the binary of the daemon with this data root. Returns a summary for the user.
-    pub upgrade: fn(&Path, &Path) -> Result<String, String>,
-    /// Whether any process of the daemon with this data root is running. Fails if
-    /// [`Self::uninstall`] could not proceed. Changes nothing.
-    pub check_uninstall: fn(&Path) -> Result<bool, String>,
-    /// Removes the data and binary of the daemon with this data root, which must not be in a swarm.
-    /// Returns a summary for the user.
-    pub uninstall: fn(&Path) -> Result<String, String>,
-    /// Whether the service manager reports that the host is shutting down.
-    pub is_stopping: fn() -> bool,
-    /// Runs the daemon until it exits, with the arguments after `daemon`.
-    pub run_daemon: fn(Vec<String>) -> ExitCode,
-    /// Runs the demo with this name, or cleans up after it.
-    pub run_demo: fn(&str, bool) -> ExitCode,
-}
-
-/// The result of one host requirement check.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CheckResult {
-    /// The requirement's name.
-    pub name: String,
-    /// [`Self::OK`], [`Self::WARNING`] or [`Self::MISSING`].
-    pub verdict: &'static str,
-    /// What was found, or how to fix it.
-    pub detail: String,
-}
-
-impl CheckResult {
-    /// The requirement is met.
-    pub const OK: &'static str = "ok";
-    /// Some features will not work.
-    pub const WARNING: &'static str = "warning";
-    /// The daemon cannot run.
-    pub const MISSING: &'static str = "missing";
-}
-
-/// Options for the daemon that `init` or `join` starts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StartOptions {
-    /// The socket, as `unix:///run/skep/skep.sock`.
-    pub host: String,
-    /// The directory of the persistent state; the daemon's default when absent.
-    pub data_root: Option<PathBuf>,
-    /// The directory of the volatile state; the daemon's default when absent.
-    pub exec_root: Option<PathBuf>,
-}
+const HOST_VARIABLE: &str = "SKEP_HOST";
 
 /// Refuses an argument that is not UTF-8: Docker's API is JSON and could not carry it.
 #[must_use]
@@ -253,56 +186,13 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
 
 /// Prints help or a usage error in Docker's layout and returns Docker's exit code.
 fn report_early_exit(early_exit: EarlyExit) -> ExitCode {
-    let (text, code) = explain(&early_exit, columns());
+    let (text, code) = help::explain(&early_exit, columns());
     if code == 0 && !matches!(early_exit, EarlyExit::MissingSubcommand(_)) {
         return print_and_exit(&text);
     }
     match error_line(text.trim_end()) {
         Ok(()) => ExitCode::from(code),
         Err(_) => ExitCode::FAILURE,
-    }
-}
-
-/// The text and exit code for `early_exit`. With code 0, the text is the requested output.
-fn explain(early_exit: &EarlyExit, columns: usize) -> (String, u8) {
-    match early_exit {
-        EarlyExit::Help(context) | EarlyExit::MissingSubcommand(context) => {
-            (help::render(context, columns), 0)
-        }
-        EarlyExit::Topic(page) => (page.text.to_owned(), 0),
-        EarlyExit::UnknownTopic(name, suggestion) => {
-            let suggestion = suggestion
-                .map(|suggestion| format!("Did you mean '{suggestion}'?\n"))
-                .unwrap_or_default();
-            (format!("skep: unknown command or topic: {name}\n{suggestion}See 'skep --help'."), 1)
-        }
-        EarlyExit::Version => (format!("skep version {}\n", env!("CARGO_PKG_VERSION")), 0),
-        EarlyExit::InvalidFlag(context, reason, suggestion) => {
-            let suggestion =
-                suggestion.as_ref().map(|suggestion| format!("Did you mean {suggestion}?\n"));
-            let suggestion = suggestion.unwrap_or_default();
-            let code = if context.path.starts_with("compose") { 1 } else { 125 };
-            (format!("{reason}\n{suggestion}See '{} --help'.", help::full_command(context)), code)
-        }
-        EarlyExit::InvalidUsage(reason) => (reason.clone(), 1),
-        EarlyExit::Unsupported(command) => (args::unsupported::command_error(command), 1),
-        EarlyExit::WrongArgCount(context, reason) => {
-            let (command, usage) = (help::full_command(context), help::usage(context));
-            let description = context.info.description;
-            (format!("{reason}\nSee '{command} --help'.\n\n{usage}\n\n{description}"), 1)
-        }
-        EarlyExit::UnknownCommand(context, name, suggestion) => {
-            let command = help::full_command(context);
-            let suggestion =
-                suggestion.as_ref().map(|suggestion| format!("Did you mean '{suggestion}'?\n"));
-            let suggestion = suggestion.unwrap_or_default();
-            (
-                format!(
-                    "skep: unknown command: {command} {name}\n{suggestion}See '{command} --help'."
-                ),
-                1,
-            )
-        }
     }
 }
 

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 
 use super::client::Client;
 use super::client::nodes::{NodeClient, request_all};
-use super::client::query::{Filters, ellipsis};
+use super::client::query::Filters;
 use super::context::Context;
 use super::error::{CliError, plain};
 use super::output::table::natural_cmp;
 use crate::base::escape;
+use crate::cli::text::ellipsis;
 use crate::model::engine::diagnosis::{KIND_NETWORK, KIND_PORT, NodeWarnings};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};

@@ -6,7 +6,7 @@ use expect_test::{expect, expect_file};
 use super::args::Skep;
 use super::args::argv;
 use super::args::argv::normalise;
-use super::explain;
+use super::args::help::explain;
 
 fn split(line: &[&str]) -> Vec<String> {
     line.iter().map(|word| (*word).to_owned()).collect()

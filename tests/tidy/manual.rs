@@ -47,7 +47,7 @@ fn every_page_is_a_help_topic_and_in_the_readme() {
         .keys()
         .filter_map(|path| path.strip_prefix("src/docs/")?.strip_suffix(".md"))
         .collect();
-    assert_eq!(listed, files, "src/cli/commands/manual.rs must list every page");
+    assert_eq!(listed, files, "src/cli/manual.rs must list every page");
     for topic in files {
         let path = format!("src/docs/{topic}.md");
         assert!(stdout(&["help", topic]) == tree[&path], "help {topic} does not print {path}");

@@ -151,17 +151,26 @@ fn wire_sizes() {
 }
 
 #[test]
-fn daemon_layers() {
+fn layers() {
     let upward = "use crate::daemon::{sink::Sink, event_loop::EventLoop};";
     let expected = ["src/daemon/rpc/a.rs:1: rpc must not use event_loop"];
-    check("daemon_layers", &[("src/daemon/rpc/a.rs", upward)], &expected);
-    check("daemon_layers", &[("src/daemon/lifecycle/a.rs", upward)], &[]);
+    check("layers", &[("src/daemon/rpc/a.rs", upward)], &expected);
+    check("layers", &[("src/daemon/lifecycle/a.rs", upward)], &[]);
     let sibling = "use super::event::Event;";
     let expected = ["src/daemon/rpc/mod.rs:1: rpc must not use event"];
-    check("daemon_layers", &[("src/daemon/rpc/mod.rs", sibling)], &expected);
-    check("daemon_layers", &[("src/daemon/rpc/a.rs", sibling)], &[]);
-    let expected = ["src/daemon/extra.rs: extra is not in the daemon's layers"];
-    check("daemon_layers", &[("src/daemon/extra.rs", "")], &expected);
+    check("layers", &[("src/daemon/rpc/mod.rs", sibling)], &expected);
+    check("layers", &[("src/daemon/rpc/a.rs", sibling)], &[]);
+    let expected = ["src/daemon/extra.rs: extra is not in the layers of daemon"];
+    check("layers", &[("src/daemon/extra.rs", "")], &expected);
+    let expected = ["src/cli/error.rs:1: error must not use commands"];
+    check("layers", &[("src/cli/error.rs", "use super::commands::host;")], &expected);
+    let (path, upward) = ("src/api/convert/network.rs", "use crate::api::convert::task;");
+    check(
+        "layers",
+        &[(path, upward)],
+        &["src/api/convert/network.rs:1: network must not use task"],
+    );
+    check("layers", &[(path, &format!("#[cfg(test)]\nmod tests {{ {upward} }}"))], &[]);
 }
 
 #[test]

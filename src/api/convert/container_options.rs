@@ -1,6 +1,6 @@
 //! Converts [`ContainerOptions`] and tmpfs options from and to the API's JSON.
 
-use super::service_spec::{invalid, parse_non_negative};
+use super::validate::{invalid, parse_non_negative};
 use crate::api::errors::ApiError;
 use crate::model::engine::container_spec as json;
 use crate::model::engine::task::NetworkAttachmentConfig;

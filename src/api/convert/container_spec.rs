@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::service_spec::{invalid, parse_non_negative, parse_span};
+use super::validate::{invalid, parse_non_negative, parse_span};
 use super::{container_options, payload};
 use crate::api::errors::ApiError;
 use crate::base::time::Span;

@@ -19,6 +19,7 @@ pub mod service_request;
 pub mod service_spec;
 pub mod swarm;
 pub mod task;
+pub(super) mod validate;
 
 use crate::base::time::Span;
 

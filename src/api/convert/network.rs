@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{as_written, task};
+use super::as_written;
 use crate::base::id::NetworkId;
 use crate::daemon::handle::View;
 use crate::model::engine::{Driver, Labels, Version};
@@ -136,7 +136,7 @@ fn task_info(task: &Task, address: &Address, view: &View) -> json::TaskInfo {
     let node = view.nodes.iter().find(|(node, _)| Some(node.id) == task.node);
     let host = node.map(|(node, _)| ("Host IP".to_owned(), node.address.clone()));
     json::TaskInfo {
-        name: task::name(task),
+        name: task.container_name(),
         endpoint_id: task.id.to_string(),
         endpoint_ip: address.address.to_string(),
         info: host.into_iter().collect::<Labels>(),

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use super::service_spec::invalid;
+use super::validate::invalid;
 use crate::api::errors::ApiError;
 use crate::base::base64;
 use crate::base::id::{ConfigId, SecretId};

@@ -3,7 +3,8 @@
 use serde_json::Value;
 
 use super::node::LOG_DRIVERS;
-use super::service_spec::{self, invalid};
+use super::service_spec;
+use super::validate::invalid;
 use super::{as_written, service};
 use crate::api::errors::ApiError;
 use crate::daemon::handle::View;

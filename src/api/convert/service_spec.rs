@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::container_spec;
 use super::network::is_host;
 use super::node::LOG_DRIVERS;
+use super::validate::{invalid, parse_non_negative, parse_span};
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};
 use crate::base::time::Span;
@@ -50,24 +51,6 @@ pub(crate) fn parse(
         stopped: spec.stopped,
     };
     parsed.validate_request().map_err(|bad| invalid(bad.to_string()))
-}
-
-/// A 400 error formatted like swarmkit's validation errors.
-pub(in crate::api) fn invalid(text: impl AsRef<str>) -> ApiError {
-    ApiError::invalid(format!("rpc error: code = InvalidArgument desc = {}", text.as_ref()))
-}
-
-/// Parses a non-negative duration in nanoseconds.
-pub(super) fn parse_span(nanos: i64, field: &str) -> Result<Span, ApiError> {
-    let nanos =
-        u64::try_from(nanos).map_err(|_negative| invalid(format!("{field} cannot be negative")))?;
-    Ok(Span::from_nanos(nanos))
-}
-
-/// A number that must not be negative.
-pub(super) fn parse_non_negative(value: i64, field: &str) -> Result<u64, ApiError> {
-    u64::try_from(value)
-        .map_err(|_negative| invalid(format!("invalid {field} {value}: must not be negative")))
 }
 
 fn task(mut spec: task_json::TaskSpec, networks: &[Arc<Network>]) -> Result<TaskSpec, ApiError> {

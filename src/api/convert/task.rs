@@ -13,12 +13,6 @@ use crate::model::task::{Task, TaskState};
 
 use super::{container, network, node, service};
 
-/// `service.slot.taskid`, or `service.nodeid.taskid` for a global service.
-#[must_use]
-pub(crate) fn name(task: &Task) -> String {
-    task.container_name()
-}
-
 /// The written task templates that were already restored, which is slow.
 type Templates = BTreeMap<ServiceId, json::TaskSpec>;
 

@@ -4,7 +4,7 @@
 
 use crate::api::convert::as_written;
 use crate::api::convert::payload::{TEMPLATE_DRIVER, drivers_with_options, parse};
-use crate::api::convert::service_spec::invalid;
+use crate::api::convert::validate::invalid;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::lookup::{Candidate, find};

@@ -43,7 +43,7 @@ pub(super) fn list(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiErro
             && (nodes.is_empty() || task.node.is_some_and(|node| nodes.contains(&node)))
             && up_to_date.is_none_or(|expected| expected == is_current)
             && filters.prefix("id", &task.id.to_string())
-            && filters.prefix("name", &convert::task::name(task))
+            && filters.prefix("name", &task.container_name())
             && filters.labels("label", &task.service_labels)
             && filters.exact("runtime", "container")
             && filters
@@ -100,7 +100,7 @@ pub(super) fn lookup_in<'a>(
 ) -> Result<&'a Task, ApiError> {
     let candidates = tasks.iter().map(|task| Candidate {
         id: task.id.to_string(),
-        name: convert::task::name(task),
+        name: task.container_name(),
         object: task.as_ref(),
     });
     find("task", name_or_id, candidates)

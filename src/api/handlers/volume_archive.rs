@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{container, volume};
+use crate::api::Api;
 use crate::api::engine::Engine;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::{Reply, StreamWriter};
-use crate::api::{Api, convert};
 use crate::archive::{ArchiveError, Backup};
 use crate::base::error_chain;
 use crate::daemon::exports::{ImportError, Pause, VolumeContent};
@@ -59,7 +59,7 @@ fn write_export(
     check_unchanged(content, pause.as_ref())?;
     for id in pause.iter().flat_map(Pause::tasks) {
         let known = containers.iter().flatten().find(|it| it.task.id == *id);
-        let task = known.map_or(id.to_string(), |it| convert::task::name(&it.task));
+        let task = known.map_or(id.to_string(), |it| it.task.container_name());
         let notice = format!("Paused task {task} until the export ends");
         write_frame(out, StdStream::Stderr, notice.as_bytes()).map_err(io_error)?;
     }

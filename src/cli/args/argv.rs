@@ -11,7 +11,7 @@ use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind, Optionality};
 
 use super::unsupported;
 use crate::base::nearest;
-use crate::cli::commands::manual;
+use crate::cli::manual;
 use crate::cli::parse;
 
 /// A command line that argh understands.
@@ -54,6 +54,11 @@ pub struct CommandContext {
     /// `service create`; empty at the top.
     pub path: String,
     pub info: CommandInfoWithArgs,
+}
+
+/// `skep service create`.
+pub(crate) fn full_command(context: &CommandContext) -> String {
+    format!("skep {}", context.path).trim_end().to_owned()
 }
 
 /// Command aliases: the group, the alias, and the path below that group that it expands to.
@@ -179,7 +184,7 @@ fn descend(command: CommandContext, name: &str) -> Result<CommandContext, EarlyE
             Ok(CommandContext { path, info })
         }
         None if unsupported::is_unsupported_command(&command.path, name) => {
-            Err(EarlyExit::Unsupported(format!("{} {name}", super::help::full_command(&command))))
+            Err(EarlyExit::Unsupported(format!("{} {name}", full_command(&command))))
         }
         None => {
             let candidates = command.info.commands.iter().map(|sub| sub.name);

@@ -4,9 +4,53 @@ use std::fmt::Write;
 
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind};
 
-use super::argv::{self, CommandContext};
-use crate::cli::client::query::capitalize;
-use crate::cli::commands::manual::PAGES;
+use super::argv::{self, CommandContext, EarlyExit, full_command};
+use super::unsupported;
+use crate::cli::manual::PAGES;
+use crate::cli::text::capitalize;
+
+/// The text and exit code for `early_exit`. With code 0, the text is the requested output.
+pub(crate) fn explain(early_exit: &EarlyExit, columns: usize) -> (String, u8) {
+    match early_exit {
+        EarlyExit::Help(context) | EarlyExit::MissingSubcommand(context) => {
+            (render(context, columns), 0)
+        }
+        EarlyExit::Topic(page) => (page.text.to_owned(), 0),
+        EarlyExit::UnknownTopic(name, suggestion) => {
+            let suggestion = suggestion
+                .map(|suggestion| format!("Did you mean '{suggestion}'?\n"))
+                .unwrap_or_default();
+            (format!("skep: unknown command or topic: {name}\n{suggestion}See 'skep --help'."), 1)
+        }
+        EarlyExit::Version => (format!("skep version {}\n", env!("CARGO_PKG_VERSION")), 0),
+        EarlyExit::InvalidFlag(context, reason, suggestion) => {
+            let suggestion =
+                suggestion.as_ref().map(|suggestion| format!("Did you mean {suggestion}?\n"));
+            let suggestion = suggestion.unwrap_or_default();
+            let code = if context.path.starts_with("compose") { 1 } else { 125 };
+            (format!("{reason}\n{suggestion}See '{} --help'.", full_command(context)), code)
+        }
+        EarlyExit::InvalidUsage(reason) => (reason.clone(), 1),
+        EarlyExit::Unsupported(command) => (unsupported::command_error(command), 1),
+        EarlyExit::WrongArgCount(context, reason) => {
+            let (command, usage) = (full_command(context), usage(context));
+            let description = context.info.description;
+            (format!("{reason}\nSee '{command} --help'.\n\n{usage}\n\n{description}"), 1)
+        }
+        EarlyExit::UnknownCommand(context, name, suggestion) => {
+            let command = full_command(context);
+            let suggestion =
+                suggestion.as_ref().map(|suggestion| format!("Did you mean '{suggestion}'?\n"));
+            let suggestion = suggestion.unwrap_or_default();
+            (
+                format!(
+                    "skep: unknown command: {command} {name}\n{suggestion}See '{command} --help'."
+                ),
+                1,
+            )
+        }
+    }
+}
 
 /// The help of one command, wrapped for a terminal of `columns`.
 pub(crate) fn render(context: &CommandContext, columns: usize) -> String {
@@ -63,13 +107,8 @@ fn push(out: &mut String, content: std::fmt::Arguments<'_>) {
     }
 }
 
-/// `skep service create`.
-pub(crate) fn full_command(context: &CommandContext) -> String {
-    format!("skep {}", context.path).trim_end().to_owned()
-}
-
 /// `Usage:  skep service create [OPTIONS] IMAGE [COMMAND] [ARG...]`.
-pub(crate) fn usage(context: &CommandContext) -> String {
+fn usage(context: &CommandContext) -> String {
     let mut line = format!("Usage:  {}", full_command(context));
     if argv::flags(&context.info).next().is_some() {
         line.push_str(" [OPTIONS]");

@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use super::Client;
-use crate::cli::context::error_line;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, error_line};
 use crate::model::engine::node::Node;
 use crate::model::engine::system::Info;
 

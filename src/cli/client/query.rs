@@ -1,4 +1,4 @@
-//! Engine API filters, and lookups and text helpers shared by many commands.
+//! Engine API filters, and the lookup of the node `self`.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,6 @@ use super::{Client, encode};
 use crate::cli::error::CliError;
 use crate::cli::parse::value::Filter;
 use crate::model::engine::system::Info;
-pub(crate) use crate::model::image::reference::{has_tag, strip_digest};
 
 /// `filters=…` of a query: `{"key":{"value":true}}`.
 #[derive(Clone, Debug, Default)]
@@ -55,28 +54,6 @@ pub(crate) fn resolve_node(client: &Client, name: &str) -> Result<String, CliErr
     Ok(info.swarm.node_id)
 }
 
-/// Truncates to `length` characters, ending in `…` if truncated.
-#[must_use]
-pub(crate) fn ellipsis(text: &str, length: usize) -> String {
-    if text.chars().count() <= length {
-        return text.to_owned();
-    }
-    text.chars().take(length - 1).chain(['…']).collect()
-}
-
-/// The first letter in upper case.
-#[must_use]
-pub(crate) fn capitalize(text: &str) -> String {
-    let mut chars = text.chars();
-    chars.next().map_or_else(String::new, |first| first.to_uppercase().chain(chars).collect())
-}
-
-/// The first 12 characters of an id.
-#[must_use]
-pub(crate) fn short_id(id: &str) -> String {
-    id.chars().take(12).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -90,15 +67,5 @@ mod tests {
         );
         assert!(filters.append_to("/services?status=true").unwrap().contains("true&filters="));
         assert_eq!(Filters::default().append_to("/tasks").unwrap(), "/tasks");
-    }
-
-    #[test]
-    fn digest_is_hidden_only_if_there_is_a_tag() {
-        assert_eq!(strip_digest("h:5000/web:1@sha256:ab"), "h:5000/web:1");
-        assert_eq!(strip_digest("h:5000/web@sha256:ab"), "h:5000/web@sha256:ab");
-        assert_eq!(
-            ellipsis("No such image: 10.77.0.1:5000/bb", 30),
-            "No such image: 10.77.0.1:5000…"
-        );
     }
 }

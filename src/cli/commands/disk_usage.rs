@@ -5,16 +5,17 @@ use serde_json::{Value, json};
 use super::image::image_rows;
 use crate::base::units::{human_size, human_size_3};
 use crate::cli::args::system::Df;
-use crate::cli::client::query::{ellipsis, short_id, strip_digest};
 use crate::cli::context::{Context, Rendered};
 use crate::cli::error::CliError;
 use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::template::Template;
+use crate::cli::text::{ellipsis, short_id};
 use crate::model::engine::container::ContainerSummary;
 use crate::model::engine::disk_usage::DiskUsage;
 use crate::model::engine::image::ImageSummary;
 use crate::model::engine::volume::Volume;
+use crate::model::image::reference::strip_digest;
 
 const SUMMARY: Listing<'_> = Listing {
     table: "{{.Type}}\t{{.TotalCount}}\t{{.Active}}\t{{.Size}}\t{{.Reclaimable}}",

@@ -4,14 +4,12 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::args::host::{Check, Uninstall, Upgrade};
 use crate::cli::context::{Context, confirm};
+use crate::cli::defaults::DATA_ROOT_DEFAULT;
 use crate::cli::error::{CliError, plain};
+use crate::cli::hooks::{CheckResult, Hooks};
 use crate::cli::output::table::align;
-use crate::cli::{CheckResult, Hooks};
 use crate::model::engine::swarm::Swarm;
 use crate::model::engine::system::Info;
-
-/// The daemon's default state directory.
-pub(crate) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 
 /// How long `upgrade` waits for the daemon's data root before it uses the configured one.
 const INFO_TIMEOUT_SECS: u64 = 10;

@@ -7,7 +7,7 @@ use super::{image_history, image_save};
 use crate::base::duration::human_duration;
 use crate::base::units::{human_size, human_size_3};
 use crate::cli::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Pull, Rm, Tag};
-use crate::cli::client::query::{Filters, has_tag, short_id};
+use crate::cli::client::query::Filters;
 use crate::cli::client::{Payload, encode};
 use crate::cli::context::{Context, confirm};
 use crate::cli::credentials::registry_auth;
@@ -17,7 +17,9 @@ use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::cli::output::pull_progress;
+use crate::cli::text::short_id;
 use crate::model::engine::image::{ImageDelete, ImageSummary, ImagesPruneReport};
+use crate::model::image::reference::has_tag;
 
 const HEADINGS: [(&str, &str); 7] = [
     ("ID", "IMAGE ID"),

@@ -8,11 +8,11 @@ use crate::base::duration::human_duration;
 use crate::base::units::human_size_3;
 use crate::cli::args::image::History;
 use crate::cli::client::encode;
-use crate::cli::client::query::{ellipsis, short_id};
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, row};
+use crate::cli::text::{ellipsis, short_id};
 use crate::model::engine::image::HistoryItem;
 
 const HEADINGS: [(&str, &str); 6] = [

@@ -3,8 +3,7 @@
 use crate::cli::args::container::InspectAny;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::cli::output::format;
 
 /// A type of object.

@@ -16,7 +16,6 @@ mod image_save;
 pub(super) mod inspect;
 pub(crate) mod login;
 pub(crate) mod managers;
-pub mod manual;
 pub mod network;
 pub mod node;
 pub mod payload;

@@ -8,9 +8,10 @@ use crate::cli::args::Command;
 use crate::cli::args::swarm::{Ca, Init, Join, JoinToken, Leave};
 use crate::cli::args::swarm::{Swarm, SwarmCommand};
 use crate::cli::context::Context;
+use crate::cli::defaults::DEFAULT_HOST;
 use crate::cli::error::{CliError, plain};
+use crate::cli::hooks::{Hooks, StartOptions};
 use crate::cli::parse::value;
-use crate::cli::{DEFAULT_HOST, Hooks, StartOptions};
 use crate::model::engine::node::Node;
 use crate::model::engine::swarm::{
     CaConfig, DispatcherConfig, InitRequest, JoinRequest, OrchestrationConfig, RaftConfig,

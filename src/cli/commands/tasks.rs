@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::cli::client::query::{capitalize, ellipsis, short_id, strip_digest};
 use crate::cli::client::{Client, encode};
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::table::natural_cmp;
 use crate::cli::output::{age, cause};
+use crate::cli::text::{capitalize, ellipsis, short_id};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::{LocalTasks, Task};
+use crate::model::image::reference::strip_digest;
 use crate::model::task::MESSAGE_PULLING;
 
 /// The route that lists the tasks of the daemon's own node.

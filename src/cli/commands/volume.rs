@@ -2,7 +2,7 @@
 
 use crate::base::units::human_size;
 use crate::cli::args::volume::{Create, Inspect, Ls, Prune, Rm, VolumeCommand};
-use crate::cli::client::query::{Filters, capitalize};
+use crate::cli::client::query::Filters;
 use crate::cli::client::{Client, encode};
 use crate::cli::commands::service::create::labels;
 use crate::cli::commands::service::update::warn;
@@ -11,6 +11,7 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
 use crate::cli::output::table::natural_cmp;
+use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::system::Info;
 use crate::model::engine::volume::{

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use crate::base::escape;
 use crate::base::units::human_size_3;
 use crate::cli::args::volume::Move;
-use crate::cli::client::query::{capitalize, resolve_node};
+use crate::cli::client::query::resolve_node;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::progress_bar::ProgressBar;
+use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::volume::{
     ClusterVolumeList, VolumeMove, VolumeMoveList, VolumeMoveRequest,

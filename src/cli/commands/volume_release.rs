@@ -3,13 +3,14 @@
 use crate::base::units::human_size_3;
 use crate::cli::args::volume::Release;
 use crate::cli::client::data::{self, Status};
-use crate::cli::client::query::{capitalize, resolve_node};
+use crate::cli::client::query::resolve_node;
 use crate::cli::client::{Client, encode};
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings::sanitize;
 use crate::cli::output::age;
 use crate::cli::output::table::{align, natural_cmp};
+use crate::cli::text::capitalize;
 use crate::model::engine::node::Node;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use crate::model::protocol::delivery::clean_path;

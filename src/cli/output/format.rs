@@ -8,8 +8,7 @@ use super::template::Template;
 use super::template::types::{HEADING, ROW};
 use crate::base::escape;
 use crate::cli::context::{Context, Rendered};
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::model::engine::Labels;
 
 /// One line of a list: its columns by their template names.

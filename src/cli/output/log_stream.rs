@@ -3,8 +3,7 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::model::engine::stream::{FRAME_HEADER, StdStream};
 
 /// Maximum frame size.

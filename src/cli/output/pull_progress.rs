@@ -7,9 +7,9 @@ use std::io::{BufRead, BufReader, Read};
 
 use crate::base::escape;
 use crate::base::units::human_size;
-use crate::cli::client::query::ellipsis;
 use crate::cli::context::{Context, columns};
 use crate::cli::error::{CliError, plain};
+use crate::cli::text::ellipsis;
 use crate::model::engine::stream::ProgressMessage;
 
 /// Maximum size of one progress message.

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use self::format::{Cost, FormatError, HEADER_BYTES, Header};
 use crate::base::units::human_size;
-use crate::cli::Hooks;
 use crate::cli::args::backup::{Backup, Restore};
 use crate::cli::client::{Payload, encode};
 use crate::cli::commands::{swarm, unlock};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
+use crate::cli::hooks::Hooks;
 use crate::cli::output::age;
 use crate::cli::output::atomic_file::AtomicFile;
 use crate::model::encoding::wire::{self, SNAPSHOT_BYTES_MAX};

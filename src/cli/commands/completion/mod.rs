@@ -8,9 +8,9 @@ use argh::CommandInfoWithArgs;
 
 use crate::cli::args::argv;
 use crate::cli::args::argv::ALIASES;
-use crate::cli::client::query::capitalize;
-use crate::cli::commands::manual;
 use crate::cli::error::{CliError, plain};
+use crate::cli::manual;
+use crate::cli::text::capitalize;
 
 /// The hidden command that the scripts run.
 pub(crate) const COMPLETE_COMMAND: &str = "__complete";

@@ -2,13 +2,14 @@
 
 use crate::cli::args::container::Ls;
 use crate::cli::client::nodes::{self, NodeClient};
-use crate::cli::client::query::{Filters, ellipsis, resolve_node, short_id, strip_digest};
+use crate::cli::client::query::{Filters, resolve_node};
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, report_errors, row, with_labels};
+use crate::cli::text::{ellipsis, short_id};
 use crate::model::engine::container::{ContainerSummary, MountPoint, SummaryPort};
+use crate::model::image::reference::strip_digest;
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Image}}\t{{.Command}}\t{{.RunningFor}}\t{{.Status}}\t{{.Ports}}\t{{.Names}}\t{{.Node}}",

@@ -8,12 +8,11 @@ use crate::base::units::{bytes_size, human_size_3};
 use crate::cli::args::usage::Stats;
 use crate::cli::client::Client;
 use crate::cli::client::nodes::{self, NodeClient};
-use crate::cli::client::query::short_id;
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::cli::output::format::{Listing, Row, report_errors, row};
 use crate::cli::output::table::natural_cmp;
+use crate::cli::text::short_id;
 use crate::model::engine::container::ContainerInspect;
 use crate::model::engine::usage::{ContainerUsage, Usage};
 

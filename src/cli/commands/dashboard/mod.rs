@@ -30,8 +30,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use self::guard::Guard;
 use crate::cli::args::dashboard::Dashboard;
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const DEFAULT_PORT: u16 = 7380;

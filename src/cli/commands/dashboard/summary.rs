@@ -8,14 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::cli::client::query::{ellipsis, strip_digest};
 use crate::cli::commands::service::ls::mode;
 use crate::cli::commands::stack::progress::is_periodic;
 use crate::cli::output::{age, cause};
+use crate::cli::text::ellipsis;
 use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::node::Node;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::{Task, TaskSpec};
+use crate::model::image::reference::strip_digest;
 
 /// Maximum number of stopped tasks per slot. Older ones are omitted.
 const SLOT_HISTORY_MAX: usize = 3;

@@ -6,8 +6,7 @@ use super::{environment, health, image, lists, options, payloads, progress, upda
 use crate::cli::args::create::Create;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth::requested_header;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings;
 use crate::cli::parse::value;
 use crate::model::engine::container_spec::{ContainerSpec, DnsConfig, Mount};

@@ -2,8 +2,7 @@
 
 use crate::cli::args::create::Create;
 use crate::cli::args::update::Update;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::model::engine::container_spec::HealthConfig;
 
 /// The health check flags of `create` or `update`.

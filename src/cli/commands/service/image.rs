@@ -1,13 +1,12 @@
 //! Pins a service's image to the digest that its tag has now, as Docker's client does.
 
 use crate::cli::client::encode;
-use crate::cli::client::query::has_tag;
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth;
 use crate::cli::error::CliError;
 use crate::model::engine::image::{DistributionInspect, LOADED_NOT_IN_REGISTRY};
 use crate::model::engine::task::{Placement, Platform, TaskSpec};
-use crate::model::image::reference::Reference;
+use crate::model::image::reference::{Reference, has_tag};
 
 /// The image that each node builds from its own skep binary. It differs between nodes, so it is
 /// never pinned.

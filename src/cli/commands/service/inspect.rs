@@ -3,8 +3,7 @@
 use super::{networks, path, pretty};
 use crate::cli::args::service::Inspect;
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::cli::output::format;
 use crate::model::engine::service::Service;
 

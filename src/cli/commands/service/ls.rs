@@ -1,12 +1,14 @@
 //! `service ls`.
 
 use crate::cli::args::service::Ls;
-use crate::cli::client::query::{Filters, short_id, strip_digest};
+use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
 use crate::cli::output::format::{Listing, Row, row};
 use crate::cli::output::table::natural_cmp;
+use crate::cli::text::short_id;
 use crate::model::engine::service::{PortConfig, Service};
+use crate::model::image::reference::strip_digest;
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}",

@@ -21,8 +21,7 @@ pub mod watch;
 use crate::cli::args::service::{Rm, Rollback, ServiceCommand};
 use crate::cli::client::{Client, encode};
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings;
 use crate::model::engine::service::Service;
 

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::cli::client::{Client, encode};
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::model::engine::network::NetworkResource;
 use crate::model::engine::service::ServiceSpec;
 use crate::model::engine::task::NetworkAttachmentConfig;

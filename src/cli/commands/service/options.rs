@@ -6,8 +6,7 @@ use super::lists;
 use crate::base::units::bytes_size;
 use crate::cli::args::create::Create;
 use crate::cli::args::update::Update;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::model::engine::container_spec::{ContainerSpec, Privileges};
 
 /// A spec in which only these options are set.

@@ -2,8 +2,7 @@
 
 use crate::cli::client::query::Filters;
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::cli::parse::file_ref::FileFlag;
 use crate::model::engine::container_spec::{
     ConfigReference, ContainerSpec, FileTarget, SecretReference,

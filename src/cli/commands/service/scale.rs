@@ -5,8 +5,7 @@ use crate::base::units::parse_uint;
 use crate::cli::args::service::Scale;
 use crate::cli::client::retry_on_conflict;
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 
 /// Scales each service in turn, then waits for each to converge.
 pub(crate) fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {

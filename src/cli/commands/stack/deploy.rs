@@ -15,8 +15,7 @@ use super::rollout::Rollout;
 use super::services::container;
 use crate::cli::args::stack::Deploy;
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::compose::stack::{Defaults, Stack};
 use crate::model::engine::Created;
 

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use super::options::DeployOptions;
 use super::services::{ServicePlan, image_of};
-use crate::cli::client::query::strip_digest;
 use crate::cli::commands::service::image::{self, Lookup};
 use crate::cli::context::Context;
 use crate::cli::error::CliError;
@@ -18,7 +17,7 @@ use crate::cli::output::age::now_micros;
 use crate::compose::stack::{Defaults, ResolveImage, Service as Wanted};
 use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use crate::model::engine::task::TaskSpec;
-use crate::model::image::reference::Reference;
+use crate::model::image::reference::{Reference, strip_digest};
 
 /// Has the daemon check a spec. The second argument is the query of that request.
 pub(super) type Check<'a> = &'a dyn Fn(&ServiceSpec, &str) -> Result<ServiceCheck, CliError>;

@@ -6,8 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::base::escape;
-use crate::cli::context::error_line;
-use crate::cli::error::{CliError, plain};
+use crate::cli::error::{CliError, error_line, plain};
 use crate::compose::diagnostic::{Diagnostic, Diagnostics};
 use crate::compose::load::{self as loader, STANDARD_INPUT, limits};
 use crate::compose::project::{Files, Project};

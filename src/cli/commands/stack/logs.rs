@@ -6,8 +6,7 @@ use crate::cli::args::service::Logs as ServiceLogs;
 use crate::cli::args::stack::Logs;
 use crate::cli::commands::service;
 use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::model::engine::service::Service;
 
 pub(super) fn run(args: Logs, ctx: &mut Context) -> Result<(), CliError> {

@@ -9,15 +9,15 @@ use super::options::{DeployOptions, Goal};
 use super::plan::Plan;
 use super::progress::{self, Progress, Snapshot};
 use super::services::{ServicePlan, image_of};
-use crate::cli::client::query::{Filters, ellipsis};
+use crate::cli::client::query::Filters;
 use crate::cli::client::{encode, retry_on_conflict};
 use crate::cli::commands::service::progress::Screen;
 use crate::cli::commands::service::{self, update};
 use crate::cli::context::{Context, columns};
-use crate::cli::error::CliError;
-use crate::cli::error::plain;
+use crate::cli::error::{CliError, plain};
 use crate::cli::node_warnings;
 use crate::cli::output::task_pull;
+use crate::cli::text::ellipsis;
 use crate::compose::stack::{Condition, Defaults};
 use crate::model::engine::service::Service;
 

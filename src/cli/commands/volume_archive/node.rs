@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::cli::client::{Client, encode};
-use crate::cli::context::error_line;
-use crate::cli::error::{CliError, plain};
+use crate::cli::error::{CliError, error_line, plain};
 use crate::model::engine::node::Node;
 use crate::model::engine::system::Info;
 use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};

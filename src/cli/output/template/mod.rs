@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use self::run::Scope;
 use self::types::{HEADING, ROW, TypedValue};
+use crate::cli::error::CliError;
 
 /// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,6 +31,12 @@ pub(crate) enum TemplateError {
     /// Evaluation failed on an inspected object.
     #[error("template parsing error: template: :1: executing \"\" at <{0}>: {1}")]
     Inspect(String, String),
+}
+
+impl From<TemplateError> for CliError {
+    fn from(error: TemplateError) -> Self {
+        Self::Plain(error.to_string())
+    }
 }
 
 /// Maximum nesting depth of blocks and of parentheses.

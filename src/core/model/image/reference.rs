@@ -411,4 +411,10 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn digest_is_hidden_only_if_there_is_a_tag() {
+        assert_eq!(strip_digest("h:5000/web:1@sha256:ab"), "h:5000/web:1");
+        assert_eq!(strip_digest("h:5000/web@sha256:ab"), "h:5000/web@sha256:ab");
+    }
 }

@@ -19,8 +19,8 @@ use crate::base::base64;
 use crate::base::units::human_size;
 use crate::cli::args::cp::Cp;
 use crate::cli::client::{Client, Payload, Response, encode};
-use crate::cli::context::{Context, error_line};
-use crate::cli::error::{CliError, plain};
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, error_line, plain};
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat};
 

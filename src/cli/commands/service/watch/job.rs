@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{STATES, ServiceSnapshot, TASK_LINES_MAX, WaitOutcome, Watch, state_rank, task_line};
-use crate::cli::client::query::short_id;
 use crate::cli::output::age::parse_micros;
+use crate::cli::text::short_id;
 use crate::model::engine::task::Task;
 
 impl Watch {

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::task_errors::{TaskErrors, describe};
 use crate::base::escape;
-use crate::cli::client::query::{ellipsis, short_id};
 use crate::cli::output::age::parse_micros;
 use crate::cli::output::{cause, task_pull};
+use crate::cli::text::{ellipsis, short_id};
 use crate::model::engine::node::Node;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::{PullStatus, Task};

@@ -14,8 +14,8 @@ use crate::cli::client::Client;
 use crate::cli::commands::service::logs::{ProjectStyle, run_for_project};
 use crate::cli::commands::stack::cluster;
 use crate::cli::commands::stack::progress::{describe, has_ended};
-use crate::cli::context::{Context, error_line};
-use crate::cli::error::{CliError, plain};
+use crate::cli::context::Context;
+use crate::cli::error::{CliError, error_line, plain};
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
 

@@ -8,17 +8,18 @@ use super::project::{Deployed, key_of};
 use super::replicas::{self, Replica, STATES, exit_code};
 use crate::cli::args::compose::{Ls, Ps};
 use crate::cli::client::nodes;
-use crate::cli::client::query::{capitalize, ellipsis, short_id, strip_digest};
 use crate::cli::commands::container::ls::COMMAND_CHARS;
 use crate::cli::commands::stack::cluster::{self, stack_of};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
+use crate::cli::text::{capitalize, ellipsis, short_id};
 use crate::model::compose_labels::{CONFIG_FILES, is_one_off};
 use crate::model::engine::container::ContainerSummary;
 use crate::model::engine::service::{PortConfig, Service};
 use crate::model::engine::task::Task;
+use crate::model::image::reference::strip_digest;
 
 const CONTAINERS: Listing<'_> = Listing {
     table: "{{.Name}}\t{{.Image}}\t{{.Command}}\t{{.Service}}\t{{.RunningFor}}\t{{.Status}}\t{{.Ports}}\t{{.Node}}",

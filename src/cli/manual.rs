@@ -19,7 +19,7 @@ impl Page {
 
 macro_rules! page {
     ($topic:literal) => {
-        Page { topic: $topic, text: include_str!(concat!("../../docs/", $topic, ".md")) }
+        Page { topic: $topic, text: include_str!(concat!("../docs/", $topic, ".md")) }
     };
 }
 
