@@ -29,6 +29,7 @@ io_shell! {
     hello,
     #[allow(unsafe_code, reason = "system calls that nix does not wrap")]
     host,
+    http_client,
     #[allow(unsafe_code, reason = "splice and file descriptor passing")]
     proxy,
     #[allow(unsafe_code, reason = "fork, exec, wait and raw file descriptors")]

@@ -1,33 +1,35 @@
 //! The interface between the API and the daemon. Tests substitute a fake.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::errors::ApiError;
-use crate::base::id::{NodeId, TaskId};
+use crate::base::id::NodeId;
 use crate::daemon::backup::Backups;
 use crate::daemon::diagnosis::Diagnosis;
 use crate::daemon::event_log::EventLog;
 use crate::daemon::executor::execs::ExecClient;
 use crate::daemon::executor::inspect::ContainerDetails;
 use crate::daemon::executor::logs::LinesNext;
+use crate::daemon::exports::volume_moves::io::Progress;
 use crate::daemon::exports::{
-    Containers, DataplaneStats, ImageStore, InUse, Runtime, Survey, TaskUse, Volume,
+    Containers, DataplaneStats, ImageStore, InUse, Runtime, TaskUse, Volume,
 };
 use crate::daemon::handle::{
     Command, Handle, HostInfo, InitRequest, JoinRequest, LockChange, LogStream, Reply,
     RequestError, SwarmState, Tokens, TrustChange, View,
 };
-use crate::daemon::handle::{MoveSignal, NodeAddresses, NodeStatus, PendingConnection};
+use crate::daemon::handle::{NodeAddresses, NodeStatus};
+use crate::daemon::rpc::RpcClient;
 use crate::model::engine::Labels;
-use crate::model::floating_ip::ProbeReport;
 use crate::model::image::digest::Digest;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest};
 use crate::model::security::unlock_key::UnlockKey;
 use crate::model::task::Task;
+use crate::model::volume_move::Phase;
 
 /// The daemon operations that the API uses. Each call may block until its own timeout.
 pub trait Engine: Send + Sync {
@@ -159,47 +161,8 @@ pub trait Engine: Send + Sync {
         BTreeSet::new()
     }
 
-    /// Asks the nodes for their images; an engine without nodes asks none.
-    fn survey_images(&self, _view: &View) -> Survey {
-        BTreeMap::new()
-    }
-
-    /// On the leader: has a node fetch an image, for as long as `is_wanted` returns true.
-    ///
-    /// # Errors
-    /// Why the node does not have the image.
-    fn prefetch_image(
-        &self,
-        _node: NodeId,
-        _image: &str,
-        _is_wanted: &dyn Fn() -> bool,
-    ) -> Result<(), String> {
-        Err("this engine has no nodes".to_owned())
-    }
-
-    /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
-    /// The result omits nodes that could not be asked; an engine without nodes asks none.
-    fn stale_images(&self, _tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
-        BTreeMap::new()
-    }
-
-    /// Asks each node who uses an address on its subnet. The report is `None` for a node on another
-    /// subnet. The result omits nodes that do not respond; an engine without nodes asks none.
-    fn probe_address(
-        &self,
-        _nodes: &[NodeId],
-        _address: Ipv4Addr,
-    ) -> Vec<(NodeId, Option<ProbeReport>)> {
-        Vec::new()
-    }
-
     /// The volumes of this node.
     fn volumes(&self) -> Result<Vec<Volume>, ApiError>;
-
-    /// Signals that this node has volume moves to coordinate. An engine without nodes has none.
-    fn move_signal(&self) -> Option<&MoveSignal> {
-        None
-    }
 
     /// Names of the volumes that no task on this node uses.
     fn unused_volumes(&self) -> Result<BTreeSet<String>, ApiError>;
@@ -242,11 +205,21 @@ pub trait Engine: Send + Sync {
     /// The details of a local task's container.
     fn container_details(&self, task: &Task) -> ContainerDetails;
 
+    /// The client for calls to other nodes.
+    fn peers(&self) -> RpcClient {
+        RpcClient::default()
+    }
+
+    /// The id, phase and progress of each volume move that this node coordinates.
+    fn move_progress(&self) -> Vec<(u64, Phase, Progress)> {
+        Vec::new()
+    }
+
+    /// Serves one request of the leader that moves a volume.
+    fn serve_volume_transfer(&self, _socket: &UnixStream) {}
+
     /// This node's container runtime.
     fn runtime(&self) -> Result<&Runtime, ApiError>;
-
-    /// Connects to another node's API. Does not block.
-    fn connect(&self, node: NodeId) -> PendingConnection;
 }
 
 /// The logs of one node's tasks, line by line, the oldest first.
@@ -266,6 +239,18 @@ impl LogSource for LogStream {
 }
 
 impl Engine for Handle {
+    fn peers(&self) -> RpcClient {
+        self.rpc().unwrap_or_default()
+    }
+
+    fn move_progress(&self) -> Vec<(u64, Phase, Progress)> {
+        Self::move_progress(self)
+    }
+
+    fn serve_volume_transfer(&self, socket: &UnixStream) {
+        Self::serve_volume_transfer(self, socket);
+    }
+
     fn command(&self, command: Command) -> Result<Reply, RequestError> {
         Self::command(self, command)
     }
@@ -372,10 +357,6 @@ impl Engine for Handle {
         Ok(self.runtime().volumes().list()?)
     }
 
-    fn move_signal(&self) -> Option<&MoveSignal> {
-        Some(Self::move_signal(self))
-    }
-
     fn unused_volumes(&self) -> Result<BTreeSet<String>, ApiError> {
         Ok(self.runtime().unused_volumes()?)
     }
@@ -405,31 +386,6 @@ impl Engine for Handle {
         Self::referenced_untagged_images(self)
     }
 
-    fn survey_images(&self, view: &View) -> Survey {
-        Self::survey_images(self, view)
-    }
-
-    fn prefetch_image(
-        &self,
-        node: NodeId,
-        image: &str,
-        is_wanted: &dyn Fn() -> bool,
-    ) -> Result<(), String> {
-        Self::prefetch_image(self, node, image, is_wanted)
-    }
-
-    fn stale_images(&self, tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
-        Self::stale_images(self, tasks)
-    }
-
-    fn probe_address(
-        &self,
-        nodes: &[NodeId],
-        address: Ipv4Addr,
-    ) -> Vec<(NodeId, Option<ProbeReport>)> {
-        Self::probe_address(self, nodes, address)
-    }
-
     fn exec(&self, node: NodeId, request: ExecRequest) -> ExecClient {
         Self::exec(self, node, request)
     }
@@ -448,9 +404,5 @@ impl Engine for Handle {
 
     fn runtime(&self) -> Result<&Runtime, ApiError> {
         Ok(Self::runtime(self))
-    }
-
-    fn connect(&self, node: NodeId) -> PendingConnection {
-        Self::connect(self, node)
     }
 }

@@ -6,7 +6,7 @@
 //! `server` depends on tiny_http, so it can be replaced in one file.
 //!
 //! **Threads.** One for the front end, tiny_http's own, and at most [`server::WORKERS_MAX`] handler
-//! threads. The leader has further ones while volumes move.
+//! threads.
 
 mod access;
 mod cluster_view;
@@ -20,8 +20,6 @@ pub mod front;
 mod handlers;
 pub mod lookup;
 pub mod metrics;
-mod move_coordinator;
-mod peer;
 mod pull_progress;
 pub mod query;
 mod random_name;
@@ -31,7 +29,6 @@ pub mod router;
 pub mod server;
 mod socket;
 pub mod version;
-pub mod volume_transfer;
 
 use std::io;
 use std::path::PathBuf;
@@ -48,7 +45,6 @@ use engine::Engine;
 use execs::ExecRegistry;
 use failed_lookups::FailedLookups;
 use front::{Clients, Limits, SocketKind};
-use move_coordinator::Coordinator;
 use pull_progress::PullProgress;
 
 /// The group whose members may use the public socket, where it exists.
@@ -74,7 +70,6 @@ pub(crate) struct Api {
     pub(crate) execs: ExecRegistry,
     pub(crate) failed_lookups: FailedLookups,
     pub(crate) pull_progress: PullProgress,
-    pub(crate) moves: Coordinator,
     pub(crate) stopping: AtomicBool,
     server: Mutex<Weak<server::Server>>,
 }
@@ -115,7 +110,6 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
         last_survey: Default::default(),
         failed_lookups: FailedLookups::default(),
         pull_progress: PullProgress::default(),
-        moves: Coordinator::default(),
         stopping: AtomicBool::new(false),
         server: Mutex::default(),
     });
@@ -146,7 +140,6 @@ pub fn start(config: Config, engine: Box<dyn Engine>) -> Result<ApiHandle, Start
             log::error!("the API listener exited: {error}");
         }
     })?;
-    move_coordinator::install(&api);
     Ok(ApiHandle { stop, api, front, socket: config.socket })
 }
 

@@ -1,20 +1,19 @@
 //! Adds the progress of image pulls to the tasks in a response.
 //!
 //! Progress is never in the Raft log. A worker sets a task's message to [`MESSAGE_PULLING`] once,
-//! and a manager requests `GET /skep/pulls` only from the nodes of such tasks. A node that does not
+//! and a manager asks only the nodes of such tasks. A node that does not
 //! respond delays a response by at most [`TIMEOUT`], and its tasks show no progress.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use smol::LocalExecutor;
 
 use super::engine::Engine;
-use super::peer;
 use crate::base::id::NodeId;
 use crate::daemon::handle::View;
+use crate::daemon::rpc::RpcClient;
 use crate::model::engine::task::{PullStatus, Task};
 use crate::model::node::NodeState;
 use crate::model::task::MESSAGE_PULLING;
@@ -27,9 +26,6 @@ const RESPONSE_TTL: Duration = Duration::from_millis(500);
 
 /// How long a node is not asked again after a failed request.
 const FAILURE_TTL: Duration = Duration::from_secs(5);
-
-/// A larger response counts as a failure.
-const RESPONSE_BYTES_MAX: u64 = 16 << 10;
 
 /// A longer phase is truncated.
 const PHASE_BYTES_MAX: usize = 120;
@@ -51,7 +47,7 @@ impl PullProgress {
         let ready = view.nodes.iter().filter(|(_, state)| *state == NodeState::Ready);
         let remote = ready.map(|(node, _)| node.id);
         let remote = remote.filter(|node| nodes.contains(node) && Some(*node) != view.node);
-        let mut pulls = self.get(engine, &remote.collect());
+        let mut pulls = self.get(&engine.peers(), &remote.collect());
         pulls.extend(view.node.map(|node| (node, engine.images().active_pulls())));
         for task in tasks {
             let image = task.spec.container_spec.as_ref().map_or("", |spec| &spec.image);
@@ -64,7 +60,7 @@ impl PullProgress {
         }
     }
 
-    fn get(&self, engine: &dyn Engine, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Pulls> {
+    fn get(&self, peers: &RpcClient, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Pulls> {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (mut pulls, now) = (BTreeMap::new(), Instant::now());
         let (executor, mut requests) = (LocalExecutor::new(), Vec::new());
@@ -76,7 +72,7 @@ impl PullProgress {
             if *expiry <= now {
                 // Concurrent callers use the previous response instead of sending another request.
                 *expiry = now + TIMEOUT;
-                requests.push((node, executor.spawn(request(engine, node))));
+                requests.push((node, executor.spawn(peers.pulls(node, TIMEOUT))));
             }
         }
         drop(cache);
@@ -97,9 +93,4 @@ impl PullProgress {
 
 fn pulling_node(task: &Task) -> Option<NodeId> {
     task.status.is_pulling().then(|| task.node_id.parse().ok())?
-}
-
-async fn request(engine: &dyn Engine, node: NodeId) -> io::Result<Pulls> {
-    let body = peer::fetch(engine, node, "GET /skep/pulls", RESPONSE_BYTES_MAX, TIMEOUT).await?;
-    Ok(serde_json::from_slice(&body)?)
 }

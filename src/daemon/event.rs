@@ -4,6 +4,7 @@ use super::executor::ExecutorEvent;
 use super::requests::Request;
 use super::rpc::RpcEvent;
 use super::storage::log_thread::LogEvent;
+use crate::logic::volume_moves;
 
 /// An input to the event loop from the rest of the process.
 #[derive(Debug)]
@@ -13,6 +14,8 @@ pub(crate) enum Event {
     Executor(ExecutorEvent),
     Log(LogEvent),
     Rpc(RpcEvent),
+    /// The progress or the result of a volume move's operation.
+    Move(Box<volume_moves::io::Input>),
     /// The gossip state changed.
     Gossip,
     /// The daemon received a stop signal.
@@ -34,5 +37,11 @@ impl From<LogEvent> for Event {
 impl From<RpcEvent> for Event {
     fn from(event: RpcEvent) -> Self {
         Self::Rpc(event)
+    }
+}
+
+impl From<volume_moves::io::Input> for Event {
+    fn from(input: volume_moves::io::Input) -> Self {
+        Self::Move(Box::new(input))
     }
 }

@@ -13,7 +13,6 @@ pub(crate) use crate::host::runtime::signals::parse as parse_signal;
 pub use crate::host::runtime::volume::Volume;
 pub(crate) use crate::host::runtime::volume::archive::{ImportError, VolumeContent};
 pub use crate::host::runtime::{Runtime, RuntimeError};
-pub(crate) use crate::host::transfer;
 pub(crate) use crate::host::usage::node::usage as node_usage;
 pub(crate) use crate::host::usage::{ContainerReader, process::Process};
 pub use crate::logic::image_gc::TaskUse;

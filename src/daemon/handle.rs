@@ -4,8 +4,8 @@
 //! responds or a timeout expires. The channel to the event loop is bounded; a request fails as busy
 //! when it is full.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -22,7 +22,6 @@ use super::executor::execs::{self, ExecClient};
 use super::executor::inspect::ContainerDetails;
 use super::executor::logs::{BATCHES_MAX, LocalLogs, LogsError, RemoteLogs};
 use super::host::Host;
-pub use super::move_signal::MoveSignal;
 pub use super::node_info::HostInfo;
 use super::requests::{COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT, Request};
 pub use super::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
@@ -31,7 +30,7 @@ pub use super::status::{ManagerStatus, NodeStatus};
 use super::storage::identity::Identity;
 use super::storage::{node_files, records};
 use crate::base::error_chain;
-use crate::base::id::{ClusterId, NodeId, TaskId};
+use crate::base::id::{ClusterId, NodeId};
 use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneStats};
 use crate::host::floating_ip;
 use crate::host::images::{ImageStore, InUse};
@@ -40,18 +39,18 @@ use crate::host::net::address;
 use crate::host::pki::Credentials;
 use crate::host::runtime::Runtime;
 use crate::logic::image_gc::{self, TaskUse};
-use crate::logic::images::Survey;
 pub use crate::logic::manager::io::{Command, CommandError, Payload, Reply, View};
+use crate::logic::volume_moves::io::Progress;
 use crate::logic::worker::Containers;
 use crate::logic::worker::io::RefusedPort;
 use crate::model::engine::diagnosis::{KIND_DISK, KIND_NETWORK, KIND_OTHER, KIND_PORT, Warning};
-use crate::model::floating_ip::ProbeReport;
 use crate::model::image::digest::Digest;
 use crate::model::node::Role;
 use crate::model::protocol::peer::{ExecRequest, LogsRequest, ManagerAddress};
 use crate::model::protocol::route::ListenKey;
 use crate::model::security::unlock_key::UnlockKey;
 use crate::model::task::Task;
+use crate::model::volume_move::Phase;
 
 /// Timeout for `leave`, which first stops and removes this node's tasks. The CLI's timeout is
 /// longer.
@@ -82,11 +81,7 @@ pub(crate) struct Shared {
     session_rejection: RwLock<Option<String>>,
     /// Since when this node's manager has known no leader.
     leaderless_since: RwLock<Option<Instant>>,
-    pub(crate) move_signal: MoveSignal,
 }
-
-/// How long a service update waits for nodes to check their images.
-const IMAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Shared {
     pub(crate) fn new(host: Arc<Host>, events: Sender<Event>) -> Self {
@@ -97,7 +92,6 @@ impl Shared {
             refused_ports: RwLock::default(),
             session_rejection: RwLock::default(),
             leaderless_since: RwLock::default(),
-            move_signal: MoveSignal::default(),
         }
     }
 
@@ -157,9 +151,6 @@ pub struct NodeAddresses {
     pub address: String,
     pub managers: Vec<ManagerAddress>,
 }
-
-/// Yields a socket that leads to another node's API, or the reason why there is none.
-pub type PendingConnection = async_channel::Receiver<Result<UnixStream, String>>;
 
 /// A stream of task logs from one node.
 #[derive(Debug)]
@@ -225,17 +216,6 @@ impl Handle {
     #[must_use]
     pub(crate) fn container_details(&self, task: &Task) -> ContainerDetails {
         ContainerDetails::read(&self.shared.host, task)
-    }
-
-    /// Connects to another node's API. Never blocks. If the daemon is busy or stopping, the channel
-    /// closes without a result.
-    #[must_use]
-    pub(crate) fn connect(&self, node: NodeId) -> PendingConnection {
-        let (result_tx, result) = async_channel::bounded(1);
-        if let Ok(rpc) = self.rpc() {
-            rpc.connect_api(node, result_tx);
-        }
-        result
     }
 
     /// Whether this node is in a swarm.
@@ -334,42 +314,6 @@ impl Handle {
         Ok(LogStream::Remote(RemoteLogs::new(receiver)))
     }
 
-    /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
-    /// The result omits nodes that fail or do not respond in time.
-    #[must_use]
-    pub(crate) fn stale_images(
-        &self,
-        tasks: BTreeMap<NodeId, Vec<TaskId>>,
-    ) -> BTreeMap<NodeId, bool> {
-        let deadline = Instant::now() + IMAGE_CHECK_TIMEOUT;
-        let (reply, replies) = sync_channel(tasks.len());
-        let mut stale = BTreeMap::new();
-        for (node, tasks) in tasks {
-            if self.is_local(node) {
-                match self.shared.host.stale_images().any(&tasks) {
-                    Ok(is_stale) => stale.extend([(node, is_stale)]),
-                    Err(reason) => log::warn!("cannot check the images of node {node}: {reason}"),
-                }
-            } else if let Ok(rpc) = self.rpc() {
-                rpc.check_images(node, tasks, reply.clone());
-            }
-        }
-        drop(reply);
-        let next = || replies.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
-        stale.extend(std::iter::from_fn(next));
-        stale
-    }
-
-    /// Asks each node who uses `address` on its subnet. The result omits nodes that do not respond.
-    #[must_use]
-    pub(crate) fn probe_address(
-        &self,
-        nodes: &[NodeId],
-        address: Ipv4Addr,
-    ) -> Vec<(NodeId, Option<ProbeReport>)> {
-        self.rpc().map(|rpc| rpc.probe_address(nodes, address)).unwrap_or_default()
-    }
-
     /// The IDs of this node's untagged images that the current or previous spec of a service refers
     /// to. Empty if no manager responds.
     #[must_use]
@@ -379,25 +323,6 @@ impl Handle {
         let rpc = self.rpc().ok().filter(|_| !untagged.is_empty());
         let uses = rpc.and_then(|rpc| rpc.query_image_uses(untagged).ok());
         uses.unwrap_or_default().referenced
-    }
-
-    /// Asks the nodes of `view` for their images. The result omits those that do not respond.
-    #[must_use]
-    pub(crate) fn survey_images(&self, view: &View) -> Survey {
-        let (reply, survey) = sync_channel(1);
-        let Ok(rpc) = self.rpc() else { return Survey::new() };
-        rpc.survey_images(view, reply);
-        survey.recv().unwrap_or_default()
-    }
-
-    /// On the leader: has a node fetch an image, for as long as `is_wanted` returns true.
-    pub(crate) fn prefetch_image(
-        &self,
-        node: NodeId,
-        image: &str,
-        is_wanted: &dyn Fn() -> bool,
-    ) -> Result<(), String> {
-        self.rpc().map_err(|error| error.to_string())?.prefetch_image(node, image, is_wanted)
     }
 
     /// Runs a process in a container on a local or remote node. Never blocks. Errors arrive as the
@@ -484,11 +409,6 @@ impl Handle {
     }
 
     #[must_use]
-    pub(crate) fn move_signal(&self) -> &MoveSignal {
-        &self.shared.move_signal
-    }
-
-    #[must_use]
     pub(crate) fn event_log(&self) -> &Arc<EventLog> {
         &self.shared.host.event_log
     }
@@ -539,12 +459,23 @@ impl Handle {
         &self.shared.host.runtime
     }
 
+    pub(crate) fn move_progress(&self) -> Vec<(u64, Phase, Progress)> {
+        self.send_request(|reply_tx| Request::MoveProgress { reply_tx }).unwrap_or_default()
+    }
+
+    pub(crate) fn serve_volume_transfer(&self, socket: &UnixStream) {
+        // Without a swarm the connection closes, and the leader retries.
+        if let SwarmState::Active { cluster, .. } = self.swarm() {
+            super::moves::serve(&self.shared.host, cluster, socket);
+        }
+    }
+
     fn is_local(&self, id: NodeId) -> bool {
         matches!(self.swarm(), SwarmState::Active { node, .. } if node == id)
     }
 
     /// The client for calls to other nodes. Their data does not pass through the event loop.
-    pub(super) fn rpc(&self) -> Result<RpcClient, RequestError> {
+    pub(crate) fn rpc(&self) -> Result<RpcClient, RequestError> {
         let (state, rpc) = self.shared.swarm.read().unwrap_or_else(PoisonError::into_inner).clone();
         rpc.ok_or(match state {
             SwarmState::Inactive => RequestError::NoSwarm,

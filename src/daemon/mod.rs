@@ -14,12 +14,13 @@
 //! backup, handle, event      the interface for API threads, and the loop's queue
 //! manager                    the manager, its Raft log and pending commands
 //! sessions, security         sessions between nodes; the CA and autolock
+//! moves                      performs the operations of volume moves
 //! discovery                  gossip
 //! rpc                        connections to other nodes
 //! executor                   the worker: containers, health checks, the proxy
 //! host, config, storage      this host's components, its configuration and its state files
 //! images                     fetches the images of tasks
-//! event_log, move_signal     what the API subscribes to: recent events, and volume moves
+//! event_log                  recent events, to which the API subscribes
 //! requests, status, node_info, options, error, sink
 //! ```
 
@@ -39,11 +40,11 @@ mod image_gc;
 mod images;
 mod lifecycle;
 mod manager;
-mod move_signal;
+mod moves;
 pub mod node_info;
 pub mod options;
 mod requests;
-mod rpc;
+pub mod rpc;
 mod security;
 mod sessions;
 mod sink;

@@ -8,12 +8,14 @@ use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::logic::manager::io::{Command, Reply};
 use crate::logic::store::Store;
+use crate::logic::volume_moves::io::Progress;
 use crate::logic::worker::Containers;
 use crate::model::cluster::BootstrapOptions;
 use crate::model::node::{Availability, Role};
 use crate::model::security::unlock_key::UnlockKey;
 use crate::model::security::validity::CERTIFICATE_LIFETIME_MIN;
 use crate::model::task::Task;
+use crate::model::volume_move::Phase;
 
 /// Timeout for a command.
 pub(crate) const COMMAND_TIMEOUT_SECS: u64 = 30;
@@ -30,6 +32,7 @@ pub(crate) enum Request {
     Status { reply_tx: Responder<NodeStatus> },
     ProxyStatus { reply_tx: Responder<ProxyStatus> },
     ProbeTargets { reply_tx: Responder<ProbeTargets> },
+    MoveProgress { reply_tx: Responder<Vec<(u64, Phase, Progress)>> },
     Init { request: InitRequest, reply_tx: Responder<NodeId> },
     Join { request: JoinRequest, reply_tx: Responder<Role> },
     Restore { request: Box<RestoreRequest>, reply_tx: Responder<NodeId> },
@@ -61,6 +64,7 @@ impl Request {
             Self::Init { reply_tx, .. } | Self::Restore { reply_tx, .. } => {
                 reply(&reply_tx, Err(error))
             }
+            Self::MoveProgress { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Store { reply_tx } => reply(&reply_tx, Err(error)),
             Self::Join { reply_tx, .. } => reply(&reply_tx, Err(error)),
             Self::Tokens { reply_tx } => reply(&reply_tx, Err(error)),

@@ -19,8 +19,8 @@ use jiff::Timestamp;
 use smol::LocalExecutor;
 
 use super::live_nodes;
+use crate::api::Api;
 use crate::api::engine::Engine;
-use crate::api::{Api, peer};
 use crate::base::id::NodeId;
 use crate::daemon::event_log::{EVENTS_MAX, Record};
 use crate::daemon::handle::{SwarmState, View};
@@ -175,14 +175,13 @@ async fn follow(engine: &dyn Engine, node: NodeId, mut has_gap: bool, sender: &S
     let mut delay = RETRY_DELAY_MIN;
     while !sender.is_closed() {
         let stream = async {
-            let mut body = peer::open(engine, node, "GET /events").await?;
+            let mut events = engine.peers().events(node).await?;
             delay = RETRY_DELAY_MIN;
             if has_gap {
                 send(Input::Reconnected(node)).await?;
             }
             loop {
-                let EventMessage { kind, action, actor, .. } =
-                    serde_json::from_slice(body.line().await?.as_bytes())?;
+                let EventMessage { kind, action, actor, .. } = events.next().await?;
                 if kind == Kind::Container.as_str() {
                     let mut event = Event::new(Kind::Container, Scope::Remote, &action, &actor.id);
                     event.attributes = actor.attributes;

@@ -11,18 +11,15 @@ use std::time::{Duration, Instant};
 use smol::LocalExecutor;
 
 use super::engine::Engine;
-use super::peer;
 use crate::base::id::NodeId;
 use crate::daemon::event_log::Cursor;
 use crate::daemon::handle::{SwarmState, View};
+use crate::daemon::rpc::ContainerQuery;
 use crate::model::engine::container::ContainerSummary;
 use crate::model::node::NodeState;
 
 /// How long a list waits for the other nodes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A node with a larger list counts as not responding.
-const LIST_BYTES_MAX: u64 = 8 << 20;
 
 /// A subscription replays the events since the last list, unless that list is older than this.
 const LIST_AGE_MAX: Duration = Duration::from_secs(5);
@@ -89,17 +86,16 @@ fn live_nodes(view: &View) -> Vec<NodeId> {
 pub(super) fn list(
     engine: &dyn Engine,
     view: &View,
-    query: &str,
+    query: &ContainerQuery,
 ) -> (Vec<ContainerSummary>, Vec<NodeId>) {
-    let request = format!("GET /containers/json?{query}");
+    let peers = engine.peers();
     let executor = LocalExecutor::new();
-    let fetch = |node| peer::fetch(engine, node, &request, LIST_BYTES_MAX, LIST_TIMEOUT);
+    let fetch = |node| peers.list_containers(node, query, LIST_TIMEOUT);
     let responses: Vec<_> =
         live_nodes(view).into_iter().map(|node| (node, executor.spawn(fetch(node)))).collect();
     let (mut summaries, mut unresponsive) = (Vec::new(), Vec::new());
     for (node, response) in responses {
-        let body = smol::future::block_on(executor.run(response));
-        match body.and_then(|body| Ok(serde_json::from_slice(&body)?)) {
+        match smol::future::block_on(executor.run(response)) {
             Ok(mut listed) => summaries.append(&mut listed),
             Err(error) => {
                 log::debug!("cannot list the containers of node {node}: {error}");

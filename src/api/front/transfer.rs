@@ -10,7 +10,6 @@ use super::connection::{ErrorResponse, NextAction, write};
 use super::head::RequestHead;
 use crate::api::access::Access;
 use crate::api::router::{Route, route};
-use crate::api::volume_transfer;
 
 const UPGRADED: &str = "HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n";
 
@@ -31,7 +30,7 @@ pub(super) async fn serve(
     let api = Arc::clone(&shared.api);
     // Blocking mode applies to `stream` too, so the front end must not use it again.
     smol::unblock(move || match socket.set_nonblocking(false) {
-        Ok(()) => volume_transfer::serve(api.engine.as_ref(), &socket),
+        Ok(()) => api.engine.serve_volume_transfer(&socket),
         Err(error) => log::warn!("cannot start a volume transfer: {error}"),
     })
     .await;

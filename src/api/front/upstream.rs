@@ -116,10 +116,7 @@ pub(super) async fn connect(
 }
 
 async fn connect_to_node(node: NodeId, shared: &Shared) -> Result<Async<UnixStream>, ApiError> {
-    let connected = shared.api.engine.connect(node).recv().await;
-    let connected = connected.unwrap_or_else(|_| Err("this daemon is busy or stopping".to_owned()));
-    let socket = connected.and_then(|socket| Async::new(socket).map_err(|it| it.to_string()));
-    socket.map_err(|reason| unavailable(node, &reason))
+    shared.api.engine.peers().connect_api(node).await.map_err(|reason| unavailable(node, &reason))
 }
 
 fn unavailable(node: NodeId, reason: &str) -> ApiError {

@@ -34,7 +34,7 @@ pub(super) fn resolve(
     }
     let checked = check_address(view, cluster, address).and_then(|()| {
         let nodes: Vec<NodeId> = candidates(view).map(|node| node.id).collect();
-        check_reports(view, address, &engine.probe_address(&nodes, address))
+        check_reports(view, address, &engine.peers().probe_address(&nodes, address))
     });
     checked.map(Some).map_err(|reason| {
         ApiError::invalid(format!("cannot use {address} as the floating IP: {reason}"))
@@ -106,7 +106,7 @@ pub(super) fn holder(engine: &dyn Engine, view: &View) -> String {
         return String::new();
     };
     let probe = |nodes: Vec<NodeId>| -> Vec<ProbeReport> {
-        engine.probe_address(&nodes, address).into_iter().filter_map(|(_, it)| it).collect()
+        engine.peers().probe_address(&nodes, address).into_iter().filter_map(|(_, it)| it).collect()
     };
     // One report is enough, and this node's needs no connection.
     let mut reports = probe(Vec::from_iter(view.node));

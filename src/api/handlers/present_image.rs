@@ -68,7 +68,8 @@ pub(super) fn resolve(
     let tag = requested.clone().without_digest();
     let current = current_image(service).filter(|it| *it == requested);
     let engine = api.engine.as_ref();
-    let survey = api.last_survey.get(request.query.text("deploy"), || engine.survey_images(view));
+    let survey =
+        api.last_survey.get(request.query.text("deploy"), || engine.peers().survey_images(view));
     let mut pulled = pulled_tags::candidates(view, &survey, &tag, requested.digest());
     let keeps_own_copies = current.as_ref().is_some_and(|it| it.digest().is_none())
         && pulled.newest.is_none_or(|it| {
@@ -159,7 +160,7 @@ pub(super) fn require(
     let tag = image_of(template).filter(|it| it.digest().is_none());
     let Some(tag) = tag.filter(|_| request.query.flag("requireImage")) else { return Ok(()) };
     if current_image(service).as_ref() == Some(&tag)
-        || !copies(view, &engine.survey_images(view), &tag).is_empty()
+        || !copies(view, &engine.peers().survey_images(view), &tag).is_empty()
     {
         return Ok(());
     }

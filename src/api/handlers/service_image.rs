@@ -105,7 +105,7 @@ fn use_loaded_image(
 ) -> Result<Option<String>, String> {
     let current = service.and_then(|it| Reference::parse(&it.spec.task.container.image).ok());
     let current = current.map(Reference::with_default_tag);
-    let survey = engine.survey_images(view);
+    let survey = engine.peers().survey_images(view);
     match (loaded_tags::choose(view, &survey, requested, current.as_ref()), service) {
         (Choice::Pin(copy), _) => {
             let image = requested.clone().with_digest(copy.image.digest).to_string();
@@ -225,7 +225,7 @@ fn force_update_if_image_changed(
     for (node, _) in nodes.iter().filter(|(_, state)| *state == NodeState::Down) {
         tasks.remove(&node.id);
     }
-    let stale = engine.stale_images(tasks);
+    let stale = engine.peers().stale_images(tasks);
     let names = |result: Option<bool>| {
         let nodes = nodes.iter().filter(|(node, _)| stale.get(&node.id).copied() == result);
         let names: Vec<String> = nodes.map(|(node, _)| node.display_name()).collect();

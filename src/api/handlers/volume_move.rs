@@ -7,16 +7,18 @@ use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
 use crate::daemon::exports::volume_moves;
+use crate::daemon::exports::volume_moves::io::Progress;
 use crate::daemon::handle::{Command, CommandError, RequestError, View};
 use crate::model::engine::volume as json;
-use crate::model::volume_move::{MoveCommand, VolumeMove};
+use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 /// `GET /skep/volume-moves`.
 pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {
     let view = api.engine.view()?;
+    let progress = api.engine.move_progress();
     let leader = view.leader.filter(|leader| Some(*leader) != view.node);
     Ok(Reply::json(&json::VolumeMoveList {
-        moves: view.volume_moves.iter().map(|it| to_json(api, &view, it)).collect(),
+        moves: view.volume_moves.iter().map(|it| to_json(&progress, &view, it)).collect(),
         leader_id: leader.map(|id| id.to_string()).unwrap_or_default(),
     }))
 }
@@ -34,7 +36,7 @@ pub(super) fn start(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, Ap
     let view = engine.view()?;
     let started = view.volume_moves.iter().rfind(|it| it.volumes.contains(&body.volume));
     let started = started.ok_or_else(|| not_moving(&body.volume))?;
-    Ok(Reply::json_with(201, &to_json(api, &view, started)))
+    Ok(Reply::json_with(201, &to_json(&engine.move_progress(), &view, started)))
 }
 
 /// `DELETE /skep/volume-moves/{volume}`.
@@ -60,8 +62,13 @@ fn not_moving(volume: &str) -> ApiError {
     ApiError::not_found(format!("volume {volume:?} is not moving: see 'skep volume move --list'"))
 }
 
-fn to_json(api: &Api, view: &View, current: &VolumeMove) -> json::VolumeMove {
-    let progress = api.moves.progress(current);
+fn to_json(
+    progress: &[(u64, Phase, Progress)],
+    view: &View,
+    current: &VolumeMove,
+) -> json::VolumeMove {
+    let progress = progress.iter().find(|it| (it.0, it.1) == (current.id, current.phase));
+    let progress = progress.map(|it| it.2.clone()).unwrap_or_default();
     let successors = volume_moves::successors(view, current);
     json::VolumeMove {
         id: current.id,

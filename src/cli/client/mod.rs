@@ -5,7 +5,6 @@
 //! [`BODY_BYTES_MAX`] and [`RESPONSE_TIMEOUT_SECS`]; streams have no timeout.
 
 pub(crate) mod data;
-mod http;
 pub(crate) mod nodes;
 pub mod query;
 mod ssh;
@@ -21,12 +20,14 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use ureq_proto::http::request::Builder;
 use ureq_proto::http::{HeaderMap, Request};
 
-pub use self::http::Body;
 use self::ssh::Ssh;
 use self::ssh_target::SshTarget;
 use super::error::CliError;
+use crate::http_client::{self, SendError};
+pub(crate) use crate::http_client::{Body, encode};
 use crate::model::engine::ErrorBody;
 
 /// The Engine API version that the client requests.
@@ -246,7 +247,7 @@ impl Client {
             .try_clone()
             .map_err(|source| CliError::Connection { request: format!("POST {target}"), source })?;
         let head = Request::builder().header("connection", "Upgrade").header("upgrade", "tcp");
-        let response = http::exchange(socket, "POST", &target, head, Payload::Json(json))?;
+        let response = exchange(socket, "POST", &target, head, Payload::Json(json))?;
         Ok((writer, response.error_for_status()?.body))
     }
 
@@ -265,7 +266,7 @@ impl Client {
         if let Some(value) = &self.registry_auth {
             head = head.header("x-registry-auth", value);
         }
-        http::exchange(socket, method, target, head, payload)
+        exchange(socket, method, target, head, payload)
     }
 
     fn target(&self, path: &str) -> String {
@@ -318,18 +319,50 @@ impl Response {
     }
 }
 
-/// Percent-encodes text for a path or query.
-#[must_use]
-pub(crate) fn encode(text: &str) -> String {
-    let mut out = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
+/// Sends a request with the headers in `head`, and receives the head of the response.
+fn exchange(
+    mut socket: UnixStream,
+    method: &str,
+    target: &str,
+    head: Builder,
+    payload: Payload<'_>,
+) -> Result<Response, CliError> {
+    let request = format!("{method} {target}");
+    let agent = concat!("skep/", env!("CARGO_PKG_VERSION"));
+    let head = head.method(method).uri(target).header("user-agent", agent);
+    let mut send = |head, body: &mut dyn Read, name: &str| {
+        http_client::send(&mut socket, head, body).map_err(|error| match error {
+            SendError::Invalid(text) => CliError::Plain(format!("cannot send {request}: {text}")),
+            SendError::Source(source) => CliError::Source { source_name: name.to_owned(), source },
+        })
+    };
+    let (call, written) = match payload {
+        Payload::None => {
+            let head = if method == "POST" { head.header("content-length", 0) } else { head };
+            send(head, &mut io::empty(), "")
+        }
+        Payload::Json(json) => {
+            let head = head.header("content-type", "application/json");
+            send(head.header("content-length", json.len()), &mut &*json, "")
+        }
+        Payload::Tar { reader, source_name } => {
+            let head = head.header("content-type", "application/x-tar");
+            send(head, reader, source_name)
+        }
+    }?;
+    let mut body = Body::new(socket, call);
+    // The daemon may reject a request before it has read the whole body.
+    match (body.read_head(), written) {
+        (Ok(head), _) => {
+            Ok(Response { status: head.status.as_u16(), headers: head.headers, body, request })
+        }
+        (Err(error), Ok(())) if error.kind() == io::ErrorKind::InvalidData => {
+            Err(CliError::BadResponse { request, reason: error.to_string() })
+        }
+        (Err(_), Err(source)) | (Err(source), Ok(())) => {
+            Err(CliError::Connection { request, source })
         }
     }
-    out
 }
 
 /// Maximum attempts at an update that keeps hitting version conflicts.

@@ -27,6 +27,7 @@ use crate::daemon::host::Host;
 use crate::daemon::manager::init::{self, PendingInit};
 use crate::daemon::manager::proposals::{self, CommandResult, Proposals, Purpose};
 use crate::daemon::manager::{LocalManager, quorum};
+use crate::daemon::moves::MoveExecutor;
 use crate::daemon::requests::{InitRequest, Request};
 use crate::daemon::rpc::{LeaderEvent, Rpc, RpcEvent};
 use crate::daemon::security::authority::ClusterCa;
@@ -45,6 +46,7 @@ use crate::logic::manager::{self, Manager};
 use crate::logic::mesh::{self, MeshRecord, NodeAccess};
 use crate::logic::security::admission;
 use crate::logic::security::rotation::Rotation;
+use crate::logic::volume_moves::{self, Coordinator};
 use crate::logic::worker_session::{self, ShutdownReason};
 use crate::logic::{dispatcher, worker};
 use crate::model::address::{RPC_PORT, port_of, stored_address};
@@ -106,6 +108,8 @@ pub(crate) struct EventLoop {
     discovery: Discovery,
     ca: ClusterCa,
     keys: KeyStore,
+    moves: Coordinator,
+    move_executor: MoveExecutor,
     init: Option<PendingInit>,
     /// The leader and the store index that the components last saw.
     leader: Option<NodeId>,
@@ -134,6 +138,13 @@ impl EventLoop {
             discovery: Discovery::load(Arc::clone(&host), id),
             ca: ClusterCa::new(id, identity.cluster, bootstrap_ca),
             keys: KeyStore::new(vault),
+            moves: Coordinator::default(),
+            move_executor: MoveExecutor::new(
+                Arc::clone(&host),
+                &identity,
+                rpc.client(),
+                Sink::new(&shared.events),
+            ),
             init: None,
             leader: None,
             store_index: 0,
@@ -222,6 +233,7 @@ impl EventLoop {
             self.discovery.deadline(),
             self.ca.deadline(now),
             self.keys.deadline(now),
+            self.moves.deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -243,6 +255,7 @@ impl EventLoop {
                 self.send_to_manager(event.into());
             }
             Event::Rpc(event) => self.handle_rpc(event),
+            Event::Move(input) => self.step_moves(*input),
             Event::Gossip => {
                 let known = known_nodes(self.manager.as_ref(), &self.connection);
                 self.discovery.apply_changes(known, &self.rpc);
@@ -283,6 +296,7 @@ impl EventLoop {
             Request::Join { .. } | Request::Restore { .. } => {
                 request.fail(RequestError::AlreadySwarm)
             }
+            Request::MoveProgress { reply_tx } => reply(&reply_tx, Ok(self.moves.progress())),
             Request::Store { reply_tx } => reply(&reply_tx, store.cloned()),
             Request::Tokens { reply_tx } => reply(&reply_tx, store.and_then(|_| self.ca.tokens())),
             Request::ChangeTrust { change, reply_tx } => {
@@ -432,6 +446,7 @@ impl EventLoop {
                 self.worker.step(now).into_iter().for_each(|report| self.send_report(report));
             } else {
                 self.reconcile(now);
+                self.step_moves(volume_moves::io::Input::Tick);
                 if !self.worker.has_inputs()
                     && !self.manager.as_ref().is_some_and(LocalManager::has_inputs)
                 {
@@ -498,9 +513,23 @@ impl EventLoop {
         self.rpc.set_nodes(self.manager());
         self.rpc.check_standby_images(self.manager());
         self.store_local_address();
-        let moves = self.manager().filter(|it| it.is_leader()).map(|it| it.store().volume_moves());
-        if moves.iter().flatten().any(|it| !it.phase.is_finished()) {
-            self.shared.move_signal.raise();
+    }
+
+    fn step_moves(&mut self, input: volume_moves::io::Input) {
+        use volume_moves::io::Output;
+        let leader = self.manager.as_ref().map(LocalManager::state).filter(|it| it.is_leader());
+        let mut outputs = Vec::new();
+        self.moves.step(self.now(), input, leader, &mut outputs);
+        for output in outputs {
+            match output {
+                Output::Submit(ticket, command) => self.propose(command, Purpose::Move(ticket)),
+                Output::Start(operation) => {
+                    if let Some(failed) = self.move_executor.start(operation) {
+                        self.step_moves(failed);
+                    }
+                }
+                Output::Cancel(id) => self.move_executor.cancel(id),
+            }
         }
     }
 
@@ -675,6 +704,9 @@ impl EventLoop {
             Purpose::NodeAddress(id) => self.dispatch(dispatcher::io::Input::AddressUpdated(id)),
             Purpose::Rotation => self.ca.rotation().proposal_ended(now, result.is_ok()),
             Purpose::Autolock => self.keys.reconciler().proposal_ended(now, result.is_ok()),
+            Purpose::Move(ticket) => {
+                self.step_moves(volume_moves::io::Input::Reply(ticket, result))
+            }
             Purpose::BestEffort => {
                 if let Err(err) = result {
                     log::warn!("{err}");

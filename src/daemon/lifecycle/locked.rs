@@ -58,7 +58,9 @@ impl LockedNode<'_> {
                     continue;
                 }
                 Some(Event::Stop) => break Exit::Stop,
-                Some(Event::Log(_) | Event::Rpc(_) | Event::Gossip) | None => continue,
+                Some(Event::Log(_) | Event::Rpc(_) | Event::Move(_) | Event::Gossip) | None => {
+                    continue;
+                }
             };
             match request {
                 Request::Unlock { key, reply_tx } => match self.unlock(&key, worker) {

@@ -25,6 +25,7 @@ use crate::logic::dispatcher::io::SessionId;
 use crate::logic::manager::Manager;
 use crate::logic::manager::io::{Command, CommandError, Input, Reply, View};
 use crate::logic::manager::wire::{self, CommandResponse, ForwardedCommand};
+use crate::logic::volume_moves;
 use crate::model::encoding::schema::BASE_LEVEL;
 use crate::model::encoding::wire::WireError;
 
@@ -47,6 +48,7 @@ pub(crate) enum Purpose {
     Rotation,
     /// The write of a new cluster's unlock key.
     Autolock,
+    Move(volume_moves::io::Ticket),
     /// A failure is only logged.
     BestEffort,
 }

@@ -37,10 +37,11 @@ use std::thread::{Builder, JoinHandle};
 
 use async_channel::Sender;
 
+pub(crate) use self::calls::http::ContainerQuery;
 pub(crate) use self::directory::Hints;
 use self::directory::ManagerDirectory;
 pub(crate) use self::event::{IncomingSession, LeaderEvent, NodeEvent, PeerResponder, RpcEvent};
-pub(crate) use self::thread::RpcClient;
+pub use self::thread::RpcClient;
 use crate::base::error_chain;
 use crate::base::id::{NodeId, RequestId};
 use crate::daemon::images::Fetcher;

@@ -16,15 +16,15 @@ const JOBS_MAX: usize = 2_048;
 /// Spawns one task on the RPC thread.
 pub(super) type Job = Box<dyn FnOnce(Arc<Shared>, &Tasks) + Send>;
 
-/// Starts calls to other nodes from any thread. Never blocks. Each module in `calls` adds the
-/// method for its call.
-#[derive(Clone, Debug)]
-pub(crate) struct RpcClient(Sender<Job>);
+/// Calls other nodes from any thread. Each module in `calls` adds the methods for its call. The
+/// default client is that of a node without a swarm, and all its calls fail.
+#[derive(Clone, Debug, Default)]
+pub struct RpcClient(Option<Sender<Job>>);
 
 impl RpcClient {
     pub(super) fn new() -> (Self, Receiver<Job>) {
         let (sender, jobs) = async_channel::bounded(JOBS_MAX);
-        (Self(sender), jobs)
+        (Self(Some(sender)), jobs)
     }
 
     /// Runs a task on the RPC thread. If the queue is full or closed, drops it and returns false.
@@ -32,13 +32,16 @@ impl RpcClient {
         &self,
         task: impl FnOnce(Arc<Shared>) -> F + Send + 'static,
     ) -> bool {
-        let sent = self.0.try_send(Box::new(|shared, tasks| tasks.spawn(task(shared))));
+        let Some(jobs) = &self.0 else { return false };
+        let sent = jobs.try_send(Box::new(|shared, tasks| tasks.spawn(task(shared))));
         sent.inspect_err(|err| log::warn!("cannot send to the RPC thread: {err}")).is_ok()
     }
 
     /// Makes the thread exit, even if the queue is full.
     pub(super) fn close(&self) {
-        self.0.close();
+        if let Some(jobs) = &self.0 {
+            jobs.close();
+        }
     }
 }
 

@@ -16,11 +16,11 @@ use skep::daemon::executor::logs::LinesNext;
 use skep::daemon::exports::{
     Container, Containers, DataplaneStats, ImageStore, InUse, Runtime, Volume,
 };
+use skep::daemon::handle::NodeAddresses;
 use skep::daemon::handle::{
     Command, HostInfo, InitRequest, JoinRequest, LockChange, Reply, RequestError, SwarmState,
     Tokens, TrustChange, View,
 };
-use skep::daemon::handle::{NodeAddresses, PendingConnection};
 use skep::host::images::{Platform as ImagePlatform, RegistryConfig};
 use skep::logic::manager::Manager;
 use skep::logic::manager::io::{Assignments, Config, Input, Output, Report};
@@ -327,10 +327,6 @@ impl Engine for FakeEngine {
 
     fn runtime(&self) -> Result<&Runtime, ApiError> {
         Err(ApiError { status: 500, message: "the fake engine runs no containers".to_owned() })
-    }
-
-    fn connect(&self, _node: NodeId) -> PendingConnection {
-        async_channel::bounded(1).1
     }
 }
 

@@ -11,11 +11,12 @@ use crate::api::errors::ApiError;
 use crate::api::query::Filters;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::api::{Api, cluster_view, peer};
+use crate::api::{Api, cluster_view};
 use crate::base::time::Wall;
 use crate::daemon::executor::inspect::ContainerDetails;
 use crate::daemon::exports::Containers;
 use crate::daemon::handle::View;
+use crate::daemon::rpc::ContainerQuery;
 use crate::model::compose_labels::{CONTAINER_NAME, parse_ports};
 use crate::model::engine::container::{ContainerSummary, SummaryPort};
 use crate::model::task::Task;
@@ -71,7 +72,7 @@ pub(in crate::api::handlers) fn get(
         add_sizes(engine, &mut summaries)?;
     }
     if let Some(view) = &view {
-        let query = format!("all={all}&size={with_size}&filters={}", node_filters(&filters));
+        let query = ContainerQuery { all, with_size, filters: node_filters(&filters) };
         summaries.extend(of_other_nodes(engine, view, &query, &|it| {
             let summary = summary(it, &ContainerDetails::from_task(&it.task), &view.networks, now);
             (is_selected(it) && matches(&summary)).then_some(summary)
@@ -95,7 +96,7 @@ pub(in crate::api::handlers) fn get(
 fn of_other_nodes(
     engine: &dyn Engine,
     view: &View,
-    query: &str,
+    query: &ContainerQuery,
     describe: &dyn Fn(&Container) -> Option<ContainerSummary>,
 ) -> Vec<ContainerSummary> {
     let (mut summaries, unresponsive) = cluster_view::list(engine, view, query);
@@ -107,15 +108,15 @@ fn of_other_nodes(
     summaries
 }
 
-/// Encodes the filters that another node can apply. It may lack the containers that the others name.
-fn node_filters(filters: &Filters) -> String {
+/// The filters that another node can apply. It may lack the containers that the others name.
+fn node_filters(filters: &Filters) -> serde_json::Value {
     let mut json = serde_json::json!({});
     for name in FILTERS {
         if !matches!(name, "before" | "since") && !filters.values(name).is_empty() {
             json[name] = filters.values(name).into();
         }
     }
-    peer::encode(&json.to_string())
+    json
 }
 
 /// All containers, without their sizes.

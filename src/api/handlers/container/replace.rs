@@ -5,14 +5,13 @@ use std::time::{Duration, Instant};
 
 use super::lifecycle::{self, STOP_GRACE, is_always_replaced};
 use super::{find, lookup};
+use crate::api::Api;
 use crate::api::errors::ApiError;
 use crate::api::request::ApiRequest;
 use crate::api::respond::Reply;
-use crate::api::{Api, peer};
 use crate::base::id::NodeId;
 use crate::base::time::Span;
 use crate::daemon::handle::{Command, View};
-use crate::model::engine::container::ContainerInspect;
 use crate::model::restore::HELD_PREFIX;
 use crate::model::service::{Mode, Service};
 use crate::model::task::Task;
@@ -22,9 +21,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The interval of the checks for that start.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A larger response of the task's node is an error.
-const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 
 /// The task's service, if `action` on the task is performed by an update of that service.
 pub(super) fn service_to_update<'a>(
@@ -83,11 +79,7 @@ pub(super) fn run(
 /// Asks the task's node, because the store may not have an exit that the client has just caused.
 fn is_running(api: &Api, id: &str, remote: Option<NodeId>) -> Result<bool, ApiError> {
     let Some(node) = remote else { return Ok(find(api.engine.as_ref(), id)?.pid.is_some()) };
-    let body = send(api, node, &format!("GET /containers/{id}/json"), START_TIMEOUT)?;
-    let container: ContainerInspect = serde_json::from_slice(&body).map_err(|error| {
-        ApiError::new(500, format!("invalid response from node {node}: {error}"))
-    })?;
-    Ok(container.state.running)
+    api.engine.peers().is_container_running(node, id, START_TIMEOUT).map_err(|it| failed(node, &it))
 }
 
 /// Stops the container if the request has a signal or a timeout, which an update would not use.
@@ -103,15 +95,12 @@ fn stop_as_requested(
     }
     let Some(node) = remote else { return lifecycle::stop(api, id, request).map(drop) };
     let timeout = Duration::from_secs(seconds.parse::<u32>().unwrap_or(0).into()) + START_TIMEOUT;
-    let [signal, seconds] = [signal, seconds].map(peer::encode);
-    send(api, node, &format!("POST /containers/{id}/stop?signal={signal}&t={seconds}"), timeout)
-        .map(drop)
+    let stopped = api.engine.peers().stop_container(node, id, [signal, seconds], timeout);
+    stopped.map_err(|it| failed(node, &it))
 }
 
-fn send(api: &Api, node: NodeId, request: &str, timeout: Duration) -> Result<Vec<u8>, ApiError> {
-    let response = peer::fetch(api.engine.as_ref(), node, request, RESPONSE_BYTES_MAX, timeout);
-    smol::future::block_on(response)
-        .map_err(|error| ApiError::new(503, format!("node {node}: {error}")))
+fn failed(node: NodeId, error: &std::io::Error) -> ApiError {
+    ApiError::new(503, format!("node {node}: {error}"))
 }
 
 /// Waits for a task that replaces those of `service`. `before` is the view before the update.

@@ -6,7 +6,6 @@
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-use async_channel::Sender;
 use async_io::Async;
 use smol::future::{or, zip};
 use smol::io::{AsyncReadExt, AsyncWriteExt};
@@ -20,12 +19,13 @@ use crate::host::peers::{AuthorizedCall, Connection, ConnectionError};
 use crate::model::protocol::peer::{Call, EXEC_BYTES_MAX, ExecMessage, Refusal};
 
 impl RpcClient {
-    /// Connects to a node's API and sends the local end of the connection to `result`.
-    pub(crate) fn connect_api(&self, node: NodeId, result: Sender<Result<UnixStream, String>>) {
+    /// Returns a socket that leads to a node's API, or the reason why there is none.
+    pub(crate) async fn connect_api(&self, node: NodeId) -> Result<Async<UnixStream>, String> {
+        let (result, connected) = async_channel::bounded(1);
         self.spawn(async move |shared: Arc<Shared>| {
             let connected = dial(&shared, node, Call::Api).await.and_then(|connection| {
-                let (ours, theirs) = UnixStream::pair().map_err(|err| err.to_string())?;
-                Ok((connection, Async::new(ours).map_err(|err| err.to_string())?, theirs))
+                let (ours, theirs) = Async::<UnixStream>::pair().map_err(|err| err.to_string())?;
+                Ok((connection, ours, theirs))
             });
             let (socket, stream) = match connected {
                 Ok((connection, ours, theirs)) => (Ok(theirs), Some((connection, ours))),
@@ -37,6 +37,7 @@ impl RpcClient {
                 log::debug!("API request to node {node}: {}", error_chain::format(&err));
             }
         });
+        connected.recv().await.unwrap_or_else(|_| Err("this daemon is busy or stopping".to_owned()))
     }
 }
 

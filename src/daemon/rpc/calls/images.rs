@@ -1,7 +1,8 @@
 //! Both ends of [`Call::Images`]: a manager asks a node whether its tasks run a stale image.
 
-use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
+use std::collections::BTreeMap;
+use std::sync::mpsc::sync_channel;
+use std::time::{Duration, Instant};
 
 use super::dial;
 use crate::base::error_chain;
@@ -10,6 +11,9 @@ use crate::daemon::rpc::{RpcClient, Shared};
 use crate::host::peers::{AuthorizedCall, ConnectionError};
 use crate::model::protocol::peer::{Call, Message, Refusal};
 
+/// How long a service update waits for nodes to check their images.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Responds to one request.
 pub(super) async fn serve(
     shared: &Shared,
@@ -17,8 +21,7 @@ pub(super) async fn serve(
 ) -> Result<(), ConnectionError> {
     let mut call = accepted.welcome().await?;
     let Message::CheckImages(tasks) = call.receive_request().await? else { return Ok(()) };
-    let stale_images = shared.stale_images.clone();
-    let response = match smol::unblock(move || stale_images.any(&tasks)).await {
+    let response = match check_locally(shared, tasks).await {
         Ok(stale) => Message::ImagesStale(stale),
         Err(text) => Message::Refused(Refusal::Other(text)),
     };
@@ -26,34 +29,46 @@ pub(super) async fn serve(
 }
 
 impl RpcClient {
-    /// Asks a node whether `tasks` run a stale image. `reply` receives nothing if that fails.
-    pub(crate) fn check_images(
+    /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
+    /// Blocks. The result omits nodes that fail or do not respond in time.
+    pub(crate) fn stale_images(
         &self,
-        node: NodeId,
-        tasks: Vec<TaskId>,
-        reply: SyncSender<(NodeId, bool)>,
-    ) {
-        self.spawn(move |shared| request(shared, node, tasks, reply));
+        tasks: BTreeMap<NodeId, Vec<TaskId>>,
+    ) -> BTreeMap<NodeId, bool> {
+        let deadline = Instant::now() + TIMEOUT;
+        let (reply, replies) = sync_channel(tasks.len());
+        for (node, tasks) in tasks {
+            let reply = reply.clone();
+            self.spawn(move |shared| async move {
+                match request(&shared, node, tasks).await {
+                    Ok(is_stale) if reply.try_send((node, is_stale)).is_ok() => {}
+                    Ok(_) => log::warn!("node {node} checked its images too late"),
+                    Err(reason) => log::warn!("cannot check the images of node {node}: {reason}"),
+                }
+            });
+        }
+        drop(reply);
+        let next = || replies.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
+        let mut stale = BTreeMap::new();
+        stale.extend(std::iter::from_fn(next));
+        stale
     }
 }
 
-async fn request(
-    shared: Arc<Shared>,
-    node: NodeId,
-    tasks: Vec<TaskId>,
-    reply: SyncSender<(NodeId, bool)>,
-) {
-    let exchange = async {
-        let text = |err: ConnectionError| error_chain::format(&err);
-        let mut connection = dial(&shared, node, Call::Images).await?;
-        connection.sender.send(&Message::CheckImages(tasks)).await.map_err(text)?;
-        let response = connection.receiver.receive().await.map_err(text)?;
-        let Message::ImagesStale(stale) = response else {
-            return Err(text(ConnectionError::Unexpected(response.kind())));
-        };
-        reply.try_send((node, stale)).map_err(|_closed| "the response came too late".to_owned())
-    };
-    if let Err(reason) = exchange.await {
-        log::warn!("cannot check the images of node {node}: {reason}");
+async fn request(shared: &Shared, node: NodeId, tasks: Vec<TaskId>) -> Result<bool, String> {
+    if node == shared.node {
+        return check_locally(shared, tasks).await;
     }
+    let text = |err: ConnectionError| error_chain::format(&err);
+    let mut connection = dial(shared, node, Call::Images).await?;
+    connection.sender.send(&Message::CheckImages(tasks)).await.map_err(text)?;
+    match connection.receiver.receive().await.map_err(text)? {
+        Message::ImagesStale(is_stale) => Ok(is_stale),
+        other => Err(text(ConnectionError::Unexpected(other.kind()))),
+    }
+}
+
+async fn check_locally(shared: &Shared, tasks: Vec<TaskId>) -> Result<bool, String> {
+    let stale_images = shared.stale_images.clone();
+    smol::unblock(move || stale_images.any(&tasks)).await
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::SyncSender;
+use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use async_io::Timer;
@@ -142,14 +142,19 @@ pub(in crate::daemon::rpc) async fn survey(shared: &Shared, view: &View) -> Surv
 }
 
 impl RpcClient {
-    /// Collects a survey on a manager, and sends it to `reply`.
-    pub(crate) fn survey_images(&self, view: &View, reply: SyncSender<Survey>) {
-        let nodes: Vec<_> = live_nodes(view).collect();
+    /// Asks the nodes of `view` for their images. Blocks. Omits the nodes that do not respond.
+    pub(crate) fn survey_images(&self, view: &View) -> Survey {
+        self.list_images(live_nodes(view).collect())
+    }
+
+    pub(in crate::daemon) fn list_images(&self, nodes: Vec<NodeId>) -> Survey {
+        let (reply, survey) = sync_channel(1);
         self.spawn(async move |shared: Arc<Shared>| {
             let survey = send_to_all(&shared, nodes.into_iter(), &ImageCommand::List(None)).await;
             if reply.try_send(survey).is_err() {
                 log::debug!("a survey of images is no longer needed");
             }
         });
+        survey.recv().unwrap_or_default()
     }
 }

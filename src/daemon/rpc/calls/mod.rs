@@ -9,6 +9,7 @@ mod blobs;
 mod dial;
 mod exec;
 mod floating_ip;
+pub(super) mod http;
 mod image_uses;
 mod images;
 pub(super) mod inventory;

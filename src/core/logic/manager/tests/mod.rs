@@ -24,6 +24,7 @@ mod feature_level;
 mod floating_ip;
 mod local_data;
 mod mesh;
+mod move_coordinator;
 mod networks;
 mod older_store;
 mod stopped;

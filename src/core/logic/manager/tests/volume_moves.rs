@@ -18,7 +18,7 @@ pub(super) struct Swarm(pub Harness);
 
 impl Swarm {
     /// The volumes exist on pi1.
-    fn new(volumes: &[&str]) -> Self {
+    pub(super) fn new(volumes: &[&str]) -> Self {
         Self::at_level(LEVEL, volumes)
     }
 
@@ -49,7 +49,7 @@ impl Swarm {
         swarm
     }
 
-    fn connect(&mut self, id: u128, volumes: &[&str], feature_level: u32) {
+    pub(super) fn connect(&mut self, id: u128, volumes: &[&str], feature_level: u32) {
         let volumes = volumes.iter().map(|name| NodeVolume {
             name: (*name).into(),
             local: true,

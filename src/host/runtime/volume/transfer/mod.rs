@@ -1,5 +1,5 @@
 //! A node's part in moving a volume. `source` sends and removes it, and `target` stages and
-//! publishes it. A manager decides when; see `api::volume_transfer`.
+//! publishes it. A manager decides when; see `logic::volume_moves`.
 //!
 //! ```text
 //! volumes/_transfers/NAME/state      the ID and phase of the volume's latest move

@@ -18,8 +18,13 @@
 //! copy is removed only after the target has reported the volume. The copy without the claims is
 //! marked as released, so it attracts no task.
 
+mod coordinator;
+pub mod io;
+mod phase;
+
 use std::collections::BTreeSet;
 
+pub use self::coordinator::Coordinator;
 use super::manager::io::View;
 use super::volumes::named_mounts;
 use crate::base::id::NodeId;
@@ -40,15 +45,14 @@ pub enum Step {
     Wait(String),
     /// Waits for this reason, and aborts the phase after this time.
     WaitUpTo(String, Span),
-    /// Waits for this reason, and aborts the phase after its [`retry_limit`].
+    /// Waits for this reason, and aborts the phase after its `retry_limit`.
     Retry(String),
     /// Aborts the phase for this reason.
     Abort(String),
 }
 
 /// How long a phase may fail without progress before it is aborted.
-#[must_use]
-pub const fn retry_limit(phase: Phase) -> Span {
+const fn retry_limit(phase: Phase) -> Span {
     match phase {
         // Long enough for a node to reboot. The services are not affected.
         Phase::Copying | Phase::Aborting => Span::from_secs(300),
@@ -100,15 +104,13 @@ pub fn next_step(view: &View, current: &VolumeMove) -> Step {
 }
 
 /// Whether the source can receive the abort of the move, whatever the state of the target.
-#[must_use]
-pub fn can_abort_source(view: &View, current: &VolumeMove) -> bool {
+fn can_abort_source(view: &View, current: &VolumeMove) -> bool {
     current.phase == Phase::Aborting
         && view.nodes.iter().any(|(it, state)| it.id == current.from && *state == NodeState::Ready)
 }
 
 /// The images of the running tasks that the move will stop. The target needs them beforehand.
-#[must_use]
-pub fn required_images<'a>(view: &'a View, current: &VolumeMove) -> BTreeSet<&'a str> {
+fn required_images<'a>(view: &'a View, current: &VolumeMove) -> BTreeSet<&'a str> {
     let running = view.tasks.iter().filter(|task| task.status.state == TaskState::Running);
     let stopped = running.filter(|task| task.should_run() && blocks_final_copy(current, task));
     stopped.map(|task| task.spec.container.image.as_str()).collect()

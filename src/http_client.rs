@@ -1,8 +1,7 @@
-//! One blocking HTTP/1.1 request and its response. `ureq_proto` does the framing, and this module
-//! does the I/O.
+//! The HTTP/1.1 client with which the CLI and other nodes call a daemon's API. `ureq_proto` does the
+//! framing, and this module does the I/O. A read that fails with `WouldBlock` can be repeated.
 
 use std::io::{self, Read, Write};
-use std::os::unix::net::UnixStream;
 
 use ureq_proto::BodyMode;
 use ureq_proto::client::state::{RecvBody, RecvResponse};
@@ -10,62 +9,46 @@ use ureq_proto::client::{Call, RecvResponseResult, SendRequestResult};
 use ureq_proto::http::request::Builder;
 use ureq_proto::http::response::Parts;
 
-use super::{Payload, Response};
-use crate::cli::error::CliError;
-
 /// Maximum size of a response head, and of a line between chunks.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Size of the write buffer. The request line and each header must fit into it.
 const WRITE_BYTES: usize = 128 << 10;
 
-/// Sends a request with the headers in `head`, and receives the head of the response.
-pub(super) fn exchange(
-    mut socket: UnixStream,
-    method: &str,
-    target: &str,
-    head: Builder,
-    payload: Payload<'_>,
-) -> Result<Response, CliError> {
-    let request = format!("{method} {target}");
-    let agent = concat!("skep/", env!("CARGO_PKG_VERSION"));
-    let head = head.method(method).uri(target).header("host", "skep").header("user-agent", agent);
-    let (call, written) = match payload {
-        Payload::None => {
-            let head = if method == "POST" { head.header("content-length", 0) } else { head };
-            send(&mut socket, &request, head, &mut io::empty(), "")
+/// Why a request was not sent.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SendError {
+    #[error("{0}")]
+    Invalid(String),
+    /// The request's body cannot be read.
+    #[error(transparent)]
+    Source(io::Error),
+}
+
+/// Percent-encodes text for a path or query.
+#[must_use]
+pub(crate) fn encode(text: &str) -> String {
+    let mut out = String::new();
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            out.push(char::from(byte));
+        } else {
+            out.push_str(&format!("%{byte:02X}"));
         }
-        Payload::Json(json) => {
-            let head = head.header("content-type", "application/json");
-            send(&mut socket, &request, head.header("content-length", json.len()), &mut &*json, "")
-        }
-        Payload::Tar { reader, source_name } => {
-            let head = head.header("content-type", "application/x-tar");
-            send(&mut socket, &request, head, reader, source_name)
-        }
-    }?;
-    // The daemon may reject a request before it has read the whole body.
-    match (receive(socket, &request, call), written) {
-        (Ok((head, body)), _) => {
-            Ok(Response { status: head.status.as_u16(), headers: head.headers, body, request })
-        }
-        (Err(_), Err(source)) => Err(CliError::Connection { request, source }),
-        (Err(error), Ok(())) => Err(error),
     }
+    out
 }
 
 /// Writes the request. A body without a `Content-Length` is chunked. A failed write is returned as
 /// the inner error, because a response may still follow it.
-fn send(
-    socket: &mut impl Write,
-    request: &str,
+pub(crate) fn send(
+    socket: &mut dyn Write,
     head: Builder,
     body: &mut dyn Read,
-    source_name: &str,
-) -> Result<(Call<RecvResponse>, io::Result<()>), CliError> {
-    let invalid = |reason: String| CliError::Plain(format!("cannot send {request}: {reason}"));
+) -> Result<(Call<RecvResponse>, io::Result<()>), SendError> {
+    let invalid = SendError::Invalid;
     let protocol_error = |error: ureq_proto::Error| invalid(error.to_string());
-    let head = head.body(()).map_err(|error| invalid(error.to_string()))?;
+    let head = head.header("host", "skep").body(()).map_err(|error| invalid(error.to_string()))?;
     let mut call = Call::new(head).map_err(protocol_error)?.proceed();
     let (mut output, mut written) = (vec![0; WRITE_BYTES], Ok(()));
     while !call.can_proceed() {
@@ -81,10 +64,7 @@ fn send(
                 let aborted = written.is_err() && call.is_chunked();
                 let read = match if aborted { Ok(0) } else { body.read(&mut input) } {
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                    read => read.map_err(|source| CliError::Source {
-                        source_name: source_name.to_owned(),
-                        source,
-                    })?,
+                    read => read.map_err(SendError::Source)?,
                 };
                 let (_, length) =
                     call.write(&input[..read], &mut output).map_err(protocol_error)?;
@@ -95,48 +75,6 @@ fn send(
         Some(SendRequestResult::Await100(_)) | None => None,
     };
     Ok((call.ok_or_else(|| invalid("the request is incomplete".to_owned()))?, written))
-}
-
-/// Reads the response head. Returns it with the unread body.
-fn receive<R: Read>(
-    reader: R,
-    request: &str,
-    mut call: Call<RecvResponse>,
-) -> Result<(Parts, Body<R>), CliError> {
-    let bad_response = |reason: &str| CliError::BadResponse {
-        request: request.to_owned(),
-        reason: reason.to_owned(),
-    };
-    let connection_error = |source| CliError::Connection { request: request.to_owned(), source };
-    let mut body = Body { reader, input: Vec::new(), framing: Framing::UntilClose };
-    let head = loop {
-        let (consumed, head) = call.try_response(&body.input, false).map_err(|error| {
-            bad_response(error.to_string().trim_start_matches("http parse fail: "))
-        })?;
-        body.input.drain(..consumed);
-        match head {
-            Some(head) => break head.into_parts().0,
-            // Skip an interim response, such as `100 Continue`.
-            None if consumed > 0 => {}
-            None if body.input.len() > HEAD_BYTES_MAX => {
-                return Err(bad_response("the headers are too large"));
-            }
-            None if body.fill().map_err(connection_error)? == 0 => {
-                return Err(bad_response("the connection was closed; see the daemon's log"));
-            }
-            None => {}
-        }
-    };
-    body.framing = match call.proceed() {
-        Some(RecvResponseResult::RecvBody(call)) => match call.body_mode() {
-            BodyMode::CloseDelimited => Framing::UntilClose,
-            _ => Framing::Delimited(Box::new(call)),
-        },
-        // After `101 Switching Protocols` the connection carries raw bytes.
-        _ if head.status == 101 => Framing::UntilClose,
-        _ => Framing::Empty,
-    };
-    Ok((head, body))
 }
 
 /// A response body. Each read returns as soon as any data has arrived.
@@ -150,6 +88,8 @@ pub struct Body<R> {
 
 #[derive(Debug)]
 enum Framing {
+    /// The head has not been read yet.
+    Head(Box<Call<RecvResponse>>),
     Empty,
     /// By length or by chunks.
     Delimited(Box<Call<RecvBody>>),
@@ -157,8 +97,48 @@ enum Framing {
 }
 
 impl<R: Read> Body<R> {
+    /// The response to `call`. [`Self::read_head`] must succeed before the body is read.
+    pub(crate) fn new(reader: R, call: Call<RecvResponse>) -> Self {
+        Self { reader, input: Vec::new(), framing: Framing::Head(Box::new(call)) }
+    }
+
+    /// Reads the response head. A malformed or missing one is an `InvalidData` error.
+    pub(crate) fn read_head(&mut self) -> io::Result<Parts> {
+        let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
+        let head = loop {
+            let Framing::Head(call) = &mut self.framing else { return Err(invalid("no head")) };
+            let (consumed, head) = call.try_response(&self.input, false).map_err(|error| {
+                invalid(error.to_string().trim_start_matches("http parse fail: "))
+            })?;
+            self.input.drain(..consumed);
+            match head {
+                Some(head) => break head.into_parts().0,
+                // Skip an interim response, such as `100 Continue`.
+                None if consumed > 0 => {}
+                None if self.input.len() > HEAD_BYTES_MAX => {
+                    return Err(invalid("the headers are too large"));
+                }
+                None if self.fill()? == 0 => {
+                    return Err(invalid("the connection was closed; see the daemon's log"));
+                }
+                None => {}
+            }
+        };
+        // After `101 Switching Protocols` the connection carries raw bytes.
+        let without_body = if head.status == 101 { Framing::UntilClose } else { Framing::Empty };
+        if let Framing::Head(call) = std::mem::replace(&mut self.framing, without_body)
+            && let Some(RecvResponseResult::RecvBody(call)) = call.proceed()
+        {
+            self.framing = match call.body_mode() {
+                BodyMode::CloseDelimited => Framing::UntilClose,
+                _ => Framing::Delimited(Box::new(call)),
+            };
+        }
+        Ok(head)
+    }
+
     /// The connection.
-    pub(super) fn get_ref(&self) -> &R {
+    pub(crate) fn get_ref(&self) -> &R {
         &self.reader
     }
 
@@ -177,7 +157,7 @@ impl<R: Read> Read for Body<R> {
             || io::Error::new(io::ErrorKind::InvalidData, "invalid chunk in the response");
         loop {
             let (consumed, produced, ended) = match &mut self.framing {
-                Framing::Empty => return Ok(0),
+                Framing::Head(_) | Framing::Empty => return Ok(0),
                 Framing::UntilClose if self.input.is_empty() => return self.reader.read(output),
                 Framing::UntilClose => self.input.as_slice().read(output).map(|n| (n, n, false))?,
                 Framing::Delimited(call) => {
@@ -204,11 +184,11 @@ mod tests {
 
     /// The body of a response of which `first` arrives in one read and `rest` in later ones.
     fn body(first: &str, rest: &str) -> Body<impl Read + use<>> {
-        let (call, _) =
-            send(&mut io::sink(), "", Builder::new().header("host", "skep"), &mut io::empty(), "")
-                .unwrap();
+        let (call, _) = send(&mut io::sink(), Builder::new(), &mut io::empty()).unwrap();
         let reader = io::Cursor::new(first.to_owned()).chain(io::Cursor::new(rest.to_owned()));
-        receive(reader, "", call).unwrap().1
+        let mut body = Body::new(reader, call);
+        body.read_head().unwrap();
+        body
     }
 
     fn read(

@@ -1,14 +1,16 @@
-//! Relays a pass between the source and the target, with one thread for each direction.
+//! Relays a copy between the source and the target, with one thread for each direction.
 
 use std::io::{BufWriter, Write};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use super::link::{Failure, close};
+use super::link::failure;
 use crate::base::id::NodeId;
-use crate::daemon::exports::transfer::{FrameReader, Message, PassError, write_frame};
+use crate::host::transfer::{FrameReader, Message, write_frame};
+use crate::logic::volume_moves::io::Failure;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -27,24 +29,24 @@ struct Progress {
 pub(super) fn run(
     source: Link<'_>,
     target: Link<'_>,
-    report: &mut dyn FnMut(u64, u64) -> bool,
+    report: &dyn Fn(u64, u64) -> bool,
 ) -> Result<(), Failure> {
     let progress = &Progress::default();
     let (results_tx, results) = sync_channel(2);
-    let mut wait = || {
+    let wait = || {
         let mut running = 2;
         while running > 0 {
             match results.recv_timeout(PROGRESS_INTERVAL) {
                 Ok(Ok(())) => running -= 1,
                 Ok(Err(failure)) => return Err(failure),
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return Err(Failure::Cancelled),
+                Err(RecvTimeoutError::Disconnected) => return Err(Failure::Interrupted),
             }
             let total = progress.total.load(Ordering::Relaxed);
             let done = if running == 0 { total } else { progress.done.load(Ordering::Relaxed) };
             // The volume may have grown since it was measured.
             if !report(done, total.max(done)) && running > 0 {
-                return Err(Failure::Cancelled);
+                return Err(Failure::Interrupted);
             }
         }
         Ok(())
@@ -56,11 +58,14 @@ pub(super) fn run(
                 let work = move || results_tx.send(forward(from, to.1, progress)).is_ok();
                 let thread = std::thread::Builder::new().name("transfer".to_owned());
                 let spawned = thread.spawn_scoped(scope, work).map(drop);
-                spawned.map_err(|error| Failure::Node(from.0, PassError::Connection(error)))
+                spawned.map_err(|_error| Failure::Disconnected(from.0))
             });
         let result = started.and_then(|()| wait());
-        close(source.1);
-        close(target.1);
+        // Wakes the threads that are blocked on a connection.
+        if let Err(error) = source.1.shutdown(Shutdown::Both).and(target.1.shutdown(Shutdown::Both))
+        {
+            log::debug!("cannot close a volume transfer connection: {error}");
+        }
         result
     })
 }
@@ -79,7 +84,7 @@ fn forward(
             last @ (Ok(Message::Busy(_) | Message::Failed(_) | Message::Request(_)) | Err(_)) => {
                 // Flushing could block on a node that is waiting for its disk.
                 drop(output.into_parts());
-                return Err(Failure::from_response(node, last));
+                return Err(failure(node, last));
             }
             Ok(message) => message,
         };

@@ -1,0 +1,79 @@
+//! Both ends of a connection that carries the protocol of `host::transfer`.
+
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use crate::base::id::{ClusterId, NodeId};
+use crate::daemon::host::Host;
+use crate::daemon::rpc::RpcClient;
+use crate::host::transfer::{FrameReader, Message, Operation, PassError, Request, write_frame};
+use crate::logic::volume_moves::io::Failure;
+use crate::model::event::{Event, Kind, Scope};
+
+/// Connects to nodes, this one included.
+#[derive(Clone, Debug)]
+pub(super) struct Links {
+    pub(super) host: Arc<Host>,
+    pub(super) rpc: RpcClient,
+    pub(super) node: NodeId,
+    pub(super) cluster: ClusterId,
+}
+
+impl Links {
+    /// Sends a request to a node, and calls `work` with the connection.
+    pub(super) fn open(
+        &self,
+        node: NodeId,
+        request: Request,
+        work: &dyn Fn(&UnixStream) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let lost = |_error| Failure::Disconnected(node);
+        let run = |socket: UnixStream| {
+            write_frame(&mut &socket, &Message::Request(request), &[]).map_err(lost)?;
+            work(&socket)
+        };
+        if node != self.node {
+            return run(self
+                .rpc
+                .open_volume_transfer(node)
+                .map_err(|it| failure(node, Err(it)))?);
+        }
+        let (ours, theirs) = UnixStream::pair().map_err(lost)?;
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("transfer".to_owned());
+            let serve = move || serve(&self.host, self.cluster, &theirs);
+            thread.spawn_scoped(scope, serve).map_err(lost)?;
+            run(ours)
+        })
+    }
+
+    /// Sends a request that has a single response.
+    pub(super) fn call(&self, node: NodeId, request: Request) -> Result<(), Failure> {
+        self.open(node, request, &|mut socket| match FrameReader::new(&mut socket).read() {
+            Ok(Message::Done) => Ok(()),
+            other => Err(failure(node, other)),
+        })
+    }
+}
+
+/// The failure that a node's last message, or the lack of one, stands for.
+pub(super) fn failure(node: NodeId, response: Result<Message, PassError>) -> Failure {
+    match response {
+        Ok(Message::Busy(text)) | Err(PassError::Busy(text)) => Failure::Unavailable(node, text),
+        Ok(Message::Failed(text)) | Err(PassError::Failed(text)) => Failure::Refused(node, text),
+        Ok(_) => Failure::Refused(node, "it sent an unexpected response".to_owned()),
+        Err(PassError::Connection(_)) => Failure::Disconnected(node),
+    }
+}
+
+/// Serves one request on this node. The socket must be in blocking mode.
+pub(crate) fn serve(host: &Host, cluster: ClusterId, socket: &UnixStream) {
+    let Some(request) = host.runtime.serve_volume_transfer(socket, cluster) else { return };
+    let action = match request.operation {
+        Operation::Publish => "create",
+        Operation::RemoveSource => "destroy",
+        _ => return,
+    };
+    let event = Event::new(Kind::Volume, Scope::Local, action, &request.volume);
+    host.event_log.publish([event.with("driver", "local")]);
+}

@@ -1,0 +1,185 @@
+//! The calls that another node's API serves. Each travels as one HTTP request inside `Call::Api`.
+//!
+//! Their futures run on the caller's thread, and dropping one closes its connection.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use async_io::Async;
+use smol::future::block_on;
+use smol::io::AsyncWriteExt;
+use ureq_proto::http::request::Builder;
+use ureq_proto::http::{Request, StatusCode};
+
+use crate::base::id::NodeId;
+use crate::daemon::rpc::RpcClient;
+use crate::host::peers::with_timeout;
+use crate::host::transfer::PassError;
+use crate::http_client::{self, Body, encode};
+use crate::model::engine::ErrorBody;
+use crate::model::engine::container::{ContainerInspect, ContainerSummary};
+use crate::model::engine::event::EventMessage;
+use crate::model::engine::task::PullStatus;
+
+/// Size limits of a node's pulls, of its containers, and of an event or an error. A larger response
+/// is an error.
+const PULLS_BYTES_MAX: u64 = 16 << 10;
+const CONTAINERS_BYTES_MAX: u64 = 8 << 20;
+const LINE_BYTES_MAX: u64 = 1 << 20;
+
+/// How long a node may take to accept an upgrade.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl RpcClient {
+    /// The node's running pulls, by image name.
+    pub(crate) async fn pulls(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> io::Result<BTreeMap<String, PullStatus>> {
+        let body = self.fetch(node, Request::get("/skep/pulls"), PULLS_BYTES_MAX, timeout).await?;
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    pub(crate) async fn list_containers(
+        &self,
+        node: NodeId,
+        ContainerQuery { all, with_size, filters }: &ContainerQuery,
+        timeout: Duration,
+    ) -> io::Result<Vec<ContainerSummary>> {
+        let filters = encode(&filters.to_string());
+        let target = format!("/containers/json?all={all}&size={with_size}&filters={filters}");
+        let body = self.fetch(node, Request::get(&*target), CONTAINERS_BYTES_MAX, timeout).await?;
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    /// Blocks.
+    pub(crate) fn is_container_running(
+        &self,
+        node: NodeId,
+        id: &str,
+        timeout: Duration,
+    ) -> io::Result<bool> {
+        let request = Request::get(&*format!("/containers/{id}/json"));
+        let body = block_on(self.fetch(node, request, CONTAINERS_BYTES_MAX, timeout))?;
+        Ok(serde_json::from_slice::<ContainerInspect>(&body)?.state.running)
+    }
+
+    /// Blocks. An empty `signal` or `seconds` stands for the container's own setting.
+    pub(crate) fn stop_container(
+        &self,
+        node: NodeId,
+        id: &str,
+        [signal, seconds]: [&str; 2],
+        timeout: Duration,
+    ) -> io::Result<()> {
+        let (signal, seconds) = (encode(signal), encode(seconds));
+        let request = post(&format!("/containers/{id}/stop?signal={signal}&t={seconds}"));
+        block_on(self.fetch(node, request, 0, timeout)).map(drop)
+    }
+
+    /// Subscribes to the node's events.
+    pub(crate) async fn events(&self, node: NodeId) -> io::Result<EventStream> {
+        self.open(node, Request::get("/events")).await.map(EventStream)
+    }
+
+    /// Opens a connection for the protocol of `host::transfer`. Blocks, and so does the socket.
+    pub(in crate::daemon) fn open_volume_transfer(
+        &self,
+        node: NodeId,
+    ) -> Result<UnixStream, PassError> {
+        let socket = block_on(self.connect_api(node)).map_err(PassError::Busy)?;
+        let request = post("/skep/volume-transfer").header("connection", "Upgrade");
+        let upgrade = async {
+            let response = exchange(socket, request.header("upgrade", "tcp"));
+            let response = with_timeout(UPGRADE_TIMEOUT, response).await;
+            // Nothing is buffered, because the node waits for the first frame.
+            let Response { status, socket, .. } = response.ok_or(io::ErrorKind::TimedOut)??;
+            socket.get_ref().set_nonblocking(false)?;
+            Ok((status, socket.into_inner()?))
+        };
+        match block_on(upgrade).map_err(PassError::Connection)? {
+            (StatusCode::SWITCHING_PROTOCOLS, socket) => Ok(socket),
+            (StatusCode::NOT_FOUND, _) => {
+                Err(PassError::Failed("it runs an older release; upgrade it".to_owned()))
+            }
+            (status, _) => Err(PassError::Busy(format!("it responded HTTP/1.1 {status}"))),
+        }
+    }
+
+    /// Returns the response's body, truncated to `bytes_max`.
+    async fn fetch(
+        &self,
+        node: NodeId,
+        request: Builder,
+        bytes_max: u64,
+        timeout: Duration,
+    ) -> io::Result<Vec<u8>> {
+        let response = async {
+            let Response { socket, body, .. } = self.open(node, request).await?;
+            let (mut body, mut bytes) = (body.take(bytes_max), Vec::new());
+            socket.read_with(|_| body.read_to_end(&mut bytes)).await?;
+            Ok(bytes)
+        };
+        with_timeout(timeout, Box::pin(response)).await.ok_or(io::ErrorKind::TimedOut)?
+    }
+
+    /// Sends a request, and turns an error status into an error.
+    async fn open(&self, node: NodeId, request: Builder) -> io::Result<Response> {
+        let socket = self.connect_api(node).await.map_err(io::Error::other)?;
+        let mut response = exchange(socket, request.header("connection", "close")).await?;
+        if response.status.as_u16() < 400 {
+            return Ok(response);
+        }
+        let error: ErrorBody = serde_json::from_slice(&response.line().await?)?;
+        Err(io::Error::other(error.message))
+    }
+}
+
+/// The parameters of Docker's container list.
+pub(crate) struct ContainerQuery {
+    pub(crate) all: bool,
+    pub(crate) with_size: bool,
+    pub(crate) filters: serde_json::Value,
+}
+
+/// Another node's events.
+pub(crate) struct EventStream(Response);
+
+impl EventStream {
+    /// The end of the stream is an error.
+    pub(crate) async fn next(&mut self) -> io::Result<EventMessage> {
+        Ok(serde_json::from_slice(&self.0.line().await?)?)
+    }
+}
+
+struct Response {
+    status: StatusCode,
+    socket: Async<UnixStream>,
+    /// Reads from a duplicate of `socket`.
+    body: BufReader<Body<UnixStream>>,
+}
+
+impl Response {
+    async fn line(&mut self) -> io::Result<Vec<u8>> {
+        let (mut body, mut line) = ((&mut self.body).take(LINE_BYTES_MAX), Vec::new());
+        self.socket.read_with(|_| body.read_until(b'\n', &mut line)).await?;
+        Ok(line)
+    }
+}
+
+fn post(target: &str) -> Builder {
+    Request::post(target).header("content-length", 0)
+}
+
+async fn exchange(mut socket: Async<UnixStream>, request: Builder) -> io::Result<Response> {
+    let mut bytes = Vec::new();
+    let (call, _) =
+        http_client::send(&mut bytes, request, &mut io::empty()).map_err(io::Error::other)?;
+    socket.write_all(&bytes).await?;
+    let mut body = Body::new(socket.get_ref().try_clone()?, call);
+    let status = socket.read_with(|_| body.read_head()).await?.status;
+    Ok(Response { status, socket, body: BufReader::new(body) })
+}
