@@ -58,6 +58,7 @@ const CLI_LAYERS: &[&str] = &[
     "parse",
     "manual",
     "hooks",
+    "json",
     "text",
     "error",
     "defaults",

@@ -115,7 +115,7 @@ impl Filters {
         if text.is_empty() {
             return Ok(Self::default());
         }
-        let wire = serde_json::from_str(text).map_err(|_no_filters| {
+        let wire = serde_json::from_slice(text.as_bytes()).map_err(|_no_filters| {
             ApiError::invalid("invalid filter: not a JSON map of filters")
         })?;
         let values: BTreeMap<String, Vec<String>> = match wire {

@@ -12,6 +12,7 @@ mod defaults;
 pub mod error;
 mod hooks;
 pub(crate) mod input;
+mod json;
 mod local_only;
 pub mod manual;
 mod node_warnings;

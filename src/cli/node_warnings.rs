@@ -13,6 +13,7 @@ use super::context::Context;
 use super::error::{CliError, plain};
 use super::output::table::natural_cmp;
 use crate::base::escape;
+use crate::cli::json;
 use crate::cli::text::ellipsis;
 use crate::model::engine::diagnosis::{KIND_NETWORK, KIND_PORT, NodeWarnings};
 use crate::model::engine::node::Node;
@@ -58,7 +59,7 @@ pub(super) fn fetch(client: &Client, timeout_secs: u64) -> Result<NodeWarnings, 
 pub(super) fn add_to_json(client: &Client, documents: &mut [String]) -> Result<(), CliError> {
     let (mut nodes, mut asked) = (Vec::new(), Vec::new());
     for json in documents {
-        let node: Node = serde_json::from_str(json).map_err(CliError::BadJson)?;
+        let node: Node = json::decode(json)?;
         if node.status.state != "down" {
             let hostname = node.description.hostname;
             nodes.push(NodeClient { client: client.on_node(&node.id), id: node.id, hostname });

@@ -146,7 +146,7 @@ impl Tour<'_> {
         let mut stream = UnixStream::connect(socket.trim_start_matches("unix://"))?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let body = body(&mut stream, &format!("/tasks/{task}"))?;
-        let task: serde_json::Value = serde_json::from_str(&body)?;
+        let task: serde_json::Value = serde_json::from_slice(body.as_bytes())?;
         let pid = task["Status"]["ContainerStatus"]["PID"].as_i64();
         pid.and_then(|pid| i32::try_from(pid).ok())
             .filter(|pid| *pid > 1)

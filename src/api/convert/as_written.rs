@@ -30,7 +30,7 @@ pub(crate) fn restore<T: Serialize + DeserializeOwned>(normalised: T, record: &A
     if record.is_empty() {
         return normalised;
     }
-    let restored = serde_json::from_str(&record.0).and_then(|patch| {
+    let restored = serde_json::from_slice(record.0.as_bytes()).and_then(|patch| {
         let mut value = to_value(&normalised);
         apply(&mut value, patch);
         serde_json::from_value(value)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{container_network, int};
+use super::{container_network, container_options, int};
 use crate::base::duration::human_duration;
 use crate::base::time::Wall;
 use crate::daemon::executor::inspect::ContainerDetails;
@@ -19,9 +19,6 @@ use crate::model::task::Task;
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
 const STORAGE_DRIVER: &str = "overlay2";
-
-/// Docker's size of `/dev/shm`.
-const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// `State.Status`.
 #[must_use]
@@ -191,7 +188,7 @@ fn health(report: &HealthReport) -> json::Health {
 }
 
 fn host_config(task: &Task, spec: &ContainerSpec) -> json::HostConfig {
-    let (resources, options) = (&task.spec.resources, &spec.options);
+    let resources = &task.spec.resources;
     let converted = super::container::container(spec);
     let dns = converted.dns_config.unwrap_or_default();
     let log = task.spec.log.as_ref();
@@ -213,25 +210,19 @@ fn host_config(task: &Task, spec: &ContainerSpec) -> json::HostConfig {
         dns_search: dns.search,
         extra_hosts: spec.hosts.iter().flat_map(|line| extra_hosts(line)).collect(),
         group_add: converted.groups,
-        ipc_mode: if options.host_ipc { "host" } else { "private" }.to_owned(),
         oom_score_adj: spec.oom_score_adj,
-        pid_mode: converted.pid_mode,
-        privileged: options.privileged,
         readonly_rootfs: spec.read_only,
         security_opt: security_opt(spec),
-        shm_size: if options.shm_bytes == 0 { SHM_BYTES_DEFAULT } else { options.shm_bytes },
         runtime: "runc".to_owned(),
-        cpu_shares: options.cpu_shares,
         memory: resources.limit_memory_bytes,
         nano_cpus: resources.limit_nano_cpus,
         devices: converted.devices,
-        device_cgroup_rules: converted.device_cgroup_rules,
         pids_limit: Some(resources.limit_pids).filter(|limit| *limit > 0),
         ulimits: converted.ulimits,
         sysctls: converted.sysctls,
         mounts: task.spec.container.mounts.iter().map(super::container::mount).collect(),
         init: spec.init,
-        ..json::HostConfig::default()
+        ..container_options::to_host_config(&spec.options)
     }
 }
 

@@ -2,12 +2,16 @@
 
 use super::validate::{invalid, parse_non_negative};
 use crate::api::errors::ApiError;
+use crate::model::engine::container::HostConfig;
 use crate::model::engine::container_spec as json;
 use crate::model::engine::task::NetworkAttachmentConfig;
 use crate::model::service::{
     Confinement, ContainerOptions, ContainerSpec, DEFAULT_APPARMOR_PROFILE, LocalNetwork,
     check_apparmor_profile,
 };
+
+/// Docker's size of `/dev/shm`.
+const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// Parses all options except the network.
 pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiError> {
@@ -115,6 +119,19 @@ pub(super) fn to_json(spec: &ContainerSpec) -> json::ContainerSpec {
         keep_unhealthy: options.keep_unhealthy,
         await_attach: options.await_attach,
         ..json::ContainerSpec::default()
+    }
+}
+
+/// A container's `HostConfig` in which only the options are set.
+pub(super) fn to_host_config(options: &ContainerOptions) -> HostConfig {
+    HostConfig {
+        ipc_mode: if options.host_ipc { "host" } else { "private" }.to_owned(),
+        pid_mode: if options.host_pid { "host" } else { "" }.to_owned(),
+        privileged: options.privileged,
+        shm_size: if options.shm_bytes == 0 { SHM_BYTES_DEFAULT } else { options.shm_bytes },
+        cpu_shares: options.cpu_shares,
+        device_cgroup_rules: options.device_rules.clone(),
+        ..HostConfig::default()
     }
 }
 

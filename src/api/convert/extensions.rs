@@ -5,7 +5,7 @@
 
 use crate::api::version::{API_VERSION, ApiVersion};
 use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::engine::extensions::{ContainerExtensions, PortExtensions, ServiceExtensions};
+use crate::model::engine::extensions::{PortExtensions, ServiceExtensions};
 use crate::model::engine::service::{self as json, PortConfig};
 use crate::model::service::ServiceSpec;
 
@@ -41,41 +41,12 @@ pub(crate) fn preserve(
     }
     if let (Some(new), Some(old)) = (&mut new.container_spec, old.container_spec) {
         preserve_newer_fields(new, &old, version);
-        preserve_container(new, &sent.task_template.container_spec, old);
+        sent.task_template.container_spec.preserve(new, old);
     }
     if let Some(endpoint) = &mut request.endpoint_spec {
         let old = current.endpoint_spec.unwrap_or_default().ports;
         preserve_ports(&mut endpoint.ports, &sent.endpoint_spec.ports, old);
     }
-}
-
-fn preserve_container(new: &mut ContainerSpec, sent: &ContainerExtensions, old: ContainerSpec) {
-    fn preserve_if_absent<T, S>(new: &mut T, sent: &Option<S>, old: T) {
-        if sent.is_none() {
-            *new = old;
-        }
-    }
-    preserve_if_absent(&mut new.devices, &sent.devices, old.devices);
-    preserve_if_absent(&mut new.privileged, &sent.privileged, old.privileged);
-    preserve_if_absent(
-        &mut new.device_cgroup_rules,
-        &sent.device_cgroup_rules,
-        old.device_cgroup_rules,
-    );
-    preserve_if_absent(&mut new.shm_size, &sent.shm_size, old.shm_size);
-    preserve_if_absent(&mut new.pid_mode, &sent.pid_mode, old.pid_mode);
-    preserve_if_absent(&mut new.ipc_mode, &sent.ipc_mode, old.ipc_mode);
-    preserve_if_absent(&mut new.cpu_shares, &sent.cpu_shares, old.cpu_shares);
-    preserve_if_absent(&mut new.keep_unhealthy, &sent.keep_unhealthy, old.keep_unhealthy);
-    preserve_if_absent(&mut new.await_attach, &sent.await_attach, old.await_attach);
-    let (new, sent) = (new.privileges.get_or_insert_default(), &sent.privileges);
-    let old = old.privileges.unwrap_or_default();
-    preserve_if_absent(
-        &mut new.system_paths_unconfined,
-        &sent.system_paths_unconfined,
-        old.system_paths_unconfined,
-    );
-    preserve_if_absent(&mut new.app_armor_profile, &sent.app_armor_profile, old.app_armor_profile);
 }
 
 /// Keeps the fields that Docker added after the client's API version.

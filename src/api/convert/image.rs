@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::daemon::exports::{BuildStep, Distribution, ImageRecord, PullEvent, Removed};
 use crate::model::engine::container_spec::HealthConfig;
-use crate::model::engine::decode::json_keys;
 use crate::model::engine::image as json;
+use crate::model::engine::reflect::json_keys;
 use crate::model::engine::stream::{ProgressDetail, ProgressMessage};
 use crate::model::engine::{Empty, Labels};
 use crate::model::image::digest::Digest;

@@ -91,7 +91,8 @@ pub(super) fn tag(
 /// Parses the `platform` parameters, each an OCI platform in JSON.
 pub(super) fn platforms(request: &ApiRequest<'_>) -> Result<Vec<Platform>, ApiError> {
     let parse = |text: &str| {
-        let Platform { os, architecture, variant } = serde_json::from_str(text).ok()?;
+        let Platform { os, architecture, variant } =
+            serde_json::from_slice(text.as_bytes()).ok()?;
         Platform::parse(format!("{os}/{architecture}/{variant}").trim_end_matches('/'))
             .filter(|_| !architecture.is_empty())
     };

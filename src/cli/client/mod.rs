@@ -19,16 +19,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use ureq_proto::http::request::Builder;
 use ureq_proto::http::{HeaderMap, Request};
 
 use self::ssh::Ssh;
 use self::ssh_target::SshTarget;
 use super::error::CliError;
+use crate::cli::json;
 use crate::http_client::{self, SendError};
 pub(crate) use crate::http_client::{Body, encode};
 use crate::model::engine::ErrorBody;
+use crate::model::engine::reflect::Reflect;
 
 /// The Engine API version that the client requests.
 pub(crate) const API_VERSION: &str = "1.51";
@@ -152,9 +153,9 @@ impl Client {
     }
 
     /// Gets and decodes the JSON at `path`, which has no version prefix.
-    pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+    pub(crate) fn get<T: Reflect + Default>(&self, path: &str) -> Result<T, CliError> {
         let text = self.get_text(path)?;
-        serde_json::from_str(&text).map_err(CliError::BadJson)
+        json::decode(&text)
     }
 
     /// The JSON text at a path, as the daemon sent it.
@@ -163,14 +164,14 @@ impl Client {
     }
 
     /// Like [`Self::get`], but fails once the daemon has been silent for `timeout_secs`.
-    pub(crate) fn get_within<T: DeserializeOwned>(
+    pub(crate) fn get_within<T: Reflect + Default>(
         &self,
         path: &str,
         timeout_secs: u64,
     ) -> Result<T, CliError> {
         let text =
             self.send("GET", &self.target(path), Payload::None, Some(timeout_secs))?.text()?;
-        serde_json::from_str(&text).map_err(CliError::BadJson)
+        json::decode(&text)
     }
 
     /// Gets an endless response. A read of it fails with `WouldBlock` after `idle` without data,
@@ -196,12 +197,12 @@ impl Client {
     }
 
     /// Posts JSON and decodes the response.
-    pub(crate) fn post_json<T: DeserializeOwned>(
+    pub(crate) fn post_json<T: Reflect + Default>(
         &self,
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, CliError> {
-        serde_json::from_str(&self.post(path, body)?).map_err(CliError::BadJson)
+        json::decode(&self.post(path, body)?)
     }
 
     /// Posts an empty body and returns the response text.
@@ -210,13 +211,13 @@ impl Client {
     }
 
     /// Posts an empty body and decodes the response, with the timeout of [`Self::get_within`].
-    pub(crate) fn post_within<T: DeserializeOwned>(
+    pub(crate) fn post_within<T: Reflect + Default>(
         &self,
         path: &str,
         timeout_secs: u64,
     ) -> Result<T, CliError> {
         let response = self.send("POST", &self.target(path), Payload::None, Some(timeout_secs))?;
-        serde_json::from_str(&response.text()?).map_err(CliError::BadJson)
+        json::decode(&response.text()?)
     }
 
     /// Sends a `DELETE` and returns the response text.
@@ -296,12 +297,12 @@ impl Response {
             return Ok(self);
         }
         let text = self.read_text()?;
-        let message = serde_json::from_str::<ErrorBody>(&text).map(|body| body.message);
+        let message = serde_json::from_slice::<ErrorBody>(text.as_bytes()).map(|body| body.message);
         let message = message.unwrap_or(text).trim().to_owned();
         Err(CliError::Daemon { status: self.status, message })
     }
 
-    fn text(self) -> Result<String, CliError> {
+    pub(crate) fn text(self) -> Result<String, CliError> {
         self.error_for_status()?.read_text()
     }
 

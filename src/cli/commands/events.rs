@@ -12,6 +12,7 @@ use crate::cli::client::{Payload, encode};
 use crate::cli::commands::service::logs::parse_time;
 use crate::cli::context::{Context, Rendered};
 use crate::cli::error::{CliError, plain};
+use crate::cli::json;
 use crate::cli::output::age;
 use crate::cli::output::template::Template;
 use crate::model::engine::event::EventMessage;
@@ -39,11 +40,11 @@ pub(crate) fn run(args: &Events, ctx: &mut Context) -> Result<(), CliError> {
         })?;
         match &template {
             Some(template) => {
-                let event = serde_json::from_str(&line).map_err(CliError::BadJson)?;
+                let event = serde_json::from_slice(line.as_bytes()).map_err(CliError::BadJson)?;
                 ctx.print(&Rendered(template.execute(event, "EventMessage")? + "\n"))?;
             }
             None => {
-                let event = serde_json::from_str(&line).map_err(CliError::BadJson)?;
+                let event = json::decode(&line)?;
                 ctx.print_line(&default_line(&event, &zone))?;
             }
         }

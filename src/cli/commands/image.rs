@@ -12,6 +12,7 @@ use crate::cli::client::{Payload, encode};
 use crate::cli::context::{Context, confirm};
 use crate::cli::credentials::registry_auth;
 use crate::cli::error::{CliError, plain};
+use crate::cli::json;
 use crate::cli::output::age;
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row};
@@ -215,8 +216,7 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
         }
         match ctx.client.delete(&path) {
             Ok(text) => {
-                let deletions: Vec<ImageDelete> =
-                    serde_json::from_str(&text).map_err(CliError::BadJson)?;
+                let deletions: Vec<ImageDelete> = json::decode(&text)?;
                 print_deletions(ctx, &deletions)?;
             }
             Err(error) => errors.push(error.to_string()),
@@ -258,8 +258,7 @@ pub(super) fn prune_matching(
 ) -> Result<u64, CliError> {
     let dangling = if all { "false" } else { "true" };
     let path = filters.with("dangling", dangling).append_to("/images/prune")?;
-    let report: ImagesPruneReport =
-        serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
+    let report: ImagesPruneReport = json::decode(&ctx.client.post_empty(&path)?)?;
     if !report.images_deleted.is_empty() {
         ctx.print_line("Deleted Images:")?;
         for deletion in &report.images_deleted {

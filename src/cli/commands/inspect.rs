@@ -96,6 +96,7 @@ fn find<'a>(
 }
 
 fn is_replica_of(container: &str, service: &str) -> bool {
-    let container: serde_json::Value = serde_json::from_str(container).unwrap_or_default();
+    let container: serde_json::Value =
+        serde_json::from_slice(container.as_bytes()).unwrap_or_default();
     container["Config"]["Labels"]["com.docker.swarm.service.name"] == service
 }

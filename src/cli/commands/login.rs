@@ -10,6 +10,7 @@ use crate::cli::credentials::docker_config::{DockerConfig, key};
 use crate::cli::credentials::registry_auth;
 use crate::cli::error::{CliError, plain};
 use crate::cli::input::prompt;
+use crate::cli::json;
 use crate::model::engine::image::{AuthConfig, RegistryAuthResponse};
 use crate::model::image::reference::{Reference, registry_of};
 
@@ -148,8 +149,7 @@ fn cluster_path(registry: &str) -> String {
 
 /// Prints which of the cluster's credentials were changed.
 fn report(ctx: &mut Context, verb: &str, registry: &str, response: &str) -> Result<(), CliError> {
-    let response: RegistryAuthResponse =
-        serde_json::from_str(response).map_err(CliError::BadJson)?;
+    let response: RegistryAuthResponse = json::decode(response)?;
     let count = response.repositories.len();
     if count == 0 {
         return ctx.print_line(&format!(

@@ -6,6 +6,7 @@ use crate::cli::client::query::Filters;
 use crate::cli::commands::service::create::labels;
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
+use crate::cli::json;
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
 use crate::cli::output::table::natural_cmp;
@@ -141,8 +142,7 @@ fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
 /// Prunes networks and lists them.
 pub(super) fn prune_matching(filters: &Filters, ctx: &mut Context) -> Result<(), CliError> {
     let path = filters.append_to("/networks/prune")?;
-    let report: NetworksPruneReport =
-        serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
+    let report: NetworksPruneReport = json::decode(&ctx.client.post_empty(&path)?)?;
     if report.networks_deleted.is_empty() {
         return Ok(());
     }

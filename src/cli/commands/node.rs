@@ -60,10 +60,9 @@ fn update_spec(
     let id = resolve_node(&ctx.client, name)?;
     retry_on_conflict(|| {
         let node: Node = ctx.client.get(&format!("/nodes/{}", encode(&id)))?;
-        let before = serde_json::to_value(&node.spec).map_err(CliError::BadJson)?;
-        let mut spec = node.spec;
+        let mut spec = node.spec.clone();
         edit(&mut spec)?;
-        if serde_json::to_value(&spec).map_err(CliError::BadJson)? == before {
+        if spec == node.spec {
             return Ok((node.id, false));
         }
         let path = format!("/nodes/{}/update?version={}", encode(&node.id), node.version.index);
@@ -74,7 +73,7 @@ fn update_spec(
 
 /// Prints the warnings in the response to an update or a removal, which is empty without any.
 pub(super) fn print_warnings(response: &str) -> Result<(), CliError> {
-    let response: Warnings = serde_json::from_str(response).unwrap_or_default();
+    let response: Warnings = serde_json::from_slice(response.as_bytes()).unwrap_or_default();
     response.warnings.iter().try_for_each(|warning| error_line(warning))
 }
 

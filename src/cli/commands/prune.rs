@@ -6,6 +6,7 @@ use crate::cli::args::system::Prune;
 use crate::cli::client::query::Filters;
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
+use crate::cli::json;
 use crate::model::engine::disk_usage::ContainersPruneReport;
 
 pub(crate) fn run(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
@@ -23,7 +24,7 @@ pub(crate) fn run(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
     }
     let filters = Filters::new(&args.filter);
     let report = ctx.client.post_empty(&filters.append_to("/containers/prune")?)?;
-    let report: ContainersPruneReport = serde_json::from_str(&report).map_err(CliError::BadJson)?;
+    let report: ContainersPruneReport = json::decode(&report)?;
     let mut bytes = report.space_reclaimed;
     network::prune_matching(&filters, ctx)?;
     if args.volumes {

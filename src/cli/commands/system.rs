@@ -13,6 +13,7 @@ use crate::cli::client::API_VERSION;
 use crate::cli::context::{Context, Rendered};
 use crate::cli::error::CliError;
 use crate::cli::hooks::Hooks;
+use crate::cli::json;
 use crate::cli::output::template::Template;
 use crate::model::dispatcher::Dispatcher;
 use crate::model::engine::swarm::Swarm;
@@ -39,7 +40,8 @@ pub(crate) fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError>
     let (os, arch) = (std::env::consts::OS, arch());
     let server = ctx.client.get_text("/version");
     if let Some(format) = args.format.as_deref() {
-        let server_json = server.as_ref().ok().map(|text| serde_json::from_str::<Value>(text));
+        let server_json =
+            server.as_ref().ok().map(|text| serde_json::from_slice::<Value>(text.as_bytes()));
         let value = json!({
             "Client": { "Version": client_version, "ApiVersion": API_VERSION, "Os": os, "Arch": arch },
             "Server": server_json.transpose().map_err(CliError::BadJson)?,
@@ -52,7 +54,7 @@ pub(crate) fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError>
         "Client:\n Version:           {client_version}\n API version:       {API_VERSION}\n \
          OS/Arch:           {os}/{arch}\n"
     ))?;
-    let server: SystemVersion = serde_json::from_str(&server?).map_err(CliError::BadJson)?;
+    let server: SystemVersion = json::decode(&server?)?;
     let mut out = String::new();
     // Writing to a `String` cannot fail.
     if write_server_version(&mut out, &server).is_ok() {
@@ -120,7 +122,7 @@ fn write_server_version(out: &mut String, server: &SystemVersion) -> fmt::Result
 pub(crate) fn info(args: &InfoArgs, ctx: &mut Context) -> Result<(), CliError> {
     let text = ctx.client.get_text("/info?floatingIpHolder=1")?;
     if let Some(format) = args.format.as_deref() {
-        let value: Value = serde_json::from_str(&text).map_err(CliError::BadJson)?;
+        let value: Value = serde_json::from_slice(text.as_bytes()).map_err(CliError::BadJson)?;
         return print_template(ctx, format, value, "Info");
     }
     let info: Info = crate::cli::output::format::decode_for_display(&text)?;

@@ -8,6 +8,7 @@ use crate::cli::commands::service::create::labels;
 use crate::cli::commands::service::update::warn;
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
+use crate::cli::json;
 use crate::cli::output::format;
 use crate::cli::output::format::{Listing, Row, row, with_labels};
 use crate::cli::output::table::natural_cmp;
@@ -160,8 +161,7 @@ fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
 /// Prunes volumes, lists them and returns the bytes freed.
 pub(super) fn prune_matching(filters: &Filters, ctx: &mut Context) -> Result<u64, CliError> {
     let path = filters.append_to("/volumes/prune")?;
-    let report: VolumesPruneReport =
-        serde_json::from_str(&ctx.client.post_empty(&path)?).map_err(CliError::BadJson)?;
+    let report: VolumesPruneReport = json::decode(&ctx.client.post_empty(&path)?)?;
     if !report.volumes_deleted.is_empty() {
         ctx.print_line("Deleted Volumes:")?;
         for name in &report.volumes_deleted {

@@ -53,7 +53,7 @@ impl DockerConfig {
         let text = text_file::decode(bytes).map_err(|error| invalid(error.to_string()))?;
         let text = if text.trim().is_empty() { "{}" } else { &text };
         // Errors of an untyped decode give a position and never quote the input.
-        let root = serde_json::from_str(text).map_err(|error| {
+        let root = serde_json::from_slice(text.as_bytes()).map_err(|error| {
             invalid(format!("invalid JSON: {error}; repair or remove the file"))
         })?;
         let Value::Object(root) = root else {

@@ -1,6 +1,5 @@
 //! `--format` of lists and of `inspect`.
 
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::table;
@@ -9,7 +8,9 @@ use super::template::types::{HEADING, ROW};
 use crate::base::escape;
 use crate::cli::context::{Context, Rendered};
 use crate::cli::error::{CliError, plain};
+use crate::cli::json;
 use crate::model::engine::Labels;
+use crate::model::engine::reflect::Reflect;
 
 /// One line of a list: its columns by their template names.
 pub(crate) type Row = Map<String, Value>;
@@ -77,9 +78,9 @@ fn render_lines(template: &Template, rows: &[Row]) -> Result<Vec<String>, CliErr
 const MULTI_LINE_FIELDS: [&str; 2] = ["TrustRoot", "Warnings"];
 
 /// Decodes an API object for a layout with one value per line, such as `--pretty`.
-pub(crate) fn decode_for_display<T: DeserializeOwned>(json: &str) -> Result<T, CliError> {
-    let value = escape_strings(serde_json::from_str(json).map_err(CliError::BadJson)?);
-    serde_json::from_str(&value.to_string()).map_err(CliError::BadJson)
+pub(crate) fn decode_for_display<T: Reflect + Default>(json: &str) -> Result<T, CliError> {
+    let value = escape_strings(serde_json::from_slice(json.as_bytes()).map_err(CliError::BadJson)?);
+    json::decode(&value.to_string())
 }
 
 /// Escapes all keys and strings, so that none of them can add a line or a column.
@@ -167,7 +168,7 @@ pub(crate) fn inspect(
     let template = Template::parse(if format == "json" { "{{json .}}" } else { format })?;
     let mut out = String::new();
     for object in objects {
-        let value: Value = serde_json::from_str(object).map_err(CliError::BadJson)?;
+        let value: Value = serde_json::from_slice(object.as_bytes()).map_err(CliError::BadJson)?;
         out.push_str(&template.execute(value, kind)?);
         out.push('\n');
     }

@@ -9,6 +9,7 @@ use crate::base::escape;
 use crate::base::units::human_size;
 use crate::cli::context::{Context, columns};
 use crate::cli::error::{CliError, plain};
+use crate::cli::json;
 use crate::cli::text::ellipsis;
 use crate::model::engine::stream::ProgressMessage;
 
@@ -35,7 +36,7 @@ pub(crate) fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<
         if line.iter().all(u8::is_ascii_whitespace) {
             continue;
         }
-        let message: ProgressMessage = serde_json::from_slice(&line).map_err(CliError::BadJson)?;
+        let message: ProgressMessage = json::decode(&line)?;
         if let Some(detail) = &message.error_detail
             && !detail.message.is_empty()
         {

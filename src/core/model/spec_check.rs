@@ -4,7 +4,6 @@
 //! them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,9 +23,6 @@ pub(crate) const NANO_CPUS_MIN: u64 = 1_000_000;
 
 /// Smallest memory limit or reservation.
 pub(crate) const MEMORY_BYTES_MIN: u64 = 4 << 20;
-
-/// The CPU shares that the kernel accepts.
-const CPU_SHARES: RangeInclusive<u64> = 2..=262_144;
 
 /// Prefixes of the kernel settings that belong to an IPC namespace.
 const IPC_SYSCTLS: [&str; 4] = ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mqueue."];
@@ -210,11 +206,7 @@ fn check_options(spec: &ServiceSpec) -> Result<(), SpecError> {
     for option in container.mounts.iter().flat_map(|mount| &mount.tmpfs_options) {
         check_tmpfs_option(option).map_err(SpecError)?;
     }
-    let shares = options.cpu_shares;
-    if shares != 0 && !CPU_SHARES.contains(&shares) {
-        let (min, max) = CPU_SHARES.into_inner();
-        return reject(format!("invalid CPU shares {shares}: use a value from {min} to {max}"));
-    }
+    options.check_ranges().map_err(SpecError)?;
     let is_ipc = |name: &&String| IPC_SYSCTLS.iter().any(|prefix| name.starts_with(prefix));
     if let Some(name) = container.sysctls.keys().find(is_ipc).filter(|_| options.host_ipc) {
         return reject(format!(

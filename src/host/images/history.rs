@@ -4,7 +4,7 @@ use super::error::{ImageError, Result};
 use super::platform::Platform;
 use super::record::ImageRecord;
 use super::store::ImageStore;
-use crate::model::engine::decode::json_keys;
+use crate::model::engine::reflect::json_keys;
 use crate::model::image::digest::Digest;
 
 /// One step of an image's build.

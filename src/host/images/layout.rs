@@ -17,7 +17,7 @@ use super::manifest::{self, Descriptor, Document, Manifest};
 use super::pull::check_configuration;
 use super::staging::{Archive, blob_name};
 use super::variants::{VARIANTS_MAX, is_linux_image};
-use crate::model::engine::decode::json_keys;
+use crate::model::engine::reflect::json_keys;
 use crate::model::image::digest::Digest;
 use crate::model::image::reference::Reference;
 

@@ -11,7 +11,7 @@ use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::platform::Platform;
 use super::record::{Healthcheck, ImageConfig};
-use crate::model::engine::decode::json_keys;
+use crate::model::engine::reflect::json_keys;
 use crate::model::image::digest::Digest;
 
 /// The `Accept` header for manifest requests.

@@ -18,6 +18,7 @@ use crate::cli::commands::{swarm, unlock};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::hooks::Hooks;
+use crate::cli::json;
 use crate::cli::output::age;
 use crate::cli::output::atomic_file::AtomicFile;
 use crate::model::encoding::wire::{self, SNAPSHOT_BYTES_MAX};
@@ -136,7 +137,7 @@ pub(crate) fn restore(args: &Restore, ctx: &mut Context, hooks: &Hooks) -> Resul
     let target = format!("/skep/restore?advertise={advertise}&listen={listen}&force={force}");
     let payload = Payload::Tar { reader: &mut snapshot.as_slice(), source_name: path };
     let response = ctx.client.stream("POST", &target, payload).map_err(explain)?;
-    let id: String = serde_json::from_reader(response.body).map_err(CliError::BadJson)?;
+    let id: String = json::decode(&response.text()?)?;
     ctx.print_line(&format!(
         "Swarm restored from the backup of {time}: current node ({id}) is now its only manager.\n"
     ))?;

@@ -8,6 +8,7 @@ use crate::cli::client::{Client, retry_on_conflict};
 use crate::cli::context::Context;
 use crate::cli::credentials::registry_auth::requested_header;
 use crate::cli::error::{CliError, plain};
+use crate::cli::json;
 use crate::cli::node_warnings;
 use crate::model::engine::container_spec::ContainerSpec;
 use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse, UpdateConfig};
@@ -82,8 +83,7 @@ pub(crate) fn send(
     if response.trim().is_empty() {
         return Ok(Vec::new());
     }
-    let response: ServiceUpdateResponse =
-        serde_json::from_str(&response).map_err(CliError::BadJson)?;
+    let response: ServiceUpdateResponse = json::decode(&response)?;
     Ok(response.warnings)
 }
 

@@ -1,7 +1,5 @@
 //! The objects of the cluster that a stack command works with.
 
-use serde::de::DeserializeOwned;
-
 use crate::cli::client::Client;
 use crate::cli::client::data::{self, Statuses};
 use crate::cli::client::query::{Filters, resolve_node};
@@ -10,6 +8,7 @@ use crate::compose::stack::LABEL_NAMESPACE;
 use crate::model::engine::Labels;
 use crate::model::engine::network::NetworkResource;
 use crate::model::engine::node::Node;
+use crate::model::engine::reflect::Reflect;
 use crate::model::engine::restore::RestoreStatus;
 use crate::model::engine::service::Service;
 use crate::model::engine::task::Task;
@@ -127,7 +126,7 @@ pub(super) fn label_filter(stack: &str) -> String {
 }
 
 /// The objects of a stack in the list at `path`.
-pub(super) fn list<T: DeserializeOwned>(
+pub(super) fn list<T: Reflect + Default>(
     client: &Client,
     path: &str,
     stack: &str,

@@ -6,6 +6,7 @@
 
 mod functions;
 mod run;
+mod schema;
 pub(crate) mod types;
 
 use std::io::{self, IsTerminal};
@@ -276,7 +277,7 @@ fn term(text: &str, depth: usize) -> Result<(Term, &str), TemplateError> {
                 let literal = if quote == "`" {
                     Value::String(quoted[..end].to_owned())
                 } else {
-                    serde_json::from_str(&text[..end + 2])
+                    serde_json::from_slice(&text.as_bytes()[..end + 2])
                         .map_err(|_error| TemplateError::Parse("bad string constant".to_owned()))?
                 };
                 return Ok((Term::Literal(literal), &quoted[end + 1..]));
@@ -310,7 +311,7 @@ fn term(text: &str, depth: usize) -> Result<(Term, &str), TemplateError> {
         let (name, fields) = word.split_at(word.find('.').unwrap_or(word.len()));
         return Ok((Term::Variable(name.to_owned(), path(fields)), rest));
     }
-    if let Ok(value) = serde_json::from_str::<Value>(word) {
+    if let Ok(value) = serde_json::from_slice::<Value>(word.as_bytes()) {
         return Ok((Term::Literal(value), rest));
     }
     if !FUNCTIONS.contains(&word) {

@@ -2,7 +2,48 @@
 
 use super::{Driver, Empty, Labels, engine};
 
-engine! {
+/// Declares a struct with Docker's fields followed by skep's extensions, and a second struct that
+/// records which of the extensions a request contains. `nested` names a field of Docker that has
+/// extensions itself.
+macro_rules! extended {
+    ($(
+        $(#[$meta:meta])*
+        $name:ident {
+            omit { $($docker:tt)* }
+            extensions $sent:ident {
+                $($(#[$doc:meta])* $field:ident: $type:ty $(as $go:ident)? $(= $key:literal)?,)*
+            }
+            $(nested { $nested:ident: $nested_sent:ty })?
+        }
+    )*) => { $(
+        engine! {
+            $(#[$meta])*
+            $name {
+                omit { $($docker)* $($(#[$doc])* $field: $type $(as $go)? $(= $key)?,)* }
+            }
+
+            /// The extensions that a request contains.
+            $sent {
+                omit { $($field: Option<$type> $(= $key)?,)* $($nested: $nested_sent)? }
+            }
+        }
+
+        impl $sent {
+            /// Copies the extensions that the request lacks from `old` to `new`.
+            pub fn preserve(&self, new: &mut $name, old: $name) {
+                $(if self.$field.is_none() {
+                    new.$field = old.$field;
+                })*
+                $(
+                    let old = old.$nested.unwrap_or_default();
+                    self.$nested.preserve(new.$nested.get_or_insert_default(), old);
+                )?
+            }
+        }
+    )* };
+}
+
+extended! {
     /// The container that each task runs.
     ContainerSpec {
         omit {
@@ -22,7 +63,7 @@ engine! {
             open_stdin: bool,
             read_only: bool,
             mounts: Vec<Mount>,
-            stop_grace_period: Option<i64>,
+            stop_grace_period: Option<i64> as span,
             healthcheck: Option<HealthConfig>,
             hosts: Vec<String>,
             dns_config: Option<DnsConfig> = "DNSConfig",
@@ -34,9 +75,9 @@ engine! {
             capability_drop: Vec<String>,
             ulimits: Vec<Ulimit>,
             oom_score_adj: i64,
-            /// skep's extension: host devices.
+        }
+        extensions ContainerExtensions {
             devices: Vec<DeviceMapping>,
-            /// This field and the following ones are skep's extensions, named as in `HostConfig`.
             privileged: bool,
             device_cgroup_rules: Vec<String>,
             shm_size: i64,
@@ -48,6 +89,7 @@ engine! {
             /// The program starts only once `compose run` has attached to it.
             await_attach: bool,
         }
+        nested { privileges: PrivilegesExtensions }
     }
 
     /// A container's security options.
@@ -58,13 +100,17 @@ engine! {
             seccomp: Option<SecurityProfile>,
             app_armor: Option<SecurityProfile>,
             no_new_privileges: bool,
-            /// skep's extension: nothing in `/proc` or `/sys` is masked or made read-only.
+        }
+        extensions PrivilegesExtensions {
+            /// Nothing in `/proc` or `/sys` is masked or made read-only.
             system_paths_unconfined: bool,
-            /// skep's extension: the name of a profile that is loaded on the nodes.
+            /// The name of a profile that is loaded on the nodes.
             app_armor_profile: String,
         }
     }
+}
 
+engine! {
     /// SELinux labels.
     SeLinuxContext {
         omit { disable: bool, user: String, role: String, r#type: String, level: String }
@@ -119,10 +165,10 @@ engine! {
     HealthConfig {
         omit {
             test: Vec<String>,
-            interval: i64,
-            timeout: i64,
-            start_period: i64,
-            start_interval: i64,
+            interval: i64 as span,
+            timeout: i64 as span,
+            start_period: i64 as span,
+            start_interval: i64 as span,
             retries: i64,
         }
     }

@@ -2,104 +2,143 @@
 //!
 //! Keys match fields regardless of ASCII case, the last of several matching keys wins, and `null`
 //! values and unknown keys are skipped. Keys of maps, such as labels, are data and are not affected.
+//!
+//! The decoder works on `dyn Reflect`, so the binary contains it once and not once for each type.
 
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde::de::{
+    Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor,
+};
 
-/// A struct declared with `engine!`, or passed to [`json_keys`].
-pub trait Object: Default {
-    /// The name of the struct.
-    const NAME: &'static str;
-    /// For each field, its explicit JSON name or else its Rust name.
-    const FIELDS: &'static [&'static str];
-    /// Whether the underscores in [`Self::FIELDS`] are a part of the JSON keys.
-    const KEEPS_UNDERSCORES: bool = false;
+use super::reflect::{Fields, Reflect, Shape};
 
-    /// Reads the next value of `map` into `field`, which is one of [`Self::FIELDS`].
-    fn read<'de, M: MapAccess<'de>>(&mut self, field: &str, map: &mut M) -> Result<(), M::Error>;
-}
-
-/// Implements `Deserialize` for a struct, given the JSON key of each field.
-#[macro_export]
-macro_rules! json_keys {
-    ($name:ident { $($field:ident: $key:literal),* $(,)? }) => {
-        impl $crate::model::engine::decode::Object for $name {
-            const NAME: &'static str = stringify!($name);
-            const FIELDS: &'static [&'static str] = &[$($key),*];
-            const KEEPS_UNDERSCORES: bool = true;
-
-            fn read<'de, M>(&mut self, field: &str, map: &mut M) -> ::std::result::Result<(), M::Error>
-            where
-                M: serde::de::MapAccess<'de>,
-            {
-                match field {
-                    $($key => $crate::model::engine::decode::value(&mut self.$field, map),)*
-                    _ => $crate::model::engine::decode::skip(map),
-                }
-            }
+/// Replaces `value` with the next JSON value.
+pub fn read<'de, D: Deserializer<'de>>(value: &mut dyn Reflect, from: D) -> Result<(), D::Error> {
+    match value.reset() {
+        Shape::Bool(value) => *value = bool::deserialize(from)?,
+        Shape::U8(value) => *value = u8::deserialize(from)?,
+        Shape::U16(value) => *value = u16::deserialize(from)?,
+        Shape::U32(value) => *value = u32::deserialize(from)?,
+        Shape::U64(value) => *value = u64::deserialize(from)?,
+        Shape::I32(value) => *value = i32::deserialize(from)?,
+        Shape::I64(value) => *value = i64::deserialize(from)?,
+        Shape::F64(value) => *value = f64::deserialize(from)?,
+        Shape::String(value) => *value = String::deserialize(from)?,
+        Shape::Ignored(value) => *value = IgnoredAny::deserialize(from)?,
+        Shape::Option => UnlessNull(Child::new(value, 0)).deserialize(from)?,
+        Shape::List => from.deserialize_seq(ListVisitor(value))?,
+        Shape::Map => from.deserialize_map(MapVisitor(value))?,
+        Shape::Struct(name, fields) => {
+            from.deserialize_struct(name, &[], StructVisitor(value, name, Fields::new(fields)))?;
         }
-
-        impl<'de> serde::Deserialize<'de> for $name {
-            fn deserialize<D>(deserializer: D) -> ::std::result::Result<Self, D::Error>
-            where
-                D: serde::Deserializer<'de>,
-            {
-                $crate::model::engine::decode::object(deserializer)
-            }
-        }
-    };
-}
-pub use json_keys;
-
-/// Decodes one struct.
-pub fn object<'de, T: Object, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
-    deserializer.deserialize_struct(T::NAME, T::FIELDS, ObjectVisitor(T::default()))
-}
-
-/// Reads the next value of `map` into `field`, unless it is `null`.
-pub fn value<'de, T, M>(field: &mut T, map: &mut M) -> Result<(), M::Error>
-where
-    T: Deserialize<'de>,
-    M: MapAccess<'de>,
-{
-    if let Some(value) = map.next_value()? {
-        *field = value;
     }
     Ok(())
 }
 
-/// Discards the next value of `map`.
-pub fn skip<'de, M: MapAccess<'de>>(map: &mut M) -> Result<(), M::Error> {
-    map.next_value().map(|IgnoredAny| ())
+/// Reads into [`Reflect::child`], which it calls only once the input has a value.
+struct Child<'a> {
+    parent: &'a mut dyn Reflect,
+    index: usize,
+    key: &'a str,
 }
 
-/// The field that a key names.
-fn find(fields: &[&'static str], keeps_underscores: bool, key: &str) -> Option<&'static str> {
-    let lower = |byte: u8| byte.to_ascii_lowercase();
-    fields.iter().copied().find(|field| {
-        let name = field.strip_prefix("r#").unwrap_or(field).bytes();
-        let name = name.filter(|byte| keeps_underscores || *byte != b'_');
-        name.map(lower).eq(key.bytes().map(lower))
-    })
+impl<'a> Child<'a> {
+    fn new(parent: &'a mut dyn Reflect, index: usize) -> Self {
+        Self { parent, index, key: "" }
+    }
 }
 
-struct ObjectVisitor<T>(T);
+impl<'de> DeserializeSeed<'de> for Child<'_> {
+    type Value = ();
 
-impl<'de, T: Object> Visitor<'de> for ObjectVisitor<T> {
-    type Value = T;
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
+        read(self.parent.child(self.index, self.key).unwrap_or(&mut IgnoredAny), from)
+    }
+}
+
+/// Skips `null`, and reads any other value into the child.
+struct UnlessNull<'a>(Child<'a>);
+
+impl<'de> DeserializeSeed<'de> for UnlessNull<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
+        from.deserialize_option(self)
+    }
+}
+
+impl<'de> Visitor<'de> for UnlessNull<'_> {
+    type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "struct {}", T::NAME)
+        f.write_str("option")
     }
 
-    fn visit_map<M: MapAccess<'de>>(mut self, mut map: M) -> Result<T, M::Error> {
+    fn visit_none<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
+        self.0.deserialize(from)
+    }
+}
+
+struct ListVisitor<'a>(&'a mut dyn Reflect);
+
+impl<'de> Visitor<'de> for ListVisitor<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a sequence")
+    }
+
+    fn visit_seq<S: SeqAccess<'de>>(self, mut items: S) -> Result<(), S::Error> {
+        while items.next_element_seed(Child::new(self.0, 0))?.is_some() {}
+        Ok(())
+    }
+}
+
+struct MapVisitor<'a>(&'a mut dyn Reflect);
+
+impl<'de> Visitor<'de> for MapVisitor<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a map")
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
         while let Some(key) = map.next_key::<String>()? {
-            match find(T::FIELDS, T::KEEPS_UNDERSCORES, &key) {
-                Some(field) => self.0.read(field, &mut map)?,
-                None => skip(&mut map)?,
+            map.next_value_seed(Child { parent: self.0, index: 0, key: &key })?;
+        }
+        Ok(())
+    }
+}
+
+struct StructVisitor<'a>(&'a mut dyn Reflect, &'static str, Fields);
+
+impl<'de> Visitor<'de> for StructVisitor<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "struct {}", self.1)
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
+        let Self(value, _, all) = self;
+        // Keys usually arrive in the order of the fields, so the search resumes at the last match.
+        let mut rest = all.clone();
+        while let Some(key) = map.next_key::<String>()? {
+            let field = rest.find(|field| field.has_key(&key)).or_else(|| {
+                rest = all.clone();
+                rest.find(|field| field.has_key(&key))
+            });
+            match field {
+                Some(field) => map.next_value_seed(UnlessNull(Child::new(value, field.index)))?,
+                None => map.next_value().map(|IgnoredAny| ())?,
             }
         }
-        Ok(self.0)
+        Ok(())
     }
 }

@@ -95,7 +95,7 @@ engine! {
 
     /// Local metadata that is not part of the image.
     ImageMetadata {
-        always { last_tag_time: String }
+        always { last_tag_time: String as time }
     }
 
     /// One step of a removal.

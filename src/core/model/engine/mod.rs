@@ -17,6 +17,7 @@ pub mod image;
 pub mod network;
 pub mod node;
 pub mod payload;
+pub mod reflect;
 pub mod restore;
 mod security_opt;
 pub mod service;
@@ -37,41 +38,22 @@ pub type Labels = BTreeMap<String, String>;
 
 /// Declares structs of the API. The fields of `always` are written even when they are empty, those
 /// of `omit` only when they are not; a name after `=` is used instead of the field's own in
-/// PascalCase. The order is the one in which Docker writes them.
+/// PascalCase. The order is the one in which Docker writes them. `as time`, `as span` or `as bytes`
+/// makes `--format` print a field as Go prints a time, a duration or bytes.
 macro_rules! engine {
-    (@name $field:ident) => { stringify!($field) };
-    (@name $field:ident $json:literal) => { $json };
-    (@decode $name:ident $($field:ident $($json:literal)?,)*) => {
-        impl $crate::model::engine::decode::Object for $name {
-            const NAME: &'static str = stringify!($name);
-            const FIELDS: &'static [&'static str] = &[$(engine!(@name $field $($json)?)),*];
-
-            fn read<'de, M>(&mut self, field: &str, map: &mut M) -> Result<(), M::Error>
-            where
-                M: serde::de::MapAccess<'de>,
-            {
-                match field {
-                    $(engine!(@name $field $($json)?) => {
-                        $crate::model::engine::decode::value(&mut self.$field, map)
-                    })*
-                    _ => $crate::model::engine::decode::skip(map),
-                }
-            }
-        }
-
-        impl<'de> serde::Deserialize<'de> for $name {
-            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                $crate::model::engine::decode::object(from)
-            }
-        }
-    };
     ($(
         $(#[$meta:meta])*
         $name:ident {
-            $(omit { $($(#[$fm:meta])* $f:ident : $ft:ty $(= $fj:literal)?),* $(,)? })?
+            $(omit {
+                $($(#[$fm:meta])* $f:ident : $ft:ty $(as $fg:ident)? $(= $fj:literal)?),* $(,)?
+            })?
             $(
-                always { $($(#[$am:meta])* $a:ident : $at:ty $(= $aj:literal)?),* $(,)? }
-                $(omit { $($(#[$om:meta])* $o:ident : $ot:ty $(= $oj:literal)?),* $(,)? })?
+                always {
+                    $($(#[$am:meta])* $a:ident : $at:ty $(as $ag:ident)? $(= $aj:literal)?),* $(,)?
+                }
+                $(omit {
+                    $($(#[$om:meta])* $o:ident : $ot:ty $(as $og:ident)? $(= $oj:literal)?),* $(,)?
+                })?
             )*
         }
     )*) => { $(
@@ -105,7 +87,10 @@ macro_rules! engine {
             )*
         }
 
-        engine!(@decode $name $($($f $($fj)?,)*)? $($($a $($aj)?,)* $($($o $($oj)?,)*)?)*);
+        $crate::json_keys!($name {
+            $($($f $(: $fj)? $(as $fg)?,)*)?
+            $($($a $(: $aj)? $(as $ag)?,)* $($($o $(: $oj)? $(as $og)?,)*)?)*
+        });
     )* };
 }
 pub(crate) use engine;
@@ -173,6 +158,15 @@ mod tests {
         assert_eq!(driver, Driver::default());
         assert_eq!(serde_json::to_string(&driver).unwrap(), "{}");
         assert_eq!(serde_json::to_string(&Created::default()).unwrap(), r#"{"ID":""}"#);
+    }
+
+    #[test]
+    fn keys_match_in_any_order_and_the_last_value_replaces_the_others() {
+        let text = r#"{"Mode": {"Global": {}}, "labels": {"a": "1"}, "Networks": [{}], "NAME": "a",
+            "mode": {}, "Labels": {"B": "2"}, "Networks": [], "Name": null, "task_template": 1}"#;
+        let labels = Labels::from([("B".to_owned(), "2".to_owned())]);
+        let expected = service::ServiceSpec { name: "a".to_owned(), labels, ..<_>::default() };
+        assert_eq!(serde_json::from_str::<service::ServiceSpec>(text).unwrap(), expected);
     }
 
     #[test]

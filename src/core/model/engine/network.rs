@@ -9,7 +9,7 @@ engine! {
         always {
             name: String,
             id: String,
-            created: String,
+            created: String as time,
             scope: String,
             driver: String,
             enable_ipv4: bool = "EnableIPv4",

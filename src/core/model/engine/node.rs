@@ -10,8 +10,8 @@ engine! {
         always {
             id: String = "ID",
             version: Version,
-            created_at: String,
-            updated_at: String,
+            created_at: String as time,
+            updated_at: String as time,
             spec: NodeSpec,
             description: NodeDescription,
             status: NodeStatus,

@@ -8,8 +8,8 @@ engine! {
         always {
             id: String = "ID",
             version: Version,
-            created_at: String,
-            updated_at: String,
+            created_at: String as time,
+            updated_at: String as time,
             spec: PayloadSpec,
         }
     }
@@ -19,7 +19,7 @@ engine! {
         always { name: String, labels: Labels }
         omit {
             /// Base64. A response never contains a secret's data.
-            data: String,
+            data: String as bytes,
             driver: Option<Driver>,
             templating: Option<Driver>,
         }

@@ -9,8 +9,8 @@ engine! {
         always {
             id: String = "ID",
             version: Version,
-            created_at: String,
-            updated_at: String,
+            created_at: String as time,
+            updated_at: String as time,
             spec: ServiceSpec,
         }
         omit { previous_spec: Option<ServiceSpec> }
@@ -67,7 +67,7 @@ engine! {
     /// How tasks are replaced, for updates and rollbacks.
     UpdateConfig {
         always { parallelism: u64 }
-        omit { delay: i64, failure_action: String, monitor: Option<i64> }
+        omit { delay: i64 as span, failure_action: String, monitor: Option<i64> as span }
         always {
             #[serde(serialize_with = "super::short")]
             max_failure_ratio: f64,
@@ -114,8 +114,8 @@ engine! {
     UpdateStatus {
         omit {
             state: String,
-            started_at: Option<String>,
-            completed_at: Option<String>,
+            started_at: Option<String> as time,
+            completed_at: Option<String> as time,
             message: String,
         }
     }
@@ -128,7 +128,7 @@ engine! {
     /// The latest execution of a job.
     JobStatus {
         always { job_iteration: Version }
-        omit { last_execution: String }
+        omit { last_execution: String as time }
     }
 
     /// The response to `POST /skep/services/check`, which validates a spec and writes nothing.

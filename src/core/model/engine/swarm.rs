@@ -10,8 +10,8 @@ engine! {
         always {
             id: String = "ID",
             version: Version,
-            created_at: String,
-            updated_at: String,
+            created_at: String as time,
+            updated_at: String as time,
             spec: SwarmSpec,
             tls_info: TlsInfo = "TLSInfo",
             root_rotation_in_progress: bool,
@@ -79,13 +79,13 @@ engine! {
 
     /// How often workers report.
     DispatcherConfig {
-        omit { heartbeat_period: i64 }
+        omit { heartbeat_period: i64 as span }
     }
 
     /// Certificate lifetime and signing settings.
     CaConfig {
         omit {
-            node_cert_expiry: i64,
+            node_cert_expiry: i64 as span,
             force_rotate: u64,
             external_cas: Vec<ExternalCa> = "ExternalCAs",
             signing_ca_cert: String = "SigningCACert",

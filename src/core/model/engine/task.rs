@@ -143,9 +143,9 @@ engine! {
     RestartPolicy {
         omit {
             condition: String,
-            delay: Option<i64>,
+            delay: Option<i64> as span,
             max_attempts: Option<u64>,
-            window: Option<i64>,
+            window: Option<i64> as span,
         }
     }
 

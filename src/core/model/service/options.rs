@@ -1,6 +1,7 @@
 //! Container options that `docker run` has and Docker's services lack.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +9,9 @@ use crate::model::encoding::schema::Since;
 
 /// The name of the AppArmor profile that skep loads.
 pub const DEFAULT_APPARMOR_PROFILE: &str = "skep-default";
+
+/// The CPU shares that the kernel accepts.
+const CPU_SHARES: RangeInclusive<u64> = 2..=262_144;
 
 /// A longer profile name is refused.
 const PROFILE_NAME_BYTES_MAX: usize = 255;
@@ -43,6 +47,16 @@ pub struct ContainerOptions {
 }
 
 impl ContainerOptions {
+    /// Checks that the kernel accepts the numeric options.
+    pub(crate) fn check_ranges(&self) -> Result<(), String> {
+        let shares = self.cpu_shares;
+        if shares != 0 && !CPU_SHARES.contains(&shares) {
+            let (min, max) = CPU_SHARES.into_inner();
+            return Err(format!("invalid CPU shares {shares}: use a value from {min} to {max}"));
+        }
+        Ok(())
+    }
+
     /// Whether a protection applies to the container.
     #[must_use]
     pub fn is_confined(&self, confinement: Confinement) -> bool {

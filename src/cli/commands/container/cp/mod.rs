@@ -21,6 +21,7 @@ use crate::cli::args::cp::Cp;
 use crate::cli::client::{Client, Payload, Response, encode};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, error_line, plain};
+use crate::cli::json;
 use crate::cli::output::progress_bar::ProgressBar;
 use crate::model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat};
 
@@ -244,5 +245,5 @@ fn path_stat(response: &Response) -> Result<PathStat, CliError> {
     let header = response.headers.get(PATH_STAT_HEADER).and_then(|value| value.to_str().ok());
     let json = header.and_then(base64::decode);
     let json = json.ok_or_else(|| plain(format!("the daemon sent no valid {PATH_STAT_HEADER}")))?;
-    serde_json::from_slice(&json).map_err(CliError::BadJson)
+    json::decode(&json)
 }
