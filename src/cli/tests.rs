@@ -6,6 +6,7 @@ use expect_test::{expect, expect_file};
 use super::args::Skep;
 use super::args::argv;
 use super::args::argv::normalise;
+use super::args::create::Create;
 use super::args::help::explain;
 
 fn split(line: &[&str]) -> Vec<String> {
@@ -79,6 +80,16 @@ fn docker_flag_syntax_is_normalized_for_argh() {
             assert!(Skep::from_args(&["skep"], &arguments).is_ok(), "{arguments:?}");
         }
     }
+}
+
+#[test]
+fn values_and_arguments_that_look_like_shared_flags_stay_in_place() {
+    let line = "--name --quiet --detach --user --pid -- image --cpu-shares 2";
+    let args = Create::from_args(&["create"], &line.split(' ').collect::<Vec<_>>()).unwrap();
+    assert_eq!(args.name.as_deref(), Some("--quiet"));
+    assert_eq!(args.shared.user.as_deref(), Some("--pid"));
+    assert!(args.shared.detach && !args.shared.quiet);
+    assert_eq!(args.command, ["--cpu-shares", "2"]);
 }
 
 /// Command lines and their expected output.

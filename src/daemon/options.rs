@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use argh::{ArgsInfo, FromArgs};
 
 use crate::base::{error_chain, nearest};
+use crate::host::flag_help;
 use crate::host::images;
 use crate::model::resource::Generic;
 
@@ -88,8 +89,11 @@ impl Options {
             }
         }
         check_flags(&arguments).map_err(|text| (text, 125))?;
-        let options = Self::from_args(&["skep", "daemon"], &arguments)
-            .map_err(|exit| (exit.output, u8::from(exit.status.is_err())))?;
+        let options =
+            Self::from_args(&["skep", "daemon"], &arguments).map_err(|exit| match exit.status {
+                Ok(()) => (flag_help::render("skep daemon", &Self::get_args_info()), 0),
+                Err(()) => (exit.output, 1),
+            })?;
         for root in [&options.data_root, &options.exec_root] {
             if !root.is_absolute() {
                 let text =

@@ -2,6 +2,7 @@
 
 pub mod dataplane;
 pub mod disk;
+pub(crate) mod flag_help;
 pub(crate) mod floating_ip;
 pub mod gossip;
 pub mod images;

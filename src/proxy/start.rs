@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use argh::FromArgs;
+use argh::{ArgsInfo, FromArgs};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::libc;
@@ -21,6 +21,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::{ForkResult, dup2_stderr, dup2_stdin, dup2_stdout, fork, pipe2, setsid};
 
 use crate::base::id::TaskId;
+use crate::host::flag_help;
 use crate::host::net::Names;
 use crate::host::os::seqpacket::{ControlError, Deadline, listen_at};
 use crate::model::protocol::control::{BUILD_CHARS_MAX, PortError};
@@ -54,7 +55,7 @@ const LOG_BYTES_MAX: usize = 64 * 1024;
 const OOM_SCORE_ADJ: &str = "-950";
 
 /// Serve published ports and traffic between tasks. Started by the daemon.
-#[derive(FromArgs, Debug)]
+#[derive(FromArgs, ArgsInfo, Debug)]
 #[argh(name = "proxy")]
 struct Args {
     /// path of the control socket, in the exec root
@@ -143,7 +144,8 @@ pub fn run(arguments: &[&str]) -> ExitCode {
                 print_error(&early.output);
                 return ExitCode::from(125);
             }
-            return match std::io::stdout().write_all(early.output.as_bytes()) {
+            let help = flag_help::render("skep proxy", &Args::get_args_info());
+            return match std::io::stdout().write_all(help.as_bytes()) {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(_) => ExitCode::FAILURE,
             };

@@ -2,6 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
+use super::flatten::flatten;
 use crate::cli::parse::value;
 
 /// Run the application of a Compose file
@@ -117,19 +118,9 @@ pub struct Down {
     pub services: Vec<String>,
 }
 
-/// Execute a command in a running service
+/// The flags that `exec` and `run` share.
 #[derive(Debug, FromArgs, ArgsInfo)]
-#[argh(subcommand, name = "exec", note = "SERVICE COMMAND [ARG...]")]
-pub struct Exec {
-    /// run the command in the background
-    #[argh(switch, short = 'd')]
-    pub detach: bool,
-    /// the replica (default: the first)
-    #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
-    pub index: Option<u64>,
-    /// give extended privileges to the command
-    #[argh(switch)]
-    pub privileged: bool,
+pub struct ProcessFlags {
     /// set environment variables
     #[argh(option, arg_name = "list", short = 'e')]
     pub env: Vec<String>,
@@ -148,6 +139,26 @@ pub struct Exec {
     /// working directory in the container
     #[argh(option, arg_name = "string", short = 'w')]
     pub workdir: Option<String>,
+}
+
+flatten! {
+    /// All arguments of `compose exec`.
+    Exec { own: ExecArgs, process: ProcessFlags }
+}
+
+/// Execute a command in a running service
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "exec", note = "SERVICE COMMAND [ARG...]")]
+pub struct ExecArgs {
+    /// run the command in the background
+    #[argh(switch, short = 'd')]
+    pub detach: bool,
+    /// the replica (default: the first)
+    #[argh(option, arg_name = "uint", from_str_fn(value::uint))]
+    pub index: Option<u64>,
+    /// give extended privileges to the command
+    #[argh(switch)]
+    pub privileged: bool,
     /// the service, the command and its arguments
     #[argh(positional, greedy)]
     pub words: Vec<String>,
@@ -267,10 +278,15 @@ pub struct Restart {
     pub services: Vec<String>,
 }
 
+flatten! {
+    /// All arguments of `compose run`.
+    Run { own: RunArgs, process: ProcessFlags }
+}
+
 /// Run a one-off command with the settings and data of a service
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "run", note = "SERVICE [COMMAND] [ARG...]")]
-pub struct Run {
+pub struct RunArgs {
     /// run in the background, and print the container's ID
     #[argh(switch, short = 'd')]
     pub detach: bool,
@@ -304,24 +320,6 @@ pub struct Run {
     /// mount a volume or path, as SOURCE:TARGET[:ro]
     #[argh(option, arg_name = "list", short = 'v')]
     pub volume: Vec<String>,
-    /// set environment variables
-    #[argh(option, arg_name = "list", short = 'e')]
-    pub env: Vec<String>,
-    /// forward standard input (default true)
-    #[argh(option, arg_name = "bool", from_str_fn(value::boolean), short = 'i')]
-    pub interactive: Option<bool>,
-    /// do not allocate a terminal
-    #[argh(switch, short = 'T')]
-    pub no_tty: bool,
-    /// allocate a terminal (default: if this command has one)
-    #[argh(option, arg_name = "bool", from_str_fn(value::boolean), short = 't')]
-    pub tty: Option<bool>,
-    /// run as this user
-    #[argh(option, arg_name = "string", short = 'u')]
-    pub user: Option<String>,
-    /// working directory in the container
-    #[argh(option, arg_name = "string", short = 'w')]
-    pub workdir: Option<String>,
     /// the service, the command and its arguments
     #[argh(positional, greedy)]
     pub words: Vec<String>,

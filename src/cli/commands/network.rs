@@ -3,7 +3,7 @@
 use crate::cli::args::network::{Create, Inspect, Ls, NetworkCommand, Prune, Rm};
 use crate::cli::client::encode;
 use crate::cli::client::query::Filters;
-use crate::cli::commands::service::create::labels;
+use crate::cli::commands::service::flags::labels;
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};
 use crate::cli::json;

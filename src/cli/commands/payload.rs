@@ -7,7 +7,7 @@ use crate::base::base64;
 use crate::cli::args::payload::{ConfigCommand, SecretCommand};
 use crate::cli::client::encode;
 use crate::cli::client::query::Filters;
-use crate::cli::commands::service::create::{labels, reject_unsupported};
+use crate::cli::commands::service::flags::{labels, reject_unsupported};
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 use crate::cli::output::age;

@@ -4,7 +4,7 @@ use crate::base::units::human_size;
 use crate::cli::args::volume::{Create, Inspect, Ls, Prune, Rm, VolumeCommand};
 use crate::cli::client::query::Filters;
 use crate::cli::client::{Client, encode};
-use crate::cli::commands::service::create::labels;
+use crate::cli::commands::service::flags::labels;
 use crate::cli::commands::service::update::warn;
 use crate::cli::context::{Context, confirm};
 use crate::cli::error::{CliError, plain};

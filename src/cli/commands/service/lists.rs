@@ -5,7 +5,7 @@
 
 use crate::cli::parse::port::Removal;
 use crate::model::engine::Labels;
-use crate::model::engine::container_spec::{DeviceMapping, Mount, Ulimit};
+use crate::model::engine::container_spec::{DeviceMapping, Mount, Privileges, Ulimit};
 use crate::model::engine::service::PortConfig;
 use crate::model::engine::task::{DiscreteGenericResource, GenericResource};
 use crate::model::resource::Generic;
@@ -96,6 +96,19 @@ pub(crate) fn ports(
         }
         list.push(new.clone());
     }
+    Ok(())
+}
+
+/// Edits security options, keyed by name.
+pub(crate) fn security_options(
+    current: &mut Option<Privileges>,
+    remove: &[String],
+    add: &[String],
+) -> Result<(), String> {
+    let privileges = current.get_or_insert_default();
+    remove.iter().try_for_each(|option| privileges.remove_option(option))?;
+    add.iter().try_for_each(|option| privileges.apply_option(option))?;
+    current.take_if(|it| *it == Privileges::default());
     Ok(())
 }
 

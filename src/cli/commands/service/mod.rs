@@ -2,6 +2,7 @@
 
 pub mod create;
 pub mod environment;
+pub mod flags;
 pub mod health;
 pub mod image;
 pub mod inspect;
@@ -9,7 +10,6 @@ pub mod lists;
 pub mod logs;
 pub mod ls;
 pub mod networks;
-pub mod options;
 pub mod payloads;
 pub mod pretty;
 pub mod progress;

@@ -5,6 +5,7 @@ use std::fmt::{self, Write};
 use super::{ls, payloads};
 use crate::base::duration::format_duration;
 use crate::base::units::{bytes_size, format_cpus};
+use crate::cli::args::run_flags;
 use crate::cli::output::age;
 use crate::cli::text::capitalize;
 use crate::model::engine::Labels;
@@ -184,7 +185,7 @@ fn container(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
     if !spec.user.is_empty() {
         writeln!(out, " User: {}", spec.user)?;
     }
-    super::options::pretty(out, spec)?;
+    run_flags::pretty(out, spec)?;
     if !spec.capability_add.is_empty() || !spec.capability_drop.is_empty() {
         writeln!(out, "Capabilities:")?;
         for (name, list) in [("Add", &spec.capability_add), ("Drop", &spec.capability_drop)] {

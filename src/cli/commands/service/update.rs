@@ -1,7 +1,8 @@
 //! `service update`: reads the service, edits its spec by the flags, sends it back.
 
-use super::create::{self, endpoint_mode, reject_unsupported, spread};
-use super::{find, health, image, lists, networks, options, path, payloads, progress};
+use super::create::{self, spread};
+use super::flags::{self, set};
+use super::{find, health, image, lists, networks, path, payloads, progress};
 use crate::cli::args::service::Rollback;
 use crate::cli::args::update::Update;
 use crate::cli::client::{Client, retry_on_conflict};
@@ -11,15 +12,15 @@ use crate::cli::error::{CliError, plain};
 use crate::cli::json;
 use crate::cli::node_warnings;
 use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse, UpdateConfig};
+use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use crate::model::engine::task::TaskSpec;
 
 /// Updates a service and, without `--detach`, waits until it converges.
 pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
-    reject_unsupported(&unsupported(&args))?;
+    flags::check_supported(&args.shared)?;
     if args.rollback {
         // Never retried on a version conflict: a second rollback would undo the first.
-        let Update { detach, quiet, service, .. } = args;
+        let (detach, quiet, service) = (args.shared.detach, args.shared.quiet, args.own.service);
         return super::rollback(&Rollback { detach, quiet, service }, ctx);
     }
     let mut pinned: Option<TaskSpec> = None;
@@ -43,7 +44,7 @@ pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
             &args.config_rm,
             &args.config_add,
         )?;
-        let auth = if args.with_registry_auth {
+        let auth = if args.shared.with_registry_auth {
             requested_header(ctx, &container_spec.image)?
         } else {
             None
@@ -53,7 +54,7 @@ pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
             if let Some(before) = &pinned {
                 image::copy_pin(template, before);
             } else {
-                lookup = image::pin(ctx, template, !args.no_resolve_image, auth.as_deref())?;
+                lookup = image::pin(ctx, template, !args.shared.no_resolve_image, auth.as_deref())?;
                 pinned = Some(template.clone());
             }
         }
@@ -64,10 +65,10 @@ pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
     })?;
     warn(ctx, &warnings)?;
     ctx.print_line(&args.service)?;
-    if args.detach {
+    if args.shared.detach {
         return node_warnings::report_service(ctx, &id, true);
     }
-    progress::wait(ctx, &id, &args.service, args.quiet)
+    progress::wait(ctx, &id, &args.service, args.shared.quiet)
 }
 
 /// Sends a spec and returns the daemon's warnings. `options` is appended to the query.
@@ -92,24 +93,17 @@ pub(crate) fn warn(ctx: &mut Context, warnings: &[String]) -> Result<(), CliErro
     warnings.iter().try_for_each(|warning| ctx.print_error(warning))
 }
 
-fn unsupported(args: &Update) -> Vec<(&'static str, bool)> {
-    vec![
-        ("--credential-spec", args.credential_spec.is_some()),
-        ("--isolation", args.isolation.as_deref().is_some_and(|kind| kind != "default")),
-    ]
-}
-
 /// Applies the flags to a spec.
 pub(crate) fn apply(spec: &mut ServiceSpec, args: &Update) -> Result<(), CliError> {
     lists::map(&mut spec.labels, &args.label_rm, &args.label_add);
-    if let Some(replicas) = args.replicas {
+    if let Some(replicas) = args.shared.replicas {
         match (&mut spec.mode.replicated, &mut spec.mode.replicated_job) {
             (Some(mode), _) => mode.replicas = Some(replicas),
             (None, Some(job)) => job.total_completions = Some(replicas),
             (None, None) => return Err(plain("replicas can only be used with replicated mode")),
         }
     }
-    if let Some(limit) = args.max_concurrent {
+    if let Some(limit) = args.shared.max_concurrent {
         match &mut spec.mode.replicated_job {
             Some(job) => job.max_concurrent = Some(limit),
             None => return Err(plain("max-concurrent can only be used with replicated-job mode")),
@@ -121,51 +115,16 @@ pub(crate) fn apply(spec: &mut ServiceSpec, args: &Update) -> Result<(), CliErro
     lists::generic(reserved, &args.generic_resource_rm, &args.generic_resource_add)
         .map_err(plain)?;
     let container_spec = spec.task_template.container_spec.get_or_insert_default();
-    health::apply(&mut container_spec.healthcheck, &health::Flags::from(args))?;
+    health::apply(&mut container_spec.healthcheck, &args.health)?;
     apply_container_flags(container_spec, args);
-    options::update(container_spec, args)?;
+    apply_run_flags(container_spec, args)?;
     let endpoint = spec.endpoint_spec.get_or_insert_default();
-    if args.endpoint_mode.is_some() {
-        endpoint.mode = endpoint_mode(args.endpoint_mode.as_deref());
-    }
     lists::ports(&mut endpoint.ports, &args.publish_rm, &args.publish_add).map_err(plain)?;
-    update_config(&mut spec.update_config, args);
-    rollback_config(&mut spec.rollback_config, args);
+    flags::apply(spec, &args.shared);
     Ok(())
 }
 
-fn set<T: Clone>(field: &mut T, value: &Option<T>) {
-    if let Some(value) = value {
-        *field = value.clone();
-    }
-}
-
-fn set_some<T: Clone>(field: &mut Option<T>, value: &Option<T>) {
-    if value.is_some() {
-        field.clone_from(value);
-    }
-}
-
 fn apply_task_flags(template: &mut TaskSpec, args: &Update) {
-    let resources = template.resources.get_or_insert_default();
-    let limits = resources.limits.get_or_insert_default();
-    set(&mut limits.nano_cpus, &args.limit_cpu);
-    set(&mut limits.memory_bytes, &args.limit_memory);
-    set(&mut limits.pids, &args.limit_pids);
-    let reservations = resources.reservations.get_or_insert_default();
-    set(&mut reservations.nano_cpus, &args.reserve_cpu);
-    set(&mut reservations.memory_bytes, &args.reserve_memory);
-    if args.restart_condition.is_some()
-        || args.restart_delay.is_some()
-        || args.restart_max_attempts.is_some()
-        || args.restart_window.is_some()
-    {
-        let restart = template.restart_policy.get_or_insert_default();
-        set(&mut restart.condition, &args.restart_condition);
-        set_some(&mut restart.delay, &args.restart_delay);
-        set_some(&mut restart.max_attempts, &args.restart_max_attempts);
-        set_some(&mut restart.window, &args.restart_window);
-    }
     let placement = template.placement.get_or_insert_default();
     lists::values(&mut placement.constraints, &args.constraint_rm, &args.constraint_add);
     let removed: Vec<_> =
@@ -174,14 +133,6 @@ fn apply_task_flags(template: &mut TaskSpec, args: &Update) {
     placement
         .preferences
         .extend(args.placement_pref_add.iter().map(|descriptor| spread(descriptor)));
-    set(&mut placement.max_replicas, &args.replicas_max_per_node);
-    // Without `--log-driver`, the options apply to the current driver.
-    let driver =
-        args.log_driver.clone().or_else(|| template.log_driver.as_ref().map(|it| it.name.clone()));
-    if args.log_driver.is_some() || !args.log_opt.is_empty() {
-        template.log_driver = create::log_driver(driver.as_deref(), &args.log_opt);
-    }
-    set(&mut template.on_disconnect, &args.on_disconnect);
     if args.force {
         template.force_update = template.force_update.wrapping_add(1);
     }
@@ -190,16 +141,6 @@ fn apply_task_flags(template: &mut TaskSpec, args: &Update) {
 fn apply_container_flags(spec: &mut ContainerSpec, args: &Update) {
     set(&mut spec.image, &args.image);
     set(&mut spec.args, &args.args);
-    set(&mut spec.command, &args.entrypoint);
-    set(&mut spec.hostname, &args.hostname);
-    set(&mut spec.dir, &args.workdir);
-    set(&mut spec.user, &args.user);
-    set_some(&mut spec.init, &args.init);
-    set(&mut spec.stop_signal, &args.stop_signal);
-    set(&mut spec.tty, &args.tty);
-    set(&mut spec.read_only, &args.read_only);
-    set_some(&mut spec.stop_grace_period, &args.stop_grace_period);
-    set(&mut spec.oom_score_adj, &args.oom_score_adj);
     lists::map(&mut spec.labels, &args.container_label_rm, &args.container_label_add);
     lists::map(&mut spec.sysctls, &args.sysctl_rm, &args.sysctl_add);
     lists::env(&mut spec.env, &args.env_rm, &args.env_add);
@@ -214,9 +155,25 @@ fn apply_container_flags(spec: &mut ContainerSpec, args: &Update) {
     lists::values(&mut dns.nameservers, &args.dns_rm, &args.dns_add);
     lists::values(&mut dns.search, &args.dns_search_rm, &args.dns_search_add);
     lists::values(&mut dns.options, &args.dns_option_rm, &args.dns_option_add);
-    if !args.cap_add.is_empty() || !args.cap_drop.is_empty() {
-        change_capabilities(spec, &args.cap_add, &args.cap_drop);
+    if !args.shared.cap_add.is_empty() || !args.shared.cap_drop.is_empty() {
+        change_capabilities(spec, &args.shared.cap_add, &args.shared.cap_drop);
     }
+}
+
+/// Applies the flags that come from `docker run`.
+fn apply_run_flags(spec: &mut ContainerSpec, args: &Update) -> Result<(), CliError> {
+    args.run.apply(spec);
+    for (mode, flag) in [(&mut spec.pid_mode, &args.run.pid), (&mut spec.ipc_mode, &args.run.ipc)] {
+        if flag.as_deref() == Some("private") {
+            mode.clear();
+        }
+    }
+    let (remove, add) = (&args.device_cgroup_rule_rm, &args.device_cgroup_rule_add);
+    lists::values(&mut spec.device_cgroup_rules, remove, add);
+    spec.mounts.retain(|it| it.r#type != "tmpfs" || !args.tmpfs_rm.contains(&it.target));
+    lists::mounts(&mut spec.mounts, &[], &args.tmpfs_add);
+    lists::security_options(&mut spec.privileges, &args.security_opt_rm, &args.security_opt_add)
+        .map_err(plain)
 }
 
 /// Adding a dropped capability only cancels the drop, and vice versa. `RESET` clears the list.
@@ -271,45 +228,4 @@ fn normalize_capabilities(list: &[String]) -> Vec<String> {
     names.sort();
     names.dedup();
     names
-}
-
-fn update_config(config: &mut Option<UpdateConfig>, args: &Update) {
-    let has_flags = args.update_parallelism.is_some()
-        || args.update_delay.is_some()
-        || args.update_monitor.is_some()
-        || args.update_failure_action.is_some()
-        || args.update_max_failure_ratio.is_some()
-        || args.update_order.is_some();
-    if has_flags {
-        let config = config.get_or_insert_with(default_update_config);
-        set(&mut config.parallelism, &args.update_parallelism);
-        set(&mut config.delay, &args.update_delay);
-        config.monitor = args.update_monitor.or(config.monitor);
-        set(&mut config.failure_action, &args.update_failure_action);
-        set(&mut config.max_failure_ratio, &args.update_max_failure_ratio);
-        set(&mut config.order, &args.update_order);
-    }
-}
-
-fn rollback_config(config: &mut Option<UpdateConfig>, args: &Update) {
-    let has_flags = args.rollback_parallelism.is_some()
-        || args.rollback_delay.is_some()
-        || args.rollback_monitor.is_some()
-        || args.rollback_failure_action.is_some()
-        || args.rollback_max_failure_ratio.is_some()
-        || args.rollback_order.is_some();
-    if has_flags {
-        let config = config.get_or_insert_with(default_update_config);
-        set(&mut config.parallelism, &args.rollback_parallelism);
-        set(&mut config.delay, &args.rollback_delay);
-        config.monitor = args.rollback_monitor.or(config.monitor);
-        set(&mut config.failure_action, &args.rollback_failure_action);
-        set(&mut config.max_failure_ratio, &args.rollback_max_failure_ratio);
-        set(&mut config.order, &args.rollback_order);
-    }
-}
-
-/// Swarm's default: one task at a time.
-fn default_update_config() -> UpdateConfig {
-    UpdateConfig { parallelism: 1, ..UpdateConfig::default() }
 }

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 
 use super::project::Deployed;
 use super::replicas;
-use crate::cli::args::compose::{Cp, Exec};
+use crate::cli::args::compose::{Cp, Exec, ExecArgs, ProcessFlags};
 use crate::cli::args::{cp::Cp as ContainerCp, exec::Exec as ContainerExec};
 use crate::cli::client::Client;
 use crate::cli::commands::container::cp::{self, split_container};
@@ -14,9 +14,10 @@ use crate::cli::context::Context;
 use crate::cli::error::{CliError, plain};
 
 pub(super) fn exec(args: Exec, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
-    let Exec { detach, env, privileged, user, workdir, mut words, .. } = args;
-    words[0] = running(&ctx.client, files, &words[0], args.index)?.swap_remove(0);
-    let (interactive, tty) = (args.interactive != Some(false), uses_tty(args.tty, args.no_tty));
+    let (interactive, tty) = (args.process.interactive != Some(false), uses_tty(&args.process));
+    let ExecArgs { detach, index, privileged, mut words } = args.own;
+    let ProcessFlags { env, user, workdir, .. } = args.process;
+    words[0] = running(&ctx.client, files, &words[0], index)?.swap_remove(0);
     exec::run(
         &ContainerExec {
             detach,
@@ -34,7 +35,7 @@ pub(super) fn exec(args: Exec, files: LoadOptions, ctx: &mut Context) -> Result<
 }
 
 /// Whether to allocate a terminal, given `--tty` and `--no-tty`.
-pub(super) fn uses_tty(tty: Option<bool>, no_tty: bool) -> bool {
+pub(super) fn uses_tty(&ProcessFlags { tty, no_tty, .. }: &ProcessFlags) -> bool {
     !no_tty
         && tty != Some(false)
         && io::stdin().is_terminal()

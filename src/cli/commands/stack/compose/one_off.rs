@@ -84,14 +84,14 @@ fn apply_flags(container: &mut ContainerSpec, args: &Run) -> Result<(), CliError
     (container.tty, container.open_stdin) =
         (container.tty && args.detach, container.open_stdin && args.detach);
     container.healthcheck = Some(HealthConfig { test: vec!["NONE".to_owned()], ..<_>::default() });
-    args.user.iter().for_each(|user| container.user.clone_from(user));
-    args.workdir.iter().for_each(|path| container.dir.clone_from(path));
+    args.process.user.iter().for_each(|user| container.user.clone_from(user));
+    args.process.workdir.iter().for_each(|path| container.dir.clone_from(path));
     for label in &args.label {
         let (key, value) = label.split_once('=').unwrap_or((label, ""));
         container.labels.insert(key.to_owned(), value.to_owned());
     }
     container.labels.insert(ONE_OFF.to_owned(), "True".to_owned());
-    for variable in environment::merge(&[], &args.env)? {
+    for variable in environment::merge(&[], &args.process.env)? {
         let Some((name, value)) = variable.split_once('=') else { continue };
         container.env.retain(|it| it.split('=').next() != Some(name));
         container.env.push(format!("{name}={}", escape_templates(value)));

@@ -153,7 +153,7 @@ fn execute(
         return ctx.print_line(&id).map(|()| None);
     }
     (request.interactive, request.tty) =
-        (args.interactive != Some(false), uses_tty(args.tty, args.no_tty));
+        (args.process.interactive != Some(false), uses_tty(&args.process));
     let (client, kill) = (ctx.client.clone(), format!("/containers/{id}/kill"));
     signals::on_interrupt(Box::new(move |signal, count| {
         let signal = if count > SIGNALS_MAX { Signal::SIGKILL } else { signal };
