@@ -8,7 +8,6 @@ use serde::de::DeserializeOwned;
 
 use crate::model::encoding::wire;
 use crate::model::encoding::wire::{Frame, Kind, WireError};
-use crate::model::encoding::{v1, v2};
 use crate::model::entry::{Change, Entry};
 use crate::model::object::Object;
 
@@ -18,7 +17,7 @@ pub(crate) const STORE_ENTRY: Kind = Kind(192);
 /// A snapshot of the store.
 pub(crate) const STORE_SNAPSHOT: Kind = Kind(193);
 
-/// The version that this release writes for both kinds. It also reads [`v1`] and [`v2`].
+/// The layout version of both kinds.
 const VERSION: u16 = 3;
 
 /// Largest entry: with its envelope it fits into one record of the log.
@@ -76,23 +75,16 @@ pub(super) fn frame<T: Serialize>(
     Ok(bytes)
 }
 
-/// Decodes `bytes` as exactly one frame, converting older versions to the current type.
+/// Decodes `bytes` as exactly one frame.
 ///
 /// # Errors
 /// When kind, version, length or schema is invalid.
-pub fn decode<T, V1, V2>(kind: Kind, bytes: &[u8], limit: usize) -> Result<T, CodecError>
-where
-    T: DeserializeOwned + From<V1> + From<V2>,
-    V1: DeserializeOwned,
-    V2: DeserializeOwned,
-{
-    let frame = parse_frame(bytes, limit)?;
-    let value = match frame.version {
-        1 => frame.decode::<V1>(kind, 1).map(T::from),
-        2 => frame.decode::<V2>(kind, 2).map(T::from),
-        _ => frame.decode(kind, VERSION),
-    };
-    value.map_err(CodecError::Wire)
+pub fn decode<T: DeserializeOwned>(
+    kind: Kind,
+    bytes: &[u8],
+    limit: usize,
+) -> Result<T, CodecError> {
+    parse_frame(bytes, limit)?.decode(kind, VERSION).map_err(CodecError::Wire)
 }
 
 /// An entry for the log of a cluster at feature level `level`.
@@ -116,5 +108,5 @@ pub(crate) fn encode_entry(entry: &Entry, level: u32) -> Result<Vec<u8>, CodecEr
 /// # Errors
 /// As [`decode`].
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, CodecError> {
-    decode::<Entry, v1::Entry, v2::Entry>(STORE_ENTRY, bytes, STORE_ENTRY_BYTES_MAX)
+    decode(STORE_ENTRY, bytes, STORE_ENTRY_BYTES_MAX)
 }

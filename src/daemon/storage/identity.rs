@@ -11,10 +11,9 @@ use crate::daemon::requests::InitRequest;
 use crate::host::disk::layout::DataRoot;
 use crate::host::disk::state_file;
 use crate::host::net::address;
-use crate::model::encoding::wire;
 use crate::model::encoding::wire::Kind;
 
-/// Format version of [`Identity`]. Version 1 lacked `external_address`.
+/// Format version of [`Identity`].
 const IDENTITY_VERSION: u16 = 2;
 
 /// A node's identity, stored in `node/identity`.
@@ -31,16 +30,6 @@ pub(crate) struct Identity {
     /// The advertise address did not belong to this host when it was configured. A router forwards
     /// it, so it stays valid when the host's own address changes.
     pub(crate) external_address: bool,
-}
-
-/// Version 1 of [`Identity`].
-#[derive(Deserialize)]
-struct IdentityV1 {
-    node: NodeId,
-    cluster: ClusterId,
-    advertise: String,
-    listen: String,
-    leaving: bool,
 }
 
 impl Identity {
@@ -62,15 +51,7 @@ impl Identity {
 
     /// Reads the identity. Returns `None` if the node is not in a swarm.
     pub(crate) fn read(data_root: &Path) -> Result<Option<Self>, state_file::StateFileError> {
-        let path = Self::path(data_root);
-        let Some((1, payload)) = state_file::load(&path, Kind::NODE)? else {
-            return state_file::read(&path, Kind::NODE, IDENTITY_VERSION);
-        };
-        let frame = wire::Frame { kind: Kind::NODE, version: 1, payload: &payload };
-        let v1 = frame.decode(Kind::NODE, 1);
-        let IdentityV1 { node, cluster, advertise, listen, leaving } =
-            v1.map_err(|source| state_file::StateFileError::Decode { path, source })?;
-        Ok(Some(Self { node, cluster, advertise, listen, leaving, external_address: false }))
+        state_file::read(&Self::path(data_root), Kind::NODE, IDENTITY_VERSION)
     }
 
     /// Persists the identity.
@@ -117,18 +98,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_a_version_1_identity() {
+    fn a_pre_release_identity_is_refused() {
         let dir = std::env::temp_dir().join(format!("skep-identity-{}", std::process::id()));
         std::fs::create_dir_all(dir.join("node")).unwrap();
         let (node, cluster) = (NodeId::new(1), ClusterId::new(2));
         let v1 = (node, cluster, "10.0.0.1:2377", "0.0.0.0:2377", true);
         state_file::write(&Identity::path(&dir), Kind::NODE, 1, &v1).unwrap();
-        let read = Identity::read(&dir).unwrap().unwrap();
-        assert_eq!((read.node, read.leaving, read.external_address), (node, true, false));
-        let next = Identity { external_address: true, leaving: false, ..read };
-        next.write(&dir).unwrap();
-        assert_eq!(Identity::read(&dir).unwrap(), Some(next));
+        let error = error_chain::format(&Identity::read(&dir).unwrap_err());
+        assert!(error.contains("node/identity") && error.contains("older than skep 0.1.0"));
         std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn only_an_ip_address_of_another_host_is_external() {
         assert!(is_external_address("192.0.2.1:2377"));
         assert!(!is_external_address("127.0.0.1:2377") && !is_external_address(":2377"));
     }

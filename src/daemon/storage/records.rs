@@ -13,8 +13,7 @@ use crate::host::disk::state_file::{self, StateFileError};
 use crate::host::images::InUse;
 use crate::logic::image_gc::{self, TaskUse};
 use crate::logic::manager::io::Fence;
-use crate::model::encoding::wire::{Frame, Kind};
-use crate::model::encoding::{v1, v2};
+use crate::model::encoding::wire::Kind;
 use crate::model::image::digest::Digest;
 use crate::model::network::Network;
 use crate::model::task::Task;
@@ -40,56 +39,6 @@ pub(crate) struct TaskRecord {
     pub(crate) boot_id: String,
 }
 
-/// Version 2 of [`TaskRecord`].
-#[derive(Deserialize)]
-struct TaskRecordV2 {
-    task: v2::Task,
-    networks: Vec<v2::Network>,
-    local_sequence: Option<u32>,
-    fence: Fence,
-    image: Digest,
-    boot_id: String,
-}
-
-impl From<TaskRecordV2> for TaskRecord {
-    fn from(old: TaskRecordV2) -> Self {
-        Self {
-            task: old.task.into(),
-            networks: v2::convert_all(old.networks),
-            local_sequence: old.local_sequence,
-            fence: old.fence,
-            image: old.image,
-            boot_id: old.boot_id,
-        }
-    }
-}
-
-/// Version 1 of [`TaskRecord`].
-#[derive(Deserialize)]
-struct TaskRecordV1 {
-    task: v1::Task,
-    fence: Fence,
-    image: Digest,
-    boot_id: String,
-}
-
-impl From<TaskRecordV1> for TaskRecord {
-    fn from(old: TaskRecordV1) -> Self {
-        // Only single-node swarms wrote this version, so the networks arrive immediately from the
-        // local manager.
-        let (networks, local_sequence) = (Vec::new(), None);
-        let task = old.task.into();
-        Self {
-            task,
-            networks,
-            local_sequence,
-            fence: old.fence,
-            image: old.image,
-            boot_id: old.boot_id,
-        }
-    }
-}
-
 impl TaskRecord {
     fn path(data: &DataRoot, task: TaskId) -> PathBuf {
         data.task(task).join("task")
@@ -97,17 +46,7 @@ impl TaskRecord {
 
     /// Reads the record of a task; `None` when there is none.
     pub(crate) fn read(data: &DataRoot, task: TaskId) -> Result<Option<Self>, StateFileError> {
-        let path = Self::path(data, task);
-        let Some((version, payload)) = state_file::load(&path, Kind::TASK)? else {
-            return Ok(None);
-        };
-        let frame = Frame { kind: Kind::TASK, version, payload: &payload };
-        let record = match version {
-            1 => frame.decode::<TaskRecordV1>(Kind::TASK, 1).map(Into::into),
-            2 => frame.decode::<TaskRecordV2>(Kind::TASK, 2).map(Into::into),
-            _ => frame.decode(Kind::TASK, RECORD_VERSION),
-        };
-        record.map(Some).map_err(|source| StateFileError::Decode { path, source })
+        state_file::read(&Self::path(data, task), Kind::TASK, RECORD_VERSION)
     }
 
     /// Persists the record. The task's directory must exist.
@@ -276,15 +215,11 @@ mod tests {
         now.assert_eq(&(lines.join("\n") + "\n"));
         assert_eq!(TaskRecord::read(&data, id).unwrap(), Some(written));
 
-        let v2 = record(sample::task_v2(), vec![sample::network_v2()], Some(3));
-        let v1 = record(sample::task_v1(), Vec::new(), None);
-        for (file, expected) in [
-            (expect_file!["../../../tests/data/wire/task-record-2.hex"], v2),
-            (expect_file!["../../../tests/data/wire/task-record-1.hex"], v1),
-        ] {
-            std::fs::write(&path, bytes_of(&file)).unwrap();
-            assert_eq!(TaskRecord::read(&data, id).unwrap(), Some(expected));
-        }
+        let pre_release = expect_file!["../../../tests/data/wire/task-record-2.hex"];
+        std::fs::write(&path, bytes_of(&pre_release)).unwrap();
+        let error = TaskRecord::read(&data, id).unwrap_err();
+        assert!(!error.is_damage(), "the daemon would replace a damaged record");
+        assert!(crate::base::error_chain::format(&error).contains("older than skep 0.1.0"));
         std::fs::remove_dir_all(&dir).unwrap();
     }
 

@@ -21,7 +21,7 @@ use crate::model::node::NodeDescription;
 /// The message version of this release.
 const VERSION: u16 = 2;
 
-/// The version of node descriptions. Version 3 added the feature level.
+/// The version of node descriptions.
 const DESCRIPTION_VERSION: u16 = 3;
 
 /// Size limit of a command or a response.
@@ -217,11 +217,7 @@ fn encode_description_with_level(
 /// As [`decode_command`].
 pub fn decode_description(bytes: &[u8]) -> Result<(NodeDescription, u32), CodecError> {
     let frame = parse_frame(bytes, DESCRIPTION_BYTES_MAX)?;
-    let decoded = match frame.version {
-        VERSION => frame.decode(Kind::DESCRIPTION, VERSION).map(|description| (description, 1)),
-        _ => frame.decode(Kind::DESCRIPTION, DESCRIPTION_VERSION),
-    };
-    decoded.map_err(CodecError::Wire)
+    frame.decode(Kind::DESCRIPTION, DESCRIPTION_VERSION).map_err(CodecError::Wire)
 }
 
 #[cfg(test)]
@@ -242,13 +238,7 @@ mod tests {
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_file!["../../../../tests/data/wire/description-3.hex"]
             .assert_eq(&format!("{text}\n"));
-        assert_eq!(decode_description(&bytes).unwrap(), (description.clone(), 7));
-        let legacy = encode(Kind::DESCRIPTION, &description, 1, DESCRIPTION_BYTES_MAX).unwrap();
-        assert_eq!(
-            decode_description(&legacy).unwrap(),
-            (description, 1),
-            "a release without feature levels is at level 1"
-        );
+        assert_eq!(decode_description(&bytes).unwrap(), (description, 7));
     }
 
     #[test]

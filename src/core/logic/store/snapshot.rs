@@ -5,13 +5,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{ApplyResult, Effect, Store};
-use crate::base::id::{RequestId, ServiceId};
+use crate::base::id::RequestId;
 use crate::logic::codec::{self, CodecError, STORE_SNAPSHOT, STORE_SNAPSHOT_BYTES_MAX};
 use crate::model::cluster::{Cluster, FEATURE_LEVEL};
-use crate::model::encoding::{v1, v2};
 use crate::model::network::Network;
 use crate::model::node::Node;
-use crate::model::object::ObjectId;
 use crate::model::payload::{Config, Secret};
 use crate::model::resource::Resource;
 use crate::model::service::Service;
@@ -41,89 +39,6 @@ struct Snapshot {
     configs: Vec<Arc<Config>>,
     resources: Vec<Arc<Resource>>,
     results: Vec<(RequestId, ApplyResult)>,
-}
-
-/// Version 2 of [`Snapshot`].
-#[derive(Deserialize)]
-struct SnapshotV2 {
-    index: u64,
-    cluster: Option<Arc<Cluster>>,
-    nodes: Vec<v2::Node>,
-    networks: Vec<v2::Network>,
-    services: Vec<v2::Service>,
-    tasks: Vec<v2::Task>,
-    secrets: Vec<Arc<Secret>>,
-    configs: Vec<Arc<Config>>,
-    resources: Vec<Arc<Resource>>,
-    results: Vec<(RequestId, ApplyResult)>,
-}
-
-impl From<SnapshotV2> for Snapshot {
-    fn from(old: SnapshotV2) -> Self {
-        Self {
-            index: old.index,
-            cluster: old.cluster,
-            nodes: convert_all(old.nodes),
-            networks: convert_all(old.networks),
-            services: convert_all(old.services),
-            tasks: convert_all(old.tasks),
-            secrets: old.secrets,
-            configs: old.configs,
-            resources: old.resources,
-            results: old.results,
-        }
-    }
-}
-
-/// Version 1 of [`Snapshot`].
-#[derive(Deserialize)]
-struct SnapshotV1 {
-    index: u64,
-    cluster: Option<v1::Cluster>,
-    nodes: Vec<v1::Node>,
-    networks: Vec<v2::Network>,
-    services: Vec<v1::Service>,
-    tasks: Vec<v1::Task>,
-    results: Vec<(RequestId, ResultV1)>,
-}
-
-/// Version 1 of [`ApplyResult`].
-#[derive(Deserialize)]
-enum ResultV1 {
-    Done,
-    Created(ServiceId),
-    Stale,
-}
-
-impl From<ResultV1> for ApplyResult {
-    fn from(old: ResultV1) -> Self {
-        match old {
-            ResultV1::Done => Self::Done,
-            ResultV1::Created(id) => Self::Created(ObjectId::Service(id)),
-            ResultV1::Stale => Self::Stale,
-        }
-    }
-}
-
-fn convert_all<Old, T: From<Old>>(old: Vec<Old>) -> Vec<Arc<T>> {
-    old.into_iter().map(|it| Arc::new(it.into())).collect()
-}
-
-impl From<SnapshotV1> for Snapshot {
-    fn from(old: SnapshotV1) -> Self {
-        Self {
-            index: old.index,
-            cluster: old.cluster.map(|cluster| Arc::new(cluster.into())),
-            nodes: convert_all(old.nodes),
-            networks: convert_all(old.networks),
-            services: convert_all(old.services),
-            tasks: convert_all(old.tasks),
-            secrets: Vec::new(),
-            configs: Vec::new(),
-            resources: Vec::new(),
-            results: old.results.into_iter().map(|(request, it)| (request, it.into())).collect(),
-        }
-    }
 }
 
 impl Store {
@@ -161,8 +76,7 @@ impl Store {
     pub fn restore(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let limit = STORE_SNAPSHOT_BYTES_MAX;
         let snapshot: Snapshot =
-            codec::decode::<_, SnapshotV1, SnapshotV2>(STORE_SNAPSHOT, bytes, limit)
-                .map_err(SnapshotError::Decode)?;
+            codec::decode(STORE_SNAPSHOT, bytes, limit).map_err(SnapshotError::Decode)?;
         let mut store = Self { index: snapshot.index, ..Self::default() };
         let cluster = snapshot.cluster.into_iter().map(Effect::Cluster);
         let nodes = snapshot.nodes.into_iter().map(Effect::Node);

@@ -239,6 +239,13 @@ pub enum WireError {
     /// The reader does not know this kind or version.
     #[error("unknown record kind {} version {version}", kind.0)]
     Unknown { kind: Kind, version: u16 },
+    /// The layout is older than that of the first release.
+    #[error(
+        "record kind {} version {version} is from a development build older than skep 0.1.0: run \
+         'skep leave --force' with that build, then create or join a swarm with this one",
+        kind.0
+    )]
+    PreRelease { kind: Kind, version: u16 },
     /// The value uses a feature that its reader does not support.
     #[error(
         "the data needs feature level {needed}, but its reader supports only level \
@@ -361,6 +368,9 @@ impl<'a> Frame<'a> {
 
     /// The raw payload, if the frame has this kind and version.
     pub fn raw(&self, kind: Kind, version: u16) -> Result<&'a [u8], WireError> {
+        if self.kind == kind && (1..version).contains(&self.version) {
+            return Err(WireError::PreRelease { kind, version: self.version });
+        }
         if (self.kind, self.version) != (kind, version) {
             return Err(WireError::Unknown { kind: self.kind, version: self.version });
         }
@@ -550,8 +560,8 @@ mod tests {
         let bytes = encode(Kind::NODE, 1, &7u8, 100).unwrap();
         let (frame, _) = split(&bytes, 100).unwrap();
         assert_eq!(frame.decode::<u8>(Kind::NODE, 1), Ok(7));
-        let other = frame.decode::<u8>(Kind::NODE, 2).unwrap_err();
-        assert_eq!(other.to_string(), "unknown record kind 65 version 1");
+        let other = Frame { version: 2, ..frame }.decode::<u8>(Kind::NODE, 1).unwrap_err();
+        assert_eq!(other.to_string(), "unknown record kind 65 version 2");
         assert!(matches!(frame.decode::<()>(Kind::NODE, 1), Err(WireError::Malformed { .. })));
         assert!(matches!(frame.decode::<u128>(Kind::TASK, 1), Err(WireError::Unknown { .. })));
     }

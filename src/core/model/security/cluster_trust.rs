@@ -29,7 +29,7 @@ pub const ROOTS_MAX: usize = 3;
 /// usable only until it expires.
 pub const REMOVED_MAX: usize = 1_024;
 
-/// Version 1 lacked `next_key`, `renew_since` and `removed`.
+/// The layout version of the record.
 const VERSION: u16 = 2;
 
 /// The stored trust record.
@@ -54,41 +54,6 @@ pub struct ClusterTrust {
     pub renew_since: Wall,
     /// Removed nodes, oldest first. Their certificates are revoked.
     pub removed: Vec<NodeId>,
-}
-
-/// Version 1 of the record.
-#[derive(Deserialize)]
-struct ClusterTrustV1 {
-    roots: Vec<Vec<u8>>,
-    key: Vec<u8>,
-    worker_secret: u128,
-    manager_secret: u128,
-    gossip_keys: Vec<[u8; 32]>,
-    cert_lifetime: Span,
-}
-
-impl From<ClusterTrustV1> for ClusterTrust {
-    fn from(v1: ClusterTrustV1) -> Self {
-        let ClusterTrustV1 {
-            roots,
-            key,
-            worker_secret,
-            manager_secret,
-            gossip_keys,
-            cert_lifetime,
-        } = v1;
-        Self {
-            roots,
-            key,
-            worker_secret,
-            manager_secret,
-            gossip_keys,
-            cert_lifetime,
-            next_key: None,
-            renew_since: Wall(0),
-            removed: Vec::new(),
-        }
-    }
 }
 
 impl ClusterTrust {
@@ -171,9 +136,6 @@ impl ClusterTrust {
     /// Fails if the version is unknown or the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let (frame, _rest) = wire::split(bytes, CLUSTER_TRUST_BYTES_MAX)?;
-        if frame.version == 1 {
-            return frame.decode::<ClusterTrustV1>(Kind::CLUSTER_TRUST, 1).map(Self::from);
-        }
         frame.decode(Kind::CLUSTER_TRUST, VERSION)
     }
 }
@@ -219,25 +181,6 @@ mod tests {
         assert_eq!(trust.role_of(0), None);
         let debug = format!("{trust:?}");
         assert!(!debug.contains("77") && !debug.contains("30"), "{debug}");
-    }
-
-    #[test]
-    fn version_1_is_decoded() {
-        let current = trust();
-        let v1 = (
-            &current.roots,
-            &current.key,
-            current.worker_secret,
-            current.manager_secret,
-            &current.gossip_keys,
-            current.cert_lifetime,
-        );
-        let bytes = wire::encode(Kind::CLUSTER_TRUST, 1, &v1, 1_000).unwrap();
-        expect_test::expect_file!["../../../../tests/data/wire/cluster-trust-1.hex"]
-            .assert_eq(&hex(&bytes));
-        let expected =
-            ClusterTrust { next_key: None, renew_since: Wall(0), removed: Vec::new(), ..current };
-        assert_eq!(ClusterTrust::decode(&bytes), Ok(expected));
     }
 
     #[test]

@@ -5,10 +5,11 @@
 
 use expect_test::{ExpectFile, expect_file};
 
+use crate::base::error_chain;
 use crate::base::id::RequestId;
 use crate::base::time::Wall;
 use crate::logic::codec;
-use crate::logic::store::{ApplyResult, Store};
+use crate::logic::store::Store;
 use crate::model::entry::{Change, Entry};
 use crate::model::fixture as sample;
 use crate::model::object::Object;
@@ -41,13 +42,6 @@ fn entries() {
     let entry = sample::entry(sample::objects());
     current.assert_eq(&hex(&codec::encode_entry(&entry, 1).unwrap()));
     assert_eq!(codec::decode_entry(&bytes_of(&current)).unwrap(), entry);
-
-    for (old, objects) in [
-        (expect_file!["../../../../../tests/data/wire/store-entry-2.hex"], sample::objects_v2()),
-        (expect_file!["../../../../../tests/data/wire/store-entry-1.hex"], sample::objects_v1()),
-    ] {
-        assert_eq!(codec::decode_entry(&bytes_of(&old)).unwrap(), sample::entry(objects));
-    }
 }
 
 #[test]
@@ -56,20 +50,16 @@ fn snapshots() {
     let all = store(sample::objects());
     current.assert_eq(&hex(&all.snapshot().unwrap()));
     assert_eq!(Store::restore(&bytes_of(&current)).unwrap().hash(), all.hash());
+}
 
-    let old = expect_file!["../../../../../tests/data/wire/store-snapshot-2.hex"];
-    let all = store(sample::objects_v2());
-    assert_eq!(Store::restore(&bytes_of(&old)).unwrap().hash(), all.hash());
-
-    let old = expect_file!["../../../../../tests/data/wire/store-snapshot-1.hex"];
-    let (restored, all) = (Store::restore(&bytes_of(&old)).unwrap(), store(sample::objects_v1()));
-    assert_eq!(restored.index(), all.index());
-    for object in sample::objects() {
-        assert_eq!(restored.get(object.id()), all.get(object.id()));
+#[test]
+fn pre_release_formats_are_refused_with_a_remedy() {
+    let entry = bytes_of(&expect_file!["../../../../../tests/data/wire/store-entry-2.hex"]);
+    let snapshot = bytes_of(&expect_file!["../../../../../tests/data/wire/store-snapshot-2.hex"]);
+    for error in [
+        error_chain::format(&codec::decode_entry(&entry).unwrap_err()),
+        error_chain::format(&Store::restore(&snapshot).unwrap_err()),
+    ] {
+        assert!(error.contains("older than skep 0.1.0: run 'skep leave --force'"), "{error}");
     }
-    // Version 1 returned the created id only for services.
-    let results = [21, 22, 23, 24, 25, 26].map(|n| restored.cached_result(RequestId::new(n)));
-    let (done, created) =
-        (Some(ApplyResult::Done), ApplyResult::Created(sample::objects()[3].id()));
-    assert_eq!(results, [done, done, done, Some(created), done, None]);
 }

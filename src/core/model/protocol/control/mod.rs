@@ -2,7 +2,7 @@
 //!
 //! Each packet of the seqpacket socket is one message: kind (u8), version (u8), length (u32, little
 //! endian), then that many bytes of postcard. Released formats are frozen and [`schema`] extends
-//! them; `tests/data/wire/control-v*.txt` hold the bytes. A message that does not decode exactly,
+//! them; `tests/data/wire/control-v2.txt` holds the bytes. A message that does not decode exactly,
 //! with no trailing bytes, is discarded and closes the connection.
 
 use std::fmt;
@@ -19,7 +19,6 @@ use crate::model::protocol::route::{
 };
 
 pub mod parts;
-mod v1;
 
 /// The newest version of any kind.
 pub const VERSION: u8 = 2;
@@ -426,9 +425,8 @@ impl Message {
         }
         let version = version & ((1 << LAYOUT_BITS) - 1);
         let message = match kind {
-            3 if version == 1 => Self::Change(decode_body::<v1::Change>(kind, level, body)?.into()),
             3 if version == 2 => Self::Change(decode_body(kind, level, body)?),
-            1..=15 if version != 1 => return Err(MessageError::Version(version)),
+            1..=15 if kind == 3 || version != 1 => return Err(MessageError::Version(version)),
             1 => Self::Hello(decode_body(kind, level, body)?),
             2 => Self::Welcome(decode_body(kind, level, body)?),
             4 => Self::Applied(decode_body(kind, level, body)?),

@@ -11,7 +11,6 @@ use crate::model::protocol::route::{BACKENDS_MAX, Backend, RouteDelta, RouteTabl
 use crate::model::service::{Protocol, PublishMode};
 
 const GOLDEN: &str = include_str!("../../../../../tests/data/wire/control-v2.txt");
-const GOLDEN_OLD: &str = include_str!("../../../../../tests/data/wire/control-v1.txt");
 
 fn key(port: u16) -> ListenKey {
     ListenKey { ip: Some("10.1.2.3".parse().unwrap()), port, protocol: Protocol::Udp }
@@ -135,22 +134,8 @@ fn encoding_matches_golden_bytes() {
 }
 
 #[test]
-fn version_1_messages_are_decoded() {
-    let old = GOLDEN_OLD.lines().filter(|line| !line.starts_with('#'));
-    for (line, message) in old.zip(samples()) {
-        let digits = line.as_bytes().chunks(2).map(|two| std::str::from_utf8(two).unwrap());
-        let packet: Vec<u8> = digits.map(|two| u8::from_str_radix(two, 16).unwrap()).collect();
-        let decoded = Message::decode(&packet).unwrap();
-        let expected = match message {
-            Message::Change(change) => Message::Change(Change {
-                overlay_set: Vec::new(),
-                overlay_remove: Vec::new(),
-                ..change
-            }),
-            other => other,
-        };
-        assert_eq!(decoded, expected);
-    }
+fn a_pre_release_route_change_is_refused() {
+    assert_eq!(Message::decode(&[3, 1, 0, 0, 0, 0]), Err(MessageError::Version(1)));
 }
 
 #[test]
