@@ -1,8 +1,8 @@
 //! Converts POSIX ACLs between the kernel's extended attributes and the text in PAX records, which
 //! `tar --acls` and bsdtar use.
 
-pub(crate) const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
-pub(crate) const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+pub(super) const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
 /// The PAX key and the attribute name of each kind of ACL.
 pub(super) const ACL_NAMES: [(&[u8], &[u8]); 2] =
@@ -26,6 +26,10 @@ const TAGS: [(u16, &str, bool); 6] = [
 
 const PERMISSIONS: [(u16, char); 3] = [(4, 'r'), (2, 'w'), (1, 'x')];
 
+pub(crate) fn is_acl(name: &[u8]) -> bool {
+    name == ACCESS_ACL || name == DEFAULT_ACL
+}
+
 /// The text of an attribute, with numeric IDs. `None` if the attribute is malformed.
 pub(super) fn to_text(attribute: &[u8]) -> Option<String> {
     let mut text = String::new();
@@ -43,7 +47,7 @@ pub(super) fn to_text(attribute: &[u8]) -> Option<String> {
 
 /// The mode for a file that cannot keep its access ACL `attribute`. The group bits of `mode` are
 /// the ACL's mask, which may allow more than the owning group had.
-pub(crate) fn mode_without_acl(mode: u32, attribute: &[u8]) -> u32 {
+pub(super) fn mode_without_acl(mode: u32, attribute: &[u8]) -> u32 {
     let entries = attribute.strip_prefix(&VERSION.to_le_bytes()).unwrap_or_default();
     let mut entries = entries.chunks_exact(ENTRY_BYTES);
     let group = entries.find(|entry| entry.starts_with(&OWNING_GROUP.to_le_bytes()));

@@ -5,26 +5,17 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
-
-use rustix::fs::{self, Mode, XattrFlags};
-use rustix::io::Errno;
+use std::os::fd::AsFd;
 
 use super::acl::{self, ACL_NAMES};
-use super::extract::{set_mtime, set_owner};
-use super::reader::{Entry, Kind};
-use super::tree::{descriptor_path, is_portable_xattr};
+use super::metadata::{Fidelity, Metadata, Xattrs, mtime_of, set_mtime};
+use super::reader::Entry;
 
 /// GNU tar's escapes in attribute names, because a PAX key ends at the first equals sign.
 const ESCAPES: [(u8, &[u8]); 2] = [(b'%', b"%25"), (b'=', b"%3D")];
 
-/// Leaves out the attributes that belong to the host, such as SELinux labels.
-pub(super) fn is_kept_xattr(name: &[u8]) -> bool {
-    is_portable_xattr(name) || name.starts_with(b"user.") || name.starts_with(b"trusted.")
-}
-
 /// Escapes the names of attributes, and adds the text of each ACL.
-pub(super) fn encode_xattrs(xattrs: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub(super) fn encode_xattrs(xattrs: Xattrs) -> Xattrs {
     let mut encoded = Vec::new();
     for (name, value) in xattrs {
         if let Some((key, _)) = ACL_NAMES.into_iter().find(|(_, acl)| *acl == name) {
@@ -49,40 +40,21 @@ fn unescape(mut name: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Gives a file the metadata of `entry`. The owner is first, because a change of owner clears
-/// capabilities and set-ID bits. ACLs follow the mode, which would change their mask.
+/// Gives a file the metadata of `entry`.
 pub(super) fn apply_metadata(file: &File, entry: &Entry) -> io::Result<()> {
-    let path = descriptor_path(file);
-    let set_xattr = |name: &[u8], value: &[u8]| {
-        fs::setxattr(&path, name, value, XattrFlags::empty()).map_err(|errno| {
-            let (name, error) = (String::from_utf8_lossy(name), io::Error::from(errno));
-            io::Error::new(error.kind(), format!("cannot set its attribute {name:?}: {error}"))
-        })
-    };
-    set_owner(file, entry.uid, entry.gid)?;
-    if entry.kind != Kind::Symlink {
-        // A new file inherits the default ACL of its directory.
-        for (_, name) in &ACL_NAMES[..if entry.kind == Kind::Directory { 2 } else { 1 }] {
-            match fs::removexattr(&path, *name) {
-                Err(Errno::NODATA | Errno::NOTSUP) => {}
-                removed => removed?,
-            }
-        }
-        fs::chmod(&path, Mode::from_raw_mode(entry.mode))?;
-    }
+    let mut xattrs = Vec::new();
     for (name, value) in &entry.xattrs {
         match ACL_NAMES.into_iter().find(|(key, _)| key == name) {
             Some((_, acl)) if entry.xattrs.iter().any(|(other, _)| other == acl) => {}
             Some((_, acl)) => {
                 let attribute = acl::from_text(&String::from_utf8_lossy(value));
                 let invalid = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
-                set_xattr(acl, &attribute.map_err(invalid)?)?;
+                xattrs.push((acl.to_vec(), attribute.map_err(invalid)?));
             }
-            None if is_kept_xattr(name) => set_xattr(&unescape(name), value)?,
-            None => {}
+            None => xattrs.push((unescape(name), value.clone())),
         }
     }
-    Ok(set_mtime(file, entry.mtime)?)
+    Metadata { xattrs, ..Metadata::of_entry(entry) }.apply(file.as_fd(), Fidelity::Exact).map(drop)
 }
 
 /// Changes the content of a directory and restores its time, so that the order of an archive's
@@ -91,8 +63,7 @@ pub(super) fn keeping_mtime(
     directory: &File,
     change: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
-    let metadata = directory.metadata()?;
+    let mtime = mtime_of(&directory.metadata()?);
     change()?;
-    let nanos = u32::try_from(metadata.mtime_nsec()).unwrap_or_default();
-    Ok(set_mtime(directory, (metadata.mtime(), nanos))?)
+    set_mtime(directory.as_fd(), mtime, Fidelity::Exact)
 }

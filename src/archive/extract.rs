@@ -8,19 +8,19 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 
-use rustix::fs::{
-    self, AtFlags, CWD, FileType, Mode, OFlags, Timespec, Timestamps, XattrFlags, makedev,
-};
+use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, makedev};
 use rustix::io::Errno;
 
-use super::acl::{ACCESS_ACL, mode_without_acl};
+use super::acl::ACCESS_ACL;
 use super::error::{ArchiveError, Result};
 use super::exact;
+use super::metadata::{CAPABILITY, Fidelity, Metadata};
 use super::reader::{Entry, Kind, TarStream};
 use super::sparse::Extent;
-use super::tree::{self, DEPTH_MAX, Tree, descriptor_path, is_portable_xattr};
+use super::tree::{self, DEPTH_MAX, Tree, descriptor_path};
 
 const COPY_BYTES: usize = 64 << 10;
 
@@ -117,8 +117,7 @@ struct OpenDirectory {
     file: File,
     /// Ends with a slash.
     path: Vec<u8>,
-    mode: u32,
-    mtime: (i64, u32),
+    metadata: Metadata,
 }
 
 impl<'a> Extractor<'a> {
@@ -204,10 +203,11 @@ impl<'a> Extractor<'a> {
                 let (parent, mode) = (self.create_parents(parents)?, Mode::from_raw_mode(0o755));
                 fs::mkdirat(&parent, *name, mode)?;
                 let created = tree::open_child(&parent, name)?;
+                let mut metadata = Metadata { mode: Some(mode.bits()), ..Metadata::default() };
                 if let Owner::Fixed(uid, gid) = self.options.owner {
-                    set_owner(&created, uid, gid)?;
+                    metadata.owner = Some((uid, gid));
                 }
-                fs::chmod(descriptor_path(&created), mode)?;
+                metadata.apply(created.as_fd(), Fidelity::Portable)?;
                 self.open_directory(parts)
             }
             (opened, _) => opened,
@@ -238,23 +238,34 @@ impl<'a> Extractor<'a> {
         if self.is_exact {
             return exact::apply_metadata(&file, entry);
         }
-        let mode = self.set_owner_and_xattrs(&file, entry)?;
-        let path = [path, b"/"].concat();
-        self.directories.push(OpenDirectory { file, path, mode, mtime: entry.mtime });
+        let mut metadata = self.metadata(entry);
+        let early = Metadata { mode: None, mtime: None, ..metadata.clone() };
+        early.apply(file.as_fd(), Fidelity::Portable)?;
+        metadata.owner = None;
+        metadata.xattrs.retain(|(name, _)| name == ACCESS_ACL);
+        self.directories.push(OpenDirectory { file, path: [path, b"/"].concat(), metadata });
         Ok(())
     }
 
-    /// The entry's mode, without the set-ID bits if the caller becomes its owner.
-    fn mode(&self, entry: &Entry) -> u32 {
-        entry.mode & if self.options.owner == Owner::Caller { 0o1777 } else { 0o7777 }
+    /// The entry's metadata for the chosen [`Owner`].
+    fn metadata(&self, entry: &Entry) -> Metadata {
+        let mut metadata = Metadata::of_entry(entry);
+        match self.options.owner {
+            Owner::Archive => {}
+            Owner::Fixed(uid, gid) => metadata.owner = Some((uid, gid)),
+            Owner::Caller => {
+                (metadata.owner, metadata.mode) = (None, metadata.mode.map(|mode| mode & 0o1777));
+                metadata.xattrs.retain(|(name, _)| name != CAPABILITY);
+            }
+        }
+        metadata
     }
 
     /// Sets the mode and time of the open directories that do not contain `path`.
     fn finish_directories(&mut self, path: &[u8]) -> Result<()> {
         while let Some(done) = self.directories.pop_if(|open| !path.starts_with(&open.path)) {
-            fs::chmod(descriptor_path(&done.file), Mode::from_raw_mode(done.mode))
-                .and_then(|()| set_mtime(&done.file, done.mtime))
-                .map_err(|error| ArchiveError::file("extract", &done.path, error))?;
+            let applied = done.metadata.apply(done.file.as_fd(), Fidelity::Portable);
+            applied.map_err(|error| ArchiveError::file("extract", &done.path, error))?;
         }
         Ok(())
     }
@@ -314,38 +325,7 @@ impl<'a> Extractor<'a> {
         if self.is_exact {
             return exact::apply_metadata(&file, entry);
         }
-        let mode = self.set_owner_and_xattrs(&file, entry)?;
-        if entry.kind != Kind::Symlink {
-            fs::chmod(descriptor_path(&file), Mode::from_raw_mode(mode))?;
-        }
-        Ok(set_mtime(&file, entry.mtime)?)
-    }
-
-    /// Sets the owner first, because that clears capabilities and set-ID bits. Returns the mode
-    /// that the file must get.
-    fn set_owner_and_xattrs(&self, file: &File, entry: &Entry) -> io::Result<u32> {
-        let mut mode = self.mode(entry);
-        match self.options.owner {
-            Owner::Archive => set_owner(file, entry.uid, entry.gid)?,
-            Owner::Fixed(uid, gid) => set_owner(file, uid, gid)?,
-            Owner::Caller => {}
-        }
-        if !matches!(entry.kind, Kind::Regular | Kind::Directory) {
-            return Ok(mode);
-        }
-        for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_portable_xattr(name)) {
-            let is_capability = name.starts_with(b"security.");
-            if is_capability && self.options.owner == Owner::Caller {
-                continue;
-            }
-            match fs::setxattr(descriptor_path(file), &name[..], value, XattrFlags::empty()) {
-                Err(Errno::NOTSUP) if name == ACCESS_ACL => mode = mode_without_acl(mode, value),
-                // User attributes and ACLs are optional, but capabilities are required.
-                Err(Errno::NOTSUP) if !is_capability => {}
-                result => result?,
-            }
-        }
-        Ok(mode)
+        self.metadata(entry).apply(file.as_fd(), Fidelity::Portable).map(drop)
     }
 }
 
@@ -427,16 +407,4 @@ fn remove(parent: &File, name: &[u8], depth: usize) -> io::Result<()> {
         remove(&file, child?.file_name().as_bytes(), depth + 1)?;
     }
     Ok(fs::unlinkat(parent, name, AtFlags::REMOVEDIR)?)
-}
-
-pub(super) fn set_owner(file: &File, uid: u32, gid: u32) -> io::Result<()> {
-    std::os::unix::fs::chown(descriptor_path(file), Some(uid), Some(gid)).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot change its owner to {uid}:{gid}: {error}"))
-    })
-}
-
-pub(super) fn set_mtime(file: &File, (seconds, nanos): (i64, u32)) -> rustix::io::Result<()> {
-    let time = Timespec { tv_sec: seconds, tv_nsec: nanos.into() };
-    let times = Timestamps { last_access: time, last_modification: time };
-    fs::utimensat(CWD, descriptor_path(file), &times, AtFlags::empty())
 }

@@ -10,13 +10,13 @@ use std::io::{self, Cursor, Read, Seek, SeekFrom, Take};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 
-use rustix::fs::{getxattr, listxattr, major, minor};
-use rustix::io::Errno;
+use rustix::fs::{major, minor};
 
 use super::error::{ArchiveError, Result};
+use super::metadata::{is_portable_xattr, is_volume_xattr, mtime_of, read_xattrs};
 use super::reader::{Entry, Kind};
 use super::sparse::{Extent, SparseMap};
-use super::tree::{self, DEPTH_MAX, descriptor_path, is_portable_xattr};
+use super::tree::{self, DEPTH_MAX, descriptor_path};
 use super::{exact, header};
 
 /// Memory for the paths of files with several links. Beyond it, further links become copies.
@@ -24,12 +24,6 @@ const LINKS_BYTES_MAX: usize = 16 << 20;
 
 /// Memory charged for each such file, in addition to its path.
 const LINK_BYTES: usize = 64;
-
-/// The kernel's limit for both a list of attribute names and an attribute value.
-const XATTR_BYTES_MAX: usize = 64 << 10;
-
-/// Maximum size of all attributes of one file. A file with more is an error.
-const XATTRS_BYTES_MAX: usize = 512 << 10;
 
 /// A tar stream. A failed read wraps an [`ArchiveError`].
 #[derive(Debug)]
@@ -125,7 +119,7 @@ impl Packer {
             (entry.kind, entry.link) = (Kind::HardLink, first);
         }
         if self.is_exact && entry.kind != Kind::HardLink {
-            entry.xattrs = exact::encode_xattrs(read_xattrs(&file, exact::is_kept_xattr)?);
+            entry.xattrs = exact::encode_xattrs(read_xattrs(&file, is_volume_xattr)?);
         }
         match entry.kind {
             Kind::Symlink => entry.link = nix::fcntl::readlinkat(&file, "")?.into_vec(),
@@ -256,39 +250,8 @@ fn entry_of(metadata: &Metadata, path: &[u8]) -> Option<Entry> {
         uid: metadata.uid(),
         gid: metadata.gid(),
         size: 0,
-        mtime: (metadata.mtime(), u32::try_from(metadata.mtime_nsec()).unwrap_or_default()),
+        mtime: mtime_of(metadata),
         device: (major(metadata.rdev()), minor(metadata.rdev())),
         xattrs: Vec::new(),
     })
-}
-
-/// The names and values of a file's attributes. `file` may be an `O_PATH` descriptor.
-pub(crate) fn read_xattrs(
-    file: &File,
-    is_kept: fn(&[u8]) -> bool,
-) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let path = descriptor_path(file);
-    // Most files have no attributes, so try a tiny buffer before allocating.
-    if matches!(listxattr(&path, &mut [0u8; 1][..]), Ok(0) | Err(Errno::NOTSUP)) {
-        return Ok(Vec::new());
-    }
-    let (mut names, mut value) = (vec![0u8; XATTR_BYTES_MAX], vec![0u8; XATTR_BYTES_MAX]);
-    let length = listxattr(&path, &mut names[..])?;
-    let (mut xattrs, mut bytes) = (Vec::new(), 0);
-    for name in names[..length].split(|byte| *byte == 0) {
-        if !is_kept(name) {
-            continue;
-        }
-        let length = match getxattr(&path, name, &mut value[..]) {
-            Err(Errno::NODATA) => continue,
-            read => read?,
-        };
-        bytes += name.len() + length;
-        if bytes > XATTRS_BYTES_MAX {
-            let reason = format!("its extended attributes exceed {XATTRS_BYTES_MAX} bytes");
-            return Err(io::Error::other(reason));
-        }
-        xattrs.push((name.to_vec(), value[..length].to_vec()));
-    }
-    Ok(xattrs)
 }

@@ -98,12 +98,3 @@ pub(super) fn is_kernel_file_system(file: &File) -> io::Result<bool> {
     ];
     Ok(kernel_types.contains(&fstatfs(file)?.filesystem_type()))
 }
-
-/// Allows capabilities, user attributes and ACLs. Rejects `trusted.*` and overlayfs attributes,
-/// which would let an archive redirect lookups into other layers.
-pub(crate) fn is_portable_xattr(name: &[u8]) -> bool {
-    name == b"security.capability"
-        || name == b"system.posix_acl_access"
-        || name == b"system.posix_acl_default"
-        || (name.starts_with(b"user.") && !name.starts_with(b"user.overlay."))
-}

@@ -60,7 +60,6 @@ mod unpack;
 mod unresponsive;
 mod variants;
 mod writeback;
-mod xattr;
 
 pub use auth::Credentials;
 pub use distribution::Distribution;

@@ -8,29 +8,24 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::thread;
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat, openat2};
-use nix::sys::stat::{
-    FchmodatFlags, FileStat, Mode, SFlag, UtimensatFlags, fchmod, fchmodat, fstatat, futimens,
-    major, makedev, minor, mkdirat, mknodat, utimensat,
-};
-use nix::sys::time::TimeSpec;
-use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, fchownat, linkat, symlinkat, unlinkat, write};
+use nix::sys::stat::{FileStat, Mode, SFlag, fstatat, major, makedev, minor, mkdirat, mknodat};
+use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat, write};
+use rustix::fs::{XattrFlags, setxattr};
 
 use super::decode::HashingReader;
 use super::error::{ImageError, Result, read_failed};
 use super::limits::{LimitedReader, Limits, SpaceGuard};
 use super::pipe::{PipeReader, pipe};
 use super::writeback::{EarlySync, Writeback};
-use super::xattr;
-use crate::archive::{
-    ACCESS_ACL, Entry, Kind, TarStream, decompress, is_portable_xattr, mode_without_acl,
-};
+use crate::archive::metadata::{Fidelity, Metadata, set_mtime};
+use crate::archive::{Entry, Kind, TarStream, decompress, descriptor_path};
 use crate::host::os::tree::remove_tree;
 use crate::model::image::digest::Digest;
 
@@ -110,7 +105,7 @@ struct LayerWriter {
     /// Cache of the last parent directory. Invalidated whenever anything is removed.
     last_parent: Option<(Vec<u8>, Rc<OwnedFd>)>,
     /// Directory mtimes are set last, because creating entries changes them.
-    directory_times: BTreeMap<Vec<u8>, TimeSpec>,
+    directory_times: BTreeMap<Vec<u8>, (i64, u32)>,
     /// Remaining byte budget for `directory_times`. A layer that exceeds it is rejected.
     times_budget: u64,
     times_bytes_max: u64,
@@ -328,7 +323,7 @@ impl LayerWriter {
     fn finish_directory(&mut self, fd: &OwnedFd, entry: &Entry, path: Vec<u8>) -> Result<()> {
         self.set_metadata(fd, entry)?;
         let bytes = path.len() as u64 + TIME_BYTES;
-        if self.directory_times.insert(path, mtime_of(entry)).is_none() {
+        if self.directory_times.insert(path, entry.mtime).is_none() {
             let remaining = self.times_budget.checked_sub(bytes);
             self.times_budget = remaining.ok_or_else(|| ImageError::Limit {
                 what: "the list of the layer's directories".to_owned(),
@@ -376,9 +371,7 @@ impl LayerWriter {
             writeback.wrote(&file, count);
         }
         writeback.finish(&file);
-        self.set_metadata(&file, entry)?;
-        let time = mtime_of(entry);
-        futimens(&file, &time, &time).map_err(|e| self.io(entry, e))
+        self.set_metadata(&file, entry)
     }
 
     fn hard_link(&mut self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<()> {
@@ -411,55 +404,35 @@ impl LayerWriter {
         let device = makedev(major.into(), minor.into());
         mknodat(parent, name, kind, Mode::from_bits_truncate(0o600), device)
             .map_err(|e| self.io(entry, e))?;
-        self.set_metadata_at(parent, name, entry)?;
-        let mode = Mode::from_bits_truncate(entry.mode);
-        fchmodat(parent, name, mode, FchmodatFlags::FollowSymlink).map_err(|e| self.io(entry, e))
+        self.set_metadata_at(parent, name, entry)
     }
 
-    /// Sets owner and mtime by name, for symlinks and devices, which are not opened.
+    /// For symlinks and devices, which must be neither followed nor opened for I/O.
     fn set_metadata_at(&self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<()> {
-        let (owner, group) = owner_of(entry)?;
-        fchownat(parent, name, owner, group, AtFlags::AT_SYMLINK_NOFOLLOW)
-            .map_err(|e| self.io(entry, e))?;
-        let time = mtime_of(entry);
-        utimensat(parent, name, &time, &time, UtimensatFlags::NoFollowSymlink)
-            .map_err(|e| self.io(entry, e))
+        let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        let file = openat(parent, name, flags, Mode::empty()).map_err(|e| self.io(entry, e))?;
+        self.set_metadata(&file, entry)
     }
 
-    /// Sets owner, mode and xattrs, in an order in which none clears another.
-    fn set_metadata(&self, fd: &OwnedFd, entry: &Entry) -> Result<()> {
-        let (owner, group) = owner_of(entry)?;
-        fchown(fd, owner, group).map_err(|e| self.io(entry, e))?;
-        fchmod(fd, Mode::from_bits_truncate(entry.mode)).map_err(|e| self.io(entry, e))?;
-        for (name, value) in &entry.xattrs {
-            if !is_portable_xattr(name) {
-                continue;
-            }
-            match xattr::set(fd, name, value) {
-                Err(Errno::ENOTSUP) if name == ACCESS_ACL => {
-                    let mode = Mode::from_bits_truncate(mode_without_acl(entry.mode, value));
-                    fchmod(fd, mode).map_err(|e| self.io(entry, e))?;
-                }
-                // User xattrs and ACLs are optional, but file capabilities are required.
-                Err(Errno::ENOTSUP) if !name.starts_with(b"security.") => {}
-                result => result.map_err(|e| self.io(entry, e))?,
-            }
+    fn set_metadata(&self, file: &OwnedFd, entry: &Entry) -> Result<()> {
+        // chown treats this value as "do not change".
+        if entry.uid == u32::MAX || entry.gid == u32::MAX {
+            return Err(ImageError::archive(&entry.path, "its owner is out of range"));
         }
-        Ok(())
+        let applied = Metadata::of_entry(entry).apply(file.as_fd(), Fidelity::Portable);
+        applied.map(drop).map_err(|e| self.failed(entry, e))
     }
 
     fn mark_opaque(&self, directory: &OwnedFd, entry: &Entry) -> Result<()> {
-        let flags = OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let readable =
-            openat(directory, ".", flags, Mode::empty()).map_err(|e| self.io(entry, e))?;
-        xattr::set(&readable, OPAQUE_XATTR.0, OPAQUE_XATTR.1).map_err(|e| self.io(entry, e))
+        setxattr(descriptor_path(directory), OPAQUE_XATTR.0, OPAQUE_XATTR.1, XattrFlags::empty())
+            .map_err(|e| self.failed(entry, e.into()))
     }
 
     fn set_directory_times(self) -> Result<()> {
         for (path, time) in &self.directory_times {
             match self.resolve(path) {
                 Ok(fd) => {
-                    utimensat(&fd, ".", time, time, UtimensatFlags::FollowSymlink)
+                    set_mtime(fd.as_fd(), *time, Fidelity::Portable)
                         .map_err(|e| ImageError::io("set the time of", &self.path, e))?;
                 }
                 // A later entry replaced the directory.
@@ -478,12 +451,14 @@ impl LayerWriter {
             Errno::EXDEV => "its path leaves the layer",
             Errno::ENAMETOOLONG => "its name is too long",
             Errno::EEXIST => "its path leads through a symbolic link to nothing",
-            _ => {
-                let path = self.path.join(String::from_utf8_lossy(&entry.path).as_ref());
-                return ImageError::io("unpack", &path, source);
-            }
+            _ => return self.failed(entry, source.into()),
         };
         ImageError::archive(&entry.path, reason)
+    }
+
+    fn failed(&self, entry: &Entry, source: std::io::Error) -> ImageError {
+        let path = self.path.join(String::from_utf8_lossy(&entry.path).as_ref());
+        ImageError::io("unpack", &path, source)
     }
 
     fn with_entry_path(&self, error: ImageError, entry: &Entry) -> ImageError {
@@ -517,24 +492,6 @@ pub(super) fn components<'a>(path: &'a [u8], entry: &[u8]) -> Result<Vec<&'a [u8
         }
     }
     Ok(parts)
-}
-
-fn owner_of(entry: &Entry) -> Result<(Option<Uid>, Option<Gid>)> {
-    // chown treats this value as "do not change".
-    if entry.uid == u32::MAX || entry.gid == u32::MAX {
-        return Err(ImageError::archive(&entry.path, "its owner is out of range"));
-    }
-    Ok((Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid))))
-}
-
-#[allow(
-    clippy::useless_conversion,
-    clippy::unnecessary_fallible_conversions,
-    reason = "the fields are 32 bits wide on some targets"
-)]
-fn mtime_of(entry: &Entry) -> TimeSpec {
-    let (seconds, nanos) = entry.mtime;
-    TimeSpec::new(seconds.try_into().unwrap_or(0), nanos.try_into().unwrap_or(0))
 }
 
 fn is_kind(stat: &FileStat, kind: SFlag) -> bool {

@@ -5,24 +5,21 @@
 //! never followed.
 
 use std::collections::HashMap;
-use std::fs::{self, File, Metadata};
-use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{
-    FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown, symlink,
-};
+use std::fs::{self, File};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
-use nix::libc;
-use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
-use nix::sys::time::TimeSpec;
-use rustix::fs::{XattrFlags, removexattr, setxattr};
+use nix::sys::stat::{Mode, SFlag, mknod};
 
 use super::error::{IoContext, RuntimeError};
 use super::rootdir::RootDir;
-use crate::archive::{ACCESS_ACL, DEFAULT_ACL, is_portable_xattr, mode_without_acl, read_xattrs};
+use crate::archive::metadata::{
+    Fidelity, Metadata, is_portable_xattr, mtime_of, read_xattrs, set_mtime,
+};
+use crate::archive::{descriptor_path, is_acl};
 
 /// A source directory in an image.
 #[derive(Debug)]
@@ -37,7 +34,7 @@ impl Source {
     pub(super) fn open(root: &RootDir, target: &Path) -> Result<Option<Self>, RuntimeError> {
         match root.open_at(target, OFlag::O_RDONLY | OFlag::O_DIRECTORY) {
             Ok(fd) => {
-                let path = PathBuf::from(format!("/proc/self/fd/{}/.", fd.as_raw_fd()));
+                let path = descriptor_path(&fd).join(".");
                 Ok(Some(Self { _fd: fd, path }))
             }
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP | Errno::EXDEV) => Ok(None),
@@ -82,13 +79,14 @@ impl Source {
         // Set directory times last, innermost first. Doing so does not change the parent's time.
         for (from, into) in directories.iter().skip(1).rev() {
             let meta = fs::symlink_metadata(from).context("inspect", from)?;
-            copy_times(into, &meta).context("set the time of", into)?;
+            set_mtime(open(into)?.as_fd(), mtime_of(&meta), Fidelity::BestEffort)
+                .context("set the time of", into)?;
         }
         Ok(())
     }
 }
 
-fn copy_entry(source: &Path, copy: &Path, meta: &Metadata) -> Result<(), RuntimeError> {
+fn copy_entry(source: &Path, copy: &Path, meta: &fs::Metadata) -> Result<(), RuntimeError> {
     let kind = meta.file_type();
     if kind.is_dir() {
         fs::create_dir(copy).context("create the directory", copy)?;
@@ -98,85 +96,46 @@ fn copy_entry(source: &Path, copy: &Path, meta: &Metadata) -> Result<(), Runtime
     } else if kind.is_file() {
         fs::copy(source, copy).context("copy to", copy)?;
     } else {
-        let flag = match () {
-            () if kind.is_fifo() => SFlag::S_IFIFO,
-            () if kind.is_char_device() => SFlag::S_IFCHR,
-            () if kind.is_block_device() => SFlag::S_IFBLK,
-            () => SFlag::S_IFSOCK,
-        };
+        let flag = SFlag::from_bits_truncate(meta.mode()) & SFlag::S_IFMT;
         mknod(copy, flag, Mode::S_IRUSR, meta.rdev()).context("create", copy)?;
     }
-    if kind.is_symlink() {
-        return lchown(copy, Some(meta.uid()), Some(meta.gid()))
-            .context("change the owner of", copy);
-    }
-    copy_metadata(source, copy)?;
-    copy_times(copy, meta).context("set the time of", copy)
+    copy_metadata_with(source, copy, is_portable_xattr, Some(mtime_of(meta)))
 }
 
-fn copy_times(path: &Path, meta: &Metadata) -> nix::Result<()> {
-    let access = timespec(meta.atime(), meta.atime_nsec());
-    let change = timespec(meta.mtime(), meta.mtime_nsec());
-    utimensat(nix::fcntl::AT_FDCWD, path, &access, &change, UtimensatFlags::NoFollowSymlink)
-}
-
-#[allow(
-    clippy::useless_conversion,
-    clippy::unnecessary_fallible_conversions,
-    reason = "the fields are 32 bits wide on some targets"
-)]
-fn timespec(seconds: i64, nanos: i64) -> TimeSpec {
-    TimeSpec::new(seconds.try_into().unwrap_or(0), nanos.try_into().unwrap_or(0))
-}
-
-/// Copies the owner, mode, ACLs, capabilities and user attributes. Neither path may be a symlink.
+/// Copies the owner, mode, ACLs, capabilities and user attributes.
 pub(super) fn copy_metadata(from: &Path, to: &Path) -> Result<(), RuntimeError> {
-    copy_metadata_with(from, to, is_portable_xattr)
+    copy_metadata_with(from, to, is_portable_xattr, None)
 }
 
 /// Copies the owner and mode of directory `from` to `to`, with the ACLs that the mode summarizes.
 pub(super) fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), RuntimeError> {
-    copy_metadata_with(from, to, |name| name == ACCESS_ACL || name == DEFAULT_ACL)
+    copy_metadata_with(from, to, is_acl, None)
 }
 
 fn copy_metadata_with(
     from: &Path,
     to: &Path,
     is_copied: fn(&[u8]) -> bool,
+    mtime: Option<(i64, u32)>,
 ) -> Result<(), RuntimeError> {
-    let source = File::options().read(true).custom_flags(libc::O_PATH).open(from);
-    let source = source.context("open", from)?;
+    let source = open(from)?;
     let meta = source.metadata().context("inspect", from)?;
-    let xattrs = read_xattrs(&source, is_copied).context("read the attributes of", from)?;
-    let set_mode = |mode: u32| {
-        fs::set_permissions(to, fs::Permissions::from_mode(mode & 0o7777))
-            .context("change the mode of", to)
+    let metadata = Metadata {
+        owner: Some((meta.uid(), meta.gid())),
+        mode: (!meta.is_symlink()).then(|| meta.mode()),
+        // Some file servers cannot set the time of a symlink.
+        mtime: mtime.filter(|_| !meta.is_symlink()),
+        xattrs: read_xattrs(&source, is_copied).context("read the attributes of", from)?,
     };
-    // The owner is first, because chown clears set-ID bits and capabilities.
-    lchown(to, Some(meta.uid()), Some(meta.gid())).context("change the owner of", to)?;
-    // A new file inherits the default ACL of its directory.
-    for name in [ACCESS_ACL].into_iter().chain(meta.is_dir().then_some(DEFAULT_ACL)) {
-        if_supported(removexattr(to, name)).context("remove the ACL of", to)?;
-    }
-    set_mode(meta.mode())?;
-    for (name, value) in &xattrs {
-        let is_set = if_supported(setxattr(to, &name[..], value, XattrFlags::empty()));
-        if !is_set.context("set the attributes of", to)? && name == ACCESS_ACL {
-            log::warn!("{} loses its ACL, which the file system does not support", to.display());
-            set_mode(mode_without_acl(meta.mode(), value))?;
-        }
+    if !metadata.apply(open(to)?.as_fd(), Fidelity::BestEffort).context("copy to", to)? {
+        log::warn!("{} loses its ACL, which the file system does not support", to.display());
     }
     Ok(())
 }
 
-/// Whether an operation on an attribute had an effect. A file system may lack the attribute's kind.
-fn if_supported(result: rustix::io::Result<()>) -> io::Result<bool> {
-    use rustix::io::Errno;
-    match result {
-        Ok(()) => Ok(true),
-        Err(Errno::NOTSUP | Errno::PERM | Errno::NODATA) => Ok(false),
-        Err(err) => Err(err.into()),
-    }
+fn open(path: &Path) -> Result<File, RuntimeError> {
+    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    nix::fcntl::open(path, flags, Mode::empty()).map(File::from).context("open", path)
 }
 
 /// Whether a directory still has the owner and mode with which skep creates it.
@@ -188,6 +147,5 @@ pub(super) fn has_default_permissions(directory: &Path) -> Result<bool, RuntimeE
 /// Makes the whole file system that holds `directory` durable.
 pub(super) fn sync(directory: &Path) -> Result<(), RuntimeError> {
     let fd = File::open(directory).context("open", directory)?;
-    // SAFETY: syncfs only reads the descriptor, which is open.
-    Errno::result(unsafe { libc::syncfs(fd.as_raw_fd()) }).map(drop).context("sync", directory)
+    nix::unistd::syncfs(fd).context("sync", directory)
 }

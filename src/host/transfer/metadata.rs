@@ -1,31 +1,19 @@
-//! Reads and applies the owner, mode, modification time and extended attributes of any type of file.
+//! The metadata of a file as a transfer sends, compares and verifies it.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
 
-use rustix::fs::{AtFlags, CWD, FileType, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
-use rustix::io::Errno;
+use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
 
 use super::protocol::FileKind;
-use crate::archive::descriptor_path;
+use crate::archive::metadata::{self, Fidelity, Xattrs, is_volume_xattr};
 
 /// The most bytes of extended attributes on one file. More fail the pass.
 const XATTR_BYTES_MAX: usize = 128 << 10;
-
-/// The kernel's limit on one value and on the list of names.
-const KERNEL_XATTR_BYTES_MAX: usize = 64 << 10;
-
-/// The kernel's security modules assign these attributes on each host.
-const HOST_XATTRS: [&[u8]; 4] =
-    [b"security.selinux", b"security.ima", b"security.evm", b"security.SMACK64"];
-
-/// Attributes outside these namespaces configure one type of file system.
-const COPIED_XATTRS: [&[u8]; 4] = [b"user.", b"trusted.", b"security.", b"system.posix_acl_"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Metadata {
@@ -34,7 +22,8 @@ pub(crate) struct Metadata {
     mode: Option<u32>,
     /// Seconds and nanoseconds.
     mtime: (i64, i64),
-    xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Sorted by name.
+    xattrs: Xattrs,
 }
 
 /// The type of an open file, with the properties that belong to that type.
@@ -56,11 +45,17 @@ pub(super) fn kind_of(file: &File, stat: &fs::Metadata) -> io::Result<FileKind> 
 impl Metadata {
     pub(super) fn read(file: &File) -> io::Result<Self> {
         let stat = file.metadata()?;
+        let xattrs = metadata::read_xattrs(file, is_volume_xattr)?;
+        let bytes: usize = xattrs.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if bytes > XATTR_BYTES_MAX {
+            let limit = XATTR_BYTES_MAX >> 10;
+            return Err(io::Error::other(format!("its extended attributes exceed {limit} KiB")));
+        }
         Ok(Self {
             owner: (stat.uid(), stat.gid()),
             mode: (!stat.is_symlink()).then(|| stat.mode() & 0o7777),
             mtime: (stat.mtime(), stat.mtime_nsec()),
-            xattrs: read_xattrs(&descriptor_path(file))?,
+            xattrs,
         })
     }
 
@@ -70,43 +65,19 @@ impl Metadata {
         if current == *self {
             return Ok(());
         }
-        // This path leads to a symbolic link itself, not to its target.
-        let path = descriptor_path(file);
-        // Changing the owner clears the setuid bit and the capabilities, so it comes first.
-        if current.owner != self.owner {
-            chown(&path, Some(self.owner.0), Some(self.owner.1))?;
+        if !current.xattrs.is_empty() {
+            metadata::remove_xattrs(file.as_fd(), is_volume_xattr)?;
         }
-        self.apply_xattrs(&path, &current)?;
-        if let (Some(mode), Some(_)) = (self.mode, current.mode) {
-            fs::set_permissions(&path, Permissions::from_mode(mode & 0o7777))?;
-        }
-        let times = Timestamps {
-            last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
-            last_modification: Timespec {
-                tv_sec: self.mtime.0,
-                tv_nsec: self.mtime.1.clamp(0, 999_999_999) as _,
-            },
+        let nanos = u32::try_from(self.mtime.1.min(999_999_999)).unwrap_or_default();
+        let changes = metadata::Metadata {
+            owner: (current.owner != self.owner).then_some(self.owner),
+            mode: current.mode.and(self.mode),
+            mtime: Some((self.mtime.0, nanos)),
+            xattrs: self.xattrs.clone(),
         };
-        rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty())?;
+        changes.apply(file.as_fd(), Fidelity::Exact)?;
         if verify && !self.is_stored_as(&Self::read(file)?) {
             return Err(io::Error::other("the file system does not store its metadata unchanged"));
-        }
-        Ok(())
-    }
-
-    fn apply_xattrs(&self, path: &Path, current: &Self) -> io::Result<()> {
-        for name in current.xattrs.keys().filter(|name| !self.xattrs.contains_key(*name)) {
-            match rustix::fs::removexattr(path, name.as_slice()) {
-                Ok(()) | Err(Errno::NODATA) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        for (name, value) in self.xattrs.iter().filter(|(name, _)| is_copied(name)) {
-            let set = rustix::fs::setxattr(path, name.as_slice(), value, XattrFlags::empty());
-            set.map_err(|error| {
-                let name = String::from_utf8_lossy(name);
-                io::Error::other(format!("extended attribute {name:?}: {error}"))
-            })?;
         }
         Ok(())
     }
@@ -123,34 +94,4 @@ impl Metadata {
             && [self.mtime.1, 0].contains(&stored.mtime.1)
             && self.xattrs == stored.xattrs
     }
-}
-
-fn is_copied(name: &[u8]) -> bool {
-    COPIED_XATTRS.iter().any(|prefix| name.starts_with(prefix))
-        && !HOST_XATTRS.iter().any(|prefix| name.starts_with(prefix))
-}
-
-fn read_xattrs(path: &Path) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-    let (mut xattrs, mut bytes) = (BTreeMap::new(), 0);
-    // Most files have none, and need no buffer.
-    if matches!(rustix::fs::listxattr(path, &mut [0u8; 1]), Ok(0) | Err(Errno::NOTSUP)) {
-        return Ok(xattrs);
-    }
-    let mut buffer = vec![0u8; KERNEL_XATTR_BYTES_MAX];
-    let length = rustix::fs::listxattr(path, &mut buffer[..])?;
-    let names = buffer[..length].to_vec();
-    for name in names.split(|byte| *byte == 0).filter(|name| is_copied(name)) {
-        let length = match rustix::fs::getxattr(path, name, &mut buffer[..]) {
-            // A writer has removed it since.
-            Err(Errno::NODATA) => continue,
-            result => result?,
-        };
-        bytes += name.len() + length;
-        if bytes > XATTR_BYTES_MAX {
-            let limit = XATTR_BYTES_MAX >> 10;
-            return Err(io::Error::other(format!("its extended attributes exceed {limit} KiB")));
-        }
-        xattrs.insert(name.to_vec(), buffer[..length].to_vec());
-    }
-    Ok(xattrs)
 }
