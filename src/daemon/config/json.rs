@@ -1,9 +1,18 @@
-//! A JSON parser that records line numbers and explains the usual mistakes of hand-written files.
-//!
-//! It accepts only standard JSON, so that a file stays valid for Docker and `jq`.
+//! Adds line numbers to a document that serde_json has validated, and explains its syntax errors.
 
-/// Deeper nesting is an error. Docker's settings have at most five levels.
-const DEPTH_MAX: usize = 16;
+/// Advice for the messages of serde_json that start with these words.
+const ADVICE: [(&str, &str); 10] = [
+    ("key must", "expected a key in double quotes"),
+    ("expected `:`", "expected a colon after the key"),
+    ("expected `,` or `}`", "expected a comma or } after the value"),
+    ("expected `,` or `]`", "expected a comma or ] after the value"),
+    ("expected", "expected a JSON value: \"text\" in double quotes, true, false, [ ] or { }"),
+    ("invalid escape", "the string has an invalid \\ escape"),
+    ("EOF while parsing a string", "the closing double quote is missing"),
+    ("EOF", "the file ends before the closing }"),
+    ("trailing char", "unexpected text: put all settings inside one pair of braces { }"),
+    ("recursion", "the value is nested too deeply"),
+];
 
 /// A value and the line on which it starts. For a member of an object, that is the line of its key.
 #[derive(Debug)]
@@ -33,165 +42,99 @@ pub(super) struct Problem {
 
 /// Parses a document. Returns `None` if it has only white space.
 pub(super) fn parse(text: &str) -> Result<Option<Node>, Problem> {
-    let mut parser = Parser { rest: text, line: 1, key: String::new() };
-    if parser.peek()?.is_none() {
-        return Ok(None);
-    }
-    let node = parser.node(0)?;
-    match parser.peek()? {
-        None => Ok(Some(node)),
-        Some(_) => {
-            parser.key.clear();
-            Err(parser.error("unexpected text: put all settings inside one pair of braces { }"))
+    let error = match serde_json::from_str::<serde_json::Value>(text) {
+        Err(error) if !text.trim_ascii().is_empty() => error,
+        _ => return Cursor { rest: text, line: 1, key: String::new() }.node(""),
+    };
+    let lines = text.split_inclusive('\n').take(error.line().saturating_sub(1));
+    let end = lines.map(str::len).sum::<usize>() + error.column();
+    let offset = if error.is_eof() { text.len() } else { end.saturating_sub(1) };
+    let (mut valid, rest) = text.split_at(text.floor_char_boundary(offset));
+    let message = error.to_string();
+    let reason = match rest.chars().next() {
+        Some('\n') if message.starts_with("control") => "the closing double quote is missing",
+        Some('#' | '/') => "JSON has no comments: remove this one",
+        Some('\'' | '“' | '”' | '„' | '‘' | '’') => "use straight double quotes (\")",
+        Some(c) if !" \n".contains(c) && (c.is_whitespace() || c.is_control()) => {
+            &format!("remove the invisible character {}", c.escape_unicode())
         }
+        Some(close) if message.starts_with("trailing comma") => {
+            valid = valid.trim_end();
+            &format!("remove the comma before the closing {close}")
+        }
+        _ => {
+            // Missing punctuation belongs to the line of the previous token.
+            if error.is_eof() || message.starts_with("expected `") {
+                valid = valid.trim_end();
+            }
+            ADVICE.iter().find(|it| message.starts_with(it.0)).map_or(&*message, |it| it.1)
+        }
+    };
+    let mut cursor = Cursor { rest: valid, line: 1, key: String::new() };
+    // These two errors do not concern the previous key.
+    if !message.starts_with("key must") && !message.starts_with("trailing char") {
+        cursor.node("")?;
     }
+    Err(Problem { line: valid.split('\n').count(), key: cursor.key, reason: reason.to_owned() })
 }
 
-struct Parser<'a> {
+/// A position in valid JSON, which may end early. serde_json has limited its depth.
+struct Cursor<'a> {
     rest: &'a str,
     line: usize,
     /// The most recent key, for errors.
     key: String,
 }
 
-impl Parser<'_> {
-    fn error(&self, reason: &str) -> Problem {
-        self.error_at(self.line, reason)
+impl<'a> Cursor<'a> {
+    /// Consumes the next bracket or scalar. Returns an empty text at the end.
+    fn token(&mut self) -> &'a str {
+        let text = self.rest.trim_start_matches([' ', '\t', '\r', '\n', ',', ':']);
+        self.line += self.rest[..self.rest.len() - text.len()].matches('\n').count();
+        let mut scalars = serde_json::Deserializer::from_str(text).into_iter::<serde_json::Value>();
+        let length = match text.bytes().next() {
+            Some(b'{' | b'}' | b'[' | b']') => 1,
+            _ if matches!(scalars.next(), Some(Ok(_))) => scalars.byte_offset(),
+            _ => text.len(),
+        };
+        self.rest = &text[length..];
+        &text[..length]
     }
 
-    fn error_at(&self, line: usize, reason: &str) -> Problem {
-        Problem { line, key: self.key.clone(), reason: reason.to_owned() }
-    }
-
-    fn advance(&mut self, bytes: usize) {
-        let (skipped, rest) = self.rest.split_at(bytes);
-        self.line += skipped.matches('\n').count();
-        self.rest = rest;
-    }
-
-    /// Skips white space and returns the next character.
-    fn peek(&mut self) -> Result<Option<char>, Problem> {
-        self.advance(self.rest.len() - self.rest.trim_start_matches([' ', '\t', '\n']).len());
-        match self.rest.chars().next() {
-            Some('#' | '/') => Err(self.error("JSON has no comments: remove this one")),
-            Some('\'' | '“' | '”' | '„' | '‘' | '’') => {
-                Err(self.error("use straight double quotes (\")"))
-            }
-            Some(c) if c.is_whitespace() || c.is_control() => {
-                Err(self.error(&format!("remove the invisible character {}", c.escape_unicode())))
-            }
-            next => Ok(next),
-        }
-    }
-
-    fn node(&mut self, depth: usize) -> Result<Node, Problem> {
-        let next = self.peek()?;
-        let line = self.line;
-        let value = match next {
-            _ if depth > DEPTH_MAX => return Err(self.error("the value is nested too deeply")),
-            Some('{') => Value::Object(self.members(depth)?),
-            Some('[') => {
+    /// Consumes a value whose keys errors name with `prefix`. Returns `None` at a closing bracket.
+    fn node(&mut self, prefix: &str) -> Result<Option<Node>, Problem> {
+        let (token, line) = (self.token(), self.line);
+        let value = match token {
+            "{" => Value::Object(self.members(prefix)?),
+            "[" => {
                 let mut items = Vec::new();
-                while self.has_item(']', items.is_empty())? {
-                    items.push(self.node(depth + 1)?);
+                while let Some(item) = self.node(prefix)? {
+                    items.push(item);
                 }
                 Value::List(items)
             }
-            Some('"') => Value::Text(self.text()?),
-            _ => self.literal()?,
+            _ => match serde_json::from_str(token) {
+                Ok(serde_json::Value::Null) => Value::Null,
+                Ok(serde_json::Value::Bool(value)) => Value::Bool(value),
+                Ok(serde_json::Value::String(text)) => Value::Text(text),
+                Ok(_) => Value::Number,
+                Err(_) => return Ok(None),
+            },
         };
-        Ok(Node { line, value })
+        Ok(Some(Node { line, value }))
     }
 
-    fn members(&mut self, depth: usize) -> Result<Vec<(String, Node)>, Problem> {
-        let prefix = if depth == 0 { String::new() } else { format!("{}.", self.key) };
+    fn members(&mut self, prefix: &str) -> Result<Vec<(String, Node)>, Problem> {
         let mut members: Vec<(String, Node)> = Vec::new();
-        while self.has_item('}', members.is_empty())? {
-            if !self.rest.starts_with('"') {
-                self.key = format!("{prefix}{}", self.word());
-                return Err(self.error("expected a key in double quotes"));
-            }
-            let (line, key) = (self.line, self.text()?);
+        while let Some(Node { line, value: Value::Text(key) }) = self.node(prefix)? {
             self.key = format!("{prefix}{key}");
             if let Some((_, first)) = members.iter().find(|(other, _)| *other == key) {
                 let reason = format!("duplicate key: it is already set on line {}", first.line);
-                return Err(self.error(&reason));
+                return Err(Problem { line, key: self.key.clone(), reason });
             }
-            if self.peek()? != Some(':') {
-                return Err(self.error_at(line, "expected a colon after the key"));
-            }
-            self.advance(1);
-            let value = self.node(depth + 1)?.value;
-            self.key = format!("{prefix}{key}");
-            members.push((key, Node { line, value }));
+            let node = self.node(&format!("{}.", self.key))?;
+            members.extend(node.map(|node| (key, Node { line, ..node })));
         }
         Ok(members)
-    }
-
-    /// Consumes the opening bracket or a comma, and returns whether an item follows. If none does,
-    /// consumes `close` too.
-    fn has_item(&mut self, close: char, is_first: bool) -> Result<bool, Problem> {
-        let previous_line = self.line;
-        let mut next = self.peek()?;
-        if is_first || next == Some(',') {
-            let separator_line = self.line;
-            self.advance(1);
-            next = self.peek()?;
-            if next.is_some_and(|c| c != close) {
-                return Ok(true);
-            }
-            if next.is_some() && !is_first {
-                let reason = format!("remove the comma before the closing {close}");
-                return Err(self.error_at(separator_line, &reason));
-            }
-        }
-        let reason = match next {
-            Some(c) if c == close => {
-                self.advance(1);
-                return Ok(false);
-            }
-            Some(_) => format!("expected a comma or {close} after the value"),
-            None => format!("the file ends before the closing {close}"),
-        };
-        Err(self.error_at(previous_line, &reason))
-    }
-
-    fn text(&mut self) -> Result<String, Problem> {
-        let mut is_escaped = true;
-        let end = self.rest.find(|c| {
-            let is_end = c == '\n' || (c == '"' && !is_escaped);
-            is_escaped = c == '\\' && !is_escaped;
-            is_end
-        });
-        let Some(quoted) = end.map(|end| &self.rest[..=end]).filter(|it| it.ends_with('"')) else {
-            return Err(self.error("the closing double quote is missing"));
-        };
-        let Ok(text) = serde_json::from_str(quoted) else {
-            return Err(self.error("the string has a control character or an invalid \\ escape"));
-        };
-        self.advance(quoted.len());
-        Ok(text)
-    }
-
-    /// The unquoted word at the current position.
-    fn word(&self) -> &str {
-        let is_end = |c: char| !c.is_ascii_alphanumeric() && !"+-._".contains(c);
-        self.rest.split(is_end).next().unwrap_or_default()
-    }
-
-    fn literal(&mut self) -> Result<Value, Problem> {
-        let word = self.word();
-        let value = match serde_json::from_str(word) {
-            Ok(serde_json::Value::Null) => Value::Null,
-            Ok(serde_json::Value::Bool(value)) => Value::Bool(value),
-            Ok(_) => Value::Number,
-            Err(_) => {
-                return Err(self.error(
-                    "expected a JSON value: \"text\" in double quotes, true, false, [ ] or { }",
-                ));
-            }
-        };
-        self.advance(word.len());
-        Ok(value)
     }
 }

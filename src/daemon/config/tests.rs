@@ -91,15 +91,16 @@ fn errors_name_the_line_and_key() {
         {|// note|} => 2: JSON has no comments
         {"debug": true # note|} => 1: "debug": JSON has no comments
         {'debug': true} => 1: use straight double quotes
-        {|debug: true} => 2: "debug": expected a key in double quotes
+        {|debug: true} => 2: expected a key in double quotes
         {"debug" true} => 1: "debug": expected a colon
         {"debug": True} => 1: "debug": expected a JSON value
         {"data-root": "/a|} => 1: "data-root": the closing double quote is missing
-        {"data-root": "C:\data"} => 1: "data-root": the string has a control character or an invalid
+        {"data-root": "C:\data"} => 1: "data-root": the string has an invalid
         {"debug": true|| => 1: "debug": the file ends before the closing }
         {}|{} => 2: unexpected text
-        [] => 1: put the settings inside braces
-        {"dns": [[[[[[[[[[[[[[[[[[ => 1: "dns": the value is nested too deeply"#;
+        [] => 1: put the settings inside braces"#;
+    let nested = load(&format!("{{\"dns\": {}", "[".repeat(60_000))).unwrap_err();
+    assert_eq!(nested, "f:1: \"dns\": the value is nested too deeply");
     for case in cases.lines().skip(1) {
         let (text, expected) = case.trim().split_once(" => ").unwrap();
         let error = load(&text.replace('|', "\n")).expect_err(text);
