@@ -17,6 +17,8 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::gethostname;
 
+use crate::base::http_request::{Head, HeadError};
+
 /// The port used when `PORT` is unset.
 const DEFAULT_PORT: u16 = 80;
 
@@ -222,21 +224,22 @@ impl Connection {
                 self.input.len().min(usize::try_from(self.body_remaining).unwrap_or(usize::MAX));
             self.input.drain(..skipped);
             self.body_remaining -= skipped as u64;
-            let Some(end) = head_end(&self.input) else {
-                if self.input.len() > HEAD_BYTES_MAX {
-                    self.reject("431 Request Header Fields Too Large");
-                }
-                return;
+            let head = match Head::parse(&self.input, HEAD_BYTES_MAX) {
+                Ok(Some(head)) => head,
+                Ok(None) => return,
+                Err(HeadError::Malformed) => return self.reject("400 Bad Request"),
+                Err(_) => return self.reject("431 Request Header Fields Too Large"),
             };
-            let head: Vec<u8> = self.input.drain(..end).collect();
-            let Some(request) = Request::parse(&head) else {
-                self.reject("400 Bad Request");
-                return;
+            let length = head.values("content-length").last().unwrap_or(b"0");
+            let Ok(length) = String::from_utf8_lossy(length).parse() else {
+                return self.reject("400 Bad Request");
             };
-            self.body_remaining = request.body_bytes;
-            self.close_after_write = self.is_draining || !request.is_keep_alive;
+            self.body_remaining = length;
+            self.close_after_write = self.is_draining || !is_keep_alive(&head);
             let connection = if self.close_after_write { "close" } else { "keep-alive" };
-            let content = if request.is_head { "" } else { body };
+            let content = if head.method == "HEAD" { "" } else { body };
+            let end = head.length;
+            self.input.drain(..end);
             self.output.extend_from_slice(
                 format!(
                     "HTTP/1.1 200 OK\r\nContent-Type: text/plain; charset=utf-8\r\n\
@@ -255,53 +258,15 @@ impl Connection {
     }
 }
 
-/// The parts of a request that this server uses.
-struct Request {
-    is_head: bool,
-    is_keep_alive: bool,
-    body_bytes: u64,
-}
-
-impl Request {
-    fn parse(head: &[u8]) -> Option<Self> {
-        let mut lines = head.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-        let mut first = lines.next()?.split(|byte| *byte == b' ');
-        let (method, _target, version) = (first.next()?, first.next()?, first.next()?);
-        if first.next().is_some() || method.is_empty() || !version.starts_with(b"HTTP/1.") {
-            return None;
-        }
-        let mut is_keep_alive = version != b"HTTP/1.0";
-        let (mut body_bytes, mut is_chunked) = (0, false);
-        for line in lines.filter(|line| !line.is_empty()) {
-            let colon = line.iter().position(|byte| *byte == b':')?;
-            let name = line[..colon].to_ascii_lowercase();
-            let value = line[colon + 1..].trim_ascii().to_ascii_lowercase();
-            match &name[..] {
-                b"connection" if contains(&value, b"close") => is_keep_alive = false,
-                b"connection" if contains(&value, b"keep-alive") => is_keep_alive = true,
-                b"content-length" => body_bytes = std::str::from_utf8(&value).ok()?.parse().ok()?,
-                b"transfer-encoding" => is_chunked = true,
-                _ => {}
-            }
-        }
-        // Chunked bodies are not read, so close after the response.
-        is_keep_alive &= !is_chunked;
-        Some(Self { is_head: method == b"HEAD", is_keep_alive, body_bytes })
-    }
+fn is_keep_alive(head: &Head<'_>) -> bool {
+    let asks_for = |option: &[u8]| head.values("connection").any(|it| contains(it, option));
+    // Chunked bodies are not read, so the connection closes after the response.
+    let is_chunked = head.values("transfer-encoding").next().is_some();
+    !is_chunked && !asks_for(b"close") && (!head.is_http_1_0 || asks_for(b"keep-alive"))
 }
 
 fn contains(text: &[u8], part: &[u8]) -> bool {
-    text.windows(part.len()).any(|window| window == part)
-}
-
-/// Where a request's head ends: after the first empty line.
-fn head_end(input: &[u8]) -> Option<usize> {
-    let crlf = input.windows(4).position(|w| w == b"\r\n\r\n").map(|at| at + 4);
-    let lf = input.windows(2).position(|w| w == b"\n\n").map(|at| at + 2);
-    match (crlf, lf) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
-    }
+    text.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part))
 }
 
 #[cfg(test)]

@@ -16,15 +16,13 @@ use smol::{LocalExecutor, Task};
 
 use super::{CONTENT_TYPE, collect};
 use crate::api::engine::Engine;
+use crate::base::http_request::{Head, HeadError};
 
 /// At this limit, a new connection closes the oldest one.
 const CONNECTIONS_MAX: usize = 32;
 
 /// A longer request head gets a 431.
 const HEAD_BYTES_MAX: usize = 8 << 10;
-
-/// A request with more headers gets a 431.
-const HEADERS_MAX: usize = 64;
 
 /// Timeout for receiving the request, and another for sending the response.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,7 +106,7 @@ async fn serve(mut stream: Async<TcpStream>, engine: &dyn Engine) -> io::Result<
 
 async fn read_request(stream: &mut Async<TcpStream>) -> io::Result<Verdict> {
     let (mut head, mut length) = (vec![0; HEAD_BYTES_MAX], 0);
-    while length < HEAD_BYTES_MAX {
+    loop {
         match stream.read(&mut head[length..]).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             count => length += count,
@@ -117,24 +115,18 @@ async fn read_request(stream: &mut Async<TcpStream>) -> io::Result<Verdict> {
             return Ok(verdict);
         }
     }
-    Ok(HEAD_TOO_LARGE)
 }
 
 /// `None` if the head is incomplete.
 fn route(head: &[u8]) -> Option<Verdict> {
-    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let mut request = httparse::Request::new(&mut headers);
-    match request.parse(head) {
-        Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) => return None,
-        Err(httparse::Error::TooManyHeaders) => return Some(HEAD_TOO_LARGE),
+    let head = match Head::parse(head, HEAD_BYTES_MAX) {
+        Ok(head) => head?,
+        Err(HeadError::TooLarge) => return Some(HEAD_TOO_LARGE),
         Err(_) => return Some(Verdict::Refuse("400 Bad Request", "Send a plain HTTP request.\n")),
-    }
-    let path = request.path.and_then(|target| target.split('?').next());
-    Some(match (request.method, path) {
-        (Some("GET"), Some("/metrics")) => Verdict::Serve { with_body: true },
-        (Some("HEAD"), Some("/metrics")) => Verdict::Serve { with_body: false },
-        (_, Some("/metrics")) => Verdict::Refuse("405 Method Not Allowed", "Use GET.\n"),
+    };
+    Some(match (head.method, head.path) {
+        ("GET" | "HEAD", "/metrics") => Verdict::Serve { with_body: head.method == "GET" },
+        (_, "/metrics") => Verdict::Refuse("405 Method Not Allowed", "Use GET.\n"),
         _ => Verdict::Refuse("404 Not Found", "This port serves only /metrics.\n"),
     })
 }

@@ -6,6 +6,7 @@ pub mod duration;
 pub mod error_chain;
 pub mod escape;
 pub mod exec_protocol;
+pub mod http_request;
 pub mod id;
 pub mod nearest;
 pub mod probe_protocol;

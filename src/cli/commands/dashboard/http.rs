@@ -6,12 +6,11 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
+use crate::base::http_request::{Head, HeadError};
+
 /// Maximum size of a request head; a larger one gets status 431. Browsers send the cookies of all
 /// other servers on the same host.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-
-/// Maximum number of headers; a request with more gets status 431.
-const HEADERS_MAX: usize = 64;
 
 /// Time for a client to send its whole request head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,36 +59,24 @@ pub(super) struct Refusal {
 pub(super) fn read_request(socket: &TcpStream) -> io::Result<Result<Request, Refusal>> {
     let deadline = Instant::now() + HEAD_TIMEOUT;
     let (mut head, mut length) = (vec![0; HEAD_BYTES_MAX], 0);
-    while length < HEAD_BYTES_MAX {
+    loop {
         length += read_before(socket, &mut head[length..], deadline)?;
-        if let Some(result) = parse(&head[..length]).transpose() {
-            return Ok(result);
+        match Head::parse(&head[..length], HEAD_BYTES_MAX) {
+            Ok(None) => {}
+            Ok(Some(head)) => return Ok(validate(&head)),
+            Err(HeadError::TooLarge) => return Ok(Err(TOO_LARGE)),
+            Err(HeadError::Malformed) => return Ok(Err(MALFORMED)),
         }
     }
-    Ok(Err(TOO_LARGE))
 }
 
-/// Returns `None` if the head is incomplete.
-fn parse(head: &[u8]) -> Result<Option<Request>, Refusal> {
-    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let mut request = httparse::Request::new(&mut headers);
-    match request.parse(head) {
-        Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) => return Ok(None),
-        Err(httparse::Error::TooManyHeaders) => return Err(TOO_LARGE),
-        Err(_) => return Err(MALFORMED),
-    }
-    if request.method != Some("GET") {
+fn validate(head: &Head<'_>) -> Result<Request, Refusal> {
+    if head.method != "GET" {
         return Err(NOT_GET);
     }
-    let mut hosts = request.headers.iter().filter(|it| it.name.eq_ignore_ascii_case("host"));
-    let (Some(host), None, Some(target)) = (hosts.next(), hosts.next(), request.path) else {
-        return Err(MALFORMED);
-    };
-    Ok(Some(Request {
-        path: target.split_once('?').map_or(target, |(path, _query)| path).to_owned(),
-        host: String::from_utf8_lossy(host.value).into_owned(),
-    }))
+    let mut hosts = head.values("host");
+    let (Some(host), None) = (hosts.next(), hosts.next()) else { return Err(MALFORMED) };
+    Ok(Request { path: head.path.to_owned(), host: String::from_utf8_lossy(host).into_owned() })
 }
 
 /// Reads at least one byte.
