@@ -20,6 +20,7 @@ use nix::sys::signal::SigSet;
 use nix::sys::stat::Mode;
 use nix::unistd::{ForkResult, dup2_stderr, dup2_stdin, dup2_stdout, fork, pipe2, setsid};
 
+use crate::base::error_chain;
 use crate::base::id::TaskId;
 use crate::host::flag_help;
 use crate::host::net::Names;
@@ -154,14 +155,17 @@ pub fn run(arguments: &[&str]) -> ExitCode {
     // The daemon blocks the signals it waits for, and children inherit that: a proxy with SIGTERM
     // blocked would delay the host's shutdown for 90 s.
     if let Err(e) = SigSet::empty().thread_set_mask() {
-        print_error(&error_chain(&StartError::Syscall { operation: "unblock signals", source: e }));
+        print_error(&error_chain::format(&StartError::Syscall {
+            operation: "unblock signals",
+            source: e,
+        }));
         return ExitCode::FAILURE;
     }
     let result = if args.detach { detach(&args) } else { serve(&args, || {}) };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            print_error(&error_chain(&e));
+            print_error(&error_chain::format(&e));
             ExitCode::FAILURE
         }
     }
@@ -201,7 +205,7 @@ fn detach(args: &Args) -> Result<(), StartError> {
                 }
             };
             if let Err(e) = daemonize(args).and_then(|()| serve(args, ready)) {
-                let text = error_chain(&e);
+                let text = error_chain::format(&e);
                 log::error!("{text}");
                 if let Some(mut writer) = pending
                     && let Err(e) = writer.write_all(text.as_bytes())
@@ -346,17 +350,6 @@ fn syscall_error(operation: &'static str) -> impl Fn(Errno) -> StartError {
 
 fn file_error(path: &Path) -> impl Fn(std::io::Error) -> StartError {
     move |source| StartError::File { path: path.to_owned(), source }
-}
-
-/// Formats an error and its causes on one line.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
 }
 
 fn print_error(text: &str) {

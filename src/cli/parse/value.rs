@@ -130,24 +130,6 @@ pub(crate) fn domain(text: &str) -> Result<(), String> {
     }
 }
 
-const ULIMITS: [&str; 15] = [
-    "core",
-    "cpu",
-    "data",
-    "fsize",
-    "locks",
-    "memlock",
-    "msgqueue",
-    "nice",
-    "nofile",
-    "nproc",
-    "rss",
-    "rtprio",
-    "rttime",
-    "sigpending",
-    "stack",
-];
-
 /// The value of `--resolve-image`.
 pub(crate) fn resolve_image(text: &str) -> Result<ResolveImage, String> {
     match text {
@@ -163,7 +145,7 @@ pub(crate) fn ulimit(text: &str) -> Result<Ulimit, String> {
     let Some((name, limits)) = text.split_once('=') else {
         return Err(format!("invalid ulimit argument: {text}"));
     };
-    if !ULIMITS.contains(&name) {
+    if !crate::model::service::is_ulimit_name(name) {
         return Err(format!("invalid ulimit type: {name}"));
     }
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));

@@ -96,6 +96,11 @@ pub trait Disk: fmt::Debug {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostDisk;
 
+/// Makes the renames, new names and removals in a directory durable.
+pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
 impl Disk for HostDisk {
     type File = File;
 
@@ -161,7 +166,7 @@ impl Disk for HostDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        sync_dir(dir)
     }
 
     fn reserve(&self, path: &Path, len: u64) -> io::Result<u64> {

@@ -271,8 +271,7 @@ fn remove_if_exists(path: &Path) -> Result<(), FileError> {
 
 fn sync_parent_dir(path: &Path) -> Result<(), FileError> {
     let Some(dir) = path.parent() else { return Ok(()) };
-    let synced = File::open(dir).and_then(|dir| dir.sync_all());
-    synced.map_err(|e| FileError::new("sync", dir, e))
+    super::sync_dir(dir).map_err(|e| FileError::new("sync", dir, e))
 }
 
 fn backup_path(path: &Path) -> PathBuf {

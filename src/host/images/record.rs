@@ -4,7 +4,6 @@
 //! frozen: any change needs a new version.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
@@ -191,8 +190,7 @@ pub(super) fn read_with_backup<T: Stored>(path: &Path) -> Result<Option<(T, Opti
 
 /// Makes renames and new names in a directory durable.
 pub(super) fn sync_directory(path: &Path) -> Result<()> {
-    let sync = || File::open(path)?.sync_all();
-    sync().map_err(|e| ImageError::io("sync", path, e))
+    crate::host::disk::sync_dir(path).map_err(|e| ImageError::io("sync", path, e))
 }
 
 #[cfg(test)]

@@ -268,7 +268,7 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), UpgradeError> {
 }
 
 fn sync_parent_dir(file: &Path) -> io::Result<()> {
-    File::open(file.parent().unwrap_or(Path::new("/")))?.sync_all()
+    crate::host::disk::sync_dir(file.parent().unwrap_or(Path::new("/")))
 }
 
 fn remove(path: &Path) -> Result<(), UpgradeError> {

@@ -60,24 +60,6 @@ const SYSCTLS: [&str; 9] = [
 /// built with Go 1.19 to 1.20.3 raises its own limit and passes that on.
 const FILES_SOFT: u64 = 1024;
 
-const RLIMITS: [&str; 15] = [
-    "core",
-    "cpu",
-    "data",
-    "fsize",
-    "locks",
-    "memlock",
-    "msgqueue",
-    "nice",
-    "nofile",
-    "nproc",
-    "rss",
-    "rtprio",
-    "rttime",
-    "sigpending",
-    "stack",
-];
-
 /// Annotation with the service's supplementary groups, separated by colons. Exec processes get
 /// these groups too.
 pub(super) const GROUPS_ANNOTATION: &str = "skep.groups";
@@ -225,7 +207,7 @@ fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
 }
 
 pub(super) fn rlimit(limit: &Ulimit) -> Result<Value, RuntimeError> {
-    if !RLIMITS.contains(&limit.name.as_str()) {
+    if !crate::model::service::is_ulimit_name(&limit.name) {
         return Err(RuntimeError::Spec(format!("invalid ulimit type: {}", limit.name)));
     }
     // −1 means unlimited, which the kernel represents as all ones.

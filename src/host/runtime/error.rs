@@ -112,13 +112,7 @@ impl RuntimeError {
     /// The message followed by its chain of causes.
     #[must_use]
     pub fn full_text(&self) -> String {
-        let mut text = self.to_string();
-        let mut cause = std::error::Error::source(self);
-        while let Some(err) = cause {
-            text = format!("{text}: {err}");
-            cause = err.source();
-        }
-        text
+        crate::base::error_chain::format(self)
     }
 }
 

@@ -4,7 +4,7 @@
 //! Each copy is one file in `DATA_ROOT/sealed`. Their key is `DATA_ROOT/node/sealed.key`. Both exist
 //! only while there is a copy.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -144,7 +144,7 @@ impl SealedCopies {
         let parent = self.directory.parent().unwrap_or(&self.directory);
         let created = DirBuilder::new().mode(0o700).create(&self.directory);
         created
-            .and_then(|()| File::open(parent)?.sync_all())
+            .and_then(|()| crate::host::disk::sync_dir(parent))
             .map_err(|err| FileError::new("create", &self.directory, err))?;
         let secret = Secret::generate();
         state_file::write(&self.key_file, Kind::SEALED_KEY, VERSION, secret.bytes())?;

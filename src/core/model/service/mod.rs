@@ -278,6 +278,14 @@ pub struct Ulimit {
     pub hard: i64,
 }
 
+/// Whether Docker accepts this name for a [`Ulimit`].
+#[must_use]
+pub fn is_ulimit_name(name: &str) -> bool {
+    let names = "core cpu data fsize locks memlock msgqueue nice nofile nproc rss rtprio rttime \
+                 sigpending stack";
+    names.split(' ').any(|known| known == name)
+}
+
 /// A host device exposed to the container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
