@@ -77,6 +77,10 @@ const TESTS: &[Test] = &[
     ("swarm_fail_points", swarm::fail_points::run_all),
     ("raft_determinism", || runner::check_determinism("raft_determinism", raft_alone::run)),
     ("raft_alone", || runner::run_seeds("raft_alone", RAFT_SEEDS, raft_alone::run)),
+    ("raft_churn", || {
+        let (run, required) = (raft_alone::churn::run, raft_alone::churn::REQUIRED_EVENTS);
+        runner::run_seeds_with_events("raft_churn", RAFT_SEEDS, run, required)
+    }),
 ];
 
 /// Measurements, which run only when requested by name.

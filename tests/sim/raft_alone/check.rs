@@ -35,7 +35,8 @@ fn hash_of(before: u64, entry: &Entry) -> u64 {
     match &entry.payload {
         Payload::Noop => fnv1a(hash, b"nothing"),
         Payload::Members(members) => fnv1a(hash, format!("{members:?}").as_bytes()),
-        Payload::Command(data) => fnv1a(hash, data),
+        // A command is a unique number followed by padding.
+        Payload::Command(data) => fnv1a(fnv1a(hash, &data[..8]), &data.len().to_le_bytes()),
     }
 }
 
@@ -78,7 +79,7 @@ pub(crate) struct InvariantChecker {
     /// Term and state hash after each committed index.
     committed: Vec<(u64, u64)>,
     members: BTreeMap<u64, Members>,
-    /// Hash of every entry ever submitted for writing, by term and index.
+    /// Hash of every entry ever sent or persisted, and of the term before it, by term and index.
     entries: BTreeMap<(u64, u64), u64>,
     /// Highest index acknowledged to a client.
     pub acknowledged: u64,
@@ -179,20 +180,21 @@ impl InvariantChecker {
         assert!(is_ok, "invariant_leader_completeness: {last} of {below}");
     }
 
-    /// Two logs with an entry of the same index and term hold the same there (paper 5.3).
-    pub(crate) fn invariant_log_matching(&mut self, entries: &[Entry]) {
+    /// Two logs with an entry of the same index and term agree up to that entry (paper 5.3).
+    pub(crate) fn invariant_log_matching(&mut self, mut previous_term: u64, entries: &[Entry]) {
         for pair in entries.windows(2) {
             let next = pair[1].index == pair[0].index + 1 && pair[1].term >= pair[0].term;
             assert!(next, "invariant_entries_are_consecutive: {pair:?}");
         }
         for entry in entries {
-            let hash = hash_of(0, entry);
+            let hash = hash_of(previous_term, entry);
+            previous_term = entry.term;
             let recorded = *self.entries.entry((entry.term, entry.index)).or_insert(hash);
             assert_eq!(recorded, hash, "invariant_log_matching: {entry:?}");
         }
     }
 
-    /// A read sees every write acknowledged before the read was requested.
+    /// A read sees every entry committed before the read was requested.
     pub(crate) fn invariant_reads_are_linearizable(index: u64, min_index: u64) {
         assert!(index >= min_index, "invariant_reads_are_linearizable: {index} of {min_index}");
     }
@@ -232,6 +234,13 @@ pub(crate) fn invariant_persist_before_responding(to: NodeId, message: &Message,
         | Body::ReadReply { .. }
         | Body::TimeoutNow
         | Body::StaleEpoch => {}
+    }
+}
+
+/// A member neither sends nor acknowledges entries in a term that a crash could undo.
+pub(crate) fn invariant_term_is_durable(message: &Message, disk: &Disk) {
+    if matches!(message.body, Body::Append { .. } | Body::AppendOk { .. }) {
+        assert!(disk.vote().0 >= message.term, "invariant_term_is_durable: {message:?}");
     }
 }
 

@@ -5,7 +5,9 @@ use skep::base::time::{Span, Time};
 use skep::logic::raft::Raft;
 use skep::logic::raft::io::{Body, Entry, Input, Members, Message, Write};
 
-use super::check::{invariant_messages_are_bounded, invariant_persist_before_responding};
+use super::check::{
+    invariant_messages_are_bounded, invariant_persist_before_responding, invariant_term_is_durable,
+};
 use super::{Event, NodeEvent, World};
 use crate::disk::Job;
 use crate::faults::{ArmedCrash, Fault, count};
@@ -117,9 +119,10 @@ impl World {
     pub(super) fn send(&mut self, node: usize, to: NodeId, message: Message) {
         let from = self.nodes[node].id;
         invariant_persist_before_responding(to, &message, &self.nodes[node].disk);
+        invariant_term_is_durable(&message, &self.nodes[node].disk);
         invariant_messages_are_bounded(&message);
-        if let Body::Append { entries, .. } = &message.body {
-            self.checker.invariant_log_matching(entries);
+        if let Body::Append { previous_term, entries, .. } = &message.body {
+            self.checker.invariant_log_matching(*previous_term, entries);
         }
         let Some(target) = self.nodes.iter().position(|other| other.id == to) else { return };
         assert_ne!(target, node, "a member sent a message to itself: {message:?}");
@@ -150,13 +153,23 @@ impl World {
             }
         }
         if member.applied.since_snapshot >= SNAPSHOT_ENTRIES && !member.saving {
-            let padding = if self.rng.one_in(8) { 700_000 } else { 100 };
-            let snapshot = member.applied.snapshot(padding);
-            member.saving = true;
-            if member.disk.push(Job::Save(snapshot)) {
-                self.start_disk(node);
-            }
+            self.save_snapshot(node);
         }
+    }
+
+    pub(super) fn save_snapshot(&mut self, node: usize) {
+        let padding = if self.rng.one_in(8) { 700_000 } else { 100 };
+        let member = &mut self.nodes[node];
+        member.saving = true;
+        if member.disk.push(Job::Save(member.applied.snapshot(padding))) {
+            self.start_disk(node);
+        }
+    }
+
+    pub(super) fn check_durable_log(&mut self, node: usize) {
+        let durable = self.nodes[node].disk.recover();
+        let snapshot_term = durable.snapshot.map_or(0, |snapshot| snapshot.term);
+        self.checker.invariant_log_matching(snapshot_term, &durable.entries);
     }
 
     pub(super) fn send_snapshot(&mut self, node: usize, peer: NodeId) {
@@ -216,6 +229,7 @@ impl World {
         if power_loss {
             member.clock.reboot(&mut self.rng, now);
         }
+        self.check_durable_log(node);
         trace!(now, "{node} is down, power {power_loss}, torn {torn}");
         count(&mut self.counts, "torn tails", u64::from(torn));
         self.schedule(downtime, Event::Restart(node));

@@ -1,6 +1,7 @@
 //! Simulates Raft in isolation, with 1 to 7 members, a client, an operator and all fault kinds.
 
 mod check;
+pub(crate) mod churn;
 pub(crate) mod election;
 mod events;
 mod node;
@@ -180,6 +181,7 @@ impl World {
         assert!(self.is_converged(), "liveness: the members did not converge: {}", self.describe());
         self.client_stopped = true;
         self.invariant_no_writes_when_idle();
+        self.invariant_reads_are_answered();
     }
 
     fn schedule(&mut self, span: Span, event: Event) {
@@ -235,6 +237,9 @@ impl World {
                 return;
             }
         }
+        if let Some(raft) = &self.nodes[node].raft {
+            assert!(raft.commit() <= raft.last_index(), "invariant_commit_is_in_the_log");
+        }
         let now = self.now;
         self.nodes[node].update_deadline(now);
     }
@@ -274,7 +279,7 @@ impl World {
             }
             Output::ReadReady { request, index } => self.on_read_ready(node, request, index),
             Output::ReadFailed { request } => {
-                self.nodes[node].reads.remove(&request);
+                self.nodes[node].reads.remove(&request).expect("invariant_reads_are_answered_once");
             }
             Output::SnapshotNeeded { peer } => self.send_snapshot(node, peer),
             Output::CaughtUp { .. } => {}
@@ -286,9 +291,15 @@ impl World {
     }
 
     fn on_read_ready(&mut self, node: usize, request: RequestId, index: u64) {
-        if let Some(min_index) = self.nodes[node].reads.remove(&request) {
-            InvariantChecker::invariant_reads_are_linearizable(index, min_index);
-            count(&mut self.counts, "reads", 1);
+        let min_index = self.nodes[node].reads.remove(&request);
+        let min_index = min_index.expect("invariant_reads_are_answered_once");
+        InvariantChecker::invariant_reads_are_linearizable(index, min_index);
+        count(&mut self.counts, "reads", 1);
+    }
+
+    fn invariant_reads_are_answered(&self) {
+        for node in &self.nodes {
+            assert!(node.reads.is_empty(), "invariant_reads_are_answered: {:?}", node.reads);
         }
     }
 
@@ -309,6 +320,7 @@ impl World {
             return;
         }
         let completions = self.nodes[node].disk.finish();
+        self.check_durable_log(node);
         trace!(self.now, "{node} disk {completions:?}");
         if self.crash_at_fail_point(node, "fdatasync", true) {
             return;

@@ -25,7 +25,7 @@ impl World {
             .map(|(n, _)| n)
     }
 
-    fn random_node(&mut self) -> usize {
+    pub(super) fn random_node(&mut self) -> usize {
         usize::try_from(self.rng.below(self.nodes.len() as u64)).unwrap()
     }
 
@@ -46,10 +46,10 @@ impl World {
         self.schedule(wait, Event::Client);
     }
 
-    fn read(&mut self, node: usize) {
+    pub(super) fn read(&mut self, node: usize) {
         self.requests += 1;
         let request = RequestId::new(self.requests);
-        let min_index = self.checker.acknowledged;
+        let min_index = self.checker.committed_index();
         let member = &mut self.nodes[node];
         let local = member.clock.mono(self.now);
         let mut out = Vec::new();
@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    fn change(&mut self, leader: usize, change: MemberChange) {
+    pub(super) fn change(&mut self, leader: usize, change: MemberChange) {
         let member = &mut self.nodes[leader];
         let local = member.clock.mono(self.now);
         let Some(raft) = &mut member.raft else { return };
@@ -195,7 +195,7 @@ impl World {
         }
     }
 
-    fn transfer(&mut self, leader: usize) {
+    pub(super) fn transfer(&mut self, leader: usize) {
         let to = self.random_node();
         let to = (to != leader && self.rng.one_in(2)).then(|| self.nodes[to].id);
         let member = &mut self.nodes[leader];

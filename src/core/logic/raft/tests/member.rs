@@ -7,8 +7,8 @@ use crate::base::id::NodeId;
 use crate::base::time::Time;
 use crate::logic::raft::Raft;
 use crate::logic::raft::io::{
-    Body, Config, Entry, Input, Members, Message, Output, Payload, Recovered, Snapshot, Ticket,
-    Timing, Write,
+    Body, Config, Entry, Input, Message, Output, Payload, Recovered, Snapshot, Ticket, Timing,
+    Write,
 };
 use crate::model::encoding::wire::HardState;
 
@@ -28,16 +28,6 @@ impl Disk {
 
     pub(super) fn last(&self) -> (u64, u64) {
         self.entries.last().map_or(self.base(), |last| (last.index, last.term))
-    }
-
-    /// The latest membership.
-    pub(super) fn members(&self) -> Option<Members> {
-        let of = |entry: &Entry| match &entry.payload {
-            Payload::Members(members) => Some(members.clone()),
-            Payload::Noop | Payload::Command(_) => None,
-        };
-        let latest = self.entries.iter().rev().find_map(of);
-        latest.or_else(|| self.snapshot.as_ref().map(|it| it.members.clone()))
     }
 
     pub(super) fn write(&mut self, write: Write) {
@@ -83,8 +73,6 @@ pub(super) struct Member {
     pub(super) state: u64,
     /// Number of starts.
     incarnation: u8,
-    /// Varies the random seed between runs.
-    salt: u64,
 }
 
 pub(super) fn id(number: u64) -> NodeId {
@@ -114,18 +102,13 @@ impl Member {
             applied: 0,
             state: 0,
             incarnation: 0,
-            salt: 0,
         }
-    }
-
-    pub(super) fn salted(number: u64, salt: u64) -> Self {
-        Self { salt, ..Self::new(number) }
     }
 
     pub(super) fn config(&self, timing: Timing) -> Config {
         let mut seed = [self.incarnation; 32];
         seed[0] = u8::try_from(self.id.0.0 & 0xff).unwrap_or(0);
-        seed[8..16].copy_from_slice(&self.salt.to_le_bytes());
+        seed[8..16].fill(0);
         Config {
             id: self.id,
             seed,

@@ -1,5 +1,5 @@
-//! Tests of the whole Raft state machine: randomized cluster simulations, scripted transcripts and
-//! the paper's claims.
+//! Tests of the whole Raft state machine: scripted transcripts, fuzzed messages and the paper's
+//! claims. `tests/sim/raft_alone` simulates clusters with random faults.
 
 mod cluster;
 mod codec;
@@ -9,7 +9,5 @@ mod fuzz;
 mod heartbeats;
 mod member;
 mod paper;
-mod random;
 mod script;
-mod simulation;
 mod slow_disk;
