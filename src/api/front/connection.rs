@@ -476,7 +476,7 @@ pub(super) async fn linger(stream: &Async<UnixStream>) {
 }
 
 /// `None` when the deadline passes first.
-pub(super) async fn timeout_at<T>(deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn timeout_at<T>(deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
     or(async { Some(work.await) }, async {
         Timer::at(deadline).await;
         None

@@ -37,6 +37,7 @@ use async_io::{Async, Timer};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use smol::{LocalExecutor, Task};
 
+pub(super) use connection::timeout_at;
 pub(crate) use head::{CLUSTER_VIEW_HEADER, CONNECTION_HEADER};
 
 use super::Api;

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_io::{Async, Timer};
 use smol::future;
@@ -16,6 +16,7 @@ use smol::{LocalExecutor, Task};
 
 use super::{CONTENT_TYPE, collect};
 use crate::api::engine::Engine;
+use crate::api::front::timeout_at;
 use crate::base::http_request::{Head, HeadError};
 
 /// At this limit, a new connection closes the oldest one.
@@ -139,11 +140,7 @@ fn response_head(status: &str, length: usize) -> String {
 }
 
 async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    future::or(work, async {
-        Timer::after(IO_TIMEOUT).await;
-        Err(io::ErrorKind::TimedOut.into())
-    })
-    .await
+    timeout_at(Instant::now() + IO_TIMEOUT, work).await.ok_or(io::ErrorKind::TimedOut)?
 }
 
 #[cfg(test)]
