@@ -2,6 +2,7 @@
 
 pub mod api_access;
 pub mod base64;
+pub mod collections;
 pub mod duration;
 pub mod error_chain;
 pub mod escape;
